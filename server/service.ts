@@ -237,6 +237,11 @@ export class Service {
     this.#batch(() => this.#opened.store.commit());
   }
 
+  /** See `JournalHost`. */
+  record(outcome: "ok" | "failed", seconds: number): void {
+    this.#operations.record({ operation: "transaction", outcome, seconds });
+  }
+
   /** Serves a client until its connection is closed. Never rejects. */
   async serve(kind: "tcp" | "http", socket: Socket): Promise<void> {
     if (this.#isClosing || (kind === "http" && !this.#http)) return socket.close();

@@ -14,12 +14,9 @@ x-etcd-environment: &etcd-environment
   ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
   ETCD_DATA_DIR: /etcd-data
-  # etcd keeps all history by default, which fills its 2 GiB quota in about a week at 10 locks per second.
+  # etcd keeps all history by default, which would fill its 2 GiB quota even if the cluster were idle.
   ETCD_AUTO_COMPACTION_MODE: periodic
   ETCD_AUTO_COMPACTION_RETENTION: 1m
-  # Needed to lock up to 256 names in one request.
-  ETCD_MAX_TXN_OPS: "1024"
-  ETCD_MAX_REQUEST_BYTES: "8388608"
 
 x-daemon: &daemon
   image: distrilock:0.1.0
@@ -76,14 +73,17 @@ services:
   distrilock1:
     <<: *daemon
     hostname: distrilock1
+    environment: { DISTRILOCK_PEER_ADDRESS: distrilock1 }
     ports: ["127.0.0.1:13123:13123", "127.0.0.1:13124:13124"]
   distrilock2:
     <<: *daemon
     hostname: distrilock2
+    environment: { DISTRILOCK_PEER_ADDRESS: distrilock2 }
     ports: ["127.0.0.1:23123:13123", "127.0.0.1:23124:13124"]
   distrilock3:
     <<: *daemon
     hostname: distrilock3
+    environment: { DISTRILOCK_PEER_ADDRESS: distrilock3 }
     ports: ["127.0.0.1:33123:13123", "127.0.0.1:33124:13124"]
 
   prometheus:

@@ -21,7 +21,7 @@ RUN deno cache --frozen server/main.ts \
 
 USER 13123:13123
 VOLUME /locks
-EXPOSE 13123 13124
+EXPOSE 13123 13124 13125
 STOPSIGNAL SIGTERM
 # Give the container more time to stop than --drain-timeout (30 s): docker stop --time 45.
 # With TLS set HEALTH_URL=https://127.0.0.1:13124/livez.

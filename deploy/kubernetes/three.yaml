@@ -9,8 +9,6 @@ metadata:
   name: distrilock
 spec:
   selector: { app.kubernetes.io/name: distrilock }
-  # Only the daemon that granted an HTTP lock can renew and release it.
-  sessionAffinity: ClientIP
   ports:
     - { name: locks, port: 13123 }
     - { name: http, port: 13124 }
@@ -92,6 +90,7 @@ spec:
           ports:
             - { name: locks, containerPort: 13123 }
             - { name: http, containerPort: 13124 }
+            - { name: peer, containerPort: 13125 }
           # A daemon without data waits for the other two, which may have to wait for their volumes.
           startupProbe:
             httpGet: { path: /livez, port: 13124, scheme: HTTPS }

@@ -20,8 +20,9 @@ groups:
         labels: { severity: page }
         annotations: { summary: "The lock store of {{ $labels.instance }} is unavailable" }
 
+      # Failed etcd transactions are retried, and are normal during an etcd election.
       - alert: DistrilockStoreErrors
-        expr: sum by (instance, operation) (increase(distrilock_store_operations_total{result="failed"}[5m])) > 0
+        expr: sum by (instance, operation) (increase(distrilock_store_operations_total{result="failed",operation!="transaction"}[5m])) > 0
         labels: { severity: page }
         annotations: { summary: "Store operation {{ $labels.operation }} failed on {{ $labels.instance }}" }
 

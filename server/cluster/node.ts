@@ -30,7 +30,7 @@ import { watchCluster } from "../store/doctor/etcd.ts";
 import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
 import { type ClusterState, Election, type StoredHead } from "../store/etcd/election.ts";
 import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "../store/etcd/journal.ts";
-import { type ActiveDaemon, Keys } from "../store/etcd/keys.ts";
+import { type ActiveDaemon, Keys, TERM_BYTES } from "../store/etcd/keys.ts";
 import { jobTable } from "../store/job_store.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
 import type { Replay } from "../store/journal/replay.ts";
@@ -39,7 +39,6 @@ import { Forwarder, isLocalRequest } from "./forwarder.ts";
 import { Standbys } from "./standbys.ts";
 import type { PortKind } from "./wire.ts";
 
-const TERM_BYTES = 9;
 const PEER_KEY_BYTES = 24;
 /** How often a standby reads the head while the active daemon is serving, and otherwise. */
 const POLL_MS = 250;

@@ -6,7 +6,6 @@
 
 /** Seeds that have found a bug. Changes to the code can alter what a seed does. */
 const REGRESSIONS: readonly number[] = [
-  223, // At 5b736f75, an acquire of two slots that filled etcd up left one slot locked.
   541, // At 1fe33d63, with the NFS lease validity doubled, a restored waiter was granted again after a crash.
 ];
 

@@ -73,7 +73,10 @@ export class Election {
    * unknown, the next {@link read} shows it. Also rejects with a {@link KeyLayoutError}.
    */
   async takeOver(
-    { stored, tokenFloor }: ClusterState,
+    { stored, tokenFloor }: {
+      stored: { head: Head; bytes: Uint8Array | undefined } | undefined;
+      tokenFloor: number;
+    },
     active: ActiveDaemon,
     wallMs: number,
   ): Promise<StoredHead | undefined> {

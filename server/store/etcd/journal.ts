@@ -63,6 +63,8 @@ export interface EtcdJournalOptions {
 export interface JournalHost {
   /** Appends all pending changes. */
   commit(): void;
+  /** Counts a transaction in the metrics. */
+  record?(outcome: "ok" | "failed", seconds: number): void;
   readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
 }
 
@@ -307,11 +309,13 @@ export class EtcdJournal implements JournalSink {
     try {
       const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
       this.#confirmedMs = sentMs;
+      this.host?.record?.("ok", (clock.now() - sentMs) / 1_000);
       // Follow a slow etcd's latency, and forget it gradually, because reads are faster than writes.
       this.#timeoutMs = Math.max(TIMEOUT_MS_MIN, 4 * (clock.now() - sentMs), 0.9 * this.#timeoutMs);
       return outcome;
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
+      this.host?.record?.("failed", (clock.now() - sentMs) / 1_000);
       if (error.reason === "no-space") return "no-space";
       if (this.#end) return "failed";
       log.warn("etcd.call_failed", { error: error.message });

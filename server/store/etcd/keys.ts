@@ -14,6 +14,8 @@ import { Buffer } from "node:buffer";
 import { deflateRawSync, inflateRawSync } from "node:zlib";
 import { decodeLines, encodeLine, JournalDamagedError } from "../journal/codec.ts";
 
+/** The random bytes in a term id. */
+export const TERM_BYTES = 9;
 /** Smaller chunks take longer to compress than to send. */
 const COMPRESSED_BYTES_MIN = 2_048;
 /** Starts a compressed chunk. It cannot occur in UTF-8. */

@@ -10,10 +10,10 @@ import { randomString } from "../../runtime/random_string.ts";
 import { decodeLines, JournalDamagedError } from "../journal/codec.ts";
 import type { JournalRecord } from "../journal/records.ts";
 import { Replay } from "../journal/replay.ts";
-import { type EtcdCalls, EtcdFault, get, put } from "./calls.ts";
-import { Election } from "./election.ts";
+import { type Entry, type EtcdCalls, EtcdFault, get, put } from "./calls.ts";
+import { Election, type StoredHead } from "./election.ts";
 import { EtcdJournal } from "./journal.ts";
-import { decodeChunk, decodeValue, encodeValue, type Head, type Keys } from "./keys.ts";
+import { decodeChunk, decodeValue, encodeValue, type Head, type Keys, TERM_BYTES } from "./keys.ts";
 
 const REPAIR_TIMEOUT_MS = 10_000;
 
@@ -29,66 +29,98 @@ export async function raiseEtcdTokens(calls: EtcdCalls, keys: Keys, token: numbe
  * the journal is not damaged. Rejects with an EtcdFault.
  */
 export async function repairEtcd(calls: EtcdCalls, keys: Keys, clock: Clock): Promise<boolean> {
-  const election = new Election(calls, keys);
-  if (!await isDamaged(election, keys)) return false;
-  const { replay, salvaged } = await salvage(calls, keys, election, clock);
-  const name = "distrilock repair";
-  const active = { term: randomString(12), name, host: "", port: 0, key: "" };
-  for (;;) {
-    const { found: [stored, floor] } = await calls.transact({
-      when: [],
-      then: [get(keys.head), get(keys.floor)],
-      otherwise: [],
-    });
-    if (floor && !decodeValue(floor.value)) {
+  const repair = new Repair(calls, keys, clock);
+  if (!await repair.isNeeded()) return false;
+  await repair.run();
+  return true;
+}
+
+class Repair {
+  readonly #calls: EtcdCalls;
+  readonly #keys: Keys;
+  readonly #clock: Clock;
+  readonly #election: Election;
+
+  constructor(calls: EtcdCalls, keys: Keys, clock: Clock) {
+    this.#calls = calls;
+    this.#keys = keys;
+    this.#clock = clock;
+    this.#election = new Election(calls, keys);
+  }
+
+  async isNeeded(): Promise<boolean> {
+    try {
+      const { stored } = await this.#election.read();
+      // Chunks without a head are damage too.
+      if (!stored) return (await this.#readChunks(undefined)).length > 0;
+      await this.#election.replay(stored);
+      return false;
+    } catch (error) {
+      if (error instanceof JournalDamagedError) return true;
+      throw error;
+    }
+  }
+
+  async run(): Promise<void> {
+    const [calls, keys, clock] = [this.#calls, this.#keys, this.#clock];
+    const floor = await this.#read(keys.floor);
+    if (floor && !decodeValue(floor)) {
       await calls.transact({ when: [], then: [{ do: "delete", key: keys.floor }], otherwise: [] });
     }
-    const head = { ...salvaged, ...stored && decodeValue<Head>(stored.value) };
-    const won = await election.takeOver(
-      { stored: { head, bytes: stored?.value!, revision: 0 }, active: undefined, tokenFloor: 0 },
-      active,
-      clock.wallMs(),
-    );
-    // A daemon that has found the damage keeps writing its heartbeats.
-    if (!won) continue;
+    const stored = await this.#read(keys.head);
+    const chunks = await this.#readChunks(stored && decodeValue<Head>(stored));
+    const replay = replayIntactLines(chunks);
+    const won = await this.#takeOver(this.#reconstructHead(chunks, replay));
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
     const journal = new EtcdJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
     journal.replace([...replay.records()]);
-    if (await journal.release() === "released") return true;
+    if (await journal.release() === "released") return;
     throw new EtcdFault("the repair was interrupted, so run it again", { ambiguous: true, reason: "failed" });
   }
-}
 
-async function isDamaged(election: Election, keys: Keys): Promise<boolean> {
-  try {
-    const { stored } = await election.read();
-    if (stored) await election.replay(stored);
-    else if (!(await election.pages(0, Number.MAX_SAFE_INTEGER, 0).next()).value?.[0]) return false;
-    else throw keys.damaged("its head is missing");
-    return false;
-  } catch (error) {
-    if (error instanceof JournalDamagedError) return true;
-    throw error;
+  /** Wins a term. `fallback` stands in for a head that is missing or damaged. */
+  async #takeOver(fallback: Head): Promise<StoredHead> {
+    const active = { term: randomString(TERM_BYTES), name: "distrilock repair", host: "", port: 0, key: "" };
+    // This may take several attempts, because a daemon that has found the damage keeps writing heartbeats.
+    for (;;) {
+      const bytes = await this.#read(this.#keys.head);
+      const head = (bytes && decodeValue<Head>(bytes)) ?? fallback;
+      const state = { stored: { head, bytes }, tokenFloor: 0 };
+      const won = await this.#election.takeOver(state, active, this.#clock.wallMs());
+      if (won) return won;
+    }
+  }
+
+  /** Returns the lowest token counter and time that the surviving locks prove. */
+  #reconstructHead(chunks: readonly Entry[], replay: Replay): Head {
+    let [token, atMs] = [0, 0];
+    for (const { saved: { places, sinceMs } } of replay.requests()) {
+      token = Math.max(token, ...places.map((place) => place.token));
+      atMs = Math.max(atMs, sinceMs);
+    }
+    const last = chunks.at(-1);
+    const end = last ? this.#keys.numberOf(last.key) + 1 : 0;
+    return { term: "", sequence: 0, first: 0, end, token, atMs: atMs || this.#clock.wallMs() };
+  }
+
+  async #read(key: string): Promise<Uint8Array | undefined> {
+    const { found: [entry] } = await this.#calls.transact({ when: [], then: [get(key)], otherwise: [] });
+    return entry?.value;
+  }
+
+  /** Reads the committed chunks or, without a head, all of them. */
+  async #readChunks(head: Head | undefined): Promise<Entry[]> {
+    const pages = this.#election.pages(head?.first ?? 0, head?.end ?? Number.MAX_SAFE_INTEGER, 0);
+    return (await Array.fromAsync(pages)).flat();
   }
 }
 
-/** Replays the intact lines, and reconstructs the head in case that is damaged too. */
-async function salvage(calls: EtcdCalls, keys: Keys, election: Election, clock: Clock) {
-  const { found: [stored] } = await calls.transact({ when: [], then: [get(keys.head)], otherwise: [] });
-  const { first = 0, end = Number.MAX_SAFE_INTEGER } = (stored && decodeValue<Head>(stored.value)) ?? {};
-  const chunks = (await Array.fromAsync(election.pages(first, end, 0))).flat();
+function replayIntactLines(chunks: readonly Entry[]): Replay {
   const replay = new Replay();
-  for (const { records = [] } of decodeLines(Buffer.concat(chunks.map(({ value }) => decodeChunk(value))))) {
+  const bytes = Buffer.concat(chunks.map(({ value }) => decodeChunk(value)));
+  for (const { records = [] } of decodeLines(bytes)) {
     for (const record of records) replay.apply(record as JournalRecord);
   }
   replay.reconcile();
-  let [token, atMs] = [0, 0];
-  for (const { saved: { places, sinceMs } } of replay.requests()) {
-    token = Math.max(token, ...places.map((place) => place.token));
-    atMs = Math.max(atMs, sinceMs);
-  }
-  const last = chunks.at(-1);
-  const range = { first: 0, end: last ? keys.numberOf(last.key) + 1 : 0 };
-  const salvaged: Head = { term: "", sequence: 0, ...range, token, atMs: atMs || clock.wallMs() };
-  return { replay, salvaged };
+  return replay;
 }
