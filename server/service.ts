@@ -32,7 +32,7 @@ import { Connections } from "./net/connections.ts";
 import { HttpServer } from "./net/http.ts";
 import { connectInProcess } from "./net/in_process.ts";
 import type { DaemonAddresses } from "./net/ports.ts";
-import type { Socket } from "./net/socket.ts";
+import { closeQuietly, type Socket } from "./net/socket.ts";
 import { TcpConnection } from "./net/tcp.ts";
 import type { Audit } from "./observe/audit.ts";
 import { LockCounters, StoreCounters } from "./observe/counters.ts";
@@ -244,7 +244,7 @@ export class Service {
 
   /** Serves a client until its connection is closed. Never rejects. */
   async serve(kind: "tcp" | "http", socket: Socket): Promise<void> {
-    if (this.#isClosing || (kind === "http" && !this.#http)) return socket.close();
+    if (this.#isClosing || (kind === "http" && !this.#http)) return closeQuietly(socket);
     if (kind === "http") return await this.#http!.serve(socket);
     const httpPort = this.#context.addresses()?.http?.port;
     await new TcpConnection(socket, { connections: this.connections, protocols: this.#protocols, httpPort })

@@ -141,7 +141,7 @@ const RUN_OPTIONS: readonly OptionSpec[] = [
     name: "grace",
     value: "TIME",
     help:
-      "How long the server keeps the lock after a disconnect; 0 releases it immediately (default 30s, up to 10m for once; raised to cover --at-least and 4 times --kill-after)",
+      "How long the server keeps the lock after a disconnect; 0 releases it immediately (default 30s, up to 10m for once; raised to cover 4 times --kill-after)",
   },
   {
     name: "ttl",

@@ -360,7 +360,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
           return this.#refuse(
             id,
             "SESSION_GONE",
-            `Session "${request.session}" was not found on this server.`,
+            `Session "${request.session}" was not found.`,
           );
         }
         // Respond first, because a client that kicks its own session closes this connection.

@@ -18,6 +18,10 @@ import { checkCluster } from "../store/doctor/etcd.ts";
 import { checkDirectory, checkLedger, type SecondProcessResult } from "../store/doctor/directory.ts";
 import { type Finding, formatReport, worstOf } from "../store/doctor/finding.ts";
 import { checkStandalone } from "../store/doctor/standalone.ts";
+import { EtcdFault } from "../store/etcd/calls.ts";
+import { Keys } from "../store/etcd/keys.ts";
+import { isEtcdDamaged } from "../store/etcd/repair.ts";
+import { damagedFiles } from "./repair.ts";
 
 /**
  * Runs `doctor`. Resolves to the text to print, and the exit code.
@@ -32,7 +36,9 @@ export async function runDoctor(
   const args = new ParsedArgs(argv, { name: "doctor", operands: "", options });
   const config = configOf(args, env, Deno.readTextFileSync);
   const { etcd, directory } = config;
-  const findings = etcd ? await examineEtcd(config) : examine(config);
+  const findings = etcd
+    ? await examineEtcd(config)
+    : [...examine(config), ...await checkJournal(() => damagedFiles(directory).length > 0)];
   const verdict = worstOf(findings);
   const report = { ...(etcd ? { etcd } : { directory }), verdict, findings };
   return {
@@ -46,10 +52,25 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   const { openCluster } = await import("../store/etcd/connect.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
-    return await checkCluster(calls, config.etcdPrefix);
+    const found = await checkCluster(calls, config.etcdPrefix);
+    if (worstOf(found) === "fail") return found;
+    const keys = new Keys(config.etcdPrefix);
+    return [...found, ...await checkJournal(() => isEtcdDamaged(calls, keys, SYSTEM_CLOCK))];
   } finally {
     calls.close();
   }
+}
+
+/** Returns a finding only if the journal is damaged. The other checks report a store that cannot be read. */
+async function checkJournal(isDamaged: () => boolean | Promise<boolean>): Promise<Finding[]> {
+  try {
+    if (!await isDamaged()) return [];
+  } catch (error) {
+    if (error instanceof EtcdFault || isSystemError(error)) return [];
+    throw error;
+  }
+  const text = "the journal is damaged, so the next server to read it will grant no locks";
+  return [{ check: "journal", verdict: "fail", text, advice: 'see "distrilock repair --help"' }];
 }
 
 /** Checks a lock directory, creating it temporarily if it does not exist. */

@@ -3,12 +3,12 @@
  *
  * @module
  */
+import { basename } from "node:path";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { JOURNAL_NAME } from "../store/directory/journal.ts";
 import { LedgerError } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
-import { withEtcd } from "../store/etcd/connect.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
 import { decodeLines } from "../store/journal/codec.ts";
 import { ifExists, RecordFile } from "../store/standalone/files.ts";
@@ -16,39 +16,42 @@ import { replayFile, type StandaloneRecord } from "../store/standalone/journal.t
 import { ownDirectory, pathOf } from "../store/standalone/owner.ts";
 
 const INTACT = "The journal is not damaged. Nothing was changed.\n";
-const SALVAGED =
-  "Locks and values that were recorded only in its damaged parts are lost, so such a lock can be " +
-  "granted again. Fencing tokens keep rising.";
+
+function describeSalvage(what: string, kept: number): string {
+  return `Rewrote ${what}, which now has ${kept} locks and waiters. Locks and values that were recorded only ` +
+    "in its damaged parts are lost, so such a lock can be granted again. Fencing tokens keep rising.";
+}
 
 /** Resolves to the text to print. Rejects with a LedgerError, an EtcdFault or an OS error. */
 export async function runRepair(config: Config): Promise<string> {
   if (config.etcd) {
-    const wasDamaged = await withEtcd(config, (calls, keys) => repairEtcd(calls, keys, SYSTEM_CLOCK));
-    return wasDamaged ? `Rewrote the journal in etcd. ${SALVAGED}\n` : INTACT;
+    // Loading gRPC takes longer than a whole directory check by `doctor`.
+    const { withEtcd } = await import("../store/etcd/connect.ts");
+    const kept = await withEtcd(config, (calls, keys) => repairEtcd(calls, keys, SYSTEM_CLOCK));
+    return kept === undefined ? INTACT : `${describeSalvage("the journal in etcd", kept)}\n`;
   }
   const { directory } = config;
-  const own = `${directory}/${PRIVATE_DIRECTORY}`;
-  const files = ifExists(() => [...Deno.readDirSync(own)]);
-  if (!files) {
+  if (!ifExists(() => Deno.statSync(`${directory}/${PRIVATE_DIRECTORY}`))) {
     throw new LedgerError(`Cannot repair ${directory}: it is not a lock directory. Check --directory.`);
   }
-  const lines: string[] = [];
-  for (
-    const path of files.filter(({ name }) => JOURNAL_NAME.test(name)).map(({ name }) => `${own}/${name}`)
-  ) {
-    if (!isDamaged(path)) continue;
-    // Without their journal, the grace marks in the lock files protect all locks of that daemon.
-    Deno.removeSync(path);
-    lines.push(
-      `Deleted ${path}. Its locks cannot be renewed, and stay reserved for one grace period or TTL.`,
-    );
-  }
-  for (const path of [pathOf(directory, "sessions"), pathOf(directory, "values")].filter(isDamaged)) {
+  const lines = damagedFiles(directory).map((path) => {
+    if (JOURNAL_NAME.test(basename(path))) {
+      // Without their journal, the grace marks in the lock files protect all locks of that daemon.
+      Deno.removeSync(path);
+      return `Deleted ${path}. Its locks cannot be renewed, and stay reserved for one grace period or TTL.`;
+    }
     using _owner = ownDirectory(directory);
-    salvage(path);
-    lines.push(`Rewrote ${path}. ${SALVAGED}`);
-  }
+    return describeSalvage(path, salvage(path));
+  });
   return lines.length > 0 ? `${lines.join("\n")}\n` : INTACT;
+}
+
+/** Returns the paths of a directory's journal files that have a damaged line. Throws an OS error. */
+export function damagedFiles(directory: string): string[] {
+  const own = `${directory}/${PRIVATE_DIRECTORY}`;
+  const names = ifExists(() => [...Deno.readDirSync(own)].map(({ name }) => name)) ?? [];
+  const journals = names.filter((name) => JOURNAL_NAME.test(name)).map((name) => `${own}/${name}`);
+  return [...journals, pathOf(directory, "sessions"), pathOf(directory, "values")].filter(isDamaged);
 }
 
 function isDamaged(path: string): boolean {
@@ -57,8 +60,11 @@ function isDamaged(path: string): boolean {
   );
 }
 
-/** Replaces a file of the standalone store by the state in its intact lines. */
-function salvage(path: string): void {
+/**
+ * Replaces a file of the standalone store by the state in its intact lines, and returns the number of
+ * requests.
+ */
+function salvage(path: string): number {
   const { uid, gid } = Deno.statSync(path);
   using file = new RecordFile<StandaloneRecord>(path);
   const { replay, last } = replayFile(file.recover(() => {}));
@@ -67,4 +73,5 @@ function salvage(path: string): void {
   file.finishCompaction();
   // The command may run as root, and the daemon must still be able to open the file.
   if (uid !== null) Deno.chownSync(path, uid, gid);
+  return [...replay.requests()].length;
 }

@@ -240,7 +240,10 @@ export abstract class FramedConnection implements Connection, Channel {
   #dispatch(frames: readonly string[], first: number): number {
     const { connections, handler, inputFault } = this;
     let next = first;
-    if (this.#gate?.isClosed && frames.length > 0) this.abort(this.#gate.fault);
+    const gate = this.#gate;
+    if (frames.length > 0 && (handler.isHandshakeDone ? gate?.isClosed : gate?.isStalled)) {
+      this.abort(gate!.fault);
+    }
     while (next < frames.length && this.isOpen && !this.#isOutboxFull && !handler.backlog) {
       if (next > first && next % FRAMES_PER_BUDGET_CHECK === 0 && !connections.scheduler.hasTime) break;
       handler.receive(frames[next++]!);

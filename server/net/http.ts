@@ -45,6 +45,7 @@ const WEBSOCKET_PATHS: ReadonlyMap<string, "native" | "legacy"> = new Map([
 /** Health checks and requests about held locks, which are served even at the connection limit [H-23]. */
 const EXEMPT_PATHS = /^\/(?:livez$|readyz$|metrics$|releaselock$|releaseLock\/|v1\/locks\/)/;
 
+const WEB_UI_PATHS = /^\/(?:$|web\/)/;
 /** What each daemon of a cluster reports about itself. */
 export const LOCAL_PATHS = /^\/(?:livez|readyz|metrics)$/;
 
@@ -229,7 +230,7 @@ export class HttpServer {
     });
     this.#executing.delete(request);
     const { outputGate } = connections;
-    if (outputGate && !LOCAL_PATHS.test(request.path)) {
+    if (outputGate && !isUngated(request.path)) {
       answer = await this.#confirm(outputGate, request, answer);
     }
     relay.onHangUp = undefined;
@@ -259,7 +260,7 @@ export class HttpServer {
   #route(request: HttpRequest, relay: Relay): HttpResponse | Promise<HttpResponse> {
     const { connections: { admission, outputGate }, answer } = this.#options;
     const { method, path } = request;
-    if (outputGate?.isClosed && !LOCAL_PATHS.test(path)) return problemResponse(outputGate.fault);
+    if (outputGate?.isClosed && !isUngated(path)) return problemResponse(outputGate.fault);
     if (WEBSOCKET_PATHS.has(path)) {
       const error = { code: "BAD_REQUEST", message: `${path} requires a WebSocket client.` } as const;
       return problemResponse(error, { status: 426, headers: { upgrade: "websocket" } });
@@ -315,6 +316,11 @@ export class HttpServer {
     admission.deactivate(relay);
     relay.setTimeout(relay.hasSentLastResponse ? CLOSE_TIMEOUT_MS : limits.requestTimeoutMs);
   }
+}
+
+/** Whether a response says nothing about locks, and so is available during an outage. */
+function isUngated(path: string): boolean {
+  return LOCAL_PATHS.test(path) || WEB_UI_PATHS.test(path);
 }
 
 /** Estimates the size of a request line and its headers on the wire. */

@@ -11,7 +11,7 @@ import { GobDecoder, GobEncoder, isGob } from "../api/compat/original.ts";
 import { CLOSE, type ProtocolHandler, type Protocols } from "../api/protocol_handler.ts";
 import type { Connections } from "./connections.ts";
 import { FramedConnection } from "./framed_connection.ts";
-import { READ_BYTES, type Socket, writeAll } from "./socket.ts";
+import { closeQuietly, READ_BYTES, type Socket, writeAll } from "./socket.ts";
 import { detectProtocol, wrongPortResponse } from "./wrong_port.ts";
 
 const OPENING_BRACE = 0x7b;
@@ -79,7 +79,7 @@ export class TcpConnection extends FramedConnection {
   }
 
   protected closeSocket(): void {
-    this.#socket.close();
+    closeQuietly(this.#socket);
   }
 
   /** Rejects a client that has connected to the wrong port. */

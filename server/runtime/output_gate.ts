@@ -59,6 +59,11 @@ export class OutputGate {
     return this.#isClosed;
   }
 
+  /** Whether output is known to be stuck, so that a new client had better try another daemon. */
+  get isStalled(): boolean {
+    return this.#isClosed || this.#options.outage() !== undefined;
+  }
+
   /** The error that replaces an output. */
   get fault(): Fault {
     const outage = this.#options.outage() ?? "etcd is not responding.";

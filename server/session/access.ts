@@ -51,6 +51,8 @@ export interface Gate {
   readonly nextExpiryWallMs: number;
   /** Authenticates an access key, or an anonymous client if there is none. `peer` is the client's address. */
   authenticate(accessKey: string | undefined, peer?: string): Access | Unauthenticated;
+  /** Whether the subject has a valid access key. */
+  knows(subject: string): boolean;
 }
 
 /** Grants every permission. Used in embedded mode and when no access keys file is configured. */
@@ -62,15 +64,29 @@ export const OPEN_ACCESS: Access = Object.freeze({
   allowsUnderPrefix: () => true,
 });
 
-/** Identifies the owner of a restored session, which may do nothing until its client has authenticated. */
-export function accessOfRestored(subject: string, account: string): Access {
-  return { subject, account, ended: undefined, allows: () => false, allowsUnderPrefix: () => false };
+export const KEY_REVOKED = "the access key was revoked or has expired";
+
+/**
+ * Identifies the owner of a restored session, which may do nothing until its client has authenticated. Its
+ * key is unknown, so the access ends with the subject's last key.
+ */
+export function accessOfRestored(gate: Gate, subject: string, account: string): Access {
+  return {
+    subject,
+    account,
+    get ended() {
+      return gate.knows(subject) ? undefined : KEY_REVOKED;
+    },
+    allows: () => false,
+    allowsUnderPrefix: () => false,
+  };
 }
 
 /** Admits all clients, and ignores access keys. */
 export const OPEN_GATE: Gate = Object.freeze({
   allowsAnonymous: true,
   nextExpiryWallMs: Infinity,
+  knows: () => true,
   authenticate: (_accessKey: string | undefined, peer?: string) =>
     peer === undefined ? OPEN_ACCESS : { ...OPEN_ACCESS, account: peer },
 });

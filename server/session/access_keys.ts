@@ -14,7 +14,14 @@ import { isAccessKeyText } from "../../client/protocol/text.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { isSubtreeName } from "../lock/paths.ts";
-import { type Access, type Gate, type Permission, PERMISSIONS, type Unauthenticated } from "./access.ts";
+import {
+  type Access,
+  type Gate,
+  KEY_REVOKED,
+  type Permission,
+  PERMISSIONS,
+  type Unauthenticated,
+} from "./access.ts";
 
 /** The map key of the entry for anonymous clients. */
 const ANONYMOUS_KEY = "";
@@ -74,6 +81,10 @@ export class AccessKeyGate implements Gate {
     return Math.min(...ends);
   }
 
+  knows(subject: string): boolean {
+    return (this.#lastWallMs.get(subject) ?? 0) > this.#clock.wallMs();
+  }
+
   authenticate(accessKey: string | undefined, peer?: string): Access | Unauthenticated {
     // A short key is probably a guessable password, so reject it even if its digest is in the file.
     const isPlausible = accessKey === undefined || accessKey.length >= ACCESS_KEY_BYTES_MIN;
@@ -102,15 +113,15 @@ export class AccessKeyGate implements Gate {
       const entry = this.#find(key);
       return entry?.subject === owner.subject ? entry.rules : undefined;
     };
-    const isValid = (subject: string) => (this.#lastWallMs.get(subject) ?? 0) > this.#clock.wallMs();
+    const hasKey = () => this.knows(owner.subject);
     return {
       ...owner,
       keyId: `${owner.subject} ${key}`,
       get ended() {
-        return rules() ? undefined : "the access key was revoked or has expired";
+        return rules() ? undefined : KEY_REVOKED;
       },
       get isReplaced() {
-        return !rules() && isValid(owner.subject);
+        return !rules() && hasKey();
       },
       allows: (right, name) => allows(rules() ?? [], right, name),
       allowsUnderPrefix: (right, prefix) => allowsUnderPrefix(rules() ?? [], right, prefix),

@@ -14,7 +14,6 @@ import type { Clock } from "../runtime/clock.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
-import { deferred, getOrCreate } from "../runtime/portable.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
 import type { Acquire, Convert, Effect, RestoredSession, SessionId, Store } from "../store/store.ts";
@@ -97,8 +96,11 @@ export class Session implements Timed {
   stage: SessionStage = "open";
   /** The reason, if the daemon terminated the session. */
   endReason: string | undefined = undefined;
-  /** Set while a `releaseAll` is in progress. */
-  releasing: ReleaseAllBarrier | undefined;
+  /**
+   * Set during a `releaseAll`: the grants so far, and later effects on those locks. They are delivered after
+   * its response, on which the client treats every lock that it knows about as released.
+   */
+  deferredEffects: Effect[] | undefined;
   /** The ids of pending conversions whose wait was reduced to 0 because of a drain. */
   triedConverts: Set<number> | undefined;
   /** The client's permissions. */
@@ -152,6 +154,8 @@ export class Session implements Timed {
 
   /** Releases a lock whose grant will never reach the client. Produces no response. */
   withdraw(lock: number): void {
+    // No minimum hold applies, or a job would run on no host.
+    this.terms.delete(lock);
     this.#cancel(INTERNAL_REQUEST_ID, lock, this.#sessions.beginCommand());
     this.#sessions.endCommand();
   }
@@ -312,11 +316,9 @@ export class Session implements Timed {
   /** Releases all locks. Waiting requests keep waiting. */
   #releaseAll(request: number, now: number): void {
     const { store, kept } = this.#sessions;
-    const releasing = this.releasing ??= new ReleaseAllBarrier();
     // A retry releases nothing. The client may have received the first response, and may rely on locks that
     // were granted since.
     if (request <= this.lastReleaseAll) {
-      releasing.add(request, { isCopy: true });
       return store.releaseAll(this.id, request, now, { isRetained: () => true });
     }
     this.lastReleaseAll = request;
@@ -329,7 +331,7 @@ export class Session implements Timed {
     // Cancelling a kept lock's conversion may grant one of the session's own waits. That new lock is not
     // released, and its grant is delivered after the response.
     const waiting = new Set(locks.length > 0 ? store.holdingsOf(this.id).waiting : []);
-    releasing.add(request);
+    this.deferredEffects = [];
     const keptNow = locks.filter((lock) => this.#keep(lock, now));
     for (const lock of keptNow) {
       store.release({ session: this.id, request: INTERNAL_REQUEST_ID, lock, isKept: true }, now);
@@ -370,7 +372,7 @@ export class Session implements Timed {
 
   /** Backpressure: a promise to await before reading more commands. See `Store.backlogOf`. */
   get backlog(): Promise<void> | undefined {
-    return this.#sessions.store.backlogOf(this.id) ?? this.releasing?.backlog;
+    return this.#sessions.store.backlogOf(this.id);
   }
 
   /**
@@ -412,66 +414,6 @@ export class Session implements Timed {
 
   #refuse(request: number, refusal: Fault): void {
     this.#sessions.deliver({ type: "refused", session: this.id, request, ...refusal });
-  }
-}
-
-/** Reading from the client pauses once this many effects are buffered, not counting the grants. */
-export const BUFFERED_EFFECTS_MAX = 100;
-
-/**
- * Buffers the grants that occur while a `releaseAll` is pending, and delivers them after its response. On
- * that response, the client treats every lock that it knows about as released.
- */
-export class ReleaseAllBarrier {
-  /** For each pending `releaseAll`, the locks in {@link #buffered} that it releases. */
-  readonly #requests = new Map<number, readonly number[]>();
-  /** By lock id, the buffered grant and all later effects for that lock. */
-  readonly #buffered = new Map<number, Effect[]>();
-  #count = 0;
-  readonly #ended = deferred();
-
-  get isComplete(): boolean {
-    return this.#requests.size === 0;
-  }
-
-  /** Backpressure. Without it, a client could grow the buffer forever by overlapping `releaseAll` calls. */
-  get backlog(): Promise<void> | undefined {
-    return this.#count >= BUFFERED_EFFECTS_MAX ? this.#ended.promise : undefined;
-  }
-
-  add(request: number, { isCopy: isRetry = false } = {}): void {
-    if (isRetry) return void getOrCreate(this.#requests, request, () => []);
-    const locks = [...this.#buffered.keys()].filter((lock) => lock < request);
-    this.#requests.set(request, locks);
-    this.#count += locks.length;
-  }
-
-  /** Accepts the session's next effect and returns the effects that can be delivered now. */
-  pass(effect: Effect): Effect[] {
-    const buffered = this.#buffered;
-    const lock = effect.type === "granted" ? effect.request : "lock" in effect ? effect.lock : undefined;
-    const sinceGrant = lock === undefined ? undefined : buffered.get(lock);
-    if (sinceGrant || effect.type === "granted") {
-      // Keep only the latest yield notice.
-      if (effect.type === "yield" && sinceGrant?.at(-1)?.type === "yield") sinceGrant.pop();
-      else if (sinceGrant) this.#count += effect.type === "granted" ? effect.fenced.length : 1;
-      if (sinceGrant) sinceGrant.push(effect);
-      else buffered.set(lock!, [effect]);
-      return [];
-    }
-    if (!("request" in effect)) return [effect];
-    // If this response releases a buffered lock, deliver the grant first. In the opposite order, the client
-    // would believe that it holds the lock.
-    const ended = effect.type === "cancelled" ? [effect.target] : this.#requests.get(effect.request) ?? [];
-    const before = ended.flatMap((lock) => buffered.get(lock) ?? []);
-    for (const lock of ended) buffered.delete(lock);
-    this.#requests.delete(effect.request);
-    return [...before, effect, ...this.isComplete ? [...buffered.values()].flat() : []];
-  }
-
-  /** Lifts the backpressure. */
-  end(): void {
-    this.#ended.resolve();
   }
 }
 

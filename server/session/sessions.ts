@@ -361,7 +361,7 @@ export class Sessions {
         ...state,
         id,
         secret: digest === undefined ? undefined : new Secret({ digest }),
-        access: accessOfRestored(subject, account),
+        access: accessOfRestored(this.gate, subject, account),
         listener: NO_LISTENER,
         transport: countsTtl ? "http" : "tcp",
       }, this);
@@ -431,12 +431,12 @@ export class Sessions {
       if (session.graceMs > 0) this.#remember(session, effect);
     }
     if (effect.type === "granted") this.#recordTerms(session, effect.request, effect);
-    const { releasing } = session;
-    if (!releasing) return this.#send(session, effect);
-    for (const each of releasing.pass(effect)) this.#send(session, each);
-    if (!releasing.isComplete) return;
-    session.releasing = undefined;
-    releasing.end();
+    const { deferredEffects } = session;
+    if (deferredEffects && mustFollow(deferredEffects, effect)) return void deferredEffects.push(effect);
+    this.#send(session, effect);
+    if (!deferredEffects || effect.type !== "released-all") return;
+    session.deferredEffects = undefined;
+    for (const each of deferredEffects) this.#send(session, each);
   };
 
   #send(session: Session, effect: Effect): void {
@@ -724,8 +724,6 @@ export class Sessions {
     this.#cancelGracePeriod(session);
     session.stage = "ended";
     session.listener = undefined;
-    session.releasing?.end();
-    session.releasing = undefined;
     this.observer?.onSessionEnd(session.id, this.clock.now(), isResumable);
     return true;
   }
@@ -1000,4 +998,10 @@ export function adoptSession(
     },
   );
   return true;
+}
+
+/** Whether an effect is a grant, or concerns a lock whose grant has been deferred. */
+function mustFollow(deferred: readonly Effect[], effect: Effect): boolean {
+  return effect.type === "granted" ||
+    ("lock" in effect && deferred.some((each) => each.type === "granted" && each.request === effect.lock));
 }

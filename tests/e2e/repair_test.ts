@@ -36,6 +36,8 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
     match(refused.errors, /is damaged: bad checksum .* Run "distrilock repair"/);
     await rejects(startDaemonProcess(path, flags), /ended before it was ready/, "a restart does not hide it");
 
+    match((await run("doctor", ...flags)).output, /fail +journal +the journal is damaged/);
+
     equal((await run("repair")).code, 0);
     await using after = await startDaemonProcess(path, flags);
     const locked = [];

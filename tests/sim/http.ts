@@ -6,14 +6,14 @@
  */
 import { Buffer } from "node:buffer";
 import { closeQuietly, type Socket, writeAll } from "../../server/net/socket.ts";
+import type { RestBody } from "../support/rest_peer.ts";
 import type { World } from "./world.ts";
 
 export const HTTP_PORT = 13124;
 
 export interface HttpResult {
   readonly status: number;
-  // deno-lint-ignore no-explicit-any -- any JSON
-  readonly body: any;
+  readonly body: RestBody;
   /** The true time at which the daemon made the response, from which its promises count. */
   readonly sentAtMs: number;
 }

@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { fileURLToPath } from "node:url";
 import { testAccessKey, writeAccessKeys } from "./access_keys.ts";
 import { type Certificates, makeCertificates } from "./certificates.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./daemon.ts";
@@ -100,7 +101,7 @@ export class ClusterLab extends AsyncDisposableStack {
       DISTRILOCK_CA_FILE: ca,
       DISTRILOCK_ACCESS_KEY_FILE: `${this.directory}/app.key`,
       SSL_CERT_FILE: ca,
-      PYTHONPATH: new URL("../../client/python", import.meta.url).pathname,
+      PYTHONPATH: fileURLToPath(new URL("../../client/python", import.meta.url)),
       CHECKPOINT_DISABLE: "1",
     };
     const [program, ...args] = [...DIE_WITH_PARENT, ...argv];

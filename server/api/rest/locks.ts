@@ -198,7 +198,7 @@ export class HttpLocks {
     if (!entry || --entry.responses > 0) return;
     // No client has seen the grant, so a retry may use the idempotency key again.
     entry.wasGranted = false;
-    entry.session.cancel(entry.request);
+    entry.session.withdraw(entry.request);
     this.#forget(entry);
   }
 
@@ -269,17 +269,12 @@ export class HttpLocks {
   async release(lock: HttpLock): Promise<void> {
     const entry = this.#find(lock.id);
     if (entry) entry.releases++;
-    let willBeReleased = true;
     try {
       await lock.session.execute("released", { op: "release", lock: lock.request });
-    } catch (error) {
-      // After a store timeout the release still completes in the background.
-      willBeReleased = error instanceof Refusal && error.error.code === "STORE_UNAVAILABLE";
-      throw error;
     } finally {
       if (entry) entry.releases--;
-      if (entry && willBeReleased) this.#forget(entry);
     }
+    if (entry) this.#forget(entry);
   }
 
   /** Builds the most specific error for an unknown lock id. */
@@ -720,6 +715,11 @@ export class HttpSession implements SessionListener {
   /** Cancels a request, undoing its grant if it was already granted. */
   cancel(target: number): void {
     if (this.#session) void this.execute("cancelled", { op: "cancel", request: target });
+  }
+
+  /** See {@link Session.withdraw}. */
+  withdraw(lock: number): void {
+    this.#context.batch(() => this.#session?.withdraw(lock));
   }
 
   /** See {@link Session.validForMs}. 0 once the session has closed. */

@@ -271,7 +271,10 @@ async function convert(
   if (request.signal.aborted) withdraw();
   request.signal.addEventListener("abort", withdraw);
   try {
-    return json(await converted);
+    const result = await converted;
+    // After an error, the client would assume that the lock is still in its old mode [P-109].
+    request.confirmWithinMs = Infinity;
+    return json(result);
   } catch (error) {
     throw request.signal.reason instanceof Refusal ? request.signal.reason : error;
   } finally {
@@ -365,7 +368,7 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpContext)
       const { session, reason } = readRest("kick", request.bodyFields());
       const administrator = requireAdmin(request, "kick");
       if (!sessions.find(session)) {
-        const message = `Session "${session}" was not found on this server.`;
+        const message = `Session "${session}" was not found.`;
         throw new Refusal({ code: "SESSION_GONE", message });
       }
       batch(() => administrator.kick({ session, reason }));

@@ -35,6 +35,7 @@ export interface ClusterState {
   readonly stored: StoredHead | undefined;
   readonly active: ActiveDaemon | undefined;
   readonly tokenFloor: number;
+  readonly revision: number;
 }
 
 /** Methods reject with an EtcdFault or a JournalDamagedError. */
@@ -50,7 +51,7 @@ export class Election {
   async read(timeoutMs?: number): Promise<ClusterState> {
     const keys = this.#keys;
     const then = [get(keys.head), get(keys.active), get(keys.floor)];
-    const { found: [head, active, floor] } = await this.#calls.transact(
+    const { found: [head, active, floor], revision } = await this.#calls.transact(
       { when: [], then, otherwise: [] },
       timeoutMs,
     );
@@ -59,6 +60,7 @@ export class Election {
       stored: head && { head: this.#decode<Head>(head), bytes: head.value, revision: head.modified },
       active: active && this.#decode<ActiveDaemon>(active),
       tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
+      revision,
     };
   }
 

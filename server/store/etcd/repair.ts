@@ -25,14 +25,18 @@ export async function raiseEtcdTokens(calls: EtcdCalls, keys: Keys, token: numbe
 }
 
 /**
- * Replaces a damaged journal by a snapshot of its intact lines, in a term of its own. Resolves to false if
- * the journal is not damaged. Rejects with an EtcdFault.
+ * Replaces a damaged journal by a snapshot of its intact lines, in a term of its own. Resolves to the number
+ * of locks and waiters that it has kept, or to undefined if the journal is not damaged. Rejects with an
+ * EtcdFault.
  */
-export async function repairEtcd(calls: EtcdCalls, keys: Keys, clock: Clock): Promise<boolean> {
+export async function repairEtcd(calls: EtcdCalls, keys: Keys, clock: Clock): Promise<number | undefined> {
   const repair = new Repair(calls, keys, clock);
-  if (!await repair.isNeeded()) return false;
-  await repair.run();
-  return true;
+  return await repair.isNeeded() ? await repair.run() : undefined;
+}
+
+/** Whether {@link repairEtcd} would change anything. Rejects with an EtcdFault. */
+export function isEtcdDamaged(calls: EtcdCalls, keys: Keys, clock: Clock): Promise<boolean> {
+  return new Repair(calls, keys, clock).isNeeded();
 }
 
 class Repair {
@@ -50,10 +54,10 @@ class Repair {
 
   async isNeeded(): Promise<boolean> {
     try {
-      const { stored } = await this.#election.read();
+      const { stored, revision } = await this.#election.read();
       // Chunks without a head are damage too.
       if (!stored) return (await this.#readChunks(undefined)).length > 0;
-      await this.#election.replay(stored);
+      await this.#election.replay({ ...stored, revision });
       return false;
     } catch (error) {
       if (error instanceof JournalDamagedError) return true;
@@ -61,38 +65,38 @@ class Repair {
     }
   }
 
-  async run(): Promise<void> {
+  async run(): Promise<number> {
     const [calls, keys, clock] = [this.#calls, this.#keys, this.#clock];
     const floor = await this.#read(keys.floor);
     if (floor && !decodeValue(floor)) {
       await calls.transact({ when: [], then: [{ do: "delete", key: keys.floor }], otherwise: [] });
     }
-    const stored = await this.#read(keys.head);
-    const chunks = await this.#readChunks(stored && decodeValue<Head>(stored));
-    const replay = replayIntactLines(chunks);
-    const won = await this.#takeOver(this.#reconstructHead(chunks, replay));
+    const won = await this.#takeOver();
+    // Read only now, because an active daemon that has not noticed the damage commits until it is fenced.
+    const replay = replayIntactLines(await this.#readChunks(won.head));
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
     const journal = new EtcdJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
     journal.replace([...replay.records()]);
-    if (await journal.release() === "released") return;
+    if (await journal.release() === "released") return [...replay.requests()].length;
     throw new EtcdFault("the repair was interrupted, so run it again", { ambiguous: true, reason: "failed" });
   }
 
-  /** Wins a term. `fallback` stands in for a head that is missing or damaged. */
-  async #takeOver(fallback: Head): Promise<StoredHead> {
+  async #takeOver(): Promise<StoredHead> {
     const active = { term: randomString(TERM_BYTES), name: "distrilock repair", host: "", port: 0, key: "" };
     // This may take several attempts, because a daemon that has found the damage keeps writing heartbeats.
     for (;;) {
       const bytes = await this.#read(this.#keys.head);
-      const head = (bytes && decodeValue<Head>(bytes)) ?? fallback;
+      const head = (bytes && decodeValue<Head>(bytes)) ?? await this.#reconstructHead();
       const state = { stored: { head, bytes }, tokenFloor: 0 };
       const won = await this.#election.takeOver(state, active, this.#clock.wallMs());
       if (won) return won;
     }
   }
 
-  /** Returns the lowest token counter and time that the surviving locks prove. */
-  #reconstructHead(chunks: readonly Entry[], replay: Replay): Head {
+  /** Replaces a missing or damaged head, using the lowest token counter and time that the locks prove. */
+  async #reconstructHead(): Promise<Head> {
+    const chunks = await this.#readChunks(undefined);
+    const replay = replayIntactLines(chunks);
     let [token, atMs] = [0, 0];
     for (const { saved: { places, sinceMs } } of replay.requests()) {
       token = Math.max(token, ...places.map((place) => place.token));

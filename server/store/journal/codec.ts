@@ -14,8 +14,8 @@ import { type Entry, isEntry, type SavedRequest } from "./records.ts";
 
 const CHECKSUM_BYTES = 8;
 const NEWLINE = 0x0a;
-/** Bounds the lines of a snapshot, so that neither side builds one huge string. */
-const RECORDS_PER_LINE = 1_000;
+/** Bounds the lines of a snapshot, so that one damaged byte does not cost all of it. */
+const RECORDS_PER_LINE = 32;
 
 /** Stored state fails its checksum or is incomplete, so it may lack locks that are still held. */
 export class JournalDamagedError extends Error {

@@ -164,11 +164,11 @@ export class Recorder {
   }
 
   /** Records a session's status. Returns whether that changes the journal. */
-  update(id: SessionId, { dueMs, ...ids }: SessionStatus): boolean {
+  update(id: SessionId, { dueMs, lastAttempt, lastReleaseAll }: SessionStatus): boolean {
     const session = this.#sessions.get(id);
     if (!session) return false;
     const detachedUntilMs = dueMs === Infinity ? undefined : Math.ceil(this.#epochMs + dueMs);
-    session.saved = { ...session.saved, ...ids, detachedUntilMs };
+    session.saved = { ...session.saved, lastAttempt, lastReleaseAll, detachedUntilMs };
     if (session.isSaved) this.#records.push([id, null, session.saved]);
     return session.isSaved;
   }
@@ -271,7 +271,10 @@ export class Recorder {
 
   /** Copies by marking everything as changed. Whatever is created meanwhile is a change anyway. */
   *#copyAll(): Generator<void> {
-    for (const request of [...this.#options.requests()]) yield this.change(request);
+    for (const request of [...this.#options.requests()]) {
+      // A second tombstone could erase a later request with the same ids, such as a retry by Terraform.
+      if (request.state !== "ended") yield this.change(request);
+    }
     for (const [table, rows] of this.#tables) {
       for (const key of [...rows.keys()]) yield void this.#records.push({ table, key, value: rows.get(key) });
     }
@@ -297,6 +300,8 @@ export class Recorder {
       write();
       this.#options.timers.set(this.#repair, repairMs);
     } catch (error) {
+      // A cluster's journal never fails here, and its responses must not be sent without their records.
+      if (this.#options.recordsAll) throw error;
       this.#failed(error, { isFirst: this.#repair.dueMs === Infinity, repairMs });
     }
   }

@@ -63,7 +63,8 @@ Deno.test("docs/reference/cli.md documents exactly the existing commands, with t
   const written = [...MANUAL.matchAll(/^### distrilock ([\w-]+)$/gm)].map(([, name]) => name);
   deepEqual(
     written.filter((name) =>
-      !["serve", "doctor", "raise-tokens", "access-key", "agents", "claims", "mcp", "guard"].includes(name!)
+      !["serve", "doctor", "raise-tokens", "repair", "access-key", "agents", "claims", "mcp", "guard"]
+        .includes(name!)
     ),
     ALL.map(({ name }) => name),
   );

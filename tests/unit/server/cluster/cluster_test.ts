@@ -20,7 +20,7 @@ import {
 import { eventually, within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/fake_etcd.ts";
 import { connectRaw } from "../../../support/raw_peer.ts";
-import { RestPeer } from "../../../support/rest_peer.ts";
+import { type RestGrant, RestPeer } from "../../../support/rest_peer.ts";
 
 const KEYS = new Keys("distrilock/");
 const LOCK_INFO = { ID: "9db590f1", Operation: "OperationTypeApply", Who: "ana@app3" };
@@ -77,6 +77,7 @@ Deno.test("[I-18] [I-20] a handover keeps every kind of lock, although the next 
   await client.request("kept", { atLeast: "1m" }, () => {});
   await client.request("value", (held) => held.setValue("v"));
   await client.once("job", { schedule: "@yearly" }, () => {});
+  await client.releaseAll();
   const native = await client.acquire("native");
   await old.daemon.drain();
 
@@ -84,6 +85,8 @@ Deno.test("[I-18] [I-20] a handover keeps every kind of lock, although the next 
     equal(await client.tryAcquire(name), null, name);
   }
   ok(await native.verify());
+  const { sessions } = (await rest.request("GET /v1/sessions")).body;
+  ok(sessions.every(({ since }: { since: number }) => Math.abs(since - Date.now()) < 200_000));
   const value = await client.acquire("value");
   deepEqual([value.value, value.token > Math.max(token, native.token)], [{ text: "v", valid: true }, true]);
   equal((await client.once("job", { schedule: "@yearly" }, () => {})).ran, false);
@@ -162,8 +165,8 @@ Deno.test("[P-109] [I-4] [I-17] while etcd stalls, requests fail in time and the
   cluster.etcd.fate = () => "response-lost";
   const sinceMs = performance.now();
   const [{ error }, { status }] = await Promise.all([
-    peer.request({ id: 2, op: "acquire", name: "a", wait: 0 }),
-    standby.rest.request("POST /v1/locks", { body: { name: "b" } }),
+    peer.request({ id: 2, op: "acquire", name: "a", wait: 0, atLeast: 600_000 }),
+    standby.rest.request("POST /v1/locks", { body: { name: "b", atLeast: 20_000 } }),
   ]);
   deepEqual([error.code, status], ["STORE_UNAVAILABLE", 503]);
   ok(performance.now() - sinceMs < 4_000, "the errors do not wait for the daemon to step down");
@@ -221,6 +224,8 @@ Deno.test("a standby reports its own health and metrics, also on a connection th
     );
   });
   equal((await standby.rest.request("GET /livez")).status, 200);
+  equal((await standby.rest.request("GET /")).status, 200, "the web UI loads, and can show the outage");
+  await rejects(connect(standby.url, { connectTimeoutMs: 2_000 }), { code: "STORE_UNAVAILABLE" });
   cluster.etcd.isDown = false;
 });
 
@@ -323,13 +328,13 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
     const intact = await old.rest.acquire({ name: "intact" });
     const { token } = await old.rest.acquire({ name: "damaged" });
     await old.daemon.stop();
-    equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), false);
+    equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), undefined);
     damage(etcd, etcd.keys().find((key) => Buffer.from(etcd.get(key)!.value).includes('"damaged"'))!);
     const { rest } = await cluster.start();
     match(`${(await cluster.logged("store.journal_damaged")).finding}`, /Run "distrilock repair"/);
     const refused = await rest.request("POST /v1/locks", { body: { name: "damaged" } });
     deepEqual([refused.status, /is damaged/.test(refused.body.detail)], [503, true]);
-    equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), true);
+    ok(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK));
     await eventually("the daemon is ready", async () => (await rest.request("GET /readyz")).status === 200);
     ok((await rest.acquire({ name: "new" })).token > token);
     await rest.release(intact);
@@ -342,4 +347,70 @@ Deno.test("[I-2] raise-tokens applies from the next term", async () => {
   await raiseEtcdTokens(cluster.etcd.calls(), KEYS, 2 ** 50);
   await old.daemon.drain();
   equal((await next.rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
+});
+
+Deno.test("[I-21] a repair keeps the locks that the active daemon grants meanwhile", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  const { rest } = await cluster.start();
+  await rest.acquire({ name: "damaged" });
+  etcd.set(etcd.keys("distrilock/log/").at(-1)!, Buffer.from("damaged\n"));
+  const calls = etcd.calls();
+  let late: RestGrant | undefined;
+  const transact: typeof calls.transact = async (transaction) => {
+    // The repair's first conditional transaction is its takeover.
+    if (transaction.when.length > 0) late ??= await rest.acquire({ name: "late" });
+    return await calls.transact(transaction);
+  };
+  await repairEtcd({ ...calls, transact }, KEYS, SYSTEM_CLOCK);
+  await eventually(
+    "the daemon has restored the journal",
+    () => cluster.log.filter(({ event }) => event === "cluster.active")[1],
+  );
+  await rest.release(late!);
+});
+
+Deno.test("[P-84] revoking a key ends its sessions after a takeover too", async () => {
+  await using cluster = new TestCluster();
+  const keys = `${cluster.use(temporaryDirectory()).path}/access-keys`;
+  writeAccessKeys(keys, { eve: "acquire:*", ana: "acquire:*" });
+  const flags = ["--access-keys", keys];
+  const [old, next] = [await cluster.start({ flags }), await cluster.start({ flags })];
+  const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
+  await old.rest.acquire({ name: "stolen" }, as("eve"));
+  const { lock, key } = await old.rest.acquire({ name: "other" }, as("ana"));
+  await old.daemon.drain();
+  await next.rest.acquire({ name: "new" }, as("ana"));
+  writeAccessKeys(keys, { ana: "acquire:*" });
+  await next.daemon.reload();
+  await next.rest.acquire({ name: "stolen" }, as("ana"));
+  equal((await next.rest.request(`DELETE /v1/locks/${lock}`, { ...as("ana"), key })).status, 200);
+});
+
+Deno.test("[P-109] a granted conversion waits for etcd, however long that takes", async () => {
+  await using cluster = new TestCluster();
+  const daemon = await cluster.start();
+  await using peer = await connectRaw(daemon, "tcp");
+  await peer.request({ id: 2, op: "acquire", name: "a" });
+  const { lock, key } = await daemon.rest.acquire({ name: "b" });
+  cluster.etcd.isDown = true;
+  const converted = Promise.all([
+    peer.request({ id: 3, op: "convert", lock: 2, mode: "PR", wait: 0 }),
+    daemon.rest.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } }),
+  ]);
+  await sleep(1_200);
+  cluster.etcd.isDown = false;
+  const [{ mode }, { body }] = await converted;
+  deepEqual([mode, body.mode], ["PR", "PR"]);
+});
+
+Deno.test("a daemon survives more connections than its limit while no daemon is active", async () => {
+  await using cluster = new TestCluster();
+  cluster.etcd.isDown = true;
+  const { tcpPort: port, rest } = await cluster.start({ flags: ["--connections-max", "10"] });
+  for (let count = 0; count < 40; count++) cluster.use(await Deno.connect({ port }));
+  await sleep(1_200);
+  cluster.etcd.isDown = false;
+  await cluster.logged("cluster.active");
+  await rest.acquire({ name: "a" });
 });

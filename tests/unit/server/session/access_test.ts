@@ -351,6 +351,7 @@ Deno.test("[P-84] a session is terminated automatically when its key expires", (
   const ends = { wallMs: Infinity };
   const gate: Gate = {
     allowsAnonymous: false,
+    knows: () => true,
     get nextExpiryWallMs() {
       return ends.wallMs;
     },

@@ -3,7 +3,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
 import { OPEN_ACCESS, OPEN_GATE } from "../../../../server/session/access.ts";
-import { BUFFERED_EFFECTS_MAX, type Command, type Session } from "../../../../server/session/session.ts";
+import { type Command, type Session } from "../../../../server/session/session.ts";
 import { Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
@@ -391,40 +391,6 @@ Deno.test("[I-5] [P-45] a retried releaseAll spares locks granted after the firs
     "verified",
   ]);
 });
-
-for (const end of ["is answered", "ends with its session"]) {
-  Deno.test(`[P-45] [P-60] the effects buffered behind a releaseAll are bounded until it ${end}`, async () => {
-    using bench = new SessionBench();
-    const ear = new RecordingListener();
-    const [session, other] = [bench.open(ear), bench.open(new RecordingListener())];
-    const releaseAll = bench.store.releaseAll.bind(bench.store);
-    bench.store.releaseAll = () => {};
-    session.execute({ id: 1, op: "releaseAll" });
-    acquire(session, 2, { yield: true });
-    for (let id = 1; id <= 5 * BUFFERED_EFFECTS_MAX; id++) {
-      acquire(other, 2 * id, { wait: 10 });
-      bench.pass(10);
-    }
-    for (let id = 1; id < BUFFERED_EFFECTS_MAX; id++) {
-      equal(session.backlog, undefined);
-      session.execute({ id: 2 + id, op: "verify", lock: 2 });
-    }
-    const { backlog } = session;
-    ok(backlog);
-    deepEqual(ear.effectTypes, []);
-    if (end === "is answered") {
-      releaseAll(session.id, 1, bench.nowMs);
-      deepEqual(ear.effectTypes, [
-        "released-all",
-        "granted",
-        "yield",
-        ...Array(BUFFERED_EFFECTS_MAX - 1).fill("verified"),
-      ]);
-    } else session.end();
-    await backlog;
-    equal(session.backlog, undefined);
-  });
-}
 
 function acquire(
   session: Session,

@@ -1,5 +1,6 @@
 // The standalone store's persistence, with a simulated clock.
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
+import { existsSync } from "node:fs";
 import { MODES } from "../../../../client/protocol/modes.ts";
 import { compatible } from "../../../../server/lock/mode.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
@@ -231,6 +232,24 @@ Deno.test("compaction keeps values, held locks and restored locks", async () => 
   const next = await restart(bench);
   for (const session of ["g", "s"]) ok(next.resume(session) && next.holds(1, session));
   deepEqual(valueOf(next, 99, "held"), { text: "kept", valid: true });
+});
+
+Deno.test("[I-1] a snapshot does not erase a lock that reuses the ids of an ended request", async () => {
+  using bench = new StoreBench();
+  const daemon = await restart(bench);
+  const retrying = { session: "terraform", graceMs: GRACE_MS };
+  for (let id = 1; id <= 1_000; id++) daemon.grant(id, "EX", { ...GRACED, name: `${id}` });
+  daemon.wait(1, "EX", { ...retrying, name: "1" });
+  const next = `${pathOf(bench.directory, "sessions")}.new`;
+  for (let id = 1_001; !existsSync(next); id++) {
+    daemon.grant(id, "EX", { ...GRACED, terms: { reason: "x".repeat(1_000_000) } });
+    daemon.release(id, "g");
+  }
+  bench.pass(1);
+  daemon.end("terraform");
+  daemon.grant(1, "EX", { ...retrying, name: "state" });
+  bench.until(() => !existsSync(next), 1_000);
+  equal((await restart(bench)).refusal(1, "EX", { name: "state" }), "BUSY");
 });
 
 Deno.test("[I-2] the ledger stays ahead of the tokens when a block runs out", () => {
