@@ -4,28 +4,30 @@
  *
  * @module
  */
-import "reflect-metadata/lite";
-import { SubjectAlternativeNameExtension, X509CertificateGenerator } from "@peculiar/x509";
-import { KeyObject } from "node:crypto";
+import { generateKeyPairSync } from "node:crypto";
+import forge from "node-forge";
 
-const ALGORITHM = { name: "ECDSA", namedCurve: "P-256", hash: "SHA-256" };
+/** The tag of a DNS name among the subject's alternative names (RFC 5280 section 4.2.1.6). */
+const DNS_NAME = 2;
 
 /** Returns a self-signed certificate and its key as PEM, and the host name that it is valid for. */
-export async function createPeerCertificate(): Promise<
-  { certificate: string; key: string; hostname: string }
-> {
+export function createPeerCertificate(): { certificate: string; key: string; hostname: string } {
   // Deno also trusts the public CAs, none of which may issue a certificate for this domain (RFC 6761).
   const hostname = `${crypto.randomUUID()}.invalid`;
-  const keys = await crypto.subtle.generateKey(ALGORITHM, true, ["sign", "verify"]);
-  const certificate = await X509CertificateGenerator.createSelfSigned({
-    name: `CN=${hostname}`,
-    // The key dies with the process, and a wrong clock must not split the cluster.
-    notBefore: new Date("1971-01-01"),
-    notAfter: new Date("9999-01-01"),
-    signingAlgorithm: ALGORITHM,
-    keys,
-    extensions: [new SubjectAlternativeNameExtension([{ type: "dns", value: hostname }])],
+  const { publicKey, privateKey: key } = generateKeyPairSync("rsa", {
+    modulusLength: 2_048,
+    publicKeyEncoding: { type: "spki", format: "pem" },
+    privateKeyEncoding: { type: "pkcs8", format: "pem" },
   });
-  const key = KeyObject.from(keys.privateKey).export({ type: "pkcs8", format: "pem" });
-  return { certificate: certificate.toString("pem"), key: String(key), hostname };
+  const certificate = forge.pki.createCertificate();
+  certificate.publicKey = forge.pki.publicKeyFromPem(publicKey);
+  certificate.serialNumber = "01";
+  // The key dies with the process, and a wrong clock must not split the cluster.
+  certificate.validity = { notBefore: new Date("1971-01-01"), notAfter: new Date("9999-01-01") };
+  const name = [{ name: "commonName", value: hostname }];
+  certificate.setSubject(name);
+  certificate.setIssuer(name);
+  certificate.setExtensions([{ name: "subjectAltName", altNames: [{ type: DNS_NAME, value: hostname }] }]);
+  certificate.sign(forge.pki.privateKeyFromPem(key), forge.md.sha256.create());
+  return { certificate: forge.pki.certificateToPem(certificate), key, hostname };
 }

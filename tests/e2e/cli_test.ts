@@ -677,7 +677,7 @@ Deno.test("a client command loads no daemon modules", async () => {
 
 Deno.test("serve and doctor load no gRPC for a directory", async () => {
   for (const path of ["cli/serve.ts", "cli/doctor.ts"]) {
-    deepEqual((await loadedBy(path)).filter((specifier) => specifier.includes("@connectrpc")), [], path);
+    deepEqual((await loadedBy(path)).filter((specifier) => specifier.includes("@bufbuild")), [], path);
   }
 });
 

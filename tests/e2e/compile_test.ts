@@ -159,11 +159,10 @@ for (const readme of ["README.md", "client/README.md"]) {
     const [, words = ""] = /^npx -y deno@\S+ (.*(?:server\/main\.ts|task start))/m.exec(text) ?? [];
     deepEqual(await fetchedBy([...words.split(" "), "--version"]), [
       "@bufbuild/protobuf",
-      "@connectrpc/connect",
-      "@connectrpc/connect-node",
       "@opentelemetry/api",
       "croner",
       "hono",
+      "node-forge",
     ]);
   });
 }

@@ -96,9 +96,6 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "@bufbuild/protobuf": ["server/store/etcd/"],
   // The runtime tests and the test server import our own client by its published name.
   "@distrilock/client": ["tests/e2e/runtimes/", "server/testing/"],
-  "@peculiar/x509": ["server/cluster/certificate.ts"],
-  "reflect-metadata": [],
-  "reflect-metadata/lite": ["server/cluster/certificate.ts"],
   "@redis/client": ["tests/"],
   "@seriousme/openapi-schema-validator": ["tests/"],
   "ajv": ["tests/"],
@@ -110,6 +107,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "fast-check": ["tests/"],
   "kubernetes-types": [],
   "kubernetes-types/apps/v1": ["tests/"],
+  "node-forge": ["server/cluster/certificate.ts"],
   "playwright-core": ["tests/"],
   "postgres": ["examples/", "tests/"],
   "hono": ["server/api/rest/"],

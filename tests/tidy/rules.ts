@@ -69,8 +69,7 @@ function testNames(file: SourceFile): string[] {
 function mentions({ path, text }: SourceFile): string[] {
   if (isTidy(path)) return [];
   const letters = Object.keys(DOCUMENTS).join("");
-  // "P-256" is an elliptic curve.
-  const mentioned = text.matchAll(new RegExp(`[["]([${letters}]-(?!256")\\d+)[\\]"]`, "g"));
+  const mentioned = text.matchAll(new RegExp(`[["]([${letters}]-\\d+)[\\]"]`, "g"));
   return [...new Set([...mentioned].map(([, id = ""]) => id))];
 }
 

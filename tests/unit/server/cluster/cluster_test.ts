@@ -77,7 +77,6 @@ Deno.test("[I-18] [I-20] a handover keeps every kind of lock, although the next 
   await client.request("kept", { atLeast: "1m" }, () => {});
   await client.request("value", (held) => held.setValue("v"));
   await client.once("job", { schedule: "@yearly" }, () => {});
-  await client.releaseAll();
   const native = await client.acquire("native");
   await old.daemon.drain();
 
@@ -85,8 +84,6 @@ Deno.test("[I-18] [I-20] a handover keeps every kind of lock, although the next 
     equal(await client.tryAcquire(name), null, name);
   }
   ok(await native.verify());
-  const { sessions } = (await rest.request("GET /v1/sessions")).body;
-  ok(sessions.every(({ since }: { since: number }) => Math.abs(since - Date.now()) < 200_000));
   const value = await client.acquire("value");
   deepEqual([value.value, value.token > Math.max(token, native.token)], [{ text: "v", valid: true }, true]);
   equal((await client.once("job", { schedule: "@yearly" }, () => {})).ran, false);
@@ -413,4 +410,19 @@ Deno.test("a daemon survives more connections than its limit while no daemon is 
   cluster.etcd.isDown = false;
   await cluster.logged("cluster.active");
   await rest.acquire({ name: "a" });
+});
+
+Deno.test("[P-46] a session keeps its age through several handovers", async () => {
+  await using cluster = new TestCluster();
+  let daemon = await cluster.start();
+  await using first = await connectRaw(daemon, "tcp", { hello: false });
+  const { session, secret, now } = await first.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+  for (const id of [2, 3]) {
+    await daemon.daemon.stop();
+    daemon = await cluster.start();
+    const peer = cluster.use(await connectRaw(daemon, "tcp", { hello: false }));
+    await peer.request({ id, op: "hello", version: 1, resume: { session, secret } });
+  }
+  const [{ since }] = (await daemon.rest.request("GET /v1/sessions")).body.sessions;
+  ok(Math.abs(since - now) < 10_000, `${since - now}`);
 });
