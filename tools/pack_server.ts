@@ -90,7 +90,14 @@ function bundle(scratch: string): string[] {
   // Splitting preserves lazy imports, so each command loads only the code that it needs.
   const modules = { format: "esm", splitting: true, entryNames: "[name]" } as const;
   const builds: BuildOptions[] = [
-    { ...modules, entryPoints: DENO_ENTRY_POINTS, outdir: "package/lib", mainFields: ["module", "main"] },
+    {
+      ...modules,
+      entryPoints: DENO_ENTRY_POINTS,
+      outdir: "package/lib",
+      mainFields: ["module", "main"],
+      // node-forge is CommonJS, and requires built-in modules.
+      banner: { js: "const require = (name) => globalThis.process.getBuiltinModule(name);" },
+    },
     {
       ...modules,
       entryPoints: ["tools/npm/launcher.ts", RENEWAL_WORKER],

@@ -11,6 +11,7 @@ import { packServer } from "../../../tools/pack_server.ts";
 import { hasOpenssl, makeCertificates } from "../../support/certificates.ts";
 import { BareHost } from "../../support/compiled_program.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
+import { makeCertificates } from "../../support/certificates.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { within } from "../../support/eventually.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
@@ -105,6 +106,21 @@ Deno.test("the server package serves TLS on both ports", { ignore: !hasOpenssl()
   await checkLock(daemon.server.replace("://", "s://"), { DISTRILOCK_CA_FILE: ca });
   using client = Deno.createHttpClient({ caCerts: [Deno.readTextFileSync(ca)] });
   equal(await (await fetch(daemon.page.replace("://", "s://"), { client })).text(), ASSETS.get("/")!.text);
+});
+
+Deno.test("the server package joins a cluster with TLS", { ignore: NO_ETCD !== undefined }, async () => {
+  await using cluster = await EtcdCluster.start({ members: 1 });
+  using directory = temporaryDirectory();
+  const { cert, key } = makeCertificates(directory.path, "test");
+  await using daemon = await host.serve(distrilock, [
+    "--etcd",
+    cluster.urls,
+    "--tls-cert",
+    cert,
+    "--tls-key",
+    key,
+  ]);
+  match(daemon.log, /"cluster\.active"/);
 });
 
 Deno.test("the server package stores locks in etcd", { ignore: NO_ETCD !== undefined }, async () => {
