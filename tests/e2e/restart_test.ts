@@ -510,7 +510,9 @@ for (const flags of [[], ["--standalone"]]) {
     await client.request({ id: 3, op: "acquire", name: "kept" });
     daemon = await restart(daemon, directory.path, "SIGKILL", flags);
     await using other = await connect(daemon.url);
-    const { outsideHolder: { token = 0 } = {} } = await other.who("broken");
+    // A standalone server has restored the lock into its table.
+    const { outsideHolder, held } = await other.who("broken");
+    const token = (outsideHolder ?? held[0])!.token!;
     const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });
     await rejects(breakIt(token - 1), { code: "NOT_HELD" });
     const waiting = other.acquire("broken");

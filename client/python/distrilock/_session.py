@@ -510,7 +510,7 @@ class Session:
                         # Give the last server longer, because it delays the rejection of an invalid access
                         # key.
                         share = max(share, min(clock.HEAD_START_SECONDS, until - clock.now()))
-                    if is_cluster:  # Any other daemon will do, however long the grace period is.
+                    if is_cluster and len(addresses) == 1:  # A balancer sends the next attempt to another daemon.
                         share = min(share, clock.HEAD_START_SECONDS)
                     timeout = max(min(share, client._connect_timeout), min(slow, (until - clock.now()) * 2 / 3))
                     attempt = _Attempt(self, addresses[count % len(addresses)], timeout)

@@ -1538,27 +1538,6 @@ class SeveralDaemonsTest(unittest.TestCase):
             one.before["release"] = hang_up
             self.assertFalse(client.acquire("a").release())
 
-    def test_session_resumes_at_home_although_another_daemon_does_not_know_it(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
-        with FakeServer(hello) as one, FakeServer(hello) as two, contextlib.ExitStack() as later:
-
-            def hang_up() -> None:
-                one.is_silent = True
-                one.listener.close()
-                one.connection.shutdown(socket.SHUT_RDWR)
-
-            def refuse() -> str:
-                back = FakeServer({**hello, "locks": [], "waiting": [], "lost": []}, int(one.url.split(":")[2]))
-                back.before["hello"] = lambda: resumed.append(back.request.get("resume"))
-                later.enter_context(back)
-                return "SESSION_GONE"
-
-            resumed: List[object] = []
-            one.before["acquire"], two.before["hello"] = hang_up, refuse
-            with distrilock.connect([one.url, two.url]) as client:
-                client.acquire("a")
-        self.assertEqual(resumed, [{"session": "s", "secret": "x"}])
-
     def test_daemon_with_a_lost_resume_response_is_retried(self) -> None:
         hello = {"grace": 60_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 7}]}
@@ -1647,10 +1626,11 @@ class SeveralDaemonsTest(unittest.TestCase):
     def test_cluster_resume_tries_the_unresponsive_daemon_last(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
-        with FakeServer({**hello, "heartbeatMs": 1_000}) as one, one.listener.dup() as door, FakeServer(resumed) as two:
+        with FakeServer(hello) as one, one.listener.dup() as door, FakeServer(resumed) as two:
             with distrilock.connect([one.url, two.url]) as client, client.lock("a"):
                 one.is_silent = True
-                self.assertEqual(two.heard.get(timeout=TIMEOUT), "hello")
+                # The long grace period does not delay the move.
+                self.assertEqual(two.heard.get(timeout=10), "hello")
                 door.setblocking(False)
                 self.assertRaises(BlockingIOError, door.accept)
 

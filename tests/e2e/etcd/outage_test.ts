@@ -117,7 +117,7 @@ Deno.test({
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
     const servers = storm.servers(0);
-    await using holder = await connect(servers[1]!, { grace: 0 });
+    await using holder = await connect(servers[1]!);
     await using waiter = await connect(servers, { grace: 0 });
     const held = await holder.acquire("x");
     const next = waiter.acquire("x");

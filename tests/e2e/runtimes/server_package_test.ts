@@ -11,7 +11,6 @@ import { packServer } from "../../../tools/pack_server.ts";
 import { hasOpenssl, makeCertificates } from "../../support/certificates.ts";
 import { BareHost } from "../../support/compiled_program.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
-import { makeCertificates } from "../../support/certificates.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { within } from "../../support/eventually.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
