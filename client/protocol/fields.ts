@@ -327,8 +327,10 @@ export interface SessionState {
 /** The status of a daemon. */
 export interface DaemonStatus {
   readonly version: string;
-  /** The name of the daemon. */
+  /** The name of the daemon. In a cluster, that is the active one. */
   readonly server: string;
+  /** The name of the standby that has forwarded the request, if any. */
+  readonly via?: string | undefined;
   /** In milliseconds. */
   readonly uptime: number;
   readonly guarantee: Guarantee;

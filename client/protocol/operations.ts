@@ -330,6 +330,7 @@ export const OPERATIONS = {
     answer: {
       version: "text",
       server: "text",
+      via: "text?",
       uptime: "ms",
       guarantee: "guarantee",
       store: "text",

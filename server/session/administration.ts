@@ -110,6 +110,7 @@ export class Administrator {
     const { store } = sessions;
     return {
       ...daemon,
+      via: this.#caller.forwarding?.standby.name,
       uptime: Math.round(clock.now() - this.#startMs),
       guarantee: store.guarantee,
       draining: sessions.drainsInMsFor(this.#caller) !== undefined,

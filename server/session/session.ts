@@ -608,6 +608,7 @@ function digestOf(text: string): Buffer {
 
 /** A standby of the cluster, as the active daemon sees it. */
 export interface Standby {
+  readonly name: string;
   /** When the standby's drain times out, or undefined if it is not draining. */
   readonly drainEndsMs: number | undefined;
   /** Makes the standby shut down gracefully. */

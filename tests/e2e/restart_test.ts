@@ -514,7 +514,7 @@ for (const flags of [[], ["--standalone"]]) {
     const { outsideHolder, held } = await other.who("broken");
     const token = (outsideHolder ?? held[0])!.token!;
     const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });
-    await rejects(breakIt(token - 1), { code: "NOT_HELD" });
+    await rejects(breakIt(token - 1), { code: outsideHolder ? "NOT_HELD" : "STALE_TOKEN" });
     const waiting = other.acquire("broken");
     await eventually("it waits", async () => (await other.who("broken")).waitingCount === 1);
     deepEqual((await breakIt(token)).map((party) => party.session), [session]);

@@ -402,10 +402,12 @@ for (const transport of TRANSPORTS) {
 for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   Deno.test(`[P-17] a paused client loses its lock even while under backpressure (${transport})`, async () => {
     const asked: string[] = [];
+    const delayed: (() => void)[] = [];
     const overrides: Partial<DirectoryStore> = {
       who(this: DirectoryStore, ...command) {
         asked.push(command[0]);
-        WHO.apply(this, command);
+        // The store responds only after all requests have been read.
+        if (delayed.push(() => WHO.apply(this, command)) === 50) delayed.forEach((respond) => respond());
       },
       backlogOf(session: string): Promise<void> | undefined {
         return asked[49] === session ? answered.promise : undefined;
