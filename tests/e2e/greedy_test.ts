@@ -52,7 +52,14 @@ async function assertNotStarved(
     await eventually("the greedy ones go on", () => greedy.answers > before);
   }
   const median = between.toSorted((a, b) => a - b)[RENEWALS >> 1] as number;
-  ok(median < RESPONSES_BETWEEN[kind], `${between} answers of others between those of the polite client`);
+  // The daemon shares time, not requests, so a faster machine sends more responses in those 100 ms.
+  const [before, sinceMs] = [greedy.answers, performance.now()];
+  await new Promise((resolve) => setTimeout(resolve, 300));
+  const per100Ms = 100 * (greedy.answers - before) / (performance.now() - sinceMs);
+  ok(
+    median < Math.max(RESPONSES_BETWEEN[kind], per100Ms),
+    `${between} answers of others between those of the polite client`,
+  );
 }
 
 for (const kind of Object.keys(RESPONSES_BETWEEN) as (keyof typeof RESPONSES_BETWEEN)[]) {
