@@ -558,15 +558,24 @@ export class Failover implements SessionEvents {
       if (failure.code !== "UNREACHABLE" || !failures.has(address)) failures.set(address, failure);
       return failure;
     };
+    const timedOut = () => {
+      const why = `no response within ${Math.round(headStartMs)} ms`;
+      const message = `Cannot connect to ${formatAddress(address)}: ${why}.`;
+      return fail(new ConnectionError(message, { code: "UNREACHABLE" }));
+    };
     let stop = () => {};
+    let isSilent = false;
     const silence = new Promise<never>((_resolve, reject) =>
       stop = this.#startTimeout(headStartMs, () => {
-        const why = `no response within ${Math.round(headStartMs)} ms`;
-        const message = `Cannot connect to ${formatAddress(address)}: ${why}.`;
-        reject(fail(new ConnectionError(message, { code: "UNREACHABLE" })));
+        isSilent = true;
+        reject(timedOut());
       })
     );
-    const cancel = this.clock.after(headStartMs + BACKGROUND_ATTEMPT_MS, () => controller.abort());
+    // After a pause of this process, this timer can be the first to fire, and its reason is then thrown.
+    const cancel = this.clock.after(
+      headStartMs + BACKGROUND_ATTEMPT_MS,
+      () => controller.abort(isSilent ? undefined : timedOut()),
+    );
     const attempt = (async () => {
       try {
         const open = await this.#options.dial(address, signal);

@@ -28,6 +28,8 @@ export interface Request {
   readonly sentAtMs: number;
   /** When `who` showed the request in the queue. */
   queuedAtMs?: number;
+  /** The session in which it waited then. If that is kicked, the client queues again in a new one. */
+  queuedIn?: string;
 }
 
 /** What the checker needs to know about a lock of the client library or of the REST API. */
@@ -170,7 +172,7 @@ export class Checker {
     if (this.severity === "severe") return;
     const { id, lock, options, queuedAtMs = Infinity } = hold;
     const { world, hasOneQueue, store } = this.cluster;
-    const keepsPosition = hasOneQueue && this.#mustSurvive(hold) &&
+    const keepsPosition = hasOneQueue && !this.revoked.has(hold.queuedIn ?? "") && this.#mustSurvive(hold) &&
       (this.severity === "none" || store === "etcd");
     for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
       if (other === hold || !conflict(other.options.mode, options.mode)) continue;

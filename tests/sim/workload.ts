@@ -232,7 +232,8 @@ export class Application {
     const acquiring = this.#client.acquire(names.length > 1 ? names : names[0]!, { ...options, reason: id });
     if (this.#uses("inspect", 3) && !this.options.features.includes("releaseAll")) {
       this.#client.who(names[0]!).then(({ waiting }) => {
-        if (waiting.some(({ reason }) => reason === id)) request.queuedAtMs = this.#world.nowMs;
+        const waiter = waiting.find(({ reason }) => reason === id);
+        if (waiter) Object.assign(request, { queuedAtMs: this.#world.nowMs, queuedIn: waiter.session });
       }, (error) => this.#expect(error));
     }
     try {
