@@ -52,7 +52,7 @@ async function assertNotStarved(
     await eventually("the greedy ones go on", () => greedy.answers > before);
   }
   const median = between.toSorted((a, b) => a - b)[RENEWALS >> 1] as number;
-  // The daemon shares time, not requests, so a faster machine sends more responses in those 100 ms.
+  // The daemon shares time, not requests, so the bound scales with the rate that this sample measures.
   const [before, sinceMs] = [greedy.answers, performance.now()];
   await new Promise((resolve) => setTimeout(resolve, 300));
   const per100Ms = 100 * (greedy.answers - before) / (performance.now() - sinceMs);
