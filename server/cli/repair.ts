@@ -41,7 +41,13 @@ export async function runRepair(config: Config): Promise<string> {
       return `Deleted ${path}. Its locks cannot be renewed, and stay reserved for one grace period or TTL.`;
     }
     using _owner = ownDirectory(directory);
-    return describeSalvage(path, salvage(path));
+    const copy = `${path}.damaged`;
+    Deno.copyFileSync(path, copy);
+    const kept = salvage(path);
+    const outcome = path === pathOf(directory, "values")
+      ? `Rewrote ${path}. Values that were recorded only in its damaged parts are lost.`
+      : describeSalvage(path, kept);
+    return `${outcome} The damaged file is kept as ${copy}.`;
   });
   return lines.length > 0 ? `${lines.join("\n")}\n` : INTACT;
 }

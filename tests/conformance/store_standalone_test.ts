@@ -1,4 +1,4 @@
 import { StandaloneStage } from "../support/store_stage.ts";
 import { storeSuite } from "./store_suite.ts";
 
-storeSuite("StandaloneStore", () => new StandaloneStage());
+storeSuite("standalone store", () => new StandaloneStage());

@@ -39,6 +39,7 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
     match((await run("doctor", ...flags)).output, /fail +journal +the journal is damaged/);
 
     equal((await run("repair")).code, 0);
+    if (journal === "sessions") deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
     await using after = await startDaemonProcess(path, flags);
     const locked = [];
     for (const name of "abcd") {

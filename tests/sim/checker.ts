@@ -157,7 +157,10 @@ export class Checker {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
     const writer = this.writers.get(value?.text ?? "");
-    if (writer && value?.valid === false) {
+    // A standalone daemon may crash after it has stored a value, and before it has journaled the writer.
+    const isTorn = this.cluster.store === "standalone" && this.crashesAtMs.length > 0 &&
+      Number(value?.text) > confirmed;
+    if (writer && value?.valid === false && !isTorn) {
       const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);
       this.#world.check(
         mayHaveDied,
@@ -172,8 +175,10 @@ export class Checker {
     if (this.severity === "severe") return;
     const { id, lock, options, queuedAtMs = Infinity } = hold;
     const { world, hasOneQueue, store } = this.cluster;
+    // A grant can expire before its disconnected client hears of it. The client then queues again.
+    const survivesFaults = store === "etcd" && !this.#mayExpire(hold);
     const keepsPosition = hasOneQueue && !this.revoked.has(hold.queuedIn ?? "") && this.#mustSurvive(hold) &&
-      (this.severity === "none" || store === "etcd");
+      (this.severity === "none" || survivesFaults);
     for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
       if (other === hold || !conflict(other.options.mode, options.mode)) continue;
       const isOvertaken = keepsPosition && !options.any && other.sentAtMs > queuedAtMs;

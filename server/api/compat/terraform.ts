@@ -112,7 +112,7 @@ async function forceUnlock(
   );
   if (holder?.token === undefined) {
     const whose = id === undefined ? "" : ` with the ID ${JSON.stringify(id)}`;
-    throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held on this server${whose}.` });
+    throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held${whose}.` });
   }
   const { token, slot } = holder;
   await executeOnce(parts, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
