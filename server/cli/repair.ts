@@ -42,7 +42,9 @@ export async function runRepair(config: Config): Promise<string> {
     }
     using _owner = ownDirectory(directory);
     const copy = `${path}.damaged`;
-    Deno.copyFileSync(path, copy);
+    ifExists(() => Deno.removeSync(copy));
+    // A link needs no disk space, and keeps the content because the file is replaced by a rename.
+    Deno.linkSync(path, copy);
     const kept = salvage(path);
     const outcome = path === pathOf(directory, "values")
       ? `Rewrote ${path}. Values that were recorded only in its damaged parts are lost.`

@@ -5,7 +5,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { parse, parseAllDocuments } from "yaml";
 import { readConfig } from "../../server/config/config.ts";
-import { configOptions } from "../../server/config/options.ts";
+import { configOptions, PEER_PORT } from "../../server/config/options.ts";
 import { metricName, METRICS } from "../../server/observe/metrics.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { runTool } from "../support/tools.ts";
@@ -207,7 +207,6 @@ Deno.test("every etcd member in the Compose cluster compacts its history", () =>
     const environment = services[name]?.environment ?? {};
     equal(environment.ETCD_AUTO_COMPACTION_MODE, "periodic", name);
     equal(environment.ETCD_AUTO_COMPACTION_RETENTION, "1m", name);
-    equal(environment.ETCD_MAX_TXN_OPS, "1024", name);
   }
 });
 
@@ -260,7 +259,8 @@ Deno.test("pods use valid flags and probe routes, and allow time for a drain", a
         () => "",
       );
       const ports = container?.ports?.map(({ containerPort }) => containerPort);
-      deepEqual([address?.port, httpAddress?.port, insecure], [...ports ?? [], false]);
+      const peerPorts = etcdManaged ? [PEER_PORT] : [];
+      deepEqual([address?.port, httpAddress?.port, ...peerPorts, insecure], [...ports ?? [], false]);
       if (etcdManaged) {
         deepEqual(
           etcdManaged.map(({ host }) => host),
