@@ -38,7 +38,7 @@ export async function runDoctor(
   const { etcd, directory } = config;
   const findings = etcd
     ? await examineEtcd(config)
-    : [...examine(config), ...await checkJournal(() => damagedFiles(directory).length > 0)];
+    : [...examine(config), ...await checkJournal(() => damagedFiles(config).length > 0)];
   const verdict = worstOf(findings);
   const report = { ...(etcd ? { etcd } : { directory }), verdict, findings };
   return {

@@ -4,11 +4,14 @@
  * @module
  */
 import { basename } from "node:path";
+import { emptyStatus } from "../../ffi/file_calls.ts";
+import { Libc } from "../../ffi/libc.ts";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { JOURNAL_NAME } from "../store/directory/journal.ts";
 import { LedgerError } from "../store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
+import { isOnNfs } from "../store/doctor/standalone.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
 import { decodeLines } from "../store/journal/codec.ts";
 import { ifExists, RecordFile } from "../store/standalone/files.ts";
@@ -34,7 +37,7 @@ export async function runRepair(config: Config): Promise<string> {
   if (!ifExists(() => Deno.statSync(`${directory}/${PRIVATE_DIRECTORY}`))) {
     throw new LedgerError(`Cannot repair ${directory}: it is not a lock directory. Check --directory.`);
   }
-  const lines = damagedFiles(directory).map((path) => {
+  const lines = damagedFiles(config).map((path) => {
     if (JOURNAL_NAME.test(basename(path))) {
       // Without their journal, the grace marks in the lock files protect all locks of that daemon.
       Deno.removeSync(path);
@@ -55,17 +58,34 @@ export async function runRepair(config: Config): Promise<string> {
 }
 
 /** Returns the paths of a directory's journal files that have a damaged line. Throws an OS error. */
-export function damagedFiles(directory: string): string[] {
+export function damagedFiles({ directory, libc: libcPath }: Config): string[] {
   const own = `${directory}/${PRIVATE_DIRECTORY}`;
   const names = ifExists(() => [...Deno.readDirSync(own)].map(({ name }) => name)) ?? [];
   const journals = names.filter((name) => JOURNAL_NAME.test(name)).map((name) => `${own}/${name}`);
-  return [...journals, pathOf(directory, "sessions"), pathOf(directory, "values")].filter(isDamaged);
+  using libc = journals.length > 0 ? Libc.openIfAvailable(libcPath) : undefined;
+  const direct = libc && isOnNfs(directory, libc) ? libc : undefined;
+  return [...journals, pathOf(directory, "sessions"), pathOf(directory, "values")].filter((path) => {
+    const bytes = (direct && readDirect(direct, path)) ?? ifExists(() => Deno.readFileSync(path));
+    return bytes !== undefined && decodeLines(bytes).some(({ records }) => !records);
+  });
 }
 
-function isDamaged(path: string): boolean {
-  return decodeLines(ifExists(() => Deno.readFileSync(path)) ?? new Uint8Array()).some(({ records }) =>
-    !records
-  );
+/**
+ * Reads a file without taking an NFS delegation, whose recall can block other hosts during a partition.
+ * Returns undefined on any error.
+ */
+function readDirect(libc: Libc, path: string): Uint8Array | undefined {
+  const fd = libc.openDirect(path, "existing");
+  if (fd < 0) return undefined;
+  try {
+    const status = emptyStatus();
+    if (libc.status(fd, status) < 0) return undefined;
+    const bytes = new Uint8Array(status.size);
+    const count = libc.read(fd, bytes, 0);
+    return count < 0 ? undefined : bytes.subarray(0, count);
+  } finally {
+    libc.close(fd);
+  }
 }
 
 /**
