@@ -4,6 +4,7 @@
  * @module
  */
 import { keepingAlive, STEADY_CLOCK } from "./clock.ts";
+import { PLACE_LOST } from "./connection.ts";
 import {
   ConnectionError,
   invalidRequest,
@@ -15,10 +16,26 @@ import {
 } from "./errors.ts";
 import { backoffMs, type Failover, pause } from "./failover.ts";
 import { finishJob, startJob } from "./job.ts";
-import { lead, LEAD_OPTIONS, type Leader, leader, type LeadOptions, type TermBody } from "./leadership.ts";
-import { type AcquireOptions, checkedOptions, type Lock, rejectGenerators, RESPONSE_MS } from "./lock.ts";
+import {
+  lead,
+  LEAD_OPTIONS,
+  type Leader,
+  leader,
+  type LeadOptions,
+  type TermBody,
+  termTimes,
+} from "./leadership.ts";
+import { type Lease, LeaseCall, type LeaseOptions, restoreLease, type RestoreLeaseOptions } from "./lease.ts";
+import {
+  type AcquireOptions,
+  checkedOptions,
+  type Lock,
+  type LockTerms,
+  rejectGenerators,
+  RESPONSE_MS,
+} from "./lock.ts";
 import { type Body, requestReentrant } from "./nesting.ts";
-import { type Duration, inMs } from "./protocol/duration.ts";
+import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
 import { BREAK_LOCKS_MAX } from "./protocol/limits.ts";
 import type {
   DaemonStatus,
@@ -30,7 +47,6 @@ import type {
   ListResponse,
   NameReport,
   NameState,
-  Operation,
   Party,
   ResponseByOperation,
   SessionState,
@@ -145,26 +161,77 @@ export class Requester {
    * grace period to resume.
    * @throws {InvalidRequestError} for an invalid name or option.
    * @throws {AccessDeniedError} if the access key was revoked, or lacks the permission.
-   * @throws {LockError} for other rejections, such as `DEADLOCK` or `QUEUE_FULL`.
+   * @throws {LockError} for other rejections, such as `DEADLOCK`, `SUPERSEDED` or `QUEUE_FULL`.
    * @throws {LockLostError} if the lock expired or was broken before it could be returned.
    * @throws {TypeError} if `options` is not a plain object.
    * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
    * later than 2 s after `wait`.
    */
-  async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
+  acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
+    return this.#acquire(names, options, arguments[2], acquireInSession);
+  }
+
+  /**
+   * Waits for a lease and returns it. A lease is a lock that belongs to a secret key rather than to this
+   * client, so it outlives the process, and another process can renew or release it (see
+   * {@link restoreLease}). Nothing renews it automatically.
+   *
+   * If the connection drops during the wait, the request is repeated at the back of the queue.
+   *
+   * ```ts ignore
+   * const lease = await client.lease("export/42", { ttl: "10m", wait: 0 });
+   * await queue.add("export", { key: lease.key, token: lease.token });
+   * ```
+   *
+   * @throws {InvalidRequestError} if `key` already has a lease on one of the names, with other names or in a
+   * weaker mode.
+   * @throws the same errors as {@link acquire}. After a `ConnectionError` the lease may have been granted. It
+   * then expires, unless a retry with the same `key` recovers it.
+   */
+  async lease(names: string | readonly string[], options: LeaseOptions): Promise<Lease> {
+    const { key, ...terms } = checkedOptions(options ?? {});
+    const unsupported = ["renew", "onYield", "onExpiring"].find((option) => option in terms);
+    if (unsupported) throw new TypeError(`Option "${unsupported}" does not apply to a lease.`);
+    const call = new LeaseCall(this.#failover, key);
+    return await this.#acquire(names, terms, arguments[2], (...attempt) => call.attempt(...attempt));
+  }
+
+  /**
+   * Returns the lease that `key` has on `name`, so that you can renew or release it. It must have been acquired
+   * with an access key of the same subject.
+   *
+   * ```ts ignore
+   * await using lease = await client.restoreLease("export/42", job.key, { token: job.token });
+   * await lease.renew("10m");
+   * ```
+   *
+   * @throws {LockLostError} `NOT_HELD` if the lease has ended or the key is wrong, or `STALE_TOKEN` if the key
+   * holds the name with another token.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
+   */
+  restoreLease(name: string, key: string, options?: RestoreLeaseOptions): Promise<Lease>;
+  /** @internal The CLI also accepts a key without a name. */
+  restoreLease(name: string | undefined, key: string, options?: RestoreLeaseOptions): Promise<Lease>;
+  async restoreLease(
+    name: string | undefined,
+    key: string,
+    options: RestoreLeaseOptions = {},
+  ): Promise<Lease> {
+    const { token } = checkedOptions(options, ["token"]);
+    return await restoreLease(this.#failover, { name, key, token });
+  }
+
+  /** Runs `attempt` in one session after another, until it succeeds or fails for good. */
+  async #acquire<T>(
+    names: string | readonly string[],
+    options: AcquireOptions,
+    body: unknown,
+    attempt: (session: Session, fields: InMs<LockTerms>, options: InMs<AcquireOptions>) => Promise<T>,
+  ): Promise<T> {
     // Copy the options, because the caller may mutate them before the lock is granted.
     const terms = inMs(checkedOptions(options), invalidRequest);
-    // The remaining options become request fields, and validation rejects unknown fields.
-    const { wait, signal, onYield, onExpiring, renew: _renews, ...requestFields } = terms;
-    checkCallbacks({ onYield, onExpiring }, arguments[2]);
-    // Assign the fields one by one, because spreading into a larger object is slow in V8.
-    const fields: Record<string, unknown> = requestFields;
-    if (typeof names !== "object") fields.name = names;
-    else fields.names = Array.isArray(names) ? [...names] : names;
-    fields.reason ??= this.#defaults.reason;
-    fields.labels ??= this.#defaults.labels;
-    fields.owner ??= this.#defaults.owner;
-    fields.yield = onYield ? true : undefined;
+    const { wait, signal } = terms;
+    const fields = this.#fieldsOf(names, terms, body);
     const { clock } = this.#failover;
     const startMs = clock.now();
     const sequence = this.#failover.nextSequence();
@@ -183,11 +250,15 @@ export class Requester {
       }
       fields.wait = leftMs;
       try {
-        return await session.locks.acquire(fields, terms);
+        return await attempt(session, fields, terms);
       } catch (error) {
         if (!isRequestError(error, terms)) throw error;
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockBusyError({ ...error, code: "TIMEOUT", message: error.message });
+        }
+        const isInterrupted = ["NOT_HELD", "DRAINING", "SESSION_GONE"].includes(error.code);
+        if (terms.supersede && isInterrupted && !(error instanceof LockLostError)) {
+          throw new ConnectionError(PLACE_LOST, { code: "UNREACHABLE", cause: error });
         }
         // Retry if an outage ([P-25]) or `releaseAll` ended the request before the caller saw a grant.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
@@ -195,8 +266,12 @@ export class Requester {
           const message = `Lock not acquired within ${wait} ms: the request was interrupted.`;
           throw new ConnectionError(message, { code: "UNREACHABLE", cause: error });
         }
-        // The store outage that ended the previous session may be ongoing, so keep retrying.
-        if (hasFailedOver && error.code === "STORE_UNAVAILABLE" && leftMs !== 0) {
+        // The store outage that ended the previous session may be ongoing, so keep retrying. A restarting
+        // server refuses leases, although it keeps serving the session.
+        const isTemporary = error.code === "DRAINING"
+          ? !session.isDraining && this.#failover.current === session
+          : hasFailedOver && error.code === "STORE_UNAVAILABLE";
+        if (isTemporary && leftMs !== 0) {
           const pauseMs = Math.min(backoffMs(failures++, Math.random()), left() ?? Infinity);
           await keepingAlive(clock, pause(clock, pauseMs, signal));
           continue;
@@ -212,6 +287,32 @@ export class Requester {
         hasFailedOver = true;
       }
     }
+  }
+
+  #fieldsOf(
+    names: string | readonly string[],
+    terms: InMs<AcquireOptions>,
+    body: unknown,
+  ): Record<string, unknown> {
+    // The remaining options become request fields, and validation rejects unknown fields.
+    const {
+      signal: _signal,
+      onYield,
+      onExpiring,
+      renew: _renews,
+      renewEveryMs: _interval,
+      ...requestFields
+    } = terms;
+    checkCallbacks({ onYield, onExpiring }, body);
+    // Assign the fields one by one, because spreading into a larger object is slow in V8.
+    const fields: Record<string, unknown> = requestFields;
+    if (typeof names !== "object") fields.name = names;
+    else fields.names = Array.isArray(names) ? [...names] : names;
+    fields.reason ??= this.#defaults.reason;
+    fields.labels ??= this.#defaults.labels;
+    fields.owner ??= this.#defaults.owner;
+    fields.yield = onYield ? true : undefined;
+    return fields;
   }
 
   /**
@@ -328,6 +429,14 @@ export class Requester {
   }
 }
 
+function acquireInSession(
+  session: Session,
+  fields: InMs<LockTerms>,
+  options: InMs<AcquireOptions>,
+): Promise<Lock> {
+  return session.locks.acquire(fields, options);
+}
+
 /** Whether `error` came from this request. An abort reason can also be a LockError, from another request. */
 function isRequestError(error: unknown, options: Pick<AcquireOptions, "signal">): error is LockError {
   return error instanceof LockError && error !== options.signal?.reason;
@@ -374,7 +483,7 @@ export async function runHolding<T>(
 }
 
 /**
- * A distrilock client, created by `connect`. Locks belong to the client's session. If the session ends, its
+ * A distrilock client, created by `createClient` or `connect`. Locks belong to the client's session. If the session ends, its
  * locks are lost and the client opens a new session.
  *
  * Concurrent tasks can share a client. Two requests from the same client conflict just like requests from
@@ -396,31 +505,33 @@ export class Client extends Requester implements AsyncDisposable {
     return "Client";
   }
 
-  /** The public id of the most recent session. It is not a credential. */
-  get session(): string {
-    return this.#failover.hello.session;
+  /** The public id of the most recent session. It is not a credential. Undefined until connected. */
+  get session(): string | undefined {
+    return this.#failover.hello?.session;
   }
 
   /** @internal Returns the session that holds a lock, or undefined if the session has ended. */
-  sessionOf({ session }: Lock): Pick<Session, "identity" | "guaranteedMs"> | undefined {
+  sessionOf({ session }: Lock): Pick<Session, "guaranteedMs"> | undefined {
     return this.#failover.sessions.find(({ hello }) => hello.session === session);
   }
 
   /**
    * The effective grace period in milliseconds, or 0 for none. The server may grant less than you requested.
+   * Undefined until connected.
    */
-  get grace(): number {
-    return this.#failover.hello.grace ?? 0;
+  get grace(): number | undefined {
+    const { hello } = this.#failover;
+    return hello && (hello.grace ?? 0);
   }
 
-  /** The mechanism that enforces mutual exclusion. See {@link Guarantee}. */
-  get guarantee(): Guarantee {
-    return this.#failover.hello.guarantee;
+  /** The mechanism that enforces mutual exclusion. See {@link Guarantee}. Undefined until connected. */
+  get guarantee(): Guarantee | undefined {
+    return this.#failover.hello?.guarantee;
   }
 
-  /** The name and version of the daemon. */
-  get server(): { readonly name: string; readonly version: string } {
-    return this.#failover.hello.server;
+  /** The name and version of the daemon. Undefined until connected. */
+  get server(): { readonly name: string; readonly version: string } | undefined {
+    return this.#failover.hello?.server;
   }
 
   /**
@@ -498,7 +609,7 @@ export class Client extends Requester implements AsyncDisposable {
     const parties: Party[] = [];
     for (let beganMs: number;;) {
       try {
-        const { broken } = await sendRequest(this.#failover, "break", { name, token, slot, reason });
+        const { broken } = await this.#failover.ask("break", { name, token, slot, reason });
         parties.push(...broken);
         beganMs ??= this.now() ?? 0;
         // Locks are broken oldest first. Stop at locks granted since this call began, because readers that
@@ -524,7 +635,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
    */
   async who(name: string): Promise<NameReport> {
-    const { id: _id, ok: _ok, ...report } = await sendRequest(this.#failover, "who", { name });
+    const { id: _id, ok: _ok, ...report } = await this.#failover.ask("who", { name });
     return report as NameReport;
   }
 
@@ -542,7 +653,7 @@ export class Client extends Requester implements AsyncDisposable {
     const { prefix } = checkedOptions(options, ["prefix"]);
     let after: string | null | undefined;
     do {
-      const page: ListResponse = await sendRequest(this.#failover, "list", { prefix, after });
+      const page: ListResponse = await this.#failover.ask("list", { prefix, after });
       yield* page.names;
       after = page.next;
     } while (after !== null);
@@ -562,7 +673,7 @@ export class Client extends Requester implements AsyncDisposable {
     const jobs: Job[] = [];
     let after: string | null | undefined;
     do {
-      const page: ResponseByOperation["jobs"] = await sendRequest(this.#failover, "jobs", { prefix, after });
+      const page: ResponseByOperation["jobs"] = await this.#failover.ask("jobs", { prefix, after });
       jobs.push(...page.jobs);
       after = page.next;
     } while (after !== null);
@@ -575,7 +686,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {LockError} `BUSY` while the job is running, or `DENIED` without the `break` permission.
    */
   async removeJob(name: string): Promise<boolean> {
-    return (await sendRequest(this.#failover, "removeJob", { name })).removed;
+    return (await this.#failover.ask("removeJob", { name })).removed;
   }
 
   /**
@@ -585,11 +696,11 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws the same errors as {@link who}.
    */
   async explain(name: string): Promise<readonly ExplainedName[]> {
-    return (await sendRequest(this.#failover, "explain", { name })).names;
+    return (await this.#failover.ask("explain", { name })).names;
   }
 
   /**
-   * Returns the holders and waiters of all names with `prefix`, up to 1,000 of each per name. As with {@link
+   * Returns the holders and waiters of all names with `prefix`, up to 1,024 of each per name. As with {@link
    * list}, the result is not an atomic snapshot.
    *
    * @throws the same errors as {@link who}.
@@ -630,6 +741,8 @@ export class Client extends Requester implements AsyncDisposable {
    * When `term.signal` aborts, stop immediately, because another client may already be the leader. This
    * client's next term starts only after `body` has settled. Use `term.token` to fence writes.
    *
+   * A leader that crashes, freezes or is cut off is replaced within `failover` (default 15 s).
+   *
    * ```ts ignore
    * await client.lead("scheduler", { value: "http://10.0.0.7:8080" }, async (term) => {
    *   while (!term.signal.aborted) await runNextJob(term.token, term.signal);
@@ -643,7 +756,15 @@ export class Client extends Requester implements AsyncDisposable {
   lead(name: string, options: LeadOptions, body: TermBody): Promise<void>;
   async lead(name: string, ...rest: [TermBody] | [LeadOptions, TermBody]): Promise<void> {
     const [options = {}, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    await lead(this, name, checkedOptions<LeadOptions>(options, LEAD_OPTIONS), rejectGenerators(body));
+    const { ttlMs } = termTimes(checkedOptions<LeadOptions>(options, LEAD_OPTIONS).failover);
+    const { graceMs = ttlMs } = this.#failover;
+    // Leadership outlasts an outage only as long as its session does, so it gets one with a fitting grace period.
+    const candidate = graceMs === ttlMs ? this : new Client(this.#failover.fork(ttlMs), this.#defaults);
+    try {
+      await lead(candidate, name, options, rejectGenerators(body));
+    } finally {
+      if (candidate !== this) await candidate.close();
+    }
   }
 
   /**
@@ -683,7 +804,7 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Closes the client, ending all its locks and pending requests. Idempotent. Resolves when the server
+   * Closes the client, ending all its locks and pending requests. Leases remain. Idempotent. Resolves when the server
    * confirms, or after 2 s without a response.
    *
    * If the client is disconnected, the server keeps the locks until the grace period expires.
@@ -697,6 +818,13 @@ export class Client extends Requester implements AsyncDisposable {
     return this.close();
   }
 }
+
+/** A client that has connected at least once, as `connect` returns it. */
+export type ConnectedClient =
+  & Client
+  & {
+    readonly [F in "session" | "grace" | "guarantee" | "server"]: NonNullable<Client[F]>;
+  };
 
 /**
  * Server administration, available as `client.administrator`. Methods reject with `DENIED` without the
@@ -725,7 +853,7 @@ export class Administrator {
   async *sessions(): AsyncGenerator<SessionState, void, undefined> {
     let after: string | null | undefined;
     do {
-      const page: ResponseByOperation["sessions"] = await sendRequest(this.#failover, "sessions", { after });
+      const page: ResponseByOperation["sessions"] = await this.#failover.ask("sessions", { after });
       yield* page.sessions;
       after = page.next;
     } while (after !== null);
@@ -738,46 +866,17 @@ export class Administrator {
    * @throws {LockError} `SESSION_GONE` when there is no such session.
    */
   async kick(session: string, reason: string): Promise<void> {
-    await sendRequest(this.#failover, "kick", { session, reason });
+    await this.#failover.ask("kick", { session, reason });
   }
 
   /** Returns the status of the daemon. */
   async status(): Promise<DaemonStatus> {
-    const { id: _id, ok: _ok, ...status } = await sendRequest(this.#failover, "status", {});
+    const { id: _id, ok: _ok, ...status } = await this.#failover.ask("status", {});
     return status as DaemonStatus;
   }
 
   /** Starts a graceful server shutdown. Resolves to the maximum milliseconds that holders have to finish. */
   async drain(): Promise<number> {
-    return (await sendRequest(this.#failover, "drain", {})).closesIn;
-  }
-}
-
-/** Read-only operations, which are safe to retry in another session. */
-const READS: ReadonlySet<Operation> = new Set(["who", "explain", "list", "jobs", "sessions", "status"]);
-
-/**
- * Sends a request on any available session. Reads are retried in a new session if theirs ends. A request that
- * timed out is never sent later.
- */
-async function sendRequest<O extends Operation>(
-  failover: Failover,
-  op: O,
-  fields: object,
-): Promise<ResponseByOperation[O]> {
-  for (;;) {
-    // A draining server still serves reads.
-    const session = failover.current ?? failover.sessions.find(({ isConnected }) => isConnected) ??
-      await failover.session();
-    const { id, answer } = session.requests.send(op, fields, (answer) => answer);
-    const stop = failover.onDisconnectTimeout(session, (error) => session.requests.fail(id, error));
-    try {
-      return await answer;
-    } catch (error) {
-      const isOver = isDisconnect(error) && session.end !== undefined;
-      if (!READS.has(op) || !isOver || !failover.hasLeft(session)) throw error;
-    } finally {
-      stop();
-    }
+    return (await this.#failover.ask("drain", {})).closesIn;
   }
 }

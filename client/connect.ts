@@ -1,13 +1,13 @@
 /**
- * `connect`: validates addresses and options, and creates a client.
+ * `createClient` and `connect`: validate addresses and options, and create a client.
  *
  * @module
  */
 import { type Certificates, type Dial, dialer, parseAddress, SERVER_DEFAULT } from "./address.ts";
-import { Client } from "./client.ts";
+import { Client, type ConnectedClient } from "./client.ts";
 import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts";
 import { ConnectionError, LockError, sentence } from "./errors.ts";
-import { Failover } from "./failover.ts";
+import { Failover, type FailoverOptions } from "./failover.ts";
 import { builtin, environmentVariable, fileReader, hostName, onExit, programName } from "./host.ts";
 import { checkedOptions } from "./lock.ts";
 import { type Duration, durationMs } from "./protocol/duration.ts";
@@ -29,8 +29,8 @@ const WORKER_EXIT_MS = 100;
 /** An address, an array of addresses, or a comma-separated list as in `DISTRILOCK_SERVER`. */
 type Addresses = string | URL | readonly (string | URL)[];
 
-/** Options for {@link connect}. `name`, `host` and `pid` are visible to other clients and operators. */
-export interface ConnectOptions {
+/** Options for {@link createClient}. `name`, `host` and `pid` are visible to other clients and operators. */
+export interface ClientOptions {
   /** Display name of this client, such as `billing-1`. Default: the file name of the main script. */
   readonly name?: string | undefined;
   /** Host name to display. Default: this machine's name, where available. */
@@ -60,11 +60,8 @@ export interface ConnectOptions {
    * Default: 10 s. With 0, locks are lost as soon as the connection drops.
    */
   readonly grace?: Duration | undefined;
-  /** Cancels the initial connection attempt. Has no effect once connected. */
-  readonly signal?: AbortSignal | undefined;
   /**
-   * How long to keep trying the servers. Also limits how long later requests wait for a
-   * reconnect. Default: 10 s.
+   * How long a request, or `connect`, waits for a server to become reachable. Default: 10 s.
    */
   readonly connectTimeoutMs?: Duration | undefined;
   /**
@@ -100,12 +97,16 @@ export interface ConnectOptions {
   readonly webSocket?: WebSocketMaker | undefined;
 }
 
+/** Options for {@link connect}. */
+export interface ConnectOptions extends ClientOptions {
+  /** Cancels the initial connection attempt. Has no effect once connected. */
+  readonly signal?: AbortSignal | undefined;
+}
+
 /** Internal options for the CLI, and dependencies that tests replace. */
 export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit: true | undefined;
-  /** See `reserve` in the hello request. */
-  readonly reserve: true | undefined;
   /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
   readonly releaseOnExit: boolean;
   readonly dial: Dial;
@@ -113,23 +114,44 @@ export interface ConnectInternals {
   readonly random: () => number;
 }
 
-/** Connects to `DISTRILOCK_SERVER`, or else to `distrilock://127.0.0.1:13123`. See the other overload. */
-export function connect(options?: ConnectOptions): Promise<Client>;
+/** Creates a client for `DISTRILOCK_SERVER`, or else `distrilock://127.0.0.1:13123`. See the other overload. */
+export function createClient(options?: ClientOptions): Client;
 /**
- * Connects to the first reachable server and opens a session. `urls` is an address, an array of addresses, or
- * a comma-separated list as in `DISTRILOCK_SERVER`.
+ * Creates a client without any I/O, so it is safe to call when a module loads. The client connects on first
+ * use. While no server is reachable, its calls fail with a `ConnectionError`, and it recovers by itself. `urls`
+ * is an address, an array of addresses, or a comma-separated list as in `DISTRILOCK_SERVER`.
  *
  * If the session ends, the client automatically opens a new one on the next reachable server. The old
  * session's locks are reported as lost and are never reacquired automatically.
  *
  * Locks are released when the process exits. If a signal kills the process, they remain for the grace period.
+ * Once connected, the client keeps the process alive until you close it, unless you set `unref`.
  *
  * ```ts ignore
- * const client = await connect("distrilock://127.0.0.1:13123", { name: "billing-1" });
+ * const client = createClient("distrilock://127.0.0.1:13123", { name: "billing-1" });
  * await client.request("invoice/42", { wait: 30_000 }, async (lock) => {
  *   await fetch("https://example.com/rebill", { method: "POST", signal: lock.signal });
  * });
  * await client.close();
+ * ```
+ *
+ * @throws {TypeError} for an invalid address, or an unknown option.
+ * @throws {RangeError} if `urls` is empty, or `connectTimeoutMs` or `grace` is out of range.
+ */
+export function createClient(urls: Addresses | undefined, options?: ClientOptions): Client;
+export function createClient(first?: Addresses | ClientOptions, second?: ClientOptions): Client {
+  const [urls, options] = withDefaults(first, second);
+  const parts = { releaseOnExit: true };
+  return clientOf(new Failover(failoverOptions(urls, options, parts)), options, parts);
+}
+
+/** Connects to `DISTRILOCK_SERVER`, or else to `distrilock://127.0.0.1:13123`. See the other overload. */
+export function connect(options?: ConnectOptions): Promise<ConnectedClient>;
+/**
+ * Like {@link createClient}, but connects first, for programs that want to fail early.
+ *
+ * ```ts ignore
+ * await using client = await connect("distrilock://127.0.0.1:13123", { connectTimeoutMs: "2s" });
  * ```
  *
  * @throws {TypeError} for an invalid address, or an unknown option.
@@ -139,22 +161,30 @@ export function connect(options?: ConnectOptions): Promise<Client>;
  * @throws {AccessDeniedError} if the access key is rejected: immediately, if every server rejects it.
  * @throws `signal.reason` if `signal` aborts.
  */
-export function connect(urls: Addresses | undefined, options?: ConnectOptions): Promise<Client>;
+export function connect(urls: Addresses | undefined, options?: ConnectOptions): Promise<ConnectedClient>;
 export async function connect(
   first?: Addresses | ConnectOptions,
+  second?: ConnectOptions,
+): Promise<ConnectedClient> {
+  return await connectWith(...withDefaults(first, second), { releaseOnExit: true });
+}
+
+/** Sorts out the optional first argument, and adds the defaults that come from the process. */
+function withDefaults(
+  first: Addresses | ConnectOptions | undefined,
   second: ConnectOptions = {},
-): Promise<Client> {
+): [Addresses, ConnectOptions] {
   const isOptions = Object.prototype.toString.call(first) === "[object Object]";
   const urls = isOptions ? undefined : first as Addresses | undefined;
   const options = checkedOptions(isOptions ? first as ConnectOptions : second);
-  return await connectWith(urls ?? environmentVariable("DISTRILOCK_SERVER") ?? SERVER_DEFAULT, {
+  return [urls ?? environmentVariable("DISTRILOCK_SERVER") ?? SERVER_DEFAULT, {
     ...options,
     name: options.name ?? programName(),
     host: options.host ?? hostName(),
     grace: options.grace ?? GRACE_MS_DEFAULT,
     accessKey: options.accessKey ?? fileReader("DISTRILOCK_ACCESS_KEY_FILE"),
     ca: options.ca ?? fileReader("DISTRILOCK_CA_FILE"),
-  }, { releaseOnExit: true });
+  }];
 }
 
 /**
@@ -165,16 +195,36 @@ export async function connectWith(
   urls: Addresses,
   options: ConnectOptions,
   parts: Partial<ConnectInternals>,
-): Promise<Client> {
+): Promise<ConnectedClient> {
+  const { signal = new AbortController().signal, ...others } = checkedOptions(options);
+  const settings = failoverOptions(urls, others, parts);
+  signal?.throwIfAborted();
+  const failover = await keepingAlive(settings.clock, Failover.open(settings, signal));
+  return clientOf(failover, options, parts) as ConnectedClient;
+}
+
+function clientOf(
+  failover: Failover,
+  { reason, labels }: ClientOptions,
+  parts: Partial<ConnectInternals>,
+): Client {
+  if (parts.releaseOnExit && failover.graceMs) void failover.closed.then(onExit(() => endSessions(failover)));
+  return new Client(failover, { reason, labels });
+}
+
+/** Validates the addresses and options. */
+function failoverOptions(
+  urls: Addresses,
+  options: ClientOptions,
+  parts: Partial<ConnectInternals>,
+): FailoverOptions {
   // `String` joins arrays with commas. Split only before a scheme, because a URL may itself contain commas.
   const list = String(urls);
   if (list === "") throw new RangeError("A server address is required, such as distrilock://host:13123.");
   const servers = list.split(/,(?= *\w+:)/).map(parseAddress);
   // Browsers have no `process`, and polyfills may report a pid of 0.
   const ownPid = (globalThis as { process?: { pid?: number } }).process?.pid || undefined;
-  const { name, host, pid = ownPid, accessKey, grace, reason, labels, signal, ...more } = checkedOptions(
-    options,
-  );
+  const { name, host, pid = ownPid, accessKey, grace, reason: _reason, labels: _labels, ...more } = options;
   const { connectTimeoutMs: timeout = CONNECT_MS_DEFAULT, reconnect = true, prefix = "", ...dialerOptions } =
     more;
   const connectTimeoutMs = checkedDuration("connectTimeoutMs", timeout, 1, CONNECT_MS_MAX);
@@ -183,10 +233,9 @@ export async function connectWith(
     : checkedDuration("grace", grace!, GRACE_MS_MIN, LIFE_MS_MAX);
   const prefixFault = typeof prefix === "string" ? lockNameFault(`${prefix}x`) : "it is not a string";
   if (prefixFault) throw new TypeError(`Invalid prefix ${JSON.stringify(prefix)}: ${prefixFault}.`);
-  signal?.throwIfAborted();
   const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
-  const { dial, end } = await openDialer(dialerOptions, clock);
-  const opening = Failover.open({
+  const { dial, end } = createDialer(dialerOptions, clock);
+  return {
     servers,
     dial: parts.dial ?? dial,
     clock,
@@ -196,16 +245,12 @@ export async function connectWith(
       accessKey,
       graceMs,
       visit: parts.visit,
-      reserve: parts.reserve,
     },
     connectTimeoutMs,
     reconnect,
     prefix,
     onClosed: end,
-  }, signal ?? new AbortController().signal);
-  const failover = await keepingAlive(clock, opening);
-  if (parts.releaseOnExit && graceMs) void failover.closed.then(onExit(() => endSessions(failover)));
-  return new Client(failover, { reason, labels });
+  };
 }
 
 /**
@@ -224,10 +269,10 @@ function endSessions({ sessions }: Failover): void {
 }
 
 /** Returns the dial function, and a cleanup function to call when the client closes. */
-async function openDialer(
-  { liveness = "event-loop", worker, webSocket, ca, unref, ...unknown }: ConnectOptions,
+function createDialer(
+  { liveness = "event-loop", worker, webSocket, ca, unref, ...unknown }: ClientOptions,
   clock: Clock,
-): Promise<{ readonly dial: Dial; readonly end: () => void }> {
+): { readonly dial: Dial; readonly end: () => void } {
   const [option] = Object.keys(unknown);
   if (option) throw new TypeError(`Unknown option "${option}".`);
   if (liveness === "event-loop") return { dial: dialer({ webSocket, ca, unref }), end() {} };
@@ -239,11 +284,16 @@ async function openDialer(
       'Cannot combine webSocket with liveness: "process", because a class cannot be passed to a worker.',
     );
   }
-  const { startWorker } = await import("./worker/start.ts");
   // `UNSUPPORTED` marks the failure as permanent, so the client does not retry.
   const failure = ({ message }: Error) =>
     new LockError({ code: "UNSUPPORTED", message: sentence(`The renewal worker failed: ${message}`) });
-  return startWorker(clock, { worker, ca, failure });
+  let started: Promise<{ readonly dial: Dial; readonly end: () => void }> | undefined;
+  const start = async () => (await import("./worker/start.ts")).startWorker(clock, { worker, ca, failure });
+  return {
+    dial: async (address, signal) => (await (started ??= start())).dial(address, signal),
+    // A failure to start was already reported by `dial`.
+    end: () => void started?.then(({ end }) => end(), () => {}),
+  };
 }
 
 function checkedDuration(option: string, duration: Duration, min: number, max: number): number {

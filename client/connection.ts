@@ -32,6 +32,10 @@ import type { OpenTransport, Renewer, Transport, TransportEvents } from "./trans
 /** Message prefix for connection failures. */
 export const CONNECTION_LOST = "Connection lost";
 
+/** Why a request with `supersede` is not retried. */
+export const PLACE_LOST =
+  "The request lost its place in the queue during an outage. It was not repeated, because it could supersede a newer one.";
+
 /** Connection callbacks. They must not throw. */
 export interface ConnectionListener {
   onMessage(connection: Connection, message: ServerMessage): void;
@@ -230,17 +234,15 @@ export class Requests {
   /** Number of sent requests that the server has read, inferred from its responses. */
   #readCount = 0;
   #isProbing = false;
-  #lastId: number;
+  #lastId = 0;
   #end: ConnectionError | undefined;
 
   /**
    * @param write Sends one frame, or returns false while there is no connection.
-   * @param lastId New ids start above this value, since ids must increase within a session.
    * @param prefix Prepended to every lock name.
    */
-  constructor(clock: Clock, write: (frame: string) => boolean, lastId: number = 0, prefix: string = "") {
+  constructor(clock: Clock, write: (frame: string) => boolean, prefix: string = "") {
     this.#prefix = prefix;
-    this.#lastId = lastId;
     this.#clock = clock;
     this.#write = write;
   }
@@ -390,11 +392,12 @@ export class Requests {
   }
 
   /**
-   * Resends pending requests in their original order after a resume, with three exceptions:
+   * Resends pending requests in their original order after a resume, with four exceptions:
    *
    * - Requests still `waiting` on the server are skipped. A rejection may be in flight, and resending a
    *   convert would then start a second conversion.
    * - A request that could overwrite the effect of a later request is rejected.
+   * - A `lease` with `supersede` is rejected. Its wait has ended with the connection.
    * - A cancelled acquire is rejected unless it is `held`.
    */
   resend(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
@@ -407,6 +410,10 @@ export class Requests {
       const { op, frame, conflictKey, call } = pending;
       pending.position = waiting.has(id) ? this.#readCount : undefined;
       if (frame === undefined || waiting.has(id)) continue;
+      if (op === "lease" && pending.wasWritten && JSON.parse(frame).supersede) {
+        this.fail(id, new ConnectionError(PLACE_LOST, { code: "UNREACHABLE" }));
+        continue;
+      }
       // A later convert also supersedes a set, because another client may have written between two
       // conversions.
       const later = conflictKey === undefined ? [] : [conflictKey, conflictKey.replace("set", "convert")];

@@ -2,7 +2,7 @@
  * The client's error classes. Check the class or `code`; message text may change between versions.
  *
  * ```text
- * LockError                 any other rejection, such as DEADLOCK or LIMIT: see code
+ * LockError                 any other rejection, such as DEADLOCK or SUPERSEDED: see code
  * ├─ LockBusyError          someone else has the lock, with or without waiting
  * ├─ ConnectionError        the server or its store is unavailable
  * ├─ LockLostError          a lock ended before its holder released it
@@ -16,6 +16,12 @@
  */
 import type { ErrorCode } from "./protocol/codes.ts";
 import type { CycleParty, ErrorBody, LossReason, Party } from "./protocol/messages.ts";
+
+/**
+ * Marks errors with the names of their classes. Bundlers such as Next.js can load several copies of this
+ * module into one process, and an error from one copy must be an instance of the others' classes too.
+ */
+const CLASSES = Symbol.for("distrilock.errorClasses");
 
 /**
  * A request was rejected. This is the base class of all distrilock errors.
@@ -48,6 +54,13 @@ export class LockError extends Error {
   declare readonly sessionUnknown?: true;
   /** @internal See `ErrorBody.lastResumeId`. */
   declare readonly lastResumeId?: number;
+
+  /** @internal Also recognizes the errors of other copies of this package. */
+  static override [Symbol.hasInstance](value: unknown): boolean {
+    if (Function.prototype[Symbol.hasInstance].call(this, value)) return true;
+    const name = PUBLIC_CLASSES.get(this);
+    return name !== undefined && !!Object(value)[CLASSES]?.includes(name);
+  }
 
   /** @internal */
   constructor(body: ErrorBody & { readonly cause?: unknown }) {
@@ -88,17 +101,22 @@ export interface LossDetails {
   /** Human-readable explanation, such as the reason an administrator gave for a break or kick. */
   readonly why?: string | undefined;
   readonly cause?: unknown;
+  /** The server's error for a lease, which replaces the usual code and message. */
+  readonly refusal?: Pick<ErrorBody, "code" | "message">;
 }
 
 /**
  * A lock ended before its holder released it. This error becomes `lock.signal.reason`, and `lock.release()`
  * rejects with it. Another client may already hold the lock, with a higher fencing token.
+ *
+ * For a lease, it means that the key does not hold it. `code` is `NOT_HELD`, or `STALE_TOKEN` if the key has
+ * acquired the name again. The server does not remember why a lease ended, so `reason` is always `expired`.
  */
 export class LockLostError extends LockError {
   override readonly name: string = "LockLostError";
   /** Name of the lock. */
   readonly lockName: string;
-  /** Fencing token of the lost lock. */
+  /** Fencing token of the lost lock, or 0 for a lease whose token is unknown. */
   readonly token: number;
   /** Why the lock was lost. `session` covers both a lost connection and a closed client. */
   readonly reason: LossReason;
@@ -107,10 +125,11 @@ export class LockLostError extends LockError {
   constructor(
     lock: { readonly name: string; readonly token: number },
     reason: LossReason,
-    { why, cause }: LossDetails = {},
+    { why, cause, refusal }: LossDetails = {},
   ) {
     const state = `${LOSS_DESCRIPTIONS[reason] ?? reason}${why === undefined ? "" : `: ${why}`}`;
-    super({ code: "NOT_HELD", message: sentence(`Lock "${lock.name}" was lost: ${state}`), cause });
+    const { code = "NOT_HELD", message = sentence(`Lock "${lock.name}" was lost: ${state}`) } = refusal ?? {};
+    super({ code, message, cause });
     this.lockName = lock.name;
     this.token = lock.token;
     this.reason = reason;
@@ -135,6 +154,19 @@ export class ConnectionError extends LockError {
     super({ code, message, cause });
     if (detail !== undefined) this.detail = detail;
   }
+}
+
+/** The names are written out, because minifiers rename classes. */
+const PUBLIC_CLASSES = new Map<{ readonly prototype: object }, string>([
+  [LockError, "LockError"],
+  [LockBusyError, "LockBusyError"],
+  [InvalidRequestError, "InvalidRequestError"],
+  [AccessDeniedError, "AccessDeniedError"],
+  [LockLostError, "LockLostError"],
+  [ConnectionError, "ConnectionError"],
+]);
+for (const [{ prototype }, name] of PUBLIC_CLASSES) {
+  Object.defineProperty(prototype, CLASSES, { value: ["LockError", name] });
 }
 
 /** An outage that the server reported in a response. The session and its locks continue. */

@@ -4,14 +4,17 @@
  * and are never reacquired automatically.
  *
  * ```text
+ * IDLE      → SEARCHING [session]      the first request needs a session
+ * SEARCHING → IDLE      [#connectOnDemand] there has never been a session, and no request waits for one
  * CONNECTED → SEARCHING [onEnded]      the session ended and its locks are lost
  * CONNECTED → SEARCHING [onDraining]   the server is draining; the old session keeps its locks
  * CONNECTED → CONNECTED [#resume]      the connection dropped and the session was resumed
  * SEARCHING → CONNECTED [#search]      a server accepted a new session
  * SEARCHING → CLOSED    [#search]      no server supports this protocol version any more
- * CONNECTED, SEARCHING → CLOSED [close]
+ * IDLE, CONNECTED, SEARCHING → CLOSED [close]
  * ```
  *
+ * - IDLE: there is no connection and no timer.
  * - CONNECTED: requests use the current session. During a resume, lock requests wait for the outcome and
  *   other requests wait up to `connectTimeoutMs`.
  * - SEARCHING: requests wait up to `connectTimeoutMs` for a new session. Servers are tried in order, with
@@ -24,17 +27,24 @@ import { childController, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { CONNECTION_LOST } from "./connection.ts";
-import { AccessDeniedError, ConnectionError, LockError, notConnected, sentence } from "./errors.ts";
-import { STOP_MS_MAX } from "./lease.ts";
+import {
+  AccessDeniedError,
+  ConnectionError,
+  isDisconnect,
+  LockError,
+  notConnected,
+  sentence,
+} from "./errors.ts";
+import { STOP_MS_MAX } from "./expiry_timer.ts";
 import type { Lock } from "./lock.ts";
 import { type ErrorCode, isErrorCode } from "./protocol/codes.ts";
-import type { HelloResponse } from "./protocol/messages.ts";
+import type { HelloResponse, Operation, ResponseByOperation } from "./protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
 import type { OpenTransport } from "./transport/transport.ts";
 import { StatusEmitter, type WatchListener } from "./watch.ts";
 
 /** Minimum remaining time that justifies another round of connection attempts. */
-export const ROUND_MS_MIN = 100;
+const ROUND_MS_MIN = 100;
 /** A timer that fires this late indicates that the event loop was blocked. */
 const LATE_MS = 100;
 /** Upper bounds for the first backoff delay and for all later delays. */
@@ -46,7 +56,7 @@ const RESUME_MS_MAX = 1_000;
  * How long to wait for a server before trying the next in parallel, and for the last server before starting a
  * new round. A resume may give each server the longer time, because a new hello cancels the previous hello.
  */
-export const HEAD_START_MS = 1_000;
+const HEAD_START_MS = 1_000;
 const ROUND_MS = 5_000;
 /**
  * How long a slow attempt continues in the background. With a dead name server, each DNS lookup takes 5 to 20
@@ -58,6 +68,14 @@ const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
 /** Internal abort reason that cancels the remaining attempts once one has succeeded. */
 const FOUND = new ConnectionError(CONNECTION_LOST);
 
+/** The connect timeout for a single request to another server. */
+const VISIT_MS = 2_000;
+/** Operations that are safe to retry in another session. */
+const REPEATABLE: ReadonlySet<Operation> = new Set([
+  ...["who", "explain", "list", "jobs", "sessions", "status"] as const,
+  ...["getLease", "renewLease", "releaseLease"] as const,
+]);
+
 export interface FailoverOptions {
   /** The servers, at least one, in the order in which they are tried. */
   readonly servers: readonly URL[];
@@ -66,7 +84,7 @@ export interface FailoverOptions {
   /** Returns a random number from 0 to 1. */
   readonly random: () => number;
   /** Client details sent in the hello of each session. */
-  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit" | "reserve">;
+  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
   /** See `ConnectOptions.prefix`. */
   readonly prefix?: string | undefined;
   /** Total connection timeout across all servers. */
@@ -138,6 +156,10 @@ export class Failover implements SessionEvents {
   readonly #waiters = new Set<Waiter>();
   readonly #watches = new Set<PersistentWatch>();
   readonly #tasks = new Set<Promise<void>>();
+  /** See {@link fork}. */
+  readonly #forks = new Set<Failover>();
+  readonly #parent: Failover | undefined;
+  #isConnectingOnDemand = false;
   readonly #closing = new AbortController();
   /** Aborted when the application calls `close`. */
   readonly #quitting = new AbortController();
@@ -158,8 +180,10 @@ export class Failover implements SessionEvents {
   /** Resolves to null after `close`, or to the error that shut the client down. Never rejects. */
   readonly closed: Promise<ConnectionError | null> = new Promise((resolve) => this.#resolveClosed = resolve);
 
-  private constructor(options: FailoverOptions) {
+  /** Does no I/O. The first call of {@link session} connects. */
+  constructor(options: FailoverOptions, parent?: Failover) {
     this.#options = options;
+    this.#parent = parent;
     this.clock = options.clock;
   }
 
@@ -182,19 +206,38 @@ export class Failover implements SessionEvents {
       search.abort();
       await failover.close();
       if (error === signal.reason || !(error instanceof ConnectionError)) throw error;
-      // Recreate the error so that its stack trace includes the caller.
-      throw error.code === "DENIED" ? new AccessDeniedError(error) : notConnected(error.message, error);
+      throw forCaller(error);
     }
   }
 
-  /** The hello response of the most recent session. */
-  get hello(): HelloResponse {
-    return this.#last!.hello;
+  /** The hello response of the most recent session, or undefined if the client has never connected. */
+  get hello(): HelloResponse | undefined {
+    return this.#last?.hello ?? this.#parent?.hello;
+  }
+
+  /** The requested grace period, if any. */
+  get graceMs(): number | undefined {
+    return this.#options.helloFields.graceMs;
+  }
+
+  get connectTimeoutMs(): number {
+    return this.#options.connectTimeoutMs;
+  }
+
+  /** Returns a second client for the same servers with another grace period. It closes with this one. */
+  fork(graceMs: number): Failover {
+    const helloFields = { ...this.#options.helloFields, graceMs };
+    const onClosed = () => void this.#forks.delete(fork);
+    const fork = new Failover({ ...this.#options, helloFields, onClosed }, this);
+    fork.#next = this.#current ? this.#options.servers.indexOf(this.#current.address) : this.#next;
+    this.#forks.add(fork);
+    if (this.#end) void this.closed.then((reason) => fork.#shutDownOnce(this.#end!, reason));
+    return fork;
   }
 
   /** Estimated server time in Unix milliseconds, or undefined if the server does not report its time. */
   get serverMs(): number | undefined {
-    return this.#last!.serverMs;
+    return this.#last?.serverMs;
   }
 
   /** The session for new requests, or undefined while searching. */
@@ -205,9 +248,9 @@ export class Failover implements SessionEvents {
     return this.#current?.session;
   }
 
-  /** All live sessions: the current session, and earlier sessions that still hold locks. */
+  /** All live sessions: the current session, earlier sessions that still hold locks, and those of forks. */
   get sessions(): readonly Session[] {
-    return [...this.#entries.keys()];
+    return [...this.#entries.keys(), ...[...this.#forks].flatMap(({ sessions }) => sessions)];
   }
 
   /**
@@ -228,14 +271,62 @@ export class Failover implements SessionEvents {
     const cancel = this.#startTimeout(ms, () => waiter.resolve(undefined));
     const unlisten = onAbort(signal, () => waiter.reject(signal!.reason));
     this.#waiters.add(waiter);
+    if (this.#last === undefined && !this.#isConnectingOnDemand) this.#run(this.#connectOnDemand());
     try {
       const session = await keepingAlive(this.clock, promise);
       if (session === undefined) throw this.#unreachable(ms);
       return session;
+    } catch (error) {
+      throw error === this.#failure ? forCaller(this.#failure!) : error;
     } finally {
       cancel();
       unlisten();
       this.#waiters.delete(waiter);
+    }
+  }
+
+  /**
+   * Sends a request on any available session. Some operations are retried in a new session if theirs ends. A
+   * request that timed out is never sent later. Calls `onRepeat` if a server may have executed an earlier copy.
+   */
+  async ask<O extends Operation>(
+    op: O,
+    fields: object,
+    onRepeat?: () => void,
+  ): Promise<ResponseByOperation[O]> {
+    for (;;) {
+      // A draining server still serves reads.
+      const session = this.current ?? this.sessions.find(({ isConnected }) => isConnected) ??
+        await this.session();
+      const { hello } = session;
+      const { id, answer } = session.requests.send(op, fields, (answer) => answer);
+      const stop = this.#onDisconnectTimeout(session, (error) => session.requests.fail(id, error));
+      try {
+        return await answer;
+      } catch (error) {
+        const isOver = isDisconnect(error) && session.end !== undefined;
+        if (isOver || session.hello !== hello) onRepeat?.();
+        if (!REPEATABLE.has(op) || !isOver || !this.hasLeft(session)) throw error;
+      } finally {
+        stop();
+      }
+    }
+  }
+
+  /**
+   * Yields a temporary client for each server other than the current one. Each connects on first use, and is
+   * closed when the loop continues.
+   */
+  async *visitOthers(): AsyncGenerator<Failover> {
+    const helloFields = { ...this.#options.helloFields, graceMs: undefined, visit: true } as const;
+    const options = { ...this.#options, helloFields, connectTimeoutMs: VISIT_MS, onClosed() {} };
+    for (const address of this.#options.servers.filter((each) => each !== this.#current?.address)) {
+      const visit = new Failover({ ...options, servers: [address] });
+      try {
+        yield visit;
+      } finally {
+        await visit.close();
+      }
     }
   }
 
@@ -248,10 +339,10 @@ export class Failover implements SessionEvents {
    * Checks `session` every `connectTimeoutMs` and calls `giveUp` if it is disconnected. Returns a cancel
    * function.
    */
-  onDisconnectTimeout(session: Session, giveUp: (error: LockError) => void): () => void {
+  #onDisconnectTimeout(session: Session, giveUp: (error: LockError) => void): () => void {
     const ms = this.#options.connectTimeoutMs;
     let cancel = this.clock.after(ms, () => {
-      if (session.isConnected) cancel = this.onDisconnectTimeout(session, giveUp);
+      if (session.isConnected) cancel = this.#onDisconnectTimeout(session, giveUp);
       else if (session.refusal?.code === "UNAUTHENTICATED") giveUp(new AccessDeniedError(session.refusal));
       else giveUp(this.#unreachable(ms));
     });
@@ -291,7 +382,7 @@ export class Failover implements SessionEvents {
    * closed.
    */
   close(): Promise<void> {
-    this.#quitting.abort();
+    for (const each of [this, ...this.#forks]) each.#quitting.abort();
     return this.#shutDownOnce(new ConnectionError("Session ended: the client was closed."), null);
   }
 
@@ -325,7 +416,7 @@ export class Failover implements SessionEvents {
     if (entry === this.#current) this.#failOver(entry);
   }
 
-  onReleaseFailed({ name }: Lock, error: LockError): void {
+  onReleaseFailed({ name }: Pick<Lock, "name">, error: LockError): void {
     this.status.emit({ type: "release-failed", name, error });
   }
 
@@ -335,6 +426,26 @@ export class Failover implements SessionEvents {
     this.#next = (servers.indexOf(address) + 1) % servers.length;
     this.#current = undefined;
     this.#run(this.#reconnect());
+  }
+
+  /**
+   * Opens the first session. It gives up when no request waits any more, so that a program whose server is
+   * down can still exit. Even a permanent error fails only the waiting requests.
+   */
+  async #connectOnDemand(): Promise<void> {
+    const search = childController(this.#closing.signal);
+    this.#isConnectingOnDemand = true;
+    try {
+      await this.#search(search, Infinity, () => this.#waiters.size > 0);
+    } catch (error) {
+      if (!(error instanceof ConnectionError)) throw error;
+      if (this.#end !== undefined) return;
+      this.#failure = error;
+      for (const waiter of this.#waiters) waiter.reject(error);
+    } finally {
+      search.abort();
+      this.#isConnectingOnDemand = false;
+    }
   }
 
   async #reconnect(): Promise<void> {
@@ -353,9 +464,10 @@ export class Failover implements SessionEvents {
   /**
    * Tries the servers in rounds until one accepts a new session.
    *
-   * @throws {ConnectionError} if every server failed permanently, or `untilMs` has passed.
+   * @throws {ConnectionError} if every server failed permanently, `untilMs` has passed, or `isWanted` returns
+   * false after a round.
    */
-  async #search(search: AbortController, untilMs: number = Infinity): Promise<void> {
+  async #search(search: AbortController, untilMs = Infinity, isWanted = () => true): Promise<void> {
     const { servers, connectTimeoutMs } = this.#options;
     const failures: Failures = new Map();
     const opening: Opening = new Map();
@@ -380,11 +492,12 @@ export class Failover implements SessionEvents {
       }
       const error = combineFailures(failures);
       const leftMs = untilMs - this.clock.now();
-      const isHopeless = [...failures.values()].every((failure) => isPermanent(failure, !!this.#last));
+      const isHopeless = [...failures.values()].every((failure) => isPermanent(failure, !!this.hello));
       if (isHopeless || leftMs < ROUND_MS_MIN) throw error;
       this.#failure = error;
       const delayMs = Math.min(this.#delayMs(this.#rounds), leftMs / 2);
       await this.#retryAfter(delayMs, error, search.signal);
+      if (!isWanted()) throw error;
       roundMs = Math.min(connectTimeoutMs, leftMs - delayMs);
     }
   }
@@ -635,7 +748,10 @@ export class Failover implements SessionEvents {
   async #shutDown(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
     this.#end = error;
     this.#current = undefined;
-    const ended = this.sessions.map((session) => session.close(error));
+    const ended = [
+      ...[...this.#entries.keys()].map((session) => session.close(error)),
+      ...[...this.#forks].map((fork) => fork.#shutDownOnce(error, reason)),
+    ];
     this.#closing.abort(error);
     for (const waiter of this.#waiters) waiter.resolve(undefined);
     for (const { listener } of this.#watches) listener.end(error);
@@ -745,6 +861,11 @@ function abortingPrevious(
   };
 }
 
+/** Recreates the error of a failed search, so that its stack trace includes the caller. */
+function forCaller(error: ConnectionError): LockError {
+  return error.code === "DENIED" ? new AccessDeniedError(error) : notConnected(error.message, error);
+}
+
 /** Returns the fields that identify a session in status events. */
 function statusFields({ address, session }: Entry): { readonly server: string; readonly session: string } {
   return { server: formatAddress(address), session: session.hello.session };
@@ -774,7 +895,7 @@ function isPermanent({ code, cause }: ConnectionError, hasConnected: boolean): b
 }
 
 /** Wraps the error of a failed connection attempt with the server address. */
-export function connectError(address: URL, error: unknown): ConnectionError {
+function connectError(address: URL, error: unknown): ConnectionError {
   // The application's `accessKey` callback can throw any value.
   const { code, name, message = String(error) } = Object(error);
   const detail = error instanceof ConnectionError ? error.detail : undefined;

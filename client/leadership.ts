@@ -19,21 +19,28 @@
 import { checkWhenRead, childController, onAbort } from "./abort.ts";
 import { IDLE_CLOCK, RUNTIME_CLOCK } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
-import { ConnectionError, LockError } from "./errors.ts";
-import { backoffMs, pause } from "./failover.ts";
+import { ConnectionError, invalidRequest, LockError } from "./errors.ts";
+import { backoffMs, pause, PERMANENT_CODES as PERMANENT_CONNECT_CODES } from "./failover.ts";
 import { type AcquireOptions, type Lock, ON_RELEASE, RESPONSE_MS } from "./lock.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
+import { type Duration, durationMs } from "./protocol/duration.ts";
+import { LIFE_MS_MAX } from "./protocol/limits.ts";
 import type { ClientProfile, EventName, Guarantee, NameReport } from "./protocol/messages.ts";
 import type { Watch, WatchOptions } from "./watch.ts";
 
 /** Options for {@link lead}. */
 export interface LeadOptions
-  extends Pick<AcquireOptions, "labels" | "owner" | "ttl" | "maxHold" | "onYield" | "onExpiring"> {
+  extends Pick<AcquireOptions, "labels" | "owner" | "maxHold" | "onYield" | "onExpiring"> {
   /**
    * A value for observers of {@link leader}, such as this leader's address. At most 256 bytes. Stored as the
    * lock's `reason`, and defaults to the client's `reason`.
    */
   readonly value?: string | undefined;
+  /**
+   * The longest time until another candidate takes over from a leader that has crashed, frozen or been cut off.
+   * The leader outlasts a server outage of about half this time. At least 1.5 s. Default: 15 s.
+   */
+  readonly failover?: Duration | undefined;
   /** Leaves the election. During a term, aborts `term.signal` and waits for `body` to settle. */
   readonly signal?: AbortSignal | undefined;
 }
@@ -44,7 +51,7 @@ export const LEAD_OPTIONS = [
   "signal",
   "labels",
   "owner",
-  "ttl",
+  "failover",
   "maxHold",
   "onYield",
   "onExpiring",
@@ -70,6 +77,33 @@ export type TermBody = (term: Term) => unknown;
  */
 const TERM_MS_MIN = 1_000;
 
+/** As long as the default of a Kubernetes Lease. */
+export const FAILOVER_MS_DEFAULT = 15_000;
+export const FAILOVER_MS_MIN = 1_500;
+/** A leader renews its lock this many times per `failover`. */
+const RENEWALS_PER_FAILOVER = 15;
+
+/**
+ * Divides `failover` into the TTL of the leader's lock and the interval between its renewals.
+ *
+ * ```ts
+ * import { deepEqual } from "node:assert/strict";
+ *
+ * deepEqual(termTimes(), { ttlMs: 14_000, renewEveryMs: 1_000 });
+ * ```
+ *
+ * @throws {InvalidRequestError} if `failover` is invalid.
+ */
+export function termTimes(failover: Duration = FAILOVER_MS_DEFAULT): { ttlMs: number; renewEveryMs: number } {
+  const failoverMs = durationMs(failover) ?? NaN;
+  if (!(failoverMs >= FAILOVER_MS_MIN && failoverMs <= LIFE_MS_MAX)) {
+    const expected = `a duration such as "15s", from ${FAILOVER_MS_MIN} ms to 366 days`;
+    throw invalidRequest(`Invalid option "failover": expected ${expected}, got ${JSON.stringify(failover)}.`);
+  }
+  const renewEveryMs = Math.ceil(failoverMs / RENEWALS_PER_FAILOVER);
+  return { ttlMs: Math.floor(failoverMs - renewEveryMs), renewEveryMs };
+}
+
 /** Acquire errors for which retrying cannot help. */
 const PERMANENT_CODES: ReadonlySet<ErrorCode> = new Set(["BAD_REQUEST", "DENIED", "UNSUPPORTED", "DEADLOCK"]);
 
@@ -86,9 +120,10 @@ interface ElectionClient {
 export async function lead(
   client: ElectionClient,
   name: string,
-  { value: reason, signal, ...options }: LeadOptions,
+  { value: reason, signal, failover, ...options }: LeadOptions,
   body: TermBody,
 ): Promise<void> {
+  const { ttlMs: ttl, renewEveryMs } = termTimes(failover);
   const ending = childController(signal);
   let failure: ConnectionError | null = null;
   const closed = closedSignal(client);
@@ -97,7 +132,13 @@ export async function lead(
   if (closed.aborted) end();
   try {
     for (;;) {
-      const lock = await campaign(client, name, { ...options, reason, signal: ending.signal });
+      const lock = await campaign(client, name, {
+        ...options,
+        reason,
+        ttl,
+        renewEveryMs,
+        signal: ending.signal,
+      });
       if (lock === undefined) break;
       const sinceMs = RUNTIME_CLOCK.now();
       await runTerm(lock, ending.signal, body);
@@ -136,7 +177,11 @@ async function campaign(
       return await client.acquire(name, options);
     } catch (error) {
       if (signal.aborted) break;
-      // Always retry connection errors. If one is permanent, the client closes itself, which aborts `signal`.
+      // A client that has never connected is misconfigured if the servers reject it.
+      if (!client.guarantee && error instanceof LockError && PERMANENT_CONNECT_CODES.has(error.code)) {
+        throw error;
+      }
+      // Retry other connection errors. If one is permanent, the client closes itself, which aborts `signal`.
       const isTransient = error instanceof LockError && !PERMANENT_CODES.has(error.code);
       if (!isTransient && !(error instanceof ConnectionError)) throw error;
       await pause(RUNTIME_CLOCK, backoffMs(failures, Math.random()), signal);

@@ -1,278 +1,336 @@
 /**
- * Client-side tracking of a lock or session lease. Schedules renewals, warns before expiry, and expires
- * locally before the server can grant the lock to another client.
- *
- * The client counts from when it _sent_ the request. The server starts counting later, so its lease also ends
- * later. A safety margin further allows for clock drift and gives the holder time to stop.
+ * Leases: locks that belong to a secret key rather than to a session. The client keeps no state for them. A
+ * {@link Lease} object is a key, a name and the last state that the server reported.
  *
  * @module
  */
-import type { Clock } from "./clock.ts";
-import { LockError } from "./errors.ts";
-import { LIFE_MS_MIN } from "./protocol/limits.ts";
-import type { LossReason } from "./protocol/messages.ts";
+import { keepingAlive } from "./clock.ts";
+import { ConnectionError, invalidRequest, LockError, LockLostError, withCallerStack } from "./errors.ts";
+import { roundedUp, withoutMargin } from "./expiry_timer.ts";
+import { backoffMs, type Failover, pause } from "./failover.ts";
+import {
+  type AcquireOptions,
+  checkedOptions,
+  type Lock,
+  type LockTerms,
+  type RenewOptions,
+  waitOrCancel,
+} from "./lock.ts";
+import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
+import type { Guarantee, LeaseResponse, ResponseByOperation, ValueBlock } from "./protocol/messages.ts";
+import type { Mode } from "./protocol/modes.ts";
+import type { Session } from "./session.ts";
 
-/** Fraction of the lease reserved for clock drift. Client and server may each drift by 1%. */
-const DRIFT = 0.02;
-/** Fraction of the lease reserved for the holder to stop, capped at `STOP_MS_MAX`. */
-const STOP = 0.03;
-export const STOP_MS_MAX = 1_000;
-
-/** Durations and callbacks of a lease. Timestamps are on `clock`. */
-export interface LeaseOptions {
-  readonly clock: Clock;
-  /** The time from which the lease is counted. */
-  readonly sinceMs: number;
-  /** When the request was sent, if the lease may have started before `sinceMs`. */
-  readonly requestedMs?: number;
-  /** Lifetime from the start or the last renewal. If absent, the lease needs no renewal. */
-  readonly ttlMs?: number | undefined;
-  /** Maximum lifetime, regardless of renewals. */
-  readonly maxHoldMs?: number | undefined;
-  /** Whether to renew automatically. */
-  readonly renews: boolean;
-  /** Asks the server for a renewal, and calls {@link Lease.renewed}. */
-  readonly renew: () => Promise<void>;
-  /** Called when a third of the lease is left. */
-  readonly warn: () => void;
-  /** Returns when the renewal worker sent its last successful renewal; -Infinity when there is none. */
-  readonly confirmedMs: () => number;
-  /** Called when the lease has expired by this client's clock; `cause` is why the last renewal failed. */
-  readonly lose: (reason: LossReason, cause: unknown) => void;
+/** Options for `Client.lease`. Durations are milliseconds, or strings such as `"30s"`. */
+export interface LeaseOptions extends Omit<LockTerms, "ttl">, Pick<AcquireOptions, "signal"> {
+  /** The lease expires this long after it was granted or last renewed. Nothing renews it automatically. */
+  readonly ttl: Duration;
+  /**
+   * A key of your own, of 1 to 255 printable ASCII characters without spaces. If it already has this lease,
+   * that lease is returned unchanged, with `isNew: false`. Use a key for only one acquisition of a name,
+   * unless everyone who restores the lease also has its token. Default: a random key.
+   */
+  readonly key?: string | undefined;
 }
 
-/** A time at which a lease ends. */
-interface Deadline {
-  sinceMs: number;
-  readonly lifeMs: number;
-  readonly reason: LossReason;
-  isWarned: boolean;
+/** Options for `Client.restoreLease`. */
+export interface RestoreLeaseOptions {
+  /** The lease's fencing token. With it, a late message cannot restore a later lease of the same key. */
+  readonly token?: number | undefined;
 }
 
-/** The deadline that a pending TTL change would set. */
-export type PendingTtl = Deadline;
+/**
+ * A lock that belongs to a secret {@link key}. It outlives this process, a server restart and a failover, and
+ * ends when it is released or its TTL runs out. `await using` releases it.
+ *
+ * ```ts ignore
+ * const { name, key, token } = await client.lease("export/42", { ttl: "10m" });
+ * await queue.add("export", { name, key, token });
+ * // In the worker:
+ * await using lease = await client.restoreLease(name, key, { token });
+ * ```
+ */
+export interface Lease
+  extends
+    AsyncDisposable,
+    Pick<Lock, "name" | "names" | "mode" | "token" | "tokens" | "slot" | "slots" | "guarantee" | "value"> {
+  /** The secret with which any client of the same subject renews or releases the lease. Do not log it. */
+  readonly key: string;
+  /** Whether the call that returned this object acquired the lease. False if the key already had it. */
+  readonly isNew: boolean;
+  /** Expiry time in Unix milliseconds on the server's clock, as last reported. Use it for logging only. */
+  readonly expires: number;
+  /**
+   * Returns for how many more milliseconds you may rely on the lease, by this process's clock and with a safety
+   * margin. It knows nothing of renewals and releases by other processes, nor of a break.
+   */
+  remaining(): number;
+  /**
+   * Extends the lease by `ttl` from now (default: the current TTL).
+   *
+   * @throws {LockLostError} if the lease has ended. Renewing never reacquires it.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
+   */
+  renew(ttl?: Duration, options?: RenewOptions): Promise<void>;
+  /**
+   * Releases the lease. After a successful call, further calls do nothing.
+   *
+   * @throws {LockLostError} if the lease had already ended, so part of your work may have run unprotected.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`. You can call it again.
+   */
+  release(): Promise<void>;
+  /** Returns the fields for a log entry, without the key. `JSON.stringify` and loggers call it. */
+  toJSON(): Pick<Lease, "names" | "mode" | "token" | "guarantee" | "expires">;
+  /** Releases the lease. Never throws a {@link LockError}, which could mask an error from the block. */
+  [Symbol.asyncDispose](): Promise<void>;
+}
 
-/** Renews the lease of one lock or one session, until it expires or is stopped. */
-export class Lease {
-  readonly #options: LeaseOptions;
-  readonly #maxHold: Deadline | undefined;
-  /** A lower bound on when the server's maximum hold expires. */
-  #holdEndMsMin: number;
-  #ttl: Deadline | undefined;
-  /** Pending TTL changes. The server may already have applied them, so the shortest limits the lease. */
-  readonly #pendingTtls = new Set<PendingTtl>();
-  #renewalMs = Infinity;
-  #isRenewing = false;
-  /** Why the last renewal failed. */
-  #cause: unknown;
-  #isStopped = false;
-  #disarm = () => {};
+/** The request fields that select a lease. Only the CLI omits the name. */
+interface LeaseReference {
+  readonly key: string;
+  readonly name: string | undefined;
+  readonly token?: number | undefined;
+}
 
-  constructor(options: LeaseOptions) {
-    const { sinceMs, requestedMs = sinceMs, ttlMs, maxHoldMs } = this.#options = options;
-    this.#holdEndMsMin = requestedMs + (maxHoldMs ?? Infinity);
-    if (maxHoldMs !== undefined) this.#maxHold = deadline(sinceMs, maxHoldMs, "max-hold");
-    if (ttlMs !== undefined) this.#resetTtl(sinceMs, ttlMs);
-    this.#arm();
+/** How many grants in a row may expire on their way to the client. The TTL may be below the round trip. */
+const LATE_GRANTS_MAX = 3;
+
+class KeyedLease implements Lease {
+  readonly name: string;
+  readonly names: readonly string[];
+  readonly mode: Mode;
+  readonly token: number;
+  readonly tokens: Map<string, number> = new Map();
+  readonly slot: number | undefined;
+  readonly slots: Map<number, number> = new Map();
+  readonly guarantee: Guarantee;
+  readonly value: ValueBlock | undefined;
+  readonly isNew: boolean;
+  readonly #failover: Failover;
+  /** A private field, so that `console.log` does not show it. */
+  readonly #key: string;
+  #expires = 0;
+  /** The end of {@link remaining} on the client's clock. */
+  #untilMs = 0;
+  #released: Promise<void> | undefined;
+
+  constructor(
+    failover: Failover,
+    state: LeaseResponse,
+    { key, isNew, sentMs }: { readonly key: string; readonly isNew: boolean; readonly sentMs: number },
+  ) {
+    ({ name: this.name, mode: this.mode, token: this.token, slot: this.slot } = state);
+    ({ guarantee: this.guarantee, value: this.value } = state);
+    for (const { name, token, slot } of state.all ?? [state]) {
+      if (!this.tokens.has(name)) this.tokens.set(name, token);
+      if (slot !== undefined) this.slots.set(slot, token);
+    }
+    this.names = [...this.tokens.keys()];
+    this.isNew = isNew;
+    this.#failover = failover;
+    this.#key = key;
+    this.#update(state, sentMs);
+  }
+
+  /** Stops Vue and similar frameworks from proxying this object, which would break its private fields. */
+  get [Symbol.toStringTag](): string {
+    return "Lease";
+  }
+
+  get key(): string {
+    return this.#key;
+  }
+
+  get expires(): number {
+    return this.#expires;
+  }
+
+  remaining(): number {
+    return this.#released ? 0 : Math.max(0, this.#untilMs - this.#failover.clock.now());
+  }
+
+  async renew(ttl?: Duration, options: RenewOptions = {}): Promise<void> {
+    const terms = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
+    const sentMs = this.#failover.clock.now();
+    // A shorter TTL may take effect although its response never arrives.
+    if (terms.ttl) this.#untilMs = Math.min(this.#untilMs, sentMs + withoutMargin(terms.ttl));
+    await this.#ask("renewLease", terms, sentMs);
+  }
+
+  /** Reads the state from the server again. */
+  async refresh(): Promise<void> {
+    await this.#ask("getLease", {}, this.#failover.clock.now());
+  }
+
+  release(): Promise<void> {
+    this.#untilMs = 0;
+    return this.#released ??= releaseLease(this.#failover, this.#reference).catch((error) => {
+      if (!(error instanceof LockLostError)) this.#released = undefined;
+      throw error;
+    });
+  }
+
+  toJSON(): ReturnType<Lease["toJSON"]> {
+    const { names, mode, token, guarantee, expires } = this;
+    return { names, mode, token, guarantee, expires };
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    try {
+      await this.release();
+    } catch (error) {
+      if (!(error instanceof LockError)) throw error;
+      if (!(error instanceof LockLostError)) this.#failover.onReleaseFailed(this, error);
+    }
+  }
+
+  get #reference(): LeaseReference {
+    return { key: this.#key, name: this.name, token: this.token };
+  }
+
+  async #ask(op: "getLease" | "renewLease", terms: object, sentMs: number): Promise<void> {
+    try {
+      this.#update(await askAboutLease(this.#failover, op, { ...this.#reference, ...terms }), sentMs);
+    } catch (error) {
+      if (error instanceof LockLostError) this.#untilMs = 0;
+      throw error;
+    }
+  }
+
+  #update({ expires, expiresIn }: LeaseResponse, sentMs: number): void {
+    this.#expires = expires;
+    this.#untilMs = sentMs + withoutMargin(expiresIn);
+  }
+}
+
+/** Returns 128 random bits. `crypto.randomUUID` is missing in pages that are not served over HTTPS. */
+function randomKey(): string {
+  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0"))
+    .join("");
+}
+
+/** One call of `Client.lease`, which may try several sessions. */
+export class LeaseCall {
+  readonly #failover: Failover;
+  readonly #key: string;
+  /** Lets the server tell this call's retries from other users of the key. A random key has no other users. */
+  #idempotencyKey: string | undefined;
+  #lateGrants = 0;
+
+  constructor(failover: Failover, key: string | undefined) {
+    this.#failover = failover;
+    this.#key = key ?? randomKey();
+    this.#idempotencyKey = key === undefined ? undefined : randomKey();
   }
 
   /**
-   * Returns the milliseconds until expiry, or `Infinity`. If none remain, expires the lease synchronously.
+   * Sends the request in one session, and enforces `wait` and `signal` like `Locks.acquire`.
+   *
+   * @throws {LockError} `NOT_HELD` if the lease ended before the caller received it.
    */
-  remainingMs(): number {
-    // Read the clock first. In the other order, a stall between the two reads would hide the worker's latest
-    // renewals.
-    const nowMs = this.#options.clock.now();
-    this.syncRenewals();
-    let endMs = Math.min(endOf(this.#maxHold), endOf(this.#ttl));
-    for (const pendingTtl of this.#pendingTtls) endMs = Math.min(endMs, endOf(pendingTtl));
-    if (endMs > nowMs) return endMs - nowMs;
-    // The expiry timer may not have fired yet if the event loop is busy.
-    this.#wake();
-    return 0;
-  }
-
-  /** The shortest TTL that an automatic renewal may yield. Undefined if there is no automatic renewal. */
-  get renewedLifeMs(): number | undefined {
-    const lifeMs = Math.min(
-      this.#ttl?.lifeMs ?? Infinity,
-      ...[...this.#pendingTtls].map((one) => one.lifeMs),
-    );
-    return this.#options.renews && lifeMs < Infinity ? lifeMs : undefined;
-  }
-
-  /** Whether a renewal is due or in flight. */
-  get isStale(): boolean {
-    this.syncRenewals();
-    return this.#renewalMs <= this.#options.clock.now();
-  }
-
-  /** Applies renewals that the worker thread has completed. */
-  syncRenewals(): void {
-    const confirmedMs = this.#options.confirmedMs();
-    if (this.#ttl !== undefined && confirmedMs > this.#ttl.sinceMs) {
-      this.#resetTtl(confirmedMs, this.#ttl.lifeMs);
-    }
-    // The new TTL counts from the TTL change or the worker's renewal, whichever the server processes last.
-    for (const pendingTtl of this.#pendingTtls) {
-      pendingTtl.sinceMs = Math.max(pendingTtl.sinceMs, confirmedMs);
-    }
-  }
-
-  /** Records that a renewal is being sent. Returns the pending deadline if the renewal sets a TTL. */
-  renewing(ttlMs: number | undefined): PendingTtl | undefined {
-    // Ignore a TTL that request validation will reject after rounding it up.
-    if (ttlMs === undefined || !(Math.ceil(ttlMs) >= LIFE_MS_MIN)) return undefined;
-    const pendingTtl = deadline(this.#options.clock.now(), ttlMs, "expired");
-    this.#pendingTtls.add(pendingTtl);
-    this.#arm();
-    return pendingTtl;
-  }
-
-  /** Records that the renewal sent at `sentMs` succeeded. `leftMs` is the server's `expiresIn`. */
-  renewed(sentMs: number, pendingTtl?: PendingTtl, leftMs: number = Infinity): void {
-    this.syncRenewals();
-    if (pendingTtl !== undefined) this.#pendingTtls.delete(pendingTtl);
-    this.#cause = undefined;
-    const lifeMs = pendingTtl?.lifeMs ?? this.#ttl?.lifeMs;
-    // A renewal that was resent after a resume may predate the last successful renewal.
-    const isCurrent = pendingTtl !== undefined || sentMs >= (this.#ttl?.sinceMs ?? sentMs);
-    if (lifeMs !== undefined && isCurrent) {
-      this.#resetTtl(Math.max(sentMs, pendingTtl?.sinceMs ?? sentMs), lifeMs);
-    }
-    const hold = this.#maxHold;
-    // The server measured `leftMs` between `sentMs` and now. Clamp the known deadline to the range this
-    // implies.
-    if (leftMs < Infinity) this.#holdEndMsMin = Math.max(this.#holdEndMsMin, sentMs + leftMs);
-    // The server counts `maxHold` from the grant, and the grant response may have been delayed.
-    if (hold !== undefined && leftMs < (lifeMs ?? Infinity)) {
-      this.#holdEndMsMin = Math.min(this.#holdEndMsMin, this.#options.clock.now() + leftMs);
-      hold.sinceMs = this.#holdEndMsMin - hold.lifeMs;
-    }
-    this.#arm();
-  }
-
-  /** Records that a renewal failed. */
-  renewalFailed(cause: unknown, pendingTtl?: PendingTtl): void {
-    this.syncRenewals();
-    if (pendingTtl !== undefined) this.#pendingTtls.delete(pendingTtl);
-    const isUnsure = cause instanceof LockError && ["STORE_UNAVAILABLE", "CANCELLED"].includes(cause.code);
-    const { sinceMs = Infinity, lifeMs = Infinity } = this.#ttl ?? {};
-    // The server may or may not have applied the new TTL, so assume the shorter of the two ([P-43]).
-    if (isUnsure && pendingTtl !== undefined && pendingTtl.lifeMs < lifeMs) {
-      this.#resetTtl(Math.min(pendingTtl.sinceMs, sinceMs + lifeMs - pendingTtl.lifeMs), pendingTtl.lifeMs);
-    }
-    this.#cause = cause;
-    this.#arm();
-  }
-
-  /** Handles an `expiring` push: renews if the renewal timer is late, and otherwise warns the holder once. */
-  expiring(): void {
-    this.syncRenewals();
-    const [next] = this.#deadlines().sort((one, other) => endOf(one) - endOf(other));
-    if (next === this.#ttl && this.#isDue()) void this.#renew();
-    else if (next !== undefined) this.#warn(next);
-  }
-
-  /** Renews without waiting for the timer, which browsers throttle to once a minute in hidden tabs. */
-  renewIfDue(): void {
-    this.syncRenewals();
-    if (!this.#isStopped && this.#isDue()) void this.#renew();
-  }
-
-  /** Stops all timers until {@link resume}. */
-  stop(): void {
-    this.#isStopped = true;
-    this.#disarm();
-  }
-
-  /** Restarts the timers after a {@link stop}. */
-  resume(): void {
-    if (!this.#isStopped) return;
-    this.#isStopped = false;
-    this.#arm();
-  }
-
-  /** Restarts the TTL at `sinceMs`. */
-  #resetTtl(sinceMs: number, lifeMs: number): void {
-    this.#ttl = deadline(sinceMs, lifeMs, "expired");
-    this.#renewalMs = this.#options.renews ? sinceMs + lifeMs / 3 : Infinity;
-  }
-
-  #deadlines(): Deadline[] {
-    return [this.#maxHold, this.#ttl, ...this.#pendingTtls].filter((one) => one !== undefined);
-  }
-
-  #arm(): void {
-    this.#disarm();
-    if (this.#isStopped) return;
-    const { clock } = this.#options;
-    const dueMs = Math.min(
-      this.#isRenewing ? Infinity : this.#renewalMs,
-      ...this.#deadlines().map((one) => one.isWarned ? endOf(one) : warningOf(one)),
-    );
-    if (dueMs === Infinity) return;
-    this.#disarm = clock.after(Math.max(0, dueMs - clock.now()), () => this.#wake());
-  }
-
-  /** Performs any expiry, warning or renewal that is due. */
-  #wake(): void {
-    if (this.#isStopped) return;
-    const nowMs = this.#options.clock.now();
-    this.syncRenewals();
-    const expired = this.#deadlines().find((one) => endOf(one) <= nowMs);
-    if (expired !== undefined) {
-      this.stop();
-      return this.#options.lose(expired.reason, this.#cause);
-    }
-    for (const one of this.#deadlines()) if (warningOf(one) <= nowMs) this.#warn(one);
-    if (this.#isDue()) void this.#renew();
-    this.#arm();
-  }
-
-  #isDue(): boolean {
-    return this.#renewalMs <= this.#options.clock.now() && !this.#isRenewing;
-  }
-
-  #warn(soon: Deadline): void {
-    if (soon.isWarned) return;
-    soon.isWarned = true;
-    this.#options.warn();
-  }
-
-  /** Never throws a {@link LockError}: if renewals keep failing, the lease expires. */
-  async #renew(): Promise<void> {
-    const startedMs = this.#options.clock.now();
-    this.#isRenewing = true;
+  async attempt(session: Session, fields: InMs<LockTerms>, { signal }: AcquireOptions): Promise<Lease> {
+    signal?.throwIfAborted();
+    const { yield: _, ...terms } = fields as InMs<LockTerms> & { yield?: undefined };
+    const sentMs = session.clock.now();
+    const request = { ...terms, key: this.#key, idempotencyKey: this.#idempotencyKey };
+    const pending = session.requests.send("lease", request, (response) => response);
+    const granted = pending.answer.then((response) => this.#accept(response, sentMs, roundedUp(fields.ttl!)));
+    const withdraw = async () => {
+      const [, result] = await session.requests.withdraw({ id: pending.id, answer: granted });
+      if (result.status === "fulfilled" && result.value.isNew) await result.value[Symbol.asyncDispose]();
+    };
+    const end = await waitOrCancel(session, { id: pending.id, answer: granted }, {
+      ...terms,
+      signal,
+      withdraw,
+    });
+    if (end) throw end.reason;
     try {
-      await this.#options.renew();
+      return await keepingAlive(session.clock, granted);
     } catch (error) {
       if (!(error instanceof LockError)) throw error;
-    } finally {
-      this.#isRenewing = false;
-      // Wait a third of the remaining time, so that failed or partial renewals do not cause a tight loop.
-      if (this.#ttl !== undefined) {
-        const { sinceMs, lifeMs } = this.#ttl;
-        this.#renewalMs = startedMs + (sinceMs + lifeMs - startedMs) / 3;
+      if (error.code !== "NOT_HELD") throw withCallerStack(error);
+      if (++this.#lateGrants >= LATE_GRANTS_MAX) {
+        throw error instanceof LockLostError ? error : lost(error, {});
       }
-      this.#arm();
+      this.#idempotencyKey &&= randomKey();
+      throw new LockError({ code: "NOT_HELD", message: error.message });
     }
+  }
+
+  async #accept(response: ResponseByOperation["lease"], sentMs: number, ttlMs: number): Promise<Lease> {
+    const isNew = response.new || this.#idempotencyKey === undefined;
+    const lease = new KeyedLease(this.#failover, response, { key: this.#key, isNew, sentMs });
+    // After a wait, the lease may have a provisional TTL ([P-113]), and the time of its grant is unknown.
+    const isLate = this.#failover.clock.now() - sentMs > ttlMs / 10;
+    if (isNew && (isLate || response.ttl < ttlMs)) await lease.renew(ttlMs);
+    else if (isLate) await lease.refresh();
+    return lease;
   }
 }
 
-function deadline(sinceMs: number, lifeMs: number, reason: LossReason): Deadline {
-  return { sinceMs, lifeMs, reason, isWarned: false };
+/** See `Client.restoreLease`. */
+export async function restoreLease(failover: Failover, reference: LeaseReference): Promise<Lease> {
+  const sentMs = failover.clock.now();
+  const state = await askAboutLease(failover, "getLease", reference);
+  return new KeyedLease(failover, state, { key: reference.key, isNew: false, sentMs });
 }
 
-function endOf(deadline: Deadline | undefined): number {
-  return deadline ? deadline.sinceMs + withoutMargin(deadline.lifeMs) : Infinity;
+async function releaseLease(failover: Failover, reference: LeaseReference): Promise<void> {
+  let isRepeated = false;
+  try {
+    await askAboutLease(failover, "releaseLease", reference, () => isRepeated = true);
+  } catch (error) {
+    // The first attempt may have succeeded without its response arriving.
+    if (!isRepeated || !(error instanceof LockLostError)) throw error;
+  }
 }
 
-/** Returns the usable part of a lease in milliseconds, after subtracting the safety margin. */
-export function withoutMargin(lifeMs: number): number {
-  return lifeMs * (1 - DRIFT) - Math.min(lifeMs * STOP, STOP_MS_MAX);
+type LeaseOperation = "getLease" | "renewLease" | "releaseLease";
+
+/**
+ * Sends a request about a held lease. Where daemons share a directory, only one of them knows the lease, so
+ * this asks them in turn, and repeats that for `connectTimeoutMs` while one is unreachable.
+ *
+ * @throws {LockLostError} if the key does not hold the lease.
+ */
+async function askAboutLease<O extends LeaseOperation>(
+  failover: Failover,
+  op: O,
+  fields: LeaseReference,
+  onRepeat?: () => void,
+): Promise<ResponseByOperation[O]> {
+  const { clock, connectTimeoutMs } = failover;
+  const untilMs = clock.now() + connectTimeoutMs;
+  const ask = (server: Failover) => server.ask(op, fields, onRepeat).catch(lockErrorOnly);
+  for (let round = 0;; round++) {
+    let result = await ask(failover);
+    let unreachable: ConnectionError | undefined;
+    for await (const other of mayBeElsewhere(result) ? failover.visitOthers() : []) {
+      const found = await ask(other);
+      if (found instanceof ConnectionError) unreachable = found;
+      else result = found;
+      if (!mayBeElsewhere(result)) break;
+    }
+    if (!(result instanceof LockError)) return result;
+    if (unreachable && mayBeElsewhere(result)) {
+      if (clock.now() >= untilMs) throw unreachable;
+      await keepingAlive(clock, pause(clock, backoffMs(round, Math.random()), undefined));
+    } else if (result.code === "NOT_HELD" || result.code === "STALE_TOKEN") {
+      throw lost(result, fields);
+    } else throw result;
+  }
 }
 
-function warningOf({ sinceMs, lifeMs }: Deadline): number {
-  return sinceMs + lifeMs * 2 / 3;
+function lost(refusal: LockError, { name = "", token = 0 }: Partial<LeaseReference>): LockLostError {
+  return new LockLostError({ name, token }, "expired", { refusal });
+}
+
+function lockErrorOnly(error: unknown): LockError {
+  if (error instanceof LockError) return error;
+  throw error;
+}
+
+function mayBeElsewhere(result: unknown): boolean {
+  return result instanceof LockError && result.sessionUnknown === true;
 }

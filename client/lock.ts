@@ -28,7 +28,7 @@ import {
   sentence,
   withCallerStack,
 } from "./errors.ts";
-import { Lease, type LeaseOptions, STOP_MS_MAX } from "./lease.ts";
+import { ExpiryTimer, type ExpiryTimerOptions, roundedUp, STOP_MS_MAX } from "./expiry_timer.ts";
 import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
 import type {
   GrantResponse,
@@ -43,6 +43,7 @@ import type {
   ValueBlock,
 } from "./protocol/messages.ts";
 import type { Mode, ModeName } from "./protocol/modes.ts";
+import type { OPERATIONS } from "./protocol/operations.ts";
 import type { Renewer } from "./transport/transport.ts";
 
 /** Callbacks for lock events. As with any event listener, errors that they throw are uncaught. */
@@ -72,7 +73,7 @@ export interface AcquireOptions extends LockListeners {
   /** Acquires only this many of the names, whichever are free first. Earlier names are preferred. */
   readonly any?: number | undefined;
   /**
-   * Makes the name a semaphore with this many slots (1 to 1,000). The request competes for slots 0 to
+   * Makes the name a semaphore with this many slots (1 to 1,024). The request competes for slots 0 to
    * `slots - 1`, whatever number other clients use.
    * Requires a single name in exclusive mode. See `Lock.slot`.
    */
@@ -90,7 +91,7 @@ export interface AcquireOptions extends LockListeners {
    */
   readonly owner?: string | undefined;
   /**
-   * Time to live (100 ms to 366 days). The lock expires this long after its last renewal.
+   * Time to live (rounded up to 100 ms, at most 366 days). The lock expires this long after its last renewal.
    * Default: the lock lasts as long as the session.
    */
   readonly ttl?: Duration | undefined;
@@ -98,7 +99,7 @@ export interface AcquireOptions extends LockListeners {
    * Whether to renew automatically after each third of `ttl`. If false, call `lock.renew()`. Default: true.
    */
   readonly renew?: boolean | undefined;
-  /** Maximum hold time (100 ms to 366 days). Renewals do not extend it. */
+  /** Maximum hold time (rounded up to 100 ms, at most 366 days). Renewals do not extend it. */
   readonly maxHold?: Duration | undefined;
   /**
    * Minimum hold time. The name stays locked this long after the grant, even if the holder
@@ -106,8 +107,33 @@ export interface AcquireOptions extends LockListeners {
    * behind. Limited by the server's `--grace-max` (24 hours by default).
    */
   readonly atLeast?: Duration | undefined;
+  /**
+   * Passes the waiters with a lower priority (-1,000 to 1,000). It never affects a holder, and a steady stream
+   * of high priorities starves the low ones. Default: 0.
+   */
+  readonly priority?: number | undefined;
+  /**
+   * Cancels earlier waiters for the same names that also set `supersede` and have the same subject, so that
+   * only the newest deployment runs. They fail with the code `SUPERSEDED`. If the request loses its place in an
+   * outage, it fails with a `ConnectionError`, because queuing again could cancel a newer request.
+   */
+  readonly supersede?: boolean | undefined;
   /** Cancels the wait. Has no effect once the lock is granted. */
   readonly signal?: AbortSignal | undefined;
+  /** @internal Renews more often than after a third of `ttl`, so that the lock outlasts a longer outage. */
+  readonly renewEveryMs?: number | undefined;
+}
+
+/** The acquire fields of the protocol that are options under the same name. */
+export type LockField = Exclude<keyof typeof OPERATIONS.acquire.fields, "name" | "names" | "yield">;
+
+/** The options that become request fields. This type is an error if one is missing. */
+export type LockTerms = Pick<AcquireOptions, LockField>;
+
+/** Options for renewing a lock or lease. */
+export interface RenewOptions {
+  /** Replaces the minimum hold by one that ends this long from now. */
+  readonly atLeast?: Duration | undefined;
 }
 
 /** Options for {@link Lock.convert}. */
@@ -211,7 +237,7 @@ export interface Lock extends AsyncDisposable {
   convert(mode: ModeName, options?: ConvertOptions): Promise<void>;
   /**
    * Extends the lock by `ttl` from now (rounded up; default: the current TTL). You need this
-   * only with `renew: false` or to change the TTL.
+   * only with `renew: false`, or to change the TTL or the minimum hold.
    *
    * ```ts ignore
    * await lock.renew(60_000);
@@ -222,7 +248,7 @@ export interface Lock extends AsyncDisposable {
    * during a reconnect. In both cases the shorter TTL applies. Overlapping {@link convert} and {@link
    * setValue} calls can be superseded too, and a superseded value may or may not be stored.
    */
-  renew(ttl?: Duration): Promise<void>;
+  renew(ttl?: Duration, options?: RenewOptions): Promise<void>;
   /**
    * Asks the server to check the lock against its store. Resolves to whether the lock is still held, and
    * never reacquires it.
@@ -293,6 +319,8 @@ export interface LockSession {
   needsPing(): boolean;
   /** Pings the server to renew both leases. */
   ping(): Promise<void>;
+  /** Renews the session lease, because the server has responded to a request that was sent at `sentMs`. */
+  confirm(sentMs: number): void;
   /** Cancels a failed acquire if the session has ended only locally, so that it cannot block the retry. */
   abandon(request: number): void;
   /** Reports that the release of a disposed lock failed. */
@@ -325,7 +353,7 @@ class SessionLock implements Lock {
   readonly #session: LockSession;
   readonly #options: InMs<AcquireOptions>;
   /** Undefined for a lock that lasts as long as its session. */
-  #lease: Lease | undefined;
+  #timer: ExpiryTimer | undefined;
   /** Created when {@link signal} is first read, because signals are expensive. */
   #controller: AbortController | undefined;
   #loss: LockLostError | undefined;
@@ -342,7 +370,7 @@ class SessionLock implements Lock {
     grant: GrantResponse,
     locks: Locks,
     options: InMs<AcquireOptions>,
-    times: Pick<LeaseOptions, "sinceMs" | "requestedMs">,
+    times: Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">,
   ) {
     this.name = grant.name;
     for (const { name, token, slot, value } of grant.all ?? [grant]) {
@@ -359,21 +387,24 @@ class SessionLock implements Lock {
     this.#locks = locks;
     this.#session = locks.session;
     this.#options = options;
-    if ((options.ttl ?? options.maxHold) !== undefined) this.#lease = this.#newLease(times);
+    if ((options.ttl ?? options.maxHold) !== undefined) this.#timer = this.#newTimer(times);
   }
 
-  #newLease({ sinceMs, requestedMs = sinceMs }: Pick<LeaseOptions, "sinceMs" | "requestedMs">): Lease {
-    return new Lease({
+  #newTimer(
+    { sinceMs, requestedMs = sinceMs }: Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">,
+  ): ExpiryTimer {
+    return new ExpiryTimer({
       clock: this.#session.clock,
       sinceMs,
       requestedMs,
-      ttlMs: this.#options.ttl,
-      maxHoldMs: this.#options.maxHold,
+      ttlMs: roundedUp(this.#options.ttl),
+      maxHoldMs: roundedUp(this.#options.maxHold),
       renews: this.#options.renew ?? true,
+      renewEveryMs: this.#options.renewEveryMs,
       renew: () => this.#renew(),
       warn: () => this.warn(),
       confirmedMs: () => this.#session.renewer?.confirmedMs(this.id) ?? -Infinity,
-      lose: (reason, cause) => this.#expire(reason, cause),
+      lose: (reason, details) => this.#expire(reason, details),
     });
   }
 
@@ -403,7 +434,7 @@ class SessionLock implements Lock {
   }
 
   get held(): boolean {
-    if (this.#held) this.#lease?.remainingMs();
+    if (this.#held) this.#timer?.remainingMs();
     if (this.#held && this.#sessionMs() === 0) this.lapse();
     return this.#held;
   }
@@ -419,7 +450,7 @@ class SessionLock implements Lock {
   }
 
   remaining(): number {
-    return this.held ? Math.min(this.#lease?.remainingMs() ?? Infinity, this.#sessionMs()) : 0;
+    return this.held ? Math.min(this.#timer?.remainingMs() ?? Infinity, this.#sessionMs()) : 0;
   }
 
   assertHeld(): void {
@@ -449,9 +480,10 @@ class SessionLock implements Lock {
     this.signal.throwIfAborted();
   }
 
-  async renew(ttl?: Duration): Promise<void> {
+  async renew(ttl?: Duration, options: RenewOptions = {}): Promise<void> {
     this.assertHeld();
-    await keepingAlive(this.#session.clock, this.#renew(inMs({ ttl }, invalidRequest).ttl));
+    const terms = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
+    await keepingAlive(this.#session.clock, this.#renew(terms.ttl, terms.atLeast));
   }
 
   async verify(): Promise<boolean> {
@@ -536,9 +568,9 @@ class SessionLock implements Lock {
    * stops the renewals that the worker started when it saw the grant.
    */
   delegateRenewal(): void {
-    if (this.#lease === undefined) return;
+    if (this.#timer === undefined) return;
     const { renewer } = this.#session;
-    const lifeMs = this.#held ? this.#lease.renewedLifeMs : undefined;
+    const lifeMs = this.#held ? this.#timer.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
     else renewer?.keep(this.id, lifeMs);
   }
@@ -573,9 +605,9 @@ class SessionLock implements Lock {
    * Marks the lock as lost because its validity expired. The server may still consider it held, so release it
    * after giving the holder time to stop.
    */
-  lapse(cause?: unknown): void {
+  lapse(details: LossDetails = {}): void {
     if (!this.#held) return;
-    this.#expire("store", cause);
+    this.#expire("store", details);
     this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
   }
 
@@ -614,12 +646,12 @@ class SessionLock implements Lock {
 
   /** Updates the lease with the worker thread's renewals. Call before dropping the connection. */
   syncRenewals(): void {
-    this.#lease?.syncRenewals();
+    this.#timer?.syncRenewals();
   }
 
   /** Handles an `expiring` push from the server. */
   expiring(): void {
-    if (this.#held) this.#lease?.expiring();
+    if (this.#held) this.#timer?.expiring();
   }
 
   /** Warns the holder that the lock, or its session, will end soon. */
@@ -651,13 +683,13 @@ class SessionLock implements Lock {
 
   #end(): void {
     this.#held = false;
-    this.#lease?.stop();
+    this.#timer?.stop();
     this.delegateRenewal();
   }
 
   /** Marks the lock as lost because it expired on the client's clock. */
-  #expire(reason: LossReason, cause: unknown): void {
-    this.lose(reason, { cause });
+  #expire(reason: LossReason, details: LossDetails): void {
+    this.lose(reason, details);
     this.#isExpiredLocally = true;
   }
 
@@ -683,22 +715,23 @@ class SessionLock implements Lock {
     }
   }
 
-  async #renew(ttl?: number): Promise<void> {
+  async #renew(ttl?: number, atLeast?: number): Promise<void> {
     const sentMs = this.#session.clock.now();
-    const lease = this.#lease ??= this.#newLease({ sinceMs: sentMs });
-    const { renewedLifeMs } = lease;
-    const pending = lease.renewing(ttl);
+    const timer = this.#timer ??= this.#newTimer({ sinceMs: sentMs });
+    const { renewedLifeMs } = timer;
+    const pending = timer.renewing(ttl);
     // Give the worker the shorter TTL now, because the event loop may be blocked when the response arrives.
-    if (lease.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
+    if (timer.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
     try {
-      await this.#request("renew", { ttl }, ({ expires, expiresIn }) => {
+      await this.#request("renew", { ttl, atLeast }, ({ expires, expiresIn }) => {
         if (!this.#held) return;
         this.#expires = expires;
-        lease.renewed(sentMs, pending, expiresIn);
+        if (this.#options.renewEveryMs) this.#session.confirm(sentMs);
+        timer.renewed(sentMs, pending, expiresIn);
         if (pending !== undefined) this.delegateRenewal();
       });
     } catch (error) {
-      lease.renewalFailed(error, pending);
+      timer.renewalFailed(error, pending);
       if (pending !== undefined) this.delegateRenewal();
       throw error;
     }
@@ -911,7 +944,7 @@ export class Locks {
  * the caller should await the response. On timeout or abort, calls `withdraw` and resolves to the error to
  * throw. After an abort, the result includes the outcome of `withdraw` if it arrived in time.
  */
-async function waitOrCancel<T>(
+export async function waitOrCancel<T>(
   session: LockSession,
   { id, answer }: { readonly id?: number; readonly answer: Promise<unknown> },
   { wait, signal, withdraw }: InMs<ConvertOptions> & { readonly withdraw?: () => Promise<T> },

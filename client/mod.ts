@@ -3,9 +3,9 @@
  * browsers over WebSocket.
  *
  * ```ts ignore
- * import { connect } from "@distrilock/client";
+ * import { createClient } from "@distrilock/client";
  *
- * const client = await connect("distrilock://127.0.0.1:13123", { name: "billing-1" });
+ * const client = createClient("distrilock://127.0.0.1:13123", { name: "billing-1" });
  * const lock = await client.acquire("invoice/42", { mode: "PR", wait: 5_000 });
  * await lock.release();
  * await client.close();
@@ -13,12 +13,13 @@
  *
  * @module
  */
-export { connect, type ConnectOptions } from "./connect.ts";
+export { type ClientOptions, connect, type ConnectOptions, createClient } from "./connect.ts";
 export type { WebSocketLike, WebSocketMaker } from "./transport/websocket.ts";
 export type {
   Administrator,
   BreakOptions,
   Client,
+  ConnectedClient,
   ListOptions,
   NamedParty,
   OnceOptions,
@@ -29,7 +30,8 @@ export type {
   TryOptions,
 } from "./client.ts";
 export type { Leader, LeadOptions, Term, TermBody } from "./leadership.ts";
-export type { AcquireOptions, ConvertOptions, Lock, LockListeners } from "./lock.ts";
+export type { AcquireOptions, ConvertOptions, Lock, LockListeners, RenewOptions } from "./lock.ts";
+export type { Lease, LeaseOptions, RestoreLeaseOptions } from "./lease.ts";
 export type {
   ClosedEvent,
   ConnectedEvent,

@@ -10,8 +10,8 @@ import type { CheckedRequest } from "./protocol/messages.ts";
 /** Returns a copy of a request with `prefix` prepended to each lock name, name prefix and cursor. */
 export function addPrefix(prefix: string, request: CheckedRequest): Fields {
   const fields: Record<string, unknown> = { ...request };
-  if (request.op === "acquire") fields.names = request.names.map((name) => prefix + name);
-  else if ("name" in request) fields.name = prefix + request.name;
+  if ("names" in request) fields.names = request.names.map((name) => prefix + name);
+  else if ("name" in request && request.name !== undefined) fields.name = prefix + request.name;
   if ("prefix" in request) fields.prefix = prefix + request.prefix;
   if ("prefix" in request && "after" in request && request.after !== undefined) {
     fields.after = prefix + request.after;

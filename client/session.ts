@@ -26,15 +26,15 @@
 import { onAbort } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "./connection.ts";
-import { ConnectionError, isDisconnect, LockError, rejection, sentence } from "./errors.ts";
-import { Lease } from "./lease.ts";
+import { ConnectionError, isDisconnect, LockError, type LossDetails, rejection, sentence } from "./errors.ts";
+import { ExpiryTimer } from "./expiry_timer.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
 import { removePrefix } from "./prefix.ts";
 import { isErrorCode } from "./protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
 import type { ClientProfile, HelloResponse, Push, Resume, ServerMessage } from "./protocol/messages.ts";
 import { PROTOCOL_VERSION } from "./protocol/version.ts";
-import type { LeaseId, OpenTransport, Renewer } from "./transport/transport.ts";
+import type { OpenTransport, RenewalId, Renewer } from "./transport/transport.ts";
 import type { WatchListener } from "./watch.ts";
 
 /** How long to wait for the server to close the connection after a `bye`. */
@@ -54,8 +54,6 @@ export interface SessionOptions {
   readonly graceMs?: number | undefined;
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly visit?: true | undefined;
-  /** See `reserve` in the hello request. */
-  readonly reserve?: true | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
 }
@@ -90,9 +88,9 @@ export class Session implements ConnectionListener, LockSession {
   #serverOffsetMs: number | undefined;
   #identity: Resume | undefined;
   /** The session lease. Undefined if there is no grace period and heartbeats are disabled. */
-  #lease: Lease | undefined;
+  #timer: ExpiryTimer | undefined;
   /** The validity lease. Undefined if the server guarantees locks for the lifetime of the session. */
-  #validity: Lease | undefined;
+  #validity: ExpiryTimer | undefined;
   /** The error from the most recent rejected resume. */
   refusal: LockError | undefined;
   isDraining = false;
@@ -104,7 +102,7 @@ export class Session implements ConnectionListener, LockSession {
     this.#options = options;
     this.clock = options.clock;
     const write = (frame: string) => this.#connection?.send(frame) ?? false;
-    this.requests = new Requests(options.clock, write, 0, options.prefix);
+    this.requests = new Requests(options.clock, write, options.prefix);
   }
 
   /**
@@ -120,8 +118,8 @@ export class Session implements ConnectionListener, LockSession {
     signal: AbortSignal,
   ): Promise<Session> {
     const session = new Session(options);
-    const { client, graceMs: grace, visit, reserve } = options;
-    await session.#handshake(openTransport, { client, grace, visit, reserve }, signal);
+    const { client, graceMs: grace, visit } = options;
+    await session.#handshake(openTransport, { client, grace, visit }, signal);
     return session;
   }
 
@@ -149,11 +147,6 @@ export class Session implements ConnectionListener, LockSession {
       : Math.round(this.clock.now() + this.#serverOffsetMs);
   }
 
-  /** Credentials for resuming the session. Undefined without a grace period. */
-  get identity(): Resume | undefined {
-    return this.#identity;
-  }
-
   /** The error that ended the session, or undefined while it is alive. */
   get end(): ConnectionError | undefined {
     return this.#end;
@@ -179,11 +172,11 @@ export class Session implements ConnectionListener, LockSession {
 
   /** The longest time for which one successful ping guarantees the locks. */
   get guaranteedMs(): number {
-    return Math.min(this.#lease?.renewedLifeMs ?? Infinity, this.#validity?.renewedLifeMs ?? Infinity);
+    return Math.min(this.#timer?.renewedLifeMs ?? Infinity, this.#validity?.renewedLifeMs ?? Infinity);
   }
 
   remainingMs(): number {
-    return this.#end === undefined ? this.#lease?.remainingMs() ?? Infinity : 0;
+    return this.#end === undefined ? this.#timer?.remainingMs() ?? Infinity : 0;
   }
 
   validMs(): number {
@@ -194,7 +187,7 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   needsPing(): boolean {
-    return this.validMs() === 0 || !!this.#lease?.isStale || !!this.#validity?.isStale;
+    return this.validMs() === 0 || !!this.#timer?.isStale || !!this.#validity?.isStale;
   }
 
   async ping(): Promise<void> {
@@ -203,6 +196,10 @@ export class Session implements ConnectionListener, LockSession {
       this.#syncServerTime(answer);
       this.#extendLeases(sentMs, answer.validFor);
     }).answer;
+  }
+
+  confirm(sentMs: number): void {
+    this.#timer?.renewed(sentMs);
   }
 
   abandon(request: number): void {
@@ -275,7 +272,7 @@ export class Session implements ConnectionListener, LockSession {
 
   #lose(error: ConnectionError, why: string | undefined): void {
     this.#end = error;
-    this.#lease?.stop();
+    this.#timer?.stop();
     this.#validity?.stop();
     this.locks.loseAll({ cause: error, why });
     this.#watches.clear();
@@ -294,7 +291,7 @@ export class Session implements ConnectionListener, LockSession {
     if (this.requests.onResponse(message)) {
       // Browsers throttle timers in hidden tabs, and the server does not ping an active client. Use each
       // response as a chance to renew.
-      this.#lease?.renewIfDue();
+      this.#timer?.renewIfDue();
       return this.#validity?.renewIfDue();
     }
     connection.close();
@@ -308,7 +305,7 @@ export class Session implements ConnectionListener, LockSession {
     }
     if (connection !== this.#connection) return;
     // Collect the worker's renewals now, because they are discarded with the connection.
-    this.#lease?.syncRenewals();
+    this.#timer?.syncRenewals();
     this.#validity?.syncRenewals();
     this.locks.forEach((lock) => lock.syncRenewals());
     this.#connection = undefined;
@@ -406,13 +403,13 @@ export class Session implements ConnectionListener, LockSession {
       this.#extendLeases(sentMs, validFor);
       this.locks.onResumed(hello);
     }
-    if (this.#lease !== undefined) this.renewer?.keep("session", this.#lease.renewedLifeMs!);
+    if (this.#timer !== undefined) this.renewer?.keep("session", this.#timer.renewedLifeMs!);
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
   }
 
   #beginLeases({ grace, heartbeatMs, validFor }: HelloResponse, sinceMs: number): void {
-    const begin = (id: LeaseId, ttlMs: number | undefined, lose: (cause: unknown) => void) =>
-      ttlMs === undefined ? undefined : new Lease({
+    const begin = (id: RenewalId, ttlMs: number | undefined, lose: (details: LossDetails) => void) =>
+      ttlMs === undefined ? undefined : new ExpiryTimer({
         clock: this.clock,
         sinceMs,
         ttlMs,
@@ -420,21 +417,25 @@ export class Session implements ConnectionListener, LockSession {
         renew: () => this.ping(),
         warn: () => this.locks.forEach((lock) => lock.warn()),
         confirmedMs: () => this.renewer?.confirmedMs(id) ?? -Infinity,
-        lose: (_reason, cause) => lose(cause),
+        lose: (_reason, details) => lose(details),
       });
     const lifeMs = grace ?? (heartbeatMs ? MISSED_BEATS_MAX * heartbeatMs : undefined);
-    this.#lease = begin("session", lifeMs, () => {
-      const why = this.refusal?.message ?? `no response from the server for ${lifeMs} ms`;
+    this.#timer = begin("session", lifeMs, ({ why: pause }) => {
+      const why = pause ?? this.refusal?.message ?? `no response from the server for ${lifeMs} ms`;
       this.#endLocally(sessionEnded(why), why);
     });
-    this.#validity = begin("validity", validFor, (cause) => this.locks.forEach((lock) => lock.lapse(cause)));
+    this.#validity = begin(
+      "validity",
+      validFor,
+      (details) => this.locks.forEach((lock) => lock.lapse(details)),
+    );
   }
 
   /**
    * Extends both leases after a successful ping sent at `sentMs`. `validFor` is the server's guarantee in ms.
    */
   #extendLeases(sentMs: number, validFor: number = 0): void {
-    this.#lease?.renewed(sentMs);
+    this.#timer?.renewed(sentMs);
     // Backdate the renewal if `validFor` is shorter than the lease's original duration.
     this.#validity?.renewed(sentMs + validFor - this.#validity.renewedLifeMs!);
     this.validMs();

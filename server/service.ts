@@ -19,7 +19,7 @@ import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
 import { LegacyHandler } from "./api/compat/original.ts";
-import { NativeHandler } from "./api/native.ts";
+import { NativeHandler, type NativeOptions } from "./api/native.ts";
 import type { Protocols } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
 import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
@@ -51,6 +51,7 @@ import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import type { Gate } from "./session/access.ts";
 import { Administration } from "./session/administration.ts";
+import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
 import type { JobStore } from "./store/job_store.ts";
@@ -65,7 +66,7 @@ export const STOP_TIMEOUT_MS = 2_000;
 const SESSION_ID_BYTES = 12;
 /** Long enough for session secrets to be unguessable. */
 const SECRET_BYTES = 16;
-/** Likewise for event stream ids, and for the secret that HTTP lock keys are derived from. */
+/** Likewise for event stream ids, and for the secret with which lease keys are hashed. */
 const STREAM_ID_BYTES = 12;
 export const KEY_SECRET_BYTES = 32;
 
@@ -111,7 +112,7 @@ export interface StoreParts {
 export interface OpenedStore {
   readonly store: TableStore;
   readonly jobRecords: JobStore;
-  /** The secret from which HTTP lock keys are derived. */
+  /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** In a cluster, the journal that confirms all output. */
   readonly replication?: { wake(): void; readonly outage: string | undefined };
@@ -130,6 +131,7 @@ export class Service {
   readonly #operations = new StoreCounters();
   readonly #gate: OutputGate | undefined;
   readonly #jobs: Jobs;
+  readonly #leases: Leases;
   readonly #administration: Administration;
   readonly #protocols: Protocols;
   #http: HttpServer | undefined;
@@ -152,7 +154,7 @@ export class Service {
     const timers = this.#timers = new Timers(() => clock.running.now());
     const effects = (effect: Effect) => this.#sessions.deliver(effect);
     const parts = { effects, timers, wake: () => this.#wake(), operations: this.#operations, resources };
-    const { store, replication, jobRecords: records } = this.#opened = openStore(parts);
+    const { store, replication, jobRecords: records, keySecret } = this.#opened = openStore(parts);
     this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
     const sessions = this.#sessions = new Sessions({
       store,
@@ -190,8 +192,9 @@ export class Service {
     });
     const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
     this.#jobs = new Jobs({ records, sessions, timers, limits, log: jobLog, batch });
-    this.#administration = this.#createAdministration();
-    this.#protocols = createProtocols(context, sessions, this.#administration, this.#jobs);
+    const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
+    const administration = this.#administration = this.#createAdministration();
+    this.#protocols = createProtocols(context, { sessions, administration, jobs: this.#jobs, leases });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -206,6 +209,7 @@ export class Service {
       const canRestore = store instanceof MemoryStore && store.restoresSessions;
       const restored = canRestore ? await store.restoreAll(() => context.poll.next()) : [];
       service.#batch(() => service.#sessions.restore(restored));
+      service.#leases.restore();
       service.#startHttp();
       return service;
     } catch (error) {
@@ -371,7 +375,6 @@ export class Service {
     const now = this.#context.clock.now();
     this.#timers.run(now);
     this.#opened.store.tick(now);
-    this.#sessions.endCommand();
   }
 
   /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
@@ -384,10 +387,10 @@ export class Service {
     });
   }
 
-  /** Creates the routes, which also take over the restored HTTP locks, and the HTTP server. */
+  /** Creates the routes and the HTTP server. */
   #startHttp(): void {
     const { config, gate, serverName, limits, createApp, addresses, tunePort } = this.#context;
-    const { store, keySecret } = this.#opened;
+    const { store } = this.#opened;
     const { connections } = this;
     const sample = () => ({ locks: store.lockCount, waiters: store.waiterCount, grants: this.#locks.grants });
     const app = createApp?.({
@@ -402,7 +405,7 @@ export class Service {
       monitoring: this.#monitoring(),
       apiKey: config.apiKey,
       newStreamId: () => randomString(STREAM_ID_BYTES),
-      keySecret,
+      leases: this.#leases,
     });
     // A standby may forward HTTP clients although this daemon's own HTTP port is off.
     if (!config.httpAddress && !(this.#gate && app)) return;
@@ -493,15 +496,12 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  sessions: Sessions,
-  administration: Administration,
-  jobs: Jobs,
+  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases">,
 ): Protocols {
+  const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;
   const options = {
-    sessions,
-    administration,
-    jobs,
+    ...parts,
     server: { name: serverName, version: SOFTWARE_VERSION },
     limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
     heartbeatMs,

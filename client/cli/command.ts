@@ -90,6 +90,7 @@ export const EXIT_CODE_BY_ERROR: { readonly [C in ErrorCode]: number } = {
   TIMEOUT: EXIT_CODES.notAcquired,
   BUSY: EXIT_CODES.notAcquired,
   CANCELLED: EXIT_CODES.notAcquired,
+  SUPERSEDED: EXIT_CODES.notAcquired,
   DEADLOCK: EXIT_CODES.notAcquired,
   // Limits are not lock contention, so `-E 0` must not hide them: the job might not be running on any host.
   QUEUE_FULL: EXIT_CODES.unreachable,

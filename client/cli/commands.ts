@@ -94,8 +94,21 @@ const TREE_OPTION: OptionSpec = {
 
 const CHOICE_OPTIONS: readonly OptionSpec[] = [
   { name: "any", value: "N", help: "Acquire whichever N of the names are available first" },
-  { name: "slots", value: "N", help: "Use NAME as a semaphore with N slots (at most 1000)" },
+  { name: "slots", value: "N", help: "Use NAME as a semaphore with N slots (at most 1024)" },
   { name: "take", value: "N", help: "Acquire N semaphore slots atomically (default 1)" },
+];
+
+const QUEUE_OPTIONS: readonly OptionSpec[] = [
+  {
+    name: "priority",
+    value: "N",
+    help: "Pass waiters with a lower priority, from -1000 to 1000 (default 0)",
+  },
+  {
+    name: "supersede",
+    help:
+      "Cancel your earlier waiters for the same names that also use --supersede, so that only the newest runs",
+  },
 ];
 
 const REENTRANT_OPTION: OptionSpec = {
@@ -110,12 +123,17 @@ const LABEL_OPTION: OptionSpec = {
   help: "Attach a metadata label; can be used up to 8 times",
 };
 
-const KEY_FILE_OPTION: OptionSpec = {
-  name: "key-file",
-  value: "PATH",
-  isPath: true,
-  help: "Read the lock key from this file, written by acquire (default: use the key in $DISTRILOCK_KEY)",
-};
+/** The options that select a lease. */
+const KEY_OPTIONS: readonly OptionSpec[] = [
+  {
+    name: "key-file",
+    value: "PATH",
+    isPath: true,
+    help: "Read the lock key, name and token from this file, written by acquire",
+  },
+  { name: "key", value: "KEY", help: "The lock key, if there is no --key-file (default $DISTRILOCK_KEY)" },
+  { name: "token", value: "N", help: "Fail unless the lock has this fencing token" },
+];
 
 /** The options of `lock` and `once`. */
 const RUN_OPTIONS: readonly OptionSpec[] = [
@@ -182,7 +200,14 @@ export const COMMANDS: readonly Command[] = [
 CMD receives DISTRILOCK_NAME, DISTRILOCK_TOKEN, DISTRILOCK_MODE and DISTRILOCK_SESSION, plus DISTRILOCK_SLOT and DISTRILOCK_EXPIRES (Unix time in milliseconds) where they apply. Multiple names are sorted and tab-separated, with their space-separated tokens in the same order.
 
 If the lock is lost or about to expire, CMD and its subprocesses are terminated and the exit code is 76. On expiry, they are terminated before another client can acquire the lock.`,
-    options: [MODE_OPTION, TREE_OPTION, ...CHOICE_OPTIONS, REENTRANT_OPTION, ...RUN_OPTIONS],
+    options: [
+      MODE_OPTION,
+      TREE_OPTION,
+      ...CHOICE_OPTIONS,
+      ...QUEUE_OPTIONS,
+      REENTRANT_OPTION,
+      ...RUN_OPTIONS,
+    ],
     examples: [
       [
         "distrilock lock deploy -- make deploy",
@@ -274,15 +299,16 @@ Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be
       },
       LABEL_OPTION,
       {
-        name: "grace",
+        name: "failover",
         value: "TIME",
         help:
-          "How long leadership is kept after a disconnect (default 30s, or 4 times --kill-after if longer)",
+          "Longest time until another host replaces a leader that has crashed, frozen or been cut off; a leader outlasts a server outage of about half this time (default 15s, or 4 times --kill-after if longer)",
       },
       {
         name: "kill-after",
         value: "TIME",
-        help: "Delay between SIGTERM and SIGKILL if leadership is lost; at most half of --grace (default 5s)",
+        help:
+          "Delay between SIGTERM and SIGKILL if leadership is lost; at most a quarter of --failover (default 2s, and in proportion for another --failover)",
       },
       ...SERVER_OPTIONS,
     ],
@@ -300,7 +326,7 @@ Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be
     operands: "NAME… --ttl TIME [OPTION…]",
     summary: "Acquire a lock and keep it after exiting",
     description:
-      `Waits for the lock and exits with 0, leaving it held until you run "release" or the TTL expires. Use this to hold a lock across CI steps or service hooks. For a single command, prefer "lock".
+      `Waits for the lock and exits with 0, leaving it held as a lease until you run "release" or the TTL expires. Use this to hold a lock across CI steps or service hooks. For a single command, prefer "lock".
 
 Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the fencing token) as shell assignments to --key-file or standard output. "renew" and "release" need the lock key, the same servers, and an access key for the same subject.`,
     options: [
@@ -312,9 +338,16 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
         help:
           "Write the lock key to this file (mode 0600) instead of standard output; replaces an existing file unless its lock is still held",
       },
+      {
+        name: "key",
+        value: "KEY",
+        help:
+          "Use this lock key instead of a random one; if it already has the lock, succeed without changing it",
+      },
       MODE_OPTION,
       TREE_OPTION,
       ...CHOICE_OPTIONS,
+      ...QUEUE_OPTIONS,
       ...RUN_OPTIONS.filter(({ name }) => ["no-wait", "wait", "exit-code", "quiet", "label"].includes(name)),
       {
         name: "reason",
@@ -331,21 +364,25 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   },
   {
     name: "renew",
-    operands: "",
+    operands: "[NAME]",
     summary: "Renew a lock taken with acquire",
     description:
-      "Resets the lock's TTL to the --ttl passed to acquire. Exits with 76 if the lock is no longer held.",
-    options: [KEY_FILE_OPTION, ...SERVER_OPTIONS],
+      "Restarts the TTL of a lease from acquire, a client library or the HTTP API. NAME is needed only if the key has several. Exits with 76 if the lock is no longer held.",
+    options: [
+      { name: "ttl", value: "TIME", help: "The new TTL (default: the current one)" },
+      ...KEY_OPTIONS,
+      ...SERVER_OPTIONS,
+    ],
     examples: [["distrilock renew --key-file deploy.key", "Renew before a long CI step"]],
     run: renew,
   },
   {
     name: "release",
-    operands: "",
+    operands: "[NAME]",
     summary: "Release a lock taken with acquire",
     description:
-      "Releases the lock and deletes the key file. Exits with 76 if the lock was already lost, which means that some work may have run unprotected. If the servers do not recognize the key, the file is kept because the lock may be on another server. Does nothing if the file is missing or empty.",
-    options: [KEY_FILE_OPTION, ...SERVER_OPTIONS],
+      "Releases the lock and deletes the key file. Exits with 76 if the lock was already lost, which means that some work may have run unprotected. The file is then kept, because the lock may be on another server. Does nothing if the file is missing or empty.",
+    options: [...KEY_OPTIONS, ...SERVER_OPTIONS],
     examples: [["distrilock release --key-file deploy.key", "Last step of a CI job, even if the job failed"]],
     run: release,
   },

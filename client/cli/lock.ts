@@ -14,14 +14,14 @@
 import { Buffer } from "node:buffer";
 import { isatty } from "node:tty";
 import { onAbort } from "../abort.ts";
-import type { Client } from "../client.ts";
+import type { ConnectedClient } from "../client.ts";
 import { RUNTIME_CLOCK, STEADY_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
 import { LockError, LockLostError } from "../errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../failover.ts";
 import { finishJob, startJob } from "../job.ts";
-import { withoutMargin } from "../lease.ts";
-import type { Lock } from "../lock.ts";
+import { withoutMargin } from "../expiry_timer.ts";
+import type { Lock, LockField, LockTerms } from "../lock.ts";
 import type { JobOutcome } from "../protocol/messages.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../watch.ts";
@@ -34,7 +34,7 @@ import {
   withExactBytes,
 } from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
-import { fitToGuarantee, type LockPlan, type LockTimes, readLockPlan } from "./lock_options.ts";
+import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPlan } from "./lock_options.ts";
 import { checkNesting, withEnclosing } from "./nesting.ts";
 import {
   age,
@@ -125,7 +125,9 @@ export async function lock(args: ParsedArgs): Promise<number> {
           signals.forwardTo(child);
           return await child.exited;
         }
-        const lock = await acquireLock(client, plan, { servers, signal: signals.waiting });
+        const lock = await acquireWith(client, plan, { servers, signal: signals.waiting }, (terms) => {
+          return requestLock(client, plan.names, terms, signals.waiting);
+        });
         const run = { client, lock, plan, command, servers, signals };
         if (plan.everyMs !== undefined) return await runJob(run, args, startMs);
         return await runHolding(run) ?? EXIT_CODES.unreachable;
@@ -138,7 +140,7 @@ export async function lead(args: ParsedArgs): Promise<number> {
   const value = args.text("value");
   const fault = value === undefined ? undefined : textFault(value);
   if (fault !== undefined) throw new UsageError(`Invalid --value: ${fault}.`);
-  const plan = readLockPlan(args);
+  const { plan, failover } = readLeadPlan(args);
   const command = withExactBytes(plan.command, readRawInvocation());
   const servers = readServers(args);
   const { names: [name = ""], labels } = plan;
@@ -159,7 +161,7 @@ export async function lead(args: ParsedArgs): Promise<number> {
       };
       onAbort(signals.waiting, resignIfSignalled);
       void reportConnectErrors(client.status());
-      await client.lead(name, { value, labels, signal: ending.signal }, async ({ lock }) => {
+      await client.lead(name, { value, labels, failover, signal: ending.signal }, async ({ lock }) => {
         clearTimeout(noticeTimer);
         isLeading = true;
         const code = await runHolding({ client, lock, plan, command, servers, signals }).finally(() => {
@@ -269,7 +271,7 @@ export class CommandSignals {
 }
 
 interface HeldRun {
-  readonly client: Client;
+  readonly client: ConnectedClient;
   readonly lock: Lock;
   readonly plan: LockPlan;
   readonly command: LockPlan["command"];
@@ -350,7 +352,7 @@ function warnOfOtherStores({ lock, servers }: HeldRun): void {
  * Whether a daemon sees the lock held by `session`. Rejects if the query fails. Compares sessions because
  * independent stores can issue the same token.
  */
-async function isKnownAt(client: Client, name: string, session: string): Promise<boolean> {
+async function isKnownAt(client: ConnectedClient, name: string, session: string): Promise<boolean> {
   const { held, heldCount, outside } = await client.who(name);
   return outside !== null || heldCount > held.length || held.some((party) => party.session === session);
 }
@@ -367,15 +369,16 @@ function defaultConnectTimeout(everyMs: number | undefined): number {
   return everyMs === undefined ? LOCK_CONNECT_TIMEOUT_MS : Math.min(everyMs, ONCE_CONNECT_TIMEOUT_MS);
 }
 
-/** Waits for the lock, retrying while the store is unavailable, until `signal` aborts. */
-export async function acquireLock(
-  client: Client,
+/** Repeats `request` for the plan's lock while the store is unavailable, until `signal` aborts. */
+export async function acquireWith<T>(
+  client: ConnectedClient,
   plan: LockPlan,
   { servers, signal }: {
     readonly servers: Servers;
     readonly signal: AbortSignal;
   },
-): Promise<Lock> {
+  request: (terms: LockTerms) => Promise<T>,
+): Promise<T> {
   const { wait: waitMs = Infinity, everyMs } = plan;
   const connectTimeoutMs = servers.connectTimeoutMs ?? defaultConnectTimeout(everyMs);
   // `once` routinely waits while another host runs the job. Stay quiet, because cron mails any output.
@@ -392,7 +395,7 @@ export async function acquireLock(
       const [nowMs, requestSession] = [RUNTIME_CLOCK.now(), client.session];
       const wait = waitMs === Infinity ? undefined : Math.max(0, Math.round(requestedMs + waitMs - nowMs));
       try {
-        return await requestLock(client, { ...plan, wait }, signal);
+        return await request(termsOf({ ...plan, wait }));
       } catch (error) {
         if (!(error instanceof LockError)) throw error;
         // Being blocked by our own earlier attempt, granted late and kept for `--at-least`, is not contention
@@ -412,7 +415,7 @@ export async function acquireLock(
         const wasLate = error instanceof LockLostError && error.reason === "expired" &&
           !(transientError instanceof LockLostError);
         const isTransient = error.code === "STORE_UNAVAILABLE" ||
-          (error.code === "UNREACHABLE" && waitMs === 0);
+          (waitMs === 0 && ["UNREACHABLE", "DRAINING"].includes(error.code));
         const refusedMs = RUNTIME_CLOCK.now();
         // Time spent in the queue does not count towards the outage timeout.
         if (waitMs > 0 && (!transientError || refusedMs - nowMs > REFUSAL_MS_MAX)) outageStartMs = refusedMs;
@@ -429,20 +432,25 @@ export async function acquireLock(
   }
 }
 
+/** Returns the plan's request. An option of the protocol that is missing here is a type error. */
+function termsOf(plan: LockPlan): Required<Pick<LockTerms, LockField>> {
+  const { mode, tree, any, slots, take, wait, reason, labels, priority, supersede } = plan;
+  const { ttlMs: ttl, maxHoldMs: maxHold, atLeastMs: atLeast } = plan.times;
+  const choice = { mode, tree, any, slots, take };
+  return { ...choice, wait, priority, supersede, owner: "command", reason, labels, ttl, maxHold, atLeast };
+}
+
 /**
  * Sends one acquire request. If `signal` aborts, throws without sending a cancel: the caller closes the
  * client, which withdraws the request.
  */
 async function requestLock(
-  client: Client,
-  plan: LockPlan,
+  client: ConnectedClient,
+  names: readonly string[],
+  terms: LockTerms,
   signal: AbortSignal,
 ): Promise<Lock> {
-  const { names, mode, tree, any, slots, take, wait, reason, labels, times } = plan;
-  const { ttlMs: ttl, maxHoldMs: maxHold, atLeastMs: atLeast } = times;
-  const choice = { mode, tree, any, slots, take };
-  const terms = { ttl, maxHold, atLeast };
-  const acquired = client.owner("command").acquire(names, { ...choice, wait, reason, labels, ...terms });
+  const acquired = client.acquire(names, terms);
   // After a signal, nothing awaits this promise, and it rejects when the client closes.
   acquired.catch(() => {});
   await isSettledFirst(acquired, signal);
@@ -450,7 +458,7 @@ async function requestLock(
   return await acquired;
 }
 
-async function reportHolder(client: Client, names: readonly string[]): Promise<void> {
+async function reportHolder(client: ConnectedClient, names: readonly string[]): Promise<void> {
   try {
     const reports = await Promise.all(names.map((name) => client.who(name)));
     // After an outage, the response can arrive when the lock has already been granted.

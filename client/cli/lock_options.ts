@@ -11,11 +11,14 @@
  *
  * @module
  */
+import { roundedUp } from "../expiry_timer.ts";
+import { FAILOVER_MS_DEFAULT, FAILOVER_MS_MIN, termTimes } from "../leadership.ts";
 import {
   LABELS_MAX,
   LIFE_MS_MAX,
   LIFE_MS_MIN,
   NAMES_PER_REQUEST_MAX,
+  PRIORITY_MAX,
   SLOTS_MAX,
   WORD_BYTES_MAX,
 } from "../protocol/limits.ts";
@@ -38,6 +41,8 @@ export interface LockPlan {
   readonly take?: number;
   /** In milliseconds. 0 tries once, and undefined waits indefinitely. */
   readonly wait: number | undefined;
+  readonly priority: number | undefined;
+  readonly supersede: boolean | undefined;
   readonly reason: string | undefined;
   readonly labels: Labels | undefined;
   /** Exit code when the lock was not acquired. */
@@ -82,6 +87,8 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
     tree: args.has("tree"),
     ...Object.fromEntries(["any", "slots", "take"].flatMap((option) => readCount(args, option))),
     wait: readWait(args),
+    priority: readPriority(args.text("priority")),
+    supersede: args.has("supersede") || undefined,
     reason: readReason(args.text("reason"), program),
     labels: readLabels(args.texts("label")),
     notAcquiredCode: readExitCode(args.text("exit-code")),
@@ -92,13 +99,34 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
       isGraceful: onLost === "term",
       graceMs: time("grace"),
       killAfterMs: time("kill-after"),
-      ttlMs: time("ttl"),
-      maxHoldMs: time("max-hold"),
-      atLeastMs: time("at-least", LIFE_MS_MIN),
+      ttlMs: roundedUp(time("ttl", 1)),
+      maxHoldMs: roundedUp(time("max-hold", 1)),
+      atLeastMs: time("at-least"),
       everyMs,
     }),
     command: [program, ...programArgs],
   };
+}
+
+/**
+ * Parses the arguments of `distrilock lead`, whose times all follow from `--failover`.
+ *
+ * @throws {UsageError} if an argument is invalid.
+ */
+export function readLeadPlan(args: ParsedArgs): { readonly plan: LockPlan; readonly failover: number } {
+  const givenKillAfterMs = args.duration("kill-after", LIFE_MS_MAX);
+  const shortestMs = Math.max(FAILOVER_MS_MIN, (givenKillAfterMs ?? 0) * GRACE_FACTOR);
+  const failover = args.duration("failover", LIFE_MS_MAX) ?? Math.max(FAILOVER_MS_DEFAULT, shortestMs);
+  if (failover < shortestMs) {
+    const why = shortestMs > FAILOVER_MS_MIN ? `, which is ${GRACE_FACTOR} times --kill-after` : "";
+    throw new UsageError(
+      `Invalid --failover ${args.text("failover")}: expected at least ${durationText(shortestMs)}${why}.`,
+    );
+  }
+  const { ttlMs, renewEveryMs } = termTimes(failover);
+  const killAfterMs = givenKillAfterMs ?? 2 * renewEveryMs;
+  const times = fitTimes({ isGraceful: true, graceMs: ttlMs, ttlMs, killAfterMs });
+  return { plan: { ...readLockPlan(args), times }, failover };
 }
 
 /**
@@ -125,6 +153,14 @@ function readCount(args: ParsedArgs, option: string): [string, number][] {
   const count = Number(text);
   if (Number.isInteger(count) && count >= 1 && count <= SLOTS_MAX) return [[option, count]];
   throw new UsageError(`Invalid --${option} ${text}: expected an integer from 1 to ${SLOTS_MAX}.`);
+}
+
+function readPriority(text: string | undefined): number | undefined {
+  if (text === undefined) return undefined;
+  if (/^-?\d+$/.test(text) && Math.abs(Number(text)) <= PRIORITY_MAX) return Number(text);
+  throw new UsageError(
+    `Invalid --priority ${text}: expected an integer from -${PRIORITY_MAX} to ${PRIORITY_MAX}.`,
+  );
 }
 
 function readReason(text: string | undefined, program: string): string | undefined {

@@ -363,7 +363,7 @@ function readSlot(args: ParsedArgs): number | undefined {
   throw new UsageError(`Invalid --slot ${text}: expected an integer from 0 to ${SLOTS_MAX - 1}.`);
 }
 
-function readToken(args: ParsedArgs): number | undefined {
+export function readToken(args: ParsedArgs): number | undefined {
   const text = args.text("token");
   if (text === undefined) return undefined;
   const number = /^\d+$/.test(text) ? Number(text) : 0;

@@ -8,7 +8,7 @@ import { homedir, hostname, userInfo } from "node:os";
 import { resolve } from "node:path";
 import { isatty } from "node:tty";
 import { parseAddress, SERVER_DEFAULT } from "../address.ts";
-import type { Client } from "../client.ts";
+import type { ConnectedClient } from "../client.ts";
 import { type ConnectOptions, connectWith } from "../connect.ts";
 import { LockError } from "../errors.ts";
 import { textFault } from "../protocol/text.ts";
@@ -30,7 +30,7 @@ const CLOSE_TIMEOUT_MS = 1_000;
  */
 export async function withClient<T>(
   args: ParsedArgs,
-  body: (client: Client) => Promise<T>,
+  body: (client: ConnectedClient) => Promise<T>,
   { locks = false } = {},
 ): Promise<T> {
   return await withClientOf(readServers(args), { ...QUERY_DEFAULTS, visit: !locks }, body);
@@ -47,7 +47,6 @@ export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {
     readonly visit?: boolean;
-    readonly reserve?: true;
     /** See {@link reportIfSlow}. */
     readonly isQuiet?: boolean;
   };
@@ -56,7 +55,7 @@ export type ClientOptions =
 export async function withClientOf<T>(
   servers: Servers,
   options: ClientOptions,
-  body: (client: Client) => Promise<T>,
+  body: (client: ConnectedClient) => Promise<T>,
 ): Promise<T> {
   const client = await connectTo(servers, options);
   try {
@@ -69,8 +68,8 @@ export async function withClientOf<T>(
 /** Connects and identifies this process by user name, host and pid. */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  { visit, reserve, isQuiet, ...options }: ClientOptions,
-): Promise<Client> {
+  { visit, isQuiet, ...options }: ClientOptions,
+): Promise<ConnectedClient> {
   const host = hostname();
   // The user name shows waiters whom to contact about a lock.
   const name = process.env.USER || process.env.LOGNAME || lookUpUser(() => userInfo().username) ||
@@ -83,12 +82,12 @@ export async function connectTo(
     ca,
     ...options,
     connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? LOCK_CONNECT_TIMEOUT_MS,
-  }, { visit: visit || undefined, reserve });
+  }, { visit: visit || undefined });
   return await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
 }
 
 /** Awaits a connection attempt and prints a notice if it is slow. `isQuiet` limits that to terminals. */
-export function reportIfSlow<T>(
+function reportIfSlow<T>(
   connecting: Promise<T>,
   { addresses, isQuiet }: Pick<Servers, "addresses"> & { readonly isQuiet?: boolean | undefined },
 ): Promise<T> {

@@ -20,7 +20,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
 import type { Clock } from "../clock.ts";
-import { withoutMargin } from "../lease.ts";
+import { withoutMargin } from "../expiry_timer.ts";
 import type { Lock } from "../lock.ts";
 import { type Child, send, toolPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";

@@ -11,11 +11,13 @@
 import { type ErrorCode, isErrorCode } from "./codes.ts";
 import {
   ACCESS_KEY_BYTES_MAX,
+  KEY_LENGTH_MAX,
   LABELS_MAX,
   LIFE_MS_MAX,
   LIFE_MS_MIN,
   LIST_NAMES_MAX,
   NAMES_PER_REQUEST_MAX,
+  PRIORITY_MAX,
   REQUEST_ID_MAX,
   SESSION_WORD_BYTES_MAX,
   SLOTS_MAX,
@@ -173,6 +175,14 @@ function readRequest(reader: Reader, fields: Draft): object {
   switch (reader.op) {
     case "acquire":
       return readAcquire(reader, fields);
+    case "lease": {
+      const { yield: _, ...request } = readAcquire(reader, fields);
+      return { ...request, key: fields.key, idempotencyKey: fields.idempotencyKey };
+    }
+    case "renew":
+    case "renewLease":
+      checkMinimumHold(readFields(reader, fields));
+      return fields;
     case "hello": {
       const { id, op, version, client, grace, resume } = fields;
       // Another protocol version may have different fields. Skip them, since the hello is rejected anyway
@@ -225,11 +235,9 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
   }
   const read = readFields(reader, fields) as unknown as Checked<"acquire">;
   const { id, op, name, tree, any, slots, take, wait, owner, reason, labels } = read;
-  const { ttl, maxHold, atLeast } = read;
+  const { ttl, maxHold, atLeast, priority, supersede } = read;
   const { names = [name ?? readName(name, "name")], mode = OPERATIONS.acquire.defaults.mode } = read;
-  if (atLeast !== undefined && atLeast > Math.min(ttl ?? Infinity, maxHold ?? Infinity)) {
-    throw new FieldFault("atLeast", 'must not exceed "ttl" or "maxHold"');
-  }
+  checkMinimumHold(read);
   const isPlain = names.length === 1 && mode === "EX" && !tree;
   if (slots !== undefined && !isPlain) {
     throw new FieldFault("slots", 'requires a single name in mode EX, without "tree"');
@@ -253,7 +261,18 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
     maxHold,
     yield: read.yield,
     atLeast,
+    priority,
+    supersede,
   };
+}
+
+function checkMinimumHold(
+  { atLeast = 0, ttl = Infinity, maxHold = Infinity }: Pick<
+    Checked<"acquire">,
+    "atLeast" | "ttl" | "maxHold"
+  >,
+): void {
+  if (atLeast > Math.min(ttl, maxHold)) throw new FieldFault("atLeast", 'must not exceed "ttl" or "maxHold"');
 }
 
 /** Validates `take` or `any` against the number of slots or names available. */
@@ -300,6 +319,11 @@ const VALIDATORS = {
     // Never include the secret in the message, because messages end up in logs.
     throw new FieldFault(field, `expected a string of at most ${SESSION_WORD_BYTES_MAX} bytes`);
   },
+  key(value, field) {
+    if (isKeyText(value)) return value;
+    // Never include the key in the message, because messages end up in logs.
+    throw new FieldFault(field, `expected ${KEY_FORMAT}`);
+  },
   name: readName,
   names(value, field) {
     if (!Array.isArray(value)) throw new FieldFault(field, `${formatValue(value)} is not an array`);
@@ -326,7 +350,10 @@ const VALIDATORS = {
     );
   },
   wait: integer(0, WAIT_MS_MAX, " (milliseconds)"),
-  life: integer(LIFE_MS_MIN, LIFE_MS_MAX, " (milliseconds)"),
+  life: (value, field) => Math.max(readPositiveMs(value, field), LIFE_MS_MIN),
+  minimumHold: integer(0, LIFE_MS_MAX, " (milliseconds)"),
+  period: integer(LIFE_MS_MIN, LIFE_MS_MAX, " (milliseconds)"),
+  priority: integer(-PRIORITY_MAX, PRIORITY_MAX),
   owner(value, field) {
     if (value === "") throw new FieldFault(field, "must not be empty");
     return readWord(value, field);
@@ -362,6 +389,15 @@ const VALIDATORS = {
 } satisfies { readonly [W in keyof Values]?: Validator<Values[W]> };
 
 const readWord = text(WORD_BYTES_MAX);
+const readPositiveMs = integer(1, LIFE_MS_MAX, " (milliseconds)");
+
+/** Describes the strings that {@link isKeyText} accepts. */
+export const KEY_FORMAT: string = `1 to ${KEY_LENGTH_MAX} printable ASCII characters without spaces`;
+
+/** Whether a value can be a lease key or an idempotency key, both of which must fit into an HTTP header. */
+export function isKeyText(value: unknown): value is string {
+  return typeof value === "string" && value.length <= KEY_LENGTH_MAX && /^[!-~]+$/.test(value);
+}
 
 function readName(value: unknown, field: string): string {
   const fault = typeof value === "string" ? lockNameFault(value) : "it is not a string";
@@ -531,6 +567,7 @@ const SHAPES: Readonly<Record<string, Shape>> = {
   ms: isNumber,
   count: isNumber,
   pid: isNumber,
+  priority: isNumber,
   flag: isFlag,
   true: isFlag,
   labels: isFields,

@@ -41,12 +41,16 @@ type NumberType =
   | "slots"
   | "slot"
   | "wait"
-  | "life";
+  | "life"
+  | "minimumHold"
+  | "period"
+  | "priority";
 type StringType =
   | "text"
   | "accessKey"
   | "session"
   | "secret"
+  | "key"
   | "name"
   | "prefix"
   | "owner"
@@ -137,6 +141,8 @@ export interface Party {
   readonly slot?: number;
   /** For a waiter with `slots` or `any`: the number of slots or names that it needs. */
   readonly take?: number;
+  /** For a waiter: its priority, unless that is 0. */
+  readonly priority?: number;
 }
 
 /**
@@ -360,7 +366,10 @@ export interface ErrorBody {
   readonly blockedBy?: readonly Party[] | undefined;
   /** With `DEADLOCK`: the wait cycle, starting with the rejected request. At most 100 entries. */
   readonly cycle?: readonly CycleParty[] | undefined;
-  /** With `SESSION_GONE` on a resume: this daemon does not know the session, but another might ([P-15]). */
+  /**
+   * With `SESSION_GONE` on a resume, or `NOT_HELD` for a lease: this daemon does not know the session or key,
+   * but another might ([P-15], [P-114]).
+   */
   readonly sessionUnknown?: true | undefined;
   /** With `BAD_REQUEST` on a resume: the id of the latest resume. Retry with a greater id ([P-16]). */
   readonly lastResumeId?: number | undefined;

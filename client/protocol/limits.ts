@@ -36,7 +36,7 @@ export const BLOCKED_BY_MAX = 8;
 export const CYCLE_PARTIES_MAX = 100;
 
 /** Maximum number of holders, and of waiters, in a `who` response. Covers every slot of a semaphore. */
-export const WHO_PARTIES_MAX = 1_000;
+export const WHO_PARTIES_MAX = 1_024;
 
 /** Maximum number of holders, and of waiters, per name in a `list` response. */
 export const LIST_PARTIES_MAX = 4;
@@ -59,8 +59,14 @@ export const EXPLAIN_PARTIES_MAX = 100;
 /** Maximum number of distinct names in one acquire. */
 export const NAMES_PER_REQUEST_MAX = 256;
 
-/** Maximum number of slots in a semaphore. */
-export const SLOTS_MAX = 1_000;
+/** Maximum number of slots in a semaphore. Snowflake-style ids have ten bits for the worker. */
+export const SLOTS_MAX = 1_024;
+
+/** Highest `priority` of a request. The lowest is its negative. */
+export const PRIORITY_MAX = 1_000;
+
+/** Maximum length of a lease key or an idempotency key, in printable ASCII characters. */
+export const KEY_LENGTH_MAX = 255;
 
 /** Longest owner, label name and label value, in bytes of UTF-8. */
 export const WORD_BYTES_MAX = 64;
@@ -68,7 +74,7 @@ export const WORD_BYTES_MAX = 64;
 /** Maximum number of labels of a request. */
 export const LABELS_MAX = 8;
 
-/** Minimum `ttl` and `maxHold`. A shorter lease would be dominated by network latency. */
+/** A shorter `ttl` or `maxHold` is rounded up to this, since network latency would dominate it. */
 export const LIFE_MS_MIN = 100;
 
 /** Longest `ttl` and `maxHold`, in milliseconds: a leap year. */

@@ -71,6 +71,8 @@ export type HelloResponse = ResponseByOperation["hello"];
 export type PingResponse = ResponseByOperation["ping"];
 /** Response to an acquire, when the lock is granted. */
 export type GrantResponse = ResponseByOperation["acquire"];
+/** Response to a `getLease` or `renewLease`. */
+export type LeaseResponse = ResponseByOperation["getLease"];
 /** Response to a cancel. */
 export type CancelResponse = ResponseByOperation["cancel"];
 /** Response to a list. */

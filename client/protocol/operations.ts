@@ -48,6 +48,70 @@ const NAME_REPORT = {
   paths: "party[]?",
 } as const satisfies FieldSchema;
 
+/** The fields that describe a lock, whether a session or a key is going to hold it. */
+const LOCK_FIELDS = {
+  /** Shorthand for `names` with one element. The two fields are mutually exclusive. */
+  name: "name?",
+  names: "names",
+  mode: "mode",
+  /** Treats the names as paths and locks their subtrees. */
+  tree: "flag?",
+  /** Acquires only this many of the names, whichever are free first. */
+  any: "slots?",
+  /** Makes the name a semaphore with this many slots. */
+  slots: "slots?",
+  /** How many slots to take; absent: one. */
+  take: "slots?",
+  /** 0 = try once; a number = give up after that many ms; absent = wait without limit. */
+  wait: "wait?",
+  /** Identifies the requesting task for deadlock detection. */
+  owner: "owner?",
+  /** Human-readable purpose of the lock. */
+  reason: "text?",
+  labels: "labels?",
+  /** The lock expires this many ms after its grant or last renewal. */
+  ttl: "life?",
+  /** Maximum hold in ms. Renewals do not extend it. */
+  maxHold: "life?",
+  /** Minimum hold in ms. The name stays locked even if the holder releases it or dies. */
+  atLeast: "minimumHold?",
+  /** Passes waiters with a lower priority. Absent: 0. */
+  priority: "priority?",
+  /** Cancels the subject's earlier waiters for the same names that also set this flag. */
+  supersede: "flag?",
+} as const satisfies FieldSchema;
+
+/** The fields that select a lease. */
+const LEASE_REFERENCE = {
+  key: "key",
+  /** One of the lease's names. Optional if the key has only one lease. */
+  name: "name?",
+  /** The fencing token of `name`, which keeps a late request from affecting a later lease of this key. */
+  token: "id?",
+} as const satisfies FieldSchema;
+
+/** A lease as its holder sees it. See the response to `acquire`. */
+const LEASE_STATE = {
+  name: "text",
+  mode: "mode",
+  token: "token",
+  guarantee: "guarantee",
+  slot: "count?",
+  value: "valueBlock?",
+  all: "fenced[]?",
+  ttl: "ms",
+  expires: "time",
+  /** For how many ms the server guarantees the lease. */
+  expiresIn: "ms",
+} as const satisfies FieldSchema;
+
+const RENEWAL_FIELDS = {
+  /** The new `ttl` in ms, for this renewal and later ones. Absent: the previous one. */
+  ttl: "life?",
+  /** Replaces the minimum hold by one that ends this many ms from now. */
+  atLeast: "minimumHold?",
+} as const satisfies FieldSchema;
+
 /** All operations. */
 export const OPERATIONS = {
   /** First message of a connection: opens a session, or resumes one. */
@@ -64,8 +128,6 @@ export const OPERATIONS = {
       resume: "resume?",
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
       visit: "flag?",
-      /** Declares that the client relies on its locks while disconnected, so NFS does not lower `grace`. */
-      reserve: "flag?",
     },
     answer: {
       version: "count",
@@ -113,33 +175,9 @@ export const OPERATIONS = {
   /** Acquires one name, or several atomically. The request `id` also identifies the resulting lock. */
   acquire: {
     fields: {
-      /** Shorthand for `names` with one element. The two fields are mutually exclusive. */
-      name: "name?",
-      names: "names",
-      mode: "mode",
-      /** Treats the names as paths and locks their subtrees. */
-      tree: "flag?",
-      /** Acquires only this many of the names, whichever are free first. */
-      any: "slots?",
-      /** Makes the name a semaphore with this many slots. */
-      slots: "slots?",
-      /** How many slots to take; absent: one. */
-      take: "slots?",
-      /** 0 = try once; a number = give up after that many ms; absent = wait without limit. */
-      wait: "wait?",
-      /** Identifies the requesting task for deadlock detection. */
-      owner: "owner?",
-      /** Human-readable purpose of the lock. */
-      reason: "text?",
-      labels: "labels?",
-      /** The lock expires this many ms after its grant or last renewal. */
-      ttl: "life?",
-      /** Maximum hold in ms. Renewals do not extend it. */
-      maxHold: "life?",
+      ...LOCK_FIELDS,
       /** Requests a `yield` push when another request waits for the lock. */
       yield: "flag?",
-      /** Minimum hold in ms. The name stays locked even if the holder releases it or dies. */
-      atLeast: "life?",
     },
     defaults: { names: [], mode: "EX" },
     right: "acquire",
@@ -192,11 +230,7 @@ export const OPERATIONS = {
   },
   /** Renews a lock. */
   renew: {
-    fields: {
-      lock: "id",
-      /** The new `ttl` in ms, for this renewal and later ones. Absent: the previous one. */
-      ttl: "life?",
-    },
+    fields: { lock: "id", ...RENEWAL_FIELDS },
     answer: {
       lock: "id",
       /** The new expiry time. Absent if the lock does not expire. */
@@ -219,6 +253,29 @@ export const OPERATIONS = {
     },
     answer: { lock: "id" },
   },
+  /** Acquires a lock that belongs to a secret key, or returns the one that the key already has. */
+  lease: {
+    fields: {
+      ...LOCK_FIELDS,
+      ttl: "life",
+      key: "key",
+      /** Identifies the retries of one call, so that they also report the lease as new. */
+      idempotencyKey: "key?",
+    },
+    defaults: { names: [], mode: "EX" },
+    right: "acquire",
+    answer: {
+      ...LEASE_STATE,
+      /** False if the key already had this lease. */
+      new: "flag",
+    },
+  },
+  /** Returns the state of a lease. */
+  getLease: { fields: LEASE_REFERENCE, answer: LEASE_STATE },
+  /** Renews a lease. */
+  renewLease: { fields: { ...LEASE_REFERENCE, ...RENEWAL_FIELDS }, answer: LEASE_STATE },
+  /** Releases a lease. */
+  releaseLease: { fields: LEASE_REFERENCE, answer: {} },
   /** Starts a run of the job with the lock's name, unless the job has already succeeded in this period. */
   startJob: {
     fields: {
@@ -226,7 +283,7 @@ export const OPERATIONS = {
       lock: "id",
       /** A cron expression. Either this or `every`. */
       schedule: "text?",
-      every: "life?",
+      every: "period?",
       /** An IANA time zone. Absent: UTC. */
       tz: "text?",
       /** Runs the job even if it has already succeeded. */
@@ -252,7 +309,7 @@ export const OPERATIONS = {
   },
   /** Deletes a job's record. */
   removeJob: { fields: { name: "name" }, right: "break", answer: { removed: "flag" } },
-  /** Cancels an acquire, convert or watch. An acquire that was already granted is released. */
+  /** Cancels an acquire, lease, convert or watch. An acquire that was already granted is released. */
   cancel: { fields: { request: "id" }, answer: { request: "id", was: "cancelledState" } },
   /** Breaks the locks of a name that have this token, in all sessions. */
   break: {
@@ -407,6 +464,7 @@ const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
   path: "text?",
   slot: "count?",
   take: "count?",
+  priority: "priority?",
 };
 
 /** Schemas of the nested object types, used to validate responses and pushes. */

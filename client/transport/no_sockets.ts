@@ -8,7 +8,7 @@ import type { OpenTransport } from "./transport.ts";
 /** Returns a function that always rejects. */
 export function socketOpener({ protocol, host }: URL): OpenTransport {
   const message =
-    `Browsers cannot open TCP connections to ${protocol}//${host}. Use a ws:// or wss:// address.`;
+    `Browsers and edge runtimes cannot open TCP connections to ${protocol}//${host}. Use a ws:// or wss:// address.`;
   // Importing `unsupported` would make bundlers emit an extra shared chunk.
   return () => Promise.reject(Object.assign(new Error(message), { code: "UNSUPPORTED" }));
 }

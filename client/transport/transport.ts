@@ -25,7 +25,7 @@ export interface Transport {
 }
 
 /** A lock id, the session lease, or the validity lease. See `session.ts`. */
-export type LeaseId = number | "session" | "validity";
+export type RenewalId = number | "session" | "validity";
 
 /** Renews leases over one connection, in another thread. */
 export interface Renewer {
@@ -33,16 +33,16 @@ export interface Renewer {
    * Renews a lease whenever a quarter of its duration has passed, until {@link drop} or the end of the
    * transport.
    */
-  keep(lease: LeaseId, lifeMs: number): void;
+  keep(lease: RenewalId, lifeMs: number): void;
   /** Registers an acquire sent on an earlier connection, so that renewal starts as soon as it is granted. */
   expect(frame: string): void;
   /** Stops renewing a lease. */
-  drop(lease: LeaseId): void;
+  drop(lease: RenewalId): void;
   /**
    * Returns a lower bound, on the client's clock, for when the last successful renewal was sent, or -Infinity
    * if there was none. A renewal for less than the full duration is backdated by the shortfall.
    */
-  confirmedMs(lease: LeaseId): number;
+  confirmedMs(lease: RenewalId): number;
 }
 
 /**

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { LeaseId } from "../transport/transport.ts";
+import type { RenewalId } from "../transport/transport.ts";
 
 export type ConnectionId = number;
 
@@ -24,12 +24,12 @@ export type WorkerCommand =
   | {
     readonly do: "keep";
     readonly id: ConnectionId;
-    readonly lease: LeaseId;
+    readonly lease: RenewalId;
     readonly lifeMs: number;
     readonly nowMs: number;
     readonly slot: number | undefined;
   }
-  | { readonly do: "drop"; readonly id: ConnectionId; readonly lease: LeaseId }
+  | { readonly do: "drop"; readonly id: ConnectionId; readonly lease: RenewalId }
   /** The main thread has processed a `lost` push. */
   | { readonly do: "ackLoss"; readonly id: ConnectionId }
   /** Write confirmations into this memory. */
@@ -45,7 +45,12 @@ export type WorkerReport =
    * A renewal sent at `sentMs` (main thread's clock) succeeded. Used when the lease has no shared-memory
    * slot.
    */
-  | { readonly is: "confirmed"; readonly id: ConnectionId; readonly lease: LeaseId; readonly sentMs: number }
+  | {
+    readonly is: "confirmed";
+    readonly id: ConnectionId;
+    readonly lease: RenewalId;
+    readonly sentMs: number;
+  }
   /** The worker has stopped writing to the slot, so it can be reused. */
   | { readonly is: "dropped"; readonly slot: number };
 

@@ -8,7 +8,7 @@ import type { Dial, DialOptions } from "../address.ts";
 import type { Clock } from "../clock.ts";
 import { decodeServerMessage, encodeRequest } from "../protocol/codec.ts";
 import type { PingResponse, ResponseByOperation } from "../protocol/messages.ts";
-import type { LeaseId, Transport } from "../transport/transport.ts";
+import type { RenewalId, Transport } from "../transport/transport.ts";
 import type { ConnectionId, PlainError, Port, WorkerCommand, WorkerReport } from "./messages.ts";
 
 /** Runtime-specific dependencies of the worker. */
@@ -26,7 +26,7 @@ export interface WorkerOptions {
 interface WorkerConnection {
   readonly abort: AbortController;
   readonly renewals: Renewals;
-  readonly slots: Map<LeaseId, number>;
+  readonly slots: Map<RenewalId, number>;
   transport: Transport | undefined;
 }
 
@@ -142,7 +142,7 @@ export class RenewalWorker {
     connection?.renewals.keep(lease, lifeMs);
   }
 
-  #drop(id: ConnectionId, lease: LeaseId): void {
+  #drop(id: ConnectionId, lease: RenewalId): void {
     const connection = this.#connections.get(id);
     connection?.renewals.drop(lease);
     const slot = connection?.slots.get(lease);
@@ -151,7 +151,7 @@ export class RenewalWorker {
     this.#options.port.post({ is: "dropped", slot });
   }
 
-  #confirm(id: ConnectionId, lease: LeaseId, sentMs: number): void {
+  #confirm(id: ConnectionId, lease: RenewalId, sentMs: number): void {
     const slot = this.#connections.get(id)?.slots.get(lease);
     if (slot === undefined || this.#memory === undefined) {
       return this.#options.port.post({ is: "confirmed", id, lease, sentMs });
@@ -174,7 +174,7 @@ export interface RenewalsOptions {
   readonly clock: Clock;
   readonly send: (frame: string) => void;
   /** Called after a successful renewal, which was sent at `sentMs` by the clock. */
-  readonly confirm: (lease: LeaseId, sentMs: number) => void;
+  readonly confirm: (lease: RenewalId, sentMs: number) => void;
 }
 
 interface Renewal {
@@ -192,8 +192,8 @@ export class Renewals {
    */
   unacknowledgedLosses = 0;
   readonly #options: RenewalsOptions;
-  readonly #renewals = new Map<LeaseId, Renewal>();
-  readonly #sent = new Map<number, { readonly lease: LeaseId; readonly sentMs: number }>();
+  readonly #renewals = new Map<RenewalId, Renewal>();
+  readonly #sent = new Map<number, { readonly lease: RenewalId; readonly sentMs: number }>();
   /** TTLs of pending acquires, by request id. */
   readonly #ttls = new Map<number, number>();
   #lastId = FIRST_ID;
@@ -212,7 +212,7 @@ export class Renewals {
   }
 
   /** Renews a lease whenever a quarter of its duration has passed. */
-  keep(lease: LeaseId, lifeMs: number): void {
+  keep(lease: RenewalId, lifeMs: number): void {
     this.drop(lease);
     const renewal: Renewal = { lifeMs, stop: () => {}, state: "idle" };
     this.#renewals.set(lease, renewal);
@@ -220,7 +220,7 @@ export class Renewals {
   }
 
   /** Stops renewing a lease and ignores any response still in flight. */
-  drop(lease: LeaseId): void {
+  drop(lease: RenewalId): void {
     this.#renewals.get(lease)?.stop();
     this.#renewals.delete(lease);
     for (const [id, sent] of this.#sent) if (sent.lease === lease) this.#sent.delete(id);
@@ -272,7 +272,7 @@ export class Renewals {
     return true;
   }
 
-  #arm(lease: LeaseId, renewal: Renewal, leftMs = renewal.lifeMs): void {
+  #arm(lease: RenewalId, renewal: Renewal, leftMs = renewal.lifeMs): void {
     renewal.stop();
     renewal.stop = this.#options.clock.after(leftMs / 4, () => {
       // Allow one renewal in flight per lock, to avoid adding load to a slow store.
@@ -281,7 +281,7 @@ export class Renewals {
     });
   }
 
-  #renew(lease: LeaseId, renewal: Renewal): void {
+  #renew(lease: RenewalId, renewal: Renewal): void {
     this.#arm(lease, renewal);
     const id = ++this.#lastId;
     this.#sent.set(id, { lease, sentMs: this.#options.clock.now() });

@@ -5,7 +5,13 @@
  */
 import { type Certificates, type Dial, resolveCertificates } from "../address.ts";
 import type { Clock } from "../clock.ts";
-import type { LeaseId, OpenTransport, Renewer, Transport, TransportEvents } from "../transport/transport.ts";
+import type {
+  OpenTransport,
+  RenewalId,
+  Renewer,
+  Transport,
+  TransportEvents,
+} from "../transport/transport.ts";
 import type { ConnectionId, PlainError, Port, WorkerCommand, WorkerReport } from "./messages.ts";
 import { startThread } from "./thread.ts";
 
@@ -104,7 +110,7 @@ export class WorkerConnections {
   }
 
   /** Starts renewing a lease. Returns its shared-memory slot, or undefined if none is available. */
-  keep(id: ConnectionId, lease: LeaseId, lifeMs: number): number | undefined {
+  keep(id: ConnectionId, lease: RenewalId, lifeMs: number): number | undefined {
     const slot = this.#freeSlots.pop();
     if (slot !== undefined) Atomics.store(this.#memory!, slot, NEVER);
     this.post({ do: "keep", id, lease, lifeMs, nowMs: this.#clock.now(), slot });
@@ -132,8 +138,8 @@ class WorkerTransport implements Transport, Renewer {
   readonly #id: ConnectionId;
   readonly #events: TransportEvents;
   readonly #onSettled: (error?: Error) => void;
-  readonly #slots = new Map<LeaseId, number | undefined>();
-  readonly #confirmedMs = new Map<LeaseId, number>();
+  readonly #slots = new Map<RenewalId, number | undefined>();
+  readonly #confirmedMs = new Map<RenewalId, number>();
   #isOpen = false;
 
   /** @param onSettled Called when the transport is open, or with the error of a failed attempt. */
@@ -161,18 +167,18 @@ class WorkerTransport implements Transport, Renewer {
     this.#connections.post({ do: "expect", id: this.#id, frame });
   }
 
-  keep(lease: LeaseId, lifeMs: number): void {
+  keep(lease: RenewalId, lifeMs: number): void {
     if (this.#slots.has(lease)) this.drop(lease);
     this.#slots.set(lease, this.#connections.keep(this.#id, lease, lifeMs));
   }
 
-  drop(lease: LeaseId): void {
+  drop(lease: RenewalId): void {
     this.#slots.delete(lease);
     this.#confirmedMs.delete(lease);
     this.#connections.post({ do: "drop", id: this.#id, lease });
   }
 
-  confirmedMs(lease: LeaseId): number {
+  confirmedMs(lease: RenewalId): number {
     const slot = this.#slots.get(lease);
     return slot === undefined ? this.#confirmedMs.get(lease) ?? -Infinity : this.#connections.read(slot);
   }

@@ -31,11 +31,13 @@ import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
+import type { Leases } from "../session/leases.ts";
 import type { Forwarding, Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
 import type { Effect } from "../store/store.ts";
 import { publicExplanation, publicGrants } from "../lock/paths.ts";
+import { NativeLeases } from "./native_leases.ts";
 import {
   type Channel,
   clientProfile,
@@ -50,6 +52,7 @@ export interface NativeOptions {
   readonly sessions: Sessions;
   readonly administration: Administration;
   readonly jobs: Jobs;
+  readonly leases: Leases;
   readonly server: HelloResponse["server"];
   readonly limits: HelloResponse["limits"];
   /** Each side pings the other after this much silence. 0 disables heartbeats. */
@@ -62,6 +65,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   readonly #options: NativeOptions;
   readonly #channel: Channel;
   #session: Session | undefined;
+  /** Created by the first lease request. */
+  #leases: NativeLeases | undefined;
   /** Set in the RESUMING state, and resolved on leaving it. */
   #resuming: Deferred | undefined;
   #isClosed = false;
@@ -119,6 +124,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   onClose(): void {
     this.#isClosed = true;
     this.#endResuming();
+    this.#leases?.close();
     this.#session?.detach(this);
     this.#session = undefined;
   }
@@ -171,11 +177,12 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   disconnect(reason?: string): void {
     this.#isClosed = true;
     this.#session = undefined;
+    this.#leases?.close();
     if (reason !== undefined) this.#send({ push: "closing", reason });
     this.#channel.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
-  #hello({ id, version, accessKey, client, grace, resume, visit, reserve }: Checked<"hello">): void {
+  #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
       const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}.`;
       this.#refuse(id, "UNSUPPORTED", message);
@@ -192,7 +199,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     if (resume) return this.#resume(id, resume, access);
     if (!this.#admit(id, access)) return;
     const { transport } = this.#channel;
-    const options = { access, graceMs: grace, transport, isQueryOnly: visit, neverRenews: reserve };
+    const options = { access, graceMs: grace, transport, isQueryOnly: visit };
     const refusal = sessions.refusal(this, options);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
@@ -260,8 +267,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   #onResumed(id: number, session: Session): void {
     const { sessions } = this.#options;
-    const { locks: held, waiting } = sessions.store.holdingsOf(session.id);
-    const locks = held.filter(({ lock }) => !sessions.kept.has(session.id, lock));
+    const { locks, waiting } = sessions.store.holdingsOf(session.id);
     this.#sendHelloResponse(id, session, { resumed: true, locks, waiting, lost: session.lost });
     const drainsInMs = sessions.drainsInMsFor(this);
     if (drainsInMs !== undefined && !sessions.survivesDrain(session)) this.drain(drainsInMs);
@@ -307,6 +313,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "bye":
         this.#session = undefined;
         this.#isClosed = true;
+        this.#leases?.close();
         session.end();
         this.#send({ id, ok: true });
         return this.#channel.close(CLOSE.normal);
@@ -331,6 +338,14 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
             else this.#send({ id, ok: true, ...result });
           });
         });
+      case "lease":
+      case "getLease":
+      case "renewLease":
+      case "releaseLease":
+        return (this.#leases ??= new NativeLeases(this.#options, this.#channel)).execute(session, request);
+      case "cancel":
+        if (!this.#leases?.cancel(request.request)) return session.execute(request);
+        return this.#send({ id, ok: true, request: request.request, was: "waiting" });
       case "acquire":
       case "convert":
         if (this.#channel.isGated) this.#waitEndsMs.set(id, this.#now + (request.wait ?? Infinity));

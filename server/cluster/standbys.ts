@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { constantTimeEqual } from "../api/rest/locks.ts";
+import { constantTimeEqual } from "../runtime/constant_time.ts";
 import type { Connections } from "../net/connections.ts";
 import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
 import type { Clock } from "../runtime/clock.ts";

@@ -177,8 +177,7 @@ export class Jobs {
   #holder({ id = "" }: AdminCaller, lock: number): Holder {
     const { sessions } = this.#options;
     const session = sessions.find(id);
-    const held = session && !sessions.kept.has(session.id, lock) &&
-      sessions.store.holdingOf(session.id, lock);
+    const held = session && sessions.store.holdingOf(session.id, lock);
     if (!held) throw new JobError("NOT_HELD", `Cannot use lock ${lock}: this session does not hold it.`);
     if (held.mode !== "EX" || held.all || held.slot !== undefined) {
       throw new JobError(

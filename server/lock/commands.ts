@@ -29,7 +29,7 @@ export interface SessionParams {
   /** The account whose quotas the session uses. */
   readonly account?: string | undefined;
   /**
-   * Whether the client tracks each lock's TTL itself, as HTTP clients do. If the daemon dies, such a lock is
+   * Whether the client tracks each lock's TTL itself, as lease holders do. If the daemon dies, such a lock is
    * protected for its TTL or the grace period, whichever is shorter.
    */
   readonly countsTtl?: boolean | undefined;
@@ -62,10 +62,16 @@ export interface Acquire {
   /** Whether to notify the holder when another request waits for the lock. */
   readonly yieldNotice?: boolean | undefined;
   /**
-   * The minimum hold: the names stay locked this long after the grant, even if the holder releases the lock
-   * or dies. Enforced by the session layer, and by the store if the daemon dies.
+   * The minimum hold: the names stay locked this long, even if the holder releases the lock or dies. See
+   * `minimum_hold.ts`.
    */
   readonly atLeastMs?: number | undefined;
+  /** How long after the grant the minimum hold begins. Only a renewal sets this. */
+  readonly atLeastFromMs?: number | undefined;
+  /** The request is queued ahead of waiters with a lower priority. Defaults to 0. */
+  readonly priority?: number | undefined;
+  /** Whether to cancel the subject's earlier waiters for the same names that also set this. */
+  readonly supersedes?: boolean | undefined;
 }
 
 /** The fields that identify a command and its response. */
@@ -86,23 +92,8 @@ export interface LockCommand extends Command {
 
 /** Releases a lock. */
 export interface Release extends LockCommand {
-  /** The holder died without releasing, so any value that it has set is marked invalid. */
-  readonly hasDied?: boolean;
-  /**
-   * Keeps the names locked for the minimum hold, until a second release. The store records that the client no
-   * longer holds the lock, in case another daemon resumes the session.
-   */
-  readonly isKept?: boolean;
-}
-
-/** Options for releasing all locks of a session. */
-export interface ReleaseAllOptions {
-  /** Selects the locks to leave in place, such as those still within their minimum hold. */
-  readonly isRetained?: (lock: number) => boolean;
-  /** How many of the retained locks to report as released. */
-  readonly released?: number;
-  /** The session has ended: all other locks are lost regardless of id, and their values are invalidated. */
-  readonly hasDied?: boolean;
+  /** The grant never reached the client, so no minimum hold applies. Otherwise a job would run on no host. */
+  readonly isWithdrawn?: boolean;
 }
 
 /** Converts a held lock to another mode. */
@@ -116,6 +107,8 @@ export interface Convert extends LockCommand {
 export interface Renew extends LockCommand {
   /** The TTL for this and later renewals. Defaults to the current TTL. */
   readonly ttlMs?: number | undefined;
+  /** Replaces the minimum hold by one that begins now. */
+  readonly atLeastMs?: number | undefined;
 }
 
 /** Stores a value on the name of a lock. */
@@ -147,8 +140,6 @@ export interface Granted extends Command {
   readonly fenced: readonly [Fenced, ...Fenced[]];
   /** Expiry time in Unix milliseconds. Absent if the lock does not expire. */
   readonly expires?: number;
-  /** See `HeldLock`. */
-  readonly keptUntil?: number;
   /** Whether the lock was granted earlier, and this is the response to a retry. */
   readonly isRepeat?: true;
 }

@@ -4,7 +4,7 @@
  * @module
  */
 import type { Heap, Timed } from "../runtime/deadlines.ts";
-import { type Acquire, type EffectSink, INTERNAL_REQUEST_ID, type Release } from "./commands.ts";
+import type { Acquire, EffectSink } from "./commands.ts";
 
 /** A holder gets an expiry warning when this fraction of its TTL or maximum hold remains. */
 const WARNING_FRACTION = 1 / 3;
@@ -15,8 +15,6 @@ export interface ExpiringLock extends Timed {
   /** When the lock was granted. */
   readonly sinceMs: number;
   readonly ttlMs: number;
-  /** Whether the client has released the lock, which remains only for its minimum hold. */
-  readonly isKept: boolean;
   endsMs: number;
 }
 
@@ -25,7 +23,6 @@ export interface ExpiryHost<T extends ExpiringLock> {
   /** The store passes each lock that it takes from this heap to {@link Expiry.onDue}. */
   readonly deadlines: Pick<Heap<T>, "add" | "remove">;
   readonly emit: EffectSink;
-  release(command: Release, now: number): void;
   lose(lock: T, reason: "expired" | "max-hold", now: number): void;
 }
 
@@ -58,8 +55,7 @@ export class Expiry<T extends ExpiringLock> {
       this.#host.deadlines.add(lock);
       if (now >= endsMs) return;
       this.#host.emit({ type: "expiring", session, lock: id, expiresInMs: Math.round(endsMs - now) });
-    } else if (lock.isKept) this.#host.release({ session, request: INTERNAL_REQUEST_ID, lock: id }, now);
-    else this.#host.lose(lock, endsMs === maxHoldEndMs(lock) ? "max-hold" : "expired", now);
+    } else this.#host.lose(lock, endsMs === maxHoldEndMs(lock) ? "max-hold" : "expired", now);
   }
 
   #schedule(lock: T, endsMs: number, now: number): void {

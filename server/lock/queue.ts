@@ -1,28 +1,38 @@
 /**
- * The FIFO wait queue of one name. A waiter may only overtake waiters that it does not conflict with, so the
- * next single-name request to be granted is always the oldest of its mode. With one list per mode, finding it
- * means checking six list heads, regardless of queue length. Multi-name requests have separate lists, because
- * the oldest may be blocked on another name while a later one can be granted.
+ * The wait queue of one name, ordered by priority and then by arrival. A waiter may only overtake waiters
+ * that it does not conflict with, so the next single-name request to be granted is always the first of its
+ * mode. With one list per mode, finding it means checking six list heads, regardless of queue length.
+ * Multi-name requests have separate lists, because the first may be blocked on another name while a later
+ * one can be granted.
  *
  * @module
  */
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { allConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
 
+/** What determines a request's position in every queue. */
+export interface Rank {
+  readonly priority: number;
+  readonly arrival: number;
+}
+
+export function isAhead(one: Rank, other: Rank): boolean {
+  return one.priority === other.priority ? one.arrival < other.arrival : one.priority > other.priority;
+}
+
 /** The fields that the queue needs from a `QueueEntry` (see `request.ts`). */
 export interface Queueable<P> {
   previous: P | undefined;
   next: P | undefined;
   readonly mode: Mode;
-  readonly request: {
-    readonly arrival: number;
+  readonly request: Rank & {
     readonly places: readonly unknown[];
     readonly wanted: { readonly slots?: number | undefined };
     readonly session: { readonly account: string };
   };
 }
 
-/** An intrusive doubly linked list in arrival order. Adding and removing entries does not allocate. */
+/** An intrusive doubly linked list. Adding and removing entries does not allocate. */
 export class EntryList<P extends Queueable<P>> implements Iterable<P> {
   first: P | undefined = undefined;
   last: P | undefined = undefined;
@@ -36,16 +46,16 @@ export class EntryList<P extends Queueable<P>> implements Iterable<P> {
   }
 
   /**
-   * Inserts an entry in arrival order. New requests are appended in O(1). A search is only needed for a
-   * request that is requeued after its claim failed, or restored after a restart.
+   * Inserts an entry in queue order. Most requests are appended in O(1). A search is needed for one that has
+   * a higher priority, is requeued after its claim failed, or is restored after a restart.
    */
   insert(entry: P): void {
-    const { arrival } = entry.request;
-    if (!this.last || this.last.request.arrival < arrival) return this.push(entry);
+    const { request } = entry;
+    if (!this.last || isAhead(this.last.request, request)) return this.push(entry);
     let before = this.#inserted;
-    while (before && before.request.arrival >= arrival) before = before.previous;
+    while (before && !isAhead(before.request, request)) before = before.previous;
     let after = before ? before.next : this.first;
-    while (after && after.request.arrival < arrival) after = after.next;
+    while (after && isAhead(after.request, request)) after = after.next;
     this.#link(entry, after?.previous, after);
     this.#inserted = entry;
   }
@@ -95,7 +105,7 @@ export class WaitQueue<P extends Queueable<P>> {
   /** False if a blocker has left since the last search for grantable waiters. See {@link blockerRemoved}. */
   isSearched = true;
 
-  /** Adds a waiter in the order of its arrival. */
+  /** Adds a waiter in queue order. */
   add(entry: P): void {
     this.#listOf(entry).insert(entry);
     if (dependsOnOthers(entry)) this.multiNameCount++;
@@ -127,21 +137,32 @@ export class WaitQueue<P extends Queueable<P>> {
     return this.#accounts.get(account) ?? 0;
   }
 
-  /** Whether a waiter that arrived before `arrival` has a mode that conflicts with `mode`. */
-  conflictsBefore(mode: Mode, arrival: number): boolean {
+  /** Whether a waiter ahead of `rank` has a mode that conflicts with `mode`. */
+  conflictsAhead(mode: Mode, rank: Rank): boolean {
     const conflicting = CONFLICTS[mode] & this.modes;
     if (conflicting === 0) return false;
     for (const other of MODES) {
       if ((conflicting & MODE_BIT[other]) === 0) continue;
       for (const { first } of [this.#single[other], this.#multi[other]]) {
-        if (first && first.request.arrival < arrival) return true;
+        if (first && isAhead(first.request, rank)) return true;
+      }
+    }
+    return false;
+  }
+
+  /** Whether a waiter behind `rank` has a mode that conflicts with `mode`. */
+  conflictsBehind(mode: Mode, rank: Rank): boolean {
+    for (const other of MODES) {
+      if ((CONFLICTS[mode] & this.modes & MODE_BIT[other]) === 0) continue;
+      for (const { last } of [this.#single[other], this.#multi[other]]) {
+        if (last && isAhead(rank, last.request)) return true;
       }
     }
     return false;
   }
 
   /**
-   * Yields the grantable waiters in arrival order: those that are `ready` and conflict with neither the
+   * Yields the grantable waiters in queue order: those that are `ready` and conflict with neither the
    * `held` modes nor an earlier waiter. Waiters in `skipped` modes are not yielded, but still block others.
    * The caller removes each waiter and may requeue it. That can unblock earlier waiters, so the caller must
    * repeat the search until it finds nothing.
@@ -156,13 +177,13 @@ export class WaitQueue<P extends Queueable<P>> {
     for (const mode of MODES) {
       if ((this.modes & ~skipped & MODE_BIT[mode]) === 0 || CONFLICTS[mode] & held) continue;
       const head = this.#single[mode].first as P;
-      if (found && found.request.arrival < head.request.arrival) continue;
-      if (!this.conflictsBefore(mode, head.request.arrival)) found = head;
+      if (found && isAhead(found.request, head.request)) continue;
+      if (!this.conflictsAhead(mode, head.request)) found = head;
     }
     return found;
   }
 
-  /** The waiters in these modes, in the order of arrival. */
+  /** The waiters in these modes, in queue order. */
   *inOrder(modes = this.modes): Generator<P> {
     const heads: (P | undefined)[] = [];
     for (const mode of MODES) {
@@ -173,7 +194,7 @@ export class WaitQueue<P extends Queueable<P>> {
       heads.forEach((head, index) => {
         if (!head) return;
         const best = heads[earliest];
-        if (!best || head.request.arrival < best.request.arrival) earliest = index;
+        if (!best || isAhead(head.request, best.request)) earliest = index;
       });
       const entry = heads[earliest];
       if (!entry) return;

@@ -30,9 +30,10 @@ import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { Quotas } from "../runtime/quotas.ts";
 import { find, getOrCreate } from "../runtime/portable.ts";
-import type { Acquire, SessionId } from "./commands.ts";
+import type { Acquire, SessionId, SessionParams } from "./commands.ts";
+import { isKeptSession } from "./minimum_hold.ts";
 import { CONFLICTS, MODE_BIT, union } from "./mode.ts";
-import { EntryList, WaitQueue } from "./queue.ts";
+import { EntryList, isAhead, WaitQueue } from "./queue.ts";
 import { slotOf, withoutSlot } from "./slot_names.ts";
 
 /** See the diagram above. */
@@ -86,8 +87,6 @@ export class LockRequest implements Timed {
   isSaved = false;
   /** Whether the request has changed since the journal's last commit. */
   isDirty = false;
-  /** Whether the client has released the lock, which is now only kept for its minimum hold. */
-  isKept = false;
   /** A search hint: the index of the entry that was blocked at the last check. */
   blockedAt = 0;
   /** One entry per name, sorted. A semaphore request has one while it waits, and then one per slot taken. */
@@ -107,10 +106,12 @@ export class LockRequest implements Timed {
   ttlMs: number;
   /** Chosen by the client; identifies the lock within its session. */
   readonly id: number;
+  readonly priority: number;
 
   constructor(
     readonly session: SessionLocks,
-    readonly wanted: Acquire,
+    /** Replaced only by a renewal that changes the minimum hold. */
+    public wanted: Acquire,
     /** A sequence number that orders all requests and conversions in the table. */
     readonly arrival: number,
     now: number,
@@ -119,6 +120,7 @@ export class LockRequest implements Timed {
     this.dueMs = now + wanted.waitMs;
     this.ttlMs = wanted.ttlMs ?? Infinity;
     this.id = wanted.request;
+    this.priority = wanted.priority ?? 0;
   }
 
   /** How long other daemons respect the lock after this daemon has died, in milliseconds. */
@@ -126,9 +128,14 @@ export class LockRequest implements Timed {
     return graceMsOf(this.session, this.ttlMs, this.wanted.atLeastMs);
   }
 
-  /** The owner for deadlock detection. A kept lock has none: it expires whatever its owner is waiting for. */
+  /** Whether the holder is gone, and the lock only remains for its minimum hold. */
+  get isKept(): boolean {
+    return isKeptSession(this.session.id);
+  }
+
+  /** The owner for deadlock detection. */
   get owner(): string | undefined {
-    return this.isKept ? undefined : this.wanted.owner;
+    return this.wanted.owner;
   }
 
   /** How many of the entries must be granted. */
@@ -251,19 +258,24 @@ export class SessionLocks {
   names = 0;
   /** The highest acquire id so far. Any id up to this one that is not in `requests` counts as finished. */
   highestId = 0;
+  /** See {@link SessionParams}. */
+  readonly graceMs: number;
+  readonly subject: string;
+  readonly account: string;
+  readonly countsTtl: boolean;
 
   constructor(
     readonly id: SessionId,
     readonly client: ClientProfile | undefined,
-    /** How long the session survives a disconnect. */
-    readonly graceMs = 0,
-    /** The account whose quotas the session uses. */
-    readonly account = "",
-    /** Whether the client tracks each lock's TTL itself. */
-    readonly countsTtl = false,
+    { graceMs = 0, subject = "", account = "", countsTtl = false }: Partial<SessionParams> = {},
     /** Counts {@link names} for all sessions. */
     readonly used?: Quotas,
-  ) {}
+  ) {
+    this.graceMs = graceMs;
+    this.subject = subject;
+    this.account = account;
+    this.countsTtl = countsTtl;
+  }
 
   /** Requests, by owner, without empty sets. Only deadlock detection needs it, so it is built on demand. */
   get requestsOfOwner(): ReadonlyMap<string, ReadonlySet<LockRequest>> {
@@ -414,9 +426,9 @@ export class Resource {
     return (CONFLICTS[mode] & (this.modesAhead | (this.queue?.modes ?? 0))) !== 0;
   }
 
-  /** Whether the entry conflicts with no holder, conversion or earlier waiter on this name. */
-  canGrant({ mode, request: { arrival } }: QueueEntry): boolean {
-    return (CONFLICTS[mode] & this.modesAhead) === 0 && !this.queue?.conflictsBefore(mode, arrival);
+  /** Whether the entry conflicts with no holder, conversion or waiter ahead of it on this name. */
+  canGrant({ mode, request }: QueueEntry): boolean {
+    return (CONFLICTS[mode] & this.modesAhead) === 0 && !this.queue?.conflictsAhead(mode, request);
   }
 
   /** Whether a new conversion conflicts with no other holder and no earlier conversion. */
@@ -525,7 +537,7 @@ export class Resource {
     return this.#newestToken = Math.max(this.#newestToken, token);
   }
 
-  /** Queues an entry in arrival order. */
+  /** Queues an entry by priority and arrival. */
   enqueue(place: QueueEntry): void {
     (this.queue ??= new WaitQueue<QueueEntry>()).add(place);
   }
@@ -565,12 +577,12 @@ export class Resource {
     return found;
   }
 
-  /** Yields the entries of ADMITTING and WAITING requests in arrival order. */
+  /** Yields the entries of ADMITTING and WAITING requests in queue order. */
   *pendingEntries(): Generator<QueueEntry> {
     const waiting = this.queue?.inOrder() ?? [];
     const admitting = this.ungrantedReservations().filter(({ orphan }) => !orphan);
     if (admitting.length === 0) yield* waiting;
-    else yield* [...admitting, ...waiting].sort((a, b) => a.request.arrival - b.request.arrival);
+    else yield* [...admitting, ...waiting].sort((a, b) => isAhead(a.request, b.request) ? -1 : 1);
   }
 
   #count(place: QueueEntry): void {

@@ -17,7 +17,6 @@ import type {
   ExplainedHolder,
   ExplainedName,
   ExplainedWaiter,
-  HeldLock,
   LossReason,
   NameState,
   Party,
@@ -39,6 +38,7 @@ import type {
   Renewed,
   SessionId,
 } from "./commands.ts";
+import { minimumHoldEndMs, publicSessionId } from "./minimum_hold.ts";
 import { compatible } from "./mode.ts";
 import {
   displayName,
@@ -99,7 +99,7 @@ export class Responder {
 
   /** Emits a grant. `isNew` is false when the client has retried an acquire that was already granted. */
   granted(request: LockRequest, isNew: boolean): void {
-    const { session, id, place, places, wanted } = request;
+    const { session, id, place, places } = request;
     const fenced: [Fenced, ...Fenced[]] = [toFenced(place)];
     for (let index = 1; index < places.length; index++) fenced.push(toFenced(places[index] as QueueEntry));
     const grant: { -readonly [F in keyof Granted]: Granted[F] } = {
@@ -110,9 +110,6 @@ export class Responder {
       fenced,
     };
     if (request.endsMs !== Infinity) grant.expires = Math.round(this.#epochMs() + request.endsMs);
-    if (wanted.atLeastMs !== undefined) {
-      Object.assign(grant, termsOf(wanted, this.#epochMs() + request.sinceMs));
-    }
     if (!isNew) grant.isRepeat = true;
     this.#emit(grant);
     if (isNew) this.publish("granted", request);
@@ -270,7 +267,6 @@ interface ReportedRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs">
   readonly wanted: Omit<Acquire, "session" | "request">;
   readonly places: readonly ReportedEntry[];
   readonly conversion?: Pick<Conversion, "mode"> | undefined;
-  readonly isKept?: boolean;
 }
 
 /** Describes a holder or waiter. `epochMs` is the Unix time in milliseconds at monotonic zero. */
@@ -279,17 +275,16 @@ export function partyOf(
   epochMs: number,
 ): Party {
   const { request, resource } = place;
-  const { session, id, wanted: { reason, labels, take }, conversion, isKept } = request;
-  const owner = isKept ? undefined : request.wanted.owner;
+  const { session, id, wanted: { owner, reason, labels, take, priority }, conversion } = request;
   const path = pathAt(request.wanted, resource.name);
   // For a path lock, report the mode and token of the path itself, not those of an ancestor.
   const { mode, token } = path === undefined
     ? place
     : request.places.find((other) => other.resource.name === path) ?? place;
   const expires = wallTime(request.endsMs, epochMs);
-  const keptUntil = token > 0 ? termsOf(request.wanted, epochMs + request.sinceMs).keptUntil : undefined;
+  const keptUntil = token > 0 ? keptUntilOf(request, epochMs) : undefined;
   return {
-    session: session.id,
+    session: publicSessionId(session.id),
     request: id,
     mode,
     since: Math.round(epochMs + request.sinceMs),
@@ -304,17 +299,16 @@ export function partyOf(
     ...(path === undefined ? {} : { path }),
     ...(token > 0 && request.wanted.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
     ...(token === 0 && take !== undefined ? { take } : {}),
+    ...(token === 0 && priority ? { priority } : {}),
   };
 }
 
-/** Returns a lock's minimum hold as clients see it. `sinceWallMs` is the time of the grant. */
-export function termsOf(
-  { atLeastMs }: Pick<Acquire, "atLeastMs">,
-  sinceWallMs: number,
-): Pick<HeldLock, "keptUntil"> {
-  return {
-    ...(atLeastMs === undefined ? {} : { keptUntil: Math.round(sinceWallMs + atLeastMs) }),
-  };
+/** Returns the end of a lock's minimum hold in Unix milliseconds, or undefined if it has none. */
+export function keptUntilOf(
+  lock: Pick<ReportedRequest, "sinceMs" | "wanted">,
+  epochMs: number,
+): number | undefined {
+  return lock.wanted.atLeastMs ? Math.round(epochMs + minimumHoldEndMs(lock)) : undefined;
 }
 
 /** Builds the response to a renewal. `endsMs`, the new expiry time, and `now` are both monotonic. */
@@ -555,17 +549,27 @@ export function refuseRepeat(
     const fault = "the request has already finished, or the id is out of order";
     return { code: "NOT_HELD", message: `${subject}: ${fault}. Use a higher id.` };
   }
-  const { names, mode, slots } = existing.wanted;
-  const hasSameNames = names.toSorted().join("\n") === wanted.names.toSorted().join("\n");
-  if (mode === wanted.mode && slots === wanted.slots && hasSameNames) return undefined;
+  const { mode, slots } = existing.wanted;
+  if (mode === wanted.mode && slots === wanted.slots && hasSameNames(existing.wanted, wanted)) {
+    return undefined;
+  }
   return { code: "BAD_REQUEST", message: `${subject}: the id is in use for ${describeRequest(existing)}.` };
+}
+
+export function hasSameNames(one: Acquire, other: Acquire): boolean {
+  return one.names.toSorted().join("\n") === other.names.toSorted().join("\n");
+}
+
+/** Builds the error for a waiter that a newer request replaces. */
+export function superseded(waiter: LockRequest): Fault {
+  return { code: "SUPERSEDED", message: `${errorPrefix(waiter)}: a newer request has superseded this one.` };
 }
 
 /** Returns an error if the lock cannot be converted. `isUsed` is true if the request id is already taken. */
 export function refuseConversion(
-  held: LockShape & { readonly conversion: { readonly mode: Mode } | undefined },
+  held: LockRequest,
   { request, mode }: Convert,
-  { isUsed }: { readonly isUsed: boolean },
+  { isUsed, now }: { readonly isUsed: boolean; readonly now: number },
 ): Fault | undefined {
   const subject = `Cannot convert ${nameOf(held)} to ${mode}`;
   if (!held.conversion && isUsed) {
@@ -573,6 +577,10 @@ export function refuseConversion(
   }
   if (held.places.length > 1 || held.wanted.slots !== undefined) {
     return { code: "BAD_REQUEST", message: `${subject}: not supported for ${describeKind(held)}.` };
+  }
+  const keptMs = Math.ceil(minimumHoldEndMs(held) - now);
+  if (mode === "NL" && keptMs > 0) {
+    return { code: "BAD_REQUEST", message: `${subject} during its minimum hold. Retry in ${keptMs} ms.` };
   }
   if (!held.conversion) return undefined;
   return { code: "BAD_REQUEST", message: `${subject}: a conversion to ${held.conversion.mode} is pending.` };
@@ -690,7 +698,7 @@ function first(places: Iterable<QueueEntry>): QueueEntry[] {
 function refs(places: Iterable<QueueEntry>): PartyRef[] {
   const found = new Set<LockRequest>();
   for (const { request } of places) if (found.add(request).size === BLOCKED_BY_MAX) break;
-  return [...found].map(({ session, id }) => ({ session: session.id, request: id }));
+  return [...found].map(({ session, id }) => ({ session: publicSessionId(session.id), request: id }));
 }
 
 /**
@@ -707,7 +715,6 @@ function* blockingNames(
   for (const waiter of first(pendingEntries(found))) if (isFreeHere(waiter)) yield* namesOf(waiter.request);
   const sessions: SessionLocks[] = [];
   for (const { request } of holders) {
-    if (request.isKept) continue;
     const { session, owner } = request;
     const actor = owner === undefined ? session : `${session.id} ${owner}`;
     if (visited.has(actor)) continue;

@@ -8,6 +8,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { BREAK_LOCKS_MAX } from "../../client/protocol/limits.ts";
 import type { Acquire, Break } from "./commands.ts";
 import { CONFLICTS } from "./mode.ts";
+import { isAhead, type Rank } from "./queue.ts";
 import type { LockRequest, QueueEntry, Resource, Resources } from "./request.ts";
 import { OTHER_SLOTS, slotName, slotNames, slotOf, withoutSlot } from "./slot_names.ts";
 
@@ -40,7 +41,7 @@ export function slotsOf(resources: readonly Resource[]): number | undefined {
 
 /**
  * Yields the semaphore waiters that are first in line for some slots, each with the lowest of those slots.
- * Unless the semaphore is being resized, that is only the oldest waiter.
+ * Unless the semaphore is being resized, that is only the first waiter.
  */
 export function* firstInLine({ queue }: Resource): Generator<readonly [waiter: QueueEntry, from: number]> {
   const slotsMax = queue?.slotsMax;
@@ -54,14 +55,13 @@ export function* firstInLine({ queue }: Resource): Generator<readonly [waiter: Q
   }
 }
 
-/** Returns the lowest slot that no earlier waiter competes for. Without `arrival`, all are earlier. */
-export function firstUncontestedSlot(resource: Resource | undefined, arrival = Infinity): number {
+/** Returns the lowest slot that no waiter ahead of `rank` competes for. */
+export function firstUncontestedSlot(resource: Resource | undefined, rank: Rank): number {
   if (!resource?.queue?.size) return 0;
   const slotsMax = Math.max(1, resource.queue.slotsMax);
-  if (arrival === Infinity) return slotsMax;
   let from = 0;
   for (const { request } of resource.queue.inOrder()) {
-    if (request.arrival >= arrival || from === slotsMax) break;
+    if (!isAhead(request, rank) || from === slotsMax) break;
     from = Math.max(from, request.wanted.slots ?? 1);
   }
   return from;

@@ -18,6 +18,7 @@ import { assert } from "../runtime/assert.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import {
+  hasSameNames,
   type LockTableLimits,
   partyOf,
   refuseConversion,
@@ -28,6 +29,7 @@ import {
   refuseWaits,
   renewed,
   Responder,
+  superseded,
 } from "./responses.ts";
 import { type Admission, type Claims, TRY_ADMISSION_MS } from "./claims.ts";
 import {
@@ -38,13 +40,13 @@ import {
   type LockCommand,
   type LockEvent,
   type Release,
-  type ReleaseAllOptions,
   type Renew,
   type SessionId,
   type SessionParams,
   type SetValue,
 } from "./commands.ts";
 import { Expiry } from "./expiry.ts";
+import { keptSessionId, minimumHoldEndMs } from "./minimum_hold.ts";
 import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
 import { modeAt, sortNames } from "./paths.ts";
 import {
@@ -67,7 +69,7 @@ import {
   type SlotRange,
   withoutSlot,
 } from "./slots.ts";
-import { findCycle, findCycleThrough } from "./wait_graph.ts";
+import { findCycle, findCycleThrough, passesWaiters } from "./wait_graph.ts";
 import { YieldNotices } from "./yield_notices.ts";
 
 /** Options of a lock table. */
@@ -156,8 +158,8 @@ export class LockTable {
     this.expiry = new Expiry<LockRequest>({
       deadlines: this.#deadlines,
       emit: effects,
-      release: (command, now) => this.release(command, now),
-      lose: ({ place }, reason, now) => this.#lose([place], now, reason),
+      lose: (lock, reason, now) =>
+        lock.isKept ? this.#endMinimumHold(lock, now) : this.#lose([lock.place], now, reason),
     });
     this.#limits = limits;
     this.#epochMs = epochMs;
@@ -180,13 +182,13 @@ export class LockTable {
   /** Registers a session. */
   openSession(id: SessionId, client?: ClientProfile, _now?: number, terms?: Partial<SessionParams>): void {
     assert(!this.sessions.has(id), "a session is opened once");
-    const { graceMs, account, countsTtl } = terms ?? {};
-    this.sessions.set(id, new SessionLocks(id, client, graceMs, account, countsTtl, this.#lockQuotas));
+    this.sessions.set(id, new SessionLocks(id, client, terms, this.#lockQuotas));
   }
 
   /**
-   * Removes a session with all its locks and waits, without emitting effects for that session. With
-   * `mayResume`, the locks can still be restored from the journal, so watches get no `lost` events.
+   * Removes a session with all its locks and waits, without emitting effects for that session. Minimum
+   * holds remain. With `mayResume`, the locks can still be restored from the journal, so none is kept, and
+   * watches get no `lost` events.
    */
   endSession(id: SessionId, now: number, { mayResume = false } = {}): void {
     const session = this.sessions.get(id);
@@ -195,10 +197,12 @@ export class LockTable {
     const requests = [...session.requests.values()];
     const touched = resourcesOfAll(requests);
     for (const request of requests) {
+      const isKept = !mayResume && request.state === "held" && minimumHoldEndMs(request) > now;
       if (request.state !== "held") this.#responder.gaveUp(request, "session");
-      else if (!mayResume) this.#responder.publish("lost", request, "session");
+      else if (!mayResume && !isKept) this.#responder.publish("lost", request, "session");
       if (request.conversion) this.#endConversion(request.conversion);
       this.#end(request, "died");
+      if (isKept) this.#keep(request, now);
     }
     const isBulk = touched.size > BULK_THRESHOLD;
     for (const resource of touched) this.#reevaluate(resource, now, NONE_BLOCKED, isBulk);
@@ -337,12 +341,35 @@ export class LockTable {
     if (refusal) return this.#responder.refused(sessionId, id, refusal);
     const request = new LockRequest(session, wanted, ++this.#arrivals, now);
     const places = request.places = this.#entriesFor(request);
-    const outcome = wanted.slots !== undefined
-      ? this.#reserveSlots(request, { from: firstUncontestedSlot(request.place.resource) }, now)
-      : isBlockedLocally(request)
-      ? undefined
-      : this.#reserve(request, now);
-    this.#decide(request, places, outcome, now);
+    // A request that passes waiters can close a cycle even if it is granted at once.
+    const cycle = !isBlockedLocally(request) && passesWaiters(request) && findCycle(request);
+    if (cycle) {
+      this.#responder.deadlocked(request, cycle);
+      for (const { resource } of places) this.#dropIfEmpty(resource);
+      return;
+    }
+    this.#decide(request, places, this.#reserveNew(request, now), now);
+    if (wanted.supersedes && session.requests.has(id)) this.#supersede(request, now);
+  }
+
+  /** Tries to reserve the names of a new request. Returns undefined if this daemon's sessions block it. */
+  #reserveNew(request: LockRequest, now: number): "granted" | "later" | Fault | QueueEntry | undefined {
+    if (request.wanted.slots === undefined) {
+      return isBlockedLocally(request) ? undefined : this.#reserve(request, now);
+    }
+    return this.#reserveSlots(request, { from: firstUncontestedSlot(request.place.resource, request) }, now);
+  }
+
+  /** Refuses the waiters that a new request replaces [P-111]. */
+  #supersede(newer: LockRequest, now: number): void {
+    const { wanted, session: { subject } } = newer;
+    const waiters = [...this.resources.get(wanted.names[0]!)?.queue?.inOrder() ?? []];
+    const replaced = waiters.map(({ request }) => request).filter((request) =>
+      request !== newer && request.wanted.supersedes && request.session.subject === subject &&
+      hasSameNames(request.wanted, wanted)
+    );
+    for (const request of replaced) this.#abortWait(request, superseded(request));
+    for (const resource of resourcesOfAll(replaced)) this.#reevaluate(resource, now);
   }
 
   /** The common case of {@link acquire}: one name that no session is using, so only its claim can fail. */
@@ -363,16 +390,10 @@ export class LockTable {
     const held = this.#held(command, "release");
     if (!held) return;
     const { session, request, lock } = command;
-    const how = command.hasDied ? "died" : "released";
-    if (command.isKept) {
-      held.isKept = true;
-      if (held.place.valueOpen) this.#closeValue(held.place, how);
-      this.changed(held);
-      return this.#emit({ type: "released", session, request, lock });
-    }
-    this.#end(held, how);
+    this.#end(held, "released");
     this.#emit({ type: "released", session, request, lock });
-    this.#responder.publish("released", held);
+    if (command.isWithdrawn) this.#responder.publish("released", held);
+    else this.#publishOrKeep(held, now);
     const { resource } = held.place;
     // Usually there is nobody to promote.
     if (held.places.length === 1 && resource.empty && resource.slot === 0) this.#settle(resource, now);
@@ -383,25 +404,17 @@ export class LockTable {
    * Releases the session's locks and emits their count. Only locks requested before this command are
    * affected, so a retry cannot release newer locks. Waiting requests stay queued.
    */
-  releaseAll(
-    id: SessionId,
-    command: number,
-    now: number,
-    { isRetained, released = 0, hasDied }: ReleaseAllOptions = {},
-  ): void {
+  releaseAll(id: SessionId, command: number, now: number): void {
     const requests = [...this.sessions.get(id)?.requests.values() ?? []];
-    const held = requests.filter((request) => {
-      return request.state === "held" && (hasDied || request.id < command) && !isRetained?.(request.id);
-    });
+    const held = requests.filter((request) => request.state === "held" && request.id < command);
     for (const request of held) {
-      this.#end(request, hasDied ? "died" : "released");
-      if (hasDied) this.#responder.publish("lost", request, "session");
-      else this.#responder.publish("released", request);
+      this.#end(request, "released");
+      this.#publishOrKeep(request, now);
     }
     const ended = held.map((request) => request.id);
     // Emitted before the session's own waits are granted, so that its client does not count those as
     // released.
-    this.#emit({ type: "released-all", session: id, request: command, locks: held.length + released, ended });
+    this.#emit({ type: "released-all", session: id, request: command, locks: held.length, ended });
     const touched = resourcesOfAll(held);
     const isBulk = touched.size > BULK_THRESHOLD;
     for (const resource of touched) this.#reevaluate(resource, now, NONE_BLOCKED, isBulk);
@@ -416,7 +429,7 @@ export class LockTable {
     if (conversion?.id === id && conversion.mode === mode) return;
     const { requests, conversions } = held.session;
     const isUsed = requests.has(id) || conversions.has(id);
-    const refusal = refuseConversion(held, command, { isUsed });
+    const refusal = refuseConversion(held, command, { isUsed, now });
     if (refusal) return this.#responder.refused(session, id, refusal);
     if (!covers(place.mode, mode)) {
       return this.#convertUp(new Conversion(place, id, mode, waitMs, ++this.#arrivals, now), now);
@@ -438,16 +451,21 @@ export class LockTable {
     this.#reevaluate(place.resource, now);
   }
 
-  /** Renews a lock, but never beyond its `maxHold`. */
+  /** Renews a lock: at least until the end of its minimum hold, but never beyond its `maxHold`. */
   renew(command: Renew, now: number): void {
     const held = this.#held(command, "renew");
     if (!held) return;
-    const { ttlMs } = held;
-    held.ttlMs = command.ttlMs ?? ttlMs;
+    const { ttlMs, wanted } = held;
+    const { atLeastMs } = command;
+    if (atLeastMs !== undefined) {
+      held.wanted = { ...wanted, atLeastMs, atLeastFromMs: Math.ceil(now - held.sinceMs) };
+    }
+    held.ttlMs = Math.max(command.ttlMs ?? ttlMs, Math.ceil(minimumHoldEndMs(held) - now));
     for (const place of held.places) {
       const refusal = this.#claims.extend?.(place);
       if (!refusal) continue;
       held.ttlMs = ttlMs;
+      held.wanted = wanted;
       return this.#responder.refused(command.session, command.request, refusal);
     }
     this.expiry.restart(held, now);
@@ -503,11 +521,10 @@ export class LockTable {
       if (session) session.highestId = Math.max(session.highestId, target);
       return "ended";
     }
-    if (request.isKept) return "held";
     const was = request.state === "held" ? "held" : "waiting";
     if (was === "held") {
       this.#end(request, "released");
-      this.#responder.publish("released", request);
+      this.#publishOrKeep(request, now);
     } else this.#abortWait(request, { code: "CANCELLED", message: "The request was cancelled." });
     for (const { resource } of request.places) this.#reevaluate(resource, now);
     return was;
@@ -893,6 +910,51 @@ export class LockTable {
     this.changed(request);
   }
 
+  /** Completes the release of a lock that has just ended. The caller must re-evaluate its names. */
+  #publishOrKeep(released: LockRequest, now: number): void {
+    if (minimumHoldEndMs(released) > now) this.#keep(released, now);
+    else this.#responder.publish("released", released);
+  }
+
+  /**
+   * Replaces a lock that has just ended by a kept lock (see `minimum_hold.ts`). Its claims are still in place,
+   * because they are only released when a name is re-evaluated.
+   */
+  #keep(ended: LockRequest, now: number): void {
+    const { session: { id: former, client, account }, sinceMs, places } = ended;
+    const arrival = ++this.#arrivals;
+    const id = keptSessionId(former, arrival);
+    this.openSession(id, client, now, { account });
+    const session = this.sessions.get(id)!;
+    // It has no owner, because it expires whatever its former owner is waiting for.
+    const wanted = {
+      ...ended.wanted,
+      session: id,
+      owner: undefined,
+      yieldNotice: undefined,
+      ttlMs: undefined,
+    };
+    const kept = new LockRequest(session, wanted, arrival, sinceMs);
+    kept.state = "held";
+    kept.places = places.map(({ resource, mode, token }) => {
+      return Object.assign(new QueueEntry(kept, resource, mode), { token });
+    });
+    for (const place of kept.places) place.resource.hold(place);
+    session.highestId = kept.id;
+    session.add(kept);
+    this.lockCount++;
+    this.expiry.restore(kept, Math.min(minimumHoldEndMs(ended), ended.endsMs), now);
+    this.changed(kept);
+  }
+
+  /** Releases a kept lock at its deadline. */
+  #endMinimumHold(kept: LockRequest, now: number): void {
+    this.#end(kept, "released");
+    this.#responder.publish("released", kept);
+    this.endSession(kept.session.id, now);
+    for (const { resource } of kept.places) this.#reevaluate(resource, now);
+  }
+
   /** Refuses a waiting request. */
   #abortWait(request: LockRequest, refusal: Fault): void {
     this.#responder.refused(request.session.id, request.id, refusal);
@@ -927,6 +989,7 @@ export class LockTable {
     for (const place of lost) {
       this.#end(place.request, "died");
       this.#responder.lost(place, reason, why);
+      if (place.request.isKept) this.endSession(place.request.session.id, now);
     }
     for (const resource of resourcesOfAll(lost.map(({ request }) => request))) {
       this.#reevaluate(resource, now);
@@ -1099,9 +1162,9 @@ export class LockTable {
   /** Handles a slot whose claim failed. If another process holds the slot, tries the higher slots. */
   #slotFailed(failed: QueueEntry, result: "outside" | Fault, now: number): void {
     const { request, resource, mode } = failed;
-    const { places, arrival, wanted: { waitMs } } = request;
+    const { places, wanted: { waitMs } } = request;
     if (result !== "outside") return this.#claimFailed(failed, result, now);
-    const uncontested = firstUncontestedSlot(this.resources.get(withoutSlot(resource.name)), arrival);
+    const uncontested = firstUncontestedSlot(this.resources.get(withoutSlot(resource.name)), request);
     const from = Math.max(uncontested, places.at(-1)!.resource.slot + 1);
     const outcome = this.#reserveSlots(request, { from }, now, places.filter((place) => place !== failed));
     if (typeof outcome !== "string") {
@@ -1289,8 +1352,8 @@ function canSkipSearch({ queue, conversions }: Resource): boolean {
 /** Whether this daemon's holders and waiters leave a new request too few of its names. */
 function isBlockedLocally({ places, requiredCount }: LockRequest): boolean {
   return requiredCount === places.length
-    ? places.some(({ resource, mode }) => resource.blocks(mode))
-    : places.filter(({ resource, mode }) => !resource.blocks(mode)).length < requiredCount;
+    ? places.some((place) => !place.resource.canGrant(place))
+    : places.filter((place) => place.resource.canGrant(place)).length < requiredCount;
 }
 
 /** Whether enough of a request's entries are free to grant it. */

@@ -8,6 +8,7 @@ import { assert } from "../runtime/assert.ts";
 import { blockersAt, blockersOf } from "./wait_graph.ts";
 import { LockRequest, type QueueEntry, type Resource, type SessionLocks, type Waiter } from "./request.ts";
 import { compatible, MODE_BIT } from "./mode.ts";
+import { isAhead } from "./queue.ts";
 import { firstUncontestedSlot, freeSlots } from "./slots.ts";
 import type { LockTable } from "./table.ts";
 
@@ -119,8 +120,8 @@ function checkBlocked(
 }
 
 function checkSlotsBlocked(request: LockRequest, isHeldExternally: (name: string) => boolean): void {
-  const { id, wanted, arrival, requiredCount, place: { resource } } = request;
-  const free = [...freeSlots(resource.all, wanted, { from: firstUncontestedSlot(resource, arrival) })];
+  const { id, wanted, requiredCount, place: { resource } } = request;
+  const free = [...freeSlots(resource.all, wanted, { from: firstUncontestedSlot(resource, request) })];
   const isBlocked = free.length < requiredCount || free.some(isHeldExternally);
   assert(isBlocked, `request ${id}, which waits for ${resource.name}, has too few free slots`);
 }
@@ -165,8 +166,8 @@ function checkQueue(resource: Resource): number {
       waiter.request.state === "waiting" && waiter.resource === resource,
       "a queued entry is waiting for this resource",
     );
-    const before = waiters[index - 1]?.request.arrival ?? -Infinity;
-    assert(before < waiter.request.arrival, "a queue is in order of arrival");
+    const before = waiters[index - 1]?.request;
+    assert(!before || isAhead(before, waiter.request), "a queue is ordered by priority and arrival");
   });
   return waiters.length;
 }

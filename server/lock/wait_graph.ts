@@ -2,9 +2,9 @@
  * The wait-for graph: finds a request's blockers and detects deadlocks.
  *
  * The nodes are *actors*. An actor is either all requests of a session that share an owner, or a single
- * request without an owner. Actor A waits for actor B if one of A's waits is blocked by a lock or an earlier
- * wait of B. Only a new wait can create a cycle, so each wait is checked before it is queued, and refused if
- * it would deadlock.
+ * request without an owner. Actor A waits for actor B if one of A's waits is blocked by a lock of B or by a
+ * wait of B ahead of it. Only a request that waits or passes other waiters can create a cycle, so each such
+ * request is checked first, and refused if it would deadlock.
  *
  * Detection is limited to one lock table. It misses cycles that span two daemons on a shared directory, and
  * cycles through an any-of request.
@@ -16,6 +16,7 @@
 import type { Mode } from "../../client/protocol/modes.ts";
 import { drop, getOrCreate } from "../runtime/portable.ts";
 import { anyConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
+import { isAhead } from "./queue.ts";
 import {
   Conversion,
   type LockRequest,
@@ -47,6 +48,8 @@ interface Search {
   readonly stepsMax?: number;
   /** Selects waits to ignore because they are about to end. */
   readonly isEnding?: ((waiter: Waiter) => boolean) | undefined;
+  /** A new request that is not in the table yet, but is going to block the waiters that it passes. */
+  readonly passing?: LockRequest | undefined;
 }
 
 /**
@@ -64,11 +67,26 @@ export function findCycle(
   if (stepsMax < SEARCH_STEPS_MAX && (session.requestsOfOwner.get(owner)?.size ?? 0) > stepsMax) {
     return "too long";
   }
-  if (!canBeWaitedFor(newcomer)) return undefined;
-  // Nobody waits behind a new request. A conversion passes others, so any wait of its actor may lead back.
-  const waits = new Set([newcomer, ...newcomer instanceof Conversion ? waitsOf(newcomer.request) : []]);
+  const passing = !(newcomer instanceof Conversion) && passesWaiters(newcomer) ? newcomer : undefined;
+  if (!passing && !canBeWaitedFor(newcomer)) return undefined;
+  // Usually nobody waits behind a new request. If it passes others, any wait of its actor may lead back.
+  const others = passing || newcomer instanceof Conversion ? waitsOf(requestOf(newcomer)) : [];
+  const waits = new Set([newcomer, ...others]);
   const frontier = [...waits].filter((each) => !isAnyOf(each) && !isEnding?.(each));
-  return searchFrom(frontier, actorOf(requestOf(newcomer)), { stepsMax, isEnding });
+  return searchFrom(frontier, actorOf(requestOf(newcomer)), { stepsMax, isEnding, passing });
+}
+
+/** Whether a new request's priority puts it ahead of a waiter that it conflicts with. */
+export function passesWaiters(request: LockRequest): boolean {
+  return request.places.some(({ resource, mode }) => resource.queue?.conflictsBehind(mode, request));
+}
+
+/** Returns the entry with which a new request is going to block `waiter`, if any. */
+function entryPassing(request: LockRequest, waiter: Waiter): QueueEntry | undefined {
+  if (waiter instanceof Conversion || !isAhead(request, waiter)) return undefined;
+  return request.places.find(({ resource, mode }) =>
+    waiter.places.some((other) => other.resource === resource && conflict(mode, other.mode))
+  );
 }
 
 /**
@@ -91,13 +109,15 @@ export function findCycleThrough(request: LockRequest): Cycle | undefined {
 function searchFrom(
   frontier: Waiter[],
   goal: Actor,
-  { stepsMax = SEARCH_STEPS_MAX, isEnding }: Search = {},
+  { stepsMax = SEARCH_STEPS_MAX, isEnding, passing }: Search = {},
 ): Cycle | undefined {
   const seen = new Set<Actor>();
   const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>();
   const walk = new BlockerWalk();
   for (const waiter of frontier) {
     if (walk.count + frontier.length > stepsMax) return "too long";
+    const passer = passing && entryPassing(passing, waiter);
+    if (passer) return trace({ waiter, blocker: passer }, steps);
     for (const blocker of walk.of(waiter)) {
       if (walk.count + frontier.length > stepsMax) return "too long";
       const actor = actorOf(blocker.request);
@@ -210,7 +230,7 @@ export function* blockersAt({ resource, mode, request }: QueueEntry): Generator<
   for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
   if (!resource.queue || !anyConflict(MODE_BIT[mode], resource.queue.modes)) return;
   for (const waiter of resource.queue.inOrder(CONFLICTS[mode])) {
-    if (waiter.request.arrival >= request.arrival) return;
+    if (!isAhead(waiter.request, request)) return;
     yield waiter;
   }
 }
@@ -237,10 +257,10 @@ function* conflictingHolders(
 }
 
 /** The state of a walk for one mode of one name. */
-interface Walk {
+interface Walk<T> {
   /** The conflicting conversions or waiters that were not visited yet. */
-  readonly rest: Iterator<Conversion | QueueEntry>;
-  next: Conversion | QueueEntry | undefined;
+  readonly rest: Iterator<T>;
+  next: T | undefined;
   /** The first visited conversion's own lock, which was skipped then but may block later conversions. */
   own: QueueEntry | undefined;
 }
@@ -251,8 +271,8 @@ interface Walk {
  * not change during the walk.
  */
 class BlockerWalk {
-  readonly #requests = new Map<Resource, Map<Mode, Walk>>();
-  readonly #conversions = new Map<Resource, Map<Mode, Walk>>();
+  readonly #requests = new Map<Resource, Map<Mode, Walk<QueueEntry>>>();
+  readonly #conversions = new Map<Resource, Map<Mode, Walk<Conversion>>>();
   /** The number of entries visited. Entries in compatible modes are skipped for free and not counted. */
   count = 0;
 
@@ -272,7 +292,7 @@ class BlockerWalk {
       yield* conflictingHolders(resource, mode);
       for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
     }
-    yield* this.#before(walk, request.arrival);
+    yield* this.#before(walk, (next) => isAhead(next.request, request));
   }
 
   *#ofConversion({ resource, mode, place, arrival }: Conversion): Generator<QueueEntry> {
@@ -287,14 +307,17 @@ class BlockerWalk {
       if (conflict(mode, walk.own.mode)) yield walk.own;
       walk.own = undefined;
     }
-    yield* this.#before(walk, arrival);
+    yield* this.#before(walk, (next) => next.arrival < arrival);
   }
 
-  /** Yields the unvisited entries that arrived before `arrival`. */
-  *#before(walk: Walk, arrival: number): Generator<QueueEntry> {
+  /** Yields the unvisited entries that are ahead. */
+  *#before<T extends Conversion | QueueEntry>(
+    walk: Walk<T>,
+    isBefore: (next: T) => boolean,
+  ): Generator<QueueEntry> {
     for (;;) {
       const { next } = walk;
-      if (!next || (next instanceof Conversion ? next : next.request).arrival >= arrival) return;
+      if (!next || !isBefore(next)) return;
       this.count++;
       walk.next = walk.rest.next().value;
       yield next instanceof Conversion ? next.place : next;
@@ -302,7 +325,7 @@ class BlockerWalk {
   }
 }
 
-function begin(all: Iterable<Conversion | QueueEntry>): Walk {
+function begin<T>(all: Iterable<T>): Walk<T> {
   const rest = all[Symbol.iterator]();
   return { rest, next: rest.next().value, own: undefined };
 }

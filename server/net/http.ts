@@ -15,7 +15,8 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { Buffer } from "node:buffer";
 import { errorAsFalse } from "../api/compat/double_dutch.ts";
 import type { HandlerFactory, Protocols } from "../api/protocol_handler.ts";
-import { problemResponse, Refusal } from "../api/rest/problem.ts";
+import { problemResponse } from "../api/rest/problem.ts";
+import { Refusal } from "../session/refusal.ts";
 import {
   HttpRequest,
   type OriginGuard,

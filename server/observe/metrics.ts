@@ -332,7 +332,8 @@ function countLimitRefusals(
     locks: sum("limit"),
     queue: sum("queue_full"),
     watches: sessions.counts.watchesRefused,
-    http: sessions.counts.httpRefused,
+    leases: sessions.counts.leasesRefused,
+    streams: sessions.counts.streamsRefused,
     frame: counts.longFrames,
     output: counts.slowReaders,
   };

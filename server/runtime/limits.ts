@@ -40,7 +40,7 @@ export const LIMIT_RULES = {
    */
   graceMsMax: [86_400_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
   /** Counted across all HTTP sessions. Excess acquires fail with `LIMIT` [H-20]. */
-  httpLocksMax: [10_000, 0, COUNT_MAX, "Maximum locks and waiting requests across all HTTP clients"],
+  leasesMax: [10_000, 0, COUNT_MAX, "Maximum leases, held or awaited, including all locks over HTTP"],
   /** Starting a further job fails with `LIMIT` [P-101]. */
   jobsMax: [1_000, 0, COUNT_MAX, "Maximum scheduled jobs in the store"],
   /** With 0, a drain does not wait for holders [P-51]. */
@@ -100,7 +100,7 @@ export function completeLimits(configured: Pick<Limits, ConfigurableLimit>): Lim
     ...configured,
     ...FIXED_LIMITS,
     detachedSessionsMax: Math.max(FIXED_LIMITS.detachedSessionsMax, configured.connectionsMax),
-    idempotencyKeysMax: Math.max(FIXED_LIMITS.idempotencyKeysMax, configured.httpLocksMax),
+    idempotencyKeysMax: Math.max(FIXED_LIMITS.idempotencyKeysMax, configured.leasesMax),
     etcdCallMs: Math.max(FIXED_LIMITS.etcdCallMs, Math.floor(configured.etcdLeaseMs / 5)),
   };
 }

@@ -5,17 +5,22 @@
  * @module
  */
 
-/** A promise and the function that resolves it. */
-export interface Deferred {
-  readonly promise: Promise<void>;
-  readonly resolve: () => void;
+/** A promise and the functions that settle it. */
+export interface Deferred<T = void> {
+  readonly promise: Promise<T>;
+  readonly resolve: (value: T) => void;
+  readonly reject: (reason: unknown) => void;
 }
 
 /** Like `Promise.withResolvers`. */
-export function deferred(): Deferred {
-  let resolve!: () => void;
-  const promise = new Promise<void>((settle) => resolve = settle);
-  return { promise, resolve };
+export function deferred<T = void>(): Deferred<T> {
+  let resolve!: Deferred<T>["resolve"];
+  let reject!: Deferred<T>["reject"];
+  const promise = new Promise<T>((onValue, onError) => {
+    resolve = onValue;
+    reject = onError;
+  });
+  return { promise, resolve, reject };
 }
 
 /** Like `Map.prototype.getOrInsertComputed`. */

@@ -1,6 +1,6 @@
 /**
  * A session validates its client's commands and executes them against the store. This file also implements
- * minimum holds and resume secrets. See `sessions.ts` for the session lifecycle.
+ * resume secrets. See `sessions.ts` for the session lifecycle.
  *
  * @module
  */
@@ -11,12 +11,11 @@ import type { Checked, CheckedRequest, ClientProfile, LostLock } from "../../cli
 import { OPERATIONS, type OperationSchema } from "../../client/protocol/operations.ts";
 import { assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
-import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
+import type { Timed } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
-import { Quotas } from "../runtime/quotas.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
-import type { Acquire, Convert, Effect, RestoredSession, SessionId, Store } from "../store/store.ts";
+import type { Acquire, Convert, Effect, SessionId, Store } from "../store/store.ts";
 import { type Access, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
@@ -25,6 +24,7 @@ export type Command = Exclude<
   CheckedRequest,
   | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
   | { readonly op: "startJob" | "finishJob" | "jobs" | "removeJob" }
+  | { readonly op: "lease" | "getLease" | "renewLease" | "releaseLease" }
 >;
 
 /** What a session needs from its owner. `Sessions` implements and documents these members. */
@@ -32,7 +32,6 @@ export interface SessionHost {
   readonly store: Store;
   readonly clock: Clock;
   readonly watches: Watches;
-  readonly kept: KeptLocks;
   readonly observer: {
     onAcquire(acquire: Acquire, now: number): void;
     onConvert(command: Convert, now: number): void;
@@ -41,7 +40,7 @@ export interface SessionHost {
   beginCommand(): number;
   endCommand(): void;
   deliver(effect: Effect): void;
-  checkMinimumHold(atLeastMs: number, access: Access): Fault<"LIMIT"> | undefined;
+  checkMinimumHold(atLeastMs: number): Fault<"LIMIT"> | undefined;
   mayWait(session: Session): boolean;
   detach(session: Session, listener: SessionListener): void;
   end(session: Session): void;
@@ -49,12 +48,6 @@ export interface SessionHost {
 
 /** Verbs for error messages, where the operation's name does not read well after "Cannot". */
 const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock", who: "inspect" };
-
-/** A lock's minimum hold. */
-export interface LockTerms {
-  /** The monotonic time at which the minimum hold ends. */
-  readonly keptUntilMs: number;
-}
 
 /** See the state table in `sessions.ts`. */
 export type SessionStage = "open" | "detached" | "ended";
@@ -82,8 +75,6 @@ export class Session implements Timed {
   readonly sinceMs: number;
   /** The account for quotas. It does not change if the session is resumed from another address. */
   readonly account: string;
-  /** By lock id, for the locks that have a minimum hold. */
-  readonly terms = new Map<number, LockTerms>();
   /** Recent losses, replayed on resume in case the client missed them. Empty without a grace period. */
   readonly lost: LostLock[] = [];
   /** The ids of the requests whose responses a drain must wait for. */
@@ -96,11 +87,6 @@ export class Session implements Timed {
   stage: SessionStage = "open";
   /** The reason, if the daemon terminated the session. */
   endReason: string | undefined = undefined;
-  /**
-   * Set during a `releaseAll`: the grants so far, and later effects on those locks. They are delivered after
-   * its response, on which the client treats every lock that it knows about as released.
-   */
-  deferredEffects: Effect[] | undefined;
   /** The ids of pending conversions whose wait was reduced to 0 because of a drain. */
   triedConverts: Set<number> | undefined;
   /** The client's permissions. */
@@ -142,10 +128,11 @@ export class Session implements Timed {
     // A drain refuses waits itself, and a watch never completes.
     this.#unanswered = op === "acquire" || op === "convert" || op === "watch" ? undefined : id;
     const now = sessions.beginCommand();
-    const acquire = command.op === "acquire" ? this.#toAcquire(command) : undefined;
+    const acquire = command.op === "acquire" ? toAcquire(this.id, command) : undefined;
     if (acquire) sessions.observer?.onAcquire(acquire, now);
     const refusal = this.#checkPermission(command) ?? this.#validate(command);
-    if (refusal && !(acquire && this.#isRetry(id))) this.#refuse(id, refusal);
+    // Refusing the retry of an active acquire would leave a lock that the client is unaware of [P-25].
+    if (refusal && !(acquire && sessions.store.hasRequest(this.id, id))) this.#refuse(id, refusal);
     else if (acquire) sessions.store.acquire(acquire, now);
     else this.#dispatch(command as Exclude<Command, Checked<"acquire">>, now);
     if (this.#unanswered !== undefined) this.trackResponse(id);
@@ -154,15 +141,16 @@ export class Session implements Timed {
 
   /** Releases a lock whose grant will never reach the client. Produces no response. */
   withdraw(lock: number): void {
-    // No minimum hold applies, or a job would run on no host.
-    this.terms.delete(lock);
-    this.#cancel(INTERNAL_REQUEST_ID, lock, this.#sessions.beginCommand());
+    const { store } = this.#sessions;
+    if (!store.holdingOf(this.id, lock)) return;
+    const command = { session: this.id, request: INTERNAL_REQUEST_ID, lock, isWithdrawn: true };
+    store.release(command, this.#sessions.beginCommand());
     this.#sessions.endCommand();
   }
 
-  /** Refusing the retry of an active acquire would leave a lock that the client is unaware of [P-25]. */
-  #isRetry(id: number): boolean {
-    return this.#sessions.store.hasRequest(this.id, id) && !this.#sessions.kept.has(this.id, id);
+  /** Whether the session has no connection: it holds leases, or serves one HTTP request. */
+  get isConnectionless(): boolean {
+    return isConnectionless(this.transport);
   }
 
   /** Set while a standby forwards the client's connection. */
@@ -176,7 +164,7 @@ export class Session implements Timed {
     if (this.pendingResponses.size > 0) this.pendingResponses.delete(request);
   }
 
-  /** Returns the permissions of a pending request. Over HTTP, each request has its own access key. */
+  /** Returns the permissions of a pending request. Without a connection, each request has its own access key. */
   accessOf(request: number): Access {
     return this.listener?.accessOf?.(request) ?? this.access;
   }
@@ -215,28 +203,15 @@ export class Session implements Timed {
 
   /** Returns an error if the command must be refused before it reaches the store. */
   #validate(command: Command): Fault | undefined {
-    const { kept } = this.#sessions;
-    const { id, op } = command;
-    const lock = op === "acquire" ? id : "lock" in command ? command.lock : undefined;
-    if (lock !== undefined && kept.has(this.id, lock)) {
-      return { code: "NOT_HELD", message: `Cannot use lock ${lock}: this session does not hold it.` };
-    }
-    if (op === "convert" && command.mode === "NL") {
-      const remainingMs = Math.ceil(
-        (this.terms.get(command.lock)?.keptUntilMs ?? 0) - this.#sessions.clock.now(),
-      );
-      const message = `Cannot convert the lock to NL during its minimum hold. Retry in ${remainingMs} ms.`;
-      return remainingMs > 0 ? { code: "BAD_REQUEST", message } : undefined;
-    }
-    if (op !== "acquire") return undefined;
+    const refusal = "atLeast" in command && command.atLeast
+      ? this.#sessions.checkMinimumHold(command.atLeast)
+      : undefined;
+    if (refusal || command.op !== "acquire") return refusal;
     const fault = command.tree ? validatePaths(command.names) : undefined;
     if (fault !== undefined) {
       return { code: "BAD_REQUEST", message: `Cannot lock "${command.names[0]}": ${fault}.` };
     }
-    const refusal = command.atLeast === undefined
-      ? undefined
-      : this.#sessions.checkMinimumHold(command.atLeast, this.access);
-    if (refusal || this.#sessions.mayWait(this)) return refusal;
+    if (this.#sessions.mayWait(this)) return undefined;
     return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
   }
 
@@ -246,13 +221,15 @@ export class Session implements Timed {
     const { id: request } = command;
     switch (command.op) {
       case "release":
-        return this.#release(request, command.lock, now);
+        return store.release({ session, request, lock: command.lock }, now);
       case "releaseAll":
         return this.#releaseAll(request, now);
       case "convert":
         return this.#convert(command, now);
-      case "renew":
-        return this.#renew(command, now);
+      case "renew": {
+        const { lock, ttl: ttlMs, atLeast: atLeastMs } = command;
+        return store.renew({ session, request, lock, ttlMs, atLeastMs }, now);
+      }
       case "verify":
         return store.verify({ session, request, lock: command.lock }, now);
       case "set":
@@ -284,60 +261,16 @@ export class Session implements Timed {
     }
   }
 
-  #toAcquire(request: Checked<"acquire">): Acquire {
-    const { id, names, tree, wait, ttl, maxHold, atLeast } = request;
-    const { slots, any, take = slots === undefined ? any : 1 } = request;
-    const { mode, owner, reason, labels, yield: yieldNotice } = request;
-    return {
-      session: this.id,
-      request: id,
-      names: tree ? namesOfPaths(names) : names,
-      mode,
-      paths: tree ? names : undefined,
-      take,
-      slots,
-      waitMs: wait ?? Infinity,
-      owner,
-      reason,
-      labels,
-      ttlMs: ttl,
-      maxHoldMs: maxHold,
-      yieldNotice,
-      atLeastMs: atLeast,
-    };
-  }
-
-  /** Releases a lock. The name stays locked until any minimum hold has elapsed. */
-  #release(request: number, lock: number, now: number): void {
-    const isKept = this.#keep(lock, now);
-    this.#sessions.store.release({ session: this.id, request, lock, isKept }, now);
-  }
-
   /** Releases all locks. Waiting requests keep waiting. */
   #releaseAll(request: number, now: number): void {
-    const { store, kept } = this.#sessions;
     // A retry releases nothing. The client may have received the first response, and may rely on locks that
     // were granted since.
     if (request <= this.lastReleaseAll) {
-      return store.releaseAll(this.id, request, now, { isRetained: () => true });
+      return this.#sessions.deliver({ type: "released-all", session: this.id, request, locks: 0, ended: [] });
     }
     this.lastReleaseAll = request;
-    store.updateSession(this.id, this);
-    // Cancel conversions newest first, so that cancelling one cannot grant another.
-    const converts = (lock: number) => store.conversionsOf(this.id, lock)[0] ?? 0;
-    const locks = [...this.terms.keys()].filter((lock) => lock < request).sort((a, b) =>
-      converts(b) - converts(a)
-    );
-    // Cancelling a kept lock's conversion may grant one of the session's own waits. That new lock is not
-    // released, and its grant is delivered after the response.
-    const waiting = new Set(locks.length > 0 ? store.holdingsOf(this.id).waiting : []);
-    this.deferredEffects = [];
-    const keptNow = locks.filter((lock) => this.#keep(lock, now));
-    for (const lock of keptNow) {
-      store.release({ session: this.id, request: INTERNAL_REQUEST_ID, lock, isKept: true }, now);
-    }
-    const stays = (lock: number) => kept.has(this.id, lock) || waiting.has(lock);
-    store.releaseAll(this.id, request, now, { isRetained: stays, released: keptNow.length });
+    this.#sessions.store.updateSession(this.id, this);
+    this.#sessions.store.releaseAll(this.id, request, now);
   }
 
   #convert({ id: request, lock, mode, wait = Infinity }: Checked<"convert">, now: number): void {
@@ -349,21 +282,9 @@ export class Session implements Timed {
     this.#sessions.store.convert(command, now);
   }
 
-  /** Renews a lock, at least until the end of its minimum hold. */
-  #renew({ id: request, lock, ttl }: Checked<"renew">, now: number): void {
-    const minTtlMs = Math.ceil((this.terms.get(lock)?.keptUntilMs ?? now) - now);
-    const ttlMs = ttl === undefined ? undefined : Math.max(ttl, minTtlMs);
-    this.#sessions.store.renew({ session: this.id, request, lock, ttlMs }, now);
-  }
-
   /** Cancels the acquire, convert or watch with the id `target`. A granted acquire is released. */
   #cancel(request: number, target: number, now: number): void {
-    const { store, watches, kept } = this.#sessions;
-    if (kept.has(this.id, target)) {
-      return this.#sessions.deliver({ type: "cancelled", session: this.id, request, target, was: "ended" });
-    }
-    const isKept = this.#keep(target, now);
-    if (isKept) store.release({ session: this.id, request: INTERNAL_REQUEST_ID, lock: target, isKept }, now);
+    const { store, watches } = this.#sessions;
     const wasWatching = watches.end(this.id, target);
     if (!wasWatching || store.hasRequest(this.id, target)) return store.cancel(this.id, request, target, now);
     this.responded(request);
@@ -397,159 +318,63 @@ export class Session implements Timed {
     this.#sessions.end(this);
   }
 
-  /** Keeps a released lock and returns true if its minimum hold has not elapsed. */
-  #keep(lock: number, now: number): boolean {
-    if (this.terms.size === 0) return false;
-    const { store, kept } = this.#sessions;
-    const { keptUntilMs = now } = this.terms.get(lock) ?? {};
-    this.terms.delete(lock);
-    if (keptUntilMs <= now) return false;
-    // The store still holds the lock, so it would otherwise grant the pending conversions.
-    for (const conversion of store.conversionsOf(this.id, lock)) {
-      store.cancel(this.id, INTERNAL_REQUEST_ID, conversion, now);
-    }
-    kept.keep(this, lock, keptUntilMs);
-    return true;
-  }
-
   #refuse(request: number, refusal: Fault): void {
     this.#sessions.deliver({ type: "refused", session: this.id, request, ...refusal });
   }
 }
 
-interface KeptLock extends Timed {
-  readonly session: SessionId;
-  readonly lock: number;
-  readonly account: string;
+/** See {@link Session.isConnectionless}. */
+export function isConnectionless(transport: string | undefined): boolean {
+  return transport === "lease" || transport === "http";
 }
 
-/** The session fields that {@link KeptLocks} needs. */
-type Owner = Pick<Session, "id" | "account" | "terms">;
-
-/**
- * Enforces minimum holds. If a lock is released or its session ends too early, the lock is *kept*: the store
- * continues to hold it for the session until the minimum hold has elapsed.
- *
- * ```text
- *   HELD ──▶ KEPT ──▶ ENDED
- *   [keep, endSession]  [releaseDue, lost]
- * ```
- *
- * To the client, a kept lock behaves as if it were released. An ended session stays in the store until its
- * last kept lock is gone.
- */
-export class KeptLocks {
-  readonly #store: Store;
-  readonly #due: Deadlines<KeptLock>;
-  readonly #bySession = new Map<SessionId, Map<number, KeptLock>>();
-  /** Sessions that have ended, but still have kept locks. */
-  readonly #ended = new Set<SessionId>();
-  readonly #quotas: Quotas;
-
-  constructor(
-    store: Store,
-    timers: Timers,
-    { detachedSessionsMax }: { readonly detachedSessionsMax: number },
-  ) {
-    this.#store = store;
-    this.#due = new Deadlines(timers, (kept, now) => this.#release(kept, now));
-    this.#quotas = new Quotas("detachedSessionsMax", detachedSessionsMax);
-  }
-
-  /** The number of kept locks. */
-  get size(): number {
-    return this.#due.size;
-  }
-
-  /** Returns a clause for an error message if the account has reached its quota of kept locks. */
-  refusal(account: string): string | undefined {
-    return this.#quotas.refusal(account);
-  }
-
-  has(session: SessionId, lock: number): boolean {
-    return this.#bySession.size > 0 && (this.#bySession.get(session)?.has(lock) ?? false);
-  }
-
-  countOf(session: SessionId): number {
-    return this.#bySession.get(session)?.size ?? 0;
-  }
-
-  /** Keeps a lock in the store until the monotonic time `untilMs`. */
-  keep({ id: session, account }: Omit<Owner, "terms">, lock: number, untilMs: number): void {
-    const locks = this.#bySession.get(session);
-    if (locks?.has(lock)) return;
-    const kept = { session, lock, account, dueMs: untilMs, heapIndex: -1 };
-    if (locks) locks.set(lock, kept);
-    else this.#bySession.set(session, new Map([[lock, kept]]));
-    this.#quotas.forceAdd(account);
-    this.#due.add(kept);
-  }
-
-  /** Keeps the locks that a store has restored. */
-  restore({ id, account, state, kept }: RestoredSession): void {
-    for (const { lock, untilMs } of kept) this.keep({ id, account }, lock, untilMs);
-    if (!state) this.#ended.add(id);
-  }
-
-  /** Removes a lock that the store has lost. */
-  lost(session: SessionId, lock: number): void {
-    const kept = this.#bySession.get(session)?.get(lock);
-    if (!kept) return;
-    this.#due.remove(kept);
-    if (!this.#ended.has(session)) return this.#forget(kept);
-    // The session may now need removing, but an effect handler must not re-enter the store, so defer it.
-    kept.dueMs = 0;
-    this.#due.add(kept);
-  }
-
-  /** Removes a session's waits and locks from the store, except locks still within their minimum hold. */
-  endSession(owner: Owner, now: number): void {
-    const { id: session, terms } = owner;
-    for (const [lock, { keptUntilMs }] of terms) {
-      if (keptUntilMs > now) this.keep(owner, lock, keptUntilMs);
-    }
-    if (this.countOf(session) === 0) return this.#store.endSession(session, now);
-    this.#ended.add(session);
-    this.#store.revokeSecret(session);
-    const { locks } = this.#store.holdingsOf(session);
-    cancelWaits(this.#store, session, now);
-    const stays = (lock: number) => this.has(session, lock);
-    // Kept locks that are missing from `terms` were already released by the client.
-    for (const { lock } of locks.filter(({ lock }) => stays(lock) && terms.has(lock))) {
-      this.#store.release({ session, request: INTERNAL_REQUEST_ID, lock, isKept: true, hasDied: true }, now);
-    }
-    this.#store.releaseAll(session, INTERNAL_REQUEST_ID, now, { isRetained: stays, hasDied: true });
-  }
-
-  /**
-   * Discards stale kept locks when a session is adopted from another daemon. The session may have ended here
-   * just as it was being resumed there.
-   */
-  forgetSession(session: SessionId): void {
-    this.#ended.delete(session);
-    for (const lock of [...this.#bySession.get(session)?.keys() ?? []]) this.lost(session, lock);
-  }
-
-  /** Releases the locks whose minimum hold has elapsed, without waiting for the timer. */
-  releaseDue(now: number): void {
-    // This runs after every command and rarely has any work, so check cheaply first.
-    if (this.#due.nextMs() <= now) this.#due.run(now);
-  }
-
-  #release(kept: KeptLock, now: number): void {
-    const { session, lock } = kept;
-    this.#forget(kept);
-    this.#store.release({ session, request: INTERNAL_REQUEST_ID, lock }, now);
-    if (this.countOf(session) === 0 && this.#ended.delete(session)) this.#store.endSession(session, now);
-  }
-
-  #forget({ session, lock, account }: KeptLock): void {
-    this.#quotas.add(account, -1);
-    const locks = this.#bySession.get(session);
-    locks?.delete(lock);
-    if (locks?.size === 0) this.#bySession.delete(session);
-  }
+/** Translates a request for the store. An option that is missing on either side is a type error. */
+function toAcquire(
+  session: SessionId,
+  request: Checked<"acquire">,
+): Acquire & Required<Pick<Acquire, StoreField>> {
+  const { names, tree, slots } = request;
+  return {
+    session,
+    request: request.id,
+    names: tree ? namesOfPaths(names) : names,
+    mode: request.mode,
+    paths: tree ? names : undefined,
+    take: request.take ?? (slots === undefined ? request.any : 1),
+    slots,
+    waitMs: request.wait ?? Infinity,
+    owner: request.owner,
+    reason: request.reason,
+    labels: request.labels,
+    ttlMs: request.ttl,
+    maxHoldMs: request.maxHold,
+    yieldNotice: request.yield,
+    atLeastMs: request.atLeast,
+    priority: request.priority,
+    supersedes: request.supersede,
+  };
 }
+
+/** The field of {@link Acquire} that carries each field of the protocol. The journal saves all of them. */
+type StoreField = {
+  name: "names";
+  names: "names";
+  mode: "mode";
+  tree: "paths";
+  any: "take";
+  slots: "slots";
+  take: "take";
+  wait: "waitMs";
+  owner: "owner";
+  reason: "reason";
+  labels: "labels";
+  ttl: "ttlMs";
+  maxHold: "maxHoldMs";
+  yield: "yieldNotice";
+  atLeast: "atLeastMs";
+  priority: "priority";
+  supersede: "supersedes";
+}[keyof typeof OPERATIONS.acquire.fields];
 
 /**
  * Cancels a session's waits from the back of each queue, conversions last, so that none of them is granted.

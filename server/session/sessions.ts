@@ -12,7 +12,7 @@
  * | DETACHED | ENDED | the grace period expires [end] |
  * | OPEN | DETACHED | a standby fails; without a grace period, the locks are only reserved [detach] |
  * | – | OPEN | resume of a dead daemon's session in a shared directory [admit] |
- * | – | DETACHED, or OPEN over HTTP | restart or takeover [restore] |
+ * | – | DETACHED, or OPEN for leases | restart or takeover [restore] |
  * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [drain, disconnect] |
  *
  * - OPEN: the listener receives every effect. There is no deadline.
@@ -28,7 +28,6 @@ import type {
   ClientProfile,
   ExplainedHolder,
   ExplainedName,
-  HeldLock,
   LostLock,
   NameState,
   Party,
@@ -58,8 +57,8 @@ import {
 import { type Access, accessOfRestored, type Gate, OPEN_ACCESS } from "./access.ts";
 import {
   cancelWaits,
+  isConnectionless,
   isDigestOf,
-  KeptLocks,
   Secret,
   Session,
   type SessionListener,
@@ -95,10 +94,15 @@ export class Sessions {
   /** Observes the sessions, for metrics and traces. */
   readonly observer: Observer | undefined;
   /** Counts of events since the start. */
-  readonly counts = { opened: 0, resumed: 0, refused: 0, watchesRefused: 0, httpRefused: 0 };
+  readonly counts = {
+    opened: 0,
+    resumed: 0,
+    refused: 0,
+    watchesRefused: 0,
+    leasesRefused: 0,
+    streamsRefused: 0,
+  };
   readonly watches: Watches;
-  /** Released locks that are still within their minimum hold. */
-  readonly kept: KeptLocks;
   readonly #options: SessionsOptions;
   readonly #sessions = new Map<SessionId, Session>();
   readonly #detached: Deadlines<Session>;
@@ -140,7 +144,6 @@ export class Sessions {
       (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) >
         CONGESTED_FRACTION * options.limits.outputBytesMax;
     this.#detached = new Deadlines(options.timers, (session) => this.end(session));
-    this.kept = new KeptLocks(options.store, options.timers, options.limits);
     this.watches = new Watches({
       limits: options.limits,
       timers: options.timers,
@@ -189,9 +192,7 @@ export class Sessions {
     return this.#commandMs = this.clock.now();
   }
 
-  /** Finishes a command or a batch of timers by releasing the kept locks that are due. */
   endCommand(): void {
-    this.kept.releaseDue(this.#commandMs ?? this.clock.now());
     this.#commandMs = undefined;
   }
 
@@ -219,11 +220,9 @@ export class Sessions {
    */
   refusal(listener: SessionListener, options: OpenOptions): Fault | undefined {
     const { access: { account }, transport, isQueryOnly } = options;
-    // HTTP sessions are never detached. Their grace period only covers restarts, and their locks have a
-    // separate quota.
-    const graceMs = transport === "http" ? 0 : this.graceFor(options.graceMs);
+    const graceMs = this.graceFor(options.graceMs);
     const isWelcome = (isQueryOnly && graceMs === 0) ||
-      (this.#isCluster && (graceMs > 0 || transport === "http"));
+      (this.#isCluster && (graceMs > 0 || isConnectionless(transport)));
     if (this.#hasDisconnected || (!isWelcome && this.drainsInMsFor(listener) !== undefined)) {
       return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
     }
@@ -236,17 +235,21 @@ export class Sessions {
     return { code: "LIMIT", message };
   }
 
-  /** Returns an error if the minimum hold is too long, or the account has too many kept locks. */
-  checkMinimumHold(atLeastMs: number, { account }: Access): Fault<"LIMIT"> | undefined {
-    if (atLeastMs > this.#keepMsMax) {
-      const message =
-        `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${this.#keepMsMax} ms).`;
-      return { code: "LIMIT", message };
-    }
-    const refusal = this.kept.refusal(account);
-    return refusal
-      ? { code: "LIMIT", message: `Too many locks in their minimum hold: ${refusal}.` }
-      : undefined;
+  /** Returns an error if the minimum hold is too long. */
+  checkMinimumHold(atLeastMs: number): Fault<"LIMIT"> | undefined {
+    if (atLeastMs <= this.#keepMsMax) return undefined;
+    const message =
+      `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${this.#keepMsMax} ms).`;
+    return { code: "LIMIT", message };
+  }
+
+  /**
+   * Returns the grace period of a lease session. Such a session is never detached, so this only limits how
+   * long its leases are protected after this daemon has died. On NFS they are protected for exactly that long.
+   */
+  #graceForLease(ttlMs: number): number {
+    if (!this.store.savesSessions) return 0;
+    return Math.max(this.#options.limits.graceMsMax, Math.min(ttlMs, this.#keepMsMax));
   }
 
   /** Opens a session for a listener; returns undefined when there is a {@link refusal}. */
@@ -256,14 +259,11 @@ export class Sessions {
     options: OpenOptions,
   ): Session | undefined {
     if (this.refusal(listener, options)) return undefined;
-    const { access, graceMs: requestedMs = 0, transport = "tcp", id: requestedId, isQueryOnly } = options;
-    const graceMs = options.neverRenews ? Math.min(requestedMs, this.#keepMsMax) : this.graceFor(requestedMs);
+    const { access, transport = "tcp", lease, isQueryOnly } = options;
+    const graceMs = lease ? this.#graceForLease(lease.ttlMs) : this.graceFor(options.graceMs);
     const { newId, newSecret } = this.#options;
-    const id = requestedId as SessionId | undefined;
-    // An ended session's id stays in use while the store keeps locks for a minimum hold.
-    const isFree = id !== undefined && !this.#sessions.has(id) && this.store.locksOf(id) === 0;
     const session = new Session({
-      id: isFree ? id : newId() as SessionId,
+      id: (lease?.sessionId ?? newId()) as SessionId,
       client,
       access,
       listener,
@@ -281,7 +281,7 @@ export class Sessions {
       digest: session.secret?.digest,
       subject: access.subject,
       account: access.account,
-      countsTtl: transport === "http",
+      countsTtl: isConnectionless(transport),
     };
     this.store.openSession(session.id, client, this.clock.now(), terms);
     return session;
@@ -337,9 +337,8 @@ export class Sessions {
   admit(session: Session, { lost }: Pick<Adopted, "lost">): void {
     this.counts.resumed++;
     this.#sessions.set(session.id, session);
-    if (this.#isFinal && session.transport !== "http") this.#adoptedDuringDrain.add(session);
+    if (this.#isFinal && !session.isConnectionless) this.#adoptedDuringDrain.add(session);
     this.#checkSoon(session.access);
-    this.kept.forgetSession(session.id);
     for (const loss of lost) this.#remember(session, loss);
     this.#trackRestored(session);
     this.watches.onResume(session.id, this.clock.now());
@@ -351,19 +350,16 @@ export class Sessions {
    */
   restore(restored: readonly RestoredSession[]): void {
     const now = this.clock.now();
-    for (const each of restored) {
-      this.kept.restore(each);
-      const { id, account, state } = each;
-      if (!state) continue;
-      const { graceMs, digest, subject = "", countsTtl, dueMs = Infinity, validForMs = 0 } = state;
+    for (const state of restored) {
+      const { id, graceMs, digest, subject = "", account = "", countsTtl } = state;
+      const { dueMs = Infinity, validForMs = 0 } = state;
       const session = new Session({
         lastAttempt: 0,
         ...state,
-        id,
         secret: digest === undefined ? undefined : new Secret({ digest }),
         access: accessOfRestored(this.gate, subject, account),
         listener: NO_LISTENER,
-        transport: countsTtl ? "http" : "tcp",
+        transport: countsTtl ? "lease" : "tcp",
       }, this);
       this.#sessions.set(id, session);
       this.#trackRestored(session);
@@ -377,13 +373,8 @@ export class Sessions {
     }
   }
 
-  #trackRestored(session: Session): void {
-    const { id } = session;
-    const isOwn = (lock: number) => !this.kept.has(id, lock);
-    for (const held of this.store.holdingsOf(id).locks) {
-      if (isOwn(held.lock)) this.#recordTerms(session, held.lock, held);
-    }
-    this.observer?.onRestore(id, this.store.restoredRequestsOf(id).filter(({ request }) => isOwn(request)));
+  #trackRestored({ id }: Session): void {
+    this.observer?.onRestore(id, this.store.restoredRequestsOf(id));
   }
 
   /** The time left until the drain deadline, or undefined if the daemon is not draining. */
@@ -417,26 +408,11 @@ export class Sessions {
     }
     this.observer?.onEffect(effect, this.#commandMs ?? this.clock.now());
     if (effect.type === "broken") this.audit("lock.broken", breakRecord(effect));
-    // An asynchronous effect may arrive after its session has ended.
-    if (!session) return effect.type === "lost" ? this.kept.lost(effect.session, effect.lock) : undefined;
-    if ("request" in effect) {
-      if (effect.request === INTERNAL_REQUEST_ID) return;
-    } else if (this.kept.has(session.id, effect.lock)) {
-      if (effect.type === "lost") this.kept.lost(session.id, effect.lock);
-      return;
-    }
+    // An asynchronous effect may arrive after its session has ended, and a kept lock has no client.
+    if (!session || ("request" in effect && effect.request === INTERNAL_REQUEST_ID)) return;
     // Remember the loss even if the client seems connected, because the connection may already be dead.
-    if (effect.type === "lost") {
-      session.terms.delete(effect.lock);
-      if (session.graceMs > 0) this.#remember(session, effect);
-    }
-    if (effect.type === "granted") this.#recordTerms(session, effect.request, effect);
-    const { deferredEffects } = session;
-    if (deferredEffects && mustFollow(deferredEffects, effect)) return void deferredEffects.push(effect);
+    if (effect.type === "lost" && session.graceMs > 0) this.#remember(session, effect);
     this.#send(session, effect);
-    if (!deferredEffects || effect.type !== "released-all") return;
-    session.deferredEffects = undefined;
-    for (const each of deferredEffects) this.#send(session, each);
   };
 
   #send(session: Session, effect: Effect): void {
@@ -476,7 +452,7 @@ export class Sessions {
 
   /** See {@link Session.end}. */
   end(session: Session): void {
-    if (this.#forget(session)) this.kept.endSession(session, this.clock.now());
+    if (this.#forget(session)) this.store.endSession(session.id, this.clock.now());
   }
 
   /** Like {@link end}, but gives the client a reason, either now or when it tries to resume. */
@@ -500,11 +476,11 @@ export class Sessions {
     const now = this.clock.now();
     this.#scheduleKeyExpiry();
     for (const session of [...this.#sessions.values()]) {
-      const { listener, id, client, graceMs, transport, access } = session;
+      const { listener, id, client, graceMs, access } = session;
       const { subject, ended } = access;
-      if (transport === "http" && (ended === undefined || access.isReplaced)) {
+      if (session.isConnectionless && (ended === undefined || access.isReplaced)) {
         const { locks, waiting } = this.store.holdingsOf(id);
-        // HTTP requests are authenticated individually, so cancel only the waits whose own key is invalid.
+        // These requests are authenticated individually, so cancel only the waits whose own key is invalid.
         const over = waiting.filter((request) => session.accessOf(request).ended !== undefined);
         if (ended === undefined || locks.length > 0 || over.length < waiting.length) {
           for (const target of over) this.store.cancel(id, INTERNAL_REQUEST_ID, target, now);
@@ -553,17 +529,17 @@ export class Sessions {
    */
   survivesDrain(session: Session): boolean {
     if (this.#isCluster) {
-      return session.graceMs > 0 || session.transport === "http" || session.stage === "detached";
+      return session.graceMs > 0 || session.isConnectionless || session.stage === "detached";
     }
     const hasNext = !this.#isFinal || this.#adoptedDuringDrain.has(session);
     return session.graceMs > 0 && this.store.savesSessions && hasNext;
   }
 
-  /** Whether the session may lock and wait now. HTTP waits, unlike HTTP locks, cannot survive a shutdown. */
+  /** Whether the session may lock and wait now. A lease survives a shutdown, but its wait cannot. */
   mayWait(session: Session): boolean {
     if (this.drainsInMsFor(session) === undefined) return true;
-    const isHttpServed = this.#isCluster && !this.#hasDisconnected;
-    return this.survivesDrain(session) && (session.transport !== "http" || isHttpServed);
+    const isStillServed = this.#isCluster && !this.#hasDisconnected;
+    return this.survivesDrain(session) && (!session.isConnectionless || isStillServed);
   }
 
   /** Like {@link drain}, but only for the clients of one standby, whose drain deadline is already set. */
@@ -599,12 +575,12 @@ export class Sessions {
 
   /**
    * Disconnects the selected sessions, and returns how many remain that cannot move to another daemon.
-   * "connected" spares HTTP sessions with a grace period, which are served until the port closes. Their waits
-   * are still refused, because a wait cannot outlive its HTTP request.
+   * "connected" spares saved leases, which are served until the HTTP port closes. Their waits are still
+   * refused, because such a wait cannot outlive its request.
    */
   disconnect(scope: "idle" | "connected" | "all"): number {
     // Refuse waits before ending sessions, or the freed locks would go to requests that are about to fail.
-    const stays = (id: SessionId) => !isUnconnected(this.#sessions.get(id));
+    const stays = (id: SessionId) => !hasSavedLeases(this.#sessions.get(id));
     if (scope !== "idle") this.store.drain(this.clock.now(), stays);
     this.#hasDisconnected ||= scope !== "idle";
     return this.#disconnect([...this.all()], scope);
@@ -621,7 +597,7 @@ export class Sessions {
       const survives = this.survivesDrain(session);
       const shouldDisconnect = scope === "idle"
         ? this.#isDone(session, { isIdle: this.usedBy(session) === 0 && !survives })
-        : scope === "all" || !isUnconnected(session);
+        : scope === "all" || !hasSavedLeases(session);
       if (shouldDisconnect) this.#handOver(session);
       // Wait for an adopted session's locks too, because its original daemon may never restart.
       else if (!survives || (this.#adoptedDuringDrain.has(session) && this.usedBy(session) > 0)) remaining++;
@@ -683,23 +659,16 @@ export class Sessions {
    * or can rely on its locks for the grace period. Otherwise it ends.
    */
   #handOver(session: Session): void {
-    const { listener, id, pendingResponses } = session;
-    // While responses are pending, count kept locks too: the client may not have seen its release succeed.
-    const used = pendingResponses.size > 0 ? this.store.locksOf(id) : this.usedBy(session);
-    const isLeft = this.#isCluster ? this.survivesDrain(session) : used > 0 && this.store.leaveSession(id);
+    const { listener, id } = session;
+    const isLeft = this.#isCluster ? this.survivesDrain(session) : this.store.leaveSession(id);
     if (isLeft) this.#forget(session, true);
     else session.end();
     listener?.disconnect();
   }
 
-  /** Counts the session's locks and waits, excluding locks that are only kept for a minimum hold. */
+  /** Counts the session's locks and waits. */
   usedBy({ id }: Session): number {
-    return this.store.locksOf(id) - this.kept.countOf(id);
-  }
-
-  /** Records a held lock's minimum hold. */
-  #recordTerms(session: Session, lock: number, { keptUntil }: Pick<HeldLock, "keptUntil">): void {
-    if (keptUntil !== undefined) session.terms.set(lock, { keptUntilMs: keptUntil - epochMsOf(this.clock) });
+    return this.store.locksOf(id);
   }
 
   /** Adds `detachedUntil` to a holder or waiter. The store does not know which sessions are detached. */
@@ -769,7 +738,7 @@ export interface SessionsOptions {
   };
   /**
    * The configured `graceMsMax`, before it is lowered for NFS, where clients give up their locks sooner.
-   * Limits minimum holds, and the grace period of clients that never renew.
+   * Limits minimum holds, and how long a lease is protected after its daemon has died.
    */
   readonly keepMsMax?: number;
   /** Writes the actions of administrators to the audit log. */
@@ -783,14 +752,12 @@ export interface OpenOptions {
   readonly access: Access;
   /** The requested grace period. */
   readonly graceMs?: number | undefined;
-  /** Whether the client relies on its locks without renewing them, as Terraform does. See `keepMsMax`. */
-  readonly neverRenews?: boolean | undefined;
   /** The connection's transport. Defaults to "tcp". */
   readonly transport?: string;
   /** Whether the session is for queries or administration, and so is accepted during a drain. */
   readonly isQueryOnly?: boolean | undefined;
-  /** The preferred session id. A new id is generated if this is absent or in use. */
-  readonly id?: string | undefined;
+  /** For the session of a lease key: its id, which must be unused, and the TTL of its first lease. */
+  readonly lease?: { readonly sessionId: string; readonly ttlMs: number } | undefined;
 }
 
 export interface ResumeOptions {
@@ -801,12 +768,12 @@ export interface ResumeOptions {
   readonly transport: string;
 }
 
-/** Whether a session holds HTTP locks, which need no connection. */
-function isUnconnected(session: Session | undefined): boolean {
-  return session?.transport === "http" && session.graceMs > 0;
+/** Whether a session holds leases that survive this daemon. */
+function hasSavedLeases(session: Session | undefined): boolean {
+  return session?.transport === "lease" && session.graceMs > 0;
 }
 
-/** Stands in for the listener of a restored HTTP session until the HTTP API has attached its own. */
+/** Stands in for the listener of a restored lease session until `Leases` has attached its own. */
 const NO_LISTENER: SessionListener = { onEffect() {}, disconnect() {} };
 
 /** Builds the audit record of a break: who requested it, and who held the locks. */
@@ -998,10 +965,4 @@ export function adoptSession(
     },
   );
   return true;
-}
-
-/** Whether an effect is a grant, or concerns a lock whose grant has been deferred. */
-function mustFollow(deferred: readonly Effect[], effect: Effect): boolean {
-  return effect.type === "granted" ||
-    ("lock" in effect && deferred.some((each) => each.type === "granted" && each.request === effect.lock));
 }

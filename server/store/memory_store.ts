@@ -10,12 +10,12 @@ import type { Guarantee, ValueBlock } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Admission, Candidate } from "../lock/claims.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
+import { isKeptSession } from "../lock/minimum_hold.ts";
 import { CONFLICTS } from "../lock/mode.ts";
 import type { LockRequest, QueueEntry } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
-import { getOrCreate } from "../runtime/portable.ts";
 import {
   type Arbiter,
   type ExternalLocks,
@@ -25,13 +25,7 @@ import {
   type Verdict,
 } from "./arbiter.ts";
 import { Recorder } from "./journal/recorder.ts";
-import {
-  compareForRestore,
-  type JournalSink,
-  type SavedLock,
-  sessionOfKept,
-  VALUES_TABLE,
-} from "./journal/records.ts";
+import { compareForRestore, type JournalSink, type SavedLock, VALUES_TABLE } from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
 import type { RestoredSession, SessionStatus } from "./store.ts";
 import { TableStore, type TableStoreOptions } from "./table_store.ts";
@@ -127,52 +121,36 @@ export class MemoryStore extends TableStore {
     this.#isRestoring = true;
     for (const [index, request] of requests.entries()) {
       if (index % RESTORES_PER_SLICE === RESTORES_PER_SLICE - 1) await pause();
-      this.#restoreRequest(request, sessions, epochMs);
+      this.#restoreRequest(request, epochMs);
     }
     this.#isRestoring = false;
     // A cluster continues its journal. A local file is replaced, which drops any records that were ignored.
     if (validForMs === undefined) this.recorder!.rewrite();
-    return [...sessions.values()];
+    return sessions;
   }
 
-  #restoreSessions({ sessions }: Replay, epochMs: number): Map<string, RestoredSession> {
-    const restored = new Map<string, RestoredSession>();
+  /** Opens the saved sessions, and returns those that have a client. */
+  #restoreSessions({ sessions }: Replay, epochMs: number): RestoredSession[] {
+    const restored: RestoredSession[] = [];
     for (const [key, { saved, requests, highestId }] of sessions) {
-      if (sessionOfKept(key) !== undefined) continue;
       const id = key as SessionId;
       const { client, sinceMs, detachedUntilMs, ...params } = saved;
       this.openSession(id, client, sinceMs - epochMs, params);
       this.sessions.get(id)!.highestId = highestId;
       this.recorder!.restore(id, saved, requests.has(highestId) ? 0 : highestId);
       const times = { sinceMs: sinceMs - epochMs, dueMs: (detachedUntilMs ?? Infinity) - epochMs };
-      restored.set(id, {
-        id,
-        account: saved.account ?? "",
-        state: { client, ...params, ...times },
-        kept: [],
-      });
+      if (!isKeptSession(id)) restored.push({ id, client, ...params, ...times });
+      else if (requests.size === 0) this.endSession(id, this.#clock.now());
     }
     return restored;
   }
 
-  #restoreRequest(
-    { id: key, lock, saved, session: { client, account = "" } }: SavedLock,
-    sessions: Map<string, RestoredSession>,
-    epochMs: number,
-  ): void {
-    const keptFor = sessionOfKept(key);
-    const id = (keptFor ?? key) as SessionId;
-    const { kept } = getOrCreate(sessions, id, () => ({ id, account, state: undefined, kept: [] }));
-    // The session of a kept lock may have ended.
-    if (!this.sessions.has(id)) this.openUnrecordedSession(id, client, { account });
+  #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {
     for (const { name, mode, token } of saved.places) {
       const heldModes = token > 0 ? this.resources.get(name)?.heldModes ?? 0 : 0;
       assert((heldModes & CONFLICTS[mode]) === 0, "the locks in a journal are compatible");
     }
-    this.restoreSaved(id, lock, saved, { epochMs, run: 0, generations: 0 }, this.#clock.now());
-    if (keptFor === undefined) return;
-    this.lockOf({ session: id, lock })!.isKept = true;
-    kept.push({ lock, untilMs: saved.sinceMs - epochMs + (saved.wanted.atLeastMs ?? 0) });
+    this.restoreSaved(id as SessionId, lock, saved, { epochMs, run: 0, generations: 0 }, this.#clock.now());
   }
 
   override get restoresSessions(): boolean {

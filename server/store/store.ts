@@ -28,7 +28,6 @@ import type {
   LockCommand,
   LockEvent,
   Release,
-  ReleaseAllOptions,
   Renew,
   SessionId,
   SessionParams,
@@ -81,19 +80,11 @@ export interface SessionStatus {
 }
 
 /** A session that a store has restored at startup or takeover. */
-export interface RestoredSession {
+export interface RestoredSession extends SessionParams, Partial<SessionStatus> {
   readonly id: SessionId;
-  readonly account: string;
-  /** Undefined if the session has ended, and only its kept locks remain. */
-  readonly state:
-    | SessionParams & Partial<SessionStatus> & {
-      readonly client: ClientProfile | undefined;
-      readonly sinceMs: number;
-      readonly validForMs?: number | undefined;
-    }
-    | undefined;
-  /** The released locks that are still within their minimum hold. */
-  readonly kept: { readonly lock: number; readonly untilMs: number }[];
+  readonly client: ClientProfile | undefined;
+  readonly sinceMs: number;
+  readonly validForMs?: number | undefined;
 }
 
 /** A session that was taken over from another daemon. */
@@ -199,19 +190,14 @@ export interface Store {
    * end the session. After true, the caller makes no further calls for the session.
    */
   leaveSession(session: SessionId): boolean;
-  /**
-   * Prevents any daemon from resuming an ended session that only remains for its minimum holds. {@link
-   * endSession} is called later.
-   */
-  revokeSecret(session: SessionId): void;
-  /** Removes a session with its locks and waits, and emits no response. */
+  /** Removes a session with its locks and waits, except for minimum holds. Emits no response. */
   endSession(session: SessionId, now: number): void;
   /** Effect: `granted` or `refused`. */
   acquire(wanted: Acquire, now: number): void;
   /** Effect: `released`, or `refused` with NOT_HELD. */
   release(command: Release, now: number): void;
   /** Effect: `released-all`. Releases the locks with ids below `request`. Waiting requests stay queued. */
-  releaseAll(session: SessionId, request: number, now: number, options?: ReleaseAllOptions): void;
+  releaseAll(session: SessionId, request: number, now: number): void;
   /** Effect: `converted`, or `refused`, in which case the lock keeps its old mode. */
   convert(command: Convert, now: number): void;
   /** Effect: `renewed`, or `refused` with NOT_HELD. */
@@ -222,7 +208,7 @@ export interface Store {
   setValue(command: SetValue, now: number): void;
   /** Effect: `broken`, or `refused` with NOT_HELD or STALE_TOKEN; and `lost` for the holders. */
   break(command: Break, now: number): void;
-  /** Effect: `cancelled`. Does not release a lock that is kept for its minimum hold. */
+  /** Effect: `cancelled`. */
   cancel(session: SessionId, request: number, target: number, now: number): void;
   /** Effect: `described`. */
   who(session: SessionId, request: number, name: string, now: number): void;

@@ -14,11 +14,11 @@ import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
 import {
   distinct,
   explain,
+  keptUntilOf,
   type LockTableLimits,
   nameState,
   partyOf,
   pathHolders,
-  termsOf,
   wallTime,
 } from "../lock/responses.ts";
 import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionParams } from "../lock/commands.ts";
@@ -128,19 +128,6 @@ export class TableStore extends LockTable implements Store {
   ): void {
     super.openSession(id, client, now, terms);
     this.recorder?.open(id, client, terms, now);
-  }
-
-  /** Opens a session that exists only to own locks that are kept for their minimum hold. */
-  protected openUnrecordedSession(
-    id: SessionId,
-    client: ClientProfile | undefined,
-    terms: Partial<SessionParams>,
-  ): void {
-    super.openSession(id, client, 0, terms);
-  }
-
-  revokeSecret(id: SessionId): void {
-    this.recorder?.end(id);
   }
 
   override endSession(id: SessionId, now: number, how?: { mayResume?: boolean }): void {
@@ -511,7 +498,9 @@ const NO_LOCKS: Pick<SessionLocks, "requests" | "conversions"> = {
   conversions: new Map(),
 };
 
-function heldLock({ id, place, places, endsMs, sinceMs, wanted }: LockRequest, epochMs: number): HeldLock {
+function heldLock(lock: LockRequest, epochMs: number): HeldLock {
+  const { id, place, places, endsMs, wanted } = lock;
+  const keptUntil = keptUntilOf(lock, epochMs);
   const expires = wallTime(endsMs, epochMs);
   const all = publicGrants(
     places.map(({ resource: { name }, token }) => ({ ...publicName(name, wanted), token })),
@@ -523,6 +512,6 @@ function heldLock({ id, place, places, endsMs, sinceMs, wanted }: LockRequest, e
     token: place.token,
     ...(expires === undefined ? {} : { expires }),
     ...(all ? { all } : {}),
-    ...termsOf(wanted, epochMs + sinceMs),
+    ...(keptUntil === undefined ? {} : { keptUntil }),
   };
 }

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { randomUUID } from "node:crypto";
+import { randomBytes, randomUUID } from "node:crypto";
 import { suspendAwareClock } from "../../client/clock.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
@@ -19,6 +19,7 @@ import { SILENT_LOG } from "../runtime/log.ts";
 import { Scheduler } from "../runtime/scheduler.ts";
 import { OPEN_GATE } from "../session/access.ts";
 import { Administration } from "../session/administration.ts";
+import { Leases } from "../session/leases.ts";
 import { Sessions } from "../session/sessions.ts";
 import { jobTable } from "../store/job_store.ts";
 import { MemoryStore } from "../store/memory_store.ts";
@@ -60,6 +61,7 @@ export class MemoryDaemon {
       },
     });
     const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, heartbeatMs } = limits;
+    const batch = (work: () => void) => this.#connections.batch(work);
     const options = {
       sessions: this.#sessions,
       administration: this.#administration(),
@@ -68,8 +70,9 @@ export class MemoryDaemon {
         records: jobTable(store.table("jobs")),
         sessions: this.#sessions,
         log: SILENT_LOG,
-        batch: (work) => this.#connections.batch(work),
+        batch,
       }),
+      leases: new Leases({ sessions: this.#sessions, batch, limits, keySecret: randomBytes(32) }),
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
       limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
       heartbeatMs,
@@ -125,6 +128,5 @@ export class MemoryDaemon {
     const now = this.#clock.now();
     this.#timers.run(now);
     this.#sessions.store.tick(now);
-    this.#sessions.endCommand();
   }
 }

@@ -107,17 +107,17 @@ testDutch("[D-8] a draining daemon refuses acquires but accepts releases", async
   const { body: key } = await peer.request("GET /getLock/a/60");
   const waiting = peer.request("GET /getlock?lockname=a&timeout=60");
   await peer.untilWaiting("a", 1);
-  const drained = daemon.daemon.drain();
+  equal((await peer.request("POST /v1/drain")).status, 202);
   const refused = await waiting;
   deepEqual([refused.status, refused.body.lockacquired], [503, false]);
   match(refused.body.error, /^DRAINING: /);
   const old = await peer.request("GET /getLock/b");
   deepEqual([old.status, old.body, old.headers.get("retry-after")], [503, "false", "1"]);
   equal((await peer.request(`GET /releaseLock/a/${key}`)).body, "released");
-  await drained;
+  await daemon.daemon.drain();
 }, [ON_DIRECTORY]);
 
-Deno.test("[D-8] daemons sharing a directory can replace each other, even after a kill", async () => {
+Deno.test("[D-8] daemons sharing a directory replace each other after a kill, and keep the lock", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemonProcess(directory.path);
   await using two = await startDaemon(directory.path, [ON_DIRECTORY]);
@@ -129,6 +129,9 @@ Deno.test("[D-8] daemons sharing a directory can replace each other, even after 
   const waiting = second.request("GET /getlock?lockname=a&timeout=30");
   await second.untilWaiting("a", 1);
   one.kill("SIGKILL");
+  await one.status;
+  equal((await second.request("GET /getLock/a")).body, "false");
+  equal((await second.request(`GET /releaseLock/a/${key}`)).body, "released");
   equal((await waiting).body.lockacquired, true);
 });
 

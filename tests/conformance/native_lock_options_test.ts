@@ -87,7 +87,7 @@ onBothStores(
     await pollWho(other, "a", ({ waitingCount }) => waitingCount === 1);
     await one.send({ id: 5, op: "releaseAll" });
     const [conversion, all, grant] = [await one.receive(), await one.receive(), await one.receive()];
-    deepEqual([conversion.error?.code, all.released, grant.lock], ["CANCELLED", 1, 4]);
+    deepEqual([conversion.error?.code, all.released, grant.lock], ["NOT_HELD", 1, 4]);
     ok((await one.request({ id: 6, op: "verify", lock: 4 })).ok);
   },
 );
@@ -105,7 +105,9 @@ onBothStores(
     }
     await other.request({ id: 3, op: "watch", prefix: "a" });
     one.end();
-    for (let count = 0; count < 4; count++) equal((await other.receive()).event, "gave-up");
+    for (let count = 0; count < 3; count++) equal((await other.receive()).event, "gave-up");
+    const { held } = await other.request({ id: 4, op: "who", name: "a" });
+    deepEqual(held.map(({ mode, convertingTo }: RawMessage) => [mode, convertingTo]), [["PR", undefined], ["CR", undefined]]);
   },
 );
 
@@ -265,7 +267,7 @@ onBothStores("[P-44] [P-104] breaking a slot does not affect the holders of othe
   equal(code, "STALE_TOKEN");
   equal(message, `Cannot break slot 1 of "api" with token ${token}: it is held with token ${second.token}.`);
   equal((await breakIn(2)).error.code, "NOT_HELD");
-  equal((await breakIn(1_000)).error.code, "BAD_REQUEST");
+  equal((await breakIn(1_024)).error.code, "BAD_REQUEST");
   deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
 });
 

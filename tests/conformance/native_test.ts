@@ -99,7 +99,7 @@ rule(
   async ({ connect }) => {
     const peer = await connect();
     equal((await peer.request({ id: 2, op: "steal", name: "a" })).error.code, "UNSUPPORTED");
-    const { error } = await peer.request({ id: 3, op: "acquire", name: "a", ttl: 5 });
+    const { error } = await peer.request({ id: 3, op: "acquire", name: "a", ttl: 0 });
     equal(error.code, "BAD_REQUEST");
     match(error.message, /ttl/);
     deepEqual((await peer.request({ id: 4, op: "list" })).names, []);

@@ -127,6 +127,7 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
     TIMEOUT: 408,
     BUSY: 423,
     CANCELLED: 499,
+    SUPERSEDED: 409,
     DEADLOCK: 409,
     NOT_HELD: 404,
     STALE_TOKEN: 412,

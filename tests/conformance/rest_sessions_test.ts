@@ -291,18 +291,18 @@ testRest("[H-15] a pending response is still sent at shutdown", async (peer, dae
 }, [ONE_SERVER]);
 
 testRest(
-  "[H-20] locks and waits over httpLocksMax are refused without affecting existing ones",
+  "[H-20] locks and waits over leasesMax are refused without affecting existing ones",
   async (peer) => {
     const one = await peer.acquire({ name: "a" });
     const two = await peer.acquire({ name: "b" });
     const refused = await peer.request("POST /v1/locks", { body: { name: "c" } });
     deepEqual(codeOf(refused), [429, "LIMIT"]);
-    match(refused.body.detail, /--http-locks-max/);
+    match(refused.body.detail, /--leases-max/);
     await peer.release(one);
     await peer.acquire({ name: "c" });
     equal((await peer.request(`GET /v1/locks/${two.lock}`, { key: two.key })).status, 200);
   },
-  ["--http-locks-max", "2"],
+  ["--leases-max", "2"],
 );
 
 testRest(
@@ -317,7 +317,7 @@ testRest(
     await peer.acquire({ name: "b" });
     await peer.acquire({ name: "c" });
   },
-  ["--http-locks-max", "2"],
+  ["--leases-max", "2"],
 );
 
 testRest("[H-20] a request is refused while connectionsMax connections are busy", async (peer, daemon) => {
@@ -332,7 +332,7 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;
   writeAccessKeys(tokens, { eve: "read:* acquire:*", ana: "read:* acquire:*" });
-  const flags = ["--access-keys", tokens, "--http-locks-max", "8", withLimit("eventStreamsMax", 8)];
+  const flags = ["--access-keys", tokens, "--leases-max", "8", withLimit("eventStreamsMax", 8)];
   await using daemon = await startDaemon(directory.path, flags);
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();
@@ -349,7 +349,7 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
     streams.defer(() => response.body?.cancel());
     return "ok";
   };
-  for (const [ask, limit] of [[lock, "--http-locks-max"], [listen, "eventStreamsMax"]] as const) {
+  for (const [ask, limit] of [[lock, "--leases-max"], [listen, "eventStreamsMax"]] as const) {
     const responses = [];
     for (let count = 0; count < 8; count++) responses.push(await ask("eve"));
     deepEqual(responses.slice(0, 7), Array(7).fill("ok"));
@@ -374,17 +374,17 @@ testRest(
       return detail;
     };
     for (let count = 0; count < 7; count++) equal(await lock("127.0.0.2"), "ok");
-    match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: --http-locks-max/);
+    match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: --leases-max/);
     equal(await lock("127.0.0.3"), "ok");
   },
-  ["--http-locks-max", "8"],
+  ["--leases-max", "8"],
 );
 
 Deno.test("[H-30] locks recovered after a restart do not use other callers' quota", async () => {
   using directory = temporaryDirectory();
   const tokens = `${directory.path}/access-keys`;
   writeAccessKeys(tokens, { eve: "acquire:*", ana: "acquire:*" });
-  const flags = ["--access-keys", tokens, "--http-locks-max", "8"];
+  const flags = ["--access-keys", tokens, "--leases-max", "8"];
   const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
   const takeShare = (peer: RestPeer, prefix: string) =>
     Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));

@@ -115,7 +115,7 @@ Deno.test("/metrics counts connections and watches rejected by a limit", async (
 
 Deno.test("/metrics counts HTTP requests rejected by a limit", async () => {
   using directory = temporaryDirectory();
-  const flags = ["--http-locks-max", "0", withLimit("eventStreamsMax", 0)];
+  const flags = ["--leases-max", "0", withLimit("eventStreamsMax", 0)];
   await using daemon = await startDaemon(directory.path, flags);
   const url = `http://127.0.0.1:${daemon.httpPort}`;
   const headers = { "content-type": "application/json" };

@@ -112,12 +112,12 @@ Deno.test("checkClocks reports wall clock reads in the client, except in the CLI
   const text = "const one = Date.now();\nconst other = new Date();";
   const found = checkClocks(
     plant({
-      "client/lease.ts": text,
+      "client/expiry_timer.ts": text,
       "client/clock.ts": text,
       "client/cli/inspect.ts": text,
       "server/daemon.ts": text,
     }),
   );
   deepEqual(found.length, 2);
-  match(found[1] ?? "", /^client\/lease.ts:2: new Date\(\) in the client is not allowed/);
+  match(found[1] ?? "", /^client\/expiry_timer.ts:2: new Date\(\) in the client is not allowed/);
 });

@@ -1,9 +1,9 @@
 """
 Python client for distrilock, a distributed lock manager. For asyncio, import `distrilock.aio`.
 
-    with distrilock.connect() as client:
-        with client.lock("invoice/42", wait="30s", reason="rebill") as lock:
-            db.execute(sql, lock.token)  # the database rejects older tokens
+    client = distrilock.create_client()
+    with client.lock("invoice/42", wait="30s", reason="rebill") as lock:
+        db.execute(sql, lock.token)  # the database rejects older tokens
 
 A duration is a number of seconds, a timedelta, or a string with the unit ms, s, m, h or d.
 """
@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 from ._errors import (
     AccessDeniedError, ConnectionError, InvalidRequestError, LockBusyError, LockError, LockLostError,
 )
-from ._options import AcquireOptions, Duration, HoldOptions, OnceOptions
-from ._sync import Client, Lock, Watch, connect, lock
+from ._options import AcquireOptions, Duration, HoldOptions, LeaseOptions, OnceOptions
+from ._sync import Client, Lease, Lock, Watch, connect, create_client, lock
 
 __version__ = "0.1.0"
 
 __all__ = [
     "AccessDeniedError", "AcquireOptions", "Client", "ConnectionError", "Duration", "HoldOptions",
-    "InvalidRequestError", "Lock", "LockBusyError", "LockError", "LockLostError", "OnceOptions", "Watch",
-    "connect", "lock",
+    "InvalidRequestError", "Lease", "LeaseOptions", "Lock", "LockBusyError", "LockError", "LockLostError",
+    "OnceOptions", "Watch", "connect", "create_client", "lock",
 ]
 
 if TYPE_CHECKING:

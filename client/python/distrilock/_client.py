@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import atexit
+import copy
 import functools
 import math
 import os
@@ -24,10 +25,14 @@ from ._errors import (
 from ._lock import BaseLock, release_quietly
 from ._nesting import check_self_deadlock, enter_block, find_reusable
 from ._options import Duration, Names, to_fields, to_names, to_seconds
-from ._session import Session
+from ._session import PLACE_LOST, Session
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
 GRACE_SECONDS = 10.0
+FAILOVER_SECONDS = 15.0  # as long as the default of a Kubernetes Lease
+FAILOVER_SECONDS_MIN = 1.5
+RENEWALS_PER_FAILOVER = 15
+VISIT_SECONDS = 2.0  # the connect timeout for a single request to another server
 TERM_SECONDS_MIN = 1.0  # prevents a busy loop if a leader's work returns immediately
 DEFAULT_SCOPE = object()  # shared by the temporary clients of the `lock` functions, so that their blocks nest
 _PERMANENT_CODES = {"BAD_REQUEST", "DENIED", "UNAUTHENTICATED", "UNSUPPORTED", "DEADLOCK"}  # end a campaign
@@ -53,12 +58,12 @@ class BaseClient(Generic[LockT]):
         grace: Optional[Duration] = None,
         connect_timeout: Duration = 10,
     ) -> None:
+        settings = read_settings(has_servers=servers is not None)
         if servers is None:
-            settings = read_settings()
             servers = settings.get("DISTRILOCK_SERVER", f"distrilock://127.0.0.1:{PORT}")
-            ca_file = ca_file or settings.get("DISTRILOCK_CA_FILE")
-            if access_key is None and "DISTRILOCK_ACCESS_KEY_FILE" in settings:
-                access_key = rereading(read_text, settings["DISTRILOCK_ACCESS_KEY_FILE"])
+        ca_file = ca_file or settings.get("DISTRILOCK_CA_FILE")
+        if access_key is None and "DISTRILOCK_ACCESS_KEY_FILE" in settings:
+            access_key = rereading(read_text, settings["DISTRILOCK_ACCESS_KEY_FILE"])
         servers = servers.split(",") if isinstance(servers, str) else servers
         self._servers = [parse_address(server) for server in servers]
         if not self._servers:
@@ -75,16 +80,107 @@ class BaseClient(Generic[LockT]):
         self._tls = rereading(tls_context, ca_file) if ca_file else ssl.create_default_context
         self._connect_timeout = to_seconds("connect_timeout", connect_timeout)
         self._is_closed = False
-        self._sessions: Set[Session] = set()
-        self._opening = threading.RLock()
-        _clients.add(self)
+        self._is_visit = False  # declares that the client takes no locks, so a draining server accepts it
+        self._reset()
         # During the first connect, other exceptions (from the access key callback, say) propagate to the
         # caller.
         self._retryable: Tuple[Type[Exception], ...] = (OSError, LockError, ValueError)
         self._on_created()
 
+    def _reset(self) -> None:
+        self._sessions: Set[Session] = set()
+        self._forks: Set[BaseClient[Any]] = set()
+        self._opening = threading.RLock()
+        _clients.add(self)
+
     def _on_created(self) -> None:
-        """Lets the synchronous client connect in its constructor."""
+        """Lets `connect` open a session in its constructor."""
+
+    def _fork(self, grace: float) -> BaseClient[LockT]:
+        """Returns a second client with the same settings but another grace period. It closes with this one."""
+        fork = copy.copy(self)
+        fork._grace = grace
+        fork._reset()
+        if current := self._current():
+            fork._servers = [current._address, *(one for one in self._servers if one != current._address)]
+        self._forks.add(fork)
+        fork._is_closed = self._is_closed
+        return fork
+
+    def _drop_fork(self, fork: BaseClient[Any]) -> None:
+        """Closes a fork without waiting, so that cleanup code can call it."""
+        self._forks.discard(fork)
+        fork._send_bye()
+
+    def _candidate(self, failover: Duration) -> Tuple[BaseClient[LockT], Message]:
+        """
+        Returns the client and the lock options for an election. Leadership outlasts an outage only as long as
+        its session does, so it gets a session with a fitting grace period.
+        """
+        seconds = to_seconds("failover", failover)
+        if seconds < FAILOVER_SECONDS_MIN:
+            raise invalid(f"Invalid failover={failover!r}: expected at least {FAILOVER_SECONDS_MIN} s.")
+        renew_every = seconds / RENEWALS_PER_FAILOVER
+        ttl = seconds - renew_every
+        return self._fork(self._grace and ttl), {"ttl": ttl, "renew_every": renew_every}
+
+    def _ask_about_lease(self, op: str, fields: Message, on_repeat: Callable[[], object] = bool) -> Steps[Message]:
+        """
+        Sends a request about a held lease. Where daemons share a directory, only one of them knows the lease,
+        so this asks them in turn, and repeats that for `connect_timeout` while one is unreachable.
+        """
+        until, rounds = clock.now() + self._offline_timeout(), 0
+        while True:
+            try:
+                return (yield from self._ask_repeating(op, fields, on_repeat))
+            except LockLostError as error:
+                if not error._session_unknown:
+                    raise
+                failure: LockError = error
+            current = self._current()
+            for address in [one for one in self._servers if not current or one != current._address]:
+                visit = self._fork(0)
+                visit._servers, visit._connect_timeout, visit._is_visit = [address], VISIT_SECONDS, True
+                try:
+                    return (yield from visit._ask_repeating(op, fields, on_repeat))
+                except ConnectionError as error:
+                    failure = error
+                except LockLostError as error:
+                    if not error._session_unknown:
+                        raise
+                finally:
+                    self._drop_fork(visit)
+            if isinstance(failure, LockLostError) or clock.now() >= until:
+                raise failure
+            yield from sleep(clock.backoff(rounds))
+            rounds += 1
+
+    def _ask_repeating(self, op: str, fields: Message, on_repeat: Callable[[], object]) -> Steps[Message]:
+        """Sends a lease request, again if its session ends. Calls `on_repeat` if it was sent twice."""
+        while True:
+            session = yield from self._any_session()
+            resumes = session.resumes
+            try:
+                return (yield from session.ask(op, fields, offline_timeout=self._offline_timeout()))
+            except LockError as error:
+                if is_interrupt(error):
+                    raise
+                is_over = isinstance(error, NoSessionError) and session.end is not None
+                if is_over or session.resumes > resumes:
+                    on_repeat()
+                if error.code == "STALE_TOKEN":
+                    raise LockLostError(str(error), error.code) from None
+                if not is_over or self._is_closed:
+                    raise
+            yield from sleep(clock.backoff(0))
+
+    def _send_bye(self) -> List[Session]:
+        """Starts closing the client and its forks, and returns their sessions."""
+        self._is_closed = True
+        sessions = list(self._sessions)
+        for session in sessions:
+            session.send_bye()
+        return sessions + [session for fork in list(self._forks) for session in fork._send_bye()]
 
     def _lock_factory(self, options: Message) -> Callable[[Session, Message, Message, float], LockT]:
         """Validates the callbacks in `options`, and returns the constructor for this interface's locks."""
@@ -102,10 +198,13 @@ class BaseClient(Generic[LockT]):
     def _ask(self, op: str, fields: Message) -> Steps[Message]:
         if op in ("releaseAll", "release", "cancel", "convert", "renew"):
             raise invalid(f"ask() does not support {op}. Use the Lock methods or close().")
+        session = yield from self._any_session()
+        return (yield from session.ask(op, fields, offline_timeout=self._offline_timeout()))
+
+    def _any_session(self) -> Steps[Session]:
         # A draining daemon rejects new sessions but still serves sessions that hold locks.
         holding = next((one for one in list(self._sessions) if one.end is None and one._locks), None)
-        session = holding if holding is not None and self._current() is None else (yield from self._session())
-        return (yield from session.ask(op, fields, offline_timeout=self._offline_timeout()))
+        return holding if holding is not None and self._current() is None else (yield from self._session())
 
     def _jobs(self, prefix: str) -> Steps[List[Message]]:
         jobs: List[Message] = []
@@ -153,10 +252,12 @@ class BaseClient(Generic[LockT]):
         wait = None if wait is None else to_seconds("wait", wait)
         until = math.inf if wait is None else clock.now() + wait
         names = to_names(names)
+        renew_every = options.pop("renew_every", math.inf)
         is_single = len(names) == 1 and options.get("any") is None
         fields = to_fields(**options, name=names[0]) if is_single else to_fields(**options, names=names)
         create_lock = self._lock_factory(options)
         options.update({key: to_seconds(key, options[key]) for key in ("ttl", "max_hold") if options.get(key)})
+        options["renew_every"] = renew_every
         if wait != 0:
             check_self_deadlock(self._scope, names, options)
         due = clock.now()
@@ -194,6 +295,8 @@ class BaseClient(Generic[LockT]):
                 is_over = is_past and (is_unconfirmed or isinstance(error, (NoSessionError, LockLostError)))
                 if self._is_closed or not (session.is_draining or is_over or is_unknown):
                     raise
+                if options.get("supersede"):
+                    raise ConnectionError(PLACE_LOST, "UNREACHABLE") from error
                 if is_over and not has_failed_over and clock.now() > until + clock.RESPONSE_SECONDS:
                     # The process stalled, so allow one final attempt.
                     deadline = clock.now() + clock.RESPONSE_SECONDS
@@ -248,11 +351,7 @@ _disowned: list[socket.socket] = []  # sockets inherited from the parent process
 
 def close_clients(clients: List[BaseClient[Any]]) -> Steps[List[Session]]:
     """Closes clients concurrently, so that timeouts from unresponsive servers do not add up."""
-    for client in clients:
-        client._is_closed = True
-    sessions = [session for client in clients for session in list(client._sessions)]
-    for session in sessions:
-        session.send_bye()
+    sessions = [session for client in clients for session in client._send_bye()]
     for session in sessions:
         yield from session.close()
     return sessions

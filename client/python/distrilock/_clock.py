@@ -12,6 +12,8 @@ SLICE_SECONDS = 2.0  # longest sleep of the I/O thread, because timers stop duri
 HEAD_START_SECONDS = 1.0  # how long to wait for a server before also trying the next
 STOP_SECONDS = 1.0  # time for the holder of an expired lock to stop before the client releases it
 CLUSTER_BEAT_SECONDS_MAX = 1.0  # in a cluster, a long grace period must not delay the move to another daemon
+LIFE_SECONDS_MIN = 0.1  # the server rounds a shorter `ttl` or `max_hold` up to this
+PAUSE_SECONDS = 0.5  # if the I/O thread wakes this late, the process was paused
 STORE_RETRY_SECONDS = 30.0  # how long to retry while the server's store is unavailable
 
 

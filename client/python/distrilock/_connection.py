@@ -92,16 +92,16 @@ def parse_address(text: str) -> SplitResult:
     return address
 
 
-def read_settings() -> Dict[str, str]:
+def read_settings(has_servers: bool) -> Dict[str, str]:
     """
-    Reads the environment and the settings file. Ignores the file if the environment sets the server, so that
-    the file's access key is never sent to a different server.
+    Reads the environment and the settings file. Ignores the file if the caller or the environment sets the
+    server, so that the file's access key is never sent to a different server.
     """
     names = ("DISTRILOCK_SERVER", "DISTRILOCK_ACCESS_KEY_FILE", "DISTRILOCK_CA_FILE")
     found = {name: os.environ[name] for name in names if os.environ.get(name)}
     paths = (os.path.expanduser("~/.config/distrilock/client.env"), "/etc/distrilock/client.env")
     path = next(filter(os.path.exists, paths), None)
-    if "DISTRILOCK_SERVER" in found or path is None:
+    if has_servers or "DISTRILOCK_SERVER" in found or path is None:
         return found
     written = {}
     for number, line in enumerate(read_text(path).split("\n"), 1):

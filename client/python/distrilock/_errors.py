@@ -38,7 +38,7 @@ class AccessDeniedError(LockError, PermissionError):
 
 
 class LockLostError(LockError):
-    """The lock ended before it was released. Another client may hold it now."""
+    """The lock ended before it was released, or a key does not hold its lease. Another client may hold it now."""
 
 
 class NoSessionError(ConnectionError):

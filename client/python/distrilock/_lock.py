@@ -19,8 +19,6 @@ from ._options import Duration, to_fields, to_seconds
 from ._session import Request, Session
 from ._waiting import Latch, Steps, may_wait, sleep
 
-TTL_MS_MIN = 100  # the server rejects shorter TTLs
-
 
 class BaseLock:
     """The part of a lock that the synchronous and asyncio interfaces share."""
@@ -45,12 +43,13 @@ class BaseLock:
         self._loss_reason: Optional[str] = None  # the server's reason code, if the server reported the loss
         self._is_releasing = self._is_released = False
         self._has_early_yield = self._is_handed_over = False
-        self._ttl: float = options.get("ttl") or math.inf
-        self._max_hold: float = options.get("max_hold") or math.inf
+        self._ttl: float = max(options.get("ttl") or math.inf, clock.LIFE_SECONDS_MIN)
+        self._max_hold: float = max(options.get("max_hold") or math.inf, clock.LIFE_SECONDS_MIN)
+        self._renew_every: float = options.get("renew_every", math.inf)
         # After a long wait the time of the grant is unknown, so a renewal must establish the remaining time.
         self._is_late = clock.now() - sent > min(self._ttl / 3, self._max_hold / 100)
         self._until = clock.deadline_of(clock.now() if self._is_late else sent, min(self._ttl, self._max_hold))
-        self._renew_at = sent + self._ttl / 3
+        self._renew_at = sent + min(self._ttl / 3, self._renew_every)
         self._last_change = 0
         self._renewal: Optional[Request] = None  # the most recent renewal
         # If the session's validity has run out (after a stall, for example), confirm it with a ping [P-18].
@@ -105,9 +104,11 @@ class BaseLock:
         if self._is_lost():  # The process may have stalled since the response was sent.
             self.check()
 
-    def _renew(self, ttl: Optional[Duration]) -> Steps[None]:
+    def _renew(self, ttl: Optional[Duration], at_least: Optional[Duration]) -> Steps[None]:
         self.check()
-        yield from self._detect_loss(self._send_renewal(None if ttl is None else to_seconds("ttl", ttl)).result())
+        seconds = None if ttl is None else to_seconds("ttl", ttl)
+        renewal = self._send_renewal(seconds and max(seconds, clock.LIFE_SECONDS_MIN), at_least)
+        yield from self._detect_loss(renewal.result())
 
     def _set_value(self, text: str) -> Steps[None]:
         self.check()
@@ -185,7 +186,9 @@ class BaseLock:
         if self._loss_text is None and not self._is_releasing and clock.now() >= self._deadline():
             is_over = clock.now() >= self._until
             unconfirmed = self._session.refusal() or "the server did not confirm it in time"
-            self._loss_text = "its ttl or max_hold expired" if is_over else unconfirmed
+            # A renewal cannot extend `max_hold`, so then a pause is not the reason.
+            pause = None if is_over and self._max_hold < math.inf else self._session.describe_pause()
+            self._loss_text = pause or ("its ttl or max_hold expired" if is_over else unconfirmed)
 
     def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None:
         """Reports the loss of the lock. Runs in the I/O thread."""
@@ -209,7 +212,7 @@ class BaseLock:
         """Schedules a callback outside the I/O thread, because the callback may wait for a response."""
         raise NotImplementedError
 
-    def _send_renewal(self, ttl: Optional[float] = None) -> Request:
+    def _send_renewal(self, ttl: Optional[float] = None, at_least: Optional[Duration] = None) -> Request:
         def done(response: Message, sent: float) -> None:
             # Ignore the response to a renewal that predates the latest TTL change.
             if request.id < self._last_change:
@@ -223,20 +226,20 @@ class BaseLock:
             known = -math.inf if self._is_late else self._until
             self._until = max(sent + left, min(known, clock.now() + left))
             self._is_late = False
-            self._renew_at = sent + self._ttl / 3
+            self._renew_at = sent + min(self._ttl / 3, self._renew_every)
 
         def send() -> None:
             self._session.put(request)
             self._renewal = request
-            if ttl and round(ttl * 1000) >= TTL_MS_MIN:
+            if ttl:
                 self._last_change = request.id
                 # The new TTL may take effect before the response arrives, or despite an error.
                 self._ttl = min(self._ttl, ttl)
                 self._until = min(self._until, clock.deadline_of(request.sent, ttl))
-            self._renew_at = clock.now() + min(self._ttl, ttl or self._ttl) / 6
+            self._renew_at = clock.now() + min(self._ttl / 6, self._renew_every)
             self._session.due = 0
 
-        request = Request("renew", to_fields(lock=self._id, ttl=ttl), done)
+        request = Request("renew", to_fields(lock=self._id, ttl=ttl, at_least=at_least), done)
         self._session.run(send)
         return request
 

@@ -12,29 +12,22 @@ Names = Union[str, Iterable[str]]
 Duration = Union[float, str, datetime.timedelta]  # seconds, or a string such as "500ms" or "2h"
 
 
-class HoldOptions(TypedDict, total=False):
-    """Options for holding a lock, which `lead` also accepts."""
-
+class _HolderOptions(TypedDict, total=False):
     labels: Optional[Dict[str, str]]
     owner: Optional[str]  # identifies the requesting task, which enables deadlock detection
-    ttl: Optional[Duration]  # the lock expires this long after its last renewal; renewed automatically
     max_hold: Optional[Duration]  # maximum hold time, which renewals do not extend
-    # Callbacks receive the lock. Each call runs in its own thread or, with asyncio, in its own task.
-    on_lost: Optional[Callable[[Any], object]]
-    on_expiring: Optional[Callable[[Any], object]]  # a third of `ttl` or `max_hold` is left
-    on_yield: Optional[Callable[[Any], object]]  # another request started waiting for the lock
 
 
-class OnceOptions(HoldOptions, total=False):
-    """Options for waiting for a lock, which `once` also accepts."""
-
+class _WaitOptions(TypedDict, total=False):
     wait: Optional[Duration]  # maximum wait; 0 fails immediately if busy, None (default) has no limit
     reason: Optional[str]  # why you need the lock, shown to other clients and operators
+    priority: int  # passes the waiters with a lower priority (-1000 to 1000, default 0)
+    supersede: bool  # cancels your earlier waiters for the same names that also set it (code SUPERSEDED)
 
 
-class AcquireOptions(OnceOptions, total=False):
+class LeaseOptions(_HolderOptions, _WaitOptions, total=False):
     """
-    Options for acquiring a lock.
+    Options for acquiring a lease or a lock.
 
     Options are sent to the server with camelCase names (`max_hold` as `maxHold`). A new protocol field needs
     an entry here only for type checkers, and an entry in `_SECONDS` if it is a duration.
@@ -45,6 +38,25 @@ class AcquireOptions(OnceOptions, total=False):
     any: int  # acquire only this many of the names, whichever are free first
     mode: str  # "exclusive" (default), "shared", "update", or one of NL CR CW PR PW EX
     at_least: Optional[Duration]  # minimum hold time: the name stays locked even after a release
+
+
+class HoldOptions(_HolderOptions, total=False):
+    """Options for holding a lock, which `lead` also accepts."""
+
+    # Callbacks receive the lock. Each call runs in its own thread or, with asyncio, in its own task.
+    on_lost: Optional[Callable[[Any], object]]
+    on_expiring: Optional[Callable[[Any], object]]  # a third of `ttl` or `max_hold` is left
+    on_yield: Optional[Callable[[Any], object]]  # another request started waiting for the lock
+
+
+class OnceOptions(HoldOptions, _WaitOptions, total=False):
+    """Options for waiting for a lock, which `once` also accepts."""
+
+    ttl: Optional[Duration]  # the lock expires this long after its last renewal; renewed automatically
+
+
+class AcquireOptions(OnceOptions, LeaseOptions, total=False):
+    """Options for acquiring a lock."""
 
 
 _SECONDS = {"wait", "ttl", "max_hold", "at_least", "every", "grace"}
@@ -66,9 +78,14 @@ def to_fields(**options: Any) -> Message:
         if option == "reentrant":
             raise TypeError("Only lock() supports reentrant, because it needs a with block.")
         if value is not None and first != "on":
-            value = round(to_seconds(option, value) * 1000) if option in _SECONDS else value
+            value = _to_ms(to_seconds(option, value)) if option in _SECONDS else value
             fields[first + "".join(map(str.title, others))] = value
     return fields
+
+
+def _to_ms(seconds: float) -> int:
+    """Rounds to whole milliseconds, but never down to 0, which has a meaning of its own."""
+    return max(round(seconds * 1000), int(seconds > 0))
 
 
 def to_seconds(option: str, value: Any) -> float:

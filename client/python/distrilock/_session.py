@@ -40,6 +40,11 @@ if TYPE_CHECKING:
 
 MISSED_BEATS_MAX = 3  # missed heartbeats after which the connection counts as dead [P-17]
 
+PLACE_LOST = (
+    "The request lost its place in the queue during an outage. It was not repeated, because it could supersede "
+    "a newer one."
+)
+
 # Callback for a successful response. Also receives the time at which the request was sent.
 Done = Callable[[Message, float], None]
 
@@ -135,6 +140,9 @@ class Session:
         self._calls: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
         self._socket: Optional[socket.socket] = None
         self._is_sleeping = False  # while False, the thread finds new calls without a wake-up
+        self._wake_by = math.inf  # when the thread should wake up at the latest
+        self._pause = (-math.inf, 0.0)  # when the thread was last found to be overdue, and by how many seconds
+        self.resumes = 0  # how often the session was resumed, after which requests are sent again
         self._bye: Optional[Request] = None
         self._input = b""
         self._output = bytearray()
@@ -215,8 +223,10 @@ class Session:
             raise
 
     def _cancel(self, request: Request) -> None:
-        if request.op not in ("acquire", "convert", "watch") or not request.was_written:
+        if request.op not in ("acquire", "lease", "convert", "watch") or not request.was_written:
             self._requests.pop(request.id, None)  # Do not resend it after a resume.
+        elif request.op == "lease":
+            self._cancel_lease(request)
         elif request.id and request.error is None:
             if request.op != "convert":  # A convert keeps its callback, since a cancel cannot undo it.
                 request.done = None
@@ -224,6 +234,33 @@ class Session:
             self.put(Request("cancel", {"request": request.id}))
             if request.id in self._locks:
                 self._locks[request.id]._released()
+
+    def _cancel_lease(self, request: Request) -> None:
+        """Cancels a lease request. A cancel cannot undo its grant, so that needs a release."""
+
+        def release(grant: Message, _sent: float) -> None:
+            if grant["new"]:
+                fields = {"key": request.fields["key"], "name": grant["name"], "token": grant["token"]}
+                self.put(Request("releaseLease", add_prefix(self._client._prefix, "releaseLease", fields)))
+
+        if not request.settled.is_open:
+            request.done = release
+            self.put(Request("cancel", {"request": request.id}))
+        elif request.error is None:
+            release(request.response, request.sent)
+
+    def describe_pause(self) -> Optional[str]:
+        """Blames an expiry on this process if it was paused since the last successful ping. Thread-safe."""
+        seconds = max(clock.now() - self._wake_by, self._pause[1])
+        if seconds < clock.PAUSE_SECONDS:
+            return None
+        return f"this process was paused for at least {round(seconds * 1000)} ms"
+
+    def _detect_pause(self) -> None:
+        now = clock.now()
+        if now - self._wake_by >= clock.PAUSE_SECONDS:
+            self._pause = (now, now - self._wake_by)
+        self._wake_by = now
 
     def ping(self) -> Request:
         request = Request("ping", {}, self._extend_leases)
@@ -246,7 +283,9 @@ class Session:
         return max(min(sent, default=clock.now()) + clock.RESPONSE_SECONDS - clock.now(), 0)
 
     def send_bye(self) -> None:
-        """Sends `bye` to end the session on the server."""
+        """Sends `bye` to end the session on the server. Idempotent."""
+        if self._bye is not None:
+            return
         self.is_closing = True
         # Notify holders first, because the `bye` lets other clients acquire their locks.
         self.run(functools.partial(self._lose_all, "the client was closed"))
@@ -304,7 +343,8 @@ class Session:
         io_threads.add(threading.get_ident())
         try:
             profile = to_fields(name=self._client._name, host=self._client._host, pid=os.getpid())
-            self._connect(to_fields(client=profile, grace=self._client._grace))
+            visit = self._client._is_visit or None
+            self._connect(to_fields(client=profile, grace=self._client._grace, visit=visit))
             while self.end is None:
                 try:
                     self._poll()
@@ -422,7 +462,8 @@ class Session:
         if now < self.due:
             return
         if now >= self.alive_until:
-            return self.finish(session_ended(self.refusal() or "no response from the server"))
+            why = self.describe_pause() or self.refusal() or "no response from the server"
+            return self.finish(session_ended(why))
         times = [self.alive_until]
         for lock in list(self._locks.values()):
             lock._check_expiry()
@@ -455,6 +496,8 @@ class Session:
     def _extend_leases(self, response: Message, sent: float) -> None:
         """Extends the session's leases after a successful ping or hello that was sent at `sent`."""
         self.alive_until = max(self.alive_until, clock.deadline_of(sent, self._life))
+        if sent > self._pause[0]:
+            self._pause = (-math.inf, 0.0)
         valid_for = response.get("validFor", self._valid) / 1000
         self.valid_until = max(self.valid_until, clock.deadline_of(sent, valid_for))
         if response.get("validFor"):  # Shrinks while the server's store is unavailable.
@@ -658,7 +701,11 @@ class Session:
                 one.settle({}, LockError(f"The {one.op} was superseded by a later request.", "CANCELLED"))
         alive = {lock["lock"] for lock in response.get("locks", [])} | waiting
         cancelled = {one.fields["request"] for one in self._requests.values() if one.op == "cancel"}
+        self.resumes += bool(self.hello)
         for one in list(self._requests.values()):
+            if one.op == "lease" and one.was_written and one.fields.get("supersede"):
+                del self._requests[one.id]
+                one.settle({}, ConnectionError(PLACE_LOST, "UNREACHABLE"))
             one.was_written = True
             # Do not resend a cancelled acquire: it could be granted, and a minimum hold would outlast the
             # cancel.
@@ -713,7 +760,11 @@ class Session:
                 selector.register(connection, events)
             # Set the flag before checking the queue. `run` uses the opposite order, so no call is missed.
             self._is_sleeping = True
-            ready = selector.select(min(max(seconds, 0), clock.SLICE_SECONDS) if self._calls.empty() else 0)
+            timeout = min(max(seconds, 0), clock.SLICE_SECONDS) if self._calls.empty() else 0
+            self._detect_pause()
+            self._wake_by += timeout
+            ready = selector.select(timeout)
+            self._detect_pause()
             self._is_sleeping = False
         if any(key.fileobj is self._wake_reader for key, _ in ready):
             with contextlib.suppress(BlockingIOError):

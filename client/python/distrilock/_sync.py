@@ -8,12 +8,13 @@ import threading
 from typing import TYPE_CHECKING, Any, Callable, Generator, Iterator, List, Optional, Type, TypeVar, cast
 
 from . import _clock as clock
-from ._client import BaseClient, DEFAULT_SCOPE, TERM_SECONDS_MIN, close_clients
-from ._errors import Message
+from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
+from ._errors import LockError, Message, ignoring
 from ._jobs import JobRun
+from ._lease import BaseLease, acquire_lease, restore_lease
 from ._lock import BaseLock, release_quietly
 from ._nesting import enter_block, exit_block
-from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names, OnceOptions
+from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions
 from ._waiting import run, sleep
 from ._watch import BaseWatch
 
@@ -67,12 +68,13 @@ class Lock(BaseLock):
         """
         run(self._convert(mode, wait))
 
-    def renew(self, ttl: Optional[Duration] = None) -> None:
+    def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
         """
         Extends the lock by `ttl` from now (default: the current TTL). Renewal is automatic, so you
-        need this only to change the TTL. Raises LockLostError if the lock is not held.
+        need this only to change the TTL, or to replace the minimum hold by one that ends `at_least` from now.
+        Raises LockLostError if the lock is not held.
         """
-        run(self._renew(ttl))
+        run(self._renew(ttl, at_least))
 
     def set_value(self, text: str) -> None:
         """
@@ -106,6 +108,37 @@ class _Lost(threading.Event):
         return self.is_set()
 
 
+class Lease(BaseLease):
+    """
+    A lock that belongs to a secret `key`. It outlives this process, a server restart and a failover, and ends
+    when it is released or its TTL runs out. A `with` block releases it.
+
+    - `key`: the secret with which any client of the same subject renews or releases it. Do not log it.
+    - `is_new`: whether the call that returned this object acquired it. False if the key already had it.
+    - `name`, `token`, `tokens`, `slot`, `slots`, `values`: as in `Lock`.
+    """
+
+    def __enter__(self) -> Lease:
+        return self
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        """Releases the lease. Raises LockLostError if it had ended, unless the block raised its own exception."""
+        with ignoring(*[LockError] if failure else []):
+            if not self.release():
+                raise self._lost_error()
+
+    def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
+        """
+        Extends the lease by `ttl` from now (default: the current TTL). `at_least` replaces the minimum hold.
+        Raises LockLostError if the lease has ended.
+        """
+        run(self._renew(ttl, at_least))
+
+    def release(self) -> bool:
+        """Releases the lease. Returns False if it had already ended. After a ConnectionError, call it again."""
+        return run(self._release())
+
+
 class Watch(BaseWatch):
     """An iterator of lock events. See `Client.watch`."""
 
@@ -121,34 +154,28 @@ class Watch(BaseWatch):
 
 class Client(BaseClient[Lock]):
     """
-    Connects to the first reachable server. A client is thread-safe, and a forked child gets its own session.
+    A client that connects on first use, so it is safe to create when a module loads. While no server is
+    reachable, its calls raise ConnectionError, and it recovers by itself. It is thread-safe, and a forked child
+    gets its own session.
 
-        with distrilock.connect("distrilock://a:13123,distrilock://b:13123") as client:
-            print(client.who("invoice/42")["held"])
+        client = distrilock.create_client("distrilock://a:13123,distrilock://b:13123")
+        print(client.who("invoice/42")["held"])
 
     - `servers`: a list or comma-separated string of `distrilock://host:13123` or, for TLS,
-      `distrilocks://host`. If omitted, the CLI's configuration applies: DISTRILOCK_SERVER,
-      DISTRILOCK_ACCESS_KEY_FILE and DISTRILOCK_CA_FILE, or a settings file (docs/reference/cli.md).
+      `distrilocks://host`. Default: DISTRILOCK_SERVER, or the CLI's settings file (docs/reference/cli.md).
     - `prefix`: prepended to every lock name that you pass, and removed from the names that you receive.
     - `name`, `host`: shown to other clients and operators. Default: the program and host name.
     - `access_key`: a string, or a function that is called in another thread before each connection attempt.
-    - `ca_file`: path of the PEM file with the CA certificates to trust.
+      Default: the content of DISTRILOCK_ACCESS_KEY_FILE.
+    - `ca_file`: path of the PEM file with the CA certificates to trust. Default: DISTRILOCK_CA_FILE.
     - `grace`: how long locks and queue positions survive a disconnect (default 10 s). With 0, they end with
-      the connection. Emits a warning if the server grants less than you specify.
+      the connection. `connect` warns if the server grants less than you specify.
     - `connect_timeout`: how long to keep trying the servers, initially and whenever a request needs a new
       session (2 s with `wait=0`). During a resume it also limits `who` and `ask`, whereas lock requests wait
       for the resume if the session holds or awaits any lock.
 
-    Raises ConnectionError if no server is reachable, AccessDeniedError if the access key is rejected, and
-    InvalidRequestError for an invalid address or duration.
+    Raises InvalidRequestError for an invalid address or duration.
     """
-
-    def _on_created(self) -> None:
-        try:
-            run(self._open(stacklevel=5))
-        except BaseException:
-            self.close()
-            raise
 
     def _lock_factory(self, options: Message) -> Type[Lock]:
         for option in CALLBACKS:
@@ -255,6 +282,33 @@ class Client(BaseClient[Lock]):
             run(release_quietly(taken))
             raise
 
+    def lease(
+        self, names: Names, *, ttl: Duration, key: Optional[str] = None, **options: Unpack[LeaseOptions]
+    ) -> Lease:
+        """
+        Acquires a lease: a lock that belongs to a secret key rather than to this client, and expires `ttl` after
+        its grant or last renewal. Nothing renews it automatically.
+
+            lease = client.lease("export/42", ttl="10m", wait=0)
+            export.delay(lease.name, lease.key, lease.token)
+
+        If your own `key` already has the lease, it is returned unchanged, with `is_new` False. Use a key for only
+        one acquisition of a name, unless everyone who restores the lease also has its token. Raises the same
+        errors as `acquire`.
+        """
+        return run(acquire_lease(self, Lease, names, key, ttl=ttl, **options))
+
+    def restore_lease(self, name: str, key: str, *, token: Optional[int] = None) -> Lease:
+        """
+        Returns the lease that `key` has on `name`, so that you can renew or release it.
+
+            with client.restore_lease(name, key, token=token) as lease:
+                write_export(lease.token)
+
+        Raises LockLostError if the lease has ended, the key is wrong, or the lease has another `token`.
+        """
+        return run(restore_lease(self, Lease, name, key, token))
+
     def who(self, name: str) -> Message:
         """
         Returns a dict with the lists `held` and `waiting` for a name. For locks held through another daemon
@@ -275,7 +329,7 @@ class Client(BaseClient[Lock]):
 
     def lead(
         self, name: str, work: Callable[[Lock], object], *, value: Optional[str] = None,
-        **options: Unpack[HoldOptions],
+        failover: Duration = FAILOVER_SECONDS, **options: Unpack[HoldOptions],
     ) -> None:
         """
         Joins a leader election, and calls `work(lock)` for each term. `work` must stop once the lock is lost.
@@ -288,11 +342,23 @@ class Client(BaseClient[Lock]):
 
         Campaigns again after each term and through outages, and returns when the client is closed. An
         exception from `work` propagates, unless leadership was already lost. `leader` reports `value`.
+
+        A leader that crashes, freezes or is cut off is replaced within `failover`, and outlasts a server outage
+        of about half that time.
         """
+        candidate, times = self._candidate(failover)
+        try:
+            self._lead(candidate, name, work, reason=value, **times, **options)
+        finally:
+            self._drop_fork(candidate)
+
+    def _lead(
+        self, candidate: BaseClient[Lock], name: str, work: Callable[[Lock], object], **options: Any
+    ) -> None:
         while True:
             taken: List[Lock] = []
             try:
-                lock = run(self._campaign(name, taken, reason=value, **options))
+                lock = run(candidate._campaign(name, taken, **options))
                 if lock is None:
                     return
                 next_term = clock.now() + TERM_SECONDS_MIN
@@ -330,7 +396,22 @@ class Client(BaseClient[Lock]):
             yield events
 
 
-connect = Client
+class _ConnectedClient(Client):
+    """
+    Like `create_client`, but connects at once, for programs that want to fail early. Raises ConnectionError if
+    no server is reachable, and AccessDeniedError if the access key is rejected.
+    """
+
+    def _on_created(self) -> None:
+        try:
+            run(self._open(stacklevel=5))
+        except BaseException:
+            self.close()
+            raise
+
+
+create_client = Client
+connect = _ConnectedClient
 
 
 def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:

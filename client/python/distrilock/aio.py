@@ -1,7 +1,7 @@
 """
 The asyncio interface. It has the same options and errors as `distrilock.Client` and `distrilock.Lock`.
 
-    async with distrilock.aio.connect() as client:
+    async with distrilock.aio.create_client() as client:
         async with client.lock("invoice/42", wait="30s") as lock:
             await rebill(lock.token)
 
@@ -19,19 +19,20 @@ from typing import (
 )
 
 from . import _clock as clock
-from ._client import BaseClient, DEFAULT_SCOPE, TERM_SECONDS_MIN, close_clients
-from ._errors import Message
+from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
+from ._errors import LockError, Message, ignoring
 from ._jobs import JobRun
+from ._lease import BaseLease, acquire_lease, restore_lease
 from ._lock import BaseLock, release_quietly
 from ._nesting import enter_block, exit_block
-from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, Names, OnceOptions
+from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions
 from ._waiting import Latch, Steps, T
 from ._watch import BaseWatch
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-__all__ = ["Client", "Lock", "Watch", "connect", "lock"]
+__all__ = ["Client", "Lease", "Lock", "Watch", "connect", "create_client", "lock"]
 
 Function = TypeVar("Function", bound=Callable[..., Awaitable[Any]])
 
@@ -98,9 +99,9 @@ class Lock(BaseLock):
         """
         await _run(self._convert(mode, wait))
 
-    async def renew(self, ttl: Optional[Duration] = None) -> None:
-        """Extends the lock by `ttl` from now. Renewal is automatic, so you need this only to change the TTL."""
-        await _run(self._renew(ttl))
+    async def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
+        """Extends the lock by `ttl` from now. Renewal is automatic, so you need this only to change it."""
+        await _run(self._renew(ttl, at_least))
 
     async def set_value(self, text: str) -> None:
         """Stores up to 1,024 UTF-8 bytes, which later holders read from `values`."""
@@ -132,6 +133,26 @@ class _Lost:
         return await _run(self._lock._lost.wait())
 
 
+class Lease(BaseLease):
+    """A lock that belongs to a secret key. See `distrilock.Lease`."""
+
+    async def __aenter__(self) -> Lease:
+        return self
+
+    async def __aexit__(self, failure: object, *_: object) -> None:
+        with ignoring(*[LockError] if failure else []):
+            if not await self.release():
+                raise self._lost_error()
+
+    async def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
+        """Extends the lease by `ttl` from now. Raises LockLostError if it has ended."""
+        await _run(self._renew(ttl, at_least))
+
+    async def release(self) -> bool:
+        """Releases the lease. Returns False if it had already ended."""
+        return await _run(self._release())
+
+
 class Watch(BaseWatch):
     """An asynchronous iterator of lock events. Cancelling a read loses no event."""
 
@@ -147,9 +168,9 @@ class Watch(BaseWatch):
 
 class Client(BaseClient[Lock]):
     """
-    Takes the same arguments as `distrilock.Client`. Connects on `await`, `async with` or the first request.
+    Takes the same arguments as `distrilock.Client`. Connects on first use.
 
-        client = await distrilock.aio.connect()
+        client = distrilock.aio.create_client()
         await client.close()
 
     Callbacks such as `on_lost` run on the event loop that acquired the lock, and may be coroutine functions.
@@ -162,15 +183,7 @@ class Client(BaseClient[Lock]):
                 raise TypeError(f"Invalid {option}={value!r}: expected a function.")
         return functools.partial(Lock, asyncio.get_running_loop())
 
-    def __await__(self) -> Generator[Any, None, Client]:
-        return self.__aenter__().__await__()
-
     async def __aenter__(self) -> Client:
-        try:
-            await _run(self._open(stacklevel=4))
-        except BaseException:
-            await self.close()
-            raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -210,6 +223,16 @@ class Client(BaseClient[Lock]):
             await _run(release_quietly(taken))
             raise
 
+    async def lease(
+        self, names: Names, *, ttl: Duration, key: Optional[str] = None, **options: Unpack[LeaseOptions]
+    ) -> Lease:
+        """Acquires a lock that belongs to a secret key. See `distrilock.Client.lease`."""
+        return await _run(acquire_lease(self, Lease, names, key, ttl=ttl, **options))
+
+    async def restore_lease(self, name: str, key: str, *, token: Optional[int] = None) -> Lease:
+        """Returns the lease that `key` has on `name`. See `distrilock.Client.restore_lease`."""
+        return await _run(restore_lease(self, Lease, name, key, token))
+
     async def once(
         self, name: str, work: Callable[[Lock], Awaitable[object]], *, schedule: Optional[str] = None,
         every: Optional[Duration] = None, tz: Optional[str] = None, force: bool = False,
@@ -247,16 +270,25 @@ class Client(BaseClient[Lock]):
 
     async def lead(
         self, name: str, work: Callable[[Lock], Awaitable[object]], *, value: Optional[str] = None,
-        **options: Unpack[HoldOptions],
+        failover: Duration = FAILOVER_SECONDS, **options: Unpack[HoldOptions],
     ) -> None:
         """
         Like `distrilock.Client.lead`, but runs `work(lock)` in a task that is cancelled when leadership is
         lost. Cancel `lead` to leave the election: the lock is released once `work` has stopped.
         """
+        candidate, times = self._candidate(failover)
+        try:
+            await self._lead(candidate, name, work, reason=value, **times, **options)
+        finally:
+            self._drop_fork(candidate)
+
+    async def _lead(
+        self, candidate: BaseClient[Lock], name: str, work: Callable[[Lock], Awaitable[object]], **options: Any
+    ) -> None:
         while True:
             taken: List[Lock] = []
             try:
-                lock = await _run(self._campaign(name, taken, reason=value, **options))
+                lock = await _run(candidate._campaign(name, taken, **options))
                 if lock is None:
                     return
                 next_term = clock.now() + TERM_SECONDS_MIN
@@ -297,7 +329,23 @@ class Client(BaseClient[Lock]):
             yield events
 
 
-connect = Client
+class _ConnectedClient(Client):
+    """Like `create_client`, but connects on `await` or `async with`, for programs that want to fail early."""
+
+    def __await__(self) -> Generator[Any, None, Client]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Client:
+        try:
+            await _run(self._open(stacklevel=4))
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+
+create_client = Client
+connect = _ConnectedClient
 
 
 def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:

@@ -9,25 +9,22 @@ import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../../client/protocol/limits.ts";
 import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
 import { epochMsOf } from "../../runtime/clock.ts";
-import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
+import { constantTimeEqual } from "../../runtime/constant_time.ts";
+import { randomString } from "../../runtime/random_string.ts";
+import type { Access } from "../../session/access.ts";
+import type { Lease } from "../../session/leases.ts";
+import { Refusal } from "../../session/refusal.ts";
 import { grantTimeoutMs } from "../protocol_handler.ts";
-import { constantTimeEqual, type HttpLock, type HttpLocks } from "../rest/locks.ts";
-import { badRequest, Refusal, retryAfter, STATUS_OF } from "../rest/problem.ts";
-import {
-  authenticate,
-  ESCAPES,
-  type HttpClient,
-  type HttpRequest,
-  percentDecoded,
-  TTL_MS_DEFAULT,
-} from "../rest/request.ts";
+import { acquireOverHttp, KEY_BYTES } from "../rest/leases.ts";
+import { badRequest, ownStatusOf, retryAfter, STATUS_OF } from "../rest/problem.ts";
+import { authenticate, ESCAPES, type HttpRequest, percentDecoded, TTL_MS_DEFAULT } from "../rest/request.ts";
 import { type HttpResponse, json } from "../rest/response.ts";
 import type { HttpContext, Routes } from "../rest/context.ts";
 
 /** Returns the handlers of `/getLock`, `/releaseLock`, `/getlock`, `/releaselock` and `/status`. */
-export function dutchRoutes(parts: HttpContext, locks: HttpLocks): Routes {
+export function dutchRoutes(parts: HttpContext): Routes {
   const { serverName: servername } = parts;
-  const dutch = new DutchLocks(parts, locks);
+  const dutch = new DutchLocks(parts);
   return {
     "GET /getLock/:name/:lifetime?": (request) => {
       const { name = "", lifetime } = request.params;
@@ -114,38 +111,48 @@ async function jsonResponse(body: object, work: () => object | Promise<object>):
 }
 
 /** Maps a refusal to an HTTP status. DoubleDutch reports lock contention with 200. */
-function statusOf({ status, error: { code } }: Refusal): number {
-  return status ?? (code === "BUSY" || code === "TIMEOUT" ? 200 : STATUS_OF[code]);
+function statusOf(refusal: Refusal): number {
+  const { code } = refusal.error;
+  return ownStatusOf(refusal) ?? (code === "BUSY" || code === "TIMEOUT" ? 200 : STATUS_OF[code]);
 }
 
-/** The HTTP locks of DoubleDutch clients, which identify a lock by its name and key. */
+/** What `/status` needs to know about a lease. The key is derived from `seed`, so that it is not stored. */
+interface SavedLease {
+  readonly id: string;
+  readonly seed: string;
+  readonly subject: string;
+}
+
+/** The leases of DoubleDutch clients. */
 class DutchLocks {
   readonly #parts: HttpContext;
-  readonly #locks: HttpLocks;
   /**
-   * Held locks by name. All are exclusive, so a name has at most one. The keys are cached because deriving
+   * Held leases by name. All are exclusive, so a name has at most one. The keys are cached because deriving
    * thousands of them in {@link list} would block the event loop.
    */
-  readonly #held = new Map<string, { readonly lock: HttpLock; readonly key: string }>();
-  /** The lock ids of `#held`, for the next daemon. */
-  readonly #saved: Map<string, string>;
+  readonly #held = new Map<string, SavedLease & { readonly lease: Lease; readonly key: string }>();
+  /** The same for the next daemon. */
+  readonly #saved: Map<string, SavedLease>;
 
-  constructor(parts: HttpContext, locks: HttpLocks) {
+  constructor(parts: HttpContext) {
     this.#parts = parts;
-    this.#locks = locks;
     this.#saved = parts.sessions.store.table("doubledutch");
-    for (const [name, id] of [...this.#saved]) {
-      const lock = locks.get(id);
-      if (lock) this.#track(name, lock);
+    for (const [name, saved] of [...this.#saved]) {
+      const lease = parts.leases.get(saved.id);
+      if (lease) this.#track(name, lease, saved);
       else this.#saved.delete(name);
     }
   }
 
-  #track(name: string, lock: HttpLock): void {
-    this.#held.set(name, { lock, key: this.#locks.keyOf(lock) });
-    this.#saved.set(name, lock.id);
-    lock.onEnd = () => {
-      if (this.#held.get(name)?.lock !== lock) return;
+  #keyOf(seed: string): string {
+    return this.#parts.leases.derive("doubledutch", seed);
+  }
+
+  #track(name: string, lease: Lease, saved: SavedLease): void {
+    this.#held.set(name, { ...saved, lease, key: this.#keyOf(saved.seed) });
+    this.#saved.set(name, saved);
+    lease.onEnd = () => {
+      if (this.#held.get(name)?.lease !== lease) return;
       this.#held.delete(name);
       this.#saved.delete(name);
     };
@@ -160,29 +167,30 @@ class DutchLocks {
       readonly timeout: string | null;
     },
   ): Promise<string> {
-    const client = this.#authenticate(request);
+    const { subject } = this.#authenticate(request);
     const name = readDutchName(text);
     const ttl = readLifetimeMs(lifetime);
     const { httpWaitMsMax } = this.#parts.limits;
     const wait = timeout === null ? 0 : Math.min(readSecondsMs("timeout", timeout), httpWaitMsMax);
     // A HEAD response has no body, so the client would hold a lock without knowing its key.
     if (request.method === "HEAD") throw badRequest("A HEAD request cannot acquire a lock. Use GET.", 405);
-    const command = { id: 1, op: "acquire", names: [name], mode: "EX", wait, ttl } as const;
-    request.confirmWithinMs = Math.min(WAIT_SLACK_MS, grantTimeoutMs(ttl));
-    const lock = await this.#locks.acquire({ command }, {
-      ...client,
-      signal: request.signal,
-      recoveryKey: null,
-    }).catch((error) => {
-      // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
-      // NOT_HELD means that a very short lifetime expired before the response. Report both as contention.
-      const isContention = error instanceof Refusal && ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
-      throw isContention ? new Refusal({ ...error.error, code: "BUSY" }) : error;
-    });
-    if (this.#locks.get(lock.id)) this.#track(name, lock);
-    request.onReplaced = () => this.#locks.withdraw(lock);
-    request.onUndelivered = () => this.#locks.releaseUndelivered(lock);
-    return this.#locks.keyOf(lock);
+    const command = { op: "acquire", names: [name], mode: "EX", wait, ttl } as const;
+    request.confirmWithinMs = grantTimeoutMs(ttl);
+    const { leases } = this.#parts;
+    const seed = randomString(KEY_BYTES);
+    const key = this.#keyOf(seed);
+    const client = { name: "a DoubleDutch client", host: request.peer };
+    const { lease } = await acquireOverHttp(request, leases, { command, client, key, isKeyNew: true }).catch(
+      (error) => {
+        // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
+        // NOT_HELD means that a very short lifetime expired before the response. Report both as contention.
+        const isContention = error instanceof Refusal &&
+          ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
+        throw isContention ? new Refusal({ ...error.error, code: "BUSY" }) : error;
+      },
+    );
+    if (leases.get(lease.id)) this.#track(name, lease, { id: lease.id, seed, subject });
+    return key;
   }
 
   /** Releases a lock. Rejects with a {@link Refusal} if the key is wrong or another subject owns the lock. */
@@ -190,16 +198,12 @@ class DutchLocks {
     request: HttpRequest,
     { name: text, key }: { readonly name: string; readonly key: string },
   ): Promise<string> {
-    const { caller } = this.#authenticate(request);
+    this.#authenticate(request);
+    const { leases } = this.#parts;
     const name = readDutchName(text);
-    const { lock, key: expectedKey = name } = this.#held.get(name) ?? {};
-    // Compare even if the lock does not exist, to avoid a timing side channel.
-    const keyMatches = constantTimeEqual(expectedKey, key);
-    if (!lock?.session.belongsTo(caller) || !keyMatches) {
-      const message = `Lock "${name}" is not held with this key.`;
-      throw new Refusal({ code: "NOT_HELD", message });
-    }
-    await this.#locks.release(lock);
+    const lease = await leases.lookUp({ ...request.client, key }, name);
+    if (!lease) throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held with this key.` });
+    await leases.release(lease);
     return "released";
   }
 
@@ -208,24 +212,24 @@ class DutchLocks {
    * and only when an API key protects the route.
    */
   list(request: HttpRequest): object[] {
-    const { caller } = this.#authenticate(request);
+    const caller = this.#authenticate(request);
     const { sessions: { clock }, apiKey } = this.#parts;
     const wallMs = epochMsOf(clock) + clock.now();
-    return [...this.#held].flatMap(([name, { lock, key }]) => {
-      const { expires } = lock.session.holding(lock.request) ?? {};
+    return [...this.#held].flatMap(([name, { lease, key, subject }]) => {
+      const { expires } = lease.session.holding(lease.request) ?? {};
       if (expires === undefined || !caller.allows("read", name)) return [];
       return {
         lockname: name,
-        sessiontoken: apiKey !== null && lock.session.belongsTo(caller) ? key : "",
+        sessiontoken: apiKey !== null && subject === caller.subject ? key : "",
         remaining: Math.max(0, Math.ceil((expires - wallMs) / 1_000)),
       };
     });
   }
 
   /** Authenticates the request, or throws a {@link Refusal}. */
-  #authenticate(request: HttpRequest): HttpClient {
+  #authenticate(request: HttpRequest): Access {
     const { sessions, apiKey } = this.#parts;
-    const { headers, peer: host } = request;
+    const { headers } = request;
     if (mayBeForged(headers, { wantsSecret: apiKey !== null })) {
       const message = "Browser request denied: it may be a cross-site request forgery.";
       throw new Refusal({ code: "DENIED", message });
@@ -239,7 +243,7 @@ class DutchLocks {
     }
     // The API key only gates these routes. Permissions come from the access key, or from the rules for
     // anonymous clients.
-    return { caller: authenticate(request, sessions.gate), profile: { name: "a DoubleDutch client", host } };
+    return authenticate(request, sessions.gate);
   }
 }
 

@@ -1,6 +1,6 @@
 /**
  * State locking for the `http` backend of Terraform and OpenTofu (`docs/internals/http.md` section 8). These
- * are HTTP locks identified by the `ID` in the lock info. Neither tool renews, so the TTL must last until
+ * are leases identified by the `ID` in the lock info. Neither tool renews, so the TTL must last until
  * UNLOCK. The state itself is stored elsewhere.
  *
  * Sources: https://developer.hashicorp.com/terraform/language/backend/http, and the recorded requests of
@@ -9,10 +9,11 @@
  * @module
  */
 import type { Party } from "../../../client/protocol/messages.ts";
-import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
 import type { Access } from "../../session/access.ts";
-import { executeOnce, type HttpLocks } from "../rest/locks.ts";
-import { badRequest, Refusal } from "../rest/problem.ts";
+import { executeOnce } from "../../session/async_session.ts";
+import { Refusal } from "../../session/refusal.ts";
+import { acquireOverHttp } from "../rest/leases.ts";
+import { badRequest } from "../rest/problem.ts";
 import { authenticate, type HttpRequest, readRest, readRestAcquire } from "../rest/request.ts";
 import { json } from "../rest/response.ts";
 import type { HttpContext, Routes } from "../rest/context.ts";
@@ -21,11 +22,11 @@ import type { HttpContext, Routes } from "../rest/context.ts";
 const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
 
 /** Returns the handlers for `/terraform/NAME`, which locks the name `terraform/NAME`. */
-export function terraformRoutes(parts: HttpContext, locks: HttpLocks): Routes {
-  const { limits, sessions: { gate, clock } } = parts;
+export function terraformRoutes(parts: HttpContext): Routes {
+  const { limits, leases, sessions: { gate } } = parts;
   return {
     "LOCK /terraform/*": async (request) => {
-      const caller = authenticate(request, gate);
+      authenticate(request, gate);
       const { ID, Operation: reason, Who, Version = "" } = request.bodyFields();
       if (typeof ID !== "string" || !/^[!-~]{1,64}$/.test(ID)) {
         throw badRequest('Invalid field "ID": expected 1 to 64 printable ASCII characters.');
@@ -40,27 +41,10 @@ export function terraformRoutes(parts: HttpContext, locks: HttpLocks): Routes {
         labels: { Version },
         client: { host: request.peer, ...clientOf(Who) },
       }, limits.httpWaitMsMax);
-      const requester = {
-        caller,
-        profile: undefined,
-        signal: request.signal,
-        waitMs: acquireRequest.command.wait,
-      };
-      request.confirmWithinMs = WAIT_SLACK_MS;
-      const sinceMs = clock.now();
-      const key = idempotencyKeyOf(name, ID);
-      // This may be a retry of a LOCK that the previous daemon granted before it exited.
-      if (!locks.findByIdempotencyKey(caller, key) && await locks.recoverByKey(requester, key)) {
-        return json({ ID });
-      }
+      const key = keyOf(name, ID);
       try {
-        const lock = await locks.acquire(acquireRequest, {
-          ...requester,
-          idempotencyKey: key,
-          recoveryKey: key,
-          waitedMs: clock.now() - sinceMs,
-        });
-        request.onReplaced = () => locks.withdraw(lock);
+        // As an idempotency key, it also keeps a late duplicate from locking again after the UNLOCK.
+        await acquireOverHttp(request, leases, { ...acquireRequest, key, idempotencyKey: key });
         return json({ ID });
       } catch (error) {
         if (!(error instanceof Refusal) || !["BUSY", "TIMEOUT"].includes(error.error.code)) throw error;
@@ -74,11 +58,10 @@ export function terraformRoutes(parts: HttpContext, locks: HttpLocks): Routes {
         throw badRequest('Invalid field "ID": expected a string.');
       }
       const name = nameOf(request);
-      const key = idempotencyKeyOf(name, String(ID));
-      const own = locks.findByIdempotencyKey(caller, key) ??
-        await locks.recoverByKey({ caller, signal: request.signal }, key);
-      if (own) await locks.release(own);
-      else if (ID !== undefined && locks.hasEnded(caller, key)) {
+      const key = keyOf(name, String(ID));
+      const own = await leases.lookUp({ ...request.client, key }, name);
+      if (own) await leases.release(own);
+      else if (ID !== undefined && leases.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });
       } else await forceUnlock(parts, { caller, name, id: ID, signal: request.signal });
       return json({});
@@ -99,7 +82,7 @@ async function forceUnlock(
     readonly id: string | undefined;
   },
 ): Promise<void> {
-  const client = { caller, signal, profile: { name: "force-unlock" } };
+  const client = { access: caller, signal, profile: { name: "force-unlock" } };
   // The `who` below will be denied before the break is attempted, so audit the denial here [P-81].
   if (!caller.allows("read", name)) {
     parts.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
@@ -146,7 +129,7 @@ function nameOf({ params }: HttpRequest): string {
   return readRest("who", { name: `terraform/${params.name}` }).name;
 }
 
-/** Returns the idempotency key for a LOCK. IDs are scoped to one lock name, which cannot contain a tab. */
-function idempotencyKeyOf(name: string, id: string): string {
+/** Returns the lease key of a LOCK. Neither lock names nor the keys of other clients can contain a tab. */
+function keyOf(name: string, id: string): string {
   return `${name}\t${id}`;
 }

@@ -10,11 +10,13 @@ import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import type { Access } from "../../session/access.ts";
 import type { Administration } from "../../session/administration.ts";
-import type { HttpLocksContext } from "./locks.ts";
+import type { SessionContext } from "../../session/async_session.ts";
+import type { Leases } from "../../session/leases.ts";
 import type { HttpRequest } from "./request.ts";
 import type { HttpResponse } from "./response.ts";
 
-export interface HttpContext extends HttpLocksContext {
+export interface HttpContext extends SessionContext {
+  readonly leases: Leases;
   readonly administration: Administration;
   readonly jobs: Jobs;
   readonly history: History;

@@ -12,8 +12,9 @@ import type { Access } from "../../session/access.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
 import type { Effect } from "../../store/store.ts";
-import { Refusal } from "./problem.ts";
-import { type HttpClient, type HttpRequest, readRest } from "./request.ts";
+import type { Caller } from "../../session/async_session.ts";
+import { Refusal } from "../../session/refusal.ts";
+import { type HttpRequest, readRest } from "./request.ts";
 import { type HttpResponse, ResponseStream } from "./response.ts";
 import type { HttpContext } from "./context.ts";
 
@@ -39,7 +40,7 @@ export class EventStreams {
     };
     if (request.method === "HEAD") return { status: 200, headers };
     const { client } = request;
-    const access = client.caller;
+    const access = client.access;
     const last = request.headers.get("last-event-id");
     const [, streamId = "", seq] = /^([A-Za-z0-9_-]{1,64})\.(\d{1,15})$/.exec(last ?? "") ?? [];
     const known = this.#streams.get(streamId);
@@ -52,8 +53,8 @@ export class EventStreams {
     return { status: 200, headers, body: stream.body(from) };
   }
 
-  #open(client: HttpClient, prefix: string): EventStream {
-    const { account } = client.caller;
+  #open(client: Caller, prefix: string): EventStream {
+    const { account } = client.access;
     const evicted = this.#pickEviction(account);
     const streamId = this.#context.newStreamId();
     const onEnd = () => {
@@ -75,15 +76,15 @@ export class EventStreams {
   #pickEviction(account: string): EventStream | undefined {
     if (!this.#quotas.refusal(account)) return undefined;
     const detached = [...this.#streams.values()].filter(({ isAttached }) => !isAttached);
-    const own = detached.find(({ client }) => client.caller.account === account);
+    const own = detached.find(({ client }) => client.access.account === account);
     if (own) return own;
     const other = this.#quotas.isFull ? detached[0] : undefined;
     // Check the quota as if the other stream had been evicted.
-    if (other) this.#quotas.add(other.client.caller.account, -1);
+    if (other) this.#quotas.add(other.client.access.account, -1);
     const refusal = this.#quotas.refusal(account);
-    if (other) this.#quotas.add(other.client.caller.account, 1);
+    if (other) this.#quotas.add(other.client.access.account, 1);
     if (!refusal) return other;
-    this.#context.sessions.counts.httpRefused++;
+    this.#context.sessions.counts.streamsRefused++;
     throw new Refusal({ code: "LIMIT", message: `Too many event streams: ${refusal}.` });
   }
 }
@@ -101,7 +102,7 @@ interface Position {
 }
 
 interface EventStreamOptions {
-  readonly client: HttpClient;
+  readonly client: Caller;
   /** Must be unguessable. */
   readonly streamId: string;
   readonly prefix: string;
@@ -124,7 +125,7 @@ interface EventStreamOptions {
  * (`server/session/watches.ts`). A stalled reader is disconnected.
  */
 class EventStream implements SessionListener {
-  readonly client: HttpClient;
+  readonly client: Caller;
   readonly #context: HttpContext;
   readonly #options: EventStreamOptions;
   readonly #replayBuffer: StreamEvent[] = [];
@@ -141,7 +142,7 @@ class EventStream implements SessionListener {
     this.#options = options;
     this.client = options.client;
     const { sessions, batch } = context;
-    const { caller: access, profile } = options.client;
+    const { access, profile } = options.client;
     const refusal = sessions.refusal(this, { access, transport: "http" });
     if (refusal) throw new Refusal(refusal);
     batch(() => {
@@ -155,7 +156,7 @@ class EventStream implements SessionListener {
 
   /** Whether a client with this access and prefix may resume the stream. */
   canResume(access: Access, prefix: string): boolean {
-    return this.#options.prefix === prefix && this.client.caller.subject === access.subject &&
+    return this.#options.prefix === prefix && this.client.access.subject === access.subject &&
       access.allowsUnderPrefix("read", prefix);
   }
 

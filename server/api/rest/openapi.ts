@@ -10,6 +10,7 @@
  */
 import { ERROR_CODES, type ErrorCode } from "../../../client/protocol/codes.ts";
 import {
+  KEY_LENGTH_MAX,
   LABELS_MAX,
   LIFE_MS_MAX,
   LIFE_MS_MIN,
@@ -17,6 +18,7 @@ import {
   LIST_NAMES_MAX,
   LOCK_NAME_BYTES_MAX,
   NAMES_PER_REQUEST_MAX,
+  PRIORITY_MAX,
   SLOTS_MAX,
   TEXT_BYTES_MAX,
   VALUE_BYTES_MAX,
@@ -82,23 +84,45 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     summary: "Acquire a lock",
     description: "Locks one name, or several atomically. The lock expires after `ttl` unless you renew it. " +
       "Keep the returned `lock` and `key` for later requests.",
-    parameters: ["idempotency", "keyIfSession"],
+    parameters: ["idempotency", "ownKey"],
     body: "AcquireRequest",
     status: 201,
     response: "Grant",
-    refusals: [...WAITING, ...OWN_LOCK],
+    refusals: [...WAITING, "SUPERSEDED", ...OWN_LOCK],
   }),
   operation("getLock", "GET /v1/locks/{lock}", {
     summary: "Get a lock",
     description: "Returns the current mode, fencing token and expiry of a lock that you hold.",
     response: "HeldLock",
-    refusals: ["NOT_HELD"],
+    refusals: OWN_LOCK,
   }),
   operation("releaseLock", "DELETE /v1/locks/{lock}", {
     summary: "Release a lock",
     description: "Frees the lock for the next waiter, once any minimum hold has elapsed.",
     response: "LockReference",
     refusals: OWN_LOCK,
+  }),
+  operation("getLease", "GET /v1/lease", {
+    summary: "Get a lock by its name and key",
+    description: "Like `getLock`, for a caller that does not have the lock id.",
+    parameters: ["key", "leaseName", "leaseToken"],
+    response: "HeldLock",
+    refusals: ["STALE_TOKEN", ...OWN_LOCK],
+  }),
+  operation("renewLease", "POST /v1/lease/renew", {
+    summary: "Renew a lock by its name and key",
+    description: "Like `renewLock`, for a caller that does not have the lock id.",
+    parameters: ["key"],
+    body: "RenewLeaseRequest",
+    response: "HeldLock",
+    refusals: ["STALE_TOKEN", ...OWN_LOCK],
+  }),
+  operation("releaseLease", "DELETE /v1/lease", {
+    summary: "Release a lock by its name and key",
+    description: "Like `releaseLock`, for a caller that does not have the lock id.",
+    parameters: ["key", "leaseName", "leaseToken"],
+    response: "LockReference",
+    refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
   operation("startJob", "POST /v1/locks/{lock}/start", {
     summary: "Start a run of a scheduled job",
@@ -133,7 +157,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     summary: "Renew a lock",
     description: "Restarts the TTL. Call this well before `expiresIn` elapses.",
     body: "RenewRequest",
-    response: "RenewResponse",
+    response: "HeldLock",
     refusals: OWN_LOCK,
   }),
   operation("convertLock", "POST /v1/locks/{lock}/convert", {
@@ -345,6 +369,7 @@ const INTEGER = { type: "integer" };
 const COUNT = { type: "integer", minimum: 0 };
 const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
+const KEY = { type: "string", minLength: 1, maxLength: KEY_LENGTH_MAX };
 const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
 const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
 /** Requests also accept a duration as a string with a unit. */
@@ -374,7 +399,10 @@ const REQUEST_TYPES: Schemas = {
     maximum: WAIT_MS_MAX,
     description: "Milliseconds to wait, up to the server's httpWaitMsMax. Default: 0 (try once).",
   },
-  life: { ...DURATION, ...MS_OR_STRING },
+  life: { ...DURATION, ...MS_OR_STRING, minimum: 1 },
+  minimumHold: { ...DURATION, ...MS_OR_STRING, minimum: 0 },
+  period: { ...DURATION, ...MS_OR_STRING },
+  priority: { type: "integer", minimum: -PRIORITY_MAX, maximum: PRIORITY_MAX },
   owner: { type: "string", minLength: 1, maxLength: WORD_BYTES_MAX },
   text: { type: "string", maxLength: TEXT_BYTES_MAX },
   reason: ref("Reason"),
@@ -397,6 +425,7 @@ const REQUEST_TYPES: Schemas = {
 /** Schemas for the field types of responses. */
 const RESPONSE_TYPES: Schemas = {
   id: INTEGER,
+  priority: INTEGER,
   token: TOKEN,
   time: TIME,
   ms: COUNT,
@@ -431,16 +460,24 @@ const PARAMETERS = {
     schema: { type: "integer", minimum: 1, maximum: LIST_NAMES_MAX, default: LIST_NAMES_DEFAULT },
   },
   key: { ...parameter("header", "Distrilock-Key", "The `key` from the acquire response"), required: true },
-  keyIfSession: parameter(
+  ownKey: parameter(
     "header",
     "Distrilock-Key",
-    "The `key` of a lock in the session to join. Required if the body has `session`.",
+    "A key of your own for the lock. If the key already has the lock, the response has `new: false`.",
+    KEY,
   ),
+  leaseName: parameter(
+    "query",
+    "name",
+    "The lock name. Optional if the key has only one lock.",
+    ref("LockName"),
+  ),
+  leaseToken: parameter("query", "token", "Fail unless the lock has this fencing token", TOKEN),
   idempotency: parameter(
     "header",
     "Idempotency-Key",
     "A unique, unguessable string such as a UUID. A retry with the same key never acquires a second lock.",
-    { type: "string", minLength: 1, maxLength: 255 },
+    KEY,
   ),
   lastEventId: parameter(
     "header",
@@ -518,7 +555,10 @@ const HELD = {
   name: TEXT,
   mode: ref("Mode"),
   token: TOKEN,
+  guarantee: RESPONSE_TYPES.guarantee!,
+  ttl: DURATION,
   expires: TIME,
+  expiresIn: EXPIRES_IN,
 };
 const HELD_OPTIONAL = {
   slot: COUNT,
@@ -533,6 +573,8 @@ const { properties: ACQUIRE } = body("acquire", {
   slots: "Use the name as a semaphore with this many slots",
   take: "The number of semaphore slots to acquire. Default: 1.",
   atLeast: "Minimum hold in milliseconds, even after a release. At most the server's graceMsMax.",
+  priority: "Pass the waiters with a lower priority. Default: 0.",
+  supersede: "Cancel your earlier waiting requests for the same names that also set this",
 });
 
 const SCHEMAS: Schemas = {
@@ -554,11 +596,11 @@ const SCHEMAS: Schemas = {
     ...closed({
       ...ACQUIRE as Schemas,
       client: { ...response(RECORDS.profile), additionalProperties: false },
-      session: { type: "string", description: "An existing session to join. Requires Distrilock-Key." },
     }, []),
     oneOf: [{ required: ["name"] }, { required: ["names"] }],
   },
   RenewRequest: body("renew"),
+  RenewLeaseRequest: body("renewLease"),
   ConvertRequest: body("convert"),
   ValueRequest: body("set"),
   StartJobRequest: {
@@ -584,15 +626,12 @@ const SCHEMAS: Schemas = {
       ...HELD,
       ...HELD_OPTIONAL,
       key: TEXT,
-      ttl: DURATION,
-      expiresIn: EXPIRES_IN,
-      guarantee: RESPONSE_TYPES.guarantee!,
+      new: { ...BOOLEAN, description: "False if the key that you supplied already had this lock" },
     },
-    [...Object.keys(HELD), "key", "ttl", "expiresIn", "guarantee"],
+    [...Object.keys(HELD), "key", "new"],
   ),
   HeldLock: open({ ...HELD, ...HELD_OPTIONAL }, Object.keys(HELD)),
   LockReference: open(LOCK),
-  RenewResponse: open({ ...LOCK, ttl: DURATION, expires: TIME, expiresIn: EXPIRES_IN }),
   ConvertResponse: response(OPERATIONS.convert.answer, LOCK),
   VerifyResponse: response(OPERATIONS.verify.answer, LOCK),
   NameDetails: response(OPERATIONS.who.answer, {

@@ -8,12 +8,14 @@
  */
 import type { ErrorCode } from "../../../client/protocol/codes.ts";
 import type { ErrorBody } from "../../../client/protocol/messages.ts";
+import { Refusal } from "../../session/refusal.ts";
 import type { HttpResponse } from "./response.ts";
 
 export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
   TIMEOUT: 408,
   BUSY: 423,
   CANCELLED: 499,
+  SUPERSEDED: 409,
   DEADLOCK: 409,
   NOT_HELD: 404,
   STALE_TOKEN: 412,
@@ -93,15 +95,18 @@ export function retryAfter(status: number): HttpResponse["headers"] {
   return status === 503 || status === 429 ? { "retry-after": "1" } : {};
 }
 
-/** Thrown by a route handler to respond with a problem document. */
-export class Refusal extends Error {
-  override readonly name = "Refusal";
-
-  constructor(readonly error: ErrorBody, readonly status?: HttpStatus) {
-    super(error.message);
+/** An HTTP-level error, whose status differs from that of its code. */
+class HttpRefusal extends Refusal {
+  constructor(message: string, readonly status: HttpStatus) {
+    super({ code: "BAD_REQUEST", message });
   }
 }
 
 export function badRequest(message: string, status?: HttpStatus): Refusal {
-  return new Refusal({ code: "BAD_REQUEST", message }, status);
+  return status ? new HttpRefusal(message, status) : new Refusal({ code: "BAD_REQUEST", message });
+}
+
+/** Returns the status of an HTTP-level error, or undefined if the code determines the status. */
+export function ownStatusOf(refusal: Refusal): HttpStatus | undefined {
+  return refusal instanceof HttpRefusal ? refusal.status : undefined;
 }

@@ -12,8 +12,11 @@ import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import { RESPONSE_TIMEOUT_MS } from "../../runtime/output_gate.ts";
 import { type Access, accessOf, type Denial, type Gate, isAccess } from "../../session/access.ts";
+import type { Caller } from "../../session/async_session.ts";
+import type { LeaseCommand } from "../../session/leases.ts";
+import { Refusal } from "../../session/refusal.ts";
 import type { Forwarding } from "../../session/session.ts";
-import { badRequest, Refusal } from "./problem.ts";
+import { badRequest } from "./problem.ts";
 import type { HttpResponse } from "./response.ts";
 
 export type RequestHandler = (request: HttpRequest) => Promise<HttpResponse>;
@@ -61,8 +64,8 @@ export class HttpRequest {
   }
 
   /** The caller with a default profile, whose host is the peer's address. */
-  get client(): HttpClient {
-    return { caller: this.caller, profile: { name: "http", host: this.peer }, signal: this.signal };
+  get client(): Caller {
+    return { access: this.caller, profile: { name: "http", host: this.peer }, signal: this.signal };
   }
 
   /** Signals that the client has disconnected or, with a `refusal`, that a wait must end with that error. */
@@ -173,15 +176,6 @@ async function readChunks({ body }: Request, bytesMax: number): Promise<Body> {
 
 function tooLarge(bytesMax: number): Refusal {
   return badRequest(`The request body exceeds the limit of ${bytesMax} bytes (frameBytesMax).`, 413);
-}
-
-/** The client on whose behalf an HTTP session is opened. */
-export interface HttpClient {
-  readonly caller: Access;
-  /** How the client appears to other clients. */
-  readonly profile: ClientProfile | undefined;
-  /** Aborted when the client disconnects. */
-  readonly signal?: AbortSignal;
 }
 
 /** Returns the Basic auth password (RFC 7617). Accepted only for Terraform, which has no bearer tokens. */
@@ -313,7 +307,7 @@ function denied(message: string): Denial {
 export const TTL_MS_DEFAULT = 30_000;
 
 /** Native request fields that HTTP expresses in the URL or does not support. */
-export const NOT_IN_BODIES = ["id", "op", "lock", "yield"];
+export const NOT_IN_BODIES = ["id", "op", "lock", "yield", "key"];
 
 /**
  * Validates body or query fields against a native operation's schema (`docs/internals/http.md`). `own`
@@ -337,26 +331,20 @@ export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields
 
 /** An acquire over HTTP. */
 export interface RestAcquire {
-  readonly command: Checked<"acquire"> & { readonly ttl: number };
+  readonly command: LeaseCommand;
   readonly client?: ClientProfile | undefined;
-  /** An existing session of this client to acquire the lock in. */
-  readonly session?: string | undefined;
 }
 
 /** Validates an acquire request body and applies the HTTP defaults. Throws a {@link Refusal}. */
-export function readRestAcquire({ client, session, ...fields }: Fields, waitMsMax: number): RestAcquire {
+export function readRestAcquire({ client, ...fields }: Fields, waitMsMax: number): RestAcquire {
   const acquire = readRest("acquire", fields);
   const hello = client === undefined
     ? undefined
     : readRest("hello", { client }, { version: PROTOCOL_VERSION });
-  if (session !== undefined && typeof session !== "string") {
-    throw badRequest('Invalid field "session": expected a string.');
-  }
   const { wait, ttl = Math.max(TTL_MS_DEFAULT, acquire.atLeast ?? 0) } = acquire;
   return {
     command: { ...acquire, wait: readRestWait(wait, waitMsMax), ttl },
     client: hello?.client,
-    session,
   };
 }
 

@@ -7,30 +7,23 @@
 import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fields } from "../../../client/protocol/codec.ts";
 import type { JobRequest } from "../../jobs/jobs.ts";
-import { covers } from "../../lock/mode.ts";
-import { publicExplanation, publicGrants } from "../../lock/paths.ts";
+import { publicExplanation } from "../../lock/paths.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
 import { HISTORY_STEP_MS } from "../../observe/history.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
-import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
 import type { AdministrationVerb, Administrator } from "../../session/administration.ts";
+import { executeOnce } from "../../session/async_session.ts";
+import type { Lease } from "../../session/leases.ts";
+import { Refusal } from "../../session/refusal.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { ASSETS } from "../../web/assets.ts";
 import { dutchRoutes } from "../compat/double_dutch.ts";
 import type { Handler, HttpContext, Routes } from "./context.ts";
 import { EventStreams } from "./events.ts";
-import { executeOnce, type HttpLock, HttpLocks, remainingWaitMs } from "./locks.ts";
+import { findById, leaseRoutes } from "./leases.ts";
 import { openApiDocument } from "./openapi.ts";
-import { badRequest, problemResponse, Refusal } from "./problem.ts";
-import {
-  authenticate,
-  type HttpRequest,
-  percentDecoded,
-  readRest,
-  readRestAcquire,
-  readRestWait,
-  type RequestHandler,
-} from "./request.ts";
+import { badRequest, ownStatusOf, problemResponse } from "./problem.ts";
+import { authenticate, type HttpRequest, percentDecoded, readRest, type RequestHandler } from "./request.ts";
 import { type HttpResponse, json } from "./response.ts";
 import { terraformRoutes } from "../compat/terraform.ts";
 
@@ -41,18 +34,17 @@ export interface HttpApp {
 }
 
 export function createApp(context: HttpContext): HttpApp {
-  const locks = new HttpLocks(context);
   const streams = new EventStreams(context);
   const all: Routes = {
-    ...lockRoutes(context, locks),
+    ...leaseRoutes(context),
     ...nameRoutes(context),
-    ...jobRoutes(context, locks),
+    ...jobRoutes(context),
     ...daemonRoutes(context),
     "GET /v1/events": (request) => streams.handle(request),
     ...staticRoutes(),
     ...monitoringRoutes(context),
-    ...dutchRoutes(context, locks),
-    ...terraformRoutes(context, locks),
+    ...dutchRoutes(context),
+    ...terraformRoutes(context),
   };
   const router = new RegExpRouter<Handler>();
   const routes = Object.entries(all).map(([line, handler]) => {
@@ -73,7 +65,7 @@ export function createApp(context: HttpContext): HttpApp {
       request.params = decodeParams(indexes, values);
       return await handler(request);
     } catch (error) {
-      if (error instanceof Refusal) return problemResponse(error.error, { status: error.status });
+      if (error instanceof Refusal) return problemResponse(error.error, { status: ownStatusOf(error) });
       context.log.error("http.failed", { error });
       const message = "Internal error. See the server log.";
       return problemResponse({ code: "INTERNAL", message });
@@ -98,7 +90,15 @@ function decodeParams(indexes: ParamIndexes, values: readonly string[]): Record<
 }
 
 /** The paths that accept query parameters. Their handlers validate them. */
-const WITH_QUERY = ["/v1/events", "/v1/explain", "/v1/jobs", "/v1/names", "/v1/sessions", "/v1/who"];
+const WITH_QUERY = [
+  "/v1/events",
+  "/v1/explain",
+  "/v1/jobs",
+  "/v1/lease",
+  "/v1/names",
+  "/v1/sessions",
+  "/v1/who",
+];
 
 /** Validates and authenticates a `/v1/` request before routing. Throws a {@link Refusal}. */
 function admit(request: HttpRequest, { gate }: Sessions): void {
@@ -151,137 +151,6 @@ function unmatchedResponse({ method, path }: HttpRequest, methods: readonly stri
   return problemResponse({ code: "BAD_REQUEST", message }, { status: 405, headers: { allow } });
 }
 
-/** Routes for acquiring and managing locks (section 2). */
-function lockRoutes(context: HttpContext, locks: HttpLocks): Routes {
-  const find = (request: HttpRequest) => findLock(request, locks);
-  return {
-    "POST /v1/locks": (request) => acquire(request, context, locks),
-    "GET /v1/locks/:lock": async (request) => json(describe(await find(request))),
-    "DELETE /v1/locks/:lock": async (request) => {
-      const lock = await find(request);
-      await locks.release(lock);
-      return json({ lock: lock.id });
-    },
-    "POST /v1/locks/:lock/renew": async (request) => {
-      const lock = await find(request);
-      const command = readRest("renew", request.bodyFields(), { lock: lock.request });
-      const { expires, ttlMs } = await lock.session.execute("renewed", command);
-      lock.ttlMs = ttlMs;
-      return expiring({ lock: lock.id, ttl: ttlMs, expires, expiresIn: locks.expiresInMs(lock, expires) });
-    },
-    "POST /v1/locks/:lock/convert": (request) => convert(request, context, locks),
-    "POST /v1/locks/:lock/verify": async (request) => {
-      const { id, session, request: lock } = await find(request);
-      const command = readRest("verify", request.bodyFields(), { lock });
-      const { token } = await session.execute("verified", command);
-      return json({ lock: id, token });
-    },
-    "PUT /v1/locks/:lock/value": async (request) => {
-      const lock = await find(request);
-      const command = readRest("set", request.bodyFields(), { lock: lock.request });
-      const remember = () => lock.value = { text: command.value ?? "", valid: true };
-      await lock.session.execute("value-set", command, remember);
-      return json({ lock: lock.id });
-    },
-  };
-}
-
-/** Like `json`, for a body whose `expiresIn` must be right when the response is sent. */
-function expiring<T extends { readonly expiresIn: number }>(
-  body: T,
-  status?: number,
-  headers?: HttpResponse["headers"],
-): HttpResponse {
-  const delayed = (ms: number) =>
-    json({ ...body, expiresIn: Math.max(0, Math.floor(body.expiresIn - ms)) }, status, headers);
-  return { ...json(body, status, headers), delayed };
-}
-
-/** Looks up the lock named in the path. The key is passed in a header, because URLs end up in logs. */
-function findLock(request: HttpRequest, locks: HttpLocks, waitMs?: number): Promise<HttpLock> {
-  const { params, headers, caller, signal } = request;
-  return locks.find(params.lock ?? "", { key: headers.get("distrilock-key"), caller, signal, waitMs });
-}
-
-/** Returns a lock's current state. Throws a {@link Refusal} if it is no longer held. */
-function describe({ id, session, request, value }: HttpLock) {
-  const held = session.holding(request);
-  if (held) return { ...held, lock: id, session: session.id, value };
-  const message = `Lock ${JSON.stringify(id)} is no longer held.`;
-  throw new Refusal({ code: "NOT_HELD", message });
-}
-
-/** Acquires a lock and responds with the grant and the lock key. */
-async function acquire(
-  request: HttpRequest,
-  { limits, sessions }: HttpContext,
-  locks: HttpLocks,
-): Promise<HttpResponse> {
-  const { headers, signal, client } = request;
-  const idempotencyKey = headers.get("idempotency-key") ?? undefined;
-  if (idempotencyKey !== undefined && !/^[!-~]{1,255}$/.test(idempotencyKey)) {
-    throw badRequest("Invalid Idempotency-Key: expected 1 to 255 printable ASCII characters.");
-  }
-  const acquireRequest = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
-  const key = headers.get("distrilock-key") ?? undefined;
-  request.confirmWithinMs = WAIT_SLACK_MS;
-  const lock = await locks.acquire(acquireRequest, { ...client, signal, idempotencyKey, key });
-  request.onReplaced = () => locks.withdraw(lock);
-  request.onUndelivered = () => locks.releaseUndelivered(lock);
-  const granted = await lock.granted;
-  // Report the current state: on a retry, the lock may have been converted or renewed since the grant.
-  const held = describe(lock);
-  return expiring(
-    {
-      ...held,
-      key: locks.keyOf(lock),
-      guarantee: sessions.store.guarantee,
-      ttl: lock.ttlMs,
-      expiresIn: locks.expiresInMs(lock, held.expires),
-      all: granted ? publicGrants(granted.fenced) : held.all,
-    },
-    201,
-    { location: `/v1/locks/${lock.id}` },
-  );
-}
-
-/** Converts a lock. A pending conversion is cancelled if the client disconnects. */
-async function convert(
-  request: HttpRequest,
-  { limits, sessions: { clock } }: HttpContext,
-  locks: HttpLocks,
-): Promise<HttpResponse> {
-  // Parse first, with a placeholder lock id, because the lookup counts against the request's wait time.
-  const command = readRest("convert", request.bodyFields(), { lock: 1 });
-  const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
-  request.confirmWithinMs = WAIT_SLACK_MS;
-  const sinceMs = clock.now();
-  const held = await findLock(request, locks, waitMs);
-  const { id, session, request: lock } = held;
-  const wait = remainingWaitMs(waitMs, clock.now() - sinceMs);
-  // A concurrent request may have changed the session's permissions since the lookup.
-  session.updateAccess(request.caller);
-  const before = session.holding(lock)?.mode ?? "NL";
-  const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
-    if (!covers(before, mode)) held.value = value;
-    return { lock: id, mode, token, value: held.value };
-  });
-  const conversion = session.lastRequest;
-  const withdraw = () => session.cancel(conversion);
-  if (request.signal.aborted) withdraw();
-  request.signal.addEventListener("abort", withdraw);
-  try {
-    const result = await converted;
-    // After an error, the client would assume that the lock is still in its old mode [P-109].
-    request.confirmWithinMs = Infinity;
-    return json(result);
-  } catch (error) {
-    throw request.signal.reason instanceof Refusal ? request.signal.reason : error;
-  } finally {
-    request.signal.removeEventListener("abort", withdraw);
-  }
-}
-
 /** Routes for inspecting names and breaking locks (section 3). */
 function nameRoutes(context: HttpContext): Routes {
   const who = ({ client }: HttpRequest, fields: Fields) =>
@@ -319,21 +188,21 @@ function nameRoutes(context: HttpContext): Routes {
 }
 
 /** Routes for scheduled jobs [H-47]. */
-function jobRoutes({ jobs }: HttpContext, locks: HttpLocks): Routes {
-  const execute = async ({ client }: HttpRequest, command: JobRequest, lock?: HttpLock) => {
-    const caller = { access: client.caller, client: client.profile, ...lock && { id: lock.session.id } };
+function jobRoutes({ jobs, leases }: HttpContext): Routes {
+  const execute = async ({ client }: HttpRequest, command: JobRequest, lock?: Lease) => {
+    const caller = { access: client.access, client: client.profile, ...lock && { id: lock.sessionId } };
     const result = await jobs.execute(caller, command);
     if ("code" in result) throw new Refusal(result);
     return result;
   };
   return {
     "POST /v1/locks/:lock/start": async (request) => {
-      const lock = await findLock(request, locks);
+      const lock = await findById(request, leases);
       const command = readRest("startJob", request.bodyFields(), { lock: lock.request });
       return json(await execute(request, command, lock));
     },
     "POST /v1/locks/:lock/finish": async (request) => {
-      const lock = await findLock(request, locks);
+      const lock = await findById(request, leases);
       await execute(request, readRest("finishJob", request.bodyFields(), { lock: lock.request }), lock);
       return json({ lock: lock.id });
     },
@@ -347,7 +216,7 @@ function jobRoutes({ jobs }: HttpContext, locks: HttpLocks): Routes {
 function daemonRoutes({ administration, history, sessions, batch }: HttpContext): Routes {
   const requireAdmin = ({ client, forwarding }: HttpRequest, verb: AdministrationVerb): Administrator => {
     const administrator = administration.authorize({
-      access: client.caller,
+      access: client.access,
       client: client.profile,
       forwarding,
     }, verb);

@@ -10,6 +10,7 @@ import type { Mode } from "../../../client/protocol/modes.ts";
 import { assert } from "../../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
 import { MODE_BIT, union } from "../../lock/mode.ts";
+import { minimumHoldEndMs } from "../../lock/minimum_hold.ts";
 import { withoutSlot } from "../../lock/slots.ts";
 import { type AbandonedLocks, NOTHING_ABANDONED } from "./grace_marks.ts";
 import { tryFor } from "./ledger.ts";
@@ -341,7 +342,7 @@ function removeFromIndex(index: Map<string, IndexedName>, { places }: Pick<Saved
 function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   const held = new Map<string, HeldName>();
   for (const [{ name, mode }, { saved, session: { graceMs, countsTtl } }] of locks) {
-    const { sinceMs, endsMs, ttlMs, wanted: { atLeastMs = 0 } } = saved;
+    const { endsMs, ttlMs } = saved;
     // A session without a grace period cannot be resumed. It is journaled only for its minimum holds.
     const lifeMs = graceMs === 0 ? 0 : countsTtl ? endsMs ?? Infinity : Infinity;
     const known = held.getOrInsertComputed(
@@ -352,8 +353,8 @@ function heldIn({ locks }: IndexedName): Map<string, HeldName> {
       known.resumableMs,
       countsTtl ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs,
     );
-    known.modes.set(mode, Math.max(sinceMs + atLeastMs, lifeMs, known.modes.get(mode) ?? 0));
-    if (atLeastMs > 0) known.minHoldUntilMs = Math.max(known.minHoldUntilMs, sinceMs + atLeastMs);
+    known.modes.set(mode, Math.max(minimumHoldEndMs(saved), lifeMs, known.modes.get(mode) ?? 0));
+    known.minHoldUntilMs = Math.max(known.minHoldUntilMs, minimumHoldEndMs(saved));
   }
   return held;
 }

@@ -11,6 +11,7 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import { LIST_PARTIES_MAX } from "../../../client/protocol/limits.ts";
 import type { Party } from "../../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
+import { minimumHoldEndMs } from "../../lock/minimum_hold.ts";
 import { distinct } from "../../lock/responses.ts";
 import { isInSlot, withoutSlot } from "../../lock/slots.ts";
 import type { AbandonedName, AbandonedNames } from "../store.ts";
@@ -57,6 +58,18 @@ function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | u
   const held = (journal: DeadJournal) => all(journal).filter(({ places }) => places[0]?.token !== 0);
   return journals.filter(({ sessions }) => sessions.has(id))
     .sort((one, other) => all(other).length - all(one).length || held(other).length - held(one).length)[0];
+}
+
+/**
+ * Whether a journal's session is obsolete now that `taken` has been restored. A lease key that was used at
+ * two daemons has a different session in each, under one id, and the locks of both must stay protected.
+ */
+function isCopy({ sessions }: DeadJournal, id: string, taken: SavedSession): boolean {
+  const other = sessions.get(id);
+  if (!other) return false;
+  const holdsLocks = other.requests.values().some(({ places }) => places[0]!.token > 0);
+  // A clock step may have shifted the times of either journal, with some rounding.
+  return !other.saved.countsTtl || !holdsLocks || Math.abs(other.saved.sinceMs - taken.sinceMs) <= 2;
 }
 
 /** Options of {@link Recovery}. */
@@ -343,15 +356,16 @@ export class Recovery {
     };
     if (!journals) return refuse(ids, "the session journals cannot be read");
     for (const [journal, sessionIds] of Map.groupBy(ids, (id) => bestCopy(journals, id))) {
+      const best = new Map(sessionIds.map((id) => [id, journal?.sessions.get(id)?.saved]));
       const taken = journal ? this.#takeFrom(journal, sessionIds, isAuthentic, proceed) : [];
       if (typeof taken === "string") {
         refuse(sessionIds, taken);
         continue;
       }
-      const copies = journals.filter((other) =>
-        other !== journal && taken.some((id) => other.sessions.has(id))
-      );
-      for (const copy of copies) this.#takeFrom(copy, taken, () => true, () => true, DUPLICATE_WAIT_MS);
+      for (const other of journals) {
+        const copies = other === journal ? [] : taken.filter((id) => isCopy(other, id, best.get(id)!));
+        if (copies.length > 0) this.#takeFrom(other, copies, () => true, () => true, DUPLICATE_WAIT_MS);
+      }
     }
     return faults;
   }
@@ -390,10 +404,10 @@ export class Recovery {
       const isLeft = (slot: string) => journal.abandonedOn(slot).mode !== "NL";
       for (const [place, found] of journal.locksOn(name)) {
         if (!left.getOrInsertComputed(place.name, isLeft)) continue;
-        const { saved: { wanted, sinceMs, endsMs }, session: { graceMs, countsTtl } } = found;
+        const { saved: { endsMs }, session: { graceMs, countsTtl } } = found;
         const graceEndsMs = Math.min(epochMs + journal.deadMs + graceMs, countsTtl && endsMs || Infinity);
         const detachedUntil = graceMs > 0 ? Math.round(graceEndsMs) : undefined;
-        const untilMs = Math.max(detachedUntil ?? 0, sinceMs + (wanted.atLeastMs ?? 0));
+        const untilMs = Math.max(detachedUntil ?? 0, minimumHoldEndMs(found.saved));
         if (untilMs >= wallMs) yield { journal, place, found, detachedUntil };
       }
     }

@@ -11,7 +11,7 @@ import { PRIVATE_DIRECTORY } from "./lock_files.ts";
 export const SECRET_BYTES = 32;
 
 /**
- * Returns the secret from which HTTP lock keys are derived, creating it on first use. All daemons of a
+ * Returns the secret with which lease keys are hashed, creating it on first use. All daemons of a
  * directory share it, so keys survive a restart. May throw an OS error, for example on a full disk.
  */
 export function secretOf(calls: FileCalls, directory: string): Uint8Array {

@@ -15,7 +15,6 @@ import {
   type Entry,
   type JournalRecord,
   type JournalSink,
-  keptKey,
   type SavedRequest,
   type SavedSession,
 } from "./records.ts";
@@ -179,7 +178,7 @@ export class Recorder {
     if (session) session.endedId = request;
   }
 
-  /** Removes a session and its locks, except those retained for a minimum hold. */
+  /** Removes a session and its locks. */
   end(id: SessionId): void {
     // Despite `isSaved`, the session may be in the file after a failed replace, or if an NFS worker put it
     // there.
@@ -195,7 +194,8 @@ export class Recorder {
   }
 
   #isRecorded(request: LockRequest): boolean {
-    return request.graceMs > 0 || this.#options.recordsAll === true;
+    // A renewal can remove the minimum hold for which a lock was saved.
+    return request.graceMs > 0 || request.isSaved || this.#options.recordsAll === true;
   }
 
   /**
@@ -335,7 +335,7 @@ export class Recorder {
   #serialize(request: LockRequest, entries: JournalRecord[]): void {
     const { session: { id, client, account }, state } = request;
     let session = this.#sessions.get(id);
-    if (state === "ended" || request.isKept) {
+    if (state === "ended") {
       // If the session has ended, its tombstone already covers its locks.
       if (session) {
         const needsTombstone = request.isSaved || (session.isSaved && request.id > session.endedId);
@@ -343,7 +343,7 @@ export class Recorder {
         session.endedId = Math.max(session.endedId, request.id);
       }
       request.isSaved = false;
-      return request.isKept ? this.#serializeMinHold(request, entries) : undefined;
+      return;
     }
     if (this.#withheld.has(request)) {
       if (request.isSaved) entries.push([id, request.id]);
@@ -358,19 +358,6 @@ export class Recorder {
     if (!session.isSaved) entries.push(...openingEntries(id, session));
     session.isSaved = request.isSaved = true;
     entries.push([id, request.id, savedRequest(request, this.#epochMs)]);
-  }
-
-  /** Journals a lock retained for its minimum hold, under a synthetic session that cannot be resumed. */
-  #serializeMinHold(request: LockRequest, entries: JournalRecord[]): void {
-    const id = keptKey(request.session.id, request.id);
-    if (request.state === "ended") return void entries.push([id, null]);
-    const { client, account } = request.session;
-    entries.push([id, null, { client, account, graceMs: 0, sinceMs: 0 }]);
-    const { wanted: { owner: _former, ...wanted }, ...saved } = savedRequest(
-      request,
-      this.#epochMs,
-    );
-    entries.push([id, request.id, { wanted, ...saved }]);
   }
 
   #isEmpty(): boolean {

@@ -123,19 +123,6 @@ export function shiftTimes<T extends SavedSession | SavedRequest>(saved: T, ms: 
   return { ...saved, sinceMs: saved.sinceMs + ms, ...ends };
 }
 
-/**
- * Returns the key under which a lock is journaled while it is kept for its minimum hold. It has a session
- * record of its own, which cannot be resumed, because the lock may outlive its real session.
- */
-export function keptKey(session: string, lock: number): string {
-  return `${session}.${lock}`;
-}
-
-/** Returns the real session of a {@link keptKey}, or undefined for a session id, which contains no dot. */
-export function sessionOfKept(key: string): string | undefined {
-  return key.includes(".") ? key.slice(0, key.indexOf(".")) : undefined;
-}
-
 /** Orders requests for restoring: held locks from strongest to weakest, then waits in arrival order. */
 export function compareForRestore(one: SavedRequest, other: SavedRequest): number {
   return strengthOf(other) - strengthOf(one) || one.arrival - other.arrival;

@@ -8,6 +8,7 @@
 import { VALUE_BYTES_MAX } from "../../../client/protocol/limits.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
+import { minimumHoldEndMs } from "../../lock/minimum_hold.ts";
 import { MODE_BIT, union } from "../../lock/mode.ts";
 import type { Log } from "../../runtime/log.ts";
 import { graceOf, markNumber, readMark, runOf } from "../directory/grace_marks.ts";
@@ -140,9 +141,8 @@ export function exportLockFiles(
 
 /** Returns how much longer a lock's holder may rely on it, at the journal's time `nowMs`. */
 function remainingMs(lock: SavedLock, nowMs: number): number {
-  const { session: { detachedUntilMs = Infinity }, saved: { endsMs, sinceMs, wanted: { atLeastMs = 0 } } } =
-    lock;
-  const untilMs = Math.max(Math.min(endsMs ?? Infinity, detachedUntilMs), sinceMs + atLeastMs);
+  const { session: { detachedUntilMs = Infinity }, saved } = lock;
+  const untilMs = Math.max(Math.min(saved.endsMs ?? Infinity, detachedUntilMs), minimumHoldEndMs(saved));
   return Math.min(graceMsOfSaved(lock), untilMs - nowMs);
 }
 

@@ -42,7 +42,7 @@ export function openStandaloneStore(options: OpenStandaloneOptions): MemoryStore
   return store;
 }
 
-/** Returns the secret from which HTTP lock keys are derived. The directory's store must be open. */
+/** Returns the secret with which lease keys are hashed. The directory's store must be open. */
 export function standaloneSecret(directory: string): Uint8Array {
   using file = openFile(pathOf(directory, "secret"));
   if (file.statSync().size < SECRET_BYTES) {

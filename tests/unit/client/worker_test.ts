@@ -9,7 +9,7 @@ import type { Client } from "../../../client/client.ts";
 import { type ConnectOptions, connectWith } from "../../../client/connect.ts";
 import { LockError } from "../../../client/errors.ts";
 import type { HelloResponse } from "../../../client/protocol/messages.ts";
-import type { LeaseId } from "../../../client/transport/transport.ts";
+import type { RenewalId } from "../../../client/transport/transport.ts";
 import type { WorkerCommand, WorkerReport } from "../../../client/worker/messages.ts";
 import { Renewals, RenewalWorker } from "../../../client/worker/renewals.ts";
 import { WorkerConnections } from "../../../client/worker/start.ts";
@@ -382,7 +382,7 @@ interface Request {
 function setUp() {
   const clock = new ManualClientClock();
   const sent: Request[] = [];
-  const confirmed: [LeaseId, number][] = [];
+  const confirmed: [RenewalId, number][] = [];
   const renewals = new Renewals({
     clock,
     send: (frame) => sent.push(JSON.parse(frame)),

@@ -153,7 +153,7 @@ const OPTION_CASES: readonly [
   ["--heartbeat", "0ms", "HEARTBEAT", "heartbeat", "0ms", limits({ heartbeatMs: 0 })],
   ["--grace-max", "2d", "GRACE_MAX", "graceMax", "2d", limits({ graceMsMax: 172_800_000 })],
   ["--api-key", "s e c", "API_KEY", "apiKey", "s e c", { apiKey: "s e c" }],
-  ["--http-locks-max", "7", "HTTP_LOCKS_MAX", "httpLocksMax", 7, limits({ httpLocksMax: 7 })],
+  ["--leases-max", "7", "LEASES_MAX", "leasesMax", 7, limits({ leasesMax: 7 })],
   ["--jobs-max", "7", "JOBS_MAX", "jobsMax", 7, limits({ jobsMax: 7 })],
   ["--drain-timeout", "0ms", "DRAIN_TIMEOUT", "drainTimeout", "0ms", limits({ drainTimeoutMs: 0 })],
   ["--etcd", "http://a:1, http://b:2/", "ETCD", "etcd", "http://a:1,http://b:2", {
@@ -288,7 +288,7 @@ Deno.test("configOptions has every flag, with its default", () => {
   }
   const lines = options.map(({ name, value, help }) => `--${name} ${value ?? ""} ${help}`).join("\n");
   match(lines, /^--drain-timeout TIME .*\(default 30s\)$/m);
-  match(lines, /^--http-locks-max N .*\(default 10000\)$/m);
+  match(lines, /^--leases-max N .*\(default 10000\)$/m);
   match(lines, /^--insecure {2}\S.*authentication$/m);
 });
 

@@ -3,14 +3,14 @@
  *
  * @module
  */
-import { type Client, connect, type ConnectOptions } from "@distrilock/client";
+import { type Client, connect, type ConnectedClient, type ConnectOptions } from "@distrilock/client";
 import { eventually } from "./check.ts";
 
 /** Test cases by title. A case fails by throwing. */
 export type Cases<S extends Fixture = Fixture> = Readonly<Record<string, (stage: S) => Promise<void>>>;
 
 /** Opens a client. */
-export type Open = (options: ConnectOptions) => Promise<Client>;
+export type Open = (options: ConnectOptions) => Promise<ConnectedClient>;
 
 /** How clients reach the daemon. */
 export type TransportName = "tcp" | "websocket";
@@ -55,12 +55,12 @@ export class Fixture implements AsyncDisposable {
   }
 
   /** Opens a client, which is closed after the case. */
-  async open(name = "case", options: ConnectOptions = {}): Promise<Client> {
+  async open(name = "case", options: ConnectOptions = {}): Promise<ConnectedClient> {
     return this.closing(await this.#open({ name, ...options }));
   }
 
   /** Registers a client to be closed after the case, and returns it. */
-  closing(client: Client): Client {
+  closing<T extends Client>(client: T): T {
     this.#clients.push(client);
     return client;
   }
@@ -96,7 +96,7 @@ export class ConnectionFixture extends Fixture {
   }
 
   /** Opens a client at one of several addresses. */
-  async openAt(urls: readonly string[], options: ConnectOptions = {}): Promise<Client> {
+  async openAt(urls: readonly string[], options: ConnectOptions = {}): Promise<ConnectedClient> {
     return this.closing(await connect(urls, { grace: 0, webSocket: this.setting.webSocket, ...options }));
   }
 

@@ -14,7 +14,7 @@ import {
   type LockPlan,
   readLockPlan,
 } from "../../../../client/cli/lock_options.ts";
-import { withoutMargin } from "../../../../client/lease.ts";
+import { withoutMargin } from "../../../../client/expiry_timer.ts";
 
 const LOCK = COMMANDS.find(({ name }) => name === "lock")!;
 
@@ -33,6 +33,8 @@ Deno.test("readLockPlan fills in the defaults", () => {
     notAcquiredCode: 75,
     isQuiet: false,
     onLost: "term",
+    priority: undefined,
+    supersede: undefined,
     everyMs: undefined,
     times: {
       graceMs: 30_000,

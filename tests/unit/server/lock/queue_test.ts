@@ -86,7 +86,7 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
       for (const mode of MODES) {
         plain.forEach(({ request: { arrival } }, index) => {
           equal(
-            queue.conflictsBefore(mode, arrival),
+            queue.conflictsAhead(mode, { priority: 0, arrival }),
             conflictsBefore(mode, index),
             `${mode} before ${arrival}`,
           );

@@ -34,7 +34,7 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     detachedSessionsMax: 10_000,
     lossesPerSessionMax: 100,
     jobsMax: 1_000,
-    httpLocksMax: 10_000,
+    leasesMax: 10_000,
     httpWaitMsMax: 600_000,
     idempotencyKeysMax: 10_000,
     eventStreamsMax: 256,

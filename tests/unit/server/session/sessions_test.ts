@@ -1,5 +1,6 @@
 // The session lifecycle (see the table in server/session/sessions.ts), minimum holds and periodic jobs, on a
 // simulated clock.
+import { isKeptSession } from "../../../../server/lock/minimum_hold.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
 import { OPEN_ACCESS, OPEN_GATE } from "../../../../server/session/access.ts";
@@ -400,6 +401,11 @@ function acquire(
   session.execute({ id: request, op: "acquire", names: ["x"], mode: "EX", ...wish });
 }
 
+/** Counts the sessions that exist only for a minimum hold. */
+function keptCount({ store }: SessionBench): number {
+  return [...store.sessions.keys()].filter(isKeptSession).length;
+}
+
 /** Summarizes the last effect received. */
 function last({ effects }: RecordingListener): string {
   const effect = effects.at(-1);
@@ -431,7 +437,7 @@ for (const [how, end] of Object.entries(ENDS)) {
     bench.pass(1);
     const [grant] = heir.effects;
     deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "page 7", valid: isReleased });
-    deepEqual([bench.sessions.kept.size, bench.store.lockCount], [0, 1]);
+    deepEqual([keptCount(bench), bench.store.lockCount], [0, 1]);
   });
 }
 
@@ -506,21 +512,6 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
   });
 }
 
-Deno.test("[P-100] releaseAll lists the locks of a session once, however many were converted", () => {
-  using bench = new SessionBench();
-  const { store } = bench;
-  const session = bench.open(new RecordingListener());
-  for (let id = 1; id <= 20; id += 2) {
-    acquire(session, id, { names: [`n${id}`], mode: "PW", atLeast: LEAST_MS });
-    session.execute({ id: id + 1, op: "convert", lock: id, mode: "EX" });
-  }
-  let lists = 0;
-  const holdingsOf = store.holdingsOf.bind(store);
-  store.holdingsOf = (id) => (lists++, holdingsOf(id));
-  session.execute({ id: 30, op: "releaseAll" });
-  ok(lists <= 1);
-});
-
 Deno.test("[P-100] a session with a kept lock loses its other locks and waits when it ends, and its value is invalid", () => {
   using bench = new SessionBench();
   const [ear, other, heir] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
@@ -588,61 +579,55 @@ Deno.test("[P-100] a drain still waits for a held lock after the session's kept 
   breaker.end();
   bench.sessions.drain(30_000);
   equal(bench.sessions.disconnect("idle"), 1);
-  deepEqual([bench.sessions.kept.size, bench.store.lockCount], [0, 1]);
+  deepEqual([keptCount(bench), bench.store.lockCount], [0, 1]);
 });
 
-Deno.test("[P-100] minimum holds are limited by graceMsMax and detachedSessionsMax", () => {
-  using bench = new SessionBench({ graceMsMax: LEAST_MS, detachedSessionsMax: 1 });
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
+Deno.test("[P-100] minimum holds are limited by graceMsMax, also in a renewal", () => {
+  using bench = new SessionBench({ graceMsMax: LEAST_MS });
+  const listener = new RecordingListener();
+  const session = bench.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS + 1 });
-  equal(last(ear), "LIMIT");
+  equal(last(listener), "LIMIT");
   acquire(session, 2, { atLeast: LEAST_MS });
-  session.execute({ id: 3, op: "release", lock: 2 });
-  acquire(session, 4, { names: ["y"], atLeast: LEAST_MS });
-  equal(last(ear), "LIMIT");
+  session.execute({ id: 3, op: "renew", lock: 2, atLeast: LEAST_MS + 1 });
+  equal(last(listener), "LIMIT");
 });
 
-Deno.test("[P-25] [P-100] a retried acquire gets its grant even when the kept lock quota is full", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 1 });
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
-  acquire(session, 1, { atLeast: LEAST_MS });
-  acquire(session, 2, { names: ["y"], atLeast: LEAST_MS });
-  session.execute({ id: 3, op: "release", lock: 2 });
-  acquire(session, 1, { atLeast: LEAST_MS });
-  deepEqual(ear.effects.at(-1), { ...ear.effects[0], isRepeat: true });
-});
+for (const atLeast of [0, 1_000, LEAST_MS]) {
+  Deno.test(`[P-100] a renewal replaces the minimum hold by one of ${atLeast} ms from now`, () => {
+    using bench = new SessionBench();
+    const session = bench.open(new RecordingListener());
+    acquire(session, 1, { atLeast: LEAST_MS, ttl: LEAST_MS });
+    bench.pass(5_000);
+    session.execute({ id: 2, op: "renew", lock: 1, atLeast });
+    session.execute({ id: 3, op: "release", lock: 1 });
+    if (atLeast > 0) {
+      bench.pass(atLeast - 1);
+      equal(bench.store.lockCount, 1, "the name is locked until the new minimum hold ends");
+      bench.pass(1);
+    }
+    deepEqual([keptCount(bench), bench.store.lockCount], [0, 0]);
+  });
+}
 
-Deno.test("[P-100] [I-19] breaking an ended session's kept lock frees its quota", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 1 });
-  const [ear, other] = [new RecordingListener(), new RecordingListener()];
-  const [session, next] = [bench.open(ear), bench.open(other)];
-  acquire(session, 1, { atLeast: LEAST_MS });
-  const [grant] = ear.effects;
-  ok(grant?.type === "granted");
-  session.end();
-  next.execute({ id: 1, op: "break", name: "x", token: grant.fenced[0].token, reason: "now" });
-  bench.pass(0);
-  acquire(next, 2, { atLeast: LEAST_MS });
-  equal(last(other), "granted");
-});
-
-Deno.test("[P-90] [P-100] locks kept beyond their quota do not starve other clients", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 10 });
-  const [ear, other] = [new RecordingListener(), new RecordingListener()];
-  const eve = bench.open(ear, 0, new PartialAccess("eve", "acquire:*"));
-  for (let id = 1; id <= 50; id++) acquire(eve, id, { mode: "PR", atLeast: LEAST_MS });
-  eve.execute({ id: 51, op: "releaseAll" });
-  equal(bench.sessions.kept.size, 50);
+Deno.test("[P-90] [P-100] kept locks count against their account's quota, and do not starve others", () => {
+  using bench = new SessionBench({ locksMax: 20 });
+  const [greedy, polite] = [new RecordingListener(), new RecordingListener()];
+  const eve = bench.open(greedy, 0, new PartialAccess("eve", "acquire:*"));
+  for (let id = 1; id < 50; id += 2) {
+    acquire(eve, id, { mode: "PR", atLeast: LEAST_MS });
+    eve.execute({ id: id + 1, op: "release", lock: id });
+  }
   acquire(eve, 52, { names: ["y"], atLeast: LEAST_MS });
-  equal(last(ear), "LIMIT");
-  const ana = bench.open(other, 0, new PartialAccess("ana", "acquire:*"));
-  acquire(ana, 1, { names: ["y"], atLeast: LEAST_MS });
-  equal(last(other), "granted");
+  equal(last(greedy), "LIMIT");
+  acquire(bench.open(polite, 0, new PartialAccess("ana", "acquire:*")), 1, {
+    names: ["y"],
+    atLeast: LEAST_MS,
+  });
+  equal(last(polite), "granted");
   bench.pass(LEAST_MS);
   acquire(eve, 53, { names: ["z"], atLeast: LEAST_MS });
-  equal(last(ear), "granted");
+  equal(last(greedy), "granted");
 });
 
 const HANDOVER_GRACE_MS = 10_000;

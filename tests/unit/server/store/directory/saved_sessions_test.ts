@@ -731,7 +731,7 @@ for (const isBack of [true, false]) {
     const untilMs = bench.wallOffsetMs + bench.nowMs + 1_000;
     one.store.acquire({ ...wanted, request: 2 }, bench.nowMs);
     one.work();
-    one.store.release({ session, request: 3, lock: 2, isKept: true }, bench.nowMs);
+    one.store.release({ session, request: 3, lock: 2 }, bench.nowMs);
     one.work();
     one.kill();
     if (isBack) deepEqual(other.adopt("g")?.lost, []);
@@ -1139,7 +1139,7 @@ Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client
   one.store.openSession(session, { name: "rotate" }, bench.nowMs);
   const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
   one.store.acquire({ session, request: 1, ...wanted, owner: "o" }, bench.nowMs);
-  one.store.release({ session, request: 2, lock: 1, isKept: true }, bench.nowMs);
+  one.store.release({ session, request: 2, lock: 1 }, bench.nowMs);
   one.work();
   one.kill();
   const other = bench.daemon({ saves: true });

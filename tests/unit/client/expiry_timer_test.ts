@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
 import { LockLostError } from "../../../client/errors.ts";
-import { Lease } from "../../../client/lease.ts";
+import { ExpiryTimer } from "../../../client/expiry_timer.ts";
 import type { Lock } from "../../../client/lock.ts";
 import { ManualClientClock } from "./manual_clock.ts";
 import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
@@ -410,5 +410,5 @@ Deno.test("A worker-renewed lease survives a stall inside remainingMs", () => {
   const clock = new ManualClientClock();
   const confirmedMs = () => [clock.now(), clock.stall(60_000)][0]!;
   const calls = { renew: async () => {}, warn() {}, lose() {}, confirmedMs };
-  ok(new Lease({ clock, sinceMs: 0, ttlMs: 30_000, renews: true, ...calls }).remainingMs() > 0);
+  ok(new ExpiryTimer({ clock, sinceMs: 0, ttlMs: 30_000, renews: true, ...calls }).remainingMs() > 0);
 });

@@ -1,0 +1,148 @@
+"""
+Leases: locks that belong to a secret key rather than to a session. The client keeps no state for them. A
+lease object is a key, a name and the last state that the server reported.
+"""
+from __future__ import annotations
+
+import math
+import secrets
+from typing import Any, Callable, Dict, Optional, Protocol, TypeVar
+
+from . import _clock as clock
+from ._errors import (
+    ConnectionError, LockBusyError, LockError, LockLostError, Message, NoSessionError, is_interrupt,
+)
+from ._options import Duration, Names, to_fields, to_names, to_seconds
+from ._session import PLACE_LOST, Session
+from ._waiting import Steps, sleep
+
+LATE_GRANTS_MAX = 3  # how many grants in a row may expire on their way; the TTL may be below the round trip
+
+
+class LeaseClient(Protocol):
+    """The part of a client that leases use."""
+
+    def _session(self, until: float = ...) -> Steps[Session]: ...
+
+    def _ask_about_lease(
+        self, op: str, fields: Message, on_repeat: Callable[[], object] = ...
+    ) -> Steps[Message]: ...
+
+
+class BaseLease:
+    """The part of a lease that the synchronous and asyncio interfaces share."""
+
+    def __init__(self, client: LeaseClient, key: str, state: Message, sent: float) -> None:
+        every = state.get("all", [state])
+        self.key = key
+        self.is_new: bool = state.get("new", False)
+        self.name: str = state["name"]
+        self.mode: str = state["mode"]
+        self.token: int = state["token"]
+        self.tokens: Dict[str, int] = {one["name"]: one["token"] for one in reversed(every)}
+        self.slot: Optional[int] = state.get("slot")
+        self.slots: Dict[int, int] = {one["slot"]: one["token"] for one in every if "slot" in one}
+        self.values: Dict[str, Message] = {one["name"]: one["value"] for one in every if "value" in one}
+        self._client = client
+        self._is_released = False
+        self._update(state, sent)
+
+    def __repr__(self) -> str:
+        return f"<distrilock.Lease {self.name} {self.mode} token={self.token}>"
+
+    def remaining(self) -> float:
+        """
+        Returns for how many more seconds you may rely on the lease, by this process's clock and with a safety
+        margin. It knows nothing of renewals and releases by other processes, nor of a break.
+        """
+        return max(self._until - clock.now(), 0)
+
+    def _update(self, state: Message, sent: float) -> None:
+        self._until = clock.deadline_of(sent, state["expiresIn"] / 1000)
+
+    def _reference(self) -> Message:
+        return {"key": self.key, "name": self.name, "token": self.token}
+
+    def _renew(self, ttl: Optional[Duration], at_least: Optional[Duration] = None) -> Steps[None]:
+        if ttl is not None:  # A shorter TTL may take effect although its response never arrives.
+            self._until = min(self._until, clock.deadline_of(clock.now(), to_seconds("ttl", ttl)))
+        yield from self._ask("renewLease", to_fields(ttl=ttl, at_least=at_least))
+
+    def _ask(self, op: str, fields: Message) -> Steps[None]:
+        sent = clock.now()
+        try:
+            self._update((yield from self._client._ask_about_lease(op, {**self._reference(), **fields})), sent)
+        except LockLostError:
+            self._until = -math.inf
+            raise
+
+    def _release(self) -> Steps[bool]:
+        self._until = -math.inf
+        repeats = []
+        try:
+            if not self._is_released:
+                fields = self._reference()
+                yield from self._client._ask_about_lease("releaseLease", fields, lambda: repeats.append(True))
+        except LockLostError as error:
+            if is_interrupt(error):
+                raise
+            if not repeats:  # Otherwise the first attempt may have succeeded without its response arriving.
+                return False
+        self._is_released = True
+        return True
+
+    def _lost_error(self) -> LockLostError:
+        return LockLostError(f'The lease on "{self.name}" had ended before it was released.', "NOT_HELD")
+
+
+LeaseT = TypeVar("LeaseT", bound=BaseLease)
+
+
+def restore_lease(
+    client: LeaseClient, create: Callable[..., LeaseT], name: str, key: str, token: Optional[int]
+) -> Steps[LeaseT]:
+    sent = clock.now()
+    state = yield from client._ask_about_lease("getLease", to_fields(key=key, name=name, token=token))
+    return create(client, key, state, sent)
+
+
+def acquire_lease(
+    client: LeaseClient, create: Callable[..., LeaseT], names: Names, key: Optional[str], **options: Any
+) -> Steps[LeaseT]:
+    """Waits for a lease. Repeats the request if its session ends, or if the grant expires on its way."""
+    wait = options.pop("wait", None)
+    wait = None if wait is None else to_seconds("wait", wait)
+    until = math.inf if wait is None else clock.now() + wait
+    deadline = clock.now() + clock.RESPONSE_SECONDS if wait == 0 else until
+    if any(option.startswith("on_") for option in options):
+        raise TypeError("A lease has no callbacks, because nothing monitors it.")
+    key = secrets.token_hex(16) if key is None else key
+    # The idempotency key lets the server tell this call's retries from other users of the key.
+    fields = to_fields(**options, names=to_names(names), key=key, idempotency_key=secrets.token_hex(16))
+    late_grants = 0
+    while True:
+        session = yield from client._session(deadline)
+        sent = clock.now()
+        try:
+            state = yield from session.ask("lease", fields, None if wait is None else max(until - sent, 0))
+            lease = create(client, key, state, sent)
+            # After a wait, the lease may have a provisional TTL [P-113], and the time of its grant is unknown.
+            is_late = clock.now() - sent > fields["ttl"] / 10_000
+            if lease.is_new and (is_late or state["ttl"] < fields["ttl"]):
+                yield from lease._renew(options["ttl"])
+            elif is_late:
+                yield from lease._ask("getLease", {})
+            return lease
+        except LockError as error:
+            if is_interrupt(error):
+                raise
+            if wait and error.code == "BUSY":
+                raise LockBusyError(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
+            if isinstance(error, LockLostError) and (late_grants := late_grants + 1) < LATE_GRANTS_MAX:
+                fields["idempotencyKey"] = secrets.token_hex(16)
+            elif error.code != "DRAINING" and not (isinstance(error, NoSessionError) and session.end):
+                raise
+            if options.get("supersede") or clock.now() >= deadline:
+                text = PLACE_LOST if options.get("supersede") else str(error)
+                raise ConnectionError(text, "UNREACHABLE") from error
+        yield from sleep(clock.backoff(0))

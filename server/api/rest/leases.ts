@@ -1,0 +1,176 @@
+/**
+ * The routes for locks, which over HTTP are always leases (`docs/internals/http.md` section 2).
+ *
+ * @module
+ */
+import { type Fields, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
+import { covers } from "../../lock/mode.ts";
+import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
+import { randomString } from "../../runtime/random_string.ts";
+import {
+  type KeyHolder,
+  type Lease,
+  type Leases,
+  remainingWaitMs,
+  type Requester,
+} from "../../session/leases.ts";
+import { Refusal } from "../../session/refusal.ts";
+import type { HttpContext, Routes } from "./context.ts";
+import { badRequest } from "./problem.ts";
+import { type HttpRequest, readRest, readRestAcquire, readRestWait, type RestAcquire } from "./request.ts";
+import { type HttpResponse, json } from "./response.ts";
+
+/** Gives a generated key 32 characters. */
+export const KEY_BYTES = 24;
+
+export function leaseRoutes(context: HttpContext): Routes {
+  const { leases } = context;
+  const byId = (request: HttpRequest) => findById(request, leases);
+  const byName = (request: HttpRequest, { name, token }: Fields) => {
+    const holder = keyHolderOf(request);
+    return leases.find(holder, readRest("getLease", { name, token }, { key: holder.key }));
+  };
+  const inQuery = (request: HttpRequest) =>
+    byName(request, readRest("getLease", request.queryFields("token"), { key: keyHolderOf(request).key }));
+  const release = async (lease: Lease) => {
+    await leases.release(lease);
+    return json({ lock: lease.id });
+  };
+  return {
+    "POST /v1/locks": (request) => acquire(request, context),
+    "GET /v1/locks/:lock": async (request) => stateResponse(leases, await byId(request)),
+    "DELETE /v1/locks/:lock": async (request) => release(await byId(request)),
+    "POST /v1/locks/:lock/renew": async (request) => {
+      const lease = await byId(request);
+      await leases.renew(lease, readRest("renew", request.bodyFields(), { lock: lease.request }));
+      return stateResponse(leases, lease);
+    },
+    "POST /v1/locks/:lock/convert": (request) => convert(request, context),
+    "POST /v1/locks/:lock/verify": async (request) => {
+      const { id, session, request: lock } = await byId(request);
+      const { token } = await session.execute("verified", readRest("verify", request.bodyFields(), { lock }));
+      return json({ lock: id, token });
+    },
+    "PUT /v1/locks/:lock/value": async (request) => {
+      const lease = await byId(request);
+      const command = readRest("set", request.bodyFields(), { lock: lease.request });
+      const remember = () => lease.value = { text: command.value ?? "", valid: true };
+      await lease.session.execute("value-set", command, remember);
+      return json({ lock: lease.id });
+    },
+    "GET /v1/lease": async (request) => stateResponse(leases, await inQuery(request)),
+    "DELETE /v1/lease": async (request) => release(await inQuery(request)),
+    "POST /v1/lease/renew": async (request) => {
+      const command = readRest("renewLease", request.bodyFields(), { key: keyHolderOf(request).key });
+      const lease = await byName(request, command);
+      await leases.renew(lease, command);
+      return stateResponse(leases, lease);
+    },
+  };
+}
+
+/** Reads a header that holds a lease key or an idempotency key. Throws a {@link Refusal}. */
+function readKeyHeader({ headers }: HttpRequest, name: string): string | undefined {
+  // Some HTTP helpers send an empty header when there is no key.
+  const key = headers.get(name) || undefined;
+  if (key === undefined || isKeyText(key)) return key;
+  throw badRequest(`Invalid ${name}: expected ${KEY_FORMAT}.`);
+}
+
+/** The key is passed in a header, because URLs end up in logs. */
+function keyHolderOf(request: HttpRequest): KeyHolder {
+  const key = readKeyHeader(request, "Distrilock-Key");
+  if (key === undefined) throw badRequest("Lock key required: pass it in the Distrilock-Key header.");
+  return { ...request.client, key };
+}
+
+/** Looks up the lease whose id is in the path. Rejects with a {@link Refusal}. */
+export async function findById(request: HttpRequest, leases: Leases, waitMs?: number): Promise<Lease> {
+  const holder = keyHolderOf(request);
+  const { lock: id = "" } = request.params;
+  if (/\.\d+$/.test(id)) return await leases.findById(holder, id, waitMs);
+  const message = `Invalid lock id ${JSON.stringify(id)}: use the "lock" field of the acquire response.`;
+  throw new Refusal({ code: "NOT_HELD", message });
+}
+
+/** Responds with a lease's current state. `expiresIn` must be right when the response is sent. */
+function stateResponse(leases: Leases, lease: Lease, grant?: { key: string; new: boolean }): HttpResponse {
+  const state = { lock: lease.id, session: lease.sessionId, ...grant, ...leases.describe(lease) };
+  const delayed = (ms: number) => {
+    const body = { ...state, expiresIn: Math.max(0, Math.floor(state.expiresIn - ms)) };
+    return grant ? json(body, 201, { location: `/v1/locks/${lease.id}` }) : json(body);
+  };
+  return { ...delayed(0), delayed };
+}
+
+/**
+ * Acquires a lease for a request of any HTTP API. The lease is withdrawn if the response is replaced by
+ * "unavailable", or is not delivered although it has the only copy of the key.
+ */
+export async function acquireOverHttp(
+  request: HttpRequest,
+  leases: Leases,
+  { command, client, ...keys }: RestAcquire & Pick<Requester, "key" | "idempotencyKey" | "isKeyNew">,
+): ReturnType<Leases["acquire"]> {
+  const { access, profile } = request.client;
+  request.confirmWithinMs = Math.min(request.confirmWithinMs, WAIT_SLACK_MS);
+  const grant = await leases.acquire(command, {
+    ...keys,
+    access,
+    profile: client ?? profile,
+    signal: request.signal,
+    pollConnection: () => new Promise((resolve) => setTimeout(resolve, 0)),
+  });
+  request.onReplaced = () => leases.withdraw(grant.lease);
+  if (keys.isKeyNew) request.onUndelivered = request.onReplaced;
+  return grant;
+}
+
+async function acquire(request: HttpRequest, { limits, leases }: HttpContext): Promise<HttpResponse> {
+  const idempotencyKey = readKeyHeader(request, "Idempotency-Key");
+  const givenKey = readKeyHeader(request, "Distrilock-Key");
+  const terms = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
+  // A retry must get the same key, although keys are not stored.
+  const knownKey = givenKey ??
+    (idempotencyKey && leases.derive("retry", request.caller.subject, idempotencyKey));
+  const key = knownKey ?? randomString(KEY_BYTES);
+  const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined };
+  const { lease, isNew } = await acquireOverHttp(request, leases, { ...terms, ...keys });
+  return stateResponse(leases, lease, { key, new: isNew || givenKey === undefined });
+}
+
+/** Converts a lock. A pending conversion is cancelled if the client disconnects. */
+async function convert(
+  request: HttpRequest,
+  { limits, leases, sessions: { clock } }: HttpContext,
+): Promise<HttpResponse> {
+  // Parse first, with a placeholder lock id, because the lookup counts against the request's wait time.
+  const command = readRest("convert", request.bodyFields(), { lock: 1 });
+  const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
+  request.confirmWithinMs = WAIT_SLACK_MS;
+  const sinceMs = clock.now();
+  const held = await findById(request, leases, waitMs);
+  const { id, session, request: lock } = held;
+  const wait = remainingWaitMs(waitMs, clock.now() - sinceMs);
+  // A concurrent request may have changed the session's permissions since the lookup.
+  session.updateAccess(request.caller);
+  const before = session.holding(lock)?.mode ?? "NL";
+  const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
+    if (!covers(before, mode)) held.value = value;
+    return { lock: id, mode, token, value: held.value };
+  });
+  const conversion = session.lastRequest;
+  const withdraw = () => session.cancel(conversion);
+  if (request.signal.aborted) withdraw();
+  request.signal.addEventListener("abort", withdraw);
+  try {
+    const result = await converted;
+    // After an error, the client would assume that the lock is still in its old mode [P-109].
+    request.confirmWithinMs = Infinity;
+    return json(result);
+  } catch (error) {
+    throw request.signal.reason instanceof Refusal ? request.signal.reason : error;
+  } finally {
+    request.signal.removeEventListener("abort", withdraw);
+  }
+}

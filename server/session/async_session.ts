@@ -1,0 +1,267 @@
+/**
+ * A session without a connection, used through promises: for leases, and for single HTTP requests.
+ *
+ * @module
+ */
+import type { ClientProfile, HeldLock } from "../../client/protocol/messages.ts";
+import { assert } from "../runtime/assert.ts";
+import { deferred } from "../runtime/portable.ts";
+import type { Effect } from "../store/store.ts";
+import type { Access } from "./access.ts";
+import { Refusal } from "./refusal.ts";
+import type { Command, Session, SessionListener } from "./session.ts";
+import { adoptSession, type OpenOptions, type Sessions } from "./sessions.ts";
+import type { WatchEffect } from "./watches.ts";
+
+export interface SessionContext {
+  readonly sessions: Sessions;
+  /**
+   * Runs `work`, which must not throw, in a batch. Every call into a session needs one, see
+   * `server/net/connections.ts`.
+   */
+  readonly batch: (work: () => void) => void;
+}
+
+/** The client on whose behalf a request is made. */
+export interface Caller {
+  readonly access: Access;
+  /** How the client appears to other clients. */
+  readonly profile?: ClientProfile | undefined;
+  /** Aborted when the client disconnects. If the reason is a {@link Refusal}, a wait fails with it. */
+  readonly signal?: AbortSignal | undefined;
+}
+
+export type EffectOf<T extends Effect["type"]> = Extract<Effect, { readonly type: T }>;
+
+/** The effect types that are responses to a request. */
+type ResponseEffectType = (Effect & { readonly request: number })["type"];
+
+/** A command without its id, which the session assigns. */
+type CommandWithoutId<C = Command> = C extends Command ? Omit<C, "id"> : never;
+
+interface PendingCommand {
+  readonly expectedType: ResponseEffectType;
+  access: Access;
+  resolve(effect: Effect): void;
+  reject(refusal: Refusal): void;
+}
+
+/** A promise-based wrapper around a session: each command resolves to its response effect. */
+export class AsyncSession implements SessionListener {
+  /** The id of the last command. */
+  lastRequest = 0;
+  /** Set if the daemon closed the session, for example after a kick or during a drain. */
+  closeError: Refusal | undefined;
+  /**
+   * Receives the id of a lost lock, or "all" when the daemon closes the session. It must not call back into
+   * the session.
+   */
+  onLoss: (lock: number | "all") => void = () => {};
+  readonly #context: SessionContext;
+  readonly #pending = new Map<number, PendingCommand>();
+  /** The id of the latest pending command for each operation and lock. */
+  readonly #lastOf = new Map<string, number>();
+  /** Undefined once the session has closed. */
+  #session: Session | undefined;
+
+  private constructor(context: SessionContext) {
+    this.#context = context;
+  }
+
+  /** Opens a session, which is for leases if `lease` is given. Throws a {@link Refusal}. */
+  static open(
+    context: SessionContext,
+    { access, profile }: Caller,
+    lease?: OpenOptions["lease"],
+  ): AsyncSession {
+    const opened = new AsyncSession(context);
+    const options = { access, transport: lease ? "lease" : "http", lease };
+    const refusal = context.sessions.refusal(opened, options);
+    if (refusal) throw new Refusal(refusal);
+    context.batch(() => opened.#session = context.sessions.open(opened, profile, options));
+    return opened;
+  }
+
+  /** Wraps a session that the store has restored. */
+  static restored(context: SessionContext, session: Session): AsyncSession {
+    const restored = new AsyncSession(context);
+    restored.#attach(session);
+    return restored;
+  }
+
+  /**
+   * Takes a lease session over from an exited daemon of a shared directory, and calls `done` in the same batch
+   * if there is one. The store may skip the search once `isWanted` returns false. Rejects with a
+   * {@link Refusal}.
+   */
+  static adopt(
+    context: SessionContext,
+    { id, access, isWanted }: {
+      readonly id: string;
+      readonly access: Access;
+      readonly isWanted: () => boolean;
+    },
+    done: (session: AsyncSession) => void,
+  ): Promise<void> {
+    const { sessions, batch } = context;
+    const listener = new AsyncSession(context);
+    const { promise, resolve, reject } = deferred();
+    // The id is derived from the lease key and so proves ownership. The secret is only a placeholder.
+    const resume = { session: id, secret: crypto.randomUUID() };
+    const how = { attempt: 1, access, listener, transport: "lease", isConnected: isWanted, isVerified: true };
+    batch(() => {
+      const isStarted = adoptSession(sessions, resume, how, (found) => {
+        if (found && "code" in found) return reject(new Refusal(found));
+        resolve();
+        if (!found) return;
+        listener.#attach(found);
+        // The requests behind these waits died with the daemon. Cancel them before any is granted.
+        for (const request of sessions.store.holdingsOf(found.id).waiting) {
+          found.execute({ op: "cancel", id: ++listener.lastRequest, request });
+        }
+        done(listener);
+      });
+      if (!isStarted) resolve();
+    });
+    return promise;
+  }
+
+  #attach(session: Session): void {
+    const { store, clock } = this.#context.sessions;
+    this.#session = session;
+    session.listener = this;
+    // Avoid reusing the previous daemon's request ids. A shared directory does not record them all, but they
+    // are below the current Unix time in milliseconds.
+    this.lastRequest = Math.max(Math.ceil(clock.wallMs()), store.highestIdOf(session.id));
+  }
+
+  /**
+   * Applies the caller's current permissions to later commands, and to the pending request being retried, if
+   * any. The caller may have changed access keys since the session opened.
+   */
+  updateAccess(access: Access, repeated = 0): void {
+    if (this.#session) this.#session.access = access;
+    const asked = this.#pending.get(repeated);
+    if (asked) asked.access = access;
+  }
+
+  accessOf(request: number): Access | undefined {
+    return this.#pending.get(request)?.access;
+  }
+
+  /**
+   * Sends a command and resolves to its response effect. Throws or rejects with a {@link Refusal}. If given,
+   * `read` transforms the effect synchronously, before any later effect is delivered.
+   */
+  execute<T extends ResponseEffectType, R = EffectOf<T>>(
+    expectedType: T,
+    command: CommandWithoutId,
+    read = (effect: EffectOf<T>) => effect as R,
+  ): Promise<R> {
+    if (!this.#session) throw this.closeError ?? lockEnded();
+    const kind = "lock" in command ? `${command.op} ${command.lock}` : undefined;
+    // The equivalent of backpressure [P-86]. Nothing else bounds commands from disconnected requests.
+    if (kind && this.#lastOf.has(kind) && this.#session.backlog) {
+      const state = "the previous one is still pending and this client has too many requests in progress";
+      throw new Refusal({ code: "LIMIT", message: `Cannot ${command.op} again: ${state}. Retry later.` });
+    }
+    const request = ++this.lastRequest;
+    if (kind) this.#lastOf.set(kind, request);
+    const { promise, resolve, reject } = deferred<R>();
+    this.#pending.set(request, {
+      expectedType,
+      access: this.#session.access,
+      resolve: (effect) => resolve(read(effect as EffectOf<T>)),
+      reject,
+    });
+    const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
+    // This also prevents an unhandled rejection if the client has disconnected.
+    promise.then(answered, answered);
+    this.#context.batch(() => this.#session?.execute({ ...command, id: request } as Command));
+    return promise;
+  }
+
+  /** Whether a request is still awaiting its response. */
+  isPending(request: number): boolean {
+    return this.#pending.has(request);
+  }
+
+  /** Cancels a request, undoing its grant if it was already granted. */
+  cancel(target: number): void {
+    if (this.#session) void this.execute("cancelled", { op: "cancel", request: target });
+  }
+
+  /** See {@link Session.withdraw}. */
+  withdraw(lock: number): void {
+    this.#context.batch(() => this.#session?.withdraw(lock));
+  }
+
+  /** See {@link Session.validForMs}. 0 once the session has closed. */
+  get validForMs(): number | undefined {
+    return this.#session ? this.#session.validForMs : 0;
+  }
+
+  /** Returns the lock that a request acquired, or undefined if it is no longer held. */
+  holding(request: number): HeldLock | undefined {
+    const session = this.#session;
+    return session && this.#context.sessions.store.holdingOf(session.id, request);
+  }
+
+  /** Closes the session, dropping all its locks and waits. Idempotent. */
+  end(): void {
+    const session = this.#session;
+    if (!session) return;
+    this.#session = undefined;
+    this.#context.batch(() => session.end());
+    if (this.#pending.size === 0) return;
+    this.#refuseAll(lockEnded());
+  }
+
+  onEffect(effect: Effect | WatchEffect): void {
+    if (effect.type === "lost") return this.onLoss(effect.lock);
+    if (!("request" in effect) || effect.type === "watching") return;
+    const asked = this.#pending.get(effect.request);
+    if (!asked) return;
+    this.#pending.delete(effect.request);
+    if (effect.type === "refused") return asked.reject(new Refusal(effect));
+    assert(effect.type === asked.expectedType, `the response has type ${asked.expectedType}`);
+    asked.resolve(effect);
+  }
+
+  disconnect(reason?: string): void {
+    this.#session = undefined;
+    this.closeError = new Refusal(
+      reason === undefined
+        ? { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." }
+        : { code: "SESSION_GONE", message: `Session closed: ${reason}.` },
+    );
+    this.#refuseAll(this.closeError);
+    this.onLoss("all");
+  }
+
+  #refuseAll(refusal: Refusal): void {
+    for (const { reject } of this.#pending.values()) reject(refusal);
+    this.#pending.clear();
+  }
+}
+
+/** Runs one command in a temporary session. Rejects with a {@link Refusal}. */
+export async function executeOnce<T extends ResponseEffectType, R = EffectOf<T>>(
+  context: SessionContext,
+  caller: Caller,
+  ...asked: Parameters<typeof AsyncSession.prototype.execute<T, R>>
+): Promise<R> {
+  const session = AsyncSession.open(context, caller);
+  caller.signal?.addEventListener("abort", () => session.end());
+  if (caller.signal?.aborted) session.end();
+  try {
+    return await session.execute(...asked);
+  } finally {
+    session.end();
+  }
+}
+
+/** The error for a request whose lock was released or lost before the request ran. */
+function lockEnded(): Refusal {
+  return new Refusal({ code: "NOT_HELD", message: "The lock is no longer held." });
+}

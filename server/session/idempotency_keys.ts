@@ -1,0 +1,134 @@
+/**
+ * Remembers which call has acquired a lease, also for a while after the lease has ended.
+ *
+ * @module
+ */
+import { assert } from "../runtime/assert.ts";
+import { find } from "../runtime/portable.ts";
+
+/** How long an idempotency key is remembered after its lock is released or lost. */
+export const RETENTION_MS = 600_000;
+
+/** The state of one idempotency key. */
+export interface IdempotencyRecord<T> {
+  /** The fingerprint of the only request that the key is valid for. */
+  readonly fingerprint: string;
+  /** The lock, or undefined once it is released or lost. */
+  readonly active: T | undefined;
+}
+
+/** An idempotency key in the journal: with the id of its lock, or once that has ended, with its account. */
+export type SavedKey =
+  & { readonly fingerprint: string }
+  & ({ readonly lock: string } | { readonly account: string });
+
+/**
+ * Tracks idempotency keys, so that a retry gets the original lock and never a second one. Pure.
+ *
+ * ```text
+ *   begin ──▶ ACTIVE ──▶ ENDED ──▶ forgotten      [end; then expiry or eviction]
+ *                └──▶ forgotten                   [forget: never granted, so the key can be reused]
+ * ```
+ *
+ * - ACTIVE: the lock is held or pending. The limit on locks bounds these keys.
+ * - ENDED: the lock was released or lost, so a late retry is rejected. Kept oldest first.
+ *
+ * Source: draft-ietf-httpapi-idempotency-key-header.
+ */
+export class IdempotencyKeys<T extends { readonly id: string }> {
+  readonly #saved: Map<string, SavedKey>;
+  readonly #endedMax: number;
+  readonly #active = new Map<string, IdempotencyRecord<T>>();
+  readonly #ended = new Map<string, {
+    readonly replay: IdempotencyRecord<T>;
+    readonly untilMs: number;
+    readonly account: string;
+  }>();
+  /** The number of ended keys per account. */
+  readonly #endedOf = new Map<string, number>();
+
+  /** All changes are mirrored in `saved`. */
+  constructor(
+    { endedMax, saved = new Map() }: { readonly endedMax: number; readonly saved?: Map<string, SavedKey> },
+  ) {
+    this.#endedMax = endedMax;
+    this.#saved = saved;
+  }
+
+  /** Loads the saved keys. `findLock` returns undefined for a request that was still waiting. */
+  restore(now: number, findLock: (key: string, id: string) => T | undefined): void {
+    for (const [key, saved] of this.#saved) {
+      const { fingerprint } = saved;
+      const active = "lock" in saved ? findLock(key, saved.lock) : undefined;
+      if (active) this.#active.set(key, { fingerprint, active });
+      else if ("account" in saved) this.#addEnded(key, saved, now);
+      else this.#saved.delete(key);
+    }
+  }
+
+  /** The number of known keys. */
+  get size(): number {
+    return this.#active.size + this.#ended.size;
+  }
+
+  find(key: string, now: number): IdempotencyRecord<T> | undefined {
+    this.#purge(now);
+    return this.#active.get(key) ?? this.#ended.get(key)?.replay;
+  }
+
+  /** Registers a new key. */
+  begin(key: string, fingerprint: string, active: T): void {
+    assert(!this.#active.has(key) && !this.#ended.has(key), "the idempotency key is unused");
+    this.#active.set(key, { fingerprint, active });
+    this.#saved.set(key, { fingerprint, lock: active.id });
+  }
+
+  /** Removes a key whose request was never granted. */
+  forget(key: string): void {
+    if (this.#active.delete(key)) this.#saved.delete(key);
+  }
+
+  /** Marks a key as ended. Over the limit, evicts the oldest key of the account that has the most. */
+  end(key: string, { account, now }: { readonly account: string; readonly now: number }): void {
+    const replay = this.#active.get(key);
+    if (!replay) return;
+    this.#active.delete(key);
+    const saved = { fingerprint: replay.fingerprint, account };
+    this.#saved.set(key, saved);
+    this.#addEnded(key, saved, now);
+    this.#purge(now);
+    if (this.#ended.size <= this.#endedMax) return;
+    const maxCount = Math.max(...this.#endedOf.values());
+    const [oldest] = find(this.#ended, ([, { account }]) => this.#endedOf.get(account) === maxCount)!;
+    this.#drop(oldest);
+  }
+
+  #addEnded(
+    key: string,
+    { fingerprint, account }: { fingerprint: string; account: string },
+    now: number,
+  ): void {
+    this.#ended.set(key, {
+      replay: { fingerprint, active: undefined },
+      untilMs: now + RETENTION_MS,
+      account,
+    });
+    this.#endedOf.set(account, (this.#endedOf.get(account) ?? 0) + 1);
+  }
+
+  #purge(now: number): void {
+    for (const [key, { untilMs }] of this.#ended) {
+      if (untilMs > now) return;
+      this.#drop(key);
+    }
+  }
+
+  #drop(key: string): void {
+    const { account = "" } = this.#ended.get(key) ?? {};
+    this.#ended.delete(key);
+    this.#saved.delete(key);
+    const left = (this.#endedOf.get(account) ?? 0) - 1;
+    if (left > 0) this.#endedOf.set(account, left);
+    else this.#endedOf.delete(account);
+  }
+}

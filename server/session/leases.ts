@@ -1,0 +1,557 @@
+/**
+ * Leases: locks that belong to a secret key rather than to a connection, and last for their TTL. The native
+ * protocol, REST, Terraform and DoubleDutch all use this module. See `docs/internals/design/0013-leases.md`.
+ *
+ * A key has one session, whose id is a keyed hash of the key and its subject. That id is all that is stored,
+ * so no key can leak, and any daemon that has the session finds it without a table.
+ *
+ * ```text
+ *   acquire ──▶ WAITING ──▶ HELD ──▶ ENDED      [release, lost, session ended]
+ *                  └──────────────────▲         [refused, or no request waits for it any more]
+ * ```
+ *
+ * - WAITING: at least one request is waiting for the grant.
+ * - HELD: the store has granted the lock.
+ * - ENDED: the lease is no longer tracked. A session closes with its last lease.
+ *
+ * @module
+ */
+import { createHash } from "node:crypto";
+import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
+import { TRY_ADMISSION_MS } from "../lock/claims.ts";
+import { covers } from "../lock/mode.ts";
+import { isSubtreeName, publicGrants } from "../lock/paths.ts";
+import { assert } from "../runtime/assert.ts";
+import { epochMsOf } from "../runtime/clock.ts";
+import { type Deferred, deferred, find, getOrCreate } from "../runtime/portable.ts";
+import { Quotas } from "../runtime/quotas.ts";
+import { withoutLeadingDash } from "../runtime/random_string.ts";
+import type { SessionId } from "../store/store.ts";
+import { type Access, checkPermission } from "./access.ts";
+import { AsyncSession, type Caller, type SessionContext } from "./async_session.ts";
+import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
+import { Refusal } from "./refusal.ts";
+
+/** How long a request without `wait` may spend searching the journals of exited daemons. */
+const SEARCH_MS = 10_000;
+/** The length of derived keys and session ids: 32 characters, as in DoubleDutch, which is 192 bits. */
+const DIGEST_LENGTH = 32;
+
+export interface LeasesOptions extends SessionContext {
+  readonly limits: { readonly leasesMax: number; readonly idempotencyKeysMax: number };
+  /** At least 32 random bytes, which all daemons of a store share. */
+  readonly keySecret: Uint8Array;
+}
+
+/** A held or awaited lease. */
+export interface Lease {
+  /** The session id, a dot, and {@link request}. It is not a secret. */
+  readonly id: string;
+  readonly sessionId: string;
+  readonly session: AsyncSession;
+  /** The request id of the acquire within the session. */
+  readonly request: number;
+  /** The name's value as the holder last saw it. */
+  value: ValueBlock | undefined;
+  /** Called when the lease is released or lost. */
+  onEnd?: () => void;
+}
+
+/** What to acquire. */
+export type LeaseCommand = Omit<Checked<"acquire">, "id"> & { readonly ttl: number };
+
+/** A caller that presents a key. */
+export interface KeyHolder extends Caller {
+  readonly key: string;
+}
+
+/** The caller of an acquire. */
+export interface Requester extends KeyHolder {
+  readonly signal: AbortSignal;
+  /** Identifies the retries of one call. */
+  readonly idempotencyKey?: string | undefined;
+  /** Set if the key was generated for this request, so that no journal needs to be searched for it. */
+  readonly isKeyNew?: boolean;
+  /** Awaited after a wait, so that a client that has disconnected just before the grant is noticed. */
+  readonly pollConnection?: () => Promise<void>;
+}
+
+/** Selects one of a key's leases. */
+export type LeaseSelector = Pick<Checked<"getLease">, "name" | "token">;
+
+/** A lease as its holder sees it. */
+export type LeaseState = Omit<LeaseResponse, "id" | "ok"> & Pick<HeldLock, "keptUntil">;
+
+interface Entry extends Lease {
+  state: "waiting" | "held" | "ended";
+  /** The requested names or, for a restored lease, the granted ones. */
+  readonly names: readonly string[];
+  readonly mode: Mode;
+  readonly isTree: boolean;
+  /** The account whose quota the lease counts against. */
+  readonly account: string;
+  ttlMs: number;
+  /** The grant, with the values of all names. Undefined for a restored lease. */
+  fenced?: readonly Fenced[];
+  /** Why the lease was not granted. */
+  refusal?: unknown;
+  /** The idempotency key of the request that began the lease, scoped to its subject. */
+  idempotencyKey?: string | undefined;
+  /** The same, of the request that was told that the lease is new. */
+  reportedTo?: string | undefined;
+  /** The wake-up callbacks of the waiting requests. A shared promise would keep disconnected ones in memory. */
+  readonly waiters: Set<() => void>;
+  /** How many responses have reported the grant, or are about to. */
+  responses: number;
+  /** The number of pending releases. Another client may get the lock before they complete. */
+  releases: number;
+}
+
+/** The session of one key, with its leases by request id. */
+interface Holder {
+  readonly id: string;
+  readonly session: AsyncSession;
+  readonly leases: Map<number, Entry>;
+}
+
+/** The requests that wait for one journal search. */
+type Search = Set<Deferred>;
+
+/** All leases of this daemon. Methods fail with a {@link Refusal}, and must be called outside a batch. */
+export class Leases {
+  readonly #options: LeasesOptions;
+  /** By session id. */
+  readonly #holders = new Map<string, Holder>();
+  readonly #searches = new Map<string, Search>();
+  readonly #idempotencyKeys: IdempotencyKeys<Entry>;
+  readonly #quotas: Quotas;
+  /** The request id before that of the latest lease whose key may have been used before. */
+  #lastRequest = 0;
+
+  constructor(options: LeasesOptions) {
+    const { limits, sessions: { store } } = this.#options = options;
+    this.#quotas = new Quotas("--leases-max", limits.leasesMax);
+    const saved = store.table<SavedKey>("idempotency");
+    this.#idempotencyKeys = new IdempotencyKeys({ endedMax: limits.idempotencyKeysMax, saved });
+  }
+
+  /** Takes over the leases that the store has restored. Call once, after `Sessions.restore`. */
+  restore(): void {
+    const { sessions } = this.#options;
+    for (const session of sessions.all()) {
+      if (session.transport !== "lease") continue;
+      this.#addRestored(session.id, AsyncSession.restored(this.#options, session), session.account);
+    }
+    this.#idempotencyKeys.restore(sessions.clock.now(), (key, id) => {
+      const lease = this.#byId(id);
+      if (lease) lease.idempotencyKey = lease.reportedTo = key;
+      return lease;
+    });
+  }
+
+  /** The number of held and awaited leases. */
+  get size(): number {
+    return [...this.#holders.values()].reduce((sum, { leases }) => sum + leases.size, 0);
+  }
+
+  /**
+   * Derives an unguessable key from `parts`. Every daemon of the store derives the same one.
+   *
+   * Source: RFC 7693. BLAKE2 is immune to length extension, so hashing with a secret prefix is a secure MAC.
+   */
+  derive(...parts: readonly string[]): string {
+    const hash = createHash("blake2b512").update(this.#options.keySecret).update(JSON.stringify(parts));
+    return withoutLeadingDash(hash.digest("base64url").slice(0, DIGEST_LENGTH));
+  }
+
+  /** Includes the subject, so that a leaked or guessed key is useless to other subjects. */
+  #sessionIdOf({ access, key }: KeyHolder): string {
+    return this.derive("session", access.subject, key);
+  }
+
+  /** Resolves when the key holds the lock. `isNew` is false if an earlier call has already reported that. */
+  async acquire(command: LeaseCommand, requester: Requester): Promise<{ lease: Lease; isNew: boolean }> {
+    const { clock } = this.#options.sessions;
+    const sessionId = this.#sessionIdOf(requester);
+    const sinceMs = clock.now();
+    if (!requester.isKeyNew && this.#mayBeInJournal(sessionId)) {
+      // A session must not be opened while a search may still adopt one with the same id.
+      do await this.#recover(sessionId, requester, command.wait); while (this.#searches.has(sessionId));
+    }
+    const idempotencyKey = requester.idempotencyKey && scopedKey(requester.access, requester.idempotencyKey);
+    const wait = command.wait && remainingWaitMs(command.wait, clock.now() - sinceMs);
+    const lease = this.#findOriginal(sessionId, command, idempotencyKey) ??
+      this.#findSame(sessionId, command, requester) ??
+      this.#begin(sessionId, { ...command, wait }, { ...requester, idempotencyKey });
+    lease.session.updateAccess(requester.access, lease.request);
+    await this.#awaitGrant(lease, requester);
+    if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
+    const isFirst = lease.responses++ === 0;
+    if (isFirst) lease.reportedTo = idempotencyKey;
+    return { lease, isNew: isFirst || (idempotencyKey !== undefined && idempotencyKey === lease.reportedTo) };
+  }
+
+  /** Releases a lease whose grant will not reach the client, unless another response reports it. */
+  withdraw({ id }: Lease): void {
+    const lease = this.#byId(id);
+    if (lease && --lease.responses === 0) this.#abandon(lease);
+  }
+
+  /** Returns the held lease that a key has on a name, or its only lease if there is no name. */
+  async find(caller: KeyHolder, { name, token }: LeaseSelector): Promise<Lease> {
+    const lease = await this.lookUp(caller, name);
+    const held = lease?.session.holding(lease.request);
+    const subject = name === undefined ? "The lease" : `The lease on "${name}"`;
+    if (!lease || !held) {
+      const why = "it has expired or was released, or the key is wrong or belongs to another subject";
+      const message = `${subject} is not held with this key: ${why}${this.#elsewhere}.`;
+      throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#elsewhere ? true : undefined });
+    }
+    const current = held.all?.find((each) => each.name === name)?.token ?? held.token;
+    if (token !== undefined && token !== current) {
+      const message = `${subject} with token ${token} has ended. The key now holds it with token ${current}.`;
+      throw new Refusal({ code: "STALE_TOKEN", message });
+    }
+    return lease;
+  }
+
+  /** Like {@link find}, but also returns a lease that is still awaited, and undefined if there is none. */
+  async lookUp(caller: KeyHolder, name: string | undefined): Promise<Lease | undefined> {
+    const sessionId = this.#sessionIdOf(caller);
+    await this.#recover(sessionId, caller);
+    const holder = this.#holders.get(sessionId);
+    if (!holder) return undefined;
+    holder.session.updateAccess(caller.access);
+    if (name !== undefined) return find(holder.leases.values(), (lease) => namesOf(lease).includes(name));
+    if (holder.leases.size <= 1) return holder.leases.values().next().value;
+    throw new Refusal({ code: "BAD_REQUEST", message: "This key has several leases. Specify the name." });
+  }
+
+  /** Returns a held lease by its {@link Lease.id}. `waitMs` limits the search of the journals. */
+  async findById(caller: KeyHolder, id: string, waitMs?: number): Promise<Lease> {
+    const sessionId = this.#sessionIdOf(caller);
+    if (id.startsWith(`${sessionId}.`)) await this.#recover(sessionId, caller, waitMs);
+    const lease = this.#byId(id);
+    if (lease?.state !== "held") throw notHeld(id, lease ? "" : this.#elsewhere);
+    if (lease.sessionId !== sessionId) {
+      throw new Refusal({ code: "DENIED", message: `The key does not match lock ${JSON.stringify(id)}.` });
+    }
+    lease.session.updateAccess(caller.access);
+    return lease;
+  }
+
+  /** Returns a held or awaited lease by its id, without checking any key. */
+  get(id: string): Lease | undefined {
+    return this.#byId(id);
+  }
+
+  /** Whether the caller's lease for an idempotency key has been released or lost. */
+  hasEnded(access: Access, idempotencyKey: string): boolean {
+    const now = this.#options.sessions.clock.now();
+    const record = this.#idempotencyKeys.find(scopedKey(access, idempotencyKey), now);
+    return record !== undefined && !record.active;
+  }
+
+  /** Returns the current state of a lease that is still held. */
+  describe({ id }: Lease): LeaseState {
+    const lease = this.#byId(id);
+    const held = lease?.session.holding(lease.request);
+    if (!lease || !held) throw notHeld(id);
+    const { lock: _, expires, all, ...state } = held;
+    assert(expires !== undefined, "a lease expires");
+    const { store, clock } = this.#options.sessions;
+    // On NFS, the store may guarantee less than the TTL [P-18].
+    const leftMs = Math.min(expires - epochMsOf(clock) - clock.now(), lease.session.validForMs ?? Infinity);
+    return {
+      ...state,
+      guarantee: store.guarantee,
+      value: lease.value,
+      all: lease.fenced ? publicGrants(lease.fenced) : all,
+      ttl: lease.ttlMs,
+      expires,
+      expiresIn: Math.max(0, Math.floor(leftMs)),
+    };
+  }
+
+  async renew(lease: Lease, { ttl, atLeast }: Pick<Checked<"renew">, "ttl" | "atLeast">): Promise<void> {
+    await lease.session.execute(
+      "renewed",
+      { op: "renew", lock: lease.request, ttl, atLeast },
+      ({ ttlMs }) => {
+        this.#byId(lease.id)!.ttlMs = ttlMs!;
+      },
+    );
+  }
+
+  async release({ id, session, request }: Lease): Promise<void> {
+    const lease = this.#byId(id);
+    if (!lease) throw notHeld(id);
+    lease.releases++;
+    try {
+      await session.execute("released", { op: "release", lock: request }, () => this.#end(lease));
+    } finally {
+      lease.releases--;
+    }
+  }
+
+  /** Completes "is not held" on a store where that is only known for this daemon. */
+  get #elsewhere(): string {
+    const { savesSessions, restoresSessions } = this.#options.sessions.store;
+    return savesSessions && !restoresSessions
+      ? ", or it is held on another server that shares the directory"
+      : "";
+  }
+
+  #byId(id: string): Entry | undefined {
+    const [sessionId = "", request] = id.split(".");
+    const lease = this.#holders.get(sessionId)?.leases.get(Number(request));
+    return lease?.id === id ? lease : undefined;
+  }
+
+  /** Returns the lease of an earlier request with the same idempotency key. */
+  #findOriginal(sessionId: string, command: LeaseCommand, key: string | undefined): Entry | undefined {
+    const record = key && this.#idempotencyKeys.find(key, this.#options.sessions.clock.now());
+    if (!record) return undefined;
+    if (record.fingerprint !== fingerprintOf(sessionId, command)) {
+      const message = "This idempotency key was already used for a different request.";
+      throw new Refusal({ code: "BAD_REQUEST", message });
+    }
+    if (record.active?.releases === 0) return record.active;
+    const message = "The lock acquired with this idempotency key is no longer held. Use a new one.";
+    throw new Refusal({ code: "NOT_HELD", message });
+  }
+
+  /** Returns the lease that the key already holds or awaits on the requested names. */
+  #findSame(sessionId: string, command: LeaseCommand, { access }: Caller): Entry | undefined {
+    const { names, mode, tree = false, any = names.length } = command;
+    for (const lease of this.#holders.get(sessionId)?.leases.values() ?? []) {
+      const own = namesOf(lease);
+      const shared = names.filter((name) => own.includes(name));
+      if (shared.length === 0 || lease.releases > 0) continue;
+      const denial = checkPermission(access, { right: "acquire", name: shared[0]!, cannot: "Cannot lock" });
+      if (denial) throw new Refusal(denial);
+      const heldMode = lease.session.holding(lease.request)?.mode ?? lease.mode;
+      if (shared.length >= any && covers(heldMode, mode) && lease.isTree === tree) return lease;
+      const why = "this key already has a lease on it with other names or another mode. Use a new key";
+      throw new Refusal({ code: "BAD_REQUEST", message: `Cannot lock "${shared[0]}": ${why}.` });
+    }
+    return undefined;
+  }
+
+  #begin(sessionId: string, command: LeaseCommand, requester: Requester): Entry {
+    const { access: { account }, idempotencyKey } = requester;
+    const refusal = this.#quotas.refusal(account);
+    if (refusal) {
+      this.#options.sessions.counts.leasesRefused++;
+      throw new Refusal({ code: "LIMIT", message: `Too many leases: ${refusal}.` });
+    }
+    const { names, mode, tree: isTree = false, ttl: ttlMs } = command;
+    const holder = this.#holders.get(sessionId) ??
+      this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId, ttlMs }));
+    const { session } = holder;
+    session.updateAccess(requester.access);
+    if (!requester.isKeyNew) {
+      // The key may have had earlier sessions. A late request with one of their lease ids must find nothing.
+      const wallMs = Math.floor(this.#options.sessions.clock.wallMs());
+      session.lastRequest = this.#lastRequest = Math.max(session.lastRequest, this.#lastRequest + 1, wallMs);
+    }
+    const lease = this.#add(holder, {
+      request: session.lastRequest + 1,
+      names,
+      mode,
+      isTree,
+      ttlMs,
+      account,
+    });
+    lease.idempotencyKey = idempotencyKey;
+    if (idempotencyKey) this.#idempotencyKeys.begin(idempotencyKey, fingerprintOf(sessionId, command), lease);
+    const granted = session.execute("granted", command, ({ fenced }) => {
+      Object.assign(lease, { state: "held", fenced, value: fenced[0].value });
+    });
+    assert(session.lastRequest === lease.request, "a lease has the id of its acquire");
+    void granted.catch((error) => {
+      lease.refusal = error;
+      this.#end(lease);
+    }).then(() => lease.waiters.forEach((wake) => wake()));
+    return lease;
+  }
+
+  /** Waits until a lease is no longer WAITING. A lease that its last request has left is abandoned. */
+  async #awaitGrant(lease: Entry, { signal, pollConnection }: Requester): Promise<void> {
+    const { promise: woken, resolve: wake } = deferred();
+    const leave = () => {
+      const isLast = lease.waiters.delete(wake) && lease.waiters.size === 0;
+      if (isLast && lease.responses === 0) this.#abandon(lease);
+      wake();
+    };
+    lease.waiters.add(wake);
+    const waits = lease.session.isPending(lease.request);
+    if (signal.aborted) leave();
+    signal.addEventListener("abort", leave);
+    // A request that was refused at once has no response pending, but is also woken.
+    if (lease.state === "waiting") await woken;
+    if (waits && lease.state === "held") await pollConnection?.();
+    signal.removeEventListener("abort", leave);
+    lease.waiters.delete(wake);
+    if (!signal.aborted) return;
+    if (signal.reason instanceof Refusal) throw signal.reason;
+    throw new Refusal({ code: "CANCELLED", message: "The request was cancelled." });
+  }
+
+  /** Ends a lease that no client knows about. Its idempotency key can be used again. */
+  #abandon(lease: Entry): void {
+    if (lease.state === "ended") return;
+    if (lease.state === "held") lease.session.withdraw(lease.request);
+    else if (lease.session.isPending(lease.request)) lease.session.cancel(lease.request);
+    this.#end(lease);
+  }
+
+  #addHolder(id: string, session: AsyncSession): Holder {
+    const holder: Holder = { id, session, leases: new Map() };
+    this.#holders.set(id, holder);
+    session.onLoss = (lost) => {
+      const ended = lost === "all" ? [...holder.leases.values()] : [holder.leases.get(lost)];
+      for (const lease of ended) if (lease) this.#end(lease);
+      if (lost === "all") this.#holders.delete(id);
+    };
+    return holder;
+  }
+
+  #add(
+    { id: sessionId, session, leases }: Holder,
+    terms: Pick<Entry, "request" | "names" | "mode" | "isTree" | "ttlMs" | "account">,
+  ): Entry {
+    const lease: Entry = {
+      ...terms,
+      id: `${sessionId}.${terms.request}`,
+      sessionId,
+      session,
+      state: "waiting",
+      value: undefined,
+      waiters: new Set(),
+      responses: 0,
+      releases: 0,
+    };
+    // Only restored leases can exceed the quota here.
+    this.#quotas.forceAdd(lease.account);
+    leases.set(lease.request, lease);
+    return lease;
+  }
+
+  /** Tracks the leases of a session that an earlier daemon opened. */
+  #addRestored(id: string, session: AsyncSession, account: string): void {
+    const holder = this.#addHolder(id, session);
+    for (const restored of this.#options.sessions.store.restoredRequestsOf(id as SessionId)) {
+      const { request, mode, value, ttlMs = Infinity } = restored;
+      const held = session.holding(request);
+      if (!held) continue;
+      const isTree = restored.names.some(isSubtreeName);
+      const lease = this.#add(holder, { request, names: grantedNames(held), mode, isTree, ttlMs, account });
+      // The previous daemon may have sent the response.
+      Object.assign(lease, { state: "held", value, responses: 1 });
+    }
+    this.#closeIfEmpty(holder);
+  }
+
+  /** → ENDED. */
+  #end(lease: Entry): void {
+    if (lease.state === "ended") return;
+    lease.state = "ended";
+    const { sessionId, idempotencyKey, account } = lease;
+    this.#quotas.add(account, -1);
+    const now = this.#options.sessions.clock.now();
+    if (idempotencyKey && lease.responses > 0) this.#idempotencyKeys.end(idempotencyKey, { account, now });
+    else if (idempotencyKey) this.#idempotencyKeys.forget(idempotencyKey);
+    lease.onEnd?.();
+    const holder = this.#holders.get(sessionId)!;
+    holder.leases.delete(lease.request);
+    this.#closeIfEmpty(holder);
+  }
+
+  /** Closes a session without leases. That is deferred, because this can run inside its listener. */
+  #closeIfEmpty(holder: Holder): void {
+    if (holder.leases.size > 0) return;
+    void Promise.resolve().then(() => {
+      if (holder.leases.size > 0 || this.#holders.get(holder.id) !== holder) return;
+      this.#holders.delete(holder.id);
+      holder.session.end();
+    });
+  }
+
+  #mayBeInJournal(sessionId: string): boolean {
+    return this.#elsewhere !== "" && !this.#holders.has(sessionId);
+  }
+
+  /** In a shared directory, takes a key's session over if an exited daemon's journal has it. */
+  async #recover(sessionId: string, { access, signal }: Caller, waitMs = SEARCH_MS): Promise<void> {
+    if (!this.#mayBeInJournal(sessionId) && !this.#searches.has(sessionId)) return;
+    const request = deferred();
+    const isStarted = this.#searches.has(sessionId);
+    const search = getOrCreate(this.#searches, sessionId, () => new Set()).add(request);
+    if (!isStarted) this.#search(sessionId, access, search);
+    const message = "Lock recovery timed out: the file server is not responding. Retry later.";
+    const giveUp = () => request.reject(new Refusal({ code: "STORE_UNAVAILABLE", message }));
+    const timer = setTimeout(giveUp, signal?.aborted ? 0 : Math.max(waitMs, TRY_ADMISSION_MS));
+    signal?.addEventListener("abort", giveUp);
+    try {
+      await request.promise;
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", giveUp);
+      search.delete(request);
+    }
+  }
+
+  /** Queues a journal search. The store skips the search if no request is still waiting for it. */
+  #search(id: string, access: Access, search: Search): void {
+    const end = () => {
+      if (this.#searches.get(id) === search) this.#searches.delete(id);
+    };
+    const isWanted = () => {
+      // Unregister a skipped search now, or a later request could join it and conclude "not found".
+      if (search.size === 0) end();
+      return search.size > 0;
+    };
+    const onFound = (session: AsyncSession) => this.#addRestored(id, session, access.account);
+    AsyncSession.adopt(this.#options, { id, access, isWanted }, onFound).finally(end).then(
+      () => search.forEach(({ resolve }) => resolve()),
+      (error) => search.forEach(({ reject }) => reject(error)),
+    );
+  }
+}
+
+/** Returns the remaining wait time. A nonzero wait never drops to 0, which would turn TIMEOUT into BUSY. */
+export function remainingWaitMs(waitMs: number, waitedMs: number): number {
+  return waitMs && Math.max(1, Math.ceil(waitMs - waitedMs));
+}
+
+/** Returns the names that a lease holds, which with `any` are fewer than it has waited for. */
+function namesOf({ session, request, names }: Entry): readonly string[] {
+  const held = names.length > 1 && session.holding(request);
+  return held ? grantedNames(held) : names;
+}
+
+function grantedNames(held: HeldLock): string[] {
+  return (held.all ?? [held]).map(({ name }) => name);
+}
+
+/** Fingerprints a request. A retry may come from another process, and may have less time left to wait. */
+function fingerprintOf(sessionId: string, command: LeaseCommand): string {
+  // Sort the labels, because many languages randomize map order per process.
+  const labels = Object.entries(command.labels ?? {}).sort(([a], [b]) => a < b ? -1 : 1);
+  const terms = { ...command, labels, id: undefined, wait: undefined };
+  return createHash("sha256").update(JSON.stringify([terms, sessionId])).digest("base64");
+}
+
+/** Hashes an idempotency key with its subject. A lease key may be derived from it, so it is never stored. */
+function scopedKey({ subject }: Access, key: string): string {
+  return createHash("sha256").update(JSON.stringify([subject, key])).digest("base64");
+}
+
+function notHeld(id: string, elsewhere = ""): Refusal {
+  return new Refusal({
+    code: "NOT_HELD",
+    message: `Lock ${JSON.stringify(id)} is no longer held${elsewhere}.`,
+  });
+}
