@@ -197,16 +197,16 @@ export class Requester {
   }
 
   /**
-   * Returns the lease that `key` has on `name`, so that you can renew or release it. It must have been acquired
-   * with an access key of the same subject.
+   * Returns the lease that `key` has on `name`, so that you can renew or release it. It must have been
+   * acquired with an access key of the same subject.
    *
    * ```ts ignore
    * await using lease = await client.restoreLease("export/42", job.key, { token: job.token });
    * await lease.renew("10m");
    * ```
    *
-   * @throws {LockLostError} `NOT_HELD` if the lease has ended or the key is wrong, or `STALE_TOKEN` if the key
-   * holds the name with another token.
+   * @throws {LockLostError} `NOT_HELD` if the lease has ended or the key is wrong, or `STALE_TOKEN` if the
+   * key holds the name with another token.
    * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
    */
   restoreLease(name: string, key: string, options?: RestoreLeaseOptions): Promise<Lease>;
@@ -483,8 +483,8 @@ export async function runHolding<T>(
 }
 
 /**
- * A distrilock client, created by `createClient` or `connect`. Locks belong to the client's session. If the session ends, its
- * locks are lost and the client opens a new session.
+ * A distrilock client, created by `createClient` or `connect`. Locks belong to the client's session. If the
+ * session ends, its locks are lost and the client opens a new session.
  *
  * Concurrent tasks can share a client. Two requests from the same client conflict just like requests from
  * different clients, unless they are nested and `reentrant`.
@@ -758,7 +758,8 @@ export class Client extends Requester implements AsyncDisposable {
     const [options = {}, body] = rest.length === 1 ? [{}, rest[0]] : rest;
     const { ttlMs } = termTimes(checkedOptions<LeadOptions>(options, LEAD_OPTIONS).failover);
     const { graceMs = ttlMs } = this.#failover;
-    // Leadership outlasts an outage only as long as its session does, so it gets one with a fitting grace period.
+    // Leadership outlasts an outage only as long as its session does, so it gets one with a fitting grace
+    // period.
     const candidate = graceMs === ttlMs ? this : new Client(this.#failover.fork(ttlMs), this.#defaults);
     try {
       await lead(candidate, name, options, rejectGenerators(body));
@@ -804,8 +805,8 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Closes the client, ending all its locks and pending requests. Leases remain. Idempotent. Resolves when the server
-   * confirms, or after 2 s without a response.
+   * Closes the client, ending all its locks and pending requests. Leases remain. Idempotent. Resolves when
+   * the server confirms, or after 2 s without a response.
    *
    * If the client is disconnected, the server keeps the locks until the grace period expires.
    */

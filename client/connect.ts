@@ -114,12 +114,14 @@ export interface ConnectInternals {
   readonly random: () => number;
 }
 
-/** Creates a client for `DISTRILOCK_SERVER`, or else `distrilock://127.0.0.1:13123`. See the other overload. */
+/**
+ * Creates a client for `DISTRILOCK_SERVER`, or else `distrilock://127.0.0.1:13123`. See the other overload.
+ */
 export function createClient(options?: ClientOptions): Client;
 /**
  * Creates a client without any I/O, so it is safe to call when a module loads. The client connects on first
- * use. While no server is reachable, its calls fail with a `ConnectionError`, and it recovers by itself. `urls`
- * is an address, an array of addresses, or a comma-separated list as in `DISTRILOCK_SERVER`.
+ * use. While no server is reachable, its calls fail with a `ConnectionError`, and it recovers by itself.
+ * `urls` is an address, an array of addresses, or a comma-separated list as in `DISTRILOCK_SERVER`.
  *
  * If the session ends, the client automatically opens a new one on the next reachable server. The old
  * session's locks are reported as lost and are never reacquired automatically.

@@ -287,7 +287,8 @@ export class Failover implements SessionEvents {
 
   /**
    * Sends a request on any available session. Some operations are retried in a new session if theirs ends. A
-   * request that timed out is never sent later. Calls `onRepeat` if a server may have executed an earlier copy.
+   * request that timed out is never sent later. Calls `onRepeat` if a server may have executed an earlier
+   * copy.
    */
   async ask<O extends Operation>(
     op: O,

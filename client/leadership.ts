@@ -37,8 +37,8 @@ export interface LeadOptions
    */
   readonly value?: string | undefined;
   /**
-   * The longest time until another candidate takes over from a leader that has crashed, frozen or been cut off.
-   * The leader outlasts a server outage of about half this time. At least 1.5 s. Default: 15 s.
+   * The longest time until another candidate takes over from a leader that has crashed, frozen or been cut
+   * off. The leader outlasts a server outage of about half this time. At least 1.5 s. Default: 15 s.
    */
   readonly failover?: Duration | undefined;
   /** Leaves the election. During a term, aborts `term.signal` and waits for `body` to settle. */

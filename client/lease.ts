@@ -61,8 +61,8 @@ export interface Lease
   /** Expiry time in Unix milliseconds on the server's clock, as last reported. Use it for logging only. */
   readonly expires: number;
   /**
-   * Returns for how many more milliseconds you may rely on the lease, by this process's clock and with a safety
-   * margin. It knows nothing of renewals and releases by other processes, nor of a break.
+   * Returns for how many more milliseconds you may rely on the lease, by this process's clock and with a
+   * safety margin. It knows nothing of renewals and releases by other processes, nor of a break.
    */
   remaining(): number;
   /**
@@ -213,7 +213,9 @@ function randomKey(): string {
 export class LeaseCall {
   readonly #failover: Failover;
   readonly #key: string;
-  /** Lets the server tell this call's retries from other users of the key. A random key has no other users. */
+  /**
+   * Lets the server tell this call's retries from other users of the key. A random key has no other users.
+   */
   #idempotencyKey: string | undefined;
   #lateGrants = 0;
 

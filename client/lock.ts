@@ -108,14 +108,14 @@ export interface AcquireOptions extends LockListeners {
    */
   readonly atLeast?: Duration | undefined;
   /**
-   * Passes the waiters with a lower priority (-1,000 to 1,000). It never affects a holder, and a steady stream
-   * of high priorities starves the low ones. Default: 0.
+   * Passes the waiters with a lower priority (-1,000 to 1,000). It never affects a holder, and a steady
+   * stream of high priorities starves the low ones. Default: 0.
    */
   readonly priority?: number | undefined;
   /**
    * Cancels earlier waiters for the same names that also set `supersede` and have the same subject, so that
-   * only the newest deployment runs. They fail with the code `SUPERSEDED`. If the request loses its place in an
-   * outage, it fails with a `ConnectionError`, because queuing again could cancel a newer request.
+   * only the newest deployment runs. They fail with the code `SUPERSEDED`. If the request loses its place in
+   * an outage, it fails with a `ConnectionError`, because queuing again could cancel a newer request.
    */
   readonly supersede?: boolean | undefined;
   /** Cancels the wait. Has no effect once the lock is granted. */

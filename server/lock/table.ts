@@ -917,8 +917,8 @@ export class LockTable {
   }
 
   /**
-   * Replaces a lock that has just ended by a kept lock (see `minimum_hold.ts`). Its claims are still in place,
-   * because they are only released when a name is re-evaluated.
+   * Replaces a lock that has just ended by a kept lock (see `minimum_hold.ts`). Its claims are still in
+   * place, because they are only released when a name is re-evaluated.
    */
   #keep(ended: LockRequest, now: number): void {
     const { session: { id: former, client, account }, sinceMs, places } = ended;

@@ -90,9 +90,9 @@ export class AsyncSession implements SessionListener {
   }
 
   /**
-   * Takes a lease session over from an exited daemon of a shared directory, and calls `done` in the same batch
-   * if there is one. The store may skip the search once `isWanted` returns false. Rejects with a
-   * {@link Refusal}.
+   * Takes a lease session over from an exited daemon of a shared directory, and calls `done` in the same
+   * batch if there is one. The store may skip the search once `isWanted` returns false. Rejects with a {@link
+   * Refusal}.
    */
   static adopt(
     context: SessionContext,

@@ -100,7 +100,9 @@ interface Entry extends Lease {
   idempotencyKey?: string | undefined;
   /** The same, of the request that was told that the lease is new. */
   reportedTo?: string | undefined;
-  /** The wake-up callbacks of the waiting requests. A shared promise would keep disconnected ones in memory. */
+  /**
+   * The wake-up callbacks of the waiting requests. A shared promise would keep disconnected ones in memory.
+   */
   readonly waiters: Set<() => void>;
   /** How many responses have reported the grant, or are about to. */
   responses: number;

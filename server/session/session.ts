@@ -164,7 +164,9 @@ export class Session implements Timed {
     if (this.pendingResponses.size > 0) this.pendingResponses.delete(request);
   }
 
-  /** Returns the permissions of a pending request. Without a connection, each request has its own access key. */
+  /**
+   * Returns the permissions of a pending request. Without a connection, each request has its own access key.
+   */
   accessOf(request: number): Access {
     return this.listener?.accessOf?.(request) ?? this.access;
   }

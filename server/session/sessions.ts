@@ -245,7 +245,8 @@ export class Sessions {
 
   /**
    * Returns the grace period of a lease session. Such a session is never detached, so this only limits how
-   * long its leases are protected after this daemon has died. On NFS they are protected for exactly that long.
+   * long its leases are protected after this daemon has died. On NFS they are protected for exactly that
+   * long.
    */
   #graceForLease(ttlMs: number): number {
     if (!this.store.savesSessions) return 0;

@@ -107,7 +107,10 @@ onBothStores(
     one.end();
     for (let count = 0; count < 3; count++) equal((await other.receive()).event, "gave-up");
     const { held } = await other.request({ id: 4, op: "who", name: "a" });
-    deepEqual(held.map(({ mode, convertingTo }: RawMessage) => [mode, convertingTo]), [["PR", undefined], ["CR", undefined]]);
+    deepEqual(held.map(({ mode, convertingTo }: RawMessage) => [mode, convertingTo]), [["PR", undefined], [
+      "CR",
+      undefined,
+    ]]);
   },
 );
 
@@ -309,7 +312,7 @@ rule(
   async ({ connect }) => {
     const peer = await connect();
     const cases: [object, RegExp][] = [
-      [{ name: "a", slots: 1_001 }, /field "slots": 1001 is not/],
+      [{ name: "a", slots: 1_025 }, /field "slots": 1025 is not/],
       [{ name: "a", slots: 2, mode: "PR" }, /field "slots": requires a single name in mode EX/],
       [{ names: ["a", "b"], slots: 2 }, /field "slots": requires a single/],
       [{ name: "a", take: 1 }, /field "take": requires a lock with slots/],

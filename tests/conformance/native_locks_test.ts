@@ -133,10 +133,10 @@ rule("[P-40] who lists holders and waiters in order, with totals", async ({ conn
   const { token } = await first.request({ id: 2, op: "acquire", name: "a", mode: "CR", reason: "look" });
   for (let id = 3; id < 1_103; id++) await first.send({ id, op: "acquire", name: "a", mode: "CR" });
   equal((await first.request({ id: 1_103, op: "list", prefix: "b" })).ok, true);
-  for (let id = 2; id < 1_003; id++) await second.send({ id, op: "acquire", name: "a", mode: "EX" });
+  for (let id = 2; id < 1_027; id++) await second.send({ id, op: "acquire", name: "a", mode: "EX" });
   await second.request({ id: 2_000, op: "who", name: "b" });
   const { held, waiting, ...rest } = await first.request({ id: 2_000, op: "who", name: "a" });
-  deepEqual(rest, { id: 2_000, ok: true, name: "a", heldCount: 1_101, waitingCount: 1_001, outside: null });
+  deepEqual(rest, { id: 2_000, ok: true, name: "a", heldCount: 1_101, waitingCount: 1_025, outside: null });
   const { since, session, ...holder } = held[0];
   deepEqual(holder, {
     request: 2,
@@ -149,10 +149,10 @@ rule("[P-40] who lists holders and waiters in order, with totals", async ({ conn
   const requests = (parties: { request: number }[]) => parties.map(({ request }) => request);
   // The last one is the holder with the highest token, on stores that give each reader its own.
   deepEqual([held.length, requests(held.slice(0, -1))], [
-    1_000,
-    Array.from({ length: 999 }, (_, index) => index + 2),
+    1_024,
+    Array.from({ length: 1_023 }, (_, index) => index + 2),
   ]);
-  deepEqual(requests(waiting), Array.from({ length: 1_000 }, (_, index) => index + 2));
+  deepEqual(requests(waiting), Array.from({ length: 1_024 }, (_, index) => index + 2));
   equal(waiting[0].token, undefined);
   equal(waiting[0].client.name, "two");
 });

@@ -167,10 +167,10 @@ testWithAccessKeys(
 );
 
 testWithAccessKeys(
-  "[P-83] another subject cannot use a lock's key, session or Idempotency-Key",
+  "[P-83] another subject cannot use a lock's key or Idempotency-Key",
   async ({ as }) => {
     const headers = { "idempotency-key": "one-and-only" };
-    const { body: { lock, key, session, token } } = await as("alice")("POST /v1/locks", {
+    const { body: { lock, key, token } } = await as("alice")("POST /v1/locks", {
       body: { name: "a/1" },
       headers,
     });
@@ -183,12 +183,13 @@ testWithAccessKeys(
           [`POST /v1/locks/${lock}/convert`, { mode: "PR" }],
           [`POST /v1/locks/${lock}/verify`, {}],
           [`PUT /v1/locks/${lock}/value`, { value: "v" }],
-          ["POST /v1/locks", { name: "a/2", session }],
         ] as const
       ) {
         const answer = await as(subject)(line, { key, ...(body ? { body } : {}) });
         deepEqual([answer.status, answer.body.code], [403, "DENIED"], line);
       }
+      equal((await as(subject)("DELETE /v1/lease?name=a/1", { key })).body.code, "NOT_HELD");
+      equal((await as(subject)("POST /v1/locks", { key, body: { name: "a/1" } })).body.code, "BUSY");
       const repeated = await as(subject)("POST /v1/locks", { body: { name: "a/1", wait: 0 }, headers });
       equal(repeated.status, 423);
       equal(JSON.stringify(repeated.body).includes(key), false);
@@ -243,11 +244,9 @@ testWithAccessKeys(
     const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
     await replace({ ...keys, alice: "acquire:a/*" });
     const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
-    const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+    const { body: { lock, key } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
     const body = { name: "a/1", wait: 60_000 };
-    const waits = [{ body }, { body: { ...body, session }, key }].map((how) =>
-      as("alice")("POST /v1/locks", how)
-    );
+    const waits = [{ body }, { body, key }].map((how) => as("alice")("POST /v1/locks", how));
     await eventually("they wait", async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2);
     await replace(keys);
     await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
@@ -263,13 +262,14 @@ for (const last of ["alice", "alice+2"]) {
       const { as, replace } = stage;
       const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
       await replace({ ...keys, alice: "acquire:a/*" });
-      const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
-      const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
-      const body = { name: "a/1", mode: "PR", wait: 60_000, session };
-      const waits = ["alice", "alice+2"].map((who) => as(who)("POST /v1/locks", { body, key }));
+      const { body: held } = await as("ops")("POST /v1/locks", { body: { names: ["a/1", "a/3"] } });
+      const { body: { lock, key } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+      const waits = [["alice", "a/1"], ["alice+2", "a/3"]].map(([who, name]) =>
+        as(who)("POST /v1/locks", { body: { name, wait: 60_000 }, key })
+      );
       await eventually(
-        "they wait",
-        async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2,
+        "both wait",
+        async () => (await as("ops")("GET /v1/status")).body.counts.waiters === 2,
       );
       await as(last)(`POST /v1/locks/${lock}/renew`, { key, body: {} });
       await replace(keys);
@@ -288,8 +288,8 @@ testWithAccessKeys(
     const { as, replace } = stage;
     await replace({ ops: RULES.ops, alice: "acquire:a/*", "alice+2": "read,acquire:*" });
     await as("ops")("POST /v1/locks", { body: { name: "a/1", reason: "secret" } });
-    const { body: { lock, key, session } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
-    const ask = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50, session }, key });
+    const { body: { lock, key } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
+    const ask = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50 }, key });
     for (let round = 0; round < 5; round++) {
       await Promise.all(Array.from({ length: 30 }, async () => {
         const [denied, late] = [ask("b/1"), ask("a/1")];

@@ -36,7 +36,7 @@ testRest("[H-5] acquire returns the full grant, and others see the holder", asyn
   });
   equal(response.status, 201);
   const { lock, session, key, expires, expiresIn, token, ...rest } = response.body;
-  deepEqual(rest, { name: "invoice/42", mode: "PW", guarantee: GUARANTEE, ttl: 30_000 });
+  deepEqual(rest, { name: "invoice/42", mode: "PW", guarantee: GUARANTEE, ttl: 30_000, new: true });
   ok(expiresIn > 0 && expiresIn <= 30_000, `${expiresIn}`);
   equal(response.headers.get("location"), `/v1/locks/${lock}`);
   equal(lock, `${session}.1`);
@@ -207,14 +207,18 @@ testRest("[H-11] a key authorizes every operation on its lock, from GET to relea
   const grant = await peer.acquire({ name: "a", ttl: 60_000 });
   const { lock, key, session, token, expires } = grant;
   const path = `/v1/locks/${lock}`;
-  deepEqual((await peer.request(`GET ${path}`, { key })).body, {
+  const { expiresIn, ...state } = (await peer.request(`GET ${path}`, { key })).body;
+  deepEqual(state, {
     lock,
     session,
     name: "a",
     mode: "EX",
     token,
+    guarantee: GUARANTEE,
+    ttl: 60_000,
     expires,
   });
+  ok(expiresIn <= grant.expiresIn, "expiresIn is the remaining time");
   deepEqual((await peer.request(`POST ${path}/convert`, { key, body: { mode: "shared" } })).body, {
     lock,
     mode: "PR",

@@ -139,6 +139,7 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
   const peer = new RestPeer(daemon);
   const answers = new ResponseValidator(peer);
   await exerciseLockRoutes(answers);
+  await exerciseLeaseRoutes(answers, peer);
   await exerciseNameRoutes(answers, peer);
   await sendInvalidRequests(answers, await peer.acquire({ name: "bad" }));
   await requestMissingResources(answers);
@@ -160,8 +161,6 @@ async function exerciseLockRoutes(answers: ResponseValidator): Promise<void> {
   const refused = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x" } });
   equal(refused.status, 423);
   await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x", wait: 10 } });
-  const own = { name: "x", owner: "o", session: several.session, wait: 1_000 };
-  equal((await answers.ask("acquireLock", "POST /v1/locks", { body: own, key: several.key })).status, 409);
   await answers.ask("releaseLock", `DELETE /v1/locks/${several.lock}`, { key: several.key });
   const { body: { lock, key } } = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x" } });
   const path = `/v1/locks/${lock}`;
@@ -194,6 +193,24 @@ async function exerciseLockRoutes(answers: ResponseValidator): Promise<void> {
     await answers.ask(id, line, { key: "x", body });
     await answers.ask(id, line.replace(lock, "gone.1"), { key: "x", body });
     await answers.ask(id, line, { body });
+  }
+}
+
+async function exerciseLeaseRoutes(answers: ResponseValidator, peer: RestPeer): Promise<void> {
+  const { key, token } = await peer.acquire({ name: "leased" });
+  const body = { name: "leased", wait: 60_000, supersede: true };
+  const older = answers.ask("acquireLock", "POST /v1/locks", { body });
+  await peer.untilWaiting("leased", 1);
+  const newer = answers.ask("acquireLock", "POST /v1/locks", { body });
+  equal((await older).status, 409);
+  const [{ session }] = (await peer.request("GET /v1/names/leased")).body.waiting;
+  await peer.request("POST /v1/kick", { body: { session, reason: "stuck" } });
+  equal((await newer).status, 410);
+  // A stale token, the right one, and the right one after the release.
+  for (const each of [token - 1, token, token]) {
+    await answers.ask("getLease", `GET /v1/lease?name=leased&token=${each}`, { key });
+    await answers.ask("renewLease", "POST /v1/lease/renew", { key, body: { name: "leased", token: each } });
+    await answers.ask("releaseLease", `DELETE /v1/lease?name=leased&token=${each}`, { key });
   }
 }
 
@@ -259,13 +276,9 @@ async function sendInvalidRequests(answers: ResponseValidator, { lock, key }: Re
 
 async function requestMissingResources(answers: ResponseValidator): Promise<void> {
   const idempotent = { headers: { "idempotency-key": "k" }, body: { name: "i" } };
-  const { body: { lock, key, session } } = await answers.ask("acquireLock", "POST /v1/locks", idempotent);
+  const { body: { lock, key } } = await answers.ask("acquireLock", "POST /v1/locks", idempotent);
   await answers.ask("releaseLock", `DELETE /v1/locks/${lock}`, { key });
   equal((await answers.ask("acquireLock", "POST /v1/locks", idempotent)).status, 404);
-  equal(
-    (await answers.ask("acquireLock", "POST /v1/locks", { key, body: { name: "i", session } })).status,
-    410,
-  );
   equal(
     (await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "i", wait: 60_001 } })).status,
     400,

@@ -45,11 +45,12 @@ testRest("[H-9] a retried acquire returns the lock's current state", async (peer
   equal((await peer.request(`POST ${path}/convert`, { key, body: { mode: "EX" } })).status, 200);
   equal((await peer.request(`PUT ${path}/value`, { key, body: { value: "page 7" } })).status, 200);
   equal((await peer.request(`POST ${path}/renew`, { key, body: { ttl: 600_000 } })).status, 200);
-  const { key: _key, guarantee: _guarantee, ttl, expiresIn, ...told } = await peer.acquire(body, IDEMPOTENT);
-  deepEqual(told, (await peer.request(`GET ${path}`, { key })).body);
-  ok(told.token > token);
-  equal(ttl, 600_000);
-  ok(expiresIn > 60_000 && expiresIn <= ttl, `${expiresIn}`);
+  const { key: _key, new: _new, expiresIn, ...retried } = await peer.acquire(body, IDEMPOTENT);
+  const { expiresIn: _expiresIn, ...current } = (await peer.request(`GET ${path}`, { key })).body;
+  deepEqual(retried, current);
+  ok(retried.token > token);
+  equal(retried.ttl, 600_000);
+  ok(expiresIn > 60_000 && expiresIn <= 600_000, `${expiresIn}`);
 });
 
 testRest("[H-9] retrying a pending acquire joins the same wait", async (peer) => {
@@ -129,48 +130,76 @@ testRest("[H-9] idempotency keys of ended locks are evicted oldest first", async
   );
 }, [withLimit("idempotencyKeysMax", 2)]);
 
-testRest(
-  "[H-10] locks in a session share a key and an owner, and deadlocks are detected",
-  async (peer) => {
-    const a = await peer.acquire({ name: "a", owner: "task", client: { name: "one" } });
-    const { session, key } = a;
-    const both = { session, key };
-    const b = await peer.acquire({ name: "b", owner: "task", session }, { key });
-    deepEqual([b.session, b.key, b.lock], [session, key, `${session}.2`]);
-    const own = await peer.request("POST /v1/locks", {
-      key,
-      body: { name: "a", owner: "task", session, wait: 10_000 },
-    });
-    deepEqual(codeOf(own), [409, "DEADLOCK"]);
-    const c = await peer.acquire({ name: "c", owner: "other" });
-    const waiting = peer.request("POST /v1/locks", {
-      key: c.key,
-      body: { name: "a", owner: "other", session: c.session, wait: 10_000 },
-    });
-    await peer.untilWaiting("a", 1);
-    const circle = await peer.request("POST /v1/locks", {
-      key,
-      body: { name: "c", owner: "task", session, wait: 10_000 },
-    });
-    deepEqual(codeOf(circle), [409, "DEADLOCK"]);
-    deepEqual(circle.body.cycle.map(({ name }: { name: string }) => name), ["c", "a"]);
-    await peer.release(a);
-    equal((await waiting).status, 201);
-    equal((await peer.request(`GET /v1/locks/${b.lock}`, { key: both.key })).status, 200);
-    await peer.release(b);
-    deepEqual(codeOf(await peer.request("POST /v1/locks", { key, body: { name: "d", session } })), [
-      410,
-      "SESSION_GONE",
-    ]);
-  },
-);
+testRest("[H-10] locks with one key share a session, in which deadlocks are detected", async (peer) => {
+  const a = await peer.acquire({ name: "a", owner: "task" });
+  const { session, key } = a;
+  const b = await peer.acquire({ name: "b", owner: "task" }, { key });
+  deepEqual([b.session, b.key, b.new], [session, key, true]);
+  const c = await peer.acquire({ name: "c", owner: "other" });
+  const waiting = peer.request("POST /v1/locks", {
+    key: c.key,
+    body: { name: "a", owner: "other", wait: 10_000 },
+  });
+  await peer.untilWaiting("a", 1);
+  const refused = await peer.request("POST /v1/locks", {
+    key,
+    body: { name: "c", owner: "task", wait: 10_000 },
+  });
+  deepEqual(codeOf(refused), [409, "DEADLOCK"]);
+  deepEqual(refused.body.cycle.map(({ name }: { name: string }) => name), ["c", "a"]);
+  await peer.release(a);
+  equal((await waiting).status, 201);
+  equal((await peer.request(`GET /v1/locks/${b.lock}`, { key })).status, 200);
+});
 
-testRest("[H-10] joining a session requires its key and keeps its client info", async (peer) => {
-  const { session, key } = await peer.acquire({ name: "a" });
-  equal((await peer.request("POST /v1/locks", { body: { name: "b", session } })).status, 400);
-  equal((await peer.request("POST /v1/locks", { key: "x", body: { name: "b", session } })).status, 403);
-  const own = { name: "b", session, client: { name: "x" } };
-  equal((await peer.request("POST /v1/locks", { key, body: own })).status, 400);
+testRest("[H-10] a key of the caller's choice makes an acquire idempotent", async (peer) => {
+  const key = "worker-7";
+  const first = await peer.acquire({ name: "a" }, { key });
+  const second = await peer.acquire({ name: "a" }, { key });
+  deepEqual([first.key, first.new, second.new], [key, true, false]);
+  deepEqual([second.lock, second.token], [first.lock, first.token]);
+  await peer.release(first);
+  const later = await peer.acquire({ name: "a" }, { key });
+  const repeated = await peer.request(`DELETE /v1/locks/${first.lock}`, { key });
+  deepEqual(codeOf(repeated), [404, "NOT_HELD"], "a late release does not affect the key's later lock");
+  equal((await peer.request(`GET /v1/locks/${later.lock}`, { key })).status, 200);
+});
+
+testRest("[H-48] a lease is read, renewed and released by its key and name", async (peer) => {
+  const { key, token, lock } = await peer.acquire({ name: "a/b" });
+  equal((await peer.request("GET /v1/lease?name=a/b", { key })).body.lock, lock);
+  const renewed = await peer.request("POST /v1/lease/renew", { key, body: { name: "a/b", ttl: 90_000 } });
+  deepEqual([renewed.body.token, renewed.body.ttl], [token, 90_000]);
+  deepEqual(codeOf(await peer.request("DELETE /v1/lease?name=a/b", { key: "wrong" })), [404, "NOT_HELD"]);
+  const stale = await peer.request(`DELETE /v1/lease?name=a/b&token=${token - 1}`, { key });
+  deepEqual(codeOf(stale), [412, "STALE_TOKEN"]);
+  equal((await peer.request(`DELETE /v1/lease?name=a/b&token=${token}`, { key })).status, 200);
+  deepEqual(codeOf(await peer.request("GET /v1/lease?name=a/b", { key })), [404, "NOT_HELD"]);
+});
+
+testRest("[H-48] [P-112] a lease passes between the native protocol and REST", async (peer, daemon) => {
+  await using native = await connectRaw(daemon, "tcp");
+  const { token } = await native.request({ id: 2, op: "lease", name: "a", ttl: 60_000, key: "k" });
+  equal((await peer.request("DELETE /v1/lease?name=a", { key: "k" })).status, 200);
+  const { key, token: next } = await peer.acquire({ name: "a" });
+  ok(next > token);
+  equal((await native.request({ id: 3, op: "releaseLease", name: "a", key, token: next })).ok, true);
+  equal((await peer.request("GET /v1/names/a")).body.free, true);
+});
+
+testRest("[H-40] [P-110] [P-111] an acquire accepts priority and supersede", async (peer) => {
+  const holder = await peer.acquire({ name: "a" });
+  const wait = (terms: object) =>
+    peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000, ...terms } });
+  const older = wait({ supersede: true });
+  await peer.untilWaiting("a", 1);
+  const newer = wait({ supersede: true });
+  deepEqual(codeOf(await older), [409, "SUPERSEDED"]);
+  const urgent = wait({ priority: 1 });
+  await peer.untilWaiting("a", 2);
+  await peer.release(holder);
+  await peer.release((await urgent).body);
+  equal((await newer).status, 201);
 });
 
 testRest("[H-12] a name is free unless it is held in a mode above NL", async (peer, daemon) => {
@@ -239,7 +268,7 @@ testRest("[H-14] sessions are listed, and a kick ends the session's lock or wait
   await peer.untilWaiting("a", 1);
   const { body: { sessions } } = await peer.request("GET /v1/sessions");
   const waiter = sessions.find(({ client }: { client: { name: string } }) => client.name === "two");
-  deepEqual([waiter.transport, waiter.locks, waiter.waits], ["http", 0, 1]);
+  deepEqual([waiter.transport, waiter.locks, waiter.waits], ["lease", 0, 1]);
   const kick = (session: string) => peer.request("POST /v1/kick", { body: { session, reason: "hangs" } });
   equal((await kick(waiter.session)).status, 200);
   deepEqual(codeOf(await waiting), [410, "SESSION_GONE"]);

@@ -42,7 +42,7 @@ export class SessionBench implements Disposable {
   #ids = 0;
 
   constructor(
-    limits: Partial<SessionsOptions["limits"]> = {},
+    { locksMax, ...limits }: Partial<SessionsOptions["limits"] & { locksMax: number }> = {},
     readonly gate: Gate = OPEN_GATE,
     extraObservers: readonly Observer[] = [],
   ) {
@@ -57,6 +57,7 @@ export class SessionBench implements Disposable {
         queueLengthMax: 100,
         lockFilesMax: 100,
         idleFilesMax: 10,
+        ...locksMax && { locksMax },
       },
       daemon: "bench",
     };

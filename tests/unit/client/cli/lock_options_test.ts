@@ -51,7 +51,7 @@ Deno.test("readLockPlan fills in the defaults", () => {
 Deno.test("readLockPlan reads every option", () => {
   const words =
     "-w 1.5m -m shared --tree -E 0 --reason why --label team=ops --label run=7=8 --on-lost term --kill-after 250ms " +
-    "--grace 20s --ttl 1m --max-hold 1h --at-least 30s a -- cmd";
+    "--grace 20s --ttl 1m --max-hold 1h --at-least 30s --priority -5 --supersede a -- cmd";
   deepEqual(plan(words.split(" ")), {
     names: ["a"],
     mode: "PR",
@@ -59,6 +59,8 @@ Deno.test("readLockPlan reads every option", () => {
     wait: 90_000,
     reason: "why",
     labels: { team: "ops", run: "7=8" },
+    priority: -5,
+    supersede: true,
     notAcquiredCode: 0,
     isQuiet: false,
     onLost: "term",
@@ -105,7 +107,9 @@ Deno.test("readLockPlan rejects invalid arguments", () => {
       ["a", "-E", "x", "--", "cmd"],
       ["a", "--on-lost", "cry", "--", "cmd"],
       ["a", "--kill-after", "x", "--", "cmd"],
-      ["a", "--ttl", "50ms", "--", "cmd"],
+      ["a", "--ttl", "0", "--", "cmd"],
+      ["a", "--priority", "1001", "--", "cmd"],
+      ["a", "--priority", "high", "--", "cmd"],
       ["a", "--ttl", "367d", "--", "cmd"],
       ["a", "--reason", "\n", "--", "cmd"],
       ["a", "--label", "x", "--", "cmd"],
