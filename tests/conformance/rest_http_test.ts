@@ -35,7 +35,7 @@ const BAD: readonly [line: string, options: RestOptions, names: RegExp][] = [
   [LOCKS, { body: { name: "a", wait: "1" } }, /field "wait"/],
   [LOCKS, { body: { name: "a", ttl: 0 } }, /field "ttl"/],
   [LOCKS, { body: { name: "a", ttl: null } }, /field "ttl"/],
-  [LOCKS, { body: { name: "a", maxHold: 1 } }, /field "maxHold"/],
+  [LOCKS, { body: { name: "a", maxHold: 0 } }, /field "maxHold"/],
   [LOCKS, { body: { name: "a", yield: true } }, /field "yield"/],
   [LOCKS, { body: { name: "a", id: 7 } }, /field "id"/],
   [LOCKS, { body: { name: "a", op: "acquire" } }, /field "op"/],

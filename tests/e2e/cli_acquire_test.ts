@@ -91,7 +91,7 @@ for (const store of ["directory", "etcd"]) {
           for (const verb of ["renew", "release"]) {
             match(
               (await run(url, `${verb} --key-file ${keyFile}`, 76)).errors,
-              /it was acquired on another server/,
+              /it is held on another server/,
             );
           }
         }, cluster ? ["--etcd", cluster.urls] : []);
@@ -135,19 +135,44 @@ Deno.test("a lock from acquire survives its daemon and is released at the next o
     await run(next.url, "lock deploy -n -- true", 0);
   }));
 
-Deno.test("release succeeds when its response is lost and its session is already gone", () =>
+Deno.test("release succeeds when its response is lost", () =>
   setUp(async (daemon, keyFile) => {
     await run(daemon.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
     using relay = await Relay.open(daemon.tcpPort);
-    relay.dropResponsesAfter("releaseAll");
+    relay.dropResponsesAfter("releaseLease");
     await using client = await connect(daemon.url);
-    const [holder] = (await client.who("deploy")).held;
     const released = run(`distrilock://127.0.0.1:${relay.port}`, `release --key-file ${keyFile}`, 0);
     await client.acquire("deploy");
-    // A restart ends a session without locks, too.
-    await run(daemon.url, `kick --reason test -- ${holder?.session}`, 0);
     relay.cut();
     await released;
+  }));
+
+Deno.test("the CLI and the library pass leases to each other by key", () =>
+  setUp(async ({ url }) => {
+    await using client = await connect(url);
+    const { key, token } = await client.lease("deploy", { ttl: "10s" });
+    await run(url, `renew deploy --key ${key} --ttl 1h`, 0);
+    ok((await client.restoreLease("deploy", key)).remaining() > 60_000);
+    match((await run(url, `release deploy --key ${key} --token ${token - 1}`, 76)).errors, /has ended/);
+    await run(url, `release deploy --key ${key} --token ${token}`, 0);
+    for (let repeats = 0; repeats < 2; repeats++) await run(url, "acquire deploy --ttl 1m -n --key run-7", 0);
+    await (await client.restoreLease("deploy", "run-7")).release();
+  }));
+
+Deno.test("a newer deploy supersedes a waiting one, and a hotfix goes first", () =>
+  setUp(async ({ url }) => {
+    await using client = await connect(url);
+    const running = await client.acquire("deploy");
+    const untilWaiting = (count: number) =>
+      eventually(`${count} waiters`, async () => (await client.who("deploy")).waitingCount === count);
+    const older = run(url, "lock deploy --supersede -- echo ran", 75);
+    await untilWaiting(1);
+    const newest = run(url, "lock deploy --supersede -- printenv DISTRILOCK_TOKEN", 0);
+    match((await older).errors, /superseded/);
+    const hotfix = run(url, "lock deploy --priority 10 -- printenv DISTRILOCK_TOKEN", 0);
+    await untilWaiting(2);
+    await running.release();
+    ok(Number((await hotfix).output) < Number((await newest).output));
   }));
 
 Deno.test("acquire prints a key for the shell that verify, renew and release accept", () =>
@@ -184,10 +209,8 @@ Deno.test("acquire leaves no lock or key when terminated while waiting", () =>
       equal((await client.who("deploy")).waitingCount, 0);
       ok(!(await Deno.stat(keyFile).catch(() => undefined)));
     }
-    // The killed command's session keeps waiting. Its grant expires soon, because nobody has the key.
+    await eventually("the end of the wait", async () => (await client.who("deploy")).waitingCount === 0);
     await held.release();
-    const { held: [orphan] } = await client.who("deploy");
-    ok(orphan!.expires! - Date.now() < 60_000);
     match(
       (await run(url, `release --key-file ${keyFile}`, 0)).errors,
       /Nothing to release: there is no key in \/\S+/,
@@ -247,60 +270,6 @@ Deno.test("concurrent renew and release commands succeed", () =>
     await run(url, "lock deploy -n -- true", 0);
   }));
 
-Deno.test("renew and release succeed after a command whose clock was far ahead", () =>
-  setUp(async (daemon, keyFile) => {
-    await run(daemon.url, `acquire deploy --ttl 1m --key-file ${keyFile}`, 0);
-    const [, session, secret] = /KEY=(.+)\.(.+)/.exec(Deno.readTextFileSync(keyFile))!;
-    await using ahead = await connectRaw(daemon, "tcp", { hello: false });
-    ok(
-      (await ahead.request({ id: 2 * Date.now(), op: "hello", version: 1, resume: { session, secret } })).ok,
-    );
-    await run(daemon.url, `renew --key-file ${keyFile}`, 0);
-    await run(daemon.url, `release --key-file ${keyFile}`, 0);
-  }));
-
-Deno.test("acquire reports a missing key file directory and releases its lock", () =>
-  setUp(async ({ url }, keyFile) => {
-    await using client = await connect(url);
-    const held = await client.acquire("deploy");
-    Deno.mkdirSync(keyFile);
-    const acquiring = run(url, `acquire deploy --ttl 1m --key-file ${keyFile}/key`, 64);
-    await eventually("it waits", async () => (await client.who("deploy")).waitingCount === 1);
-    Deno.removeSync(keyFile, { recursive: true });
-    await held.release();
-    match((await acquiring).errors, /Cannot write --key-file .*: ENOENT/);
-    await client.acquire("deploy");
-  }));
-
-Deno.test("a command with -n retries when its daemon stops responding after hello", () =>
-  setUp(async ({ tcpPort, url }) => {
-    using relay = await Relay.open(tcpPort);
-    relay.dropResponsesAfter("acquire");
-    const running = run(`distrilock://127.0.0.1:${relay.port}`, "lock a -n -E 0 --grace 12 -- echo ran", 0);
-    await using client = await connect(url);
-    await eventually("it is granted, unheard", async () => (await client.who("a")).heldCount === 1);
-    relay.dropResponsesAfter("");
-    equal((await running).output, "ran\n");
-  }));
-
-for (const [end, code] of [["a signal", 143], ["--connect-timeout", 69]] as const) {
-  Deno.test(`acquire exits by ${end} when its daemon stops responding after the grant`, () =>
-    setUp(async ({ tcpPort, url }) => {
-      using relay = await Relay.open(tcpPort);
-      relay.dropResponsesAfter("renew");
-      const words = ["acquire", "a", "--ttl", "20m", "--connect-timeout", code === 69 ? "3" : "20m"];
-      await using command = startCommand(`distrilock://127.0.0.1:${relay.port}`, words);
-      await using client = await connect(url);
-      await eventually("it is renewed, unheard", async () => {
-        const { held } = await client.who("a");
-        return held.some(({ since, expires = 0 }) => expires > since + 60_000);
-      });
-      relay.closeServerSide();
-      if (code === 143) command.kill("SIGTERM");
-      equal((await within("it ends", command.status)).code, code, command.errors);
-    }));
-}
-
 Deno.test("renew and release fail over when the first daemon is unresponsive", () =>
   setUp(async ({ tcpPort, url }, keyFile) => {
     using silent = await Relay.open(tcpPort);
@@ -313,11 +282,11 @@ Deno.test("renew and release fail over when the first daemon is unresponsive", (
 
 Deno.test("acquire, renew and release reject invalid usage", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--grace-max", "1m"]);
+  await using daemon = await startDaemon(directory.path);
   const cases: readonly (readonly [words: string, code: number, says: RegExp])[] = [
     ["acquire deploy", 64, /--ttl is required/],
-    ["acquire deploy --ttl 100ms", 64, /--ttl is required and must be at least 1s/],
-    ["acquire deploy --ttl 2m", 64, /maximum grace period is 1m /],
+    ["acquire deploy --ttl 0", 64, /--ttl is required and must not be 0/],
+    ["acquire deploy --ttl 1m --key secreté", 64, /Invalid --key: expected 1 to 255 printable/],
     ["acquire deploy --ttl 10s --key-file /nowhere/key", 64, /--key-file \/nowhere\/key: ENOENT/],
     ["release", 64, /Pass --key-file PATH, or export the DISTRILOCK_KEY/],
     ["renew --key-file /etc/passwd", 64, /was not written by/],

@@ -308,7 +308,7 @@ prototype.write = function (frame, ...rest) {
   return write.call(this, frame, ...rest);
 };`;
 
-for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --grace 1m"]) {
+for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --failover 1m"]) {
   Deno.test(`${start} does not blame the server for a pause of its own`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);

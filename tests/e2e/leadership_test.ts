@@ -267,7 +267,7 @@ Deno.test("distrilock lead restarts a command that exits, and fails if the comma
 Deno.test("distrilock lead does not report its own exit code as that of a command it terminated", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  await using leader = startCommand(daemon.url, ["lead", "a", "--grace", "8", "--", "sh", "-c", SERVICE]);
+  await using leader = startCommand(daemon.url, ["lead", "a", "--failover", "8", "--", "sh", "-c", SERVICE]);
   await eventually("the start", () => leader.output.startsWith("start"));
   daemon.kill("SIGKILL");
   await eventually("the message", () => leader.errors.includes("It will restart"), 20_000);

@@ -127,7 +127,8 @@ Deno.test("/metrics counts HTTP requests rejected by a limit", async () => {
   deepEqual(refusals.map(({ status }) => status), [429, 429, 429]);
   for (const { body } of refusals) await body?.cancel();
   const samples = await scrape(daemon.httpPort);
-  equal(samples.get('distrilock_limit_refusals_total{limit="http"}'), 3);
+  equal(samples.get('distrilock_limit_refusals_total{limit="leases"}'), 2);
+  equal(samples.get('distrilock_limit_refusals_total{limit="streams"}'), 1);
 });
 
 Deno.test("/livez and /readyz return ok, and list each check when verbose", async () => {

@@ -165,7 +165,7 @@ Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with 
   equal((await ask("POST", "", undefined, { name: "a", wait: 0 })).status, 201);
   const long = (await ask("POST", "", undefined, { name: "long", ttl: 7_200_000 })).answer;
   daemon = await restart(daemon, directory.path, "SIGKILL");
-  const more = await ask("POST", "", long.key, { name: "more", session: long.session });
+  const more = await ask("POST", "", long.key, { name: "more" });
   equal(more.status, 201);
   ok((await ask("POST", `/${long.lock}/renew`, long.key)).answer.expiresIn > 7_100_000);
 });
@@ -175,13 +175,13 @@ Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const peer = new RestPeer(daemon);
-  const { session, key, lock } = await peer.acquire({ name: "first" });
-  const released = await peer.acquire({ name: "released", session }, { key });
+  const { key, lock } = await peer.acquire({ name: "first" });
+  const released = await peer.acquire({ name: "released" }, { key });
   for (let renewals = 0; renewals < 3; renewals++) {
     await peer.request(`POST /v1/locks/${lock}/renew`, { key });
   }
   const other = await peer.acquire({ name: "awaited" });
-  const body = { name: "awaited", session, wait: 60_000 };
+  const body = { name: "awaited", wait: 60_000 };
   const wait = peer.request("POST /v1/locks", { key, body }).catch(() => undefined);
   await peer.untilWaiting("awaited", 1);
   daemon = await restart(daemon, directory.path, "SIGKILL");
@@ -190,7 +190,7 @@ Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart
   await peer.acquire(body, { key });
   await peer.release(released);
   daemon = await restart(daemon, directory.path, "SIGTERM");
-  const later = await peer.acquire({ name: "later", session }, { key });
+  const later = await peer.acquire({ name: "later" }, { key });
   equal((await peer.request(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
   equal((await peer.request(`GET /v1/locks/${later.lock}`, { key })).status, 200);
 });
@@ -207,18 +207,18 @@ Deno.test("[I-17] HTTP requests retry unreadable journals for the duration of th
   const peer = new RestPeer(daemon);
   const grant = await peer.acquire({ name: "a" });
   await peer.release(grant);
-  const { lock, key, session } = grant;
+  const { lock, key } = grant;
   const ask = (wait: number) =>
     Promise.all([
       peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", wait } }),
-      peer.request("POST /v1/locks", { key, body: { name: "b", session, wait } }),
+      peer.request("POST /v1/locks", { key, body: { name: "b", wait } }),
       peer.request(`LOCK /terraform/c?wait=${wait}`, { body: { ID: "job" } }),
     ].map(async (answer) => (await answer).status));
   const patient = ask(60_000);
   await eventually("both sessions are looked for", () => searches.length === 2);
   deepEqual(await ask(0), [503, 503, 503]);
   for (const done of searches) done(undefined);
-  deepEqual(await patient, [404, 410, 200]);
+  deepEqual(await patient, [404, 201, 200]);
 });
 
 Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", async () => {
@@ -250,8 +250,8 @@ Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal
     await peer.acquire({ name: "longer", ttl: 2_000 }),
     await peer.acquire({ name: "shorter", ttl: 60_000 }),
   ];
-  const { session, key } = await peer.acquire({ name: "brief", ttl: 2_000 });
-  await peer.acquire({ name: "second", session, ttl: 60_000 }, { key });
+  const { key } = await peer.acquire({ name: "brief", ttl: 2_000 });
+  await peer.acquire({ name: "second", ttl: 60_000 }, { key });
   for (const [{ lock, key }, ttl] of [[longer, 60_000], [shorter, 100]] as const) {
     equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl } })).status, 200);
   }
@@ -435,7 +435,7 @@ Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTT
   // The drain waits for this session's lock.
   await using plain = await connectRaw(daemon, "tcp");
   await plain.request({ id: 1, op: "acquire", name: "terraform/a", mode: "PR" });
-  const { lock, key, session } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
+  const { lock, key } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
   const convert = () =>
     peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 60_000 } });
   const waits = [
@@ -451,12 +451,12 @@ Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTT
   daemon.kill("SIGTERM");
   const responses = await within("the refusals", Promise.all(waits));
   responses.push(await within("a refusal", convert()));
-  responses.push(await peer.request("POST /v1/locks", { key, body: { name: "b", session } }));
+  responses.push(await peer.request("POST /v1/locks", { key, body: { name: "b" } }));
   deepEqual(responses.map(({ body }) => body.code), Array(5).fill("DRAINING"));
   equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
 });
 
-Deno.test("[H-52] a Terraform lock can be unlocked after a restart, while a DoubleDutch lock ends with its daemon", async () => {
+Deno.test("[H-52] [D-8] Terraform and DoubleDutch locks can be released after a restart", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
@@ -468,9 +468,11 @@ Deno.test("[H-52] a Terraform lock can be unlocked after a restart, while a Doub
   };
   const [ours, theirs] = [{ ID: "1", Who: "ana@app1" }, { ID: "2", Who: "bob@app2" }];
   equal((await ask("LOCK", "terraform/prod", ours)).status, 200);
-  notEqual((await ask("GET", "getLock/a")).text, "false");
+  const { text: key } = await ask("GET", "getLock/a");
   daemon = await restart(daemon, directory.path, "SIGKILL");
   equal((await ask("LOCK", "terraform/prod", theirs)).status, 423);
+  equal((await ask("GET", "getLock/a")).text, "false");
+  equal((await ask("GET", `releaseLock/a/${key}`)).text, "released");
   notEqual((await ask("GET", "getLock/a")).text, "false");
   equal((await ask("UNLOCK", "terraform/prod", theirs)).status, 404);
   equal((await ask("UNLOCK", "terraform/prod", ours)).status, 200);
@@ -572,10 +574,10 @@ Deno.test("[I-18] concurrent requests for one HTTP lock all get responses after 
   const url = () => `http://127.0.0.1:${daemon.httpPort}/v1/locks`;
   const body = JSON.stringify({ name: "a", ttl: 60_000 });
   const headers = { "content-type": "application/json" };
-  const { lock, key, session } = await (await fetch(url(), { method: "POST", headers, body })).json();
+  const { lock, key } = await (await fetch(url(), { method: "POST", headers, body })).json();
   daemon = await restart(daemon, directory.path, "SIGKILL");
   const own = { ...headers, "distrilock-key": key };
-  const second = JSON.stringify({ name: "b", session });
+  const second = JSON.stringify({ name: "b" });
   const statuses = await Promise.all([
     ...["renew", "verify", "renew"].map((verb) =>
       fetch(`${url()}/${lock}/${verb}`, { method: "POST", headers: own })

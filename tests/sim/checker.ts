@@ -110,8 +110,11 @@ export class Checker {
     return hold;
   }
 
-  rejected({ id, process, options: { wait = Infinity }, sentAtMs, isNested }: Request, error: unknown): void {
+  rejected({ id, process, options, sentAtMs, isNested }: Request, error: unknown): void {
     const { world } = this.cluster;
+    const { wait = Infinity, supersede = false } = options;
+    const isSuperseded = error instanceof LockError && error.code === "SUPERSEDED";
+    world.check(supersede || !isSuperseded, `[P-111] ${id} was superseded without opting in`);
     // A try has no fixed limit while its daemon keeps responding. A failover allows one more attempt.
     const isLate = wait !== 0 && world.nowMs > sentAtMs + Number(wait) + 4_100 &&
       process.pausedUntilMs < sentAtMs;
@@ -181,6 +184,7 @@ export class Checker {
       (this.severity === "none" || survivesFaults);
     for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
       if (other === hold || !conflict(other.options.mode, options.mode)) continue;
+      if ((other.options.priority ?? 0) > (options.priority ?? 0)) continue;
       const isOvertaken = keepsPosition && !options.any && other.sentAtMs > queuedAtMs;
       world.check(!isOvertaken, `[I-16] ${other.id} overtook ${id}`);
     }

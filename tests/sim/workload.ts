@@ -13,12 +13,14 @@ import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
 import type { Server } from "./cluster.ts";
 import { HttpLock } from "./http_workload.ts";
+import { useLease } from "./lease_workload.ts";
 import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
   ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "releaseAll", "http"],
+  ...["lease", "priority", "supersede"],
 ] as const;
 export type Feature = typeof FEATURES[number];
 
@@ -60,6 +62,7 @@ export class Application {
       while (this.#world.nowMs < Math.max(untilMs, this.checker.faultsUntilMs - 1_500)) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
         if (this.checker.cluster.servesHttp && this.#uses("http", 4)) await this.#useHttpLock(task);
+        if (this.#uses("lease", 3)) await this.#attempt(task, "use a lease", () => this.#useLease(task));
         if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
         if (this.#uses("job", 3)) await this.#attempt(task, "run a job", () => this.#runJob());
         if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
@@ -167,6 +170,13 @@ export class Application {
     return { wait, signal: controller.signal };
   }
 
+  #queueOptions(): Pick<Request["options"], "priority" | "supersede"> {
+    return {
+      ...this.#uses("priority", 2) && { priority: this.#random.pick([-1, 1, 2]) },
+      ...this.#uses("supersede", 2) && { supersede: true },
+    };
+  }
+
   #chooseTarget(): [string[], Request["options"]] {
     const { pick } = this.#random;
     const mode = pick(this.options.modes);
@@ -188,6 +198,7 @@ export class Application {
     const hold = await this.#acquire(task, names, {
       ...target,
       ...this.#waitOptions(isNested),
+      ...this.#queueOptions(),
       ...ttl && { ttl, renew: !oneIn(3) },
       ...this.#uses("maxHold", 5)
         ? { maxHold: 200 + below(2_000) }
@@ -215,6 +226,21 @@ export class Application {
     const id = `${task}#${++this.#lastId}`;
     this.tasks.set(task, `use ${id} over HTTP`);
     await new HttpLock(checker, process, this.#random.pick(names), this.#random.pick(modes)).use(id);
+  }
+
+  async #useLease(task: string): Promise<void> {
+    const { checker, process, options: { names, modes } } = this;
+    const { pick } = this.#random;
+    const ttl = pick([2_000, 8_000, 20_000]);
+    await useLease(checker, this.#client, {
+      id: `${task}#${++this.#lastId}`,
+      process,
+      hasGrace: true,
+      isNested: false,
+      names: [pick(names)],
+      options: { mode: pick(modes), ttl, ...this.#waitOptions(false), ...this.#queueOptions() },
+      sentAtMs: this.#world.nowMs,
+    });
   }
 
   async #acquire(
@@ -330,7 +356,7 @@ export class Application {
     const { holds, revoked } = this.checker;
     if (holds.size === 0) return;
     const { name, token, slot, session } = this.#random.pick([...holds]).lock;
-    const isKick = this.#random.oneIn(3);
+    const isKick = session !== "" && this.#random.oneIn(3);
     revoked.add(isKick ? session : token);
     if (isKick) await this.#client.administrator.kick(session, "test");
     else await this.#client.break(name, { token, slot, reason: "test" });

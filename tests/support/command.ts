@@ -34,15 +34,20 @@ export function commandArgv(words: readonly string[]): readonly [string, ...stri
 }
 
 /** Starts the CLI without a terminal, passing `server` through the environment. */
-export function startCommand(
-  server: string,
-  words: readonly string[],
-  { before = [], environment = {} }: StartOptions = {},
+export function startCommand(server: string, words: readonly string[], options: StartOptions = {}): Command {
+  const environment = { DISTRILOCK_SERVER: server, ...options.environment };
+  return startProcess(commandArgv(words), { ...options, environment });
+}
+
+/** Starts any program without a terminal. */
+export function startProcess(
+  argv: readonly string[],
+  { before = [], environment }: StartOptions = {},
 ): Command {
-  const [program, ...args] = [...before, ...commandArgv(words)];
+  const [program, ...args] = [...before, ...argv];
   const child = new Deno.Command(program!, {
     args,
-    env: { DISTRILOCK_SERVER: server, NO_COLOR: "1", ...environment },
+    env: { NO_COLOR: "1", ...environment },
     stdin: "piped",
     stdout: "piped",
     stderr: "piped",

@@ -20,6 +20,8 @@ export interface RawPeer extends AsyncDisposable {
   receive(): Promise<RawMessage | undefined>;
   /** Sends a request and waits for its response. Other messages are queued for `receive`. */
   request(request: { readonly id: number; readonly [field: string]: unknown }): Promise<RawMessage>;
+  /** Waits for the response to a request that was sent earlier. */
+  response(id: number): Promise<RawMessage>;
   /** Ends the connection. */
   end(): void;
   /** The status of a closed WebSocket; undefined on TCP. */
@@ -144,13 +146,15 @@ function makePeer(
   },
 ): RawPeer {
   const say = (frame: unknown) => write(typeof frame === "string" ? frame : JSON.stringify(frame));
+  const response = (id: number) => inbox.take((message) => message.id === id);
   return {
     send: say,
     receive: () => inbox.take(() => true),
     async request(request) {
       await say(request);
-      return await inbox.take((message) => message.id === request.id);
+      return await response(request.id);
     },
+    response,
     end,
     get closeCode() {
       return code();

@@ -71,8 +71,9 @@ export function leaseRoutes(context: HttpContext): Routes {
 
 /** Reads a header that holds a lease key or an idempotency key. Throws a {@link Refusal}. */
 function readKeyHeader({ headers }: HttpRequest, name: string): string | undefined {
-  // Some HTTP helpers send an empty header when there is no key.
-  const key = headers.get(name) || undefined;
+  const key = headers.get(name) ?? undefined;
+  // Some HTTP helpers send an empty header when they have no lease key yet.
+  if (key === "" && name === "Distrilock-Key") return undefined;
   if (key === undefined || isKeyText(key)) return key;
   throw badRequest(`Invalid ${name}: expected ${KEY_FORMAT}.`);
 }

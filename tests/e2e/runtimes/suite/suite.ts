@@ -5,6 +5,7 @@
  * @module
  */
 import { within } from "./check.ts";
+import { LEASE_CASES } from "./lease_cases.ts";
 import { LIFETIME_CASES } from "./lifetime_cases.ts";
 import { LOCK_CASES } from "./lock_cases.ts";
 import { INSPECTION_CASES } from "./inspection_cases.ts";
@@ -18,6 +19,7 @@ const CASES: Cases = {
   ...SESSION_CASES,
   ...LOCK_CASES,
   ...LIFETIME_CASES,
+  ...LEASE_CASES,
   ...INSPECTION_CASES,
   ...WEB_LOCK_CASES,
 };

@@ -1,0 +1,74 @@
+// A lease outlives its process, a server restart and a failover, on every store.
+import { equal, ok, rejects } from "node:assert/strict";
+import { ConnectionError, createClient, LockLostError } from "../../client/mod.ts";
+import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
+import { eventually, within } from "../support/eventually.ts";
+import { startProgram } from "../support/program.ts";
+
+for (const store of ["directory", "standalone", "etcd"]) {
+  Deno.test({
+    name: `[I-20] [P-112] a lease survives its process and its server, and a worker releases it (${store})`,
+    ignore: store === "etcd" && NO_ETCD !== undefined,
+    async fn() {
+      using directory = temporaryDirectory();
+      await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
+      const flags = cluster ? ["--etcd", cluster.urls] : store === "standalone" ? ["--standalone"] : [];
+      await using stack = new AsyncDisposableStack();
+      const daemons: DaemonProcess[] = [];
+      const start = async () => daemons.unshift(stack.use(await startDaemonProcess(directory.path, flags)));
+      await start();
+      await using handler = startProgram(`
+        const { key, token } = await createClient("${daemons[0]!.url}").lease("export", { ttl: "10m" });
+        console.log(JSON.stringify({ key, token }));`);
+      const { key, token } = JSON.parse(await eventually("the lease", () => handler.output || undefined));
+      handler.kill("SIGKILL");
+      for (const signal of ["SIGKILL", "SIGTERM"] as const) {
+        daemons[0]!.kill(signal);
+        await daemons[0]!.status;
+        await start();
+        await using worker = createClient(daemons[0]!.url);
+        equal(await worker.tryAcquire("export"), null);
+        const lease = await worker.restoreLease("export", key, { token });
+        ok(lease.remaining() > 500_000, `${lease.remaining()} ms remain`);
+        await lease.renew();
+      }
+      await using worker = createClient(daemons[0]!.url);
+      await (await worker.restoreLease("export", key)).release();
+      ok((await worker.acquire("export", { wait: 0 })).token > token);
+      ok(!JSON.stringify(daemons.map(({ log }) => log)).includes(key), "the key is in no log");
+    },
+  });
+}
+
+Deno.test("[P-114] a client finds a lease at whichever daemon of a directory has it", async () => {
+  using directory = temporaryDirectory();
+  await using one = await startDaemonProcess(directory.path);
+  await using two = await startDaemonProcess(directory.path);
+  await using handler = createClient(two.url);
+  await using worker = createClient([one.url, two.url], { connectTimeoutMs: 1_000 });
+  const { key } = await handler.lease("a", { ttl: "10m" });
+  const lease = await worker.restoreLease("a", key);
+  await rejects(worker.restoreLease("a", "wrong"), LockLostError);
+  two.kill("SIGSTOP");
+  await within("the failure", rejects(lease.renew(), ConnectionError), 30_000);
+  two.kill("SIGKILL");
+  await two.status;
+  await lease.release();
+  ok(await worker.tryAcquire("a"));
+});
+
+Deno.test("a wait for a lease continues through a server restart", async () => {
+  using directory = temporaryDirectory();
+  await using first = await startDaemonProcess(directory.path);
+  await using client = createClient(first.url);
+  const holder = await client.lease("a", { ttl: "10m" });
+  const waiting = client.lease("a", { ttl: "10m" });
+  await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+  first.kill("SIGTERM");
+  await first.status;
+  await using _second = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${first.tcpPort}`]);
+  await holder.release();
+  const lease = await within("the grant", waiting);
+  ok(lease.remaining() > 500_000, "the provisional TTL has been extended");
+});
