@@ -62,7 +62,8 @@ export interface Term {
   /** Aborts when the lock is lost or released, or when the candidate leaves the election. */
   readonly signal: AbortSignal;
   /**
-   * A fencing token greater than that of every previous leader. Send it with writes to protected resources.
+   * A fencing token greater than that of every previous leader. Send it with writes to protected resources,
+   * and with the reads that those writes depend on.
    */
   readonly token: number;
   readonly lock: Lock;

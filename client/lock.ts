@@ -149,7 +149,7 @@ export interface ConvertOptions {
  *
  * ```ts ignore
  * await using lock = await client.acquire("invoice/42", { ttl: 10_000 });
- * await db.query("update … where token <= $1", [lock.token]);
+ * await db.query("update … set token = $1 where … and token <= $1 returning …", [lock.token]);
  * lock.assertHeld();
  * ```
  */
@@ -161,8 +161,9 @@ export interface Lock extends AsyncDisposable {
   /** The current mode in its two-letter form, such as `EX`. {@link convert} changes it. */
   readonly mode: Mode;
   /**
-   * The fencing token for {@link name}. Send it with each write, and have the protected resource reject
-   * tokens lower than the highest it has seen. Upgrading the mode issues a new token, so do not cache it.
+   * The fencing token for {@link name}. Send it with each write, and with each read that a write depends on.
+   * The protected resource must store the highest token it has seen, and reject lower ones. Upgrading the mode
+   * issues a new token, so do not cache it.
    */
   readonly token: number;
   /** Fencing tokens by name. For a semaphore, the token of the first slot. */

@@ -24,7 +24,7 @@ app = FastAPI(lifespan=lifespan)
 async def rebill(invoice: int) -> dict[str, int]:
     try:
         async with locks.lock(f"invoice/{invoice}", wait="1s") as lock:
-            await asyncio.sleep(0.1)  # Your work goes here. Send lock.token with each write.
+            await asyncio.sleep(0.1)  # Your work goes here. Send lock.token with reads and writes.
             return {"token": lock.token}
     except distrilock.LockBusyError:
         raise HTTPException(409, "This invoice is already being rebilled.")

@@ -1,6 +1,9 @@
--- Fencing tokens in PostgreSQL. Run this file once, then start every transaction that writes protected data
--- with `SELECT raise_fence(lock_name, token)`. The function rejects a token lower than the highest seen. It
--- also serializes writers per lock name until commit, so each writer sees the previous writer's token.
+-- Fencing tokens in PostgreSQL. Run this file once. A lock holder then starts every transaction that reads or
+-- writes protected data with `SELECT raise_fence(lock_name, token)`. The function rejects a token lower than
+-- the highest seen. It also serializes these transactions per lock name until commit.
+--
+-- Call the function in a statement of its own. A read in the same statement would use a snapshot from before
+-- the call, and miss a write that the call waited for.
 
 CREATE TABLE IF NOT EXISTS fence (
   name  text   PRIMARY KEY,
@@ -14,7 +17,7 @@ BEGIN
   INSERT INTO fence AS f (name, token) VALUES (lock_name, new_token)
   ON CONFLICT (name) DO UPDATE SET token = excluded.token WHERE f.token <= excluded.token;
   IF NOT FOUND THEN
-    RAISE EXCEPTION 'cannot write % with stale token %: a newer lock holder has already written', lock_name, new_token
+    RAISE EXCEPTION 'cannot access % with stale token %: a newer lock holder has claimed it', lock_name, new_token
       USING ERRCODE = 'LK412';
   END IF;
 END

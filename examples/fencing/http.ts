@@ -1,6 +1,8 @@
 /**
- * Fencing middleware for Fetch API servers (`Deno.serve`, `Bun.serve`, Hono, `@hono/node-server`). Writers
- * send a header such as `Fencing-Token: 1805234567`.
+ * Fencing middleware for Fetch API servers (`Deno.serve`, `Bun.serve`, Hono, `@hono/node-server`). Lock
+ * holders send a header such as `Fencing-Token: 1805234567` with reads as well as writes. A read stores the
+ * token, so that an old holder cannot write between the next holder's read and write. Such a read must not be
+ * served from a cache. Authenticate requests first, because a forged high token blocks every holder.
  *
  * Checking the token is not enough, because an old holder's request may still be running when the next
  * holder's arrives. Requests are therefore serialized per lock name. This only works within one process. If
@@ -29,8 +31,8 @@ export interface FencedOptions {
 
 /**
  * Wraps a handler with a token check. Responds with 428 (RFC 6585) if the token is missing, 400 if it is
- * malformed, and 412 if it is stale. Give the handler a timeout: if it hangs, it blocks all later requests
- * for that lock name.
+ * malformed, and 412 if it is stale. GET and HEAD requests without a token skip the check, for clients that
+ * only display data. Give the handler a timeout: if it hangs, it blocks all later requests for that lock name.
  */
 export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Handler {
   const queues = new Map<string, { last: Promise<unknown>; length: number }>();
@@ -38,6 +40,7 @@ export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Hand
     const name = nameOf(request);
     if (name === undefined) return handler(request);
     const header = request.headers.get(FENCING_TOKEN_HEADER);
+    if (header === null && ["GET", "HEAD"].includes(request.method)) return handler(request);
     if (header === null) return problem(428, "BAD_REQUEST", `"${name}" requires a Fencing-Token header.`);
     const token = Number(header);
     if (!/^\d{1,16}$/.test(header) || !Number.isSafeInteger(token)) {
@@ -54,7 +57,7 @@ export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Hand
     };
     const queue = queues.get(name) ?? { last: Promise.resolve(), length: 0 };
     if (queue.length === REQUESTS_PER_NAME_MAX) {
-      return problem(503, "LIMIT", `"${name}" has ${REQUESTS_PER_NAME_MAX} pending writes. Retry later.`);
+      return problem(503, "LIMIT", `"${name}" has ${REQUESTS_PER_NAME_MAX} pending requests. Retry later.`);
     }
     const response = queue.last.then(checkAndHandle);
     // Errors reach the caller through `response`. The next request only waits for completion.

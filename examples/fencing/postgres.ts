@@ -1,8 +1,8 @@
 /**
  * Fencing tokens in PostgreSQL. Uses the npm package `postgres`, but the SQL works with any client.
  *
- * {@link fencedTransaction} protects any number of statements, using the token table from `fence.sql`. {@link
- * fencedUpsert} protects a single row and only needs a token column.
+ * {@link fencedTransaction} protects any number of statements, using the token table from `fence.sql`. The
+ * token is stored per lock name, so it also protects rows that do not exist yet or have been deleted.
  *
  * @module
  */
@@ -20,6 +20,9 @@ export interface Fenced {
 
 /**
  * Checks the token and runs `body` in one transaction. Newer holders block until the transaction finishes.
+ * Read inside a fenced transaction too: once it commits, earlier holders cannot change what you have read.
+ *
+ * Above READ COMMITTED, a transaction that waited for another one fails with SQLSTATE 40001. Retry it.
  *
  * @throws {StaleTokenError} if a higher token has been recorded. Nothing is written.
  */
@@ -38,18 +41,4 @@ export async function fencedTransaction<T>(
     if ((error as { readonly code?: unknown }).code === STALE) throw new StaleTokenError(name, token, error);
     throw error;
   }
-}
-
-/**
- * Writes one row of
- * `CREATE TABLE setting (name text PRIMARY KEY, value text NOT NULL, token bigint NOT NULL)`.
- *
- * @throws {StaleTokenError} if the row has a higher token. Nothing is written.
- */
-export async function fencedUpsert(sql: Sql, { name, token }: Fenced, value: string): Promise<void> {
-  const { count } = await sql`
-    INSERT INTO setting AS s (name, value, token) VALUES (${name}, ${value}, ${token})
-    ON CONFLICT (name) DO UPDATE SET value = excluded.value, token = excluded.token
-    WHERE s.token <= excluded.token`;
-  if (count === 0) throw new StaleTokenError(name, token);
 }

@@ -34,7 +34,8 @@ export class SqliteFence {
 
   /**
    * Checks the token and runs `body` in one transaction. `body` must be synchronous, because the transaction
-   * commits when it returns.
+   * commits when it returns. Read inside a fenced transaction too: once it commits, earlier holders cannot
+   * change what you have read.
    *
    * @throws {StaleTokenError} if a higher token has been recorded. Nothing is written.
    */

@@ -50,23 +50,25 @@ export const STORIES: readonly Story[] = [
       const daemon = await stage.daemon();
       const resource = new GuardedNumber();
       const { actor, token } = await stage.holder(daemon, "invoice/42", 400);
-      resource.write(1, token);
+      const oldValue = resource.read(token);
       actor.kill("SIGSTOP");
-      stage.log(`the holder wrote with token ${token}, and is paused now`);
+      stage.log(`the holder read with token ${token}, and is paused now`);
       const lock = await (await stage.client(daemon, { name: "next" })).acquire("invoice/42");
-      resource.write(2, lock.token);
-      stage.log(`the lock expired; the next holder wrote with token ${lock.token}`);
+      const nextValue = resource.read(lock.token);
+      stage.log(`the lock expired; the next holder read with token ${lock.token}`);
       actor.kill("SIGCONT");
       stage.log(`the old holder resumes and reports: ${await actor.nextLine()}`);
       let refused = false;
       try {
-        resource.write(3, token);
+        resource.write(oldValue + 1, token);
       } catch (error) {
         if (!(error instanceof StaleTokenError)) throw error;
         stage.log(`its late write: ${error.message}`);
         refused = true;
       }
-      stage.expect(refused && resource.value === 2, "the late write was refused");
+      stage.expect(refused && resource.value === nextValue, "the late write was refused");
+      resource.write(nextValue + 1, lock.token);
+      stage.log(`the next holder wrote ${resource.value}`);
     },
   },
   {

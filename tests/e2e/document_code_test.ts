@@ -29,6 +29,7 @@ declare const url: string;
 declare const db: { query(sql: unknown, values: readonly unknown[]): Promise<void> };
 declare const signingFetch: (request: Request) => Promise<Response>;
 declare function rebill(id: number, options: { token: number; signal?: AbortSignal }): Promise<void>;
+declare function recalculate(total: unknown): Promise<string>;
 declare function finishRunningJobs(): Promise<void>;
 declare function mail(id: number): Promise<void>;
 declare function save(token: number): Promise<void>;

@@ -28,8 +28,9 @@ class Lock(BaseLock):
     """
     A granted lock.
 
-    - `token`: the fencing token. The protected resource should reject tokens lower than the highest it has
-      seen. `tokens` has a token for each name, and `slots` for each semaphore slot.
+    - `token`: the fencing token. Send it with each write, and with each read that a write depends on. The
+      protected resource should reject tokens lower than the highest it has seen. `tokens` has a token for
+      each name, and `slots` for each semaphore slot.
     - `held`: True until the lock is released or lost.
     - `lost`: a threading.Event that is set when the lock is lost. On expiry, that is shortly before the
       server can grant the lock to another client.

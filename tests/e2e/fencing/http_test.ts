@@ -5,9 +5,11 @@ import { SqliteFence } from "../../../examples/fencing/sqlite.ts";
 import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { FENCING_CASES } from "../../support/fencing/fencing_cases.ts";
+import { guideSnippets, runSnippet } from "../../support/fencing/guide.ts";
+import { LOST_UPDATE_CASES } from "../../support/fencing/lost_update_cases.ts";
 
-/** Uses the path as the lock name. Reads need no lock. */
-const nameOf = ({ method, url }: Request) => method === "GET" ? undefined : new URL(url).pathname.slice(1);
+/** Uses the path as the lock name. */
+const nameOf = ({ url }: Request) => new URL(url).pathname.slice(1);
 
 /** Serves a handler behind the fencing check, storing tokens in a database. */
 function serve(handler: Handler, path = ":memory:"): AsyncDisposable & { readonly url: string } {
@@ -137,4 +139,53 @@ Deno.test("[I-3] fenced keeps working after a handler error and a server restart
   await using server = serve(() => new Response("written"), path);
   deepEqual(await put(server.url, "x", "4"), { status: 412, code: "STALE_TOKEN" });
   deepEqual(await put(server.url, "x", "5"), { status: 200 });
+});
+
+for (const { title, initial, run } of LOST_UPDATE_CASES) {
+  Deno.test(`[I-3] the guide's HTTP recipe ${title}`, async () => {
+    let total = initial;
+    const app = {
+      async fetch(request: Request) {
+        if (request.method === "GET") return new Response(total, { status: total === undefined ? 404 : 200 });
+        total = await request.text();
+        return new Response(null, { status: 204 });
+      },
+    };
+    const [serverSnippet, clientSnippet] = guideSnippets("Your own HTTP service", "ts");
+    await using stack = new AsyncDisposableStack();
+    const fence = new SqliteFence(stack.use(new DatabaseSync(":memory:")));
+    let url = "";
+    const serveOnFreePort = (handler: Handler) => {
+      const server = stack.use(Deno.serve({ hostname: "127.0.0.1", port: 0, onListen: () => {} }, handler));
+      url = `http://127.0.0.1:${server.addr.port}/invoice/42`;
+    };
+    await runSnippet(serverSnippet!, { Deno: { serve: serveOnFreePort }, fenced, app, fence });
+    // The snippet does not read the body of a 404, which the resource sanitizer would report as a leak.
+    const bufferedFetch = async (url: string, init?: RequestInit) => {
+      const response = await fetch(url, init);
+      return new Response(await response.text() || null, response);
+    };
+    await run({
+      update: (lock, recalculate) =>
+        runSnippet(clientSnippet!, { fetch: bufferedFetch, url, lock, recalculate }),
+      read: async () => await (await fetch(url)).text() || undefined,
+      staleError: /"status":412,"code":"STALE_TOKEN"/,
+    });
+  });
+}
+
+Deno.test("[I-3] fenced delays the next holder's read until the old holder's running write finishes", async () => {
+  let total = "700";
+  const mayWrite = Promise.withResolvers<void>();
+  const handler = fenced(async ({ method }) => {
+    if (method === "PUT") total = await mayWrite.promise.then(() => "701");
+    return new Response(total);
+  }, { nameOf, raise: () => {} });
+  const send = (method: string, headers: HeadersInit) =>
+    handler(new Request("http://x/a", { method, headers }));
+  const [written, read] = [send("PUT", { "fencing-token": "1" }), send("GET", { "fencing-token": "2" })];
+  equal(await (await send("GET", {})).text(), "700", "a read without a token does not wait");
+  mayWrite.resolve();
+  equal((await written).status, 200);
+  equal(await (await read).text(), "701");
 });

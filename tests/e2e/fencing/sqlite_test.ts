@@ -1,8 +1,11 @@
 import { equal, throws } from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
 import { SqliteFence } from "../../../examples/fencing/sqlite.ts";
 import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { FENCING_CASES } from "../../support/fencing/fencing_cases.ts";
+import { guideSnippets, runSnippet } from "../../support/fencing/guide.ts";
+import { LOST_UPDATE_CASES } from "../../support/fencing/lost_update_cases.ts";
 import { openValue, readValue } from "../../support/fencing/sqlite_value.ts";
 import type { SqliteWrite, SqliteWritten } from "../../support/fencing/sqlite_writer.ts";
 
@@ -75,3 +78,21 @@ Deno.test("[I-3] a failed SqliteFence.transaction rethrows its error and leaves 
   throws(() => fence.raise("a", 2), StaleTokenError);
   database.close();
 });
+
+for (const { title, initial, run } of LOST_UPDATE_CASES) {
+  Deno.test(`[I-3] the guide's SQLite recipe ${title}`, async () => {
+    using directory = temporaryDirectory();
+    const path = `${directory.path}/invoices.db`;
+    using stack = new DisposableStack();
+    const open = () => stack.use(new DatabaseSync(path));
+    const observer = open();
+    observer.exec("CREATE TABLE invoice (id INTEGER PRIMARY KEY, total INTEGER NOT NULL)");
+    if (initial !== undefined) observer.prepare("INSERT INTO invoice VALUES (42, ?)").run(initial);
+    const [snippet] = guideSnippets("SQLite", "ts");
+    await run({
+      update: (lock, recalculate) =>
+        runSnippet(snippet!, { SqliteFence, database: open(), lock, recalculate }),
+      read: () => Promise.resolve(observer.prepare("SELECT total FROM invoice").get()?.total),
+    });
+  });
+}

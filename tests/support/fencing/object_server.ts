@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { createHash } from "node:crypto";
 
 interface StoredObject {
   readonly body: string;
@@ -17,7 +18,6 @@ export class ObjectServer implements AsyncDisposable {
     { hostname: "127.0.0.1", port: 0, onListen: () => {} },
     (request) => this.#serve(request),
   );
-  #writes = 0;
   /** Runs before each write's condition is checked, so a test can inject a concurrent write. */
   beforePut: (request: Request) => Promise<void> = () => Promise.resolve();
 
@@ -50,7 +50,9 @@ export class ObjectServer implements AsyncDisposable {
       : !headers.has("if-match") || headers.get("if-match") === found?.etag;
     if (!isMet) return new Response(null, { status: 412 });
     const metadata = [...headers].filter(([name]) => name.startsWith("x-amz-meta-"));
-    this.#objects.set(pathname, { body, etag: `"${++this.#writes}"`, metadata });
+    // As in S3, the ETag is a hash of the body, so a write that only changes metadata keeps the ETag.
+    const etag = `"${createHash("md5").update(body).digest("hex")}"`;
+    this.#objects.set(pathname, { body, etag, metadata });
     return new Response(null, { status: 200 });
   }
 }

@@ -20,8 +20,8 @@ export interface PostgresServer extends AsyncDisposable {
   create(): Promise<PostgresDatabase>;
 }
 
-export interface PostgresDatabase {
-  /** Opens a connection, which closes with the server. */
+export interface PostgresDatabase extends AsyncDisposable {
+  /** Opens a connection, which closes when the database or the server is disposed. */
   connect(): Sql;
 }
 
@@ -52,19 +52,23 @@ export async function startPostgres(
   const { pid } = stack.use(
     await startServer(POSTGRES!, args, { ready: /ready to accept connections/, signal: "SIGINT", uid }),
   );
-  const connect = (database: string) => {
+  const connect = (database: string, owner: AsyncDisposableStack) => {
     const sql = postgres({ host: directory, username: "test", database, max: 1, onnotice: () => {} });
-    stack.defer(() => sql.end());
+    owner.defer(() => sql.end());
     return sql;
   };
-  const administrator = connect("postgres");
+  const administrator = connect("postgres", stack);
   let databases = 0;
   return {
     pid,
     async create() {
       const name = `case_${++databases}`;
       await administrator.unsafe(`CREATE DATABASE ${name}`);
-      return { connect: () => connect(name) };
+      const connections = stack.use(new AsyncDisposableStack());
+      return {
+        connect: () => connect(name, connections),
+        [Symbol.asyncDispose]: () => connections.disposeAsync(),
+      };
     },
     [Symbol.asyncDispose]: () => stack.disposeAsync(),
   };
