@@ -185,8 +185,8 @@ export class Requester {
    *
    * @throws {InvalidRequestError} if `key` already has a lease on one of the names, with other names or in a
    * weaker mode.
-   * @throws the same errors as {@link acquire}. After a `ConnectionError` the lease may have been granted. It
-   * then expires, unless a retry with the same `key` recovers it.
+   * @throws the same errors as {@link acquire}. After a `ConnectionError`, or an abort with a `key` of your
+   * own, the lease may have been granted. It then expires, unless a retry with the same `key` recovers it.
    */
   async lease(names: string | readonly string[], options: LeaseOptions): Promise<Lease> {
     const { key, ...terms } = checkedOptions(options ?? {});

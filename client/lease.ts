@@ -212,17 +212,18 @@ function randomKey(): string {
 /** One call of `Client.lease`, which may try several sessions. */
 export class LeaseCall {
   readonly #failover: Failover;
-  readonly #key: string;
-  /**
-   * Lets the server tell this call's retries from other users of the key. A random key has no other users.
-   */
+  /** Whether the caller has chosen the key, which other calls and processes may then use too. */
+  readonly #isKeyShared: boolean;
+  #key: string;
+  /** Lets the server tell this call's retries from other users of a shared key. */
   #idempotencyKey: string | undefined;
   #lateGrants = 0;
 
   constructor(failover: Failover, key: string | undefined) {
     this.#failover = failover;
+    this.#isKeyShared = key !== undefined;
     this.#key = key ?? randomKey();
-    this.#idempotencyKey = key === undefined ? undefined : randomKey();
+    this.#idempotencyKey = this.#isKeyShared ? randomKey() : undefined;
   }
 
   /**
@@ -236,10 +237,22 @@ export class LeaseCall {
     const sentMs = session.clock.now();
     const request = { ...terms, key: this.#key, idempotencyKey: this.#idempotencyKey };
     const pending = session.requests.send("lease", request, (response) => response);
-    const granted = pending.answer.then((response) => this.#accept(response, sentMs, roundedUp(fields.ttl!)));
-    const withdraw = async () => {
-      const [, result] = await session.requests.withdraw({ id: pending.id, answer: granted });
-      if (result.status === "fulfilled" && result.value.isNew) await result.value[Symbol.asyncDispose]();
+    const { key } = request;
+    let isWithdrawn = false;
+    const granted = pending.answer.then(async (response) => {
+      const isNew = response.new || !this.#isKeyShared;
+      const lease = new KeyedLease(this.#failover, response, { key, isNew, sentMs });
+      if (isWithdrawn) return lease;
+      // After a wait, the lease may have a provisional TTL ([P-113]), and the time of its grant is unknown.
+      const ttlMs = roundedUp(fields.ttl!);
+      const isLate = session.clock.now() - sentMs > ttlMs / 10;
+      if (isNew && (isLate || response.ttl < ttlMs)) await lease.renew(ttlMs);
+      else if (isLate) await lease.refresh();
+      return lease;
+    });
+    const withdraw = () => {
+      isWithdrawn = true;
+      return this.#withdraw(session, { id: pending.id, answer: granted });
     };
     const end = await waitOrCancel(session, { id: pending.id, answer: granted }, {
       ...terms,
@@ -260,14 +273,15 @@ export class LeaseCall {
     }
   }
 
-  async #accept(response: ResponseByOperation["lease"], sentMs: number, ttlMs: number): Promise<Lease> {
-    const isNew = response.new || this.#idempotencyKey === undefined;
-    const lease = new KeyedLease(this.#failover, response, { key: this.#key, isNew, sentMs });
-    // After a wait, the lease may have a provisional TTL ([P-113]), and the time of its grant is unknown.
-    const isLate = this.#failover.clock.now() - sentMs > ttlMs / 10;
-    if (isNew && (isLate || response.ttl < ttlMs)) await lease.renew(ttlMs);
-    else if (isLate) await lease.refresh();
-    return lease;
+  /**
+   * Cancels a request. A grant that races the cancel is released only if nobody else can rely on it. With a
+   * shared key, a retry may already have returned that very lease.
+   */
+  async #withdraw(session: Session, request: { id: number; answer: Promise<Lease> }): Promise<void> {
+    // A retry of this call must not find the lease that is about to be released.
+    if (!this.#isKeyShared) this.#key = randomKey();
+    const [, result] = await session.requests.withdraw(request);
+    if (result.status === "fulfilled" && !this.#isKeyShared) await result.value[Symbol.asyncDispose]();
   }
 }
 

@@ -162,8 +162,8 @@ export interface Lock extends AsyncDisposable {
   readonly mode: Mode;
   /**
    * The fencing token for {@link name}. Send it with each write, and with each read that a write depends on.
-   * The protected resource must store the highest token it has seen, and reject lower ones. Upgrading the mode
-   * issues a new token, so do not cache it.
+   * The protected resource must store the highest token it has seen, and reject lower ones. Upgrading the
+   * mode issues a new token, so do not cache it.
    */
   readonly token: number;
   /** Fencing tokens by name. For a semaphore, the token of the first slot. */

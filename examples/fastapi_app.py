@@ -13,7 +13,7 @@ locks: distrilock.aio.Client
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     global locks
-    async with distrilock.aio.connect(prefix="billing/") as locks:  # reads DISTRILOCK_SERVER
+    async with distrilock.aio.create_client(prefix="billing/") as locks:  # reads DISTRILOCK_SERVER
         yield
 
 

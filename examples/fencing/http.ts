@@ -32,7 +32,8 @@ export interface FencedOptions {
 /**
  * Wraps a handler with a token check. Responds with 428 (RFC 6585) if the token is missing, 400 if it is
  * malformed, and 412 if it is stale. GET and HEAD requests without a token skip the check, for clients that
- * only display data. Give the handler a timeout: if it hangs, it blocks all later requests for that lock name.
+ * only display data. Give the handler a timeout: if it hangs, it blocks all later requests for that lock
+ * name.
  */
 export function fenced(handler: Handler, { nameOf, raise }: FencedOptions): Handler {
   const queues = new Map<string, { last: Promise<unknown>; length: number }>();

@@ -4,9 +4,9 @@
  * so the write is conditional on its ETag.
  *
  * The object is the JSON document `{ token, value }`. The token cannot be metadata, because S3 computes the
- * ETag from the body alone: an old holder's `If-Match` would still succeed after a new holder stored its token.
- * Every call transfers the whole object, so upload large or binary data under a unique key, and store that key
- * as the value.
+ * ETag from the body alone: an old holder's `If-Match` would still succeed after a new holder stored its
+ * token. Every call transfers the whole object, so upload large or binary data under a unique key, and store
+ * that key as the value.
  *
  * Source: Amazon S3 User Guide, "How to prevent object overwrites with conditional writes" (412 when the
  * condition is not met, 409 when another write was under way).
@@ -31,8 +31,8 @@ interface Contents {
 }
 
 /**
- * Stores the token, so that earlier holders can no longer write, and returns the object's value. If the object
- * does not exist, creates it with only the token and returns undefined.
+ * Stores the token, so that earlier holders can no longer write, and returns the object's value. If the
+ * object does not exist, creates it with only the token and returns undefined.
  *
  * @throws {StaleTokenError} if the object has a higher token. Other failures throw a plain Error.
  */

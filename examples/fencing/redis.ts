@@ -1,14 +1,15 @@
 /**
  * Fencing tokens in Redis or Valkey. Lua scripts check the token and access the value atomically. The value
- * and token share one hash, so they are replicated, expired and evicted together, and map to one cluster slot.
+ * and token share one hash, so they are replicated, expired and evicted together, and map to one cluster
+ * slot.
  *
  * @module
  */
 import { StaleTokenError } from "./stale_token_error.ts";
 
 /**
- * The start of both scripts. Stores the token ARGV[1] in the hash KEYS[1], or returns 0 if the token is stale.
- * Lua numbers represent tokens exactly.
+ * The start of both scripts. Stores the token ARGV[1] in the hash KEYS[1], or returns 0 if the token is
+ * stale. Lua numbers represent tokens exactly.
  */
 const CLAIM = `
   local seen = tonumber(redis.call("HGET", KEYS[1], "token") or "0")

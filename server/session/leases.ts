@@ -206,9 +206,10 @@ export class Leases {
     const held = lease?.session.holding(lease.request);
     const subject = name === undefined ? "The lease" : `The lease on "${name}"`;
     if (!lease || !held) {
-      const why = "it has expired or was released, or the key is wrong or belongs to another subject";
-      const message = `${subject} is not held with this key: ${why}${this.#elsewhere}.`;
-      throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#elsewhere ? true : undefined });
+      const message =
+        `${subject} is not held with this key. It has expired or was released, the key is wrong ` +
+        "or belongs to another subject, or it is held on another server.";
+      throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#isShared || undefined });
     }
     const current = held.all?.find((each) => each.name === name)?.token ?? held.token;
     if (token !== undefined && token !== current) {
@@ -235,7 +236,7 @@ export class Leases {
     const sessionId = this.#sessionIdOf(caller);
     if (id.startsWith(`${sessionId}.`)) await this.#recover(sessionId, caller, waitMs);
     const lease = this.#byId(id);
-    if (lease?.state !== "held") throw notHeld(id, lease ? "" : this.#elsewhere);
+    if (lease?.state !== "held") throw notHeld(id, { mayBeElsewhere: !lease && this.#isShared });
     if (lease.sessionId !== sessionId) {
       throw new Refusal({ code: "DENIED", message: `The key does not match lock ${JSON.stringify(id)}.` });
     }
@@ -297,12 +298,10 @@ export class Leases {
     }
   }
 
-  /** Completes "is not held" on a store where that is only known for this daemon. */
-  get #elsewhere(): string {
+  /** Whether other daemons share the store, each with leases that this one does not know. */
+  get #isShared(): boolean {
     const { savesSessions, restoresSessions } = this.#options.sessions.store;
-    return savesSessions && !restoresSessions
-      ? ", or it is held on another server that shares the directory"
-      : "";
+    return savesSessions && !restoresSessions;
   }
 
   #byId(id: string): Entry | undefined {
@@ -482,7 +481,7 @@ export class Leases {
   }
 
   #mayBeInJournal(sessionId: string): boolean {
-    return this.#elsewhere !== "" && !this.#holders.has(sessionId);
+    return this.#isShared && !this.#holders.has(sessionId);
   }
 
   /** In a shared directory, takes a key's session over if an exited daemon's journal has it. */
@@ -551,7 +550,8 @@ function scopedKey({ subject }: Access, key: string): string {
   return createHash("sha256").update(JSON.stringify([subject, key])).digest("base64");
 }
 
-function notHeld(id: string, elsewhere = ""): Refusal {
+function notHeld(id: string, { mayBeElsewhere = false } = {}): Refusal {
+  const elsewhere = mayBeElsewhere ? ", or it is held on another server that shares the directory" : "";
   return new Refusal({
     code: "NOT_HELD",
     message: `Lock ${JSON.stringify(id)} is no longer held${elsewhere}.`,

@@ -143,6 +143,7 @@ Deno.test("release succeeds when its response is lost", () =>
     await using client = await connect(daemon.url);
     const released = run(`distrilock://127.0.0.1:${relay.port}`, `release --key-file ${keyFile}`, 0);
     await client.acquire("deploy");
+    relay.dropResponsesAfter("");
     relay.cut();
     await released;
   }));
@@ -342,8 +343,10 @@ Deno.test("a command retries when its grant expires in transit", () =>
     await using waiting = startCommand(url, ["acquire", "a", "--ttl", "1h"]);
     await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
     waiting.kill("SIGSTOP");
+    // After a wait of over a second, the grant has a short provisional TTL [P-113].
+    await new Promise((resolve) => setTimeout(resolve, 1_100));
     await held.release();
-    await (await client.acquire("a")).release();
+    await (await client.acquire("a", { wait: 20_000 })).release();
     waiting.kill("SIGCONT");
     equal((await within("the end", waiting.status)).code, 0);
   }));

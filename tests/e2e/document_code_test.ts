@@ -26,6 +26,8 @@ declare const redis: import("${ROOT}examples/fencing/redis.ts").ScriptRunner;
 declare const app: { fetch(request: Request): Promise<Response> };
 declare const body: string;
 declare const url: string;
+declare const queue: { add(job: object): Promise<void> };
+declare const job: { id: string; name: string; key: string; token: number };
 declare const db: { query(sql: unknown, values: readonly unknown[]): Promise<void> };
 declare const signingFetch: (request: Request) => Promise<Response>;
 declare function rebill(id: number, options: { token: number; signal?: AbortSignal }): Promise<void>;

@@ -116,16 +116,18 @@ def acquire_lease(
     deadline = clock.now() + clock.RESPONSE_SECONDS if wait == 0 else until
     if any(option.startswith("on_") for option in options):
         raise TypeError("A lease has no callbacks, because nothing monitors it.")
+    is_key_shared = key is not None
     key = secrets.token_hex(16) if key is None else key
-    # The idempotency key lets the server tell this call's retries from other users of the key.
-    fields = to_fields(**options, names=to_names(names), key=key, idempotency_key=secrets.token_hex(16))
+    fields = to_fields(**options, names=to_names(names), key=key)
     late_grants = 0
+    if is_key_shared:  # Lets the server tell this call's retries from other users of the key.
+        fields["idempotencyKey"] = secrets.token_hex(16)
     while True:
         session = yield from client._session(deadline)
         sent = clock.now()
         try:
             state = yield from session.ask("lease", fields, None if wait is None else max(until - sent, 0))
-            lease = create(client, key, state, sent)
+            lease = create(client, key, {**state, "new": state["new"] or not is_key_shared}, sent)
             # After a wait, the lease may have a provisional TTL [P-113], and the time of its grant is unknown.
             is_late = clock.now() - sent > fields["ttl"] / 10_000
             if lease.is_new and (is_late or state["ttl"] < fields["ttl"]):
@@ -139,7 +141,8 @@ def acquire_lease(
             if wait and error.code == "BUSY":
                 raise LockBusyError(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
             if isinstance(error, LockLostError) and (late_grants := late_grants + 1) < LATE_GRANTS_MAX:
-                fields["idempotencyKey"] = secrets.token_hex(16)
+                if is_key_shared:
+                    fields["idempotencyKey"] = secrets.token_hex(16)
             elif error.code != "DRAINING" and not (isinstance(error, NoSessionError) and session.end):
                 raise
             if options.get("supersede") or clock.now() >= deadline:

@@ -239,7 +239,8 @@ class Session:
         """Cancels a lease request. A cancel cannot undo its grant, so that needs a release."""
 
         def release(grant: Message, _sent: float) -> None:
-            if grant["new"]:
+            # Only a key that the caller has chosen comes with an idempotency key. Others may rely on its lease.
+            if "idempotencyKey" not in request.fields:
                 fields = {"key": request.fields["key"], "name": grant["name"], "token": grant["token"]}
                 self.put(Request("releaseLease", add_prefix(self._client._prefix, "releaseLease", fields)))
 

@@ -109,7 +109,9 @@ function lostUpdateSteps(way: Way, level: string): Step[] {
   }));
 }
 
-/** The old holder's write is accepted before the claim, but commits after the claim has taken its snapshot. */
+/**
+ * The old holder's write is accepted before the claim, but commits after the claim has taken its snapshot.
+ */
 function uncommittedWriteStep(way: Way, level: string): Step {
   return {
     title: `${way.title} (${level}): the next holder reads a write that commits during its claim`,
