@@ -22,7 +22,8 @@ import type { Mode } from "./protocol/modes.ts";
 import type { Session } from "./session.ts";
 
 /** Options for `Client.lease`. Durations are milliseconds, or strings such as `"30s"`. */
-export interface LeaseOptions extends Omit<LockTerms, "ttl">, Pick<AcquireOptions, "signal"> {
+export interface LeaseOptions
+  extends Omit<AcquireOptions, "ttl" | "renew" | "renewEveryMs" | "onYield" | "onExpiring"> {
   /** The lease expires this long after it was granted or last renewed. Nothing renews it automatically. */
   readonly ttl: Duration;
   /**

@@ -127,7 +127,10 @@ export interface AcquireOptions extends LockListeners {
 /** The acquire fields of the protocol that are options under the same name. */
 export type LockField = Exclude<keyof typeof OPERATIONS.acquire.fields, "name" | "names" | "yield">;
 
-/** The options that become request fields. This type is an error if one is missing. */
+/**
+ * The options that become request fields. This type is an error if one is missing. Do not use it in public
+ * types: `deno pack` omits spread fields from the declaration of `OPERATIONS`, which leaves this type empty.
+ */
 export type LockTerms = Pick<AcquireOptions, LockField>;
 
 /** Options for renewing a lock or lease. */

@@ -144,6 +144,12 @@ export async function schedule(client: Client, signal: AbortSignal): Promise<str
   return undefined;
 }
 
+/** Exercises the options that a lease shares with a lock. */
+export async function handOver(client: Client): Promise<string> {
+  const lease = await client.lease("export/42", { ttl: "10m", wait: 0, mode: "shared", reason: "export" });
+  return lease.key;
+}
+
 /** Exercises the Web Locks API. */
 export async function workOnTheWeb(client: Client): Promise<number> {
   const locks = new WebLocks(client, { stealMs: STEAL_MS });
