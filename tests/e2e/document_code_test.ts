@@ -49,7 +49,8 @@ function read(document: string): string {
 Deno.test("TypeScript snippets in the documentation type-check", async () => {
   using directory = temporaryDirectory();
   Deno.writeTextFileSync(`${directory.path}/surroundings.d.ts`, SNIPPET_GLOBALS);
-  const files = DOCUMENTS.flatMap((document) =>
+  // The frameworks guide imports third-party packages, so tests/e2e/frameworks/ compiles it.
+  const files = DOCUMENTS.filter((document) => document !== "docs/guides/frameworks.md").flatMap((document) =>
     codeBlocks(read(document), "ts").map(({ line, text }) => {
       const path = `${directory.path}/${document.replaceAll(/\W/g, "_")}_line_${line}.ts`;
       const reference = '/// <reference path="./surroundings.d.ts" />';

@@ -24,13 +24,7 @@ export interface Toolbox {
 
 /** Opens the toolbox, installing it if necessary. Throws with npm's output on failure. */
 export async function openToolbox(): Promise<Toolbox> {
-  const lock = await Deno.readTextFile(`${SOURCE}/package-lock.json`);
-  const directory = `${ROOT}dist/toolbox/${await digest(lock)}`;
-  await Deno.mkdir(directory, { recursive: true });
-  using guard = await Deno.open(`${directory}/.lock`, { create: true, write: true });
-  // Serialize installation, because test files run concurrently.
-  await guard.lock(true);
-  if (!pathExists(`${directory}/.filled`)) await fill(directory);
+  const directory = await installPackages(SOURCE);
   const packages = `${directory}/node_modules`;
   const deno = program(`${packages}/@deno/linux-${ARCHITECTURE}-glibc/deno`);
   const compiled = program(`${packages}/@stdy/cli-linux-${ARCHITECTURE}/bin/steady`);
@@ -40,6 +34,18 @@ export async function openToolbox(): Promise<Toolbox> {
     bun: program(`${packages}/@oven/bun-linux-${BUN_ARCHITECTURE}/bin/bun`),
     compiler: deno && compiled ? { deno, compiled } : undefined,
   };
+}
+
+/** Installs the packages of the lock file in `source`, and returns the parent of their `node_modules`. */
+export async function installPackages(source: string): Promise<string> {
+  const lock = await Deno.readTextFile(`${source}/package-lock.json`);
+  const directory = `${ROOT}dist/toolbox/${await digest(lock)}`;
+  await Deno.mkdir(directory, { recursive: true });
+  using guard = await Deno.open(`${directory}/.lock`, { create: true, write: true });
+  // Serialize installation, because test files run concurrently.
+  await guard.lock(true);
+  if (!pathExists(`${directory}/.filled`)) await fill(directory, source);
+  return directory;
 }
 
 /** Runs a program and returns its stdout. Throws with its full output on failure. */
@@ -67,9 +73,9 @@ export interface ProgramOptions {
   readonly signal?: AbortSignal;
 }
 
-async function fill(directory: string): Promise<void> {
+async function fill(directory: string, source: string): Promise<void> {
   for (const name of ["package.json", "package-lock.json"]) {
-    await Deno.copyFile(`${SOURCE}/${name}`, `${directory}/${name}`);
+    await Deno.copyFile(`${source}/${name}`, `${directory}/${name}`);
   }
   // No install scripts are needed, because the packages contain the executables.
   await runProgram("npm", ["ci", "--ignore-scripts", "--no-audit", "--no-fund"], { cwd: directory });
