@@ -227,7 +227,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "limit_refusals_total",
     "limit",
-    "Rejections by limit: connections, sessions, locks (per session, or lock files), queue, watches, http (HTTP locks and event streams), frame or output.",
+    "Rejections by limit: connections, sessions, locks (per session, or lock files), queue, watches, leases, streams (of events), frame or output.",
     countLimitRefusals,
   ),
   {

@@ -162,7 +162,7 @@ Deno.test({
     );
     match(
       said,
-      /^Cannot connect to distrilock:\/\/127\.0\.0\.1:13123: Browsers cannot open TCP .* Use a ws:\/\/ or wss:\/\/ address\.$/,
+      /^Cannot connect to distrilock:\/\/127\.0\.0\.1:13123: Browsers and edge runtimes cannot open TCP .* Use a ws:\/\/ or wss:\/\/ address\.$/,
     );
   },
 });
