@@ -215,10 +215,14 @@ export class Checker {
     return maxHold !== undefined || renew === false || (this.severity !== "none" && Number(ttl) < 20_000);
   }
 
+  /** Whether a crash may have come before the lock was journaled. On NFS, the journal lags behind. */
+  mayBeUnsaved({ changedAtMs }: Hold): boolean {
+    return this.cluster.store === "nfs" &&
+      this.crashesAtMs.some((atMs) => Math.abs(atMs - changedAtMs) < 1_000);
+  }
+
   #mustSurvive(hold: Hold): boolean {
-    // On NFS, the journal lags behind the responses.
-    const isRecent = this.crashesAtMs.some((atMs) => Math.abs(atMs - hold.changedAtMs) < 1_000);
-    if (this.cluster.store === "nfs" && isRecent) return false;
+    if (this.mayBeUnsaved(hold)) return false;
     return !this.isRevoked(hold.lock) &&
       (this.severity === "none" || (this.severity === "mild" && hold.hasGrace));
   }

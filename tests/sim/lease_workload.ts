@@ -21,7 +21,7 @@ export async function useLease(checker: Checker, client: Client, request: Reques
   });
   const observed = observe(lease);
   if (!observed.held) return;
-  checker.granted(request, observed);
+  const hold = checker.granted(request, observed);
   for (let steps = random.below(4); steps > 0 && observed.held; steps--) {
     await world.sleep(random.ms(ttl));
     const promisedUntilMs = world.nowMs + observed.remaining() / host.rate;
@@ -30,7 +30,8 @@ export async function useLease(checker: Checker, client: Client, request: Reques
       else observed.lease = await client.restoreLease(lease.name, lease.key, { token: lease.token });
     } catch (error) {
       const isExcused = !(error instanceof LockLostError) || world.nowMs > promisedUntilMs ||
-        checker.mayLoseValues || checker.isRevoked(observed) || checker.cluster.disk.hasFailed;
+        checker.mayLoseValues || checker.mayBeUnsaved(hold) || checker.isRevoked(observed) ||
+        checker.cluster.disk.hasFailed;
       world.check(isExcused, `[I-20] ${id} has ended early: ${error}`);
       throw error;
     }

@@ -231,7 +231,8 @@ export class Application {
   async #useLease(task: string): Promise<void> {
     const { checker, process, options: { names, modes } } = this;
     const { pick } = this.#random;
-    const ttl = pick([2_000, 8_000, 20_000]);
+    // After a power failure, a directory protects locks only because its daemons stay down for GRACE_MS.
+    const ttl = pick([2_000, 8_000, GRACE_MS]);
     await useLease(checker, this.#client, {
       id: `${task}#${++this.#lastId}`,
       process,
