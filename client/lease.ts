@@ -6,7 +6,7 @@
  */
 import { keepingAlive } from "./clock.ts";
 import { ConnectionError, invalidRequest, LockError, LockLostError, withCallerStack } from "./errors.ts";
-import { roundedUp, withoutMargin } from "./expiry_timer.ts";
+import { withoutMargin } from "./expiry_timer.ts";
 import { backoffMs, type Failover, pause } from "./failover.ts";
 import {
   type AcquireOptions,
@@ -244,10 +244,9 @@ export class LeaseCall {
       const isNew = response.new || !this.#isKeyShared;
       const lease = new KeyedLease(this.#failover, response, { key, isNew, sentMs });
       if (isWithdrawn) return lease;
-      // After a wait, the lease may have a provisional TTL ([P-113]), and the time of its grant is unknown.
-      const ttlMs = roundedUp(fields.ttl!);
-      const isLate = session.clock.now() - sentMs > ttlMs / 10;
-      if (isNew && (isLate || response.ttl < ttlMs)) await lease.renew(ttlMs);
+      // After a wait, the server may require a renewal ([P-113]), and the time of the grant is unknown.
+      const isLate = session.clock.now() - sentMs > response.ttl / 10;
+      if (isNew && (isLate || response.expiresIn < 0.9 * response.ttl)) await lease.renew();
       else if (isLate) await lease.refresh();
       return lease;
     });

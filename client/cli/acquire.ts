@@ -211,13 +211,13 @@ function readReference(args: ParsedArgs): LeaseReference | undefined {
   // An empty path usually comes from an unset variable. Treating it as a missing file would silently leave
   // the lock held.
   if (path === "") throw new UsageError("Invalid --key-file: the path is empty.");
-  const given = {
-    name: args.operands[0],
-    token: readToken(args),
-  };
+  const [name, token] = [args.operands[0], readToken(args)];
   if (path === undefined) {
-    const key = readKeyOption(args) ?? process.env.DISTRILOCK_KEY;
-    if (isKeyText(key)) return { key, ...given };
+    const key = readKeyOption(args);
+    const reference: LeaseReference | undefined = key === undefined
+      ? referenceOf(exportedVariable, name)
+      : { key, name };
+    if (reference) return { ...reference, token: token ?? reference.token };
     throw new UsageError(
       'No lock key found. Pass --key-file PATH, or export the DISTRILOCK_KEY printed by "distrilock acquire".',
     );
@@ -230,12 +230,8 @@ function readReference(args: ParsedArgs): LeaseReference | undefined {
     return undefined;
   }
   if (text === "") return undefined;
-  const saved = findReference(text);
-  if (saved) {
-    return given.name === undefined
-      ? { ...saved, token: given.token ?? saved.token }
-      : { ...saved, ...given };
-  }
+  const saved = findReference(text, name);
+  if (saved) return { ...saved, token: token ?? saved.token };
   // Never echo the content: even a partial key is a secret.
   throw new UsageError(`Invalid --key-file ${path}: the file was not written by "distrilock acquire".`);
 }
@@ -245,16 +241,33 @@ function noKeyText(args: ParsedArgs): string {
   return existsSync(path) ? `there is no key in ${path}` : `there is no file ${path}`;
 }
 
-/** Parses the lines that {@link keyText} wrote. Of several names, the first identifies the lease. */
-function findReference(text: string): LeaseReference | undefined {
-  const valueOf = (variable: string) => {
+/**
+ * Reads a variable that `acquire` has printed. Under `distrilock lock`, the name and token are that lock's.
+ */
+function exportedVariable(variable: string): string | undefined {
+  const { env } = process;
+  return variable === "DISTRILOCK_KEY" || env.DISTRILOCK_SESSION === undefined ? env[variable] : undefined;
+}
+
+/** Parses the lines that {@link keyText} wrote. */
+function findReference(text: string, name?: string): LeaseReference | undefined {
+  return referenceOf((variable) => {
     const [, quoted, plain] = new RegExp(`^${variable}=(?:"(.*)"|(.*))$`, "m").exec(text) ?? [];
     return quoted?.replace(/\\(.)/g, "$1") ?? plain;
-  };
+  }, name);
+}
+
+/** Returns the lease that the variables describe, selected by `wantedName` or else by their first name. */
+function referenceOf(
+  valueOf: (variable: string) => string | undefined,
+  wantedName: string | undefined,
+): LeaseReference | undefined {
   const key = valueOf("DISTRILOCK_KEY");
   if (!isKeyText(key)) return undefined;
-  const token = Number.parseInt(valueOf("DISTRILOCK_TOKEN") ?? "") || undefined;
-  return { key, name: valueOf("DISTRILOCK_NAME")?.split("\t")[0], token };
+  const names = valueOf("DISTRILOCK_NAME")?.split("\t") ?? [];
+  const name = wantedName ?? names[0];
+  const tokens = valueOf("DISTRILOCK_TOKEN")?.split(" ") ?? [];
+  return { key, name, token: Number(tokens[names.indexOf(name ?? "")]) || undefined };
 }
 
 function keyFileError(verb: string, path: string, error: unknown): UsageError {

@@ -14,11 +14,11 @@ import type { Sessions } from "../session/sessions.ts";
 import type { Channel } from "./protocol_handler.ts";
 
 /**
- * A client may have vanished unnoticed during a longer wait than this. Its lease then starts with at most
- * {@link UNCONFIRMED_TTL_MS}, which the client extends [P-113], or the name would be blocked for a whole TTL.
+ * A client may have vanished unnoticed during a longer wait than this. It must then renew its lease within
+ * {@link FIRST_RENEWAL_MS} [P-113], or the name would be blocked for a whole TTL.
  */
 const LONG_WAIT_MS = 1_000;
-const UNCONFIRMED_TTL_MS = 10_000;
+const FIRST_RENEWAL_MS = 10_000;
 
 export type LeaseRequest = Extract<
   CheckedRequest,
@@ -106,9 +106,7 @@ export class NativeLeases {
     const { leases, sessions: { clock } } = this.#options;
     const sinceMs = clock.now();
     const { lease, isNew } = await leases.acquire({ ...terms, op: "acquire" }, { ...caller, idempotencyKey });
-    if (isNew && terms.ttl > UNCONFIRMED_TTL_MS && clock.now() - sinceMs > LONG_WAIT_MS) {
-      await leases.renew(lease, { ttl: UNCONFIRMED_TTL_MS });
-    }
+    if (isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(lease, FIRST_RENEWAL_MS);
     return { fields: () => ({ ...leases.describe(lease), new: isNew }), granted: lease };
   }
 

@@ -109,6 +109,8 @@ export interface Renew extends LockCommand {
   readonly ttlMs?: number | undefined;
   /** Replaces the minimum hold by one that begins now. */
   readonly atLeastMs?: number | undefined;
+  /** Makes the lock expire after at most this long, without changing the TTL of later renewals. */
+  readonly limitMs?: number | undefined;
 }
 
 /** Stores a value on the name of a lock. */

@@ -34,9 +34,9 @@ export class Expiry<T extends ExpiringLock> {
     this.#host = host;
   }
 
-  /** Restarts the TTL after a grant or renewal, but never beyond the maximum hold. */
-  restart(lock: T, now: number): void {
-    this.#schedule(lock, Math.min(now + lock.ttlMs, maxHoldEndMs(lock)), now);
+  /** Restarts the TTL after a grant or renewal, but never beyond the maximum hold or `latestMs`. */
+  restart(lock: T, now: number, latestMs = Infinity): void {
+    this.#schedule(lock, Math.min(now + lock.ttlMs, maxHoldEndMs(lock), latestMs), now);
   }
 
   /** Restores an expiry time that a previous daemon saved. */

@@ -456,7 +456,7 @@ export class LockTable {
     const held = this.#held(command, "renew");
     if (!held) return;
     const { ttlMs, wanted } = held;
-    const { atLeastMs } = command;
+    const { atLeastMs, limitMs = Infinity } = command;
     if (atLeastMs !== undefined) {
       held.wanted = { ...wanted, atLeastMs, atLeastFromMs: Math.ceil(now - held.sinceMs) };
     }
@@ -468,7 +468,7 @@ export class LockTable {
       held.wanted = wanted;
       return this.#responder.refused(command.session, command.request, refusal);
     }
-    this.expiry.restart(held, now);
+    this.expiry.restart(held, now, Math.max(now + limitMs, minimumHoldEndMs(held)));
     this.changed(held);
     this.#emit(renewed(command, held, { now, epochMs: this.#epochMs() }));
   }

@@ -89,6 +89,8 @@ interface Entry extends Lease {
   readonly names: readonly string[];
   readonly mode: Mode;
   readonly isTree: boolean;
+  /** How many slots of a semaphore the lease has, or 0 for an ordinary lock. */
+  readonly slotCount: number;
   /** The account whose quota the lease counts against. */
   readonly account: string;
   ttlMs: number;
@@ -287,6 +289,16 @@ export class Leases {
     );
   }
 
+  /**
+   * Makes a new lease expire within `limitMs` unless it is renewed. Does nothing if another request shares
+   * the grant, because that one may already have been promised the whole TTL.
+   */
+  async requireRenewal({ id, session, request }: Lease, limitMs: number): Promise<void> {
+    const lease = this.#byId(id);
+    if (lease?.responses !== 1 || lease.waiters.size > 0 || lease.ttlMs <= limitMs) return;
+    await session.execute("renewed", { op: "renew", lock: request, limitMs });
+  }
+
   async release({ id, session, request }: Lease): Promise<void> {
     const lease = this.#byId(id);
     if (!lease) throw notHeld(id);
@@ -333,8 +345,9 @@ export class Leases {
       const denial = checkPermission(access, { right: "acquire", name: shared[0]!, cannot: "Cannot lock" });
       if (denial) throw new Refusal(denial);
       const heldMode = lease.session.holding(lease.request)?.mode ?? lease.mode;
-      if (shared.length >= any && covers(heldMode, mode) && lease.isTree === tree) return lease;
-      const why = "this key already has a lease on it with other names or another mode. Use a new key";
+      const isSameKind = lease.isTree === tree && lease.slotCount === slotCountOf(command);
+      if (shared.length >= any && covers(heldMode, mode) && isSameKind) return lease;
+      const why = "this key already has a lease on it with other names, slots or another mode. Use a new key";
       throw new Refusal({ code: "BAD_REQUEST", message: `Cannot lock "${shared[0]}": ${why}.` });
     }
     return undefined;
@@ -362,6 +375,7 @@ export class Leases {
       names,
       mode,
       isTree,
+      slotCount: slotCountOf(command),
       ttlMs,
       account,
     });
@@ -421,7 +435,7 @@ export class Leases {
 
   #add(
     { id: sessionId, session, leases }: Holder,
-    terms: Pick<Entry, "request" | "names" | "mode" | "isTree" | "ttlMs" | "account">,
+    terms: Pick<Entry, "request" | "names" | "mode" | "isTree" | "slotCount" | "ttlMs" | "account">,
   ): Entry {
     const lease: Entry = {
       ...terms,
@@ -448,7 +462,9 @@ export class Leases {
       const held = session.holding(request);
       if (!held) continue;
       const isTree = restored.names.some(isSubtreeName);
-      const lease = this.#add(holder, { request, names: grantedNames(held), mode, isTree, ttlMs, account });
+      const slotCount = held.slot === undefined ? 0 : held.all?.length ?? 1;
+      const names = grantedNames(held);
+      const lease = this.#add(holder, { request, names, mode, isTree, slotCount, ttlMs, account });
       // The previous daemon may have sent the response.
       Object.assign(lease, { state: "held", value, responses: 1 });
     }
@@ -531,6 +547,10 @@ export function remainingWaitMs(waitMs: number, waitedMs: number): number {
 function namesOf({ session, request, names }: Entry): readonly string[] {
   const held = names.length > 1 && session.holding(request);
   return held ? grantedNames(held) : names;
+}
+
+function slotCountOf({ slots, take = 1 }: LeaseCommand): number {
+  return slots === undefined ? 0 : take;
 }
 
 function grantedNames(held: HeldLock): string[] {

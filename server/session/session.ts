@@ -15,16 +15,18 @@ import type { Timed } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
-import type { Acquire, Convert, Effect, SessionId, Store } from "../store/store.ts";
+import type { Acquire, Convert, Effect, Renew, SessionId, Store } from "../store/store.ts";
 import { type Access, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
 /** A validated protocol request that a session executes, from any API. */
-export type Command = Exclude<
+export type Command = ProtocolCommand | Checked<"renew"> & Pick<Renew, "limitMs">;
+
+type ProtocolCommand = Exclude<
   CheckedRequest,
   | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
   | { readonly op: "startJob" | "finishJob" | "jobs" | "removeJob" }
-  | { readonly op: "lease" | "getLease" | "renewLease" | "releaseLease" }
+  | { readonly op: "renew" | "lease" | "getLease" | "renewLease" | "releaseLease" }
 >;
 
 /** What a session needs from its owner. `Sessions` implements and documents these members. */
@@ -229,8 +231,8 @@ export class Session implements Timed {
       case "convert":
         return this.#convert(command, now);
       case "renew": {
-        const { lock, ttl: ttlMs, atLeast: atLeastMs } = command;
-        return store.renew({ session, request, lock, ttlMs, atLeastMs }, now);
+        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs } = command;
+        return store.renew({ session, request, lock, ttlMs, atLeastMs, limitMs }, now);
       }
       case "verify":
         return store.verify({ session, request, lock: command.lock }, now);

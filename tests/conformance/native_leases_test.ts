@@ -49,6 +49,14 @@ rule("[P-112] a key can have several leases, but not overlapping ones", async ({
   equal((await peer.request({ id: 7, op: "getLease", key: KEY })).name, "a");
 });
 
+rule("[P-104] [P-112] a repeated lease never gets fewer slots than it asks for", async ({ connect }) => {
+  const peer = await connect();
+  await peer.request({ id: 2, ...LEASE, slots: 3 });
+  equal((await peer.request({ id: 3, ...LEASE, slots: 3 })).new, false);
+  equal((await peer.request({ id: 4, ...LEASE, slots: 3, take: 3 })).error.code, "BAD_REQUEST");
+  equal((await peer.request({ id: 5, ...LEASE })).error.code, "BAD_REQUEST");
+});
+
 rule("[P-112] a stale token cannot renew or release the key's later lease", async ({ connect }) => {
   const peer = await connect();
   const { token } = await peer.request({ id: 2, ...LEASE });
@@ -74,15 +82,16 @@ rule("[P-112] the wait for a lease ends with a cancel or a disconnect", async ({
   await untilWaiting(holder, 0);
 });
 
-rule("[P-113] a lease starts with a short TTL after a long wait", async ({ connect }) => {
+rule("[P-113] after a long wait, a lease gets its whole TTL only by a renewal", async ({ connect }) => {
   const [holder, waiter] = [await connect(), await connect()];
   await holder.request({ id: 2, op: "acquire", name: "a" });
   await waiter.send({ id: 2, ...LEASE });
   await untilWaiting(holder, 1);
   await sleep(1_100);
   await holder.request({ id: 3, op: "release", lock: 2 });
-  equal((await waiter.response(2)).ttl, 10_000);
-  ok((await waiter.request({ id: 3, op: "renewLease", key: KEY, ttl: 60_000 })).expiresIn > 50_000);
+  const { ttl, expiresIn } = await waiter.response(2);
+  ok(ttl === 60_000 && expiresIn <= 10_000, `${expiresIn} of ${ttl} ms`);
+  ok((await waiter.request({ id: 3, op: "renewLease", key: KEY })).expiresIn > 50_000);
 });
 
 rule("[P-112] leases count towards leasesMax", async ({ connect }) => {

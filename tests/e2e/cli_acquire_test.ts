@@ -2,6 +2,7 @@
 import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
+import { parseEnv } from "node:util";
 import { connect } from "../../client/mod.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import {
@@ -158,6 +159,19 @@ Deno.test("the CLI and the library pass leases to each other by key", () =>
     await run(url, `release deploy --key ${key} --token ${token}`, 0);
     for (let repeats = 0; repeats < 2; repeats++) await run(url, "acquire deploy --ttl 1m -n --key run-7", 0);
     await (await client.restoreLease("deploy", "run-7")).release();
+  }));
+
+Deno.test("release uses the name and token that came with its key, and so spares a later lease", () =>
+  setUp(async ({ url }, keyFile) => {
+    await run(url, `acquire deploy --ttl 1m --key run-7 --key-file ${keyFile}`, 0);
+    const environment = parseEnv(Deno.readTextFileSync(keyFile)) as Record<string, string>;
+    await run(url, "release --key run-7", 0);
+    for (const name of ["other", "deploy"]) {
+      await run(url, `acquire ${name} --ttl 1m --key run-7`, 0);
+      await using command = startCommand(url, ["release"], { environment });
+      equal((await within("the exit", command.status)).code, 76, name);
+    }
+    await run(url, `release deploy --key-file ${keyFile}`, 76);
   }));
 
 Deno.test("a newer deploy supersedes a waiting one, and a hotfix goes first", () =>
@@ -343,7 +357,7 @@ Deno.test("a command retries when its grant expires in transit", () =>
     await using waiting = startCommand(url, ["acquire", "a", "--ttl", "1h"]);
     await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
     waiting.kill("SIGSTOP");
-    // After a wait of over a second, the grant has a short provisional TTL [P-113].
+    // After a wait of over a second, the grant expires within 10 s unless it is renewed [P-113].
     await new Promise((resolve) => setTimeout(resolve, 1_100));
     await held.release();
     await (await client.acquire("a", { wait: 20_000 })).release();

@@ -70,5 +70,5 @@ Deno.test("a wait for a lease continues through a server restart", async () => {
   await using _second = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${first.tcpPort}`]);
   await holder.release();
   const lease = await within("the grant", waiting);
-  ok(lease.remaining() > 500_000, "the provisional TTL has been extended");
+  ok(lease.remaining() > 500_000, "the lease has its whole TTL");
 });

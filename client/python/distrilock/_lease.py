@@ -128,12 +128,17 @@ def acquire_lease(
         try:
             state = yield from session.ask("lease", fields, None if wait is None else max(until - sent, 0))
             lease = create(client, key, {**state, "new": state["new"] or not is_key_shared}, sent)
-            # After a wait, the lease may have a provisional TTL [P-113], and the time of its grant is unknown.
-            is_late = clock.now() - sent > fields["ttl"] / 10_000
-            if lease.is_new and (is_late or state["ttl"] < fields["ttl"]):
-                yield from lease._renew(options["ttl"])
-            elif is_late:
-                yield from lease._ask("getLease", {})
+            try:
+                # After a wait, the server may require a renewal [P-113], and the time of the grant is unknown.
+                is_late = clock.now() - sent > state["ttl"] / 10_000
+                if lease.is_new and (is_late or state["expiresIn"] < 0.9 * state["ttl"]):
+                    yield from lease._renew(None)
+                elif is_late:
+                    yield from lease._ask("getLease", {})
+            except BaseException as error:
+                if not is_key_shared and (not isinstance(error, LockError) or is_interrupt(error)):
+                    session.release_lease(lease._reference())
+                raise
             return lease
         except LockError as error:
             if is_interrupt(error):

@@ -241,14 +241,18 @@ class Session:
         def release(grant: Message, _sent: float) -> None:
             # Only a key that the caller has chosen comes with an idempotency key. Others may rely on its lease.
             if "idempotencyKey" not in request.fields:
-                fields = {"key": request.fields["key"], "name": grant["name"], "token": grant["token"]}
-                self.put(Request("releaseLease", add_prefix(self._client._prefix, "releaseLease", fields)))
+                self.release_lease({"key": request.fields["key"], "name": grant["name"], "token": grant["token"]})
 
         if not request.settled.is_open:
             request.done = release
             self.put(Request("cancel", {"request": request.id}))
         elif request.error is None:
             release(request.response, request.sent)
+
+    def release_lease(self, reference: Message) -> None:
+        """Releases a lease that its caller will never receive, without waiting for the response."""
+        request = Request("releaseLease", add_prefix(self._client._prefix, "releaseLease", reference))
+        self.run(functools.partial(self.put, request))
 
     def describe_pause(self) -> Optional[str]:
         """Blames an expiry on this process if it was paused since the last successful ping. Thread-safe."""

@@ -1,6 +1,7 @@
 """Tests lazy clients, leases and queue control."""
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import os
 import socket
@@ -109,3 +110,17 @@ class AsyncioLeaseTest(unittest.IsolatedAsyncioTestCase):
             await lease.renew(90)
         with self.assertRaises(distrilock.LockLostError):
             await client.restore_lease("export", key)
+
+    async def test_cancellation_during_the_renewal_after_a_wait_releases_the_lease(self) -> None:
+        client = aio.create_client(SERVERS[0])
+        self.addAsyncCleanup(client.close)
+        async with client.lock("export"):
+            waiting = asyncio.ensure_future(client.lease("export", ttl="10m"))
+            await asyncio.sleep(1.5)
+            renewal = mock.patch.object(aio.Lease, "_renew", side_effect=asyncio.CancelledError)
+            self.addCleanup(renewal.stop)
+            renewal.start()
+        await asyncio.wait([waiting])
+        self.assertTrue(waiting.cancelled())
+        async with client.lock("export", wait=5):
+            pass

@@ -58,7 +58,7 @@ async function compiledApplication(): Promise<Application> {
   return app;
 }
 
-async function checkStore(server: string): Promise<void> {
+async function checkStore(server: string, restart?: () => Promise<void>): Promise<void> {
   using app = await compiledApplication();
   const env = { DISTRILOCK_SERVER: server };
   // 25 tests are Verrou's.
@@ -74,12 +74,24 @@ async function checkStore(server: string): Promise<void> {
     await lock.release();
     console.log(before, await lock.isLocked());`);
   equal(states, "true false\n", "a lock outlives its process, and another process releases it");
+
+  await evaluate(`await verrou.createLock("export", "1m").acquire();`);
+  await restart?.();
+  const forced = await evaluate(`const lock = verrou.createLock("export", "1m");
+    const before = await lock.isLocked();
+    await lock.forceRelease();
+    console.log(before, await lock.acquireImmediately());`);
+  equal(forced, "true true\n", "a lock is visible and can be broken, also after a restart");
 }
 
 Deno.test("the Verrou store passes Verrou's suite on one server", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  await checkStore(daemon.url);
+  await using stack = new AsyncDisposableStack();
+  await checkStore(daemon.url, async () => {
+    await daemon[Symbol.asyncDispose]();
+    stack.use(await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]));
+  });
 });
 
 Deno.test(
