@@ -104,8 +104,8 @@ if (first === "doctor" && second === "--rival") {
   console.log(JSON.stringify(probeLock(rest)));
 } else if (first === "agents" && second === "--daemon") {
   // Internal mode: hooks and commands start a repository's claims daemon on demand.
-  await (await import("./agents/daemon.ts")).runDaemon(rest[0]!);
-  Deno.exit();
+  const { runDaemon } = await import("./agents/daemon.ts");
+  Deno.exit(await runDaemon(rest[0]!));
 } else {
   const isServe = first.startsWith("-") && !["--help", "-h", "--version"].includes(first);
   const args = isServe ? ["serve", ...Deno.args] : [first, ...Deno.args.slice(1)];

@@ -51,9 +51,11 @@ const MANIFEST = {
 
 const SOURCES = ["deno.json", "deno.lock", "mod.ts", "client", "ffi", "server", "tools/npm"];
 const RENEWAL_WORKER = "client/worker/distrilock_worker.ts";
+const SHELL_CHECK = "server/agents/changes.ts";
 const DENO_ENTRY_POINTS = [
   "server/main.ts",
   "server/agents/mcp.ts",
+  SHELL_CHECK,
   "server/store/directory/nfs/claim_worker.ts",
   "tools/npm/supervised.ts",
   RENEWAL_WORKER,
@@ -100,7 +102,7 @@ function bundle(scratch: string): string[] {
     },
     {
       ...modules,
-      entryPoints: ["tools/npm/launcher.ts", RENEWAL_WORKER],
+      entryPoints: ["tools/npm/launcher.ts", RENEWAL_WORKER, SHELL_CHECK],
       outdir: "package/node",
       target: "node20",
     },

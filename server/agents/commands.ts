@@ -10,7 +10,8 @@ import { entriesOf, git } from "./git.ts";
 import { runHook, TOOLS } from "./hook.ts";
 import type { ListedClaim, Request } from "./messages.ts";
 import { locate, type Place, withoutGlob } from "./repository.ts";
-import { SETTINGS_OPTIONS } from "./settings.ts";
+import { isSandboxed } from "./sandbox.ts";
+import { SETTINGS_OPTIONS, usesServer } from "./settings.ts";
 import { overlaps } from "./table.ts";
 import { agentName, asLine, claimsText, groupBy } from "./text.ts";
 
@@ -156,8 +157,35 @@ async function guard(args: ParsedArgs): Promise<number> {
     }
     for (const name of entriesOf(staged)) places.push({ ...root, name });
   }
+  const repositories = new Set(places.map(({ repository }) => repository));
+  if ([...repositories].some(isSandboxed)) return await guardInSandbox(places);
   const conflicts = await collect(places, (targets) => ({ op: "commit", pid: Deno.pid, targets }));
   if (conflicts.length === 0) return EXIT_CODES.ok;
   printMessage(`Another agent is working on these files. Leave them out, or wait.\n${claimsText(conflicts)}`);
   return REFUSED;
+}
+
+/**
+ * Warns instead of refusing, because the committer may be the holder. Reads the saved claims, because the
+ * daemon is usually unreachable, and a daemon started in the sandbox would conclude that all agents have
+ * exited.
+ */
+async function guardInSandbox(places: readonly Place[]): Promise<number> {
+  const { savedClaims } = await import("./service.ts");
+  const groups = [...groupBy(places, ({ repository }) => repository)];
+  const claims = groups.flatMap(([repository, targets]) =>
+    savedClaims(repository).filter((claim) => targets.some((target) => overlaps(target, claim)))
+  );
+  if (claims.length > 0) {
+    throw new ClaimsError(
+      "Cannot tell which agent is committing, because this command runs in a sandbox with its own process ids. " +
+        `If these claims are not yours, take their files out of the commit.\n${claimsText(claims)}`,
+    );
+  }
+  if (groups.some(([repository]) => usesServer(repository))) {
+    throw new ClaimsError(
+      "Cannot check the claims of other clones from a sandbox. To check them, commit outside the sandbox.",
+    );
+  }
+  return EXIT_CODES.ok;
 }

@@ -15,6 +15,9 @@ const TIMEOUT_MS = 25_000;
 const START_POLL_MS = 20;
 const STARTS_MAX = 3;
 
+/** The exit code of a claims daemon that finds another one running. */
+export const ALREADY_RUNNING = 75;
+
 /** Returns the program and arguments that run the full `distrilock` CLI. */
 export type Launcher = () => readonly string[] | Promise<readonly string[]>;
 
@@ -38,6 +41,7 @@ export async function send(
 ): Promise<Response> {
   const deadline = Date.now() + TIMEOUT_MS;
   let isStarting = false;
+  let isRunningElsewhere = false;
   for (let starts = 0; Date.now() < deadline;) {
     const response = await exchange(repository, request);
     if (response && "error" in response) throw new ClaimsError(response.error);
@@ -45,9 +49,18 @@ export async function send(
     if (!isStarting) {
       if (++starts > STARTS_MAX) break;
       isStarting = true;
-      await start(repository, await launcher(), () => isStarting = false);
+      await start(repository, await launcher(), (code) => {
+        isStarting = false;
+        isRunningElsewhere = code === ALREADY_RUNNING;
+      });
     }
     await new Promise((resolve) => setTimeout(resolve, START_POLL_MS));
+  }
+  if (isRunningElsewhere) {
+    throw new ClaimsError(
+      "Cannot check claims: the claims daemon is running, but its loopback port is unreachable. " +
+        "If this command runs in a sandbox, allow local network access or run it outside the sandbox.",
+    );
   }
   throw new ClaimsError(`Cannot reach the claims daemon. See ${stateFile(repository, "log")}.`);
 }
@@ -71,7 +84,11 @@ async function exchange(
   return text.startsWith(proof) && text.endsWith("\n") ? JSON.parse(text.slice(proof.length)) : undefined;
 }
 
-async function start(repository: string, argv: readonly string[], onExit: () => void): Promise<void> {
+async function start(
+  repository: string,
+  argv: readonly string[],
+  onExit: (code: number | null) => void,
+): Promise<void> {
   const { spawn } = await import("node:child_process");
   const path = stateFile(repository, "log");
   mkdirSync(dirname(path), { recursive: true, mode: 0o700 });
@@ -83,6 +100,6 @@ async function start(repository: string, argv: readonly string[], onExit: () => 
     stdio: ["ignore", "ignore", log],
     detached: true,
     windowsHide: true,
-  }).on("exit", onExit).on("error", onExit).unref();
+  }).on("exit", onExit).on("error", () => onExit(null)).unref();
   closeSync(log);
 }

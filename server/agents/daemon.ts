@@ -6,9 +6,12 @@
  */
 import { timingSafeEqual } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
-import { UsageError } from "../../client/cli/command.ts";
+import { EXIT_CODES, UsageError } from "../../client/cli/command.ts";
 import { LockError } from "../../client/errors.ts";
+import { isDisconnect } from "../net/socket.ts";
+import { ALREADY_RUNNING } from "./connect.ts";
 import { readOptional, stateFile } from "./repository.ts";
+import { recordNamespace } from "./sandbox.ts";
 import { ClaimService, replaceJson } from "./service.ts";
 
 const IDLE_EXIT_MS = 300_000;
@@ -16,13 +19,17 @@ const TICK_MS = 500;
 const READ_TIMEOUT_MS = 10_000;
 const REQUEST_LENGTH_MAX = 64 << 20;
 
-/** Serves until the daemon is idle or its files are deleted. The caller must then exit the process. */
-export async function runDaemon(repository: string): Promise<void> {
+/** Serves until the daemon is idle or its files are deleted. Returns the exit code for the process. */
+export async function runDaemon(repository: string): Promise<number> {
   // A daemon that a git hook starts inherits variables that would redirect git in other worktrees.
   for (const name of ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"]) Deno.env.delete(name);
   const owner = Deno.openSync(stateFile(repository, "owner"), { create: true, write: true });
-  // Give another daemon time to finish starting or exiting, since the client starts a new one after this.
-  if (!owner.tryLockSync(true)) return await delay(TICK_MS);
+  if (!owner.tryLockSync(true)) {
+    // Give the other daemon time to finish starting or exiting, since the client starts a new one after this.
+    await delay(TICK_MS);
+    return ALREADY_RUNNING;
+  }
+  recordNamespace(repository);
   const service = new ClaimService(repository);
   const listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const [secret, proof] = [crypto.randomUUID(), crypto.randomUUID()];
@@ -40,11 +47,7 @@ export async function runDaemon(repository: string): Promise<void> {
     const bytes = new TextEncoder().encode(`${proof}${JSON.stringify(response)}\n`);
     for (let sent = 0; sent < bytes.length;) sent += await connection.write(bytes.subarray(sent));
   };
-  const accepting = (async () => {
-    for await (const connection of listener) {
-      serve(connection).catch(console.error).finally(() => connection[Symbol.dispose]());
-    }
-  })();
+  const accepting = acceptAll(listener, serve);
   // Compare the file's content, because a successor may have recreated a deleted directory.
   const isCurrent = () => readOptional(address).includes(secret);
   while (isCurrent() && (service.holdsLocks || performance.now() - usedAt < IDLE_EXIT_MS)) {
@@ -56,6 +59,30 @@ export async function runDaemon(repository: string): Promise<void> {
   await accepting;
   await service.close();
   owner.close();
+  return EXIT_CODES.ok;
+}
+
+/** Serves connections until the listener is closed. */
+async function acceptAll(
+  listener: Deno.Listener,
+  serve: (connection: Deno.Conn) => Promise<void>,
+): Promise<void> {
+  while (true) {
+    try {
+      const connection = await listener.accept();
+      serve(connection).catch(logUnlessDisconnect).finally(() => connection[Symbol.dispose]());
+    } catch (error) {
+      if (error instanceof Deno.errors.BadResource) return;
+      // `accept` fails if the peer has already reset the connection.
+      if (isDisconnect(error)) continue;
+      console.error(error);
+      await delay(TICK_MS);
+    }
+  }
+}
+
+function logUnlessDisconnect(error: unknown): void {
+  if (!isDisconnect(error)) console.error(error);
 }
 
 /** Reads a line that starts with the secret, and returns the rest. Returns undefined for other input. */

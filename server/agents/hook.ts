@@ -9,10 +9,9 @@
  */
 import { resolve } from "node:path";
 import { type Launcher, send } from "./connect.ts";
-import { worktreeRewrites } from "./git_commands.ts";
-import { agentId, type Caller, type Request, type Response } from "./messages.ts";
-import { locate } from "./repository.ts";
-import { claimsText, groupBy } from "./text.ts";
+import { agentId, type Caller, type Request, type Response, type SessionEvent } from "./messages.ts";
+import { hasHadDaemon, locate } from "./repository.ts";
+import { asLine, claimsText, groupBy } from "./text.ts";
 import { forgetVisits, recordVisit, visited } from "./visits.ts";
 
 // Importing `node:process` would initialize all the standard streams, which slows down startup.
@@ -25,6 +24,9 @@ export type Tool = typeof TOOLS[number];
 export const OWN_TOOLS = /^mcp_+distrilock_+(claim|release|claims)$/;
 /** Matches the file headers of Codex's `apply_patch`. */
 const PATCHED = /^\*\*\* (?:(?:Add|Update|Delete) File|Move to): (.+?)\s*$/gm;
+
+/** Matches every script that may run a checked command. Other scripts do not wait for the parser to load. */
+const CHECKED_PROGRAMS = /\b(?:git|rm|mv)\b/;
 
 type Fields = Readonly<Record<string, unknown>>;
 
@@ -92,9 +94,10 @@ class Hook {
       case "Stop":
       case "StopFailure":
       case "SubagentStop":
-      case "Interrupt":
       case "AfterAgent":
-        return await this.#broadcast("release");
+        return await this.#broadcast("stop");
+      case "Interrupt":
+        return await this.#broadcast("interrupt");
       case "SessionEnd":
         return await this.#broadcast("end").finally(() => forgetVisits(this.#caller.agent));
       default:
@@ -120,16 +123,22 @@ class Hook {
       }
       case "Bash":
       case "PowerShell":
-      case "run_shell_command":
-        return await this.#shell(required(input, "command"), resolve(this.#cwd, optional(input, "dir_path")));
+      case "run_shell_command": {
+        const command = required(input, "command");
+        // Codex and Gemini CLI use PowerShell on Windows. Apart from paths, it mostly parses as Bash.
+        const isPowerShell = name === "PowerShell" ||
+          (process.platform === "win32" && this.#tool !== "claude");
+        const script = isPowerShell ? command.replaceAll("\\", "/") : command;
+        return await this.#shell(script, resolve(this.#cwd, optional(input, "dir_path")));
+      }
       default:
         throw new TypeError(`Unknown tool "${name}" in the hook payload.`);
     }
   }
 
-  /** Adds the agent's id to a call of one of our MCP tools, since MCP does not say which chat is calling. */
+  /** Adds the agent's id and working directory to a call of one of our MCP tools, since MCP sends neither. */
   #identify(input: Fields): object {
-    const updatedInput = { ...input, agent: this.#caller.agent };
+    const updatedInput = { ...input, agent: this.#caller.agent, cwd: this.#cwd };
     if (this.#tool === "gemini") return this.#output({ tool_input: updatedInput });
     // Codex accepts a changed input only together with a decision.
     return this.#output({ updatedInput, ...(this.#tool === "codex" && { permissionDecision: "allow" }) });
@@ -142,7 +151,14 @@ class Hook {
       .flatMap((path) => locate(this.#cwd, path) ?? []);
     for (const [repository, targets] of groupBy(places, ({ repository }) => repository)) {
       recordVisit(caller.agent, repository);
-      const request = { op: "claim", caller, targets, access: "write", reason: "editing" } as const;
+      const request = {
+        op: "claim",
+        caller,
+        targets,
+        access: "write",
+        reason: "editing",
+        isExplicit: false,
+      } as const;
       const { refusal, claims } = await this.#send(repository, request);
       if (!refusal) continue;
       return this.#deny(
@@ -154,25 +170,28 @@ class Hook {
   }
 
   async #shell(script: string, cwd: string): Promise<object> {
-    for (const { command, directory } of worktreeRewrites(script, cwd)) {
-      const place = locate(directory, ".");
-      if (!place) continue;
-      const request = { op: "rewrite", caller: this.#caller, worktree: place.worktree } as const;
-      const { refusal, claims } = await this.#send(place.repository, request);
-      if (!refusal) continue;
-      return this.#deny(
-        `"${command}" would rewrite a worktree in which another agent is working.\n${claimsText(claims)}\n` +
-          "Limit the command to your own files, wait, or use a separate worktree.",
-      );
+    const changes = CHECKED_PROGRAMS.test(script) ? (await loadChanges()).changesOf(script, cwd) : [];
+    for (const { command, ...change } of changes) {
+      // A directory outside all repositories can still contain worktrees of the agent's own repository.
+      const paths = change.worktree ? [change.worktree] : [this.#cwd, ...change.paths];
+      const request = { op: "change", caller: this.#caller, change } as const;
+      for (const repository of [...repositoriesOf(paths)].filter(hasHadDaemon)) {
+        const { refusal, claims } = await this.#send(repository, request);
+        if (!refusal) continue;
+        return this.#deny(
+          `"${asLine(command)}" would change files that another agent is working on.\n${
+            claimsText(claims)
+          }\n` +
+            "Limit the command to your own files, wait, or use a separate worktree.",
+        );
+      }
     }
     return await this.#broadcast("touch");
   }
 
   /** Sends a request to all repositories in which the agent may have claims. */
-  async #broadcast(op: "begin" | "touch" | "release" | "end"): Promise<object> {
-    const repositories = new Set(visited(this.#caller.agent));
-    const here = locate(this.#cwd, ".");
-    if (here) repositories.add(here.repository);
+  async #broadcast(op: SessionEvent): Promise<object> {
+    const repositories = new Set([...visited(this.#caller.agent), ...repositoriesOf([this.#cwd])]);
     await Promise.all([...repositories].map((each) => this.#send(each, { op, caller: this.#caller })));
     return this.#proceed();
   }
@@ -197,6 +216,18 @@ class Hook {
   #output(fields: Fields): object {
     return { hookSpecificOutput: { hookEventName: this.#event, ...fields } };
   }
+}
+
+/**
+ * The specifier is computed to keep the shell parser out of the hook's bundle, and out of the packages that
+ * Deno downloads on the server's first start. `deno task compile` includes the module explicitly.
+ */
+async function loadChanges(): Promise<typeof import("./changes.ts")> {
+  return await import(new URL("./changes.ts", import.meta.url).href);
+}
+
+function repositoriesOf(paths: readonly string[]): Set<string> {
+  return new Set(paths.flatMap((path) => locate(path, ".")?.repository ?? []));
 }
 
 function optional(fields: Fields, name: string): string {

@@ -49,8 +49,10 @@ export class Hosts {
     return ended;
   }
 
-  forget(session: string): void {
-    this.#sessions.delete(session);
+  /** Forgets a session's processes unless its host is still the caller's, since a session can be resumed. */
+  beginTurn({ agent, pid }: Caller): void {
+    const host = this.#sessions.get(agent)?.host;
+    if (host === undefined || !lineage(pid).includes(host)) this.#sessions.delete(agent);
   }
 
   /** Returns the sessions whose host is an ancestor of a process. */

@@ -26,7 +26,7 @@ import { denoLauncher } from "./connect.ts";
 import { git } from "./git.ts";
 import { OWN_TOOLS, type Tool, TOOLS } from "./hook.ts";
 import { type Place, readOptional, stateFile } from "./repository.ts";
-import { parseSettings, settingsOf } from "./settings.ts";
+import { parseSettings, repositoryName, settingsOf } from "./settings.ts";
 
 const IS_WINDOWS = Deno.build.os === "windows";
 
@@ -66,9 +66,12 @@ export async function configure(
   const preCommit = await preCommitPath(worktree, repository);
   if (removesAll || args.has("pre-commit")) edits.push([preCommit, (text) => editPreCommit(text, argv)]);
   const settings = stateFile(repository, "settings.json");
+  const name = args.text("server") === undefined ? undefined : await repositoryName(worktree);
+  const defaults = name === undefined ? {} : { repository: name };
   edits.push([settings, (text) => {
-    const changed = removesAll ? "" : editJson(text, (saved) => Object.assign(saved, settingsOf(args)));
-    parseSettings(repository, changed);
+    const update = (saved: object) => Object.assign(saved, { ...defaults, ...saved, ...settingsOf(args) });
+    const changed = removesAll ? "" : editJson(text, update);
+    parseSettings(changed);
     return changed;
   }]);
   // Compute all changes first, so that one invalid file leaves all files untouched.

@@ -10,7 +10,8 @@ import { McpServer } from "@modelcontextprotocol/sdk/server/mcp.js";
 import { StdioServerTransport } from "@modelcontextprotocol/sdk/server/stdio.js";
 import type { RequestHandlerExtra } from "@modelcontextprotocol/sdk/shared/protocol.js";
 import type { ServerNotification, ServerRequest } from "@modelcontextprotocol/sdk/types.js";
-import { isAbsolute } from "node:path";
+import { existsSync } from "node:fs";
+import { isAbsolute, join } from "node:path";
 import process from "node:process";
 import { setTimeout as delay } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
@@ -33,11 +34,15 @@ Do not write to what another agent has claimed: work on something else, or wait 
 const PROGRESS_MS = 10_000;
 const POLL_MS = 100;
 
-const IDENTITY = { agent: z.string().max(250).optional().describe("Omit this. A hook fills it in.") };
+const SET_BY_HOOK = "Omit this. A hook fills it in.";
+const IDENTITY = {
+  agent: z.string().max(250).optional().describe(SET_BY_HOOK),
+  cwd: z.string().optional().describe(SET_BY_HOOK),
+};
 
 const SELECTION = {
   paths: z.array(z.string().min(1)).max(2_000).optional().describe(
-    "Files or directories (dir or dir/**), absolute or relative to the repository root. They need not exist.",
+    "Files or directories (dir or dir/**), absolute or relative to your working directory. They need not exist.",
   ),
   names: z.array(z.string().min(1).max(200)).max(100).optional().describe(
     "Resources other than files. Use names that other agents would also choose: ticket/42, port/3000, release.",
@@ -78,7 +83,7 @@ export async function serveAgent(): Promise<void> {
   server.registerTool("claim", {
     title: "Claim files before changing them",
     description:
-      "Atomically adds files, directories or named resources to your claims, until you release them or stop. " +
+      "Atomically adds files, directories or named resources to your claims, until you release them, exit or stay idle. " +
       "On a conflict, nothing is claimed and the response shows who holds the claim, for how long, and why.",
     inputSchema: z.strictObject(CLAIM),
     annotations,
@@ -132,7 +137,7 @@ class Tools {
     if (repository === undefined) throw new UsageError("Nothing was claimed: specify paths or names.");
     if (other) throw new UsageError("Nothing was claimed: use one call for each repository or submodule.");
     recordVisit(caller.agent, repository);
-    const request = { op: "claim", caller, targets, access, reason } as const;
+    const request = { op: "claim", caller, targets, access, reason, isExplicit: true } as const;
     const { refusal, claims, notices } = wait_seconds > 0
       ? await wait(repository, request, wait_seconds * 1_000, extra)
       : await send(repository, request);
@@ -183,22 +188,38 @@ class Tools {
     return [...roots.map(({ uri }: { uri: string }) => fileURLToPath(uri)), process.cwd()];
   }
 
-  async #places({ paths = [], names = [] }: Selection): Promise<Place[]> {
-    const roots = names.length === 0 && paths.every(isAbsolute) ? [process.cwd()] : await this.#roots();
-    const base = roots.map((root) => locate(root, ".")).find(Boolean)?.worktree ?? roots[0]!;
-    const find = (path: string) => {
-      if (path.includes("*")) {
-        throw new UsageError(`Invalid path "${path}": the only supported pattern is dir/**.`);
-      }
-      const place = locate(base, path);
-      if (!place) throw new UsageError(`Invalid path "${path}": it is not in a git repository.`);
-      return place;
-    };
+  /** Returns the directory at which relative paths start. */
+  async #workingDirectory({ cwd }: Selection): Promise<string> {
+    if (cwd && locate(cwd, ".")) return cwd;
+    return (await this.#roots()).find((root) => locate(root, ".")) ?? (cwd || process.cwd());
+  }
+
+  async #places(input: Selection): Promise<Place[]> {
+    const { paths = [], names = [] } = input;
+    const needsDirectory = names.length > 0 || !paths.every(isAbsolute);
+    const directory = needsDirectory ? await this.#workingDirectory(input) : process.cwd();
     return [
-      ...paths.map(withoutGlob).map(find),
-      ...names.map((name) => ({ ...find(base), kind: "name" as const, name })),
+      ...paths.map((path) => placeOf(directory, withoutGlob(path))),
+      ...names.map((name) => ({ ...placeOf(directory, "."), kind: "name" as const, name })),
     ];
   }
+}
+
+function placeOf(directory: string, path: string): Place {
+  if (path.includes("*")) {
+    throw new UsageError(`Invalid path "${path}": the only supported pattern is dir/**.`);
+  }
+  const place = locate(directory, path);
+  if (!place) throw new UsageError(`Invalid path "${path}": it is not in a git repository.`);
+  // Responses name paths from the repository root, so an agent in a subdirectory may repeat such a path.
+  const [first = ""] = path.split(/[\\/]/);
+  if (!existsSync(join(directory, first)) && existsSync(join(place.worktree, first))) {
+    throw new UsageError(
+      `Ambiguous path "${path}": "${first}" exists in the repository root, but not in your working ` +
+        `directory, ${directory}. Use an absolute path.`,
+    );
+  }
+  return place;
 }
 
 function merge(responses: readonly Response[]): Response {

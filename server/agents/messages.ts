@@ -21,6 +21,8 @@ export interface Claim extends Target {
   readonly agent: string;
   readonly access: "write" | "read";
   readonly reason: string;
+  /** Made with the `claim` tool. Unlike the claim that an edit makes, it outlasts the agent's turn. */
+  readonly isExplicit?: boolean;
   /** Unix milliseconds. */
   readonly since: number;
 }
@@ -45,18 +47,29 @@ export interface ClaimRequest {
   readonly targets: readonly Target[];
   readonly access: Claim["access"];
   readonly reason: string;
+  readonly isExplicit: boolean;
   /** Identifies a wait. Repeating the request keeps its place in the queue. */
   readonly ticket?: string | undefined;
 }
+
+/** What a shell command would overwrite or delete. */
+export interface Change {
+  /** Absolute paths of files and directories. */
+  readonly paths: readonly string[];
+  /** Set for git commands that stay within one worktree, and skip other worktrees nested in it. */
+  readonly worktree?: string;
+}
+
+/** The points in an agent's session that its hooks report. `touch` only shows that the agent is active. */
+export type SessionEvent = "begin" | "touch" | "stop" | "interrupt" | "end";
 
 export type Request =
   | ClaimRequest
   | { readonly op: "withdraw"; readonly caller: Caller; readonly ticket: string }
   /** Without targets, releases all of the caller's claims. */
   | { readonly op: "release"; readonly caller: Caller; readonly targets?: readonly Target[] | undefined }
-  /** A turn begins, the agent is active, or its session ends. */
-  | { readonly op: "begin" | "touch" | "end"; readonly caller: Caller }
-  | { readonly op: "rewrite"; readonly caller: Caller; readonly worktree: string }
+  | { readonly op: SessionEvent; readonly caller: Caller }
+  | { readonly op: "change"; readonly caller: Caller; readonly change: Change }
   | { readonly op: "list"; readonly caller?: Caller }
   | { readonly op: "break"; readonly targets: readonly Target[] }
   | { readonly op: "commit"; readonly pid: number; readonly targets: readonly Target[] };

@@ -16,9 +16,14 @@ export interface Place extends Target {
 /** Returns the path of one of the claims daemon's files. Only their owner can access the directory. */
 export function stateFile(
   repository: string,
-  file: "owner" | "address.json" | "claims.json" | "settings.json" | "log",
+  file: "owner" | "address.json" | "claims.json" | "settings.json" | "namespace" | "log",
 ): string {
   return join(repository, "distrilock", file);
+}
+
+/** Whether a claims daemon has ever run for a repository. If not, the repository has no claims. */
+export function hasHadDaemon(repository: string): boolean {
+  return existsSync(stateFile(repository, "owner"));
 }
 
 /**
@@ -28,11 +33,20 @@ export function stateFile(
 export function locate(from: string, path: string): Place | undefined {
   const full = absolute(from, path);
   const real = resolveSymlinks(full);
-  const itself = real === resolve(full) ? real : join(resolveSymlinks(dirname(full)), basename(full));
+  const itself = real === resolve(full) ? real : resolveParent(full);
   const place = placeOf(real);
   if (itself === real) return place;
   const link = placeOf(itself);
   return place && link?.repository === place.repository ? { ...place, link: link.name } : place ?? link;
+}
+
+/** Returns the real path of the entry that `rm` would remove: a symlink itself, unless a slash follows it. */
+export function resolveEntry(path: string): string {
+  return path.endsWith("/") ? resolveSymlinks(path) : resolveParent(path);
+}
+
+function resolveParent(path: string): string {
+  return join(resolveSymlinks(dirname(path)), basename(path));
 }
 
 /** Converts `dir/**` to `dir`, since a claim on a directory covers everything below it. */
@@ -41,7 +55,7 @@ export function withoutGlob(path: string): string {
 }
 
 /** Does not normalize, because that would change the meaning of `symlink/..`. */
-function absolute(from: string, path: string): string {
+export function absolute(from: string, path: string): string {
   return isAbsolute(path) ? path : `${from}${sep}${path}`;
 }
 

@@ -11,6 +11,7 @@ import { assert, assertNever } from "../runtime/assert.ts";
 import { History } from "./history.ts";
 import { Hosts, type SavedHosts } from "./hosts.ts";
 import {
+  type Change,
   type Claim,
   type ClaimRequest,
   type ListedClaim,
@@ -56,8 +57,7 @@ export class ClaimService {
     const caller = "caller" in request ? request.caller : undefined;
     const outcome = await this.#transact(() => {
       if (caller) {
-        // A new turn may have resumed the session in another process.
-        if (request.op === "begin") this.#hosts.forget(caller.agent);
+        if (request.op === "begin") this.#hosts.beginTurn(caller);
         this.#table.touch(caller.agent, Date.now());
         this.#hosts.observe(caller);
       }
@@ -117,21 +117,20 @@ export class ClaimService {
       case "withdraw":
         table.withdraw(request.ticket);
         return { claims: [] };
+      case "stop":
+        table.endTurn(request.caller.agent);
+        return { claims: [] };
+      case "interrupt":
+        table.interrupt(request.caller.agent);
+        return { claims: [] };
       case "end":
         table.endSession(sessionOf(request.caller.agent));
         return { claims: [] };
       case "begin":
       case "touch":
         return { claims: [] };
-      case "rewrite":
-        // Idle agents count too, because the command would destroy their uncommitted work.
-        return verdict(
-          listed(
-            table.held.filter(({ kind, agent, worktree }) =>
-              kind === "path" && agent !== request.caller.agent && worktree === request.worktree
-            ),
-          ),
-        );
+      case "change":
+        return this.#checkChange(request.change, request.caller.agent);
       case "list":
         return {
           claims: [
@@ -153,12 +152,13 @@ export class ClaimService {
     }
   }
 
-  async #claim({ caller: { agent }, targets, access, reason, ticket }: ClaimRequest): Promise<Outcome> {
+  async #claim(request: ClaimRequest): Promise<Outcome> {
+    const { caller: { agent }, targets, access, reason, isExplicit, ticket } = request;
     const table = this.#table;
     if (table.held.length + targets.length > CLAIMS_MAX) {
       throw new UsageError(`A repository can have at most ${CLAIMS_MAX} claims. Claim directories instead.`);
     }
-    const common = { agent, access, reason: asLine(reason), since: Date.now() };
+    const common = { agent, access, reason: asLine(reason), isExplicit, since: Date.now() };
     const wanted = targets.map(({ kind, name, worktree, branch }) => ({
       kind,
       name,
@@ -189,6 +189,16 @@ export class ClaimService {
     table.grant(added);
     this.#history.record(added);
     return { claims: listed(added) };
+  }
+
+  /**
+   * An explicit claim stops counting when its agent is idle. The claim of an edit still counts, because its
+   * agent is in the middle of a turn, and the command would destroy unfinished work.
+   */
+  #checkChange(change: Change, agent: string): Outcome {
+    const endangered = this.#table.endangered(change, agent);
+    const active = new Set(this.#table.active(endangered, Date.now() - this.#idleMs));
+    return verdict(listed(endangered.filter((claim) => active.has(claim) || !claim.isExplicit)));
   }
 
   /** An agent may commit its session's files, and a person those of all agents in the same worktree. */
@@ -226,7 +236,7 @@ export class ClaimService {
   async #configure(): Promise<void> {
     const text = readOptional(stateFile(this.#repository, "settings.json"));
     if (text === this.#settingsText) return;
-    const { idleMs, servers, prefix } = parseSettings(this.#repository, text);
+    const { idleMs, servers, prefix } = parseSettings(text);
     this.#settingsText = text;
     this.#idleMs = idleMs;
     if (servers && this.#remote?.uses(servers, prefix)) return;
@@ -263,6 +273,11 @@ export class ClaimService {
 
 function verdict(claims: ListedClaim[]): Outcome {
   return claims.length > 0 ? { refusal: "busy", claims } : { claims };
+}
+
+/** Returns the claims as of the daemon's last response, for a process that cannot use the daemon. */
+export function savedClaims(repository: string): ListedClaim[] {
+  return listed(load(stateFile(repository, "claims.json")).table?.held ?? []);
 }
 
 function load(path: string): { table?: SavedTable; hosts?: SavedHosts; history?: Target[] } {

@@ -4,7 +4,8 @@
  *
  * @module
  */
-import { type Claim, type ListedClaim, sessionOf, type Target } from "./messages.ts";
+import { join, sep } from "node:path";
+import { type Change, type Claim, type ListedClaim, sessionOf, type Target } from "./messages.ts";
 import { agentName, groupBy, namesText } from "./text.ts";
 
 /** A waiter that has not repeated its request for this long has gone away. */
@@ -17,13 +18,16 @@ const NOTICES_MAX = 10;
 const IGNORES_CASE = Deno.build.os !== "linux";
 const keys = new WeakMap<Target, string>();
 
+function comparable(path: string): string {
+  return IGNORES_CASE ? path.normalize().toLowerCase() : path;
+}
+
 /** Returns a string that is a prefix of the keys of exactly the targets that `target` covers. */
 function keyOf(target: Target): string {
   let key = keys.get(target);
   if (key !== undefined) return key;
   const { kind, name } = target;
-  const path = IGNORES_CASE ? name.normalize().toLowerCase() : name;
-  key = kind === "name" ? `:${name}\0` : name === "." ? "/" : `/${path}/`;
+  key = kind === "name" ? `:${name}\0` : name === "." ? "/" : `/${comparable(name)}/`;
   keys.set(target, key);
   return key;
 }
@@ -37,15 +41,22 @@ export function overlaps(one: Target, other: Target): boolean {
   return covers(one, other) || covers(other, one);
 }
 
-/** A subagent may work within the claims of its main agent, which is usually waiting for the subagent. */
+/**
+ * A main agent shares files with each of its subagents. It is usually waiting for the subagent, and it must
+ * be able to finish the work of a subagent that was interrupted without a hook reporting it.
+ */
+function sharesFiles(one: string, other: string): boolean {
+  return one === other || one === sessionOf(other) || other === sessionOf(one);
+}
+
 function blocks(held: Claim, wanted: Claim): boolean {
-  return held.agent !== wanted.agent && (held.access === "write" || wanted.access === "write") &&
-    overlaps(held, wanted) && held.agent !== sessionOf(wanted.agent);
+  return (held.access === "write" || wanted.access === "write") && overlaps(held, wanted) &&
+    !sharesFiles(held.agent, wanted.agent);
 }
 
 function includes(outer: Claim, inner: Claim): boolean {
   return outer.agent === inner.agent && covers(outer, inner) && outer.worktree === inner.worktree &&
-    (outer.access === "write" || inner.access === "read");
+    (outer.access === "write" || inner.access === "read") && (outer.isExplicit || !inner.isExplicit);
 }
 
 export function listed(claims: readonly Claim[], state: ListedClaim["state"] = "held"): ListedClaim[] {
@@ -124,6 +135,20 @@ export class ClaimTable {
     return this.#held.filter((held) => wanted.some((claim) => blocks(held, claim)));
   }
 
+  /** Returns the claims whose files, in the claim's own worktree, a shell command of `agent` would change. */
+  endangered({ paths, worktree }: Change, agent: string): Claim[] {
+    const asPrefix = (path: string) => comparable(join(path, sep));
+    const changed = paths.map(asPrefix);
+    const rewritesWorktree = worktree !== undefined && paths.includes(worktree);
+    return this.#held.filter((claim) => {
+      if (claim.kind !== "path" || (worktree !== undefined && claim.worktree !== worktree)) return false;
+      // A subagent's `git stash` would also remove the work of its main agent, and the other way round.
+      if (rewritesWorktree ? claim.agent === agent : sharesFiles(claim.agent, agent)) return false;
+      const claimed = asPrefix(join(claim.worktree, claim.name));
+      return changed.some((path) => path.startsWith(claimed) || claimed.startsWith(path));
+    });
+  }
+
   /** Returns the claims of agents that have been active after `idleBefore`. */
   active(claims: readonly Claim[], idleBefore: number): Claim[] {
     return claims.filter(({ agent }) => this.#agents.get(agent)!.activeAt > idleBefore);
@@ -178,6 +203,19 @@ export class ClaimTable {
         agent,
         `You lost your claim on ${namesText(lost)}: ${cause}. Reread before you edit there.`,
       );
+    }
+  }
+
+  /** Releases the claims that edits have made. A subagent exits after its turn, so it keeps no claims. */
+  endTurn(agent: string): void {
+    const isSubagent = agent !== sessionOf(agent);
+    this.release((claim) => claim.agent === agent && (isSubagent || !claim.isExplicit));
+  }
+
+  /** Ends the turn of an agent and of its subagents, which do not report that they were interrupted. */
+  interrupt(agent: string): void {
+    for (const id of this.#agents.keys()) {
+      if (id === agent || sessionOf(id) === agent) this.endTurn(id);
     }
   }
 

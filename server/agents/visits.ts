@@ -4,20 +4,18 @@
  *
  * @module
  */
-import { appendFileSync, existsSync, rmSync } from "node:fs";
+import { appendFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { sessionOf } from "./messages.ts";
-import { readOptional, stateFile } from "./repository.ts";
+import { hasHadDaemon, readOptional } from "./repository.ts";
 
 function fileOf(agent: string): string {
   return join(tmpdir(), `distrilock-${encodeURIComponent(sessionOf(agent))}`);
 }
 
 export function visited(agent: string): string[] {
-  return readOptional(fileOf(agent)).split("\0").filter((path) =>
-    path && existsSync(stateFile(path, "owner"))
-  );
+  return readOptional(fileOf(agent)).split("\0").filter((path) => path && hasHadDaemon(path));
 }
 
 export function recordVisit(agent: string, repository: string): void {

@@ -37,6 +37,11 @@ await report("command hook", 21, async (run) => {
   const json = JSON.stringify({ session_id: "bench", ...edit });
   equal(await project.run(`echo '${json}' | '${command}' agents hook gemini`), "{}\n");
 });
+await report("command hook for a git command", 21, async () => {
+  const shell = { hook_event_name: "PreToolUse", tool_name: "Bash", tool_input: { command: "git status" } };
+  const json = JSON.stringify({ session_id: "bench", ...shell });
+  equal(await project.run(`echo '${json}' | '${command}' agents hook codex`), "{}\n");
+});
 const paths = Array.from({ length: 500 }, (_, index) => `apps/web/${index}/page.tsx`);
 await report("claim of 500 files", 1, () => agent.claim(paths));
 await report("MCP hook after that", 100, async (run) => deepEqual(await agent.edit(`src/${run}.ts`), {}));

@@ -1,5 +1,8 @@
 // Coding agents that share a repository, and the people who watch them.
 import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
+import { spawnSync } from "node:child_process";
+import { once } from "node:events";
+import { createConnection } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
 import { connect } from "../../mod.ts";
 import { context, denial, type McpAgent, Project } from "../support/agents.ts";
@@ -10,6 +13,10 @@ import { eventually } from "../support/eventually.ts";
 const FILE = "src/db/user.ts";
 const WAIT = { wait_seconds: 55 };
 const [GRANTED, REFUSED] = [/^Claimed /m, /^Nothing was claimed\.$/m];
+
+const SANDBOX = "bwrap --dev-bind / / --proc /proc";
+const HAS_SANDBOX = spawnSync("sh", ["-c", `${SANDBOX} --unshare-pid --unshare-net true`]).status === 0;
+if (!HAS_SANDBOX) console.warn("skipped: commits in a sandbox, since bwrap is missing or cannot run");
 
 /** Runs a test in a new project, with two chats that share one MCP server. */
 function test(name: string, body: (project: Project, a: McpAgent, b: McpAgent) => Promise<void>): void {
@@ -117,7 +124,7 @@ test("a waiter does not stall the holder, and is served before later requests", 
   const waiting = b.claim(["web"], WAIT);
   await untilListed(a, /web: awaited by claude:b/);
   match(await a.claim(["web/y"]), /^claude:b is waiting for web\/x, web\/y\..*\nClaimed web\/y/);
-  await a.hook("Stop");
+  await a.use("release");
   denial(await a.edit("web/x"));
   match(await waiting, GRANTED);
 });
@@ -187,7 +194,6 @@ test("subagents exclude each other, but may use the claims of their main agent",
   await a.edit(FILE);
   for (let edits = 0; edits < 2; edits++) deepEqual(await first.edit(FILE), {});
   for (const agent of [second, b]) match(denial(await agent.edit(FILE)), /claude:a\/one/);
-  match(denial(await a.edit(FILE)), /claude:a\/one/);
   await first.hook("SubagentStop");
   denial(await b.edit(FILE));
   deepEqual(await second.edit(FILE), {});
@@ -195,6 +201,95 @@ test("subagents exclude each other, but may use the claims of their main agent",
   denial(await b.edit(FILE));
   await a.hook("SessionEnd");
   deepEqual(await b.edit(FILE), {});
+});
+
+test("a main agent may edit the files of a subagent that never stopped", async (_project, a, b) => {
+  await a.with({ agent_id: "one" }).edit(FILE);
+  deepEqual(await a.edit(FILE), {});
+  denial(await b.edit(FILE));
+});
+
+test("an interrupt releases the files that subagents have edited", async (_project, a, b) => {
+  await a.with({ agent_id: "one" }).edit(FILE);
+  await a.hook("Interrupt");
+  deepEqual(await b.edit(FILE), {});
+});
+
+test("an explicit claim outlasts the turn, until its release or the agent's exit", async (_project, a, b) => {
+  for (const path of ["edited", "both"]) await a.edit(path);
+  await a.claim(["both"], { names: ["issue/123"] });
+  for (const event of ["Stop", "UserPromptSubmit", "Interrupt"]) await a.hook(event);
+  deepEqual(await b.edit("edited"), {});
+  denial(await b.edit("both"));
+  match(await b.claim([], { names: ["issue/123"] }), REFUSED);
+  await a.use("release", { names: ["issue/123"] });
+  match(await b.claim([], { names: ["issue/123"] }), GRANTED);
+  await a.hook("SessionEnd");
+  deepEqual(await b.edit("both"), {});
+});
+
+test("a subagent's explicit claim ends when the subagent stops", async (_project, a, b) => {
+  const subagent = a.with({ agent_id: "one" });
+  await subagent.claim([FILE]);
+  await subagent.hook("SubagentStop");
+  deepEqual(await b.edit(FILE), {});
+});
+
+test("an explicit claim is released if its agent crashes early in a later turn", async (project, a) => {
+  const codex = project.host("codex");
+  await codex.hook("UserPromptSubmit");
+  await codex.edit("x");
+  match(await a.call("claim", { paths: [FILE], reason: "work", agent: "codex:s1" }), GRANTED);
+  for (const event of ["Stop", "UserPromptSubmit"]) await codex.hook(event);
+  denial(await a.edit(FILE));
+  await codex[Symbol.asyncDispose]();
+  deepEqual(await a.edit(FILE), {});
+});
+
+test("relative paths in a claim start at the agent's working directory", async (project, a) => {
+  project.write("apps/web/middleware.ts", "");
+  const web = await project.mcp("web", "apps/web");
+  equal(await web.claim(["middleware.ts", "new.ts"]), "Claimed apps/web/middleware.ts, apps/web/new.ts.");
+  denial(await a.edit("apps/web/middleware.ts"));
+  equal(await web.call("claim", { paths: ["unhooked.ts"], reason: "work" }), "Claimed apps/web/unhooked.ts.");
+  match(await web.claim([FILE]), /^Ambiguous path "src\/db\/user\.ts": .* absolute path\.$/);
+  const moved = web.with({ cwd: `${project.path}/src` });
+  equal(await moved.claim(["db/user.ts"]), `Claimed ${FILE}.`);
+  equal(await web.use("release", { paths: ["new.ts"] }), "Released apps/web/new.ts.");
+});
+
+for (const flags of ["--unshare-pid", "--unshare-pid --unshare-net", "--unshare-net"]) {
+  Deno.test(
+    `a commit under bwrap ${flags} explains why it was not checked`,
+    { ignore: !HAS_SANDBOX },
+    async () => {
+      await using project = await Project.create();
+      await project.run("distrilock agents init codex --pre-commit");
+      const holder = await project.mcp("a");
+      await holder.edit(FILE);
+      const codex = project.host("codex");
+      for (const event of ["UserPromptSubmit", "AfterTool"]) await codex.hook(event);
+      const output = await codex.run(`echo two >${FILE} && ${SANDBOX} ${flags} git commit -qam theirs`);
+      match(output, /^distrilock: Cannot .* sandbox/);
+      denial(await codex.edit(FILE));
+    },
+  );
+}
+
+Deno.test("a commit in a sandbox warns only about claimed files", { ignore: !HAS_SANDBOX }, async () => {
+  await using project = await Project.create();
+  await project.run("distrilock agents init codex --pre-commit");
+  const holder = await project.mcp("a");
+  await holder.edit(FILE);
+  // A daemon that the commit started in the sandbox would see no agents, and release their claims.
+  Deno.kill(JSON.parse(project.read(".git/distrilock/address.json")).pid, "SIGKILL");
+  const commit = (path: string) =>
+    project.run(
+      `echo two >${path} && git add ${path} && ${SANDBOX} --unshare-all --die-with-parent git commit -qm change`,
+    );
+  equal(await commit("free.ts"), "");
+  match(await commit(FILE), /\nsrc\/db\/user\.ts: claimed by claude:a/);
+  denial(await holder.with({ session_id: "b" }).edit(FILE));
 });
 
 test("a path's own repository is used, wherever the agent starts", async (project, a) => {
@@ -216,7 +311,7 @@ test(
     await project.run("git worktree add -q nested");
     await a.edit(FILE);
     for (const command of ["git stash", "cd src && git reset --hard"]) {
-      match(denial(await b.bash(command)), /would rewrite a worktree.*\n.*claude:a/);
+      match(denial(await b.bash(command)), /would change files.*\n.*claude:a/);
       deepEqual(await a.bash(command), {});
     }
     for (const command of ["git status", "git -C nested stash"]) deepEqual(await b.bash(command), {});
@@ -289,10 +384,27 @@ test(
   },
 );
 
+test("the daemon ignores a connection that was reset before it was accepted", async (project, a) => {
+  await a.edit(FILE);
+  const address = project.read(".git/distrilock/address.json");
+  const { pid, port } = JSON.parse(address);
+  Deno.kill(pid, "SIGSTOP");
+  try {
+    const socket = createConnection(port, "127.0.0.1");
+    await once(socket, "connect");
+    await once(socket.resetAndDestroy(), "close");
+  } finally {
+    Deno.kill(pid, "SIGCONT");
+  }
+  deepEqual(await a.edit(FILE), {});
+  equal(project.read(".git/distrilock/address.json"), address, "the same daemon is still running");
+  equal(project.read(".git/distrilock/log"), "");
+});
+
 test("a second daemon exits without replacing the first", async (project, a) => {
   await a.edit(FILE);
   const address = project.read(".git/distrilock/address.json");
-  await project.run('timeout 30 distrilock agents --daemon "$PWD/.git"');
+  await project.run('timeout 30 distrilock agents --daemon "$PWD/.git"', 75);
   equal(project.read(".git/distrilock/address.json"), address);
 });
 
@@ -315,7 +427,9 @@ test("clones share claims through a server", async (project, a) => {
   using locks = temporaryDirectory();
   await using daemon = await startDaemon(locks.path);
   await using clone = await Project.create();
-  for (const each of [project, clone]) await each.run(`distrilock agents init claude --server ${daemon.url}`);
+  for (const each of [project, clone]) {
+    await each.run(`distrilock agents init claude --server ${daemon.url} --repository 'my shöp'`);
+  }
   const b = await clone.mcp("b");
   deepEqual(await a.edit(FILE), {});
   match(denial(await b.edit(FILE)), /user\.ts: claimed by claude:a@.* on branch main/);
@@ -334,10 +448,38 @@ test("clones share claims through a server", async (project, a) => {
   await project.run("distrilock agents init claude --idle-timeout 200ms");
   match(await b.claim([FILE], WAIT), GRANTED);
   match(await a.use("claims"), /you were idle/);
-  await a.hook("Stop");
+  await a.use("release");
   Deno.kill(b.pid, "SIGKILL");
   await using client = await connect(daemon.url);
   await client.acquire("my shöp", { tree: true, wait: 25_000 });
+});
+
+test("git identifies the clones of a repository, whatever their folders are called", async (project, a) => {
+  using locks = temporaryDirectory();
+  await using daemon = await startDaemon(locks.path);
+  const init = `distrilock agents init claude --server ${daemon.url}`;
+  await project.run(`git clone -q . ../copy && git commit -q --allow-empty -m ahead && ${init}`);
+  await project.run(`cd ../copy && ${init}`);
+  await using unrelated = await Project.create();
+  await unrelated.run(`git commit -q --amend -m unrelated && ${init}`);
+  deepEqual(await a.edit(FILE), {});
+  denial(await (await project.mcp("b", "../copy")).edit(FILE));
+  deepEqual(await (await unrelated.mcp("c")).edit(FILE), {});
+});
+
+test("a shallow or empty clone needs --repository to use a server", async (project) => {
+  const init = "distrilock agents init claude --server distrilock://127.0.0.1:1";
+  await project.run(
+    'git commit -q --allow-empty -m second && git clone -q --depth 1 "file://$PWD" ../shallow',
+  );
+  await project.run("git init -q ../empty");
+  for (const folder of ["shallow", "empty"]) {
+    match(
+      await project.run(`cd ../${folder} && ${init}`, 64),
+      /Cannot identify the repository.*--repository/,
+    );
+    await project.run(`cd ../${folder} && ${init} --repository shop && ${init}`);
+  }
 });
 
 test("an agent keeps its claim across a server's drain and restart", async (project, a) => {

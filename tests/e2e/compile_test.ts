@@ -35,6 +35,14 @@ async function checkClaims(host: BareHost, program: string, directory: string): 
   Deno.mkdirSync(`${directory}/project/.git`, { recursive: true });
   const { output, errors } = await host.run(program, ["claims", `${directory}/project`]);
   equal(output, "Nothing is claimed.\n", errors);
+
+  const hook = async (fields: object) => {
+    const payload = JSON.stringify({ hook_event_name: "PreToolUse", cwd: `${directory}/project`, ...fields });
+    const script = `echo '${payload}' | TMPDIR='${directory}' '${program}' agents hook claude`;
+    return (await host.run("/bin/sh", ["-c", script])).output;
+  };
+  equal(await hook({ session_id: "a", tool_name: "Write", tool_input: { file_path: "a.ts" } }), "{}\n");
+  match(await hook({ session_id: "b", tool_name: "Bash", tool_input: { command: "rm a.ts" } }), /"deny"/);
 }
 
 Deno.test("the compile task includes every Deno worker script", () => {
@@ -43,8 +51,9 @@ Deno.test("the compile task includes every Deno worker script", () => {
   const workers = [...sources("client/"), ...sources("server/")].filter((path) =>
     /[_/]worker\.ts$/.test(path)
   );
-  // The MCP server is not a worker, but is loaded the same way.
-  const loaded = [...workers.filter((path) => !path.includes("/browser/")), "server/agents/mcp.ts"];
+  // These modules are not workers, but are loaded the same way.
+  const lazy = ["server/agents/mcp.ts", "server/agents/changes.ts"];
+  const loaded = [...workers.filter((path) => !path.includes("/browser/")), ...lazy];
   deepEqual(loaded.toSorted(), included.toSorted());
   for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);
 });
@@ -91,7 +100,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
     equal(await client.request("job", (lock) => lock.verify()), true);
   });
 
-  await test.step("starts a repository's claims daemon", () => checkClaims(host, program, directory.path));
+  await test.step("runs the claims daemon and the hooks", () => checkClaims(host, program, directory.path));
 
   await test.step("runs doctor, which spawns the binary again", async () => {
     const { code, output, errors } = await host.run(program, ["doctor", ...locks]);

@@ -80,7 +80,10 @@ export const LAYERS: readonly Layer[] = [
     may: ["server/", "client/clock.ts", "client/protocol/", "client/transport/transport.ts"],
   },
   { place: "server/cli/", may: ["server/", "client/", "ffi/"] },
-  { place: "server/agents/", may: ["server/agents/", "server/lock/paths.ts", "server/runtime/", "client/"] },
+  {
+    place: "server/agents/",
+    may: ["server/agents/", "server/lock/paths.ts", "server/net/socket.ts", "server/runtime/", "client/"],
+  },
   { place: "mod.ts", may: ["server/", "client/", "ffi/"] },
   // Uses the test helpers to set up screenshots.
   { place: "tools/pictures.ts", may: ["server/", "client/", "tests/", "mod.ts"] },
@@ -113,6 +116,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "hono": ["server/api/rest/"],
   "hono/router/reg-exp-router": ["server/api/rest/"],
   "@opentelemetry/api": ["server/observe/tracing.ts", "tests/"],
+  "unbash": ["server/agents/shell.ts"],
   "yaml": ["tests/"],
   "@modelcontextprotocol/sdk": ["server/agents/mcp.ts"],
   "@modelcontextprotocol/sdk/client/index.js": ["tests/"],
