@@ -208,5 +208,7 @@ function matchingPaths(pathspecs: readonly string[], directory: string, { worktr
 
 /** Returns "" if git fails, in which case the agent's command will fail too. */
 function gitOutput(directory: string, ...args: readonly string[]): string {
-  return spawnSync("git", ["-C", directory, ...args], { encoding: "utf8", maxBuffer: Infinity }).stdout ?? "";
+  // The script is not approved yet, so do not run a file system monitor that its repository configures.
+  const argv = ["-C", directory, "-c", "core.fsmonitor=false", ...args];
+  return spawnSync("git", argv, { encoding: "utf8", maxBuffer: Infinity }).stdout ?? "";
 }
