@@ -15,7 +15,15 @@ import {
   withCallerStack,
 } from "./errors.ts";
 import { backoffMs, type Failover, pause } from "./failover.ts";
-import { finishJob, startJob } from "./job.ts";
+import {
+  acquireInPeriod,
+  failJob,
+  finishJob,
+  hasTimedOut,
+  type JobClient,
+  resultOfError,
+  startJob,
+} from "./job.ts";
 import {
   lead,
   LEAD_OPTIONS,
@@ -43,6 +51,8 @@ import type {
   Guarantee,
   Job,
   JobRun,
+  JobSkipReason,
+  JobStart,
   Labels,
   ListResponse,
   NameReport,
@@ -71,21 +81,45 @@ export interface RequestOptions extends AcquireOptions {
 /** Options for {@link Requester.once}. */
 export interface OnceOptions
   extends Omit<AcquireOptions, "mode" | "tree" | "any" | "slots" | "take" | "atLeast"> {
-  /** A cron expression, such as `"0 3 * * *"`. Either this or `every` is required. */
-  readonly schedule?: string | undefined;
+  /**
+   * A cron expression such as `"0 3 * * *"`, or several. Six fields start with the second. Either this or
+   * `every` is required.
+   */
+  readonly schedule?: string | readonly string[] | undefined;
   /** A fixed period below 28 days. `"1h"` starts on the hour, `"1d"` at midnight, and `"7d"` on Monday. */
   readonly every?: Duration | undefined;
   /** The time zone of the schedule, such as `"Europe/Berlin"`. Default: this host's. */
   readonly tz?: string | undefined;
-  /** Runs the job even if it has already succeeded in this period. */
+  /** The most runs in one period, on all clients together. 1 means at most once. Default: 3. */
+  readonly attempts?: number | undefined;
+  /** Makes a new job wait for its next scheduled time, instead of running for a period that began earlier. */
+  readonly startNext?: boolean | undefined;
+  /** Whether to record the message of an exception, which anyone who can list the job sees. Default: true. */
+  readonly capture?: boolean | undefined;
+  /** Runs the job even if it would be skipped. */
   readonly force?: boolean | undefined;
+}
+
+/** Describes a run to the body of {@link Requester.once}. */
+export interface JobContext {
+  /** The start of the period, in Unix milliseconds. Every attempt gets the same, so it can be an idempotency key. */
+  readonly due: number;
+  /** Counts the runs of this period, from 1. */
+  readonly attempt: number;
+  readonly lastSuccess: JobRun | undefined;
 }
 
 /** The result of {@link Requester.once}. */
 export type OnceResult<T> =
   | { readonly ran: true; readonly result: T }
-  /** The job was skipped. `nextDue` is the start of the next period, in Unix milliseconds. */
-  | { readonly ran: false; readonly lastSuccess: JobRun; readonly nextDue: number };
+  | {
+    readonly ran: false;
+    readonly skipped: JobSkipReason;
+    /** Undefined if there is none, and if the client stopped waiting for the lock. */
+    readonly lastSuccess: JobRun | undefined;
+    /** The start of the next period, in Unix milliseconds. */
+    readonly nextDue: number;
+  };
 
 /** Options for {@link Client.break}. */
 export interface BreakOptions {
@@ -378,18 +412,22 @@ export class Requester {
 
   /**
    * Runs `body` unless it has already succeeded on any client in the current period, which lasts from one
-   * scheduled time to the next. If another client is running the job, waits and takes over if that run fails.
-   * The server records each run (see `Client.jobs`). Your own timer or scheduler has to call this method.
+   * scheduled time to the next. If another client is running the job, waits until the period ends (or for
+   * `wait`), and takes over if that run fails. The server records each run (see `Client.jobs`). Your own timer
+   * or scheduler has to call this method.
    *
-   * Make `body` idempotent: a run that dies halfway is repeated. If clients disagree about the schedule, a
-   * process warning is emitted.
+   * Make `body` idempotent: a run that fails or dies halfway is repeated, up to `attempts` times. If clients
+   * disagree about the schedule, a process warning is emitted.
    *
    * ```ts ignore
-   * await client.once("nightly", { schedule: "0 3 * * *" }, async (lock) => await backup(lock.signal));
+   * await client.once("invoices", { schedule: "0 6 1 * *" }, async (lock, { due }) => {
+   *   await sendInvoices({ idempotencyKey: `invoices-${due}`, signal: lock.signal });
+   * });
    * ```
    *
-   * @returns `{ ran: true, result }`, or `{ ran: false, lastSuccess, nextDue }` if the job was skipped.
-   * @throws any error from `body`. The run is recorded as failed, or as interrupted for an `AbortError`.
+   * @returns `{ ran: true, result }`, or `{ ran: false, skipped, lastSuccess, nextDue }`.
+   * @throws any error from `body`. The run is recorded as failed, as interrupted for an `AbortError`, or as
+   * timed out after `maxHold`.
    * @throws {InvalidRequestError} for an invalid schedule, or a clock over 5 minutes off the server's.
    * @throws {LockLostError} if `body` succeeded but the lock was lost while it ran.
    * @throws {TypeError} if `body` is a generator.
@@ -398,35 +436,48 @@ export class Requester {
   async once<T>(
     name: string,
     options: OnceOptions,
-    body: Body<T>,
+    body: (lock: Lock, context: JobContext) => T,
   ): Promise<OnceResult<Awaited<T>>> {
-    const { schedule, every, tz, force, ...terms } = inMs(checkedOptions(options), invalidRequest);
+    const { schedule, every, tz, attempts, startNext, force, capture = true, ...lockTerms } = inMs(
+      checkedOptions(options),
+      invalidRequest,
+    );
     if ((schedule === undefined) === (every === undefined)) {
       throw invalidRequest('Expected either "schedule", such as "0 3 * * *", or "every", such as "1h".');
     }
-    const invokedMs = STEADY_CLOCK.now();
-    const lock = await this.acquire(name, terms);
-    const { run, lastSuccess, next, warning } = await startJob(
-      lock,
-      { schedule, every, tz, force },
-      invokedMs,
-    );
-    if (warning) globalThis.process?.emitWarning?.(warning, "DistrilockWarning");
-    if (!run) return { ran: false, lastSuccess: lastSuccess!, nextDue: next };
+    const terms = { schedule, every, tz, attempts, startNext, force };
+    const call = { terms, invokedMs: STEADY_CLOCK.now(), wait: lockTerms.wait, signal: lockTerms.signal };
+    const acquire = (wait: number | undefined) => this.acquire(name, { ...lockTerms, wait });
+    const lock = await acquireInPeriod(this.jobClient, call, acquire);
+    if ("run" in lock) return skippedResult(lock);
+    const start = await startJob(lock, terms, call.invokedMs);
+    if (start.warning) globalThis.process?.emitWarning?.(start.warning, "DistrilockWarning");
+    if (!start.run) return skippedResult(start);
+    const context = { due: start.due, attempt: start.attempt!, lastSuccess: start.lastSuccess };
     const recordingFailure = async () => {
       try {
-        return await rejectGenerators(body)(lock);
+        return await rejectGenerators((held: Lock) => body(held, context))(lock);
       } catch (error) {
-        // The error from `body` takes precedence. An unrecorded run still shows up as a failure.
-        await finishJob(lock, Object(error).name === "AbortError" ? "interrupted" : "failed").catch(() => {});
+        await failJob(lock, resultOfError(error, capture));
         throw error;
       }
     };
-    return {
-      ran: true,
-      result: await runHolding(lock, recordingFailure, () => finishJob(lock, "succeeded")),
+    const recordSuccess = async () => {
+      if (hasTimedOut(lock)) await failJob(lock, { outcome: "timed-out" });
+      // Rejects if the lock was lost.
+      await finishJob(lock, { outcome: "succeeded" });
     };
+    return { ran: true, result: await runHolding(lock, recordingFailure, recordSuccess) };
   }
+
+  /** @internal The CLI runs jobs itself, because it supervises the command. */
+  get jobClient(): JobClient {
+    return this.#failover;
+  }
+}
+
+function skippedResult({ skipped, lastSuccess, next }: JobStart): OnceResult<never> {
+  return { ran: false, skipped: skipped!, lastSuccess, nextDue: next };
 }
 
 function acquireInSession(
@@ -678,6 +729,25 @@ export class Client extends Requester implements AsyncDisposable {
       after = page.next;
     } while (after !== null);
     return jobs;
+  }
+
+  /**
+   * Makes every client skip a job, which raises no alerts until it is resumed. A run in progress continues.
+   * Resolves to whether the job exists.
+   *
+   * @throws {AccessDeniedError} without the `break` permission.
+   */
+  async pauseJob(name: string): Promise<boolean> {
+    return (await this.#failover.ask("pauseJob", { name })).found;
+  }
+
+  /**
+   * Ends a job's pause, and resolves to whether the job exists.
+   *
+   * @throws {AccessDeniedError} without the `break` permission.
+   */
+  async resumeJob(name: string): Promise<boolean> {
+    return (await this.#failover.ask("resumeJob", { name })).found;
   }
 
   /**

@@ -83,8 +83,7 @@ export const IDLE_CLOCK: Clock = {
   hold: () => after(Infinity, () => {}),
 };
 
-/** Returns this host's wall clock and time zone, which select the period of a scheduled job. */
-export function localTime(): { readonly now: number; readonly tz: string | undefined } {
-  const { timeZone } = new Intl.DateTimeFormat().resolvedOptions();
-  return { now: Date.now(), tz: timeZone === "Etc/Unknown" ? undefined : timeZone };
+/** Returns this host's wall clock, which selects the period of a scheduled job. */
+export function wallTime(): number {
+  return Date.now();
 }

@@ -12,7 +12,11 @@ import { unsupported } from "./transport/transport.ts";
 interface Builtins {
   os: { hostname(): string };
   process: { emitWarning(message: string): void };
-  fs: { readFileSync(path: string, encoding: "utf8"): string };
+  fs: {
+    readFileSync(path: string, encoding: "utf8"): string;
+    existsSync(path: string): boolean;
+    realpathSync(path: string): string;
+  };
   async_hooks: { AsyncLocalStorage: new <T>() => AsyncContext<T> };
 }
 
@@ -68,6 +72,28 @@ export function fileReader(variable: string): (() => string) | undefined {
 
 export function hostName(): string | undefined {
   return isPermitted({ name: "sys", kind: "hostname" }) ? displayable(builtin("os")?.hostname()) : undefined;
+}
+
+/**
+ * Returns the time zone in which cron schedules this process. The server rejects a zone that it cannot read,
+ * whereas the runtime would silently use UTC.
+ */
+export function timeZone(): string {
+  const setting = ["CRON_TZ", "TZ"]
+    .map((variable) => isPermitted({ name: "env", variable }) && environmentVariable(variable))
+    .find((value) => value);
+  if (setting) return zoneName(setting.replace(/^:/, ""));
+  // POSIX reads an empty TZ as UTC.
+  if (isPermitted({ name: "env", variable: "TZ" }) && HOST.process?.env?.TZ === "") return "UTC";
+  return new Intl.DateTimeFormat().resolvedOptions().timeZone ?? "unknown";
+}
+
+/** Resolves a setting of `TZ`, which can be the path of a zone file. See tzset(3). */
+function zoneName(setting: string): string {
+  const fs = builtin("fs");
+  const isReadable = setting.startsWith("/") && isPermitted({ name: "read" }) && fs?.existsSync(setting);
+  const path = isReadable ? fs!.realpathSync(setting) : setting;
+  return /\/zoneinfo[^/]*\/(?:posix\/)?(.+)/.exec(path)?.[1] ?? setting;
 }
 
 /** Returns the file name of the main script, such as `worker.js`. */

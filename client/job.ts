@@ -1,24 +1,98 @@
 /**
- * The requests that `Client.once` and `distrilock once` send while they hold a job's lock.
+ * The requests of `Client.once` and `distrilock once`. The server decides whether a job is due.
  *
  * @module
  */
-import { localTime, STEADY_CLOCK } from "./clock.ts";
-import { type Lock, sendForLock } from "./lock.ts";
-import type { Checked, JobOutcome, JobStart } from "./protocol/messages.ts";
+import { STEADY_CLOCK, wallTime } from "./clock.ts";
+import { isSettledFirst } from "./connection.ts";
+import { LockBusyError, LockError, LockLostError } from "./errors.ts";
+import type { Failover } from "./failover.ts";
+import { timeZone } from "./host.ts";
+import { type Lock, sendForLock, sendForLostLock } from "./lock.ts";
+import { SCHEDULE_SEPARATOR } from "./protocol/job_text.ts";
+import { JOB_ERROR_BYTES_MAX } from "./protocol/limits.ts";
+import type { Checked, JobStart, ResponseByOperation } from "./protocol/messages.ts";
 
-export type JobTerms = Pick<Checked<"startJob">, "schedule" | "every" | "tz" | "force">;
+export interface JobTerms
+  extends Pick<Checked<"startJob">, "every" | "tz" | "attempts" | "startNext" | "force"> {
+  readonly schedule?: string | readonly string[] | undefined;
+}
+
+export type JobResult = Pick<Checked<"finishJob">, "outcome" | "exitCode" | "error">;
+
+export interface JobCall {
+  readonly terms: JobTerms;
+  /** A time of `STEADY_CLOCK`, because a booting host may step its wall clock while it waits. */
+  readonly invokedMs: number;
+  /** The caller's own limit on the wait for the lock. */
+  readonly wait: number | undefined;
+  readonly signal: AbortSignal | undefined;
+}
+
+/** The part of a client that {@link acquireInPeriod} needs. */
+export interface JobClient {
+  ask: Failover["ask"];
+}
 
 /**
- * Starts a run if the job is due. `invokedMs` is a time of `STEADY_CLOCK`, because a booting host may step
- * its wall clock while it waits. Releases the lock unless the caller should run the job.
+ * Calls `acquire` with the time to wait for the job's lock. Unless the caller has set a limit or forces the
+ * run, the wait ends with the period, so that callers do not pile up behind a slow run [P-120].
+ *
+ * @returns the lock, or the server's reason to skip the job if the period has ended.
  */
-export async function startJob(lock: Lock, terms: JobTerms, invokedMs: number): Promise<JobStart> {
+export async function acquireInPeriod(
+  client: JobClient,
+  call: JobCall,
+  acquire: (wait: number | undefined) => Promise<Lock>,
+): Promise<Lock | JobStart> {
+  const period = call.wait === undefined && !call.terms.force ? await findPeriod(client, call) : undefined;
+  if (period === undefined) return await acquire(call.wait);
   try {
-    const start = await sendForLock(lock, "startJob", () => {
-      const { now, tz } = localTime();
-      return { ...terms, tz: terms.tz ?? tz, now, waited: Math.round(STEADY_CLOCK.now() - invokedMs) };
-    });
+    return await acquire(period.wait);
+  } catch (error) {
+    if (!(error instanceof LockBusyError)) throw error;
+    return { run: false, skipped: "missed", due: period.due, next: period.next };
+  }
+}
+
+/** Resolves to undefined during an outage, which the request for the lock knows how to handle. */
+async function findPeriod(
+  client: JobClient,
+  { terms, invokedMs, signal }: JobCall,
+): Promise<ResponseByOperation["jobPeriod"] | undefined> {
+  signal?.throwIfAborted();
+  const response = client.ask("jobPeriod", periodFields(terms, invokedMs));
+  // After an abort, nothing awaits the response.
+  response.catch(() => {});
+  await isSettledFirst(response, signal);
+  signal?.throwIfAborted();
+  try {
+    return await response;
+  } catch (error) {
+    if (error instanceof LockError && ["STORE_UNAVAILABLE", "DRAINING"].includes(error.code)) {
+      return undefined;
+    }
+    throw error;
+  }
+}
+
+function periodFields({ schedule, every, tz }: JobTerms, invokedMs: number): object {
+  return {
+    schedule: Array.isArray(schedule) ? schedule.join(SCHEDULE_SEPARATOR) : schedule,
+    every,
+    tz,
+    localTz: timeZone(),
+    now: wallTime(),
+    waited: Math.round(STEADY_CLOCK.now() - invokedMs),
+  };
+}
+
+/** Starts a run if the job is due. Releases the lock unless the caller should run the job. */
+export async function startJob(lock: Lock, terms: JobTerms, invokedMs: number): Promise<JobStart> {
+  const { attempts, startNext, force } = terms;
+  try {
+    const fields = () => ({ ...periodFields(terms, invokedMs), attempts, startNext, force });
+    const start = await sendForLock(lock, "startJob", fields);
     if (start.run) lock.assertHeld();
     else await lock[Symbol.asyncDispose]();
     return start;
@@ -29,6 +103,35 @@ export async function startJob(lock: Lock, terms: JobTerms, invokedMs: number): 
 }
 
 /** Resolves once the outcome is durable. */
-export async function finishJob(lock: Lock, outcome: JobOutcome, exitCode?: number): Promise<void> {
-  await sendForLock(lock, "finishJob", () => ({ outcome, exitCode }));
+export async function finishJob(lock: Lock, result: JobResult): Promise<void> {
+  await sendForLock(lock, "finishJob", () => result);
+}
+
+/** Whether the lock has ended because of `maxHold`. */
+export function hasTimedOut(lock: Lock): boolean {
+  if (lock.held) return false;
+  const { reason } = lock.signal;
+  return reason instanceof LockLostError && reason.reason === "max-hold";
+}
+
+/**
+ * Tries to record a run that did not succeed. Never rejects: the run's own error takes precedence, and an
+ * unrecorded run still shows up as a failure.
+ */
+export async function failJob(lock: Lock, result: JobResult): Promise<void> {
+  // The client gives up a lock shortly before `maxHold`, while the server still accepts its requests.
+  const request = hasTimedOut(lock)
+    ? sendForLostLock(lock, "finishJob", { ...result, outcome: "timed-out" })
+    : finishJob(lock, result);
+  await request.catch(() => {});
+}
+
+/** Describes a run whose callback has thrown `error`. */
+export function resultOfError(error: unknown, capture: boolean): JobResult {
+  // Check by name, because `instanceof` fails across realms in Jest.
+  const { name, message } = Object(error);
+  const outcome = name === "AbortError" ? "interrupted" : "failed";
+  if (!capture) return { outcome };
+  const text = typeof error === "object" ? [name, message].filter((part) => part).join(": ") : String(error);
+  return { outcome, error: text.slice(0, JOB_ERROR_BYTES_MAX) };
 }

@@ -297,6 +297,11 @@ export function sendForLock<O extends Operation>(
   return (lock as SessionLock).send(op, fields);
 }
 
+/** Sends a request about a lock that has expired locally, but that the server may still count as held. */
+export function sendForLostLock(lock: Lock, op: Operation, fields: object): Promise<void> {
+  return (lock as SessionLock).sendAfterLoss(op, fields);
+}
+
 /** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */
 export const ON_RELEASE: WeakMap<Lock, () => void> = new WeakMap();
 
@@ -512,6 +517,15 @@ class SessionLock implements Lock {
       },
     );
     return response!;
+  }
+
+  /** Gives up after a short time, because the lock may have expired for lack of a server. */
+  async sendAfterLoss(op: Operation, fields: object): Promise<void> {
+    if (!this.#session.isConnected) return;
+    const { clock } = this.#session;
+    let disarm = () => {};
+    const timeout = new Promise<void>((resolve) => disarm = clock.after(RESPONSE_MS, resolve));
+    await Promise.race([this.#request(op, fields), timeout]).finally(disarm);
   }
 
   /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */

@@ -31,6 +31,7 @@ import {
   planLocks,
 } from "./runtime/limits.ts";
 import { type Log, Throttle, throttledLog } from "./runtime/log.ts";
+import { Notifier } from "./runtime/notifier.ts";
 import { withErrorContext } from "./runtime/system_error.ts";
 import {
   KEY_SECRET_BYTES,
@@ -94,7 +95,7 @@ export class Daemon {
 
   private constructor(config: Config, options: DaemonOptions, libc: Libc | undefined) {
     const { log, audit = auditInLog(log), onBroken } = options;
-    const { directory, etcd, accessKeys, tlsCert } = config;
+    const { directory, etcd, accessKeys, tlsCert, notifyUrl } = config;
     const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
     const isShared = libc !== undefined && !etcd && !config.standalone;
     if (isShared) prepareDirectory(config, libc, log, clock);
@@ -107,15 +108,17 @@ export class Daemon {
     // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
     // client may stall indefinitely.
     const peerTimeoutMs = limits.heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * limits.heartbeatMs);
+    const serverName = config.serverName ?? hostName(libc) ?? "distrilock";
     this.#context = {
       ...options,
       config,
       storeKind: etcd ? "etcd" : isShared ? "directory" : "standalone",
-      serverName: config.serverName ?? hostName(libc) ?? "distrilock",
+      serverName,
       limits,
       clock,
       poll: new IoPoll(),
       audit,
+      notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log }),
       gate: keys?.gate ?? OPEN_GATE,
       reloads: this.#reloads.counts,
       addresses: () => this.#ports?.addresses,
@@ -234,6 +237,7 @@ export class Daemon {
     this.#ports?.close();
     await this.#own?.close();
     await this.#ports?.closed;
+    await this.#context.notifier?.close();
     await this.#context.poll.close();
   }
 

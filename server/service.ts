@@ -46,6 +46,7 @@ import { Timers } from "./runtime/deadlines.ts";
 import type { IoPoll } from "./runtime/io_poll.ts";
 import type { Limits } from "./runtime/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
+import type { Notifier } from "./runtime/notifier.ts";
 import { OutputGate, RESPONSE_TIMEOUT_MS } from "./runtime/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
@@ -81,6 +82,8 @@ export interface ServiceContext {
   readonly poll: IoPoll;
   readonly log: Log;
   readonly audit: Audit;
+  /** Set with `--notify-url`. It belongs to the daemon, so that its queue outlives a term. */
+  readonly notifier?: Notifier | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
   /** Additional session observers, such as tracing. Metrics are always collected. */
@@ -149,10 +152,13 @@ export class Service {
     openStore: (parts: StoreParts) => OpenedStore,
     resources: DisposableStack,
   ) {
-    const { config, clock, limits, log, onBroken } = this.#context = context;
+    const { config, clock, limits, log, notifier, onBroken } = this.#context = context;
     this.#resources = resources;
     const timers = this.#timers = new Timers(() => clock.running.now());
-    const effects = (effect: Effect) => this.#sessions.deliver(effect);
+    const effects = (effect: Effect) => {
+      this.#jobs.onEffect(effect);
+      this.#sessions.deliver(effect);
+    };
     const parts = { effects, timers, wake: () => this.#wake(), operations: this.#operations, resources };
     const { store, replication, jobRecords: records, keySecret } = this.#opened = openStore(parts);
     this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
@@ -191,7 +197,7 @@ export class Service {
       onBroken,
     });
     const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
-    this.#jobs = new Jobs({ records, sessions, timers, limits, log: jobLog, batch });
+    this.#jobs = new Jobs({ records, sessions, timers, limits, log: jobLog, notifier, batch });
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     const administration = this.#administration = this.#createAdministration();
     this.#protocols = createProtocols(context, { sessions, administration, jobs: this.#jobs, leases });
@@ -210,6 +216,7 @@ export class Service {
       const restored = canRestore ? await store.restoreAll(() => context.poll.next()) : [];
       service.#batch(() => service.#sessions.restore(restored));
       service.#leases.restore();
+      service.#jobs.scheduleWatch();
       service.#startHttp();
       return service;
     } catch (error) {

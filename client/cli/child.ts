@@ -31,6 +31,8 @@ export interface ChildOptions {
   readonly marker: string;
   /** Signals that the command should inherit as ignored. */
   readonly ignored: readonly NodeJS.Signals[];
+  /** A file that replaces the CLI's standard error. Not supported on Windows. */
+  readonly stderrPath?: string | undefined;
 }
 
 /** Poll interval while waiting for subprocesses that outlived the command. */
@@ -65,11 +67,11 @@ export class Child {
   readonly exited: Promise<number>;
 
   /** Starts the command with the CLI's standard streams and environment. */
-  constructor(command: CommandLine, { environment, marker, ignored }: ChildOptions) {
+  constructor(command: CommandLine, { environment, marker, ignored, stderrPath }: ChildOptions) {
     // Deno has no default search path when PATH is unset. A shell does, like execvp(3).
     const PATH = searchPath();
-    const needsShell = ignored.length > 0 || PATH === undefined;
-    const [program, ...args] = needsShell ? withIgnoredSignals(ignored, command) : command;
+    const needsShell = ignored.length > 0 || stderrPath !== undefined || PATH === undefined;
+    const [program, ...args] = needsShell ? withShellSetup(command, ignored, stderrPath) : command;
     this.#marker = marker;
     this.exited = new Promise((resolve) => {
       const end = async (exitCode: number) => {
@@ -297,12 +299,19 @@ export function send(pid: number | undefined, signal: NodeJS.Signals | 0): boole
 }
 
 /**
- * Wraps a command so that it starts with `signals` ignored. Neither Node nor Deno supports this, so a shell
- * sets the traps and then execs the command. The shell does not interpret the arguments.
+ * Wraps a command so that it starts with `signals` ignored, and with its standard error redirected. Neither
+ * Node nor Deno supports the former, and for the latter Deno would leak a second descriptor into the command.
+ * A shell therefore sets both up and then execs the command. The shell does not interpret the arguments.
  */
-function withIgnoredSignals(signals: readonly NodeJS.Signals[], command: CommandLine): CommandLine {
+function withShellSetup(
+  command: CommandLine,
+  signals: readonly NodeJS.Signals[],
+  stderrPath: string | undefined,
+): CommandLine {
   const traps = signals.map((signal) => `trap '' ${signal.slice("SIG".length)}; `).join("");
-  return ["/bin/sh", "-c", `${traps}exec "$@"`, "sh", ...restoreVariablesPrefix(command[0]), ...command];
+  const redirection = stderrPath === undefined ? "" : `exec 2>${quoted(stderrPath)}; `;
+  const script = `${traps}${redirection}exec "$@"`;
+  return ["/bin/sh", "-c", script, "sh", ...restoreVariablesPrefix(command[0]), ...command];
 }
 
 /**

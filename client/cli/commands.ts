@@ -8,7 +8,8 @@ import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
 import { jobs } from "./jobs.ts";
-import { lead, lock, once } from "./lock.ts";
+import { lead, lock } from "./lock.ts";
+import { once } from "./once.ts";
 import { OUTPUT_OPTION } from "./output.ts";
 import {
   breakLock,
@@ -237,12 +238,15 @@ If the lock is lost or about to expire, CMD and its subprocesses are terminated 
     description:
       `Runs CMD under a lock unless it has already succeeded (exited with 0) on any host in the current period, which lasts from one scheduled time to the next. Requires --schedule or --every. Cron or a timer still has to start this command.
 
-A skipped run exits with 0 and prints a message only on a terminal. If another host is running CMD, waits for that run and takes over if it fails. A run that dies halfway is repeated, so make CMD idempotent. Use "jobs" to see the recorded runs.`,
+A skipped run exits with 0 and prints a message only on a terminal. If another host is running CMD, waits for that run until the period ends, and takes over if it fails. A run that fails or dies halfway is repeated up to --attempts times, so make CMD idempotent. Use "jobs" to see the recorded runs.
+
+CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_ATTEMPT and DISTRILOCK_LAST_SUCCESS (the due time of the last successful run).`,
     options: [
       {
         name: "schedule",
         value: "CRON",
-        help: 'When the job is due, as in a crontab: "0 3 * * *" or @daily',
+        repeats: true,
+        help: 'When the job is due: "0 3 * * *", @daily, or six fields with seconds first; repeatable',
       },
       {
         name: "every",
@@ -252,9 +256,19 @@ A skipped run exits with 0 and prints a message only on a terminal. If another h
       {
         name: "tz",
         value: "ZONE",
-        help: "Time zone of the periods, such as Europe/Berlin (default: this host's)",
+        help: "Time zone of the periods, such as Europe/Berlin (default: $CRON_TZ, or this host's)",
       },
-      { name: "force", help: "Run CMD even if it has already succeeded in this period" },
+      {
+        name: "attempts",
+        value: "N",
+        help: "Most runs per period on all hosts together; 1 means at most once (default 3)",
+      },
+      {
+        name: "start-next",
+        help: "If the job is new, wait for its next scheduled time instead of catching up",
+      },
+      { name: "no-capture", help: "Do not record the last 2 KB of stderr when CMD fails" },
+      { name: "force", help: "Run CMD even if it has succeeded, has no attempts left or is paused" },
       ...RUN_OPTIONS.filter(({ name }) => name !== "at-least"),
     ],
     examples: [
@@ -271,9 +285,11 @@ A skipped run exits with 0 and prints a message only on a terminal. If another h
     operands: "[NAME]",
     summary: "Show the status and recent runs of scheduled jobs",
     description:
-      'Lists the jobs that "once" has run as ok, running, failed or overdue. With NAME, also shows the last ten runs, or exits with 1 if there is no such job.',
+      'Lists the jobs that "once" has run as ok, running, failed, overdue, paused or damaged. With NAME, also shows the last ten runs and the cause of the latest failure, or exits with 1 if there is no such job.',
     options: [
-      { name: "check", help: "Show only failed and overdue jobs, and exit with 1 if there are any" },
+      { name: "check", help: "Show only failed, overdue and damaged jobs, and exit with 1 if there are any" },
+      { name: "pause", help: "Skip the job NAME on every host, without alerts" },
+      { name: "resume", help: "End the pause of the job NAME" },
       { name: "remove", help: "Delete the record of the retired job NAME" },
       ...QUERY_OPTIONS,
     ],

@@ -1,27 +1,34 @@
 /**
- * `distrilock jobs`: shows, checks and removes the jobs that `once` has recorded.
+ * `distrilock jobs`: shows, checks, pauses and removes the jobs that `once` has recorded.
  *
  * @module
  */
-import { outcomeText, scheduleText } from "../protocol/job_text.ts";
+import { errorSummary, outcomeText, scheduleText } from "../protocol/job_text.ts";
 import type { Job } from "../protocol/messages.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
 
+/** The options that change a job, with their client methods. */
+const ACTIONS = { pause: "pauseJob", resume: "resumeJob", remove: "removeJob" } as const;
+const JOB_HEADINGS = ["NAME", "STATUS", "LAST SUCCESS", "NEXT DUE", "SCHEDULE"] as const;
+const UNHEALTHY: readonly Job["status"][] = ["failed", "overdue", "damaged"];
+
 export async function jobs(args: ParsedArgs): Promise<number> {
   const [name] = args.operands;
-  if (args.has("remove")) {
-    if (name === undefined) throw new UsageError("Missing NAME, the job to remove.");
-    if (args.has("check")) throw new UsageError("Cannot combine --remove with --check.");
-    return await withClient(args, (client) => client.removeJob(name)) ? EXIT_CODES.ok : notFound(name);
+  const [option, other] = (["pause", "resume", "remove", "check"] as const).filter((each) => args.has(each));
+  if (other !== undefined) throw new UsageError(`Cannot combine --${option} with --${other}.`);
+  if (option !== undefined && option !== "check") {
+    if (name === undefined) throw new UsageError(`Missing NAME, the job to ${option}.`);
+    const isFound = await withClient(args, (client) => client[ACTIONS[option]](name));
+    return isFound ? EXIT_CODES.ok : notFound(name);
   }
   return await withClient(args, async (client) => {
     const found = (await client.jobs({ prefix: name })).filter((job) => job.name === (name ?? job.name));
     const [first] = found;
     if (name !== undefined && !first) return notFound(name);
     if (args.has("check")) {
-      const unhealthy = found.filter(({ status }) => status === "failed" || status === "overdue");
+      const unhealthy = found.filter(({ status }) => UNHEALTHY.includes(status));
       await printResult(args, unhealthy, (options) => jobTable(unhealthy, options), client.now());
       return unhealthy.length > 0 ? EXIT_CODES.nothing : EXIT_CODES.ok;
     }
@@ -29,8 +36,7 @@ export async function jobs(args: ParsedArgs): Promise<number> {
       printMessage('No jobs are visible to you. A job appears when "distrilock once" first runs it.');
     }
     const one = name === undefined ? undefined : first;
-    const format = (options: TableOptions) =>
-      jobTable(found, options) + (one ? `\n${runTable(one, options)}` : "");
+    const format = (options: TableOptions) => one ? jobReport(one, options) : jobTable(found, options);
     await printResult(args, one ?? found, format, client.now());
     return EXIT_CODES.ok;
   });
@@ -42,25 +48,55 @@ function notFound(name: string): number {
 }
 
 function jobTable(found: readonly Job[], options: TableOptions): string {
-  const { nowMs } = options;
-  const relative = (time: number) => time > nowMs ? `in ${age(time - nowMs)}` : `${age(nowMs - time)} ago`;
-  const rows = found.map((job) => ({
-    NAME: job.name,
-    STATUS: job.status,
-    "LAST SUCCESS": job.lastSuccess ? `${age(nowMs - job.lastSuccess.start)} ago` : "never",
-    "NEXT DUE": relative(job.nextDue),
-    SCHEDULE: scheduleText(job),
-  }));
-  return table(["NAME", "STATUS", "LAST SUCCESS", "NEXT DUE", "SCHEDULE"], rows, options);
+  const rows = found.map((job) => ({ ...jobRow(job, options), DETAILS: detailsOf(job, options) }));
+  return table([...JOB_HEADINGS, "DETAILS"], rows, options);
 }
 
-function runTable({ runs, tz }: Job, options: TableOptions): string {
-  const rows = runs.map((run) => ({
-    // The Swedish locale formats dates as in ISO 8601.
-    STARTED: new Date(run.start).toLocaleString("sv", { timeZone: tz }),
+function jobRow(job: Job, { nowMs }: TableOptions): Partial<Record<typeof JOB_HEADINGS[number], string>> {
+  const { name, status, lastSuccess, nextDue } = job;
+  if (status === "damaged") return { NAME: name, STATUS: status };
+  const relative = (time: number) => time > nowMs ? `in ${age(time - nowMs)}` : `${age(nowMs - time)} ago`;
+  return {
+    NAME: name,
+    STATUS: status,
+    "LAST SUCCESS": lastSuccess ? `${age(nowMs - lastSuccess.start)} ago` : "never",
+    "NEXT DUE": nextDue === undefined ? "" : relative(nextDue),
+    SCHEDULE: scheduleText(job),
+  };
+}
+
+/** Explains a job's status in one line. */
+function detailsOf({ status, pausedAt = 0, pausedBy, runs: [latest] }: Job, { nowMs }: TableOptions): string {
+  if (status === "damaged") return "cannot be read; restore its file, or use --remove";
+  if (status === "paused") return `paused ${age(nowMs - pausedAt)} ago by ${pausedBy}`;
+  if (status !== "failed" || !latest) return "";
+  return latest.outcome === "failed" ? errorSummary(latest) ?? outcomeText(latest) : outcomeText(latest);
+}
+
+/** Shows one job with its runs, and the whole cause of the latest failure. */
+function jobReport(job: Job, options: TableOptions): string {
+  const sections = [jobTable([job], options)];
+  if (job.runs.length > 0) sections.push(runTable(job, options));
+  const failure = job.runs.find(({ error }) => error !== undefined);
+  if (failure) {
+    const indented = failure.error!.replace(/^/gm, "  ");
+    sections.push(`Error of the run that started at ${localTime(failure.start, job)}:\n${indented}\n`);
+  }
+  return sections.join("\n");
+}
+
+function localTime(ms: number, { tz }: Job): string {
+  // The Swedish locale formats dates as in ISO 8601.
+  return new Date(ms).toLocaleString("sv", { timeZone: tz });
+}
+
+function runTable(job: Job, options: TableOptions): string {
+  const rows = job.runs.map((run) => ({
+    STARTED: localTime(run.start, job),
+    ATTEMPT: String(run.attempt),
     DURATION: run.outcome === "died" ? "" : age(run.duration ?? options.nowMs - run.start),
     OUTCOME: outcomeText(run),
     BY: run.by,
   }));
-  return table(["STARTED", "DURATION", "OUTCOME", "BY"], rows, options);
+  return table(["STARTED", "ATTEMPT", "DURATION", "OUTCOME", "BY"], rows, options);
 }

@@ -1,5 +1,5 @@
 /**
- * `distrilock lock`, `once` and `lead`: run a command while holding a lock.
+ * `distrilock lock` and `lead`: run a command while holding a lock. `once` builds on this.
  *
  * ```text
  * WAITING → RUNNING  lock granted; signals are now forwarded to the command
@@ -15,18 +15,17 @@ import { Buffer } from "node:buffer";
 import { isatty } from "node:tty";
 import { onAbort } from "../abort.ts";
 import type { ConnectedClient } from "../client.ts";
-import { RUNTIME_CLOCK, STEADY_CLOCK } from "../clock.ts";
+import { RUNTIME_CLOCK } from "../clock.ts";
 import { isSettledFirst } from "../connection.ts";
 import { LockError, LockLostError } from "../errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../failover.ts";
-import { finishJob, startJob } from "../job.ts";
 import { withoutMargin } from "../expiry_timer.ts";
 import type { Lock, LockField, LockTerms } from "../lock.ts";
-import type { JobOutcome } from "../protocol/messages.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../watch.ts";
 import {
   Child,
+  type ChildOptions,
   exitCodeOfSignal,
   readRawInvocation,
   SignalWatch,
@@ -36,15 +35,7 @@ import {
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPlan } from "./lock_options.ts";
 import { checkNesting, withEnclosing } from "./nesting.ts";
-import {
-  age,
-  describe,
-  durationText,
-  flushMessages,
-  holderText,
-  printMessage,
-  quoteNames,
-} from "./output.ts";
+import { describe, durationText, flushMessages, holderText, printMessage, quoteNames } from "./output.ts";
 import {
   LOCK_CONNECT_TIMEOUT_MS,
   readServers,
@@ -61,49 +52,8 @@ const STORE_RETRY_MS = 2_000;
 /** A daemon whose store is unavailable rejects new requests within this time. */
 const REFUSAL_MS_MAX = 10_000;
 
-/** Runs a command unless it has already succeeded in the current period. */
-export async function once(args: ParsedArgs): Promise<number> {
-  if ((args.text("schedule") === undefined) !== (args.text("every") === undefined)) return await lock(args);
-  throw new UsageError('Specify either --schedule, such as "0 3 * * *", or --every, such as 1h.');
-}
-
-/** Runs the command of `once` if the job is due, and reports a failure so that cron sends mail. */
-async function runJob(run: HeldRun, args: ParsedArgs, startMs: number): Promise<number> {
-  const { lock, plan, signals } = run;
-  const schedule = args.text("schedule");
-  const every = schedule === undefined ? plan.everyMs : undefined;
-  const starting = startJob(
-    lock,
-    { schedule, every, tz: args.text("tz"), force: args.has("force") },
-    startMs,
-  );
-  // After a signal, nothing awaits this promise, and it rejects when the client closes.
-  starting.catch(() => {});
-  await isSettledFirst(starting, signals.waiting);
-  signals.waiting.throwIfAborted();
-  const { run: isDue, next, lastSuccess, warning } = await starting;
-  if (warning) printMessage(warning);
-  if (!isDue) {
-    const state = `already succeeded on ${lastSuccess?.host} and is next due in ${age(next - Date.now())}`;
-    if (isatty(2) && !plan.isQuiet) printMessage(`Job "${lock.name}" ${state}. Use --force to run it again.`);
-    return EXIT_CODES.ok;
-  }
-  const code = await runHolding(run) ?? EXIT_CODES.unreachable;
-  const outcome = outcomeOf(run, code);
-  if (outcome === "failed") printMessage(`Job "${lock.name}" failed with exit code ${code}.`);
-  if (outcome !== "interrupted") return code;
-  printMessage(`Job "${lock.name}" was interrupted by ${signals.interruption}.`);
-  return code || exitCodeOfSignal(signals.interruption!);
-}
-
-/** A command that handles a termination signal may exit with 0 without having finished its work. */
-function outcomeOf({ signals }: HeldRun, code: number): JobOutcome {
-  return signals.interruption ? "interrupted" : code === 0 ? "succeeded" : "failed";
-}
-
 /** Runs a command while holding a lock. */
 export async function lock(args: ParsedArgs): Promise<number> {
-  const startMs = STEADY_CLOCK.now();
   const plan = readLockPlan(args);
   const command = withExactBytes(plan.command, readRawInvocation());
   const servers = readServers(args);
@@ -129,7 +79,6 @@ export async function lock(args: ParsedArgs): Promise<number> {
           return requestLock(client, plan.names, terms, signals.waiting);
         });
         const run = { client, lock, plan, command, servers, signals };
-        if (plan.everyMs !== undefined) return await runJob(run, args, startMs);
         return await runHolding(run) ?? EXIT_CODES.unreachable;
       }),
   );
@@ -217,7 +166,7 @@ export async function withSignals(
 /** Exit codes meaning that the command cannot be started, so `lead` should not retry it. */
 const NOT_RUN: ReadonlySet<number> = new Set([EXIT_CODES.notExecutable, EXIT_CODES.notFound]);
 
-function connectOptions(
+export function connectOptions(
   { times, everyMs, isQuiet }: LockPlan,
   { waiting }: CommandSignals,
 ): Parameters<typeof withClientOf>[1] {
@@ -270,21 +219,36 @@ export class CommandSignals {
   }
 }
 
-interface HeldRun {
+export interface HeldRun {
   readonly client: ConnectedClient;
   readonly lock: Lock;
   readonly plan: LockPlan;
   readonly command: LockPlan["command"];
   readonly servers: Servers;
   readonly signals: CommandSignals;
+  readonly recorder?: RunRecorder;
+}
+
+/** What `once` adds to a run. */
+export interface RunRecorder {
+  readonly environment: ChildOptions["environment"];
+  readonly stderrPath: string | undefined;
+  /** Records the outcome, before the lock is released. */
+  record(end: CommandEnd): Promise<void>;
+}
+
+export interface CommandEnd {
+  readonly code: number;
+  /** Why the CLI has terminated the command. */
+  readonly termination?: "max-hold" | "lost";
 }
 
 /**
  * Runs the command and releases the lock. Resolves to the exit code, or to undefined if the server's lease is
  * too short to run the command safely.
  */
-async function runHolding(run: HeldRun): Promise<number | undefined> {
-  const { client, lock, plan, command, servers, signals } = run;
+export async function runHolding(run: HeldRun): Promise<number | undefined> {
+  const { client, lock, plan, command, servers, signals, recorder } = run;
   // A signal may have arrived between the grant and this point.
   signals.waiting.throwIfAborted();
   // Use the full lease duration. `lock.remaining()` also shrinks when this process is paused.
@@ -301,10 +265,16 @@ async function runHolding(run: HeldRun): Promise<number | undefined> {
   const environment = {
     ...servers.environment,
     ...withEnclosing(environmentOf(lock), lock, plan),
+    ...recorder?.environment,
     [markerName]: "1",
   };
   const start = () => {
-    const child = new Child(command, { environment, marker, ignored: signals.ignored });
+    const child = new Child(command, {
+      environment,
+      marker,
+      ignored: signals.ignored,
+      stderrPath: recorder?.stderrPath,
+    });
     signals.forwardTo(child);
     const check = setTimeout(() => warnOfOtherStores(run), CHECKED_AFTER_MS);
     void child.exited.then(() => clearTimeout(check));
@@ -444,7 +414,7 @@ function termsOf(plan: LockPlan): Required<Pick<LockTerms, LockField>> {
  * Sends one acquire request. If `signal` aborts, throws without sending a cancel: the caller closes the
  * client, which withdraws the request.
  */
-async function requestLock(
+export async function requestLock(
   client: ConnectedClient,
   names: readonly string[],
   terms: LockTerms,
@@ -551,7 +521,7 @@ async function runUnsupervised(run: HeldRun, child: Child): Promise<number> {
   const unlisten = onAbort(lock.signal, reportLoss);
   const code = await child.exited;
   unlisten();
-  if (lock.held) await release(run, code);
+  if (lock.held) await release(run, { code });
   return code;
 }
 
@@ -598,16 +568,15 @@ async function runSupervised(
     supervisor.stop();
     if (!supervisor.hasTerminated && !watchdog.hasActed) {
       // Stop the watchdog now, so that it does not kill background processes during a slow release.
-      const [isReleased] = await Promise.all([release(run, code), watchdog.stop()]);
+      const [isReleased] = await Promise.all([release(run, { code }), watchdog.stop()]);
       return isReleased ? code : EXIT_CODES.lost;
     }
     if (supervisor.hasTerminated) await supervisor.terminated;
     // Wait for the watchdog: only it can still track processes whose parents it killed.
     await watchdog.stop();
     // If the lock is already lost, the server shows the run's holder as dead instead.
-    if (run.plan.everyMs !== undefined) {
-      await withCloseTimeout(finishJob(lock, "interrupted", code).catch(() => {}));
-    }
+    const termination = supervisor.hasReachedMaxHold ? "max-hold" : "lost";
+    if (run.recorder) await withCloseTimeout(run.recorder.record({ code, termination }));
     // The daemon may still count the lock as held: release it, so that the next client need not wait.
     await withCloseTimeout(lock[Symbol.asyncDispose]());
     return EXIT_CODES.lost;
@@ -655,18 +624,18 @@ async function followConnection(
 }
 
 /**
- * Releases the lock after the command exited with `code`, first recording the outcome for `once`. Resolves
+ * Releases the lock after the command has exited, first recording the outcome for `once`. Resolves
  * to false if the lock was already lost and so may not have covered the whole run.
  */
-async function release(run: HeldRun, code: number): Promise<boolean> {
-  const { client, lock, plan, signals } = run;
+async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
+  const { client, lock, signals, recorder } = run;
   const failoverMs = lock.guarantee === "quorum" ? Math.min(Math.ceil(client.grace / 2), FAILOVER_MS_MAX) : 0;
   const names = quoteNames(lock.names);
-  let isRecorded = plan.everyMs === undefined;
+  let isRecorded = recorder === undefined;
   const timeout = new AbortController();
   const released = (async () => {
     // An unrecorded run would be repeated, so keep trying for as long as the lock is held.
-    if (!isRecorded) await finishJob(lock, outcomeOf(run, code), code);
+    if (recorder) await recorder.record(end);
     isRecorded = true;
     onAbort(AbortSignal.timeout(failoverMs + RELEASE_MS), () => timeout.abort());
     await lock.release();

@@ -80,7 +80,7 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
       `Invalid --${option} ${args.text(option)}: expected at least ${durationText(minMs)}.`,
     );
   };
-  const everyMs = time("every", LIFE_MS_MIN) ?? shortestPeriodMs(args.text("schedule"));
+  const everyMs = time("every", LIFE_MS_MIN) ?? shortestPeriodMs(args.texts("schedule"));
   return {
     names,
     mode: parseMode(args.text("mode") ?? "EX")!,
@@ -142,9 +142,16 @@ export function readWait(args: ParsedArgs): number | undefined {
 }
 
 /** Only the server parses schedules, but a schedule with a fixed minute is due at most hourly. */
-function shortestPeriodMs(schedule: string | undefined): number | undefined {
-  if (schedule === undefined) return undefined;
-  return /^\s*(@|\d+\s)/.test(schedule) ? 3_600_000 : 60_000;
+function shortestPeriodMs(schedules: readonly string[]): number | undefined {
+  if (schedules.length === 0) return undefined;
+  return schedules.every(hasFixedMinute) ? 3_600_000 : 60_000;
+}
+
+function hasFixedMinute(schedule: string): boolean {
+  const fields = schedule.trim().split(/\s+/).filter((field) => !field.includes("TZ="));
+  const isNickname = fields.length === 1;
+  const secondAndMinute = fields.slice(0, fields.length > 5 ? 2 : 1);
+  return isNickname || secondAndMinute.every((field) => /^\d+$/.test(field));
 }
 
 function readCount(args: ParsedArgs, option: string): [string, number][] {

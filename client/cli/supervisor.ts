@@ -20,6 +20,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
 import type { Clock } from "../clock.ts";
+import type { LockLostError } from "../errors.ts";
 import { withoutMargin } from "../expiry_timer.ts";
 import type { Lock } from "../lock.ts";
 import { type Child, send, toolPath } from "./child.ts";
@@ -60,6 +61,8 @@ export class Supervisor {
   #stage: "watching" | "ending" | "killing" | "over" = "watching";
   /** Whether the supervisor has started terminating the command. */
   hasTerminated = false;
+  /** Whether it has done so because of the maximum hold. */
+  hasReachedMaxHold = false;
   /** The error message with which a daemon last rejected a reconnect. */
   refusal: string | undefined;
   #drainDeadlineMs = Infinity;
@@ -99,11 +102,14 @@ export class Supervisor {
     if (this.#stage !== "watching") return;
     this.#disarm();
     const { lock, clock, leadMs, killAfterMs, watchdog } = this.#options;
-    if (lock.signal.aborted) return this.#terminate((lock.signal.reason as Error).message);
+    if (lock.signal.aborted) {
+      const { message, reason } = lock.signal.reason as LockLostError;
+      return this.#terminate(message, reason === "max-hold");
+    }
     const nowMs = clock.now();
     this.#leaseDeadlineMs = Math.min(nowMs + lock.remaining(), this.#drainDeadlineMs);
     const leftMs = this.#leaseDeadlineMs - nowMs - leadMs;
-    if (leftMs <= 0) return this.#terminate(this.#expiryReason());
+    if (leftMs <= 0) return this.#terminate(this.#expiryReason(), this.#isMaxHoldNext);
     if (leftMs === Infinity) return;
     watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_FRACTION);
     const nextMs = Math.min(leftMs, Math.max(leftMs / 2, CHECK_MS_MIN), CHECK_MS_MAX);
@@ -116,18 +122,22 @@ export class Supervisor {
     if (this.#stage === "watching") this.#finish();
   }
 
+  get #isMaxHoldNext(): boolean {
+    if (this.#leaseDeadlineMs === this.#drainDeadlineMs) return false;
+    // A deadline well before the maximum hold means that the lease was not renewed.
+    return this.#leaseDeadlineMs >= this.#heldUntilMs - MAX_HOLD_SLACK_MS;
+  }
+
   #expiryReason(): string {
     if (this.#leaseDeadlineMs === this.#drainDeadlineMs) {
       return "The lock is about to expire: the server is shutting down.";
     }
-    // A deadline well before the maximum hold means that the lease was not renewed.
-    const isMaxHoldReached = this.#leaseDeadlineMs >= this.#heldUntilMs - MAX_HOLD_SLACK_MS;
-    return isMaxHoldReached
+    return this.#isMaxHoldNext
       ? "The lock is about to expire: --max-hold is almost reached."
       : `The lock could not be renewed. ${this.refusal ?? "The server is not responding."}`;
   }
 
-  #terminate(reason: string): void {
+  #terminate(reason: string, isMaxHold: boolean): void {
     // Reading the lock's state in `check` can fire its abort event and re-enter this method.
     if (this.#stage !== "watching") return;
     const { clock, leadMs, report, watchdog } = this.#options;
@@ -137,6 +147,7 @@ export class Supervisor {
     const killAfterMs = Math.max(0, Math.min(this.#options.killAfterMs, leftMs));
     this.#stage = "ending";
     this.hasTerminated = true;
+    this.hasReachedMaxHold = isMaxHold;
     report(`${reason} Terminating the command.`);
     const shouldSendTerm = watchdog.expire(killAfterMs + reserveMs * WATCHDOG_FRACTION);
     if (killAfterMs === 0) return this.#kill();

@@ -11,6 +11,7 @@
 import { type ErrorCode, isErrorCode } from "./codes.ts";
 import {
   ACCESS_KEY_BYTES_MAX,
+  JOB_ATTEMPTS_MAX,
   KEY_LENGTH_MAX,
   LABELS_MAX,
   LIFE_MS_MAX,
@@ -194,6 +195,7 @@ function readRequest(reader: Reader, fields: Draft): object {
       }
       return readFields(reader, fields);
     }
+    case "jobPeriod":
     case "startJob":
       if ((fields.schedule === undefined) === (fields.every === undefined)) {
         throw new FieldFault("schedule", 'expected either "schedule" or "every"');
@@ -382,9 +384,17 @@ const VALIDATORS = {
   value: readValue,
   time: integer(0, Number.MAX_SAFE_INTEGER, " (Unix milliseconds)"),
   count: integer(0, Number.MAX_SAFE_INTEGER),
+  attempts: integer(1, JOB_ATTEMPTS_MAX),
   outcome(value, field) {
-    if (value === "succeeded" || value === "failed" || value === "interrupted") return value;
-    throw new FieldFault(field, `expected succeeded, failed or interrupted, got ${formatValue(value)}`);
+    const outcomes = ["succeeded", "failed", "interrupted", "timed-out"] as const;
+    const outcome = outcomes.find((known) => known === value);
+    if (outcome !== undefined) return outcome;
+    throw new FieldFault(field, `expected one of ${outcomes.join(", ")}, got ${formatValue(value)}`);
+  },
+  // The server cleans and shortens a program's output, so that an outcome is never refused because of it.
+  output(value, field) {
+    if (typeof value === "string") return value;
+    throw new FieldFault(field, `${formatValue(value)} is not a string`);
   },
 } satisfies { readonly [W in keyof Values]?: Validator<Values[W]> };
 

@@ -27,6 +27,7 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   outcome: JobOutcome;
   runState: JobRun["outcome"];
   jobStatus: Job["status"];
+  skipReason: JobSkipReason;
 }
 type NumberType =
   | "id"
@@ -44,6 +45,7 @@ type NumberType =
   | "life"
   | "minimumHold"
   | "period"
+  | "attempts"
   | "priority";
 type StringType =
   | "text"
@@ -55,6 +57,7 @@ type StringType =
   | "prefix"
   | "owner"
   | "reason"
+  | "output"
   | "value";
 
 /** The nested object types. Their schemas are in `operations.ts`. */
@@ -217,11 +220,22 @@ export interface ValueBlock {
 }
 
 /** How a run ended, as reported by its client. */
-export type JobOutcome = "succeeded" | "failed" | "interrupted";
+export type JobOutcome = "succeeded" | "failed" | "interrupted" | "timed-out";
+
+/**
+ * Why a job was not run:
+ *
+ * - `succeeded`: it has already succeeded in this period.
+ * - `exhausted`: the attempts of this period are used up.
+ * - `missed`: the period ended while the caller waited for another run.
+ * - `deferred`: it starts with the next period, because it is new or its schedule has changed.
+ * - `paused`: an operator has paused it.
+ */
+export type JobSkipReason = "succeeded" | "exhausted" | "missed" | "deferred" | "paused";
 
 /** When a job is due. Has either `schedule` or `every`. */
 export interface JobSchedule {
-  /** A cron expression, such as `0 3 * * *`. */
+  /** A cron expression, such as `0 3 * * *`, or several that are separated by semicolons. */
   readonly schedule?: string;
   /** The length of a fixed period, in milliseconds. */
   readonly every?: number;
@@ -235,22 +249,32 @@ export interface JobRun {
   readonly outcome: JobOutcome | "running" | "died";
   /** The start of the period to which the run belongs. */
   readonly due: number;
+  /** Counts the runs of that period, from 1. */
+  readonly attempt: number;
   readonly start: number;
   /** In milliseconds. Absent while running, and if the holder died. */
   readonly duration?: number | undefined;
   readonly exitCode?: number | undefined;
+  /** The cause of a failure: an exception's message, or the last 2 KB of a command's standard error. */
+  readonly error?: string | undefined;
   /** The client's name, host and process id. */
   readonly by: string;
   readonly host?: string | undefined;
 }
 
-/** A scheduled job with its recent runs. */
-export interface Job extends JobSchedule {
+/** A scheduled job with its recent runs. A damaged job has neither a schedule nor runs. */
+export interface Job extends Partial<JobSchedule> {
   readonly name: string;
-  /** `failed` if the latest run ended without success, and `overdue` if the next has not started in time. */
-  readonly status: "ok" | "running" | "failed" | "overdue";
-  /** The scheduled time that follows the latest run, in Unix milliseconds. */
-  readonly nextDue: number;
+  /**
+   * `failed` if the latest run ended without success, `overdue` if the next has not started in time, and
+   * `damaged` if the job's record cannot be read.
+   */
+  readonly status: "ok" | "running" | "failed" | "overdue" | "paused" | "damaged";
+  /** The scheduled time that follows the latest run, in Unix milliseconds. Absent if paused or damaged. */
+  readonly nextDue?: number;
+  /** When the job was paused, in Unix milliseconds, and by whom. */
+  readonly pausedAt?: number;
+  readonly pausedBy?: string;
   readonly lastSuccess?: JobRun | undefined;
   /** The last ten runs, newest first. */
   readonly runs: readonly JobRun[];
@@ -261,6 +285,10 @@ export interface JobStart {
   readonly run: boolean;
   readonly due: number;
   readonly next: number;
+  /** Set if `run` is true. */
+  readonly attempt?: number | undefined;
+  /** Set if `run` is false. */
+  readonly skipped?: JobSkipReason | undefined;
   readonly lastSuccess?: JobRun | undefined;
   /** Set if the previous caller used another schedule or time zone. */
   readonly warning?: string | undefined;

@@ -6,8 +6,13 @@
 import { MS_BY_UNIT } from "./duration.ts";
 import type { JobRun, JobSchedule } from "./messages.ts";
 
+/** Separates the expressions of a job that has several schedules. */
+export const SCHEDULE_SEPARATOR = ";";
+
+const SUMMARY_LENGTH_MAX = 200;
+
 /** Returns text such as `0 3 * * * (Europe/Berlin)` or `every 12h (UTC)`. */
-export function scheduleText({ schedule, every = 0, tz }: JobSchedule): string {
+export function scheduleText({ schedule, every = 0, tz }: Partial<JobSchedule>): string {
   const [unit, ms] = Object.entries(MS_BY_UNIT).findLast(([, ms]) => every % ms === 0)!;
   return `${schedule ?? `every ${every / ms}${unit}`} (${tz})`;
 }
@@ -15,5 +20,15 @@ export function scheduleText({ schedule, every = 0, tz }: JobSchedule): string {
 /** Returns text such as `failed with exit code 3`. */
 export function outcomeText({ outcome, exitCode }: Pick<JobRun, "outcome" | "exitCode">): string {
   if (outcome === "died") return "holder died";
+  if (outcome === "timed-out") return "timed out";
   return outcome === "failed" && exitCode !== undefined ? `failed with exit code ${exitCode}` : outcome;
+}
+
+/** Returns the most telling line of a failure's cause: the last of a command, or the first of an exception. */
+export function errorSummary({ error, exitCode, outcome }: JobRun): string | undefined {
+  if (error === undefined) return undefined;
+  const isException = exitCode === undefined && outcome !== "timed-out";
+  const characters = [...error.split("\n").at(isException ? 0 : -1)!.replaceAll("\t", " ").trim()];
+  return characters.slice(0, SUMMARY_LENGTH_MAX).join("") +
+    (characters.length > SUMMARY_LENGTH_MAX ? "…" : "");
 }

@@ -88,3 +88,9 @@ export const ACCESS_KEY_BYTES_MAX = 512;
 
 /** A peer is pinged after one silent heartbeat interval, and considered dead after this many. */
 export const MISSED_BEATS_MAX = 3;
+
+/** How often a job may be attempted in one period, unless the caller says otherwise. */
+export const JOB_ATTEMPTS_DEFAULT = 3;
+export const JOB_ATTEMPTS_MAX = 1_000_000;
+/** How much of the cause of a job's failure is kept. */
+export const JOB_ERROR_BYTES_MAX = 2_048;

@@ -112,6 +112,21 @@ const RENEWAL_FIELDS = {
   atLeast: "minimumHold?",
 } as const satisfies FieldSchema;
 
+/** The fields that select a period of a job's schedule. */
+const PERIOD_FIELDS = {
+  /** A cron expression, or several that are separated by semicolons. Either this or `every`. */
+  schedule: "text?",
+  every: "period?",
+  /** An IANA time zone. */
+  tz: "text?",
+  /** The zone of the client's host, which applies if neither `tz` nor `schedule` names one. Absent: UTC. */
+  localTz: "text?",
+  /** The client's clock. Absent: the server's. */
+  now: "time?",
+  /** How many ms ago the client was invoked. */
+  waited: "wait?",
+} as const satisfies FieldSchema;
+
 /** All operations. */
 export const OPERATIONS = {
   /** First message of a connection: opens a session, or resumes one. */
@@ -276,28 +291,42 @@ export const OPERATIONS = {
   renewLease: { fields: { ...LEASE_REFERENCE, ...RENEWAL_FIELDS }, answer: LEASE_STATE },
   /** Releases a lease. */
   releaseLease: { fields: LEASE_REFERENCE, answer: {} },
-  /** Starts a run of the job with the lock's name, unless the job has already succeeded in this period. */
+  /** Validates a schedule, and returns the period in which the client was invoked. */
+  jobPeriod: {
+    fields: PERIOD_FIELDS,
+    answer: {
+      due: "time",
+      next: "time",
+      /** How long to wait for the job's lock: until the period ends, and at most the longest valid `wait`. */
+      wait: "ms",
+    },
+  },
+  /** Starts a run of the job with the lock's name, if the job is due. */
   startJob: {
     fields: {
       /** A lock of one name, held in EX. */
       lock: "id",
-      /** A cron expression. Either this or `every`. */
-      schedule: "text?",
-      every: "period?",
-      /** An IANA time zone. Absent: UTC. */
-      tz: "text?",
-      /** Runs the job even if it has already succeeded. */
+      ...PERIOD_FIELDS,
+      /** The most runs in one period, on all clients together. Absent: 3. */
+      attempts: "attempts?",
+      /** Makes a new job wait for its next scheduled time. */
+      startNext: "flag?",
+      /** Runs the job even if it would be skipped. */
       force: "flag?",
-      /** The client's clock. Absent: the server's. */
-      now: "time?",
-      /** How many ms ago the client was invoked. */
-      waited: "wait?",
     },
-    answer: { run: "flag", due: "time", next: "time", lastSuccess: "jobRun?", warning: "text?" },
+    answer: {
+      run: "flag",
+      due: "time",
+      next: "time",
+      attempt: "count?",
+      skipped: "skipReason?",
+      lastSuccess: "jobRun?",
+      warning: "text?",
+    },
   },
   /** Durably records the outcome of the run that the lock started. */
   finishJob: {
-    fields: { lock: "id", outcome: "outcome", exitCode: "count?" },
+    fields: { lock: "id", outcome: "outcome", exitCode: "count?", error: "output?" },
     answer: { lock: "id" },
   },
   /** Lists jobs by name. Paginated like `list`. */
@@ -307,6 +336,10 @@ export const OPERATIONS = {
     right: "read",
     answer: { jobs: "job[]", next: "text|null" },
   },
+  /** Makes `startJob` skip a job until it is resumed. */
+  pauseJob: { fields: { name: "name" }, right: "break", answer: { found: "flag" } },
+  /** Ends a job's pause. */
+  resumeJob: { fields: { name: "name" }, right: "break", answer: { found: "flag" } },
   /** Deletes a job's record. */
   removeJob: { fields: { name: "name" }, right: "break", answer: { removed: "flag" } },
   /** Cancels an acquire, lease, convert or watch. An acquire that was already granted is released. */
@@ -480,9 +513,11 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   jobRun: {
     outcome: "runState",
     due: "time",
+    attempt: "count",
     start: "time",
     duration: "ms?",
     exitCode: "count?",
+    error: "text?",
     by: "text",
     host: "text?",
   },
@@ -491,8 +526,10 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     status: "jobStatus",
     schedule: "text?",
     every: "ms?",
-    tz: "text",
-    nextDue: "time",
+    tz: "text?",
+    nextDue: "time?",
+    pausedAt: "time?",
+    pausedBy: "text?",
     lastSuccess: "jobRun?",
     runs: "jobRun[]",
   },

@@ -325,9 +325,12 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
         if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
         return this.#executeAdmin(administrator, request);
       }
+      case "jobPeriod":
       case "startJob":
       case "finishJob":
       case "jobs":
+      case "pauseJob":
+      case "resumeJob":
       case "removeJob":
         session.trackResponse(id);
         return void this.#options.jobs.execute(session, request).then((result) => {

@@ -31,7 +31,7 @@ import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
 import { type ClusterState, Election, type StoredHead } from "../store/etcd/election.ts";
 import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "../store/etcd/journal.ts";
 import { type ActiveDaemon, Keys, TERM_BYTES } from "../store/etcd/keys.ts";
-import { jobTable } from "../store/job_store.ts";
+import { jobTables } from "../store/job_store.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
 import type { Replay } from "../store/journal/replay.ts";
 import { MemoryStore } from "../store/memory_store.ts";
@@ -411,7 +411,7 @@ export class ClusterNode {
       const secrets = store.table<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       const keySecret = Buffer.from(secrets.get("lock-keys")!);
-      return { store, jobRecords: jobTable(store.table("jobs")), keySecret, replication: journal };
+      return { store, jobRecords: jobTables(store), keySecret, replication: journal };
     });
   }
 
@@ -426,7 +426,7 @@ export class ClusterNode {
     };
     const service = await Service.open(this.#context, (parts) => ({
       store: new StandbyStore({ ...parts, clock, limits }, outage),
-      jobRecords: jobTable(new Map()),
+      jobRecords: jobTables(),
       keySecret: new Uint8Array(),
       replication,
       forwardedCount: () => this.#forwarder?.connectionCount ?? 0,

@@ -122,8 +122,13 @@ function valueOf({ form, initial }: Option<unknown>, given: RawValue | undefined
   return value;
 }
 
-function invalidValue(source: string, value: unknown, { expected }: ValueFormat<unknown>): UsageError {
-  return new UsageError(`Invalid value ${JSON.stringify(value)} for ${source}: expected ${expected}.`);
+function invalidValue(
+  source: string,
+  value: unknown,
+  { expected, isSecret }: ValueFormat<unknown>,
+): UsageError {
+  const shown = isSecret ? "" : ` ${JSON.stringify(value)}`;
+  return new UsageError(`Invalid value${shown} for ${source}: expected ${expected}.`);
 }
 
 function readFile(path: string, readText: (path: string) => string): ReadonlyMap<string, RawValue> {

@@ -22,6 +22,8 @@ export interface ValueFormat<T> {
   readonly json?: "number" | "boolean" | "time";
   /** A comma-separated list, which can also be written as repeated flags or as a JSON array. */
   readonly isList?: true;
+  /** Error messages must not repeat the value. */
+  readonly isSecret?: true;
   /** Returns undefined if the value is invalid. */
   parse(text: string): T | undefined;
 }
@@ -121,6 +123,13 @@ const URLS: ValueFormat<readonly string[]> = {
   },
 };
 
+const WEBHOOK: ValueFormat<string> = {
+  placeholder: "URL",
+  expected: "an http:// or https:// URL",
+  isSecret: true,
+  parse: (text) => /^https?:\/\/\S+$/i.test(text) && URL.canParse(text) ? text : undefined,
+};
+
 const MEMBER_HOST: ValueFormat<ListenAddress> = {
   placeholder: "HOST",
   expected: "HOST or HOST:PORT",
@@ -162,6 +171,11 @@ export const OPTIONS = {
   },
   logLevel: { form: LEVEL, initial: "info", help: `Minimum log level: ${LOG_LEVELS.join(", ")}` },
   auditLog: { form: PATH, help: 'Audit log file, or "-" for standard output (default: the main log)' },
+  notifyUrl: {
+    form: WEBHOOK,
+    help:
+      "Post JSON to this webhook, such as Slack's, when a job fails, becomes overdue or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
+  },
   metricClasses: { form: NAME_CLASSES, help: "Label lock metrics with a class based on the name prefix" },
   libc: { form: PATH, help: "Path to the C library (default: auto-detected)" },
   accessKeys: {
@@ -236,7 +250,7 @@ export const LIMIT_OPTIONS: Readonly<Record<string, Option<number>>> = Object.fr
 
 /** The sections of `serve --help`, in order. Options not listed here appear only in `--help-all`. */
 const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "config")[]>> = {
-  "Common options": ["directory", "address", "httpAddress", "config", "logLevel"],
+  "Common options": ["directory", "address", "httpAddress", "config", "logLevel", "notifyUrl"],
   "Security": ["accessKeys", "tlsCert", "tlsKey", "allowOrigin", "auditLog", "insecure"],
   "High availability (etcd)": [
     "etcd",

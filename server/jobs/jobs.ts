@@ -5,31 +5,62 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import type { Checked, CheckedRequest, Job, JobStart } from "../../client/protocol/messages.ts";
+import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
+import type {
+  Checked,
+  CheckedRequest,
+  Job,
+  JobStart,
+  ResponseByOperation,
+} from "../../client/protocol/messages.ts";
 import { OPERATIONS } from "../../client/protocol/operations.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import type { Timers } from "../runtime/deadlines.ts";
+import type { Effect } from "../lock/commands.ts";
+import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
+import type { Notifier } from "../runtime/notifier.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { type Access, checkPermission, OPEN_ACCESS } from "../session/access.ts";
 import type { AdminCaller } from "../session/administration.ts";
-import type { Session, SessionListener } from "../session/session.ts";
+import type { JobOperation, Session, SessionListener } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
-import type { JobRecord, JobStore } from "../store/job_store.ts";
-import { describeJob, finishRun, type Holder, isRunning, startRun, withDeadHolder } from "./runs.ts";
+import {
+  type DamagedJob,
+  damagedJobName,
+  jobKey,
+  type JobRecord,
+  type JobStore,
+  type StoredJob,
+} from "../store/job_store.ts";
+import { nextAlert, notificationOf } from "./alerts.ts";
+import {
+  describeJob,
+  expectedStart,
+  finishRun,
+  type Holder,
+  isRunning,
+  readInvocation,
+  startRun,
+  withDeadHolder,
+} from "./runs.ts";
 import { JobError } from "./schedule.ts";
 
 const PAGE_JOBS_MAX = 100;
+/** A page also ends at this many characters of JSON, because every run can have 2 KB of output. */
+const PAGE_LENGTH_MAX = 200_000;
 const PENDING_REQUESTS_MAX = 4_000;
 const TIMEOUT_MS = 5_000;
 /** Shorter, so that a stalled store cannot make a whole scrape fail. */
 const METRICS_TIMEOUT_MS = 2_000;
+/** How often the daemon looks for overdue jobs and dead holders, if it has somebody to notify. */
+const WATCH_INTERVAL_MS = 10_000;
 /** The queue for reading all records. No job has the empty name. */
 const ALL = "";
+/** The verbs of the operators' requests, for error messages and the audit log. */
+const VERBS = { pauseJob: "pause", resumeJob: "resume", removeJob: "remove" } as const;
 
-export type JobRequest = Extract<CheckedRequest, { op: "startJob" | "finishJob" | "jobs" | "removeJob" }>;
-type JobPage = { readonly jobs: readonly Job[]; readonly next: string | null };
-type JobResponse = JobStart | JobPage | { readonly lock: number } | { readonly removed: boolean };
+export type JobRequest = Extract<CheckedRequest, { op: JobOperation }>;
+type JobResponse = { [O in JobOperation]: Omit<ResponseByOperation[O], "id" | "ok"> }[JobOperation];
 
 export interface JobsOptions {
   readonly records: JobStore;
@@ -37,17 +68,21 @@ export interface JobsOptions {
   readonly timers: Timers;
   readonly limits: { readonly jobsMax: number };
   readonly log: Log;
+  readonly notifier?: Pick<Notifier, "notify"> | undefined;
   /** Runs work that uses the sessions or timers. */
   readonly batch: (work: () => void) => void;
 }
 
 export class Jobs {
   /** The outcomes that this daemon has recorded. */
-  readonly counts = { succeeded: 0, failed: 0, interrupted: 0, died: 0 };
+  readonly counts = { succeeded: 0, failed: 0, interrupted: 0, "timed-out": 0, died: 0 };
   readonly #options: JobsOptions;
   /** The last queued operation of each job. */
   readonly #queues = new Map<string, Promise<unknown>>();
   readonly #pending = new Quotas("pendingJobRequestsMax", PENDING_REQUESTS_MAX);
+  readonly #watchTask: Task = { dueMs: Infinity, heapIndex: -1, run: () => void this.#watch() };
+  /** The damaged files that have been reported, which have no record to remember that in. */
+  readonly #reportedDamage = new Set<string>();
 
   constructor(options: JobsOptions) {
     this.#options = options;
@@ -57,12 +92,17 @@ export class Jobs {
   execute(caller: AdminCaller, request: JobRequest): Promise<JobResponse | Fault> {
     return this.#guard<JobResponse>(caller.access, TIMEOUT_MS, () => {
       switch (request.op) {
+        case "jobPeriod":
+          return Promise.resolve(this.#period(request));
         case "startJob":
           return this.#start(caller, request);
         case "finishJob":
           return this.#finish(caller, request);
         case "jobs":
-          return this.#list(caller.access, request, PAGE_JOBS_MAX);
+          return this.#list(caller.access, request).then(firstPage);
+        case "pauseJob":
+        case "resumeJob":
+          return this.#pauseOrResume(caller, request);
         case "removeJob":
           return this.#remove(caller, request.name);
       }
@@ -72,12 +112,27 @@ export class Jobs {
   /** Returns the jobs that a scraper may read, or none while the store is unavailable. */
   async forMetrics(access: Access): Promise<readonly Job[]> {
     if (!this.#options.sessions.store.available) return [];
-    const page = await this.#guard(
-      access,
-      METRICS_TIMEOUT_MS,
-      () => this.#list(access, { prefix: "" }, Infinity),
-    );
-    return "code" in page ? [] : page.jobs;
+    const list = async () => await Array.fromAsync(await this.#list(access, { prefix: "" }));
+    const jobs = await this.#guard(access, METRICS_TIMEOUT_MS, list);
+    return "code" in jobs ? [] : jobs;
+  }
+
+  /** Records a run as timed out when its lock reaches `maxHold`, after which its holder no longer can. */
+  onEffect(effect: Effect): void {
+    if (effect.type !== "lost" || effect.reason !== "max-hold") return;
+    const holder = { name: effect.name, id: `${effect.session}.${effect.lock}` };
+    const record = async () => {
+      const stored = await this.#options.records.read(holder.name);
+      if (!stored || "damage" in stored || stored.record.holder !== holder.id) return;
+      if (isRunning(stored.record)) await this.#recordOutcome(stored, { outcome: "timed-out" }, holder);
+    };
+    void this.#guard(OPEN_ACCESS, TIMEOUT_MS, () => this.#enqueue(holder.name, record));
+  }
+
+  /** Schedules the next search for changes that no request reveals [P-128]. Call it outside a batch. */
+  scheduleWatch(): void {
+    const { notifier, timers, sessions, batch } = this.#options;
+    if (notifier) batch(() => timers.set(this.#watchTask, sessions.clock.now() + WATCH_INTERVAL_MS));
   }
 
   /** Resolves once the queued operations have completed. */
@@ -85,19 +140,27 @@ export class Jobs {
     await Promise.all(this.#queues.values());
   }
 
+  #period(request: Checked<"jobPeriod">): JobResponse {
+    const { period, now } = readInvocation(request, this.#wallMs);
+    return { ...period, wait: Math.min(Math.max(0, period.next - now), WAIT_MS_MAX) };
+  }
+
   #start(caller: AdminCaller, request: Checked<"startJob">): Promise<JobStart> {
     const { records, log } = this.#options;
     const { name } = this.#holder(caller, request.lock);
     return this.#enqueue(name, async () => {
-      const old = await records.read(name);
+      const stored = await this.#readIntact(name);
       // The lock may have ended during the read.
-      const { record, start } = startRun(old, request, this.#holder(caller, request.lock), this.#wallMs);
-      if (!old) await this.#enqueue(ALL, () => this.#create(record));
-      else if (record !== old) {
-        await records.write(record);
-        if (isRunning(old)) this.#report(withDeadHolder(old));
+      const { record, start } = startRun(stored, request, this.#holder(caller, request.lock), this.#wallMs);
+      if (!stored) await this.#enqueue(ALL, () => this.#create(record));
+      // Write for a retry too, because an attempt must be durable before it begins.
+      else if (start.run || record !== stored.record) await records.write(record);
+      if (stored && record !== stored.record && isRunning(stored.record)) {
+        await this.#report({ ...stored, record: withDeadHolder(stored.record) });
       }
       if (start.warning) log.warn("job.schedule_changed", { name, warning: start.warning });
+      // If the lock ended during the write, the next holder may not have counted this attempt.
+      if (start.run) this.#holder(caller, request.lock);
       return start;
     });
   }
@@ -112,65 +175,113 @@ export class Jobs {
   }
 
   #finish(caller: AdminCaller, request: Checked<"finishJob">): Promise<JobResponse> {
-    const { records } = this.#options;
     const holder = this.#holder(caller, request.lock);
     return this.#enqueue(holder.name, async () => {
-      const old = await records.read(holder.name);
-      const record = finishRun(old, request, holder, this.#wallMs);
-      // Write for a retry too, because the first attempt may be visible without having been synced.
-      await records.write(record);
-      if (record !== old) this.#report(record);
+      await this.#recordOutcome(await this.#readIntact(holder.name), request, holder);
       // If the lock ended during the write, the next holder may not have seen the outcome.
       this.#holder(caller, request.lock);
       return { lock: request.lock };
     });
   }
 
-  #list(
+  async #recordOutcome(
+    stored: StoredJob | undefined,
+    outcome: Parameters<typeof finishRun>[1],
+    holder: Pick<Holder, "name" | "id">,
+  ): Promise<void> {
+    const record = finishRun(stored?.record, outcome, holder, this.#wallMs);
+    // Write for a retry too, because the first attempt may be visible without having been synced.
+    await this.#options.records.write(record);
+    if (stored && record !== stored.record) await this.#report({ ...stored, record });
+  }
+
+  /** Returns the jobs in order of their names. Each is checked for a dead holder when it is consumed. */
+  async #list(
     access: Access,
     { prefix, after = "" }: Pick<Checked<"jobs">, "prefix" | "after">,
-    limit: number,
-  ): Promise<JobPage> {
+  ): Promise<AsyncIterable<Job>> {
     const { right } = OPERATIONS.jobs;
     if (!access.allowsUnderPrefix(right, prefix)) {
       const why = access.ended ?? `${access.subject} lacks the ${right} permission for this prefix`;
       throw new JobError("DENIED", `Cannot list jobs "${prefix}*": ${why}.`);
     }
-    return this.#enqueue(ALL, async () => {
-      const found = (await this.#options.records.list())
-        .filter(({ name }) => name > after && name.startsWith(prefix) && access.allows(right, name))
-        .sort((a, b) => a.name < b.name ? -1 : 1);
-      const jobs: Job[] = [];
-      for (const record of found.slice(0, limit)) {
-        jobs.push(describeJob(await this.#checked(record), this.#wallMs));
+    // A damaged record has lost its name, but the name's hash shows whether the prefix is that name.
+    const placeholder = damagedJobName(jobKey(prefix));
+    const found = (await this.#readAll())
+      .map((job) => "damage" in job && job.name === placeholder ? { ...job, name: prefix } : job)
+      .filter(({ name }) => name > after && name.startsWith(prefix) && access.allows(right, name))
+      .sort((a, b) => a.name < b.name ? -1 : 1);
+    return this.#describeAll(found);
+  }
+
+  async *#describeAll(found: readonly (StoredJob | DamagedJob)[]): AsyncIterable<Job> {
+    for (const job of found) {
+      yield describeJob("damage" in job ? job : await this.#checked(job), this.#wallMs);
+    }
+  }
+
+  #pauseOrResume(caller: AdminCaller, { op, name }: Checked<"pauseJob" | "resumeJob">): Promise<JobResponse> {
+    const { records } = this.#options;
+    this.#authorize(caller, op, name);
+    return this.#enqueue(name, async () => {
+      const stored = await this.#readIntact(name);
+      if (!stored) return { found: false };
+      const isPaused = stored.pause?.state === "paused";
+      const at = this.#wallMs;
+      if (op === "pauseJob" && !isPaused) {
+        const by = clientText(caller.client, caller.access.subject);
+        await records.writeNotes(name, { pause: { state: "paused", at, by } });
+      } else if (op === "resumeJob" && isPaused) {
+        const expected = expectedStart(stored.record.schedule, at);
+        await records.writeNotes(name, { pause: { state: "resumed", at, expected } });
       }
-      return { jobs, next: found.length > limit ? jobs.at(-1)!.name : null };
+      return { found: true };
     });
   }
 
-  #remove({ access, id: session, client }: AdminCaller, name: string): Promise<JobResponse> {
-    const { records, sessions } = this.#options;
-    const denied = checkPermission(access, {
-      right: OPERATIONS.removeJob.right,
-      name,
-      cannot: "Cannot remove job",
-    });
-    sessions.audit(denied ? "denied.removeJob" : "job.remove", {
-      session,
-      subject: access.subject,
-      client,
-      name,
-    });
-    if (denied) throw new JobError(denied.code, denied.message);
+  #remove(caller: AdminCaller, name: string): Promise<JobResponse> {
+    const { records } = this.#options;
+    this.#authorize(caller, "removeJob", name);
     return this.#enqueue(name, async () => {
-      const record = await records.read(name);
-      if (!record) return { removed: false };
-      if (isRunning(await this.#checked(record))) {
+      // A damaged job can also be removed under the placeholder name with which it is listed.
+      const job = await records.read(name) ?? (await records.list()).find((job) => job.name === name);
+      if (!job) return { removed: false };
+      if ("record" in job && isRunning((await this.#checked(job)).record)) {
         throw new JobError("BUSY", `Cannot remove job "${name}" while it is running.`);
       }
       await records.remove(name);
       return { removed: true };
     });
+  }
+
+  /** Checks the permission for an operator's request, and audits the request. */
+  #authorize({ access, id: session, client }: AdminCaller, op: keyof typeof VERBS, name: string): void {
+    const verb = VERBS[op];
+    const denied = checkPermission(access, {
+      right: OPERATIONS[op].right,
+      name,
+      cannot: `Cannot ${verb} job`,
+    });
+    const fields = { session, subject: access.subject, client, name };
+    this.#options.sessions.audit(denied ? `denied.${op}` : `job.${verb}`, fields);
+    if (denied) throw new JobError(denied.code, denied.message);
+  }
+
+  /** Reads a job. A damaged record is an error, because treating the job as new would run it again. */
+  async #readIntact(name: string): Promise<StoredJob | undefined> {
+    const job = await this.#options.records.read(name);
+    if (!job || "record" in job) return job;
+    this.#reportDamage(job);
+    throw new JobError(
+      "INTERNAL",
+      `The record of job "${name}" is damaged. Restore it, or delete it with "distrilock jobs NAME --remove".`,
+    );
+  }
+
+  async #readAll(): Promise<readonly (StoredJob | DamagedJob)[]> {
+    const jobs = await this.#enqueue(ALL, () => this.#options.records.list());
+    for (const job of jobs) if ("damage" in job) this.#reportDamage(job);
+    return jobs;
   }
 
   /** Describes the caller's lock. Throws unless the lock is held and excludes all other runs. */
@@ -190,11 +301,13 @@ export class Jobs {
   }
 
   /** Shows an unfinished run as dead if its lock has ended. Only the job's next holder may write that. */
-  async #checked(record: JobRecord): Promise<JobRecord> {
-    if (!isRunning(record) || await this.#isHeld(record)) return record;
+  async #checked(job: StoredJob): Promise<StoredJob> {
+    if (!isRunning(job.record) || await this.#isHeld(job.record)) return job;
     // The run may have finished normally since the record was read.
-    const latest = await this.#options.records.read(record.name) ?? record;
-    return latest.holder === record.holder ? withDeadHolder(latest) : latest;
+    const again = await this.#options.records.read(job.name);
+    const latest = again && "record" in again ? again : job;
+    if (latest.record.holder !== job.record.holder) return latest;
+    return { ...latest, record: withDeadHolder(latest.record) };
   }
 
   /** Looks the lock up in a temporary session, because another daemon may serve its holder. */
@@ -226,12 +339,56 @@ export class Jobs {
     }).finally(() => batch(() => session?.end()));
   }
 
-  #report({ name, runs: [{ outcome, exitCode, by, duration: durationMs }] }: JobRecord): void {
-    if (outcome === "running") return;
+  /** Counts, logs and announces the outcome of a job's latest run. */
+  async #report(job: StoredJob): Promise<void> {
     const { log } = this.#options;
+    const { name, runs: [run] } = job.record;
+    if (!run || run.outcome === "running") return;
+    const { outcome, exitCode, attempt, by, duration: durationMs } = run;
     this.counts[outcome]++;
-    if (outcome === "succeeded") log.info("job.succeeded", { name, by, durationMs });
-    else log.warn("job.failed", { name, outcome, exitCode, by, durationMs });
+    if (outcome === "succeeded") log.info("job.succeeded", { name, attempt, by, durationMs });
+    else {
+      // A callback has no exit code, and a dead holder has no duration either.
+      const known = Object.entries({ exitCode, durationMs }).filter(([, value]) => value !== undefined);
+      log.warn("job.failed", { name, outcome, attempt, by, ...Object.fromEntries(known) });
+    }
+    // The outcome is already durable, so its request must not fail. The next search repeats the announcement.
+    await this.#announce(job).catch((error) => log.warn("job.store_failed", { error }));
+  }
+
+  #reportDamage(job: DamagedJob): void {
+    const { log, notifier } = this.#options;
+    if (this.#reportedDamage.has(job.damage)) return;
+    this.#reportedDamage.add(job.damage);
+    log.error("job.damaged", { name: job.name, path: job.damage });
+    notifier?.notify(notificationOf(describeJob(job, this.#wallMs), { state: "damaged" }));
+  }
+
+  /** Sends a notification if the job's status has changed since the last one. Runs in the job's queue. */
+  async #announce(stored: StoredJob): Promise<void> {
+    const { records, notifier } = this.#options;
+    if (!notifier) return;
+    const job = describeJob(stored, this.#wallMs);
+    const alert = nextAlert(job, stored.alert);
+    if (!alert) return;
+    await records.writeNotes(job.name, { alert });
+    notifier.notify(notificationOf(job, alert));
+  }
+
+  async #watch(): Promise<void> {
+    await this.#guard(OPEN_ACCESS, TIMEOUT_MS, async () => {
+      if (!this.#options.sessions.store.available) return;
+      for (const job of await this.#readAll()) {
+        if ("damage" in job) continue;
+        if (!nextAlert(describeJob(await this.#checked(job), this.#wallMs), job.alert)) continue;
+        // A request may have changed the job since it was listed.
+        await this.#enqueue(job.name, async () => {
+          const latest = await this.#options.records.read(job.name);
+          if (latest && "record" in latest) await this.#announce(await this.#checked(latest));
+        });
+      }
+    });
+    this.scheduleWatch();
   }
 
   #enqueue<T>(name: string, work: () => Promise<T>): Promise<T> {
@@ -271,4 +428,15 @@ export class Jobs {
   get #wallMs(): number {
     return Math.round(this.#options.sessions.clock.wallMs());
   }
+}
+
+async function firstPage(all: AsyncIterable<Job>): Promise<JobResponse> {
+  const jobs: Job[] = [];
+  let length = 0;
+  for await (const job of all) {
+    if (jobs.length === PAGE_JOBS_MAX || length > PAGE_LENGTH_MAX) return { jobs, next: jobs.at(-1)!.name };
+    jobs.push(job);
+    length += JSON.stringify(job).length;
+  }
+  return { jobs, next: null };
 }

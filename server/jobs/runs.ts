@@ -4,17 +4,28 @@
  * @module
  */
 import { scheduleText } from "../../client/protocol/job_text.ts";
-import type { Checked, Job, JobRun, JobStart } from "../../client/protocol/messages.ts";
-import type { JobRecord } from "../store/job_store.ts";
-import { JobError, periodAt, readSchedule } from "./schedule.ts";
+import { JOB_ATTEMPTS_DEFAULT, JOB_ERROR_BYTES_MAX } from "../../client/protocol/limits.ts";
+import type {
+  Checked,
+  Job,
+  JobRun,
+  JobSchedule,
+  JobSkipReason,
+  JobStart,
+} from "../../client/protocol/messages.ts";
+import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
+import type { DamagedJob, ExpectedStart, JobProgress, JobRecord, StoredJob } from "../store/job_store.ts";
+import { JobError, type Period, periodAt, readSchedule } from "./schedule.ts";
 
 const RUNS_MAX = 10;
 /** The largest accepted difference between the clocks of a client and its daemon. */
 const CLOCK_SKEW_MS_MAX = 300_000;
-/** An application's timer can fire just before the scheduled time. */
+/** An application's timer can fire just before the scheduled time: by a twentieth of the period, up to this. */
 const EARLY_MS_MAX = 1_000;
-/** A start may be late by a quarter of its period, within these bounds, before the job is overdue. */
-const [LATE_MS_MIN, LATE_MS_MAX] = [120_000, 3_600_000];
+/** An invocation is on time during the first quarter of its period, up to this. */
+const ON_TIME_MS_MAX = 3_600_000;
+/** A job is never overdue sooner than this after its due time. */
+const LATE_MS_MIN = 120_000;
 
 /** The holder of a job's lock. */
 export interface Holder {
@@ -26,92 +37,234 @@ export interface Holder {
   readonly host: string | undefined;
 }
 
-/** Decides whether `holder` runs the job. Returns `old` itself if nothing needs to be written. */
-export function startRun(
-  old: JobRecord | undefined,
-  request: Omit<Checked<"startJob">, "id" | "op" | "lock">,
-  { name, id, token, by, host }: Holder,
-  wallMs: number,
-): { readonly record: JobRecord; readonly start: JobStart } {
+type StartRequest = Omit<Checked<"startJob">, "id" | "op" | "lock">;
+
+/** One call of `once`. Its times are by the caller's clock, because cron started the caller by that clock. */
+interface Invocation {
+  readonly schedule: JobSchedule;
+  readonly period: Period;
+  readonly invoked: number;
+  readonly now: number;
+  /** How far the caller's clock is ahead of the daemon's. */
+  readonly skewMs: number;
+}
+
+/** Finds the period to which a request belongs [P-107]. Throws a {@link JobError}. */
+export function readInvocation(request: Omit<Checked<"jobPeriod">, "id" | "op">, wallMs: number): Invocation {
   const schedule = readSchedule(request, wallMs);
-  const { now = wallMs, waited = 0, every = Infinity, force } = request;
-  if (Math.abs(now - wallMs) > CLOCK_SKEW_MS_MAX) {
-    const skew = `${Math.round(Math.abs(now - wallMs) / 60_000)} minutes ${
-      now > wallMs ? "ahead of" : "behind"
-    }`;
+  const { now = wallMs, waited = 0 } = request;
+  const skewMs = now - wallMs;
+  if (Math.abs(skewMs) > CLOCK_SKEW_MS_MAX) {
+    const minutes = Math.round(Math.abs(skewMs) / 60_000);
+    const direction = skewMs > 0 ? "ahead of" : "behind";
     throw new JobError(
       "BAD_REQUEST",
-      `Cannot start job "${name}": this host's clock is ${skew} the server's. Synchronize the clocks.`,
+      `Cannot start the job: this host's clock is ${minutes} minutes ${direction} the server's. Synchronize the clocks.`,
     );
   }
-  // The client's clock selects the period, because that is the clock by which cron started the client.
-  const invoked = now - waited + Math.floor(Math.min(EARLY_MS_MAX, every / 20));
+  const invoked = now - waited;
   const period = periodAt(schedule, invoked);
-  const [own, known] = [scheduleText(schedule), scheduleText(old?.schedule ?? schedule)];
-  const warning = own === known
-    ? undefined
-    : `Job "${name}" has the schedule "${own}" here, but "${known}" on ${old?.scheduledBy}. ` +
-      "Use the same schedule and time zone on every host.";
-  const start = { ...period, run: true, lastSuccess: old?.lastSuccess, warning };
-  if (old?.holder === id && isRunning(old)) return { record: old, start };
-  // A success in the future was recorded while the daemon's clock was wrong, and must not block the job.
-  const covered = old && old.covered <= wallMs + 2 * CLOCK_SKEW_MS_MAX ? old.covered : 0;
-  const common = {
-    name,
-    schedule,
-    scheduledBy: host ?? by,
-    token: Math.max(token, old?.token ?? 0),
-    covered,
-  };
-  if (old && covered >= period.due && !force) {
-    const record = warning || isRunning(old) ? { ...withDeadHolder(old), ...common } : old;
-    return { record, start: { ...start, run: false } };
+  const isEarly = period.next - invoked <= Math.min(EARLY_MS_MAX, lengthOf(period) / 20);
+  if (!isEarly) return { schedule, period, invoked, now, skewMs };
+  return { schedule, period: periodAt(schedule, period.next), invoked: period.next, now, skewMs };
+}
+
+/** Decides whether `holder` runs the job. Returns the stored record itself if it needs no change. */
+export function startRun(
+  stored: StoredJob | undefined,
+  request: StartRequest,
+  holder: Holder,
+  wallMs: number,
+): { readonly record: JobRecord; readonly start: JobStart } {
+  const invocation = readInvocation(request, wallMs);
+  const { schedule, period, invoked } = invocation;
+  const old = stored?.record;
+  const warning = old && scheduleWarning(old, schedule);
+  const response = { ...period, lastSuccess: old?.lastSuccess, warning };
+  if (old?.holder === holder.id && isRunning(old)) {
+    return { record: old, start: { ...response, run: true, attempt: old.attempts } };
   }
-  const run: JobRun = { outcome: "running", due: period.due, start: wallMs, by, host };
-  const runs = [run, ...old ? withDeadHolder(old).runs.slice(0, RUNS_MAX - 1) : []] as const;
-  return { record: { ...old, ...common, holder: id, invoked, runs }, start };
+  const progress = old ? knownProgress(old, invocation, wallMs) : firstProgress(request, invocation);
+  const base = {
+    ...old,
+    name: holder.name,
+    token: Math.max(holder.token, old?.token ?? 0),
+    schedule,
+    scheduledBy: holder.host ?? holder.by,
+    runs: old ? withDeadHolder(old).runs : [],
+  };
+  const skipped = request.force ? undefined : skipReason(stored, progress, invocation, request.attempts);
+  if (skipped !== undefined) {
+    const isUnchanged = old !== undefined && warning === undefined && !isRunning(old);
+    const record = isUnchanged ? old : withProgress(base, progress);
+    return { record, start: { ...response, run: false, skipped } };
+  }
+  const attempt = attemptsIn(period, progress) + 1;
+  const { by, host } = holder;
+  const run: JobRun = { outcome: "running", due: period.due, attempt, start: wallMs, by, host };
+  const started = { ...base, holder: holder.id, runs: [run, ...base.runs].slice(0, RUNS_MAX) };
+  return {
+    record: withProgress(started, { invoked, attempts: attempt, covered: progress.covered }),
+    start: { ...response, run: true, attempt },
+  };
+}
+
+function scheduleWarning(old: JobRecord, schedule: JobSchedule): string | undefined {
+  const [own, known] = [scheduleText(schedule), scheduleText(old.schedule)];
+  if (own === known) return undefined;
+  return `Job "${old.name}" has the schedule "${own}" here, but "${known}" on ${old.scheduledBy}. ` +
+    "Use the same schedule and time zone on every host.";
+}
+
+/** Returns the progress of a job that has no record yet [P-124]. */
+function firstProgress({ startNext }: StartRequest, invocation: Invocation): JobProgress {
+  const isDeferred = startNext && !isOnTime(invocation);
+  return { invoked: 0, attempts: 0, covered: isDeferred ? invocation.invoked : 0 };
+}
+
+/**
+ * Returns a job's progress in terms of the caller's schedule [P-123].
+ *
+ * When a schedule is edited, its current period began before the edit, and must not look like a period that
+ * nobody has run. It therefore inherits the success and the attempts of the old schedule's current period.
+ * An invocation that is on time inherits nothing, because it is the first scheduled run after the edit.
+ */
+function knownProgress(old: JobRecord, invocation: Invocation, wallMs: number): JobProgress {
+  // A time in the future was recorded while the daemon's clock was wrong, and must not block the job.
+  const plausible = (time: number) => time <= wallMs + 2 * CLOCK_SKEW_MS_MAX ? time : 0;
+  const progress = {
+    invoked: plausible(old.invoked),
+    attempts: old.attempts,
+    covered: plausible(old.covered),
+  };
+  if (scheduleText(old.schedule) === scheduleText(invocation.schedule) || isOnTime(invocation)) {
+    return progress;
+  }
+  const oldPeriod = periodAt(old.schedule, invocation.invoked);
+  const inherited = (time: number) => time >= oldPeriod.due ? Math.max(time, invocation.invoked) : time;
+  return { ...progress, invoked: inherited(progress.invoked), covered: inherited(progress.covered) };
+}
+
+function skipReason(
+  stored: StoredJob | undefined,
+  progress: JobProgress,
+  invocation: Invocation,
+  attemptsMax = JOB_ATTEMPTS_DEFAULT,
+): JobSkipReason | undefined {
+  const { period } = invocation;
+  const { lastSuccess, runs: [latest] = [] } = stored?.record ?? {};
+  if (stored?.pause?.state === "paused") return "paused";
+  if (progress.covered >= period.due) {
+    return lastSuccess && lastSuccess.due >= period.due ? "succeeded" : "deferred";
+  }
+  if (progress.invoked >= period.next || (latest && hasOutlasted(latest, invocation))) return "missed";
+  return attemptsIn(period, progress) >= attemptsMax ? "exhausted" : undefined;
+}
+
+/** Whether the invocation's period ended while it waited for `run`. Running it would build a backlog. */
+function hasOutlasted(run: JobRun, { period, now, skewMs }: Invocation): boolean {
+  const end = run.duration === undefined ? now : run.start + run.duration + skewMs;
+  return Math.min(end, now) >= period.next;
+}
+
+function attemptsIn(period: Period, { invoked, attempts }: JobProgress): number {
+  return invoked >= period.due ? attempts : 0;
+}
+
+function isOnTime({ invoked, period }: Invocation): boolean {
+  return invoked - period.due <= onTimeMs(period);
+}
+
+function onTimeMs(period: Period): number {
+  return Math.min(lengthOf(period) / 4, ON_TIME_MS_MAX);
+}
+
+function lengthOf({ due, next }: Period): number {
+  return next - due;
+}
+
+function withProgress(
+  record: Omit<JobRecord, keyof JobProgress | "expected">,
+  progress: JobProgress,
+): JobRecord {
+  return { ...record, ...progress, expected: expectedStart(record.schedule, latestTimeOf(progress)) };
+}
+
+function latestTimeOf({ invoked, covered }: JobProgress): number {
+  return Math.max(invoked, covered);
+}
+
+/** Returns when the first run after `time` is due, and when it will be overdue. */
+export function expectedStart(schedule: JobSchedule, time: number): ExpectedStart {
+  const period = periodAt(schedule, periodAt(schedule, time).next);
+  // A fixed period does not say when within it the job starts, so the whole period has to pass.
+  const lateMs = schedule.every ? lengthOf(period) : onTimeMs(period);
+  return { due: period.due, overdue: period.due + Math.max(lateMs, LATE_MS_MIN) };
 }
 
 /** Records the outcome of `holder`'s run. A repeated request keeps the first outcome. */
 export function finishRun(
   old: JobRecord | undefined,
-  { outcome, exitCode }: Pick<Checked<"finishJob">, "outcome" | "exitCode">,
-  { name, id }: Holder,
+  { outcome, exitCode, error = "" }: Pick<Checked<"finishJob">, "outcome" | "exitCode" | "error">,
+  { name, id }: Pick<Holder, "name" | "id">,
   wallMs: number,
 ): JobRecord {
-  if (old?.holder !== id) {
+  const [started, ...earlier] = old?.runs ?? [];
+  if (old?.holder !== id || started === undefined) {
     throw new JobError("BAD_REQUEST", `Cannot finish job "${name}": this lock has not started a run.`);
   }
   if (!isRunning(old)) return old;
-  const [started, ...earlier] = old.runs;
   const run = { ...started, outcome, exitCode, duration: Math.max(0, wallMs - started.start) };
-  const success = outcome === "succeeded" &&
-    { lastSuccess: run, covered: Math.max(old.covered, old.invoked) };
-  return { ...old, ...success, runs: [run, ...earlier] };
+  if (outcome !== "succeeded") {
+    return { ...old, runs: [{ ...run, error: displayedError(error) || undefined }, ...earlier] };
+  }
+  return { ...old, lastSuccess: run, covered: latestTimeOf(old), runs: [run, ...earlier] };
+}
+
+/** The control sequences with which programs color their output (ECMA-48, section 5.4). */
+const CONTROL_SEQUENCE = new RegExp(`${String.fromCharCode(0x1b)}\\[[0-?]*[ -/]*[@-~]`, "g");
+
+/** Makes a program's output safe to print in a terminal, and keeps its end [P-126]. */
+function displayedError(error: string): string {
+  const lines = error.replace(CONTROL_SEQUENCE, "").replace(/\r\n?/g, "\n");
+  const text = replaceInvalidCharacters(lines, (character) => "\n\t".includes(character) ? character : "?");
+  const tail = new TextEncoder().encode(text.trim()).slice(-JOB_ERROR_BYTES_MAX);
+  // The cut can fall inside a character, whose remains are decoded as replacement characters.
+  return new TextDecoder().decode(tail).replace(/^\ufffd+/, "");
 }
 
 export function isRunning({ runs }: JobRecord): boolean {
-  return runs[0].outcome === "running";
+  return runs[0]?.outcome === "running";
 }
 
 /** Closes an unfinished run whose lock has ended. */
 export function withDeadHolder(record: JobRecord): JobRecord {
   const [latest, ...earlier] = record.runs;
-  return isRunning(record) ? { ...record, runs: [{ ...latest, outcome: "died" }, ...earlier] } : record;
+  if (latest?.outcome !== "running") return record;
+  return { ...record, runs: [{ ...latest, outcome: "died" }, ...earlier] };
 }
 
 /** Returns a job's public description [P-108]. */
-export function describeJob(record: JobRecord, wallMs: number): Job {
-  const { name, schedule, invoked, covered, lastSuccess, runs } = record;
-  const { outcome } = runs[0];
-  const { next } = periodAt(schedule, Math.max(invoked, covered));
-  const isOverdue = () => {
-    const lengthMs = periodAt(schedule, next).next - next;
-    // A fixed period does not say when within it the job starts, so the whole period has to pass.
-    const lateMs = schedule.every ? lengthMs : Math.min(lengthMs / 4, LATE_MS_MAX);
-    return wallMs > next + Math.max(lateMs, LATE_MS_MIN);
-  };
-  const healthy = outcome === "succeeded" ? "ok" : outcome === "running" ? "running" : undefined;
-  const status = healthy === undefined ? "failed" : wallMs > next && isOverdue() ? "overdue" : healthy;
-  return { name, status, ...schedule, nextDue: next, lastSuccess, runs };
+export function describeJob(stored: StoredJob | DamagedJob, wallMs: number): Job {
+  if ("damage" in stored) return { name: stored.name, status: "damaged", runs: [] };
+  const { record, pause } = stored;
+  const { name, schedule, lastSuccess, runs } = record;
+  if (pause?.state === "paused") {
+    return { name, status: "paused", ...schedule, pausedAt: pause.at, pausedBy: pause.by, lastSuccess, runs };
+  }
+  // Resuming raises no alert for the runs that were missed or had failed by then [P-125].
+  const isJustResumed = pause !== undefined && pause.at > latestTimeOf(record);
+  const { due, overdue } = isJustResumed ? pause.expected : record.expected;
+  const status = statusOf(runs[0], pause?.at ?? -Infinity, wallMs > overdue);
+  return { name, status, ...schedule, nextDue: due, lastSuccess, runs };
+}
+
+function statusOf(latest: JobRun | undefined, resumed: number, isOverdue: boolean): Job["status"] {
+  if (latest && hasFailedSince(latest, resumed)) return "failed";
+  if (isOverdue) return "overdue";
+  return latest?.outcome === "running" ? "running" : "ok";
+}
+
+function hasFailedSince({ outcome, start, duration = 0 }: JobRun, time: number): boolean {
+  return outcome !== "running" && outcome !== "succeeded" && start + duration > time;
 }

@@ -1,18 +1,30 @@
 /**
- * Divides time into the periods of a job's schedule [P-107]. Times are Unix milliseconds.
+ * Reads a job's schedule, and divides time into its periods [P-107] [P-122]. Times are Unix milliseconds.
+ *
+ * Croner parses and evaluates the expressions. This file selects the options that match the dialect in which
+ * an expression is written. See `docs/internals/design/0044-schedule-dialects.md`.
  *
  * @module
  */
 import { Cron } from "croner";
 import type { ErrorCode } from "../../client/protocol/codes.ts";
-import { MS_BY_UNIT } from "../../client/protocol/duration.ts";
-import type { JobSchedule } from "../../client/protocol/messages.ts";
+import { MS_BY_UNIT, parseDuration } from "../../client/protocol/duration.ts";
+import { SCHEDULE_SEPARATOR } from "../../client/protocol/job_text.ts";
+import { LIFE_MS_MIN } from "../../client/protocol/limits.ts";
+import type { Checked, JobSchedule } from "../../client/protocol/messages.ts";
 import { getOrCreate } from "../runtime/portable.ts";
 
 const { h: HOUR_MS, d: DAY_MS } = MS_BY_UNIT;
 /** Fixed periods are counted from Monday, 5 January 1970, so that weeks start on Mondays. */
 const ORIGIN_MS = 4 * DAY_MS;
 const SHORTEST_MONTH_MS = 28 * DAY_MS;
+
+/** The prefix with which Kubernetes and Go's cron library name a time zone. */
+const ZONE_PREFIX = /^(?:CRON_)?TZ=(\S*) /;
+/** The runtime accepts other three-letter zones too, but reads BST as Bangladesh and EST as Panama. */
+const UNAMBIGUOUS_ABBREVIATIONS = ["UTC", "UCT", "GMT", "CET", "EET", "MET", "WET", "PRC", "ROC", "ROK"];
+/** Spring's and Quartz's `L-3`, limited to the offsets that stay within every month. */
+const DAYS_BEFORE_LAST = /^L-(1?\d|2[0-7])$/i;
 
 /** A job request was refused. */
 export class JobError extends Error {
@@ -29,45 +41,139 @@ export interface Period {
   readonly next: number;
 }
 
+type ScheduleFields = Pick<Checked<"jobPeriod">, "schedule" | "every" | "tz" | "localTz">;
+
 /** Validates a schedule, and normalizes its spelling for comparisons. Throws a {@link JobError}. */
-export function readSchedule(
-  { schedule, every, tz = "UTC" }: { readonly [F in keyof JobSchedule]?: JobSchedule[F] | undefined },
-  wallMs: number,
-): JobSchedule {
+export function readSchedule(request: ScheduleFields, wallMs: number): JobSchedule {
+  const { schedule = "", every } = request;
+  if (every !== undefined) return { every: checkedPeriod(every), tz: readZone(request, []) };
+  const lines = schedule.split(SCHEDULE_SEPARATOR).map((line) => line.trim().replace(/\s+/g, " "));
+  const tz = readZone(request, lines.flatMap((line) => ZONE_PREFIX.exec(line)?.[1] ?? []));
+  const expressions = [...new Set(lines.map((line) => line.replace(ZONE_PREFIX, "")))].sort();
+  const interval = expressions.find((expression) => expression.startsWith("@every"));
+  if (interval !== undefined) {
+    if (expressions.length > 1) throw invalidSchedule(schedule, "@every cannot be combined with others");
+    return { every: checkedPeriod(readInterval(interval)), tz };
+  }
+  for (const expression of expressions) checkExpression(expression, tz, wallMs);
+  return { schedule: expressions.join(`${SCHEDULE_SEPARATOR} `), tz };
+}
+
+function invalidSchedule(schedule: string, why: string, options?: ErrorOptions): JobError {
+  return new JobError("BAD_REQUEST", `Invalid schedule "${schedule}": ${why}.`, options);
+}
+
+/** Returns the zone that the caller has named, or else the zone of the caller's host. */
+function readZone({ tz, localTz = "UTC" }: ScheduleFields, prefixZones: readonly string[]): string {
+  const named = tz === undefined ? prefixZones : [tz, ...prefixZones];
+  const [zone, other] = new Set(named.map((name) => canonicalZone(name, `time zone "${name}"`)));
+  if (other !== undefined) {
+    throw new JobError("BAD_REQUEST", `The schedule has two time zones, ${zone} and ${other}. Specify one.`);
+  }
+  return zone ?? canonicalZone(localTz, `this host's time zone "${localTz}"`);
+}
+
+function canonicalZone(zone: string, subject: string): string {
+  const remedy = "Set --tz (tz in code) to a name such as Europe/Berlin.";
+  if (/^[a-z]{3}$/i.test(zone) && !UNAMBIGUOUS_ABBREVIATIONS.includes(zone.toUpperCase())) {
+    throw new JobError("BAD_REQUEST", `Cannot use ${subject}: abbreviations are ambiguous. ${remedy}`);
+  }
   try {
-    tz = formatOf(tz).resolvedOptions().timeZone;
+    // POSIX spells UTC with an offset.
+    return formatOf(zone === "UTC0" ? "UTC" : zone).resolvedOptions().timeZone;
   } catch (cause) {
-    const message = `Unknown time zone "${tz}": expected a name such as Europe/Berlin.`;
-    throw new JobError("BAD_REQUEST", message, { cause });
+    throw new JobError("BAD_REQUEST", `Cannot use ${subject}: no such zone. ${remedy}`, { cause });
   }
-  if (every !== undefined) {
-    if (every < SHORTEST_MONTH_MS) return { every, tz };
-    const message = "A fixed period must be shorter than 28 days, because months differ in length. " +
-      'Use a schedule such as "0 3 1 * *".';
-    throw new JobError("BAD_REQUEST", message);
+}
+
+/** Reads `@every 1h30m`. */
+function readInterval(expression: string): number {
+  const parts = expression.slice("@every".length).trim().split(/(?<=[a-z])(?=\d)/);
+  const partsMs = parts.map((part) => /\d$/.test(part) ? NaN : parseDuration(part, Infinity) ?? NaN);
+  const everyMs = partsMs.reduce((sum, ms) => sum + ms);
+  if (everyMs >= LIFE_MS_MIN) return everyMs;
+  throw invalidSchedule(expression, `expected a duration of at least ${LIFE_MS_MIN}ms, such as 1h30m`);
+}
+
+function checkedPeriod(everyMs: number): number {
+  if (everyMs < SHORTEST_MONTH_MS) return everyMs;
+  const message = "A fixed period must be shorter than 28 days, because months differ in length. " +
+    'Use a schedule such as "0 3 1 * *".';
+  throw new JobError("BAD_REQUEST", message);
+}
+
+function checkExpression(expression: string, tz: string, wallMs: number): void {
+  const fields = expression.split(" ");
+  const hasValidLength = expression.startsWith("@") || (fields.length >= 5 && fields.length <= 7);
+  // Croner would read text with a colon as the date of a single run.
+  if (!hasValidLength || expression.includes(":")) {
+    throw invalidSchedule(expression, 'expected five fields, such as "0 3 * * *", or six with seconds first');
   }
-  const normalized = { schedule: (schedule ?? "").trim().replace(/\s+/g, " "), tz };
   try {
-    // Croner would also accept seconds, years and ISO dates.
-    if (!/^(@\w+|[^ :]+( [^ :]+){4})$/.test(normalized.schedule)) {
-      throw new Error('expected the five fields of a crontab line, such as "0 3 * * *"');
-    }
-    periodAt(normalized, wallMs);
+    cronPeriodAt(expression, tz, wallMs);
   } catch (cause) {
     const why = (cause as Error).message.replace(/^CronPattern: |\.$/g, "");
-    throw new JobError("BAD_REQUEST", `Invalid schedule "${schedule}": ${why}.`, { cause });
+    throw invalidSchedule(expression, why, { cause });
   }
-  return normalized;
+  const fault = fields.length > 5 ? dialectFault(fields) : undefined;
+  if (fault !== undefined) throw invalidSchedule(expression, fault);
+}
+
+/** Explains why an expression with seconds means different things to different schedulers, if it does. */
+function dialectFault(fields: readonly string[]): string | undefined {
+  const [second, minute, hour, day = "", month, weekday = "", year] = fields;
+  if ([second, minute, hour, month].includes("?")) {
+    return 'the first of six fields is the second, and "?" is only for days. Remove the year of an AWS schedule';
+  }
+  if (year !== undefined && year !== "*") return 'a job must repeat indefinitely, so the year must be "*"';
+  if (year !== undefined && /(^|[,+-])\d/.test(weekday)) {
+    return "weekday numbers are ambiguous, because Quartz counts from Sunday. Use names such as MON";
+  }
+  if (isWildcard(day) || isWildcard(weekday) || weekday.startsWith("+")) return undefined;
+  return "it is ambiguous, because Spring requires both the day and the weekday to match, and NestJS either. " +
+    `Write "+${weekday}" for both, or use two schedules for either`;
+}
+
+function isWildcard(field: string): boolean {
+  return field === "*" || field === "?";
 }
 
 /** Returns the period that contains `time`. */
 export function periodAt({ schedule = "", every, tz }: JobSchedule, time: number): Period {
   if (every !== undefined) return fixedPeriodAt(every, tz, time);
-  const cron = new Cron(schedule, { timezone: tz });
+  const periods = schedule.split(SCHEDULE_SEPARATOR).map((line) => cronPeriodAt(line.trim(), tz, time));
+  return {
+    due: Math.max(...periods.map(({ due }) => due)),
+    next: Math.min(...periods.map(({ next }) => next)),
+  };
+}
+
+function cronPeriodAt(expression: string, tz: string, time: number): Period {
+  const cron = cronOf(expression, tz);
   const next = cron.nextRun(new Date(time));
   const [due] = next ? cron.previousRuns(1, next) : [];
-  if (!next || !due) throw new Error("no date matches it");
+  if (!next || !due) throw new Error("it must match both past and future dates");
   return { due: due.getTime(), next: next.getTime() };
+}
+
+function cronOf(expression: string, timezone: string): Cron {
+  const fields = expression.split(" ");
+  const isCrontab = fields.length === 5;
+  const dayIndex = isCrontab ? 2 : 3;
+  const [day = "", _month, weekday = ""] = fields.slice(dayIndex);
+  // The offset would also move the weekday, so Croner is left to refuse that combination.
+  const daysBeforeLast = isWildcard(weekday) ? DAYS_BEFORE_LAST.exec(day)?.[1] : undefined;
+  if (daysBeforeLast !== undefined) fields[dayIndex] = "L";
+  return new Cron(fields.join(" "), {
+    timezone,
+    dayOffset: -Number(daysBeforeLast ?? 0),
+    // Accepts steps without a range, such as 0/5.
+    sloppyRanges: true,
+    // As in Vixie cron, each listed time is due once, even if a clock change skips or repeats it.
+    fixedTimeRule: "no-wildcard",
+    // Vixie cron requires both day fields to match if either starts with "*". See crontab(5).
+    domAndDow: isCrontab && (day.startsWith("*") || weekday.startsWith("*")),
+  });
 }
 
 /** Periods of up to an hour ignore daylight saving time, and longer ones follow the local clock. */

@@ -268,7 +268,7 @@ export const METRICS: readonly Metric[] = [
     name: "job_status",
     type: "gauge",
     labels: ["name", "status"],
-    help: "Always 1. The status of each job: ok, running, failed or overdue.",
+    help: "Always 1. The status of each job: ok, running, failed, overdue, paused or damaged.",
     read: ({ jobs }) => jobs.map(({ name, status }) => ({ labels: { name, status }, value: 1 })),
   },
   {
@@ -282,7 +282,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "job_runs_total",
     "outcome",
-    "Runs recorded by this daemon: succeeded, failed, interrupted or died.",
+    "Runs recorded by this daemon: succeeded, failed, interrupted, timed-out or died.",
     ({ jobRuns }) => jobRuns,
   ),
   counters(

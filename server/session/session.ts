@@ -19,11 +19,21 @@ import type { Acquire, Convert, Effect, SessionId, Store } from "../store/store.
 import { type Access, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
+/** The operations that `server/jobs/` executes. */
+export type JobOperation =
+  | "jobPeriod"
+  | "startJob"
+  | "finishJob"
+  | "jobs"
+  | "pauseJob"
+  | "resumeJob"
+  | "removeJob";
+
 /** A validated protocol request that a session executes, from any API. */
 export type Command = Exclude<
   CheckedRequest,
   | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
-  | { readonly op: "startJob" | "finishJob" | "jobs" | "removeJob" }
+  | { readonly op: JobOperation }
   | { readonly op: "lease" | "getLease" | "renewLease" | "releaseLease" }
 >;
 

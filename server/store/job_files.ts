@@ -6,58 +6,97 @@
  * token and revision win, which fences a former holder's late write. Every operation starts by opening the
  * folder, which makes an NFS client revalidate its cache (nfs(5), "Close-to-open cache consistency").
  *
+ * A job's notes are stored in the same way, as `KEY-pause.0.REVISION.json` and `KEY-alert.0.REVISION.json`.
+ *
  * @module
  */
 import { constants, open } from "node:fs/promises";
 import { dirname } from "node:path";
-import { jobKey, type JobRecord, type JobStore } from "./job_store.ts";
+import { isFields, parseObject } from "../../client/protocol/codec.ts";
+import {
+  type DamagedJob,
+  damagedJobName,
+  jobKey,
+  type JobNotes,
+  type JobRecord,
+  type JobStore,
+  type StoredJob,
+} from "./job_store.ts";
 
-const FILE_NAME = /^([0-9a-f]{64})\.(\d+)\.(\d+)\.(json|new)$/;
+const FILE_NAME = /^([0-9a-f]{64})(?:-(pause|alert))?\.(\d+)\.(\d+)\.(json|new)$/;
 /** Another daemon can replace a file between the scan and the read. */
 const READ_ATTEMPTS = 3;
 const IS_WINDOWS = Deno.build.os === "windows";
 const [S_ISGID, S_IWGRP] = [0o2000, 0o020];
 
+type Part = "record" | keyof JobNotes;
+
 interface Version {
   readonly path: string;
   readonly key: string;
+  readonly part: Part;
   readonly token: number;
   readonly revision: number;
   readonly isComplete: boolean;
 }
 
+/** The current version of a part. `content` is undefined if the file is damaged. */
+interface JobFile extends Version {
+  readonly content: unknown;
+}
+
 export class JobFiles implements JobStore {
   readonly #folder: string;
-  /** The result of the last {@link list}, by path. */
-  #cache = new Map<string, JobRecord>();
+  /** The contents that the last {@link list} has read, by path. */
+  #cache = new Map<string, unknown>();
 
   /** The first write creates `folder`, whose parent must exist. */
   constructor(folder: string) {
     this.#folder = folder;
   }
 
-  async read(name: string): Promise<JobRecord | undefined> {
-    const [record] = (await this.#load(jobKey(name))).values();
-    return record;
+  async read(name: string): Promise<StoredJob | DamagedJob | undefined> {
+    const job = assemble(await this.#load(jobKey(name)));
+    return job && { ...job, name };
   }
 
-  async list(): Promise<readonly JobRecord[]> {
-    this.#cache = await this.#load("");
-    return [...this.#cache.values()];
+  async list(): Promise<readonly (StoredJob | DamagedJob)[]> {
+    const files = await this.#load("");
+    // Only records are cached: they carry a token, whereas a note's path is used again after a removal.
+    const records = files.filter(({ part }) => part === "record");
+    this.#cache = new Map(records.map(({ path, content }) => [path, content]));
+    return [...Map.groupBy(files, ({ key }) => key).values()].flatMap((parts) => assemble(parts) ?? []);
   }
 
   async write(record: JobRecord): Promise<void> {
-    const key = jobKey(record.name);
-    const older = (await this.#scan(key)).filter(({ token }) => token <= record.token);
+    await this.#write({ key: jobKey(record.name), part: "record", token: record.token }, record);
+  }
+
+  async writeNotes(name: string, { pause, alert }: JobNotes): Promise<void> {
+    const key = jobKey(name);
+    if (pause) await this.#write({ key, part: "pause", token: 0 }, pause);
+    if (alert) await this.#write({ key, part: "alert", token: 0 }, alert);
+  }
+
+  async #write(
+    { key, part, token }: Pick<Version, "key" | "part" | "token">,
+    content: object,
+  ): Promise<void> {
+    const older = (await this.#scan(key)).filter((version) =>
+      version.part === part && version.token <= token
+    );
     if (older.length === 0) await this.#createFolder();
-    const path = `${this.#folder}/${key}.${record.token}.${(older.at(-1)?.revision ?? 0) + 1}`;
+    const stem = part === "record" ? key : `${key}-${part}`;
+    const path = `${this.#folder}/${stem}.${token}.${(older.at(-1)?.revision ?? 0) + 1}`;
     try {
       using file = await Deno.open(`${path}.new`, { write: true, createNew: true, mode: 0o600 });
       await inheritOwner(`${path}.new`, 0o600);
-      const bytes = new TextEncoder().encode(`${JSON.stringify(record)}\n`);
+      const bytes = new TextEncoder().encode(`${JSON.stringify(content)}\n`);
       for (let at = 0; at < bytes.length;) at += await file.write(bytes.subarray(at));
       await file.sync();
     } catch (error) {
+      // An existing file belongs to another daemon, which is writing the same note.
+      if (error instanceof Deno.errors.AlreadyExists) throw error;
       await Deno.remove(`${path}.new`).catch(ignore(Deno.errors.NotFound));
       throw error;
     }
@@ -67,7 +106,12 @@ export class JobFiles implements JobStore {
   }
 
   async remove(name: string): Promise<void> {
-    await removeAll(await this.#scan(jobKey(name)));
+    const key = jobKey(name);
+    const versions = await this.#scan("");
+    const isPlaceholder = !versions.some((version) => version.key === key);
+    const isOwn = (version: Version) =>
+      isPlaceholder ? damagedJobName(version.key) === name : version.key === key;
+    await removeAll(versions.filter(isOwn));
     await syncFolder(this.#folder);
   }
 
@@ -77,20 +121,25 @@ export class JobFiles implements JobStore {
     await syncFolder(dirname(this.#folder));
   }
 
-  /** Reads the current records whose key starts with `prefix`, by path. */
-  async #load(prefix: string, attempt = 1): Promise<Map<string, JobRecord>> {
+  /** Reads the current version of each part of the jobs whose key starts with `prefix`. */
+  async #load(prefix: string, attempt = 1): Promise<JobFile[]> {
     const complete = (await this.#scan(prefix)).filter(({ isComplete }) => isComplete);
-    const records = new Map<string, JobRecord>();
-    for (const path of new Map(complete.map(({ key, path }) => [key, path])).values()) {
+    const files: JobFile[] = [];
+    for (const [key, versions] of Map.groupBy(complete, ({ key }) => key)) {
+      const current = new Map(versions.map((version) => [version.part, version]));
       try {
-        records.set(path, this.#cache.get(path) ?? JSON.parse(await Deno.readTextFile(path)));
+        files.push(...await Array.fromAsync(current.values(), (version) => this.#readFile(version)));
       } catch (cause) {
-        if (attempt === READ_ATTEMPTS) throw new Error(`Cannot read ${path}: ${cause}`, { cause });
-        const key = complete.find((version) => version.path === path)!.key;
-        for (const entry of await this.#load(key, attempt + 1)) records.set(...entry);
+        if (attempt === READ_ATTEMPTS) throw new Error(`Cannot read job ${key}: ${cause}`, { cause });
+        files.push(...await this.#load(key, attempt + 1));
       }
     }
-    return records;
+    return files;
+  }
+
+  async #readFile(version: Version): Promise<JobFile> {
+    const { path } = version;
+    return { ...version, content: this.#cache.get(path) ?? parse(version, await Deno.readTextFile(path)) };
   }
 
   /** Returns the files whose key starts with `prefix`, oldest first. */
@@ -103,12 +152,41 @@ export class JobFiles implements JobStore {
       return await entries().catch(ignore(Deno.errors.NotFound)) ?? [];
     });
     return found.flatMap(({ name, isSymlink }) => {
-      const [, key, token, revision, suffix] = name.startsWith(prefix) && FILE_NAME.exec(name) || [];
-      if (key === undefined || isSymlink) return [];
-      const path = `${this.#folder}/${name}`;
-      return { path, key, token: Number(token), revision: Number(revision), isComplete: suffix === "json" };
+      const match = name.startsWith(prefix) && !isSymlink ? FILE_NAME.exec(name) : null;
+      if (match === null) return [];
+      const [, key = "", part = "record", token, revision, suffix] = match;
+      return {
+        path: `${this.#folder}/${name}`,
+        key,
+        part: part as Part,
+        token: Number(token),
+        revision: Number(revision),
+        isComplete: suffix === "json",
+      };
     }).sort((a, b) => a.token - b.token || a.revision - b.revision);
   }
+}
+
+/** Returns the content of a file, or undefined if it is not what {@link JobFiles} writes. */
+function parse({ key, part }: Version, text: string): unknown {
+  const content = parseObject(text);
+  if (part !== "record") return typeof content?.state === "string" ? content : undefined;
+  const { name, schedule, expected, runs } = content ?? {};
+  const hasName = typeof name === "string" && jobKey(name) === key;
+  return hasName && isFields(schedule) && isFields(expected) && Array.isArray(runs) ? content : undefined;
+}
+
+/** Combines the files of one job. A damaged alert is ignored, which at worst repeats a notification. */
+function assemble(files: readonly JobFile[]): StoredJob | DamagedJob | undefined {
+  const fileOf = (part: Part) => files.find((file) => file.part === part);
+  const [recordFile, pauseFile] = [fileOf("record"), fileOf("pause")];
+  if (!recordFile) return undefined;
+  const record = recordFile.content as JobRecord | undefined;
+  if (!record) return { name: damagedJobName(recordFile.key), damage: recordFile.path };
+  const { name } = record;
+  if (pauseFile && !pauseFile.content) return { name, damage: pauseFile.path };
+  const notes = { pause: pauseFile?.content, alert: fileOf("alert")?.content } as JobNotes;
+  return { name, record, ...notes };
 }
 
 /** Gives a new file its folder's owner and group access, because daemons may run as different users. */

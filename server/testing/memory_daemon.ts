@@ -10,6 +10,7 @@ import type { Transport, TransportEvents } from "../../client/transport/transpor
 import { NativeHandler } from "../api/native.ts";
 import type { HandlerFactory } from "../api/protocol_handler.ts";
 import { Jobs } from "../jobs/jobs.ts";
+import type { Effect } from "../lock/commands.ts";
 import { Connections } from "../net/connections.ts";
 import { connectInProcess } from "../net/in_process.ts";
 import { BatchClock, SYSTEM_CLOCK } from "../runtime/clock.ts";
@@ -21,7 +22,7 @@ import { OPEN_GATE } from "../session/access.ts";
 import { Administration } from "../session/administration.ts";
 import { Leases } from "../session/leases.ts";
 import { Sessions } from "../session/sessions.ts";
-import { jobTable } from "../store/job_store.ts";
+import { jobTables } from "../store/job_store.ts";
 import { MemoryStore } from "../store/memory_store.ts";
 
 export const SERVER_NAME = "test-server";
@@ -38,6 +39,7 @@ export class MemoryDaemon {
   });
   readonly #timers = new Timers();
   readonly #sessions: Sessions;
+  readonly #jobs: Jobs;
   readonly #connections: Connections;
   readonly #createHandler: HandlerFactory;
   #timer: ReturnType<typeof setTimeout> | undefined;
@@ -46,7 +48,11 @@ export class MemoryDaemon {
 
   constructor() {
     const parts = { clock: this.#clock, timers: this.#timers, limits };
-    const store = new MemoryStore({ ...parts, effects: (effect) => this.#sessions.deliver(effect) });
+    const effects = (effect: Effect) => {
+      this.#jobs.onEffect(effect);
+      this.#sessions.deliver(effect);
+    };
+    const store = new MemoryStore({ ...parts, effects });
     const ids = { newId: randomUUID, newSecret: randomUUID };
     this.#sessions = new Sessions({ ...parts, ...ids, store, gate: OPEN_GATE, audit() {} });
     this.#connections = new Connections({
@@ -62,16 +68,12 @@ export class MemoryDaemon {
     });
     const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, heartbeatMs } = limits;
     const batch = (work: () => void) => this.#connections.batch(work);
+    const records = jobTables(store);
+    this.#jobs = new Jobs({ ...parts, records, sessions: this.#sessions, log: SILENT_LOG, batch });
     const options = {
       sessions: this.#sessions,
       administration: this.#administration(),
-      jobs: new Jobs({
-        ...parts,
-        records: jobTable(store.table("jobs")),
-        sessions: this.#sessions,
-        log: SILENT_LOG,
-        batch,
-      }),
+      jobs: this.#jobs,
       leases: new Leases({ sessions: this.#sessions, batch, limits, keySecret: randomBytes(32) }),
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
       limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },

@@ -9,10 +9,13 @@ import { ApiError } from "./api.js";
 import { byId, element, replaceAll, setText } from "./element.js";
 import { duration, formatCount, plural, shortDuration } from "./words.js";
 
-const STATUS_ORDER = ["failed", "overdue", "running", "ok"];
+const STATUS_ORDER = ["failed", "damaged", "overdue", "running", "paused", "ok"];
+/** The statuses that need attention, as the headline words them. @type {Partial<Record<Job["status"], string>>} */
+const TROUBLE = { failed: "failed", damaged: "is damaged", overdue: "is overdue" };
+const DAMAGE_TEXT = "The record cannot be read. Restore its file, or remove the job.";
 const HEADLINE_JOBS_MAX = 3;
 /** Outcomes differ in shape as well as in color. */
-const SYMBOLS = { succeeded: "✓", failed: "×", interrupted: "–", died: "!", running: "•" };
+const SYMBOLS = { succeeded: "✓", failed: "×", interrupted: "–", "timed-out": "…", died: "!", running: "•" };
 
 export class JobPanel {
   #api;
@@ -49,10 +52,10 @@ export class JobPanel {
 
   /**
    * @param {number} now
-   * @returns {number} how many jobs have failed or are overdue
+   * @returns {number} how many jobs need attention
    */
   show(now) {
-    const unhealthy = this.#jobs.filter(({ status }) => status === "failed" || status === "overdue");
+    const unhealthy = this.#jobs.filter(({ status }) => status in TROUBLE);
     this.#section.hidden = this.#jobs.length === 0;
     this.#headline.hidden = unhealthy.length === 0;
     setText(byId("jobs-count", HTMLElement), formatCount(this.#jobs.length));
@@ -78,14 +81,16 @@ export class JobPanel {
   }
 
   /** @param {Job} job */
-  #rows({ name, status, schedule, every = 0, tz, nextDue, lastSuccess, runs }) {
-    const when = schedule ?? `every ${duration(every)}`;
-    const lines = runs.map((run) => element("li", {}, runText(run)));
+  #rows(job) {
+    const { name, status, nextDue, lastSuccess, runs } = job;
+    const when = scheduleText(job);
+    const description = status === "damaged" ? DAMAGE_TEXT : `${when} (${job.tz})`;
     const history = element(
       "td",
       { colspan: 6 },
-      element("p", { class: "hint" }, `${when} (${tz})`),
-      element("ol", {}, ...lines),
+      element("p", { class: "hint" }, description),
+      ...pauseNotice(job),
+      element("ol", {}, ...runs.map(runItem)),
     );
     const details = element("tr", { class: "details" }, history);
     const button = element(
@@ -105,15 +110,16 @@ export class JobPanel {
     const strip = runs.toReversed().map((run) =>
       element("span", { role: "img", "data-outcome": run.outcome, title: runText(run) }, SYMBOLS[run.outcome])
     );
+    const noSuccess = status === "damaged" ? "–" : "never";
     const row = element(
       "tr",
       {},
       element("th", { scope: "row" }, button),
       element("td", { class: "status" }, element("span", { class: "tag", "data-status": status }, status)),
       element("td", { class: "runs" }, ...strip),
-      element("td", { class: "last" }, lastSuccess ? timeOf(lastSuccess.start) : "never"),
-      element("td", { class: "next" }, timeOf(nextDue, true)),
-      element("td", { class: "schedule mono hint", title: `${when} (${tz})` }, when),
+      element("td", { class: "last" }, lastSuccess ? timeOf(lastSuccess.start) : noSuccess),
+      element("td", { class: "next" }, nextDue === undefined ? "–" : timeOf(nextDue, true)),
+      element("td", { class: "schedule mono hint", title: description }, when),
     );
     return [row, details];
   }
@@ -125,16 +131,49 @@ function headlineOf(jobs) {
   if (!first) return [];
   const title = jobs.length > 1
     ? `${plural(jobs.length, "job")} need attention`
-    : `Job ${first.name} ${first.status === "failed" ? "failed" : "is overdue"}`;
-  const lines = jobs.slice(0, HEADLINE_JOBS_MAX).map(({ name, status, nextDue, runs: [run] }) => {
-    const what = status === "failed" && run
-      ? [`: ${outcomeText(run)}, started `, timeOf(run.start)]
-      : [run?.outcome === "running" ? ": still running, and due again " : ": was due ", timeOf(nextDue)];
-    return element("li", {}, element("bdi", { class: "who" }, name), ...what);
-  });
+    : `Job ${first.name} ${TROUBLE[first.status]}`;
+  const lines = jobs.slice(0, HEADLINE_JOBS_MAX).map((job) =>
+    element("li", {}, element("bdi", { class: "who" }, job.name), ...troubleOf(job))
+  );
   const more = jobs.length - lines.length;
   if (more > 0) lines.push(element("li", { class: "hint" }, `${formatCount(more)} more in the table below.`));
   return [element("h2", {}, element("bdi", {}, title)), element("ul", { class: "culprit" }, ...lines)];
+}
+
+/** @param {Job} job */
+function troubleOf({ status, nextDue = 0, runs: [run] }) {
+  if (status === "damaged") return [`: ${DAMAGE_TEXT}`];
+  if (status === "failed" && run) {
+    const cause = run.error === undefined ? [] : [element("bdi", { class: "cause mono" }, causeLine(run))];
+    return [`: ${outcomeText(run)}, started `, timeOf(run.start), ...cause];
+  }
+  return [run?.outcome === "running" ? ": still running, and due again " : ": was due ", timeOf(nextDue)];
+}
+
+/**
+ * Returns the most telling line of a failure's cause: the last of a command, or the first of an exception.
+ *
+ * @param {JobRun} run
+ */
+function causeLine({ error = "", exitCode, outcome }) {
+  const isException = exitCode === undefined && outcome !== "timed-out";
+  return error.split("\n").at(isException ? 0 : -1) ?? "";
+}
+
+/** @param {Job} job */
+function scheduleText({ schedule = "", every }) {
+  return every === undefined ? schedule : `every ${duration(every)}`;
+}
+
+/** @param {Job} job */
+function pauseNotice({ pausedAt, pausedBy }) {
+  return pausedAt === undefined ? [] : [element("p", {}, "Paused ", timeOf(pausedAt), ` by ${pausedBy}`)];
+}
+
+/** @param {JobRun} run */
+function runItem(run) {
+  const cause = run.error === undefined ? [] : [element("pre", { class: "cause mono" }, run.error)];
+  return element("li", {}, runText(run), ...cause);
 }
 
 /** @param {number} at */
@@ -150,11 +189,13 @@ function timeOf(at, isDue = false) {
 /** @param {JobRun} run */
 function outcomeText({ outcome, exitCode, by, host = by }) {
   const code = outcome === "failed" && exitCode !== undefined ? ` with exit code ${exitCode}` : "";
-  return `${outcome === "died" ? "holder died" : outcome}${code} on ${host}`;
+  const what = outcome === "died" ? "holder died" : outcome.replace("-", " ");
+  return `${what}${code} on ${host}`;
 }
 
 /** @param {JobRun} run */
 function runText(run) {
   const took = run.duration === undefined ? "" : ` after ${duration(run.duration)}`;
-  return `${new Date(run.start).toLocaleString()}: ${outcomeText(run)}${took}`;
+  const attempt = run.attempt > 1 ? ` (attempt ${run.attempt})` : "";
+  return `${new Date(run.start).toLocaleString()}: ${outcomeText(run)}${took}${attempt}`;
 }

@@ -1,52 +1,121 @@
-"""The requests that `once` sends while it holds a job's lock. The server decides whether the job is due."""
+"""The requests of `once`. The server decides whether the job is due."""
 from __future__ import annotations
 
 import contextlib
+import datetime
 import os
 import re
 import time
+import traceback
 import warnings
-from typing import Callable, Optional
+from typing import Callable, NamedTuple, Optional, Sequence, Union
 
 from . import _clock as clock
-from ._errors import LockError, Message, ignoring, invalid
+from ._errors import LockError, Message, ignoring, is_interrupt
 from ._lock import BaseLock
-from ._options import Duration, to_fields
+from ._options import Duration, OnceOptions, to_fields
 from ._waiting import Steps
 
+Schedule = Union[str, Sequence[str]]
 
-class JobRun:
+_ERROR_LENGTH_MAX = 2_048
+# A lock expires locally a few percent before its `max_hold`.
+_TIMEOUT_FRACTION = 0.9
+
+
+class JobContext(NamedTuple):
+    """Describes a run to the function that `once` calls. Times are in UTC."""
+
+    due: datetime.datetime  # the start of the period; the same for every attempt, so a good idempotency key
+    attempt: int  # counts the runs of this period, from 1
+    last_success: Optional[datetime.datetime]  # the due time of the last successful run
+
+
+class JobCall:
     """One call of `once`."""
 
-    def __init__(self, schedule: Optional[str], every: Optional[Duration], tz: Optional[str], force: bool) -> None:
+    def __init__(
+        self, *, schedule: Optional[Schedule], every: Optional[Duration], tz: Optional[str],
+        attempts: Optional[int], start_next: bool, capture: bool, force: bool,
+    ) -> None:
         if (schedule is None) == (every is None):
             raise TypeError('once() requires either schedule, such as "0 3 * * *", or every, such as "1h".')
-        self._fields = to_fields(schedule=schedule, every=every, tz=str(tz or local_zone()), force=force)
-        self._invoked = time.monotonic()
+        if schedule is not None and not isinstance(schedule, str):
+            schedule = ";".join(schedule)
+        self._schedule = to_fields(schedule=schedule, every=every, tz=tz and str(tz), local_tz=local_zone())
+        self._terms = to_fields(attempts=attempts, start_next=start_next, force=force)
+        self._capture = capture
+        self._invoked = self._granted = time.monotonic()
+        self._waits_for_period = False
 
-    def start(self, lock: BaseLock) -> Steps[bool]:
-        """Returns whether the caller should run the job."""
+    def is_missed(self, error: LockError) -> bool:
+        """Returns whether a failed wait for the lock only means that the period has ended."""
+        return self._waits_for_period and not is_interrupt(error)
 
-        def fields() -> Message:
-            waited = time.monotonic() - self._invoked
-            return {**self._fields, "now": round(time.time() * 1000), "waited": round(waited * 1000)}
+    def limit_wait(self, ask: Callable[[str, Message], Steps[Message]], options: OnceOptions) -> Steps[None]:
+        """Sets a default `wait` that ends with the period, so that callers do not pile up behind a slow run."""
+        if options.get("wait") is not None or self._terms["force"]:
+            return
+        try:
+            period = yield from ask("jobPeriod", self._period_fields())
+        except LockError as error:
+            # The request for the lock knows how to handle an outage.
+            if is_interrupt(error) or error.code not in ("STORE_UNAVAILABLE", "DRAINING", "SESSION_GONE"):
+                raise
+        else:
+            options["wait"] = period["wait"] / 1000
+            self._waits_for_period = True
 
-        response = yield from _send(lock, "startJob", fields)
+    def start(self, lock: BaseLock) -> Steps[Optional[JobContext]]:
+        """Returns None if the caller should skip the job."""
+        self._granted = time.monotonic()
+        response = yield from _send(lock, "startJob", lambda: {**self._period_fields(), **self._terms})
         if "warning" in response:
             warnings.warn(response["warning"], RuntimeWarning)
         lock.check()
-        return bool(response["run"])
+        if not response["run"]:
+            return None
+        last_success = _to_datetime(response["lastSuccess"]["due"]) if "lastSuccess" in response else None
+        return JobContext(_to_datetime(response["due"]), response["attempt"], last_success)
 
     def succeed(self, lock: BaseLock) -> Steps[None]:
+        """Raises LockLostError if the lock has ended."""
+        if self._has_timed_out(lock):
+            yield from _report(lock, {"outcome": "timed-out"})
         yield from _send(lock, "finishJob", lambda: {"outcome": "succeeded"})
 
     def fail(self, lock: BaseLock, error: BaseException) -> Steps[None]:
-        """Never raises a LockError, which would hide `error`. An unrecorded run still shows up as a failure."""
-        outcome = "failed" if isinstance(error, Exception) else "interrupted"
-        with ignoring(LockError):
-            lock.check()
-            fields = {"lock": lock._id, "outcome": outcome}
-            yield from lock._session.ask("finishJob", fields, offline_timeout=clock.RESPONSE_SECONDS)
+        if self._has_timed_out(lock):
+            yield from _report(lock, {"outcome": "timed-out"})
+        elif lock.held:
+            yield from _report(lock, self._result_of(error))
+
+    def _result_of(self, error: BaseException) -> Message:
+        if not isinstance(error, Exception):
+            return {"outcome": "interrupted"}
+        if not self._capture:
+            return {"outcome": "failed"}
+        text = "".join(traceback.format_exception_only(type(error), error))[:_ERROR_LENGTH_MAX]
+        # A message can quote a file name that is not valid UTF-8.
+        return {"outcome": "failed", "error": text.encode(errors="replace").decode()}
+
+    def _has_timed_out(self, lock: BaseLock) -> bool:
+        return not lock.held and time.monotonic() - self._granted >= lock._max_hold * _TIMEOUT_FRACTION
+
+    def _period_fields(self) -> Message:
+        waited = time.monotonic() - self._invoked
+        return {**self._schedule, "now": round(time.time() * 1000), "waited": round(waited * 1000)}
+
+
+def _to_datetime(ms: int) -> datetime.datetime:
+    return datetime.datetime.fromtimestamp(ms / 1000, datetime.timezone.utc)
+
+
+def _report(lock: BaseLock, result: Message) -> Steps[None]:
+    """Never raises a LockError, which would hide the run's own. An unrecorded run still shows up as a failure."""
+    with ignoring(LockError):
+        fields = {"lock": lock._id, **result}
+        yield from lock._session.ask("finishJob", fields, offline_timeout=clock.RESPONSE_SECONDS)
 
 
 def _send(lock: BaseLock, op: str, fields: Callable[[], Message]) -> Steps[Message]:
@@ -66,14 +135,16 @@ def _send(lock: BaseLock, op: str, fields: Callable[[], Message]) -> Steps[Messa
 
 
 def local_zone() -> str:
-    """Returns the IANA name of this host's time zone, which the standard library does not provide."""
-    setting = os.environ.get("TZ", "/etc/localtime").lstrip(":")
+    """Returns the time zone in which cron schedules this process. The server rejects one that it cannot read."""
+    setting = (os.environ.get("CRON_TZ") or os.environ.get("TZ", "/etc/localtime")).lstrip(":")
     if not setting.startswith("/"):
         return setting or "UTC"
     if match := re.search(r"/zoneinfo[^/]*/(?:posix/)?(.+)", os.path.realpath(setting)):
         return match[1]
+    if setting != "/etc/localtime":
+        return setting
     if time.timezone == 0 and not time.daylight:
         return "UTC"
     with contextlib.suppress(OSError), open("/etc/timezone") as file:
         return file.read().strip()
-    raise invalid('Cannot determine the time zone of this host. Pass it to once(), as in tz="Europe/Berlin".')
+    return "unknown"

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Callable, Generator, Iterator, List, Opti
 
 from . import _clock as clock
 from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
-from ._errors import LockError, Message, ignoring
-from ._jobs import JobRun
+from ._errors import LockBusyError, LockError, Message, ignoring
+from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, restore_lease
 from ._lock import BaseLock, release_quietly
 from ._nesting import enter_block, exit_block
@@ -228,28 +228,42 @@ class Client(BaseClient[Lock]):
             exit_block(taken)
 
     def once(
-        self, name: str, work: Callable[[Lock], object], *, schedule: Optional[str] = None,
-        every: Optional[Duration] = None, tz: Optional[str] = None, force: bool = False,
-        **options: Unpack[OnceOptions],
+        self, name: str, work: Callable[[Lock, JobContext], object], *, schedule: Optional[Schedule] = None,
+        every: Optional[Duration] = None, tz: Optional[str] = None, attempts: Optional[int] = None,
+        start_next: bool = False, capture: bool = True, force: bool = False, **options: Unpack[OnceOptions],
     ) -> bool:
         """
-        Calls `work(lock)` under a lock, unless it has already succeeded on any client in the current period.
+        Calls `work(lock, context)` under a lock, unless it has already succeeded on any client in this period.
 
-            client.once("nightly", lambda lock: backup(), schedule="0 3 * * *")
+            client.once("nightly", lambda lock, context: backup(context.due), schedule="0 3 * * *")
 
-        Pass a cron expression as `schedule`, or a fixed period such as `every="1h"`. `tz` defaults to this
-        host's time zone, and `force` repeats a successful run. Make `work` idempotent, because a run that dies
-        halfway is repeated.
+        Pass one or several cron expressions as `schedule`, or a fixed period such as `every="1h"`. `tz` defaults
+        to this host's time zone. If another client is running the job, waits until the period ends, or for `wait`.
 
-        Returns whether `work` ran. If `work` raises, the failure is recorded, the exception propagates and the
-        job remains due. Raises InvalidRequestError for an invalid schedule, and the same errors as `lock`.
+        A run that fails or dies halfway is repeated, so make `work` idempotent. `attempts` (default 3) limits the
+        runs per period on all clients together. `start_next` makes a new job wait for its next scheduled time,
+        and `force` runs a job that would be skipped.
+
+        Returns whether `work` ran. If `work` raises, the exception propagates, and its message is recorded unless
+        `capture` is False. Raises InvalidRequestError for an invalid schedule, and the same errors as `lock`.
         """
-        job = JobRun(schedule, every, tz, force)
-        with self.lock(name, reentrant=False, **options) as lock:
-            if not run(job.start(lock)):
+        job = JobCall(
+            schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
+            force=force,
+        )
+        run(job.limit_wait(self._ask, options))
+        with contextlib.ExitStack() as stack:
+            try:
+                lock = stack.enter_context(self.lock(name, reentrant=False, **options))
+            except LockBusyError as error:
+                if job.is_missed(error):
+                    return False
+                raise
+            context = run(job.start(lock))
+            if context is None:
                 return False
             try:
-                _require_sync("once", work(lock))
+                _require_sync("once", work(lock, context))
             except BaseException as error:
                 run(job.fail(lock, error))
                 raise
@@ -259,6 +273,16 @@ class Client(BaseClient[Lock]):
     def jobs(self, prefix: str = "") -> List[Message]:
         """Returns the jobs that `once` has recorded, as dicts with `name`, `status`, `nextDue` and `runs`."""
         return run(self._jobs(prefix))
+
+    def pause_job(self, name: str) -> bool:
+        """Makes every client skip a job, without alerts. Returns whether the job exists."""
+        response = run(self._ask("pauseJob", {"name": name}))
+        return bool(response["found"])
+
+    def resume_job(self, name: str) -> bool:
+        """Ends a job's pause, and returns whether the job exists."""
+        response = run(self._ask("resumeJob", {"name": name}))
+        return bool(response["found"])
 
     def remove_job(self, name: str) -> bool:
         """Deletes a retired job's record, and returns whether it existed."""

@@ -20,8 +20,8 @@ from typing import (
 
 from . import _clock as clock
 from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
-from ._errors import LockError, Message, ignoring
-from ._jobs import JobRun
+from ._errors import LockBusyError, LockError, Message, ignoring
+from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, restore_lease
 from ._lock import BaseLock, release_quietly
 from ._nesting import enter_block, exit_block
@@ -234,17 +234,28 @@ class Client(BaseClient[Lock]):
         return await _run(restore_lease(self, Lease, name, key, token))
 
     async def once(
-        self, name: str, work: Callable[[Lock], Awaitable[object]], *, schedule: Optional[str] = None,
-        every: Optional[Duration] = None, tz: Optional[str] = None, force: bool = False,
-        **options: Unpack[OnceOptions],
+        self, name: str, work: Callable[[Lock, JobContext], Awaitable[object]], *, schedule: Optional[Schedule] = None,
+        every: Optional[Duration] = None, tz: Optional[str] = None, attempts: Optional[int] = None,
+        start_next: bool = False, capture: bool = True, force: bool = False, **options: Unpack[OnceOptions],
     ) -> bool:
-        """Like `distrilock.Client.once`, but awaits `work(lock)`. A cancelled run is recorded as interrupted."""
-        job = JobRun(schedule, every, tz, force)
-        async with self.lock(name, reentrant=False, **options) as lock:
-            if not await _run(job.start(lock)):
+        """Like `distrilock.Client.once`, but awaits `work`. A cancelled run is recorded as interrupted."""
+        job = JobCall(
+            schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
+            force=force,
+        )
+        await _run(job.limit_wait(self._ask, options))
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                lock = await stack.enter_async_context(self.lock(name, reentrant=False, **options))
+            except LockBusyError as error:
+                if job.is_missed(error):
+                    return False
+                raise
+            context = await _run(job.start(lock))
+            if context is None:
                 return False
             try:
-                await work(lock)
+                await work(lock, context)
             except BaseException as error:
                 await _run(job.fail(lock, error))
                 raise
@@ -254,6 +265,16 @@ class Client(BaseClient[Lock]):
     async def jobs(self, prefix: str = "") -> List[Message]:
         """Returns the jobs that `once` has recorded, as dicts with `name`, `status`, `nextDue` and `runs`."""
         return await _run(self._jobs(prefix))
+
+    async def pause_job(self, name: str) -> bool:
+        """Makes every client skip a job, without alerts. Returns whether the job exists."""
+        response = await _run(self._ask("pauseJob", {"name": name}))
+        return bool(response["found"])
+
+    async def resume_job(self, name: str) -> bool:
+        """Ends a job's pause, and returns whether the job exists."""
+        response = await _run(self._ask("resumeJob", {"name": name}))
+        return bool(response["found"])
 
     async def remove_job(self, name: str) -> bool:
         """Deletes a retired job's record, and returns whether it existed."""

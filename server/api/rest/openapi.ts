@@ -10,6 +10,7 @@
  */
 import { ERROR_CODES, type ErrorCode } from "../../../client/protocol/codes.ts";
 import {
+  JOB_ATTEMPTS_MAX,
   KEY_LENGTH_MAX,
   LABELS_MAX,
   LIFE_MS_MAX,
@@ -124,10 +125,16 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "LockReference",
     refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
+  operation("jobPeriod", "POST /v1/jobs/period", {
+    summary: "Find the current period of a schedule",
+    description: "Validates the schedule. Wait no longer than `wait` for the lock of the job.",
+    body: "JobPeriodRequest",
+    response: "JobPeriod",
+    refusals: STORE,
+  }),
   operation("startJob", "POST /v1/locks/{lock}/start", {
     summary: "Start a run of a scheduled job",
-    description:
-      "The job has the name of the lock. `run` is false if it has already succeeded in this period.",
+    description: "The job has the name of the lock. If `run` is false, `skipped` gives the reason.",
     body: "StartJobRequest",
     response: "StartJobResponse",
     refusals: OWN_LOCK,
@@ -144,6 +151,21 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     description: "Returns one page of jobs, each with its status and its last ten runs.",
     parameters: ["prefix", "after"],
     response: "JobList",
+    refusals: STORE,
+  }),
+  operation("pauseJob", "POST /v1/jobs/pause", {
+    summary: "Pause a job",
+    description:
+      "The job is skipped and raises no alerts until it is resumed. Requires the break permission.",
+    parameters: ["nameInQuery"],
+    response: "PauseJobResponse",
+    refusals: STORE,
+  }),
+  operation("resumeJob", "POST /v1/jobs/resume", {
+    summary: "Resume a paused job",
+    description: "The job is next expected at its next scheduled time. Requires the break permission.",
+    parameters: ["nameInQuery"],
+    response: "PauseJobResponse",
     refusals: STORE,
   }),
   operation("removeJob", "DELETE /v1/jobs", {
@@ -418,7 +440,9 @@ const REQUEST_TYPES: Schemas = {
   flag: BOOLEAN,
   time: COUNT,
   count: COUNT,
-  outcome: { enum: ["succeeded", "failed", "interrupted"] },
+  attempts: { type: "integer", minimum: 1, maximum: JOB_ATTEMPTS_MAX },
+  outcome: { enum: ["succeeded", "failed", "interrupted", "timed-out"] },
+  output: TEXT,
   session: TEXT,
 };
 
@@ -440,8 +464,9 @@ const RESPONSE_TYPES: Schemas = {
   },
   "text|null": { type: ["string", "null"] },
   guarantee: { enum: ["local", "nfs", "quorum"] },
-  runState: { enum: ["running", "succeeded", "failed", "interrupted", "died"] },
-  jobStatus: { enum: ["ok", "running", "failed", "overdue"] },
+  runState: { enum: ["running", "succeeded", "failed", "interrupted", "timed-out", "died"] },
+  jobStatus: { enum: ["ok", "running", "failed", "overdue", "paused", "damaged"] },
+  skipReason: { enum: ["succeeded", "exhausted", "missed", "deferred", "paused"] },
   connection: { enum: ["connected", "detached"] },
   labels: { type: "object", additionalProperties: TEXT },
   numbers: { type: "object", additionalProperties: { type: "number" } },
@@ -577,6 +602,16 @@ const { properties: ACQUIRE } = body("acquire", {
   supersede: "Cancel your earlier waiting requests for the same names that also set this",
 });
 
+const PERIOD_DESCRIPTIONS = {
+  schedule: "A cron expression such as `0 3 * * *`, or several that are separated by semicolons",
+  every: "Instead of `schedule`: a fixed period below 28 days, aligned to the clock",
+  tz: "An IANA time zone",
+  localTz: "The zone to use if neither `tz` nor `schedule` names one. Default: UTC.",
+  now: "The caller's clock in Unix milliseconds, which selects the period. Default: the server's.",
+  waited: "Milliseconds since the caller was invoked. Default: 0.",
+};
+const SCHEDULE_OR_EVERY = { oneOf: [{ required: ["schedule"] }, { required: ["every"] }] };
+
 const SCHEMAS: Schemas = {
   Mode: { enum: MODES },
   LockName: {
@@ -603,19 +638,20 @@ const SCHEMAS: Schemas = {
   RenewLeaseRequest: body("renewLease"),
   ConvertRequest: body("convert"),
   ValueRequest: body("set"),
+  JobPeriodRequest: { ...body("jobPeriod", PERIOD_DESCRIPTIONS), ...SCHEDULE_OR_EVERY },
+  JobPeriod: response(OPERATIONS.jobPeriod.answer),
   StartJobRequest: {
     ...body("startJob", {
-      schedule: "A cron expression with five fields, such as `0 3 * * *`",
-      every: "Instead of `schedule`: a fixed period below 28 days, aligned to the clock",
-      tz: "An IANA time zone. Default: UTC.",
-      force: "Run even if the job has already succeeded in this period",
-      now: "The caller's clock in Unix milliseconds, which selects the period. Default: the server's.",
-      waited: "Milliseconds since the caller was invoked. Default: 0.",
+      ...PERIOD_DESCRIPTIONS,
+      attempts: "The most runs in one period, on all hosts together. Default: 3.",
+      startNext: "If the job is new, wait for its next scheduled time",
+      force: "Run even if the job would be skipped",
     }),
-    oneOf: [{ required: ["schedule"] }, { required: ["every"] }],
+    ...SCHEDULE_OR_EVERY,
   },
   StartJobResponse: response(OPERATIONS.startJob.answer),
-  FinishJobRequest: body("finishJob"),
+  FinishJobRequest: body("finishJob", { error: "The cause of a failure. The last 2 KB are kept." }),
+  PauseJobResponse: response(OPERATIONS.pauseJob.answer),
   JobList: response(OPERATIONS.jobs.answer),
   RemoveJobResponse: response(OPERATIONS.removeJob.answer),
   BreakRequest: body("break"),

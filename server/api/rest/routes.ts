@@ -94,6 +94,8 @@ const WITH_QUERY = [
   "/v1/events",
   "/v1/explain",
   "/v1/jobs",
+  "/v1/jobs/pause",
+  "/v1/jobs/resume",
   "/v1/lease",
   "/v1/names",
   "/v1/sessions",
@@ -187,7 +189,7 @@ function nameRoutes(context: HttpContext): Routes {
   };
 }
 
-/** Routes for scheduled jobs [H-47]. */
+/** Routes for scheduled jobs [H-47] [H-60] [H-61]. */
 function jobRoutes({ jobs, leases }: HttpContext): Routes {
   const execute = async ({ client }: HttpRequest, command: JobRequest, lock?: Lease) => {
     const caller = { access: client.access, client: client.profile, ...lock && { id: lock.sessionId } };
@@ -207,6 +209,12 @@ function jobRoutes({ jobs, leases }: HttpContext): Routes {
       return json({ lock: lock.id });
     },
     "GET /v1/jobs": async (request) => json(await execute(request, readRest("jobs", request.queryFields()))),
+    "POST /v1/jobs/period": async (request) =>
+      json(await execute(request, readRest("jobPeriod", request.bodyFields()))),
+    "POST /v1/jobs/pause": async (request) =>
+      json(await execute(request, readRest("pauseJob", request.queryFields()))),
+    "POST /v1/jobs/resume": async (request) =>
+      json(await execute(request, readRest("resumeJob", request.queryFields()))),
     "DELETE /v1/jobs": async (request) =>
       json(await execute(request, readRest("removeJob", request.queryFields()))),
   };

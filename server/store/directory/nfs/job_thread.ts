@@ -5,14 +5,14 @@
  * @module
  */
 import { JobFiles } from "../../job_files.ts";
-import type { JobRecord, JobStore } from "../../job_store.ts";
+import type { DamagedJob, JobNotes, JobRecord, JobStore, StoredJob } from "../../job_store.ts";
 
 const WORKER = new URL("./claim_worker.ts", import.meta.url);
 
 interface Call {
   readonly id: number;
   readonly method: keyof JobStore;
-  readonly argument: unknown;
+  readonly args: readonly unknown[];
 }
 
 interface Reply {
@@ -27,8 +27,8 @@ export function serveJobFiles(
   post: (reply: Reply) => void,
 ): (event: MessageEvent<Call>) => void {
   const files = new JobFiles(folder);
-  return ({ data: { id, method, argument } }) =>
-    void files[method](argument as never).then(
+  return ({ data: { id, method, args } }) =>
+    void (files[method] as (...args: unknown[]) => Promise<unknown>)(...args).then(
       (result) => post({ id, result }),
       (error) => post({ id, error: String(error) }),
     );
@@ -45,16 +45,20 @@ export class JobThread implements JobStore, Disposable {
     this.#worker.postMessage({ jobFolder: folder });
   }
 
-  read(name: string): Promise<JobRecord | undefined> {
+  read(name: string): Promise<StoredJob | DamagedJob | undefined> {
     return this.#call("read", name);
   }
 
-  list(): Promise<readonly JobRecord[]> {
+  list(): Promise<readonly (StoredJob | DamagedJob)[]> {
     return this.#call("list");
   }
 
   write(record: JobRecord): Promise<void> {
     return this.#call("write", record);
+  }
+
+  writeNotes(name: string, notes: JobNotes): Promise<void> {
+    return this.#call("writeNotes", name, notes);
   }
 
   remove(name: string): Promise<void> {
@@ -65,9 +69,9 @@ export class JobThread implements JobStore, Disposable {
     this.#worker.terminate();
   }
 
-  async #call<T>(method: keyof JobStore, argument?: unknown): Promise<T> {
+  async #call<T>(method: keyof JobStore, ...args: unknown[]): Promise<T> {
     const id = ++this.#lastId;
-    this.#worker.postMessage({ id, method, argument } satisfies Call);
+    this.#worker.postMessage({ id, method, args } satisfies Call);
     const { result, error } = await new Promise<Reply>((resolve) => this.#pending.set(id, resolve));
     this.#pending.delete(id);
     if (error !== undefined) throw new Error(error);

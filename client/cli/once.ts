@@ -1,0 +1,175 @@
+/**
+ * `distrilock once`: runs a command under a job's lock if the server says that the job is due, and records
+ * the outcome.
+ *
+ * @module
+ */
+import { isatty } from "node:tty";
+import { STEADY_CLOCK } from "../clock.ts";
+import { isSettledFirst } from "../connection.ts";
+import {
+  acquireInPeriod,
+  failJob,
+  finishJob,
+  hasTimedOut,
+  type JobResult,
+  type JobTerms,
+  startJob,
+} from "../job.ts";
+import { JOB_ATTEMPTS_MAX } from "../protocol/limits.ts";
+import type { JobStart } from "../protocol/messages.ts";
+import { exitCodeOfSignal, readRawInvocation, withExactBytes } from "./child.ts";
+import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
+import {
+  acquireWith,
+  type CommandEnd,
+  connectOptions,
+  type HeldRun,
+  requestLock,
+  runHolding,
+  type RunRecorder,
+  withSignals,
+} from "./lock.ts";
+import { type LockPlan, readLockPlan } from "./lock_options.ts";
+import { checkNesting } from "./nesting.ts";
+import { age, durationText, printMessage } from "./output.ts";
+import { readServers, withClientOf } from "./session.ts";
+import { StderrCapture } from "./stderr_capture.ts";
+
+export async function once(args: ParsedArgs): Promise<number> {
+  const invokedMs = STEADY_CLOCK.now();
+  const plan = readLockPlan(args);
+  const terms = readTerms(args, plan);
+  const command = withExactBytes(plan.command, readRawInvocation());
+  const servers = readServers(args);
+  return await withSignals(plan, (signals) => {
+    const signal = signals.waiting;
+    return withClientOf(servers, connectOptions(plan, signals), async (client) => {
+      await checkNesting(client, plan);
+      const call = { terms, invokedMs, wait: plan.wait, signal };
+      const lock = await acquireInPeriod(client.jobClient, call, (wait) => {
+        return acquireWith(client, { ...plan, wait }, { servers, signal }, (lockTerms) => {
+          return requestLock(client, plan.names, lockTerms, signal);
+        });
+      });
+      if ("run" in lock) return reportSkip(plan, lock);
+      const starting = startJob(lock, terms, invokedMs);
+      // After a signal, nothing awaits this promise, and it rejects when the client closes.
+      starting.catch(() => {});
+      await isSettledFirst(starting, signal);
+      signal.throwIfAborted();
+      const start = await starting;
+      if (start.warning) printMessage(start.warning);
+      if (!start.run) return reportSkip(plan, start);
+      return await runJob({ client, lock, plan, command, servers, signals }, start, !args.has("no-capture"));
+    });
+  });
+}
+
+function readTerms(args: ParsedArgs, plan: LockPlan): JobTerms {
+  const schedules = args.texts("schedule");
+  const hasSchedule = schedules.length > 0;
+  if (hasSchedule === (args.text("every") !== undefined)) {
+    throw new UsageError('Specify either --schedule, such as "0 3 * * *", or --every, such as 1h.');
+  }
+  return {
+    ...hasSchedule ? { schedule: schedules } : { every: plan.everyMs },
+    tz: args.text("tz"),
+    attempts: readAttempts(args.text("attempts")),
+    startNext: args.has("start-next"),
+    force: args.has("force"),
+  };
+}
+
+function readAttempts(text: string | undefined): number | undefined {
+  if (text === undefined) return undefined;
+  const attempts = /^\d+$/.test(text) ? Number(text) : 0;
+  if (attempts >= 1 && attempts <= JOB_ATTEMPTS_MAX) return attempts;
+  throw new UsageError(`Invalid --attempts ${text}: expected an integer from 1 to ${JOB_ATTEMPTS_MAX}.`);
+}
+
+/** Explains a skipped run, but only on a terminal, because cron would send mail from every host. */
+function reportSkip({ names: [name], isQuiet }: LockPlan, start: JobStart): number {
+  if (isatty(2) && !isQuiet) printMessage(`Job "${name}" ${skipText(start)}. Use --force to run it now.`);
+  return EXIT_CODES.ok;
+}
+
+function skipText({ skipped, next, lastSuccess }: JobStart): string {
+  const nextDue = `is next due in ${age(Math.max(0, next - Date.now()))}`;
+  switch (skipped!) {
+    case "succeeded":
+      return `already succeeded on ${lastSuccess?.host ?? lastSuccess?.by} and ${nextDue}`;
+    case "exhausted":
+      return `has used all its attempts for this period and ${nextDue}`;
+    case "missed":
+      return "was skipped, because another run lasted beyond the end of this period";
+    case "deferred":
+      return `starts with the next period and ${nextDue}`;
+    case "paused":
+      return "is paused";
+  }
+}
+
+/** Runs the command, and reports a failure so that cron sends mail. */
+async function runJob(run: HeldRun, start: JobStart, shouldCapture: boolean): Promise<number> {
+  const { lock, plan, signals } = run;
+  const recorder = new JobRecorder(run, start, shouldCapture ? await StderrCapture.start() : undefined);
+  const code = await runHolding({ ...run, recorder }) ?? EXIT_CODES.unreachable;
+  // Let the command's last output precede the message.
+  await recorder.capture?.finish();
+  const job = `Job "${lock.name}"`;
+  if (recorder.outcome === "timed-out" || hasTimedOut(lock)) {
+    printMessage(
+      `${job} timed out: it did not finish within --max-hold ${durationText(plan.times.maxHoldMs!)}.`,
+    );
+    return code || EXIT_CODES.lost;
+  }
+  if (signals.interruption) {
+    printMessage(`${job} was interrupted by ${signals.interruption}.`);
+    return code || exitCodeOfSignal(signals.interruption);
+  }
+  if (recorder.outcome === "interrupted") printMessage(`${job} was interrupted, because its lock was lost.`);
+  else if (code !== 0) printMessage(`${job} failed with exit code ${code}.`);
+  return code;
+}
+
+class JobRecorder implements RunRecorder {
+  readonly environment: RunRecorder["environment"];
+  readonly capture: StderrCapture | undefined;
+  /** Set once the command has ended. */
+  outcome: JobResult["outcome"] | undefined;
+  readonly #run: HeldRun;
+
+  constructor(run: HeldRun, { due, attempt, lastSuccess }: JobStart, capture: StderrCapture | undefined) {
+    this.#run = run;
+    this.capture = capture;
+    this.environment = {
+      DISTRILOCK_DUE: isoTime(due),
+      DISTRILOCK_ATTEMPT: String(attempt),
+      DISTRILOCK_LAST_SUCCESS: lastSuccess && isoTime(lastSuccess.due),
+    };
+  }
+
+  get stderrPath(): string | undefined {
+    return this.capture?.path;
+  }
+
+  async record({ code, termination }: CommandEnd): Promise<void> {
+    const { lock, signals } = this.#run;
+    // A command that handles a termination signal may exit with 0 without having finished its work.
+    if (termination === "max-hold") this.outcome = "timed-out";
+    else if (termination === "lost" || signals.interruption) this.outcome = "interrupted";
+    else this.outcome = code === 0 ? "succeeded" : "failed";
+    const { outcome } = this;
+    if (outcome === "succeeded") return await finishJob(lock, { outcome, exitCode: code });
+    const error = await this.capture?.finish();
+    // The exit code of a command that the CLI has terminated says nothing about the command.
+    if (termination) await failJob(lock, { outcome, error });
+    else await finishJob(lock, { outcome, exitCode: code, error });
+  }
+}
+
+/** Returns text such as `2027-03-15T02:00:00Z`. */
+function isoTime(ms: number): string {
+  return new Date(ms).toISOString().replace(".000Z", "Z");
+}

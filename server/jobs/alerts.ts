@@ -1,0 +1,63 @@
+/**
+ * Decides which changes of a job's status are announced, and words the notifications [P-128]. Pure.
+ *
+ * @module
+ */
+import { errorSummary, outcomeText } from "../../client/protocol/job_text.ts";
+import type { Job, JobRun } from "../../client/protocol/messages.ts";
+import type { Notification } from "../runtime/notifier.ts";
+import type { JobAlert } from "../store/job_store.ts";
+
+/** Returns the alert to announce, or undefined if nothing has changed since the `previous` one. */
+export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | undefined {
+  const { status } = job;
+  const lastSuccessStart = job.lastSuccess?.start;
+  if (status === "failed" || status === "overdue" || status === "damaged") {
+    return status === previous?.state ? undefined : { state: status, lastSuccessStart };
+  }
+  if (status !== "ok" || previous === undefined || previous.state === "recovered") return undefined;
+  // A resumed job is ok too, but has recovered only once it has succeeded again.
+  return lastSuccessStart === previous.lastSuccessStart
+    ? undefined
+    : { state: "recovered", lastSuccessStart };
+}
+
+/** Describes an alert. Every daemon derives the same id for the same change. */
+export function notificationOf(job: Job, { state }: JobAlert): Notification {
+  const { name, nextDue, lastSuccess, runs: [run] } = job;
+  const type = `job.${state}`;
+  const time = state === "overdue" ? nextDue : run?.start;
+  return {
+    id: `${type}:${name}:${time ?? 0}`,
+    type,
+    text: `Job "${name}" ${changeText(job, state)}`,
+    fields: { name, nextDue, lastSuccess, run },
+  };
+}
+
+function changeText({ nextDue = 0, runs: [run] }: Job, state: JobAlert["state"]): string {
+  switch (state) {
+    case "failed":
+      return failureText(run!);
+    case "overdue": {
+      const why = run?.outcome === "running"
+        ? `it is still running on ${hostOf(run)}`
+        : "no host has started it";
+      return `is overdue: it was due at ${new Date(nextDue).toISOString()}, but ${why}.`;
+    }
+    case "recovered":
+      return `has recovered: it succeeded on ${hostOf(run!)}.`;
+    case "damaged":
+      return "cannot run, because its record is damaged. See the server log.";
+  }
+}
+
+function failureText(run: JobRun): string {
+  const what = run.outcome === "failed" ? outcomeText(run) : `failed (${outcomeText(run)})`;
+  const cause = errorSummary(run);
+  return `${what} on ${hostOf(run)}, attempt ${run.attempt}${cause === undefined ? "." : `: ${cause}`}`;
+}
+
+function hostOf({ host, by }: JobRun): string {
+  return host ?? by;
+}
