@@ -64,7 +64,8 @@ import type { Store } from "./store/store.ts";
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
 
 /** A daemon's injected dependencies. */
-export interface DaemonOptions extends Pick<ServiceContext, "log" | "extraObservers" | "createApp"> {
+export interface DaemonOptions
+  extends Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs"> {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   readonly clock?: Clock;

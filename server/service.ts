@@ -84,6 +84,8 @@ export interface ServiceContext {
   readonly audit: Audit;
   /** Set with `--notify-url`. It belongs to the daemon, so that its queue outlives a term. */
   readonly notifier?: Notifier | undefined;
+  /** Lets tests find overdue jobs sooner. */
+  readonly jobWatchIntervalMs?: number | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
   /** Additional session observers, such as tracing. Metrics are always collected. */
@@ -197,7 +199,17 @@ export class Service {
       onBroken,
     });
     const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
-    this.#jobs = new Jobs({ records, sessions, timers, limits, log: jobLog, notifier, batch });
+    const watchIntervalMs = context.jobWatchIntervalMs;
+    this.#jobs = new Jobs({
+      records,
+      sessions,
+      timers,
+      limits,
+      log: jobLog,
+      notifier,
+      watchIntervalMs,
+      batch,
+    });
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     const administration = this.#administration = this.#createAdministration();
     this.#protocols = createProtocols(context, { sessions, administration, jobs: this.#jobs, leases });

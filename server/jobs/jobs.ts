@@ -69,6 +69,7 @@ export interface JobsOptions {
   readonly limits: { readonly jobsMax: number };
   readonly log: Log;
   readonly notifier?: Pick<Notifier, "notify"> | undefined;
+  readonly watchIntervalMs?: number | undefined;
   /** Runs work that uses the sessions or timers. */
   readonly batch: (work: () => void) => void;
 }
@@ -131,8 +132,8 @@ export class Jobs {
 
   /** Schedules the next search for changes that no request reveals [P-128]. Call it outside a batch. */
   scheduleWatch(): void {
-    const { notifier, timers, sessions, batch } = this.#options;
-    if (notifier) batch(() => timers.set(this.#watchTask, sessions.clock.now() + WATCH_INTERVAL_MS));
+    const { notifier, timers, sessions, batch, watchIntervalMs = WATCH_INTERVAL_MS } = this.#options;
+    if (notifier) batch(() => timers.set(this.#watchTask, sessions.clock.now() + watchIntervalMs));
   }
 
   /** Resolves once the queued operations have completed. */

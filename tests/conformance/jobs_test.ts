@@ -1,13 +1,14 @@
 // Scheduled jobs on every store. Where a store can be shared, the two clients use different daemons.
 import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
+import { globSync } from "node:fs";
 import { finishJob, startJob } from "../../client/job.ts";
-import { type Client, connect } from "../../client/mod.ts";
+import { type Client, connect, type JobContext, type Lock } from "../../client/mod.ts";
 import { JobFiles } from "../../server/store/job_files.ts";
-import { jobTable } from "../../server/store/job_store.ts";
+import { jobKey, jobTables } from "../../server/store/job_store.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { ON_DIRECTORY, ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
-import { eventually } from "../support/eventually.ts";
+import { eventually, within } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { SimulatedJob } from "../support/job_calendar.ts";
 
@@ -53,7 +54,12 @@ test(
     deepEqual(await other.once(name, { ...YEARLY, force: true }, () => 7), { ran: true, result: 7 });
     const { status, runs, lastSuccess, nextDue } = (await one.jobs())[0]!;
     deepEqual([status, runs.length, lastSuccess], ["ok", 3, runs[0]]);
-    deepEqual(await one.once(name, YEARLY, never), { ran: false, lastSuccess, nextDue });
+    deepEqual(await one.once(name, YEARLY, never), {
+      ran: false,
+      skipped: "succeeded",
+      lastSuccess,
+      nextDue,
+    });
     deepEqual([await one.removeJob(name), await other.removeJob(name), await other.jobs()], [
       true,
       false,
@@ -71,6 +77,165 @@ test("[P-108] a run whose lock ends without an outcome has died, and is repeated
   await eventually("the death shows", async () => (await summary(other)).join() === "failed,died app1");
   await other.once("job", YEARLY, work);
   deepEqual(await summary(other), ["ok", "succeeded app2", "died app1"]);
+});
+
+/** Returns the reason for a skipped run. */
+async function skipOf(call: ReturnType<Client["once"]>): Promise<string> {
+  const result = await call;
+  return result.ran ? "ran" : result.skipped;
+}
+
+test("[P-120] a waiter leaves when its period ends, although the slow run continues", async (one, other) => {
+  const options = { every: "500ms" };
+  await one.once("job", options, async () => {
+    equal(await within("the end of the wait", skipOf(other.once("job", options, never))), "missed");
+    await rejects(other.once("job", { ...options, wait: 10 }, never), { code: "TIMEOUT" });
+    await rejects(other.once("job", { schedule: "soon" }, never), { code: "BAD_REQUEST" });
+  });
+  deepEqual(await summary(other), ["ok", "succeeded app1"]);
+});
+
+test(
+  "[P-121] twelve callers attempt a failing job three times, and each knows its period",
+  async (one, other) => {
+    const contexts: JobContext[] = [];
+    const failing = (_lock: Lock, context: JobContext) => fail(`attempt ${contexts.push(context)}`);
+    const callers = Array.from({ length: 12 }, (_, index) => index % 2 ? one : other);
+    const calls = callers.map((client) => skipOf(client.once("job", { ...YEARLY, tz: "UTC" }, failing)));
+    const results = await Promise.all(calls.map((call) => call.catch(() => "failed")));
+    deepEqual(results.sort(), [...Array(9).fill("exhausted"), ...Array(3).fill("failed")]);
+    const due = Date.UTC(new Date().getUTCFullYear());
+    deepEqual(contexts, [1, 2, 3].map((attempt) => ({ due, attempt, lastSuccess: undefined })));
+    await one.once("job", { ...YEARLY, tz: "UTC", attempts: 4 }, work);
+    const again = await other.once("job", { ...YEARLY, tz: "UTC", force: true }, (_lock, context) => context);
+    ok(again.ran && again.result.lastSuccess?.attempt === 4);
+  },
+);
+
+test("[P-121] a job with one attempt is not repeated after its holder dies", async (one, other) => {
+  await startJob(await one.acquire("job"), { ...YEARLY, attempts: 1 }, performance.now());
+  await one.close();
+  equal(await skipOf(other.once("job", { ...YEARLY, attempts: 1 }, never)), "exhausted");
+  deepEqual(await summary(other), ["failed", "died app1"]);
+});
+
+test(
+  "[P-124] [P-125] a job can start with the next period, and be paused during a run",
+  async (one, other) => {
+    // The period of this schedule began half a year ago.
+    const terms = { schedule: `0 0 1 ${(new Date().getMonth() + 6) % 12 + 1} *` };
+    equal(await skipOf(one.once("new", { ...terms, startNext: true }, never)), "deferred");
+    deepEqual(await summary(other), ["ok"]);
+    ok(await other.removeJob("new"));
+    deepEqual([await one.pauseJob("job"), await one.resumeJob("job")], [false, false]);
+    await rejects(
+      one.once("job", terms, async () => fail(`paused: ${await other.pauseJob("job")}`)),
+      /paused: true/,
+    );
+    equal(await skipOf(one.once("job", terms, never)), "paused");
+    deepEqual(await summary(one), ["paused", "failed app1"]);
+    match((await one.jobs())[0]!.pausedBy!, /@app2/);
+    ok(await other.resumeJob("job"));
+    deepEqual(await summary(one), ["ok", "failed app1"]);
+    equal(await skipOf(one.once("job", terms, work)), "ran");
+    await other.pauseJob("job");
+    await other.removeJob("job");
+    equal(await skipOf(one.once("job", terms, work)), "ran", "removing a job ends its pause");
+  },
+);
+
+test("[P-126] a failure keeps its message, unless capture is off", async (one, other) => {
+  const throwing = (message: string) => () => Promise.reject(new RangeError(message));
+  await rejects(one.once("job", YEARLY, throwing("\x1b[31mdisk\x1b[0m full\r\non \x07/data\ud800\n")));
+  await rejects(one.once("job", { ...YEARLY, capture: false }, throwing("password")));
+  const lock = await one.acquire("job");
+  await startJob(lock, YEARLY, performance.now());
+  await finishJob(lock, { outcome: "failed", error: `${"é".repeat(5_000)}end` });
+  deepEqual((await other.jobs())[0]!.runs.map(({ error }) => error), [
+    `${"é".repeat(1_022)}end`,
+    undefined,
+    "RangeError: disk full\non ?/data?",
+  ]);
+});
+
+test(
+  "[P-129] a run that exceeds maxHold has timed out, whether or not its client says so",
+  async (one, other) => {
+    const options = { ...YEARLY, maxHold: "1s" };
+    const lost = (lock: Lock) => new Promise((resolve) => lock.signal.addEventListener("abort", resolve));
+    const [returning, throwing] = [lost, (lock: Lock) => lost(lock).then(() => lock.signal.throwIfAborted())];
+    await Promise.all([
+      rejects(one.once("returns", options, returning), { reason: "max-hold" }),
+      rejects(one.once("throws", options, throwing), { reason: "max-hold" }),
+      startJob(await one.acquire("silent", { maxHold: "1s" }), YEARLY, performance.now()),
+    ]);
+    const expected = Array(3).fill("failed,timed-out app1").join();
+    await eventually("all have timed out", async () => (await summary(other)).join() === expected);
+  },
+);
+
+for (const flags of [[], ["--standalone"]]) {
+  Deno.test(`[P-127] a damaged file affects only its job, which can be removed ${flags}`, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
+    await using client = await connect(daemon.url);
+    for (const name of ["empty", "garbled", "healthy", "paused"]) await client.once(name, YEARLY, work);
+    await client.pauseJob("paused");
+    await client.close();
+    await daemon[Symbol.asyncDispose]();
+    const damage = (pattern: string, text: string) =>
+      Deno.writeTextFileSync(globSync(`${directory.path}/.distrilock/jobs/${pattern}`)[0]!, text);
+    damage(`${jobKey("empty")}.*`, "");
+    damage(`${jobKey("garbled")}.*`, '{"name":"garbled"}');
+    damage(`${jobKey("paused")}-pause.*`, "");
+    await using restarted = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
+    await using later = await connect(restarted.url);
+    ok((await later.once("new", YEARLY, work)).ran);
+    const statuses = async () => (await later.jobs()).map(({ status }) => status);
+    deepEqual(await statuses(), ["damaged", "damaged", "ok", "ok", "damaged"]);
+    for (const name of ["empty", "paused"]) {
+      await rejects(later.once(name, YEARLY, never), { code: "INTERNAL", message: /damaged.*--remove/ });
+      deepEqual(await later.jobs({ prefix: name }), [{ name, status: "damaged", runs: [] }]);
+      ok(await later.removeJob(name));
+    }
+    ok(await later.removeJob((await later.jobs())[0]!.name), "the name under which it is listed");
+    deepEqual(await statuses(), ["ok", "ok"]);
+  });
+}
+
+Deno.test("[H-60] [H-61] [H-62] a job runs over HTTP, shows its error, and can be paused", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const headers = {
+    "content-type": "application/json",
+    "distrilock-key": "0123456789abcdef0123456789abcdef",
+  };
+  const url = `http://127.0.0.1:${daemon.httpPort}/v1`;
+  const post = async (path: string, body: object = {}) =>
+    await (await fetch(url + path, { method: "POST", headers, body: JSON.stringify(body) })).json();
+  const job = async () => (await (await fetch(`${url}/jobs`)).json()).jobs[0];
+  const now = Date.now();
+  const { due, next, wait } = await post("/jobs/period", { every: "1d", now });
+  deepEqual([next - due, wait], [86_400_000, next - now]);
+  const { lock } = await post("/locks", { name: "job" });
+  const start = () => post(`/locks/${lock}/start`, { ...YEARLY, attempts: 1 });
+  equal((await start()).attempt, 1);
+  await post(`/locks/${lock}/finish`, { outcome: "failed", error: "disk full" });
+  equal((await job()).runs[0].error, "disk full");
+  equal((await start()).skipped, "exhausted");
+  deepEqual([await post("/jobs/pause?name=job"), (await job()).status], [{ found: true }, "paused"]);
+  deepEqual([await post("/jobs/resume?name=job"), (await job()).status], [{ found: true }, "ok"]);
+});
+
+Deno.test("[P-108] a page of jobs with long errors stays small", async () => {
+  await using server = await createTestServer();
+  const client = await server.connect();
+  for (let run = 0; run < 600; run++) {
+    await rejects(client.once(`job${run % 60}`, { ...YEARLY, force: true }, () => fail("x".repeat(3_000))));
+  }
+  const page = await client.jobClient.ask("jobs", {});
+  ok(JSON.stringify(page).length < 250_000);
+  equal((await client.jobs()).length, 60);
 });
 
 test("[P-101] a job needs an exclusive lock on one name", async (one) => {
@@ -98,7 +263,9 @@ Deno.test("[P-101] [P-108] jobs have a quota, and permissions apply", async () =
   deepEqual((await guest.jobs()).map(({ name }) => name), ["a/1"]);
   await rejects(guest.jobs({ prefix: "secret" }), { code: "DENIED" });
   await rejects(guest.once("secret", YEARLY, never), { code: "DENIED" });
-  await rejects(guest.removeJob("a/1"), { code: "DENIED" });
+  for (const method of ["removeJob", "pauseJob", "resumeJob"] as const) {
+    await rejects(guest[method]("a/1"), { code: "DENIED" });
+  }
   const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
   match(metrics, /job_status\{name="a\/1",status="ok"\} 1/);
   ok(!metrics.includes("secret"));
@@ -137,7 +304,7 @@ for (const flags of [[], ["--standalone"]]) {
       if (synced.push(this.statSync().isFile ? "file" : "folder") === 2) throw new Error("I/O error");
       await sync.call(this);
     };
-    await finishJob(lock, "succeeded");
+    await finishJob(lock, { outcome: "succeeded" });
     deepEqual(synced, ["file", "folder", "file", "folder"]);
     equal([...Deno.readDirSync(`${directory.path}/.distrilock/jobs`)].length, 1);
   });
@@ -149,9 +316,10 @@ Deno.test("[P-102] a former holder's late write does not replace a newer record"
   Deno.chmodSync(directory.path, 0o770);
   const job = new SimulatedJob(YEARLY);
   job.invoke(Date.now());
-  for (const store of [new JobFiles(`${directory.path}/jobs`), jobTable(new Map())]) {
+  for (const store of [new JobFiles(`${directory.path}/jobs`), jobTables()]) {
     for (const token of [10, 9]) await store.write({ ...job.record!, token });
-    deepEqual([await store.read("job"), ...await store.list()].map((record) => record?.token), [10, 10]);
+    const jobs = [await store.read("job"), ...await store.list()];
+    deepEqual(jobs.map((job) => job && "record" in job && job.record.token), [10, 10]);
   }
   equal(Deno.statSync(`${directory.path}/jobs`).mode! & 0o777, 0o770);
 });

@@ -185,6 +185,13 @@ async function exerciseLockRoutes(answers: ResponseValidator): Promise<void> {
     body: { outcome: "succeeded" },
   });
   await answers.ask("listJobs", "GET /v1/jobs");
+  await answers.ask("jobPeriod", "POST /v1/jobs/period", { body: { schedule: "@daily" } });
+  await answers.ask("jobPeriod", "POST /v1/jobs/period", { body: { schedule: "soon" } });
+  await answers.ask("pauseJob", "POST /v1/jobs/pause?name=w");
+  await answers.ask("pauseJob", "POST /v1/jobs/pause");
+  await answers.ask("listJobs", "GET /v1/jobs");
+  await answers.ask("resumeJob", "POST /v1/jobs/resume?name=w");
+  await answers.ask("resumeJob", "POST /v1/jobs/resume");
   await answers.ask("listJobs", "GET /v1/jobs?color=red");
   await answers.ask("removeJob", "DELETE /v1/jobs?name=w");
   await answers.ask("releaseLock", `DELETE ${workPath}`, { key: work.key });

@@ -2,10 +2,11 @@
 // meanwhile.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { connect, InvalidRequestError } from "../../client/mod.ts";
-import { runCommand, startCommand } from "../support/command.ts";
+import { commandArgv, runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { openTerminal, terminalMissing } from "../support/terminal.ts";
 
 /** CLI arguments for each way to run a job once. The job records its runs in a file. */
 const WAYS: Readonly<Record<string, readonly string[]>> = {
@@ -160,7 +161,138 @@ Deno.test("[P-101] once skips a completed job and waits for a running one", asyn
   await rejects(first, /disk full/);
   const [second, third] = await Promise.all(others);
   deepEqual(second, { ran: true, result: 1 });
-  ok(third?.ran === false && third.lastSuccess.by.startsWith("app2"));
+  ok(third?.ran === false && third.lastSuccess?.by.startsWith("app2"));
   deepEqual(order, ["first", "second"]);
   await rejects(other.once("nightly", { every: "soon" }, () => {}), InvalidRequestError);
+});
+
+/** A daemon, with shortcuts for the job "job". */
+async function openJob() {
+  await using stack = new AsyncDisposableStack();
+  const { path } = stack.use(temporaryDirectory());
+  const daemon = stack.use(await startDaemonProcess(path));
+  const client = stack.use(await connect(daemon.url));
+  const resources = stack.move();
+  return {
+    path,
+    daemon,
+    client,
+    once: (flags: readonly string[], script: string, environment: Record<string, string> = {}) =>
+      runCommand(daemon.url, ["once", "job", ...flags, "--", "sh", "-c", script], { environment }),
+    jobs: (...words: string[]) => runCommand(daemon.url, ["jobs", ...words]),
+    latestRun: async () => (await client.jobs())[0]!.runs[0]!,
+    [Symbol.asyncDispose]: () => resources.disposeAsync(),
+  };
+}
+
+const YEARLY = ["--schedule", "@yearly"];
+const SILENT_SKIP = { code: 0, output: "", errors: "" };
+
+Deno.test("[P-120] once exits silently when its period ends behind a slow run", async () => {
+  await using job = await openJob();
+  const schedule = "* * * * * *";
+  await job.client.once("job", { schedule }, async () => {
+    deepEqual(
+      await within("the waiter", job.once(["--schedule", schedule], "echo ran"), 30_000),
+      SILENT_SKIP,
+    );
+  });
+});
+
+Deno.test("[P-121] the command receives its due time, attempt and last success, up to --attempts", async () => {
+  await using job = await openJob();
+  const flags = [...YEARLY, "--tz=UTC", "--attempts=2"];
+  const print = 'echo "$DISTRILOCK_DUE $DISTRILOCK_ATTEMPT ${DISTRILOCK_LAST_SUCCESS-none}"';
+  const due = `${new Date().getUTCFullYear()}-01-01T00:00:00Z`;
+  const inherited = { DISTRILOCK_LAST_SUCCESS: "of an enclosing job" };
+  equal((await job.once(flags, `${print}; exit 1`, inherited)).output, `${due} 1 none\n`);
+  equal((await job.once(flags, `${print}; exit 1`)).output, `${due} 2 none\n`);
+  deepEqual(await job.once(flags, print), SILENT_SKIP);
+  await job.once([...flags, "--force"], "true");
+  equal((await job.once([...flags, "--force"], print)).output, `${due} 4 ${due}\n`);
+  equal((await job.once([...YEARLY, "--attempts=0"], print)).code, 64);
+});
+
+Deno.test("[P-122] once takes its zone from CRON_TZ, refuses an unreadable one, and repeats --schedule", async () => {
+  await using job = await openJob();
+  const flags = ["--schedule", "30 17 * * *", "--schedule", "0 0 12 ? * MON"];
+  for (const environment of [{ CRON_TZ: "Mars/Olympus" }, { TZ: "CET-1CEST,M3.5.0,M10.5.0/3" }]) {
+    const { code, output, errors } = await job.once(flags, "echo ran", environment);
+    deepEqual([code, output], [64, ""]);
+    match(errors, /this host's time zone.*--tz/);
+  }
+  equal((await job.once(flags, "echo ran", { TZ: "UTC", CRON_TZ: "Europe/London" })).output, "ran\n");
+  const { schedule, tz } = (await job.client.jobs())[0]!;
+  deepEqual([schedule, tz], ["0 0 12 ? * MON; 30 17 * * *", "Europe/London"]);
+  await job.once(flags, "true", { TZ: ":/usr/share/zoneinfo/Asia/Tokyo" });
+  equal((await job.client.jobs())[0]!.tz, "Asia/Tokyo");
+});
+
+Deno.test("[P-124] [P-125] a job can start with the next period, and be paused and resumed", async () => {
+  await using job = await openJob();
+  const flags = ["--schedule", `0 0 1 ${(new Date().getMonth() + 6) % 12 + 1} *`, "--start-next"];
+  deepEqual(await job.once(flags, "echo ran"), SILENT_SKIP);
+  equal((await job.jobs("job", "--pause")).code, 0);
+  match((await job.jobs()).output, /job +paused .*paused \d+s ago by/);
+  deepEqual(await job.jobs("--check"), SILENT_SKIP);
+  equal((await job.jobs("job", "--resume")).code, 0);
+  equal((await job.client.jobs())[0]!.status, "ok");
+  equal((await job.jobs("unknown", "--pause")).code, 1);
+  equal((await job.jobs("job", "--pause", "--resume")).code, 64);
+});
+
+Deno.test("[P-126] jobs shows the end of stderr, all of which still reaches the caller", async () => {
+  await using job = await openJob();
+  const script = "echo out; seq 50000 >&2; echo No space left on device >/dev/stderr; exit 3";
+  const stderr = `${
+    Array.from({ length: 50_000 }, (_, index) => index + 1).join("\n")
+  }\nNo space left on device\n`;
+  const errors = `${stderr}distrilock: Job "job" failed with exit code 3.\n`;
+  deepEqual(await job.once(YEARLY, script), { code: 3, output: "out\n", errors });
+  equal((await job.latestRun()).error, stderr.slice(-2_048).trim());
+  match((await job.jobs("--check")).output, /job +failed .*No space left on device\n$/);
+  match((await job.jobs("job")).output, /\n {2}50000\n {2}No space left on device\n$/);
+  equal((await job.once([...YEARLY, "--no-capture"], script)).errors, errors);
+  equal((await job.latestRun()).error, undefined);
+});
+
+Deno.test("capturing stderr neither kills a background process nor waits for a detached one", async () => {
+  await using job = await openJob();
+  const awaitFile = `until [ -e ${job.path}/go ]; do sleep 0.1; done`;
+  const flags = [...YEARLY, "--force"];
+  const detached = job.once(flags, `(${awaitFile}) >/dev/null 2>&1 &`);
+  const result = await within("the end of the output", detached, 30_000)
+    .finally(() => Deno.writeTextFileSync(`${job.path}/go`, ""));
+  deepEqual(result, SILENT_SKIP);
+  const afterCli = "while kill -0 $PPID 2>/dev/null; do sleep 0.1; done";
+  deepEqual(await job.once(flags, `(${afterCli}; echo one >&2; sleep 0.2; echo two >&2) &`), {
+    ...SILENT_SKIP,
+    errors: "one\ntwo\n",
+  });
+});
+
+Deno.test({
+  name: "stderr is not captured when it is a terminal",
+  ignore: terminalMissing() !== undefined,
+  async fn() {
+    await using job = await openJob();
+    await using terminal = openTerminal({ DISTRILOCK_SERVER: job.daemon.url, NO_COLOR: "1" });
+    const line = commandArgv(["once", "job", ...YEARLY]).join(" ");
+    await terminal.type(`${line} -- sh -c 'echo secret >&2; test -t 2 && exit 5'\n`);
+    await eventually("the failure", () => terminal.screen.includes("failed with exit code 5"), 60_000);
+    equal((await job.latestRun()).error, undefined);
+  },
+});
+
+Deno.test("[P-129] a job that --max-hold stops has timed out on stderr, in jobs and in the log", async () => {
+  await using job = await openJob();
+  const { code, errors } = await job.once([...YEARLY, "--max-hold=4s"], "echo copying >&2; exec sleep 60");
+  equal(code, 76);
+  match(errors, /Job "job" timed out: it did not finish within --max-hold 4s\.\n$/);
+  match((await job.jobs("job")).output, /failed .*timed out\n[^]*timed out [^]*copying/);
+  const logged = await eventually(
+    "the log",
+    () => job.daemon.log.find(({ event }) => event === "job.failed"),
+  );
+  deepEqual([logged.outcome, "exitCode" in logged], ["timed-out", false]);
 });

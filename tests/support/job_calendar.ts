@@ -3,9 +3,9 @@
  *
  * @module
  */
-import type { JobOutcome } from "../../client/protocol/messages.ts";
-import { describeJob, finishRun, startRun } from "../../server/jobs/runs.ts";
-import type { JobRecord } from "../../server/store/job_store.ts";
+import type { JobOutcome, JobStart } from "../../client/protocol/messages.ts";
+import { describeJob, expectedStart, finishRun, startRun } from "../../server/jobs/runs.ts";
+import type { JobPause, JobRecord } from "../../server/store/job_store.ts";
 
 export const [MINUTE, HOUR, DAY] = [60_000, 3_600_000, 86_400_000];
 
@@ -18,7 +18,9 @@ export function berlin(time: string): number {
 
 export class SimulatedJob {
   record: JobRecord | undefined;
-  warning: string | undefined;
+  pause: JobPause | undefined;
+  /** The response to the latest invocation. */
+  start: JobStart | undefined;
   readonly #terms: Terms;
   #token = 0;
 
@@ -27,17 +29,32 @@ export class SimulatedJob {
   }
 
   /** Returns whether the job ran. `wallMs` is the daemon's clock. */
-  invoke(wallMs: number, terms: Terms = {}, outcome: JobOutcome | "running" = "succeeded"): boolean {
+  invoke(
+    wallMs: number,
+    terms: Terms = {},
+    outcome: JobOutcome | "running" = "succeeded",
+    durationMs = 0,
+  ): boolean {
     const holder = { name: "job", token: ++this.#token, id: `s.${this.#token}`, by: "cron", host: "app1" };
-    const { record, start } = startRun(this.record, { ...this.#terms, ...terms }, holder, wallMs);
+    const stored = this.record && { name: "job", record: this.record, pause: this.pause };
+    const { record, start } = startRun(stored, { ...this.#terms, ...terms }, holder, wallMs);
     this.record = start.run && outcome !== "running"
-      ? finishRun(record, { outcome }, holder, wallMs)
+      ? finishRun(record, { outcome }, holder, wallMs + durationMs)
       : record;
-    this.warning = start.warning;
+    this.start = start;
     return start.run;
   }
 
+  /** Returns the number of the attempt, or the reason why the job was skipped. */
+  attempt(...args: Parameters<SimulatedJob["invoke"]>): number | string | undefined {
+    return this.invoke(...args) ? this.start!.attempt : this.start!.skipped;
+  }
+
+  resume(wallMs: number): void {
+    this.pause = { state: "resumed", at: wallMs, expected: expectedStart(this.record!.schedule, wallMs) };
+  }
+
   status(wallMs: number): string {
-    return describeJob(this.record!, wallMs).status;
+    return describeJob({ name: "job", record: this.record!, pause: this.pause }, wallMs).status;
   }
 }

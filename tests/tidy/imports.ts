@@ -102,6 +102,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   // The entry point for JSON Schema 2020-12.
   "ajv/dist/2020.js": ["tests/"],
   "axe-core": ["tests/"],
+  "cron": ["tests/"],
   "croner": ["server/jobs/schedule.ts", "tools/pack.ts"],
   "esbuild": ["tests/bench/", "tests/e2e/runtimes/", "tools/"],
   "fast-check": ["tests/"],

@@ -119,7 +119,7 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                         await asyncio.create_task(enter(reentrant=True))
 
     async def test_cancelled_job_remains_due(self) -> None:
-        async def work(_: aio.Lock) -> None:
+        async def work(*_: object) -> None:
             task.cancel()
             await asyncio.Future()
 
@@ -131,6 +131,18 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         [job] = await self.client.jobs("aio-job")
         self.assertEqual([run["outcome"] for run in job["runs"]], ["succeeded", "interrupted"])
         self.assertTrue(await self.client.remove_job("aio-job"))
+
+    async def test_job_knows_its_attempt_leaves_with_its_period_and_can_be_paused(self) -> None:
+        async def work(_: aio.Lock, context: distrilock.JobContext) -> None:
+            self.assertFalse(await self.other.once("aio-slow", mock.AsyncMock(), every="300ms"))
+            raise ValueError(f"attempt {context.attempt}")
+
+        with self.assertRaises(ValueError):
+            await self.client.once("aio-slow", work, every="300ms")
+        self.assertTrue(await self.client.pause_job("aio-slow"))
+        [job] = await self.client.jobs("aio-slow")
+        self.assertEqual((job["status"], job["runs"][0]["error"]), ("paused", "ValueError: attempt 1"))
+        self.assertTrue(await self.client.resume_job("aio-slow"))
 
     async def test_leader_is_cancelled_on_loss_and_stops_before_it_resigns(self) -> None:
         terms: asyncio.Queue[aio.Lock] = asyncio.Queue()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import datetime
 import decimal
 import functools
 import gc
@@ -82,6 +83,14 @@ def run(program: str, *words: str) -> Tuple[int, str]:
     return ended.returncode, ended.stderr
 
 
+def succeed(*_: object) -> None:
+    """The work of a job."""
+
+
+def never(*_: object) -> None:
+    raise AssertionError("the job must not run")
+
+
 class Garbage:
     """Calls a function when the garbage collector runs."""
 
@@ -152,7 +161,7 @@ class ClientTest(unittest.TestCase):
             decorated = self.client.lock("a")(hidden)
             self.assertRaisesRegex(TypeError, "lock.. requires", decorated, None)
         self.assertEqual(self.client.lock("a")(abs)(-1), 1)
-        self.assertTrue(self.client.once("undone", lambda _: None, schedule="@yearly"))
+        self.assertTrue(self.client.once("undone", lambda *_: None, schedule="@yearly"))
 
     def test_semaphore_admits_several_holders(self) -> None:
         with self.client.lock("api", slots=3, take=2) as first, self.other.lock("api", slots=3) as other:
@@ -431,26 +440,72 @@ class ClientTest(unittest.TestCase):
             command("cut")
 
     def test_once_runs_once(self) -> None:
-        async def later(_: distrilock.Lock) -> None: ...
+        async def later(*_: object) -> None: ...
 
         self.assertRaises(TypeError, self.client.once, "nightly", later, schedule="@yearly")
-        self.assertRaises(TypeError, self.client.once, "nightly", self.fail)
+        self.assertRaises(TypeError, self.client.once, "nightly", never)
         work = mock.Mock(side_effect=[ZeroDivisionError, None])
         self.assertRaises(ZeroDivisionError, self.client.once, "nightly", work, schedule="@yearly")
         ran = [client.once("nightly", work, schedule="@yearly") for client in (self.client, self.other)]
         self.assertEqual((ran, work.call_count), ([True, False], 2))
-        self.assertRaises(distrilock.InvalidRequestError, self.client.once, "nightly", self.fail, schedule="daily")
+        self.assertRaises(distrilock.InvalidRequestError, self.client.once, "nightly", never, schedule="daily")
         with mock.patch.dict(os.environ, TZ="Asia/Tokyo"), self.assertWarnsRegex(RuntimeWarning, "same schedule"):
-            self.assertTrue(self.client.once("nightly", id, every="1h", force=True))
+            self.assertTrue(self.client.once("nightly", succeed, every="1h", force=True))
         [job] = self.client.jobs("nightly")
         self.assertEqual((job["status"], job["every"], job["tz"]), ("ok", 3_600_000, "Asia/Tokyo"))
         self.assertEqual([run["outcome"] for run in job["runs"]], ["succeeded", "succeeded", "failed", "failed"])
         self.assertEqual([self.client.remove_job("nightly") for _ in range(2)], [True, False])
 
+    def test_once_limits_attempts_and_passes_the_period(self) -> None:
+        contexts: List[distrilock.JobContext] = []
+
+        def work(_: distrilock.Lock, context: distrilock.JobContext) -> None:
+            contexts.append(context)
+            if context.attempt < 3:
+                raise OSError("No space left on device")
+
+        once = functools.partial(self.client.once, "mailing", work, schedule=["@yearly", "0 0 0 1 1 ?"], tz="UTC")
+        self.assertRaises(OSError, once, attempts=2)
+        self.assertRaises(OSError, once, attempts=2, capture=False)
+        self.assertEqual([once(attempts=2), once(), once(force=True)], [False, True, True])
+        utc = datetime.timezone.utc
+        due = datetime.datetime(datetime.datetime.now(utc).year, 1, 1, tzinfo=utc)
+        self.assertEqual(contexts, [(due, 1, None), (due, 2, None), (due, 3, None), (due, 4, due)])
+        errors = [run.get("error") for run in self.client.jobs("mailing")[0]["runs"]]
+        self.assertEqual(errors, [None, None, None, "OSError: No space left on device"])
+
+    def test_once_stops_waiting_when_its_period_ends(self) -> None:
+        with self.other.lock("slow"):
+            self.assertFalse(self.client.once("slow", never, every="300ms"))
+            self.assertRaises(distrilock.LockBusyError, self.client.once, "slow", never, every="300ms", wait=0)
+
+    def test_job_starts_with_the_next_period_and_can_be_paused(self) -> None:
+        half_a_year_ago = f"0 0 1 {(datetime.date.today().month + 5) % 12 + 1} *"
+        self.assertFalse(self.client.once("invoices", never, schedule=half_a_year_ago, start_next=True))
+        for change, status in ((self.client.pause_job, "paused"), (self.client.resume_job, "ok")):
+            self.assertEqual([change("invoices"), change("unknown")], [True, False])
+            self.assertEqual(self.client.jobs("invoices")[0]["status"], status)
+
+    def test_once_uses_the_zone_of_cron(self) -> None:
+        with mock.patch.dict(os.environ, TZ="UTC", CRON_TZ="Europe/London"):
+            self.client.once("london", succeed, schedule="@daily")
+        self.assertEqual(self.client.jobs("london")[0]["tz"], "Europe/London")
+        with mock.patch.dict(os.environ, TZ="/no/such/zone"):
+            self.assertRaises(distrilock.InvalidRequestError, self.client.once, "london", never, schedule="@daily")
+
+    def test_job_that_exceeds_max_hold_has_timed_out(self) -> None:
+        def work(lock: distrilock.Lock, _: distrilock.JobContext) -> None:
+            while lock.held:
+                time.sleep(0.005)
+
+        with distrilock.connect(SERVERS[0]) as client:
+            self.assertRaises(distrilock.LockLostError, client.once, "hangs", work, schedule="@yearly", max_hold=2)
+        self.assertEqual(self.client.jobs("hangs")[0]["runs"][0]["outcome"], "timed-out")
+
     def test_once_retries_while_the_store_is_unavailable(self) -> None:
         faults = [distrilock.LockError("etcd does not answer", "STORE_UNAVAILABLE")]
 
-        def work(lock: distrilock.Lock) -> None:
+        def work(lock: distrilock.Lock, _: distrilock.JobContext) -> None:
             really = lock._session.send
 
             def send(request: Any) -> Any:
@@ -460,7 +515,7 @@ class ClientTest(unittest.TestCase):
 
         self.assertTrue(self.client.once("weekly", work, schedule="@yearly"))
         self.assertEqual(faults, [])
-        self.assertFalse(self.other.once("weekly", self.fail, schedule="@yearly"))
+        self.assertFalse(self.other.once("weekly", never, schedule="@yearly"))
 
     def test_environment_configures_server_and_access_key(self) -> None:
         path = os.path.join(os.environ["TEST_DIRECTORY"], "key")
@@ -575,9 +630,9 @@ class ClientTest(unittest.TestCase):
     def test_request_that_ended_while_disconnected_is_retried(self) -> None:
         done: List[bool] = []
         with distrilock.connect(RELAY, grace=30) as client:
-            thread = threading.Thread(target=lambda: done.append(client.once("away", self.fail, schedule="@yearly")))
+            thread = threading.Thread(target=lambda: done.append(client.once("away", never, schedule="@yearly")))
 
-            def work(_: distrilock.Lock) -> None:
+            def work(*_: object) -> None:
                 thread.start()
                 until_waiting(self.other, "away")
                 command("freeze")
@@ -952,6 +1007,7 @@ class FakeServer:
                 answers = {
                     "hello": hello,
                     "acquire": {**grant, "lock": request["id"]},
+                    "jobPeriod": {"wait": 60_000},
                     "convert": {"mode": request.get("mode"), "token": 8},
                     "renew": {"expiresIn": request.get("ttl", 2_000)},
                     **self.answers,
@@ -1053,8 +1109,8 @@ class ClockTest(unittest.TestCase):
 
     def test_signal_handler_error_is_not_mistaken_for_the_response(self) -> None:
         calls: List[Tuple[str, Callable[[distrilock.Client], object]]] = [
-            ("acquire", lambda client: client.once("a", id, schedule="@yearly", wait=TIMEOUT)),
-            ("startJob", lambda client: client.once("a", id, schedule="@yearly")),
+            ("acquire", lambda client: client.once("a", succeed, schedule="@yearly", wait=TIMEOUT)),
+            ("startJob", lambda client: client.once("a", succeed, schedule="@yearly")),
             ("release", lambda client: client.acquire("a").release()),
             ("bye", lambda client: client.close()),
         ]

@@ -596,16 +596,30 @@ Deno.test("on load, the web UI shows earlier grants and session states, and no e
 });
 
 test("a failed job replaces the green headline until it succeeds", async ({ client, visit }) => {
-  await client.once(HOSTILE, { schedule: "@yearly" }, () => fail()).catch(() => {});
+  await client.once(HOSTILE, { schedule: "@yearly" }, () => fail(`disk full\n${HOSTILE}`)).catch(() => {});
   const tab = await visit({ width: 375, colorScheme: "dark" });
   await tab.shows("#trouble", `Job ${HOSTILE} failed`);
   ok(await tab.page.locator("#well").isHidden());
   await tab.page.locator("#job-rows button").click();
   await tab.shows("#job-rows .details", "failed on app3");
+  await tab.shows("#trouble .cause", /^AssertionError: disk full$/);
+  await tab.shows("#job-rows .cause", HOSTILE);
   equal(await tab.page.evaluate("document.documentElement.scrollWidth"), 375);
   await tab.checkAccessibility();
   await client.once(HOSTILE, { schedule: "@yearly" }, () => {});
   await tab.shows("#job-rows .runs", "×✓");
   await tab.shows("#trouble", "Nothing is locked");
+  await tab.check();
+});
+
+test("a paused job needs no attention", async ({ client, visit }) => {
+  await client.once("nightly", { schedule: "@yearly" }, () => fail()).catch(() => {});
+  await client.pauseJob("nightly");
+  const tab = await visit();
+  await tab.shows("#job-rows .status", "paused");
+  await tab.shows("#trouble", "Nothing is locked");
+  await tab.page.locator("#job-rows button").click();
+  await tab.shows("#job-rows .details", /Paused .* ago by billing-1@app3/);
+  await tab.checkAccessibility();
   await tab.check();
 });

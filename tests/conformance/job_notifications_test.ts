@@ -1,0 +1,128 @@
+// `--notify-url` on every store.
+import { deepEqual, equal, fail, match, rejects } from "node:assert/strict";
+import { startJob } from "../../client/job.ts";
+import { sendForLock } from "../../client/lock.ts";
+import { type Client, connect } from "../../client/mod.ts";
+import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
+import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+import { FakeEtcd } from "../support/fake_etcd.ts";
+import { HOUR } from "../support/job_calendar.ts";
+import { startWebhook, type Webhook } from "../support/webhook.ts";
+
+const YEARLY = { schedule: "@yearly" };
+const [succeed, throwError] = [() => {}, () => fail("disk full")];
+
+/** Daemons on one store, with a wall clock that a test can advance. */
+class Site implements AsyncDisposable {
+  readonly webhook: Webhook;
+  readonly #stack = new AsyncDisposableStack();
+  readonly path = this.#stack.use(temporaryDirectory()).path;
+  readonly #etcd = new FakeEtcd();
+  readonly #store: string;
+  #probes = 0;
+  wallOffsetMs = 0;
+
+  constructor(store: string, respond?: () => Promise<number>) {
+    this.#store = store;
+    this.webhook = this.#stack.use(startWebhook(respond));
+  }
+
+  async start() {
+    const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + this.wallOffsetMs };
+    const options = { clock, jobWatchIntervalMs: 20 };
+    const flags = ["--notify-url", this.webhook.url];
+    if (this.#store === "etcd") {
+      return this.#stack.use(await startOnEtcd({ etcd: this.#etcd, flags, ...options }));
+    }
+    const storeFlag = this.#store === "standalone" ? "--standalone" : ON_DIRECTORY;
+    return this.#stack.use(await startDaemon(this.path, [storeFlag, ...flags], options));
+  }
+
+  async connect({ url }: { url: string }): Promise<Client> {
+    return this.#stack.use(await connect(url, { host: "app1", grace: 0 }));
+  }
+
+  /** Waits for a whole search, by leaving dead runs that only a search can find, one after the other. */
+  async search(client: Client): Promise<void> {
+    for (const _pass of [1, 2]) {
+      const name = `probe${++this.#probes}`;
+      const lock = await client.acquire(name);
+      await sendForLock(lock, "startJob", () => YEARLY);
+      await lock.release();
+      await eventually(name, async () => {
+        return (await this.webhook.received(0)).some(({ details }) => details.name === name);
+      });
+    }
+  }
+
+  /** Returns what has been sent by the end of the next search. */
+  async events(client: Client): Promise<string[]> {
+    await this.search(client);
+    const events = (await this.webhook.received(0)).map(({ event, details }) => `${event} ${details.name}`);
+    return events.filter((event) => !event.includes("probe"));
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.#stack.disposeAsync();
+  }
+}
+
+for (const store of ["directory", "standalone", "etcd"]) {
+  Deno.test(`[P-128] a failure and a recovery are sent once each, also across a restart (${store})`, async () => {
+    await using site = new Site(store);
+    const first = await site.start();
+    await using client = await site.connect(first);
+    await client.once("healthy", YEARLY, succeed);
+    for (const _attempt of [1, 2]) await rejects(client.once("job", YEARLY, throwError));
+    const [failure] = await site.webhook.received(1);
+    match(failure!.text, /^Job "job" failed on app1, attempt 1: AssertionError: disk full$/);
+    await client.close();
+    await first[Symbol.asyncDispose]();
+    const later = await site.connect(await site.start());
+    // A standby sends nothing.
+    if (store === "etcd") await site.start();
+    await site.search(later);
+    await later.once("job", YEARLY, succeed);
+    deepEqual(await site.events(later), ["job.failed job", "job.recovered job"]);
+  });
+
+  Deno.test(`[P-128] an overdue job and a dead holder are found, but a paused job is not (${store})`, async () => {
+    await using site = new Site(store);
+    const daemon = await site.start();
+    const [client, dying] = [await site.connect(daemon), await site.connect(daemon)];
+    for (const name of ["late", "paused"]) await client.once(name, { schedule: "@hourly" }, succeed);
+    await client.pauseJob("paused");
+    await startJob(await dying.acquire("dead"), YEARLY, performance.now());
+    await dying.close();
+    await site.search(client);
+    site.wallOffsetMs = 3 * HOUR;
+    await site.search(client);
+    await client.resumeJob("paused");
+    deepEqual(await site.events(client), ["job.failed dead", "job.overdue late"]);
+    const overdue = (await site.webhook.received(2)).find(({ event }) => event === "job.overdue");
+    match(overdue!.text, /is overdue: it was due at .*, but no host has started it/);
+  });
+}
+
+Deno.test("[P-127] [P-128] a damaged record is sent once", async () => {
+  await using site = new Site("directory");
+  const client = await site.connect(await site.start());
+  await client.once("job", YEARLY, succeed);
+  const folder = `${site.path}/.distrilock/jobs`;
+  for (const { name } of Deno.readDirSync(folder)) Deno.truncateSync(`${folder}/${name}`);
+  await rejects(client.once("job", YEARLY, succeed));
+  await site.search(client);
+  deepEqual(await site.events(client), ["job.damaged job"]);
+});
+
+Deno.test("[H-64] jobs and locks proceed while the webhook hangs", async () => {
+  const response = Promise.withResolvers<number>();
+  await using site = new Site("directory", () => response.promise);
+  const client = await site.connect(await site.start());
+  await rejects(client.once("job", YEARLY, throwError));
+  await site.webhook.received(1);
+  equal((await client.once("job", YEARLY, succeed)).ran, true);
+  response.resolve(200);
+  equal((await site.webhook.received(2))[1]!.event, "job.recovered");
+});
