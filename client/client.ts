@@ -445,6 +445,7 @@ export class Requester {
     if ((schedule === undefined) === (every === undefined)) {
       throw invalidRequest('Expected either "schedule", such as "0 3 * * *", or "every", such as "1h".');
     }
+    checkCallbacks(lockTerms, undefined);
     const terms = { schedule, every, tz, attempts, startNext, force };
     const call = { terms, invokedMs: STEADY_CLOCK.now(), wait: lockTerms.wait, signal: lockTerms.signal };
     const acquire = (wait: number | undefined) => this.acquire(name, { ...lockTerms, wait });

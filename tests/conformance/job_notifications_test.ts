@@ -107,13 +107,17 @@ for (const store of ["directory", "standalone", "etcd"]) {
 
 Deno.test("[P-127] [P-128] a damaged record is sent once", async () => {
   await using site = new Site("directory");
-  const client = await site.connect(await site.start());
+  const first = await site.start();
+  await using client = await site.connect(first);
   await client.once("job", YEARLY, succeed);
+  await client.close();
+  await first[Symbol.asyncDispose]();
   const folder = `${site.path}/.distrilock/jobs`;
   for (const { name } of Deno.readDirSync(folder)) Deno.truncateSync(`${folder}/${name}`);
-  await rejects(client.once("job", YEARLY, succeed));
-  await site.search(client);
-  deepEqual(await site.events(client), ["job.damaged job"]);
+  const later = await site.connect(await site.start());
+  await site.search(later);
+  await rejects(later.once("job", YEARLY, succeed), { code: "INTERNAL" });
+  match((await site.events(later)).join(), /^job\.damaged damaged-\w+$/);
 });
 
 Deno.test("[H-64] jobs and locks proceed while the webhook hangs", async () => {

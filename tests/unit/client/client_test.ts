@@ -117,6 +117,10 @@ Deno.test("Client rejects a generator body and does not mark the job as done", a
       ]
     ) {
       const refused = rejects(call(), { name: "TypeError", message: /^Cannot run a generator / });
+      if (server.received[0]?.op === "jobPeriod") {
+        server.say({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+        await settle();
+      }
       server.grant(server.take("acquire"), 1);
       await settle();
       if (server.received[0]?.op === "startJob") {
@@ -510,7 +514,10 @@ for (const code of ["BUSY", "NOT_HELD"] as const) {
         client.once("c", { signal, every: "1h" }, () => {}),
       ].map((asking) => rejects(asking, (error) => error === reason));
     const before = ask();
-    const requests = before.map(() => server.take("acquire").id);
+    const requests = [server.take("acquire").id, server.take("acquire").id];
+    server.say({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+    await settle();
+    requests.push(server.take("acquire").id);
     controller.abort(reason);
     await settle();
     for (const request of requests) {

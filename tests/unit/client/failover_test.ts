@@ -240,6 +240,8 @@ Deno.test("Client with unref keeps the process alive while the program waits for
   const opened = await openWithServers();
   const { client, clock, network } = opened;
   const working = client.once("nightly", { every: "20h" }, () => "report");
+  opened.server.say({ id: opened.server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+  await settle();
   opened.server.take("acquire");
   opened.server.cut();
   await acceptReconnect(opened);

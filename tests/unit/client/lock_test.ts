@@ -408,6 +408,8 @@ Deno.test("[P-59] Lock.setValue stores a string, and rejects if the lock is gone
 Deno.test("[P-101] Client.once retries recording completion while the store is unavailable", async () => {
   const { client, clock, server } = await openClient();
   const working = client.once("nightly", { every: "20h" }, () => "report");
+  server.say({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+  await settle();
   server.grant(server.take("acquire"), 9);
   await settle();
   server.say({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
