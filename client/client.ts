@@ -102,7 +102,7 @@ export interface OnceOptions
 
 /** Describes a run to the body of {@link Requester.once}. */
 export interface JobContext {
-  /** The start of the period, in Unix milliseconds. Every attempt gets the same, so it can be an idempotency key. */
+  /** The start of the period, in Unix milliseconds. The same for every attempt, so a good idempotency key. */
   readonly due: number;
   /** Counts the runs of this period, from 1. */
   readonly attempt: number;
@@ -413,8 +413,8 @@ export class Requester {
   /**
    * Runs `body` unless it has already succeeded on any client in the current period, which lasts from one
    * scheduled time to the next. If another client is running the job, waits until the period ends (or for
-   * `wait`), and takes over if that run fails. The server records each run (see `Client.jobs`). Your own timer
-   * or scheduler has to call this method.
+   * `wait`), and takes over if that run fails. The server records each run (see `Client.jobs`). Your own
+   * timer or scheduler has to call this method.
    *
    * Make `body` idempotent: a run that fails or dies halfway is repeated, up to `attempts` times. If clients
    * disagree about the schedule, a process warning is emitted.
@@ -445,7 +445,7 @@ export class Requester {
     if ((schedule === undefined) === (every === undefined)) {
       throw invalidRequest('Expected either "schedule", such as "0 3 * * *", or "every", such as "1h".');
     }
-    checkCallbacks(lockTerms, undefined);
+    checkCallbacks({ onYield: lockTerms.onYield, onExpiring: lockTerms.onExpiring }, undefined);
     const terms = { schedule, every, tz, attempts, startNext, force };
     const call = { terms, invokedMs: STEADY_CLOCK.now(), wait: lockTerms.wait, signal: lockTerms.signal };
     const acquire = (wait: number | undefined) => this.acquire(name, { ...lockTerms, wait });

@@ -22,9 +22,9 @@ import { IS_WINDOWS } from "./windows.ts";
 const DRAIN_TIMEOUT_MS = 500;
 
 /**
- * Creates the pipe at the first of its arguments that works, and prints that path. A background job copies the
- * pipe to both standard error and standard output, and outlives the reader of the latter. Descriptor 4 keeps
- * the pipe from reaching its end until the CLI closes the script's standard input.
+ * Creates the pipe at the first of its arguments that works, and prints that path. A background job copies
+ * the pipe to both standard error and standard output, and outlives the reader of the latter. Descriptor 4
+ * keeps the pipe from reaching its end until the CLI closes the script's standard input.
  */
 const SCRIPT = `
 trap '' HUP INT QUIT TERM TSTP USR1 USR2 PIPE

@@ -24,7 +24,7 @@ export function outcomeText({ outcome, exitCode }: Pick<JobRun, "outcome" | "exi
   return outcome === "failed" && exitCode !== undefined ? `failed with exit code ${exitCode}` : outcome;
 }
 
-/** Returns the most telling line of a failure's cause: the last of a command, or the first of an exception. */
+/** Returns one line of a failure's cause: the last of a command's output, or the first of an exception. */
 export function errorSummary({ error, exitCode, outcome }: JobRun): string | undefined {
   if (error === undefined) return undefined;
   const isException = exitCode === undefined && outcome !== "timed-out";

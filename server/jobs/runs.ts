@@ -20,7 +20,7 @@ import { JobError, type Period, periodAt, readSchedule } from "./schedule.ts";
 const RUNS_MAX = 10;
 /** The largest accepted difference between the clocks of a client and its daemon. */
 const CLOCK_SKEW_MS_MAX = 300_000;
-/** An application's timer can fire just before the scheduled time: by a twentieth of the period, up to this. */
+/** An application's timer can fire early by a twentieth of the period, up to this. */
 const EARLY_MS_MAX = 1_000;
 /** An invocation is on time during the first quarter of its period, up to this. */
 const ON_TIME_MS_MAX = 3_600_000;

@@ -10,7 +10,11 @@ import { byId, element, replaceAll, setText } from "./element.js";
 import { duration, formatCount, plural, shortDuration } from "./words.js";
 
 const STATUS_ORDER = ["failed", "damaged", "overdue", "running", "paused", "ok"];
-/** The statuses that need attention, as the headline words them. @type {Partial<Record<Job["status"], string>>} */
+/**
+ * The statuses that need attention, as the headline words them.
+ *
+ * @type {Partial<Record<Job["status"], string>>}
+ */
 const TROUBLE = { failed: "failed", damaged: "is damaged", overdue: "is overdue" };
 const DAMAGE_TEXT = "The record cannot be read. Restore its file, or remove the job.";
 const HEADLINE_JOBS_MAX = 3;
