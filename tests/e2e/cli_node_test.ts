@@ -168,6 +168,16 @@ testWithFixture(
     equal(code, 0, errors);
     await using client = await connect(stage.daemon.url);
     const [job] = await client.jobs();
-    ok(job!.nextDue > beforeMs, JSON.stringify(job));
+    ok(job!.nextDue! > beforeMs, JSON.stringify(job));
   },
 );
+
+testWithFixture("[P-126] once on Node captures what a script writes to /dev/stderr", async (stage) => {
+  // Jobs require a correct clock.
+  Deno.writeTextFileSync(`${stage.directory}/clock.cjs`, "");
+  const script = "echo disk full >/dev/stderr; exit 3";
+  const { errors } = await stage.run("once", "job", "--every", "1h", "--", "sh", "-c", script);
+  equal(errors, 'disk full\ndistrilock: Job "job" failed with exit code 3.\n');
+  await using client = await connect(stage.daemon.url);
+  equal((await client.jobs())[0]?.runs[0]?.error, "disk full");
+});

@@ -390,7 +390,7 @@ for (const flags of [[], ["--standalone"]]) {
     await converted;
     equal(reader.mode, "EX");
     ok(reader.token > tokens[1]!);
-    await finishJob(job, "succeeded");
+    await finishJob(job, { outcome: "succeeded" });
     await job.release();
     await valued.setValue("whole");
     await valued.release();

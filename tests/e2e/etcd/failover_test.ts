@@ -37,7 +37,7 @@ Deno.test({
     let lost = false;
     held.signal.addEventListener("abort", () => lost = true);
     one.kill("SIGKILL");
-    await finishJob(work, "succeeded");
+    await finishJob(work, { outcome: "succeeded" });
     await work.release();
     await blocker.release();
     const got = await within("the wait is granted at the other daemon", expected);
