@@ -113,8 +113,11 @@ export class Jobs {
   /** Returns the jobs that a scraper may read, or none while the store is unavailable. */
   async forMetrics(access: Access): Promise<readonly Job[]> {
     if (!this.#options.sessions.store.available) return [];
-    const list = async () => await Array.fromAsync(await this.#list(access, { prefix: "" }));
-    const jobs = await this.#guard(access, METRICS_TIMEOUT_MS, list);
+    const jobs = await this.#guard(access, METRICS_TIMEOUT_MS, async () => {
+      const all: Job[] = [];
+      for await (const job of await this.#list(access, { prefix: "" })) all.push(job);
+      return all;
+    });
     return "code" in jobs ? [] : jobs;
   }
 

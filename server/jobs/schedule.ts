@@ -156,7 +156,7 @@ function cronPeriodAt(expression: string, tz: string, time: number): Period {
   return { due: due.getTime(), next: next.getTime() };
 }
 
-function cronOf(expression: string, timezone: string): Cron {
+function cronOf(expression: string, timezone: string): InstanceType<typeof Cron> {
   const fields = expression.split(" ");
   const isCrontab = fields.length === 5;
   const dayIndex = isCrontab ? 2 : 3;

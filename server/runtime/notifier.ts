@@ -114,7 +114,7 @@ export class Notifier {
     } catch (error) {
       if (this.#closing.signal.aborted) return { reason: "the server is shutting down", isTransient: false };
       if (timeout.signal.aborted) return { reason: "the request timed out", isTransient: true };
-      if (error instanceof Deno.errors.NotCapable) {
+      if ((error as Error).name === "NotCapable") {
         return { reason: "Deno's --allow-net does not include the host", isTransient: false };
       }
       return { reason: "cannot connect; check the host, port and certificate", isTransient: true };
