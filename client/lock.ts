@@ -127,7 +127,10 @@ export interface AcquireOptions extends LockListeners {
 /** The acquire fields of the protocol that are options under the same name. */
 export type LockField = Exclude<keyof typeof OPERATIONS.acquire.fields, "name" | "names" | "yield">;
 
-/** The options that become request fields. This type is an error if one is missing. */
+/**
+ * The options that become request fields. This type is an error if one is missing. Do not use it in public
+ * types: `deno pack` omits spread fields from the declaration of `OPERATIONS`, which leaves this type empty.
+ */
 export type LockTerms = Pick<AcquireOptions, LockField>;
 
 /** Options for renewing a lock or lease. */
@@ -162,8 +165,8 @@ export interface Lock extends AsyncDisposable {
   readonly mode: Mode;
   /**
    * The fencing token for {@link name}. Send it with each write, and with each read that a write depends on.
-   * The protected resource must store the highest token it has seen, and reject lower ones. Upgrading the mode
-   * issues a new token, so do not cache it.
+   * The protected resource must store the highest token it has seen, and reject lower ones. Upgrading the
+   * mode issues a new token, so do not cache it.
    */
   readonly token: number;
   /** Fencing tokens by name. For a semaphore, the token of the first slot. */

@@ -26,6 +26,8 @@ declare const redis: import("${ROOT}examples/fencing/redis.ts").ScriptRunner;
 declare const app: { fetch(request: Request): Promise<Response> };
 declare const body: string;
 declare const url: string;
+declare const queue: { add(job: object): Promise<void> };
+declare const job: { id: string; name: string; key: string; token: number };
 declare const db: { query(sql: unknown, values: readonly unknown[]): Promise<void> };
 declare const signingFetch: (request: Request) => Promise<Response>;
 declare function rebill(id: number, options: { token: number; signal?: AbortSignal }): Promise<void>;
@@ -50,7 +52,8 @@ function read(document: string): string {
 Deno.test("TypeScript snippets in the documentation type-check", async () => {
   using directory = temporaryDirectory();
   Deno.writeTextFileSync(`${directory.path}/surroundings.d.ts`, SNIPPET_GLOBALS);
-  const files = DOCUMENTS.flatMap((document) =>
+  // The frameworks guide imports third-party packages, so tests/e2e/frameworks/ compiles it.
+  const files = DOCUMENTS.filter((document) => document !== "docs/guides/frameworks.md").flatMap((document) =>
     codeBlocks(read(document), "ts").map(({ line, text }) => {
       const path = `${directory.path}/${document.replaceAll(/\W/g, "_")}_line_${line}.ts`;
       const reference = '/// <reference path="./surroundings.d.ts" />';
