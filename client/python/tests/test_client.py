@@ -143,25 +143,26 @@ class ClientTest(unittest.TestCase):
                 self.assertRegex(str(errors.get(timeout=TIMEOUT).exc_value), "^on_yield.. requires a synchronous function")
 
     def test_coroutines_and_generators_are_rejected(self) -> None:
-        async def later(_: object = None) -> None: ...
+        async def later(*_: object) -> None: ...
 
-        def steps(_: object = None) -> Iterator[None]:
+        def steps(*_: object) -> Iterator[None]:
             yield
 
-        async def later_steps(_: object = None) -> Any:
+        async def later_steps(*_: object) -> Any:
             yield
 
+        once = functools.partial(self.client.once, "undone", schedule="@yearly", attempts=20)
         for work in (later, steps, later_steps):
-            self.assertRaises(TypeError, self.client.once, "undone", work, schedule="@yearly")
+            self.assertRaisesRegex(TypeError, "once.. requires", once, work)
             for lock in (self.client.lock, distrilock.lock):
                 self.assertRaises(TypeError, lambda: lock("a")(work))
         blocks = (contextlib.contextmanager(steps), contextlib.asynccontextmanager(later_steps))
-        for hidden in (lambda _: later(), lambda _: steps(), lambda _: later_steps(), *blocks):
-            self.assertRaisesRegex(TypeError, "once.. requires", self.client.once, "undone", hidden, schedule="@yearly")
+        for hidden in (lambda *_: later(), lambda *_: steps(), lambda *_: later_steps(), *blocks):
+            self.assertRaisesRegex(TypeError, "once.. requires", once, hidden)
             decorated = self.client.lock("a")(hidden)
             self.assertRaisesRegex(TypeError, "lock.. requires", decorated, None)
         self.assertEqual(self.client.lock("a")(abs)(-1), 1)
-        self.assertTrue(self.client.once("undone", lambda *_: None, schedule="@yearly"))
+        self.assertTrue(once(succeed))
 
     def test_semaphore_admits_several_holders(self) -> None:
         with self.client.lock("api", slots=3, take=2) as first, self.other.lock("api", slots=3) as other:
