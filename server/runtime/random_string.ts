@@ -5,6 +5,8 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
+
 /**
  * Returns random bytes encoded as base64url. The result never starts with `-`, so that it is not mistaken for
  * an option on a command line.
@@ -17,7 +19,8 @@
  */
 export function randomString(bytes: number): string {
   const random = crypto.getRandomValues(new Uint8Array(bytes));
-  return withoutLeadingDash(random.toBase64({ alphabet: "base64url", omitPadding: true }));
+  // The test server runs on Node 20, which lacks `Uint8Array.prototype.toBase64`.
+  return withoutLeadingDash(Buffer.from(random).toString("base64url"));
 }
 
 /** Replaces a leading `-` in a base64url string with `_`. */
