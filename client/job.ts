@@ -126,12 +126,22 @@ export async function failJob(lock: Lock, result: JobResult): Promise<void> {
   await request.catch(() => {});
 }
 
+/** Bounds a chain of causes, which can be a cycle. */
+const CAUSES_MAX = 3;
+
 /** Describes a run whose callback has thrown `error`. */
 export function resultOfError(error: unknown, capture: boolean): JobResult {
   // Check by name, because `instanceof` fails across realms in Jest.
-  const { name, message } = Object(error);
-  const outcome = name === "AbortError" ? "interrupted" : "failed";
+  const outcome = Object(error).name === "AbortError" ? "interrupted" : "failed";
   if (!capture) return { outcome };
-  const text = typeof error === "object" ? [name, message].filter((part) => part).join(": ") : String(error);
-  return { outcome, error: text.slice(0, JOB_ERROR_BYTES_MAX) };
+  return { outcome, error: describeError(error).slice(0, JOB_ERROR_BYTES_MAX) };
+}
+
+/** Includes the causes, because `fetch` and Node's sockets report a refused connection only there. */
+function describeError(error: unknown, depth = 0): string {
+  if (typeof error !== "object" || error === null) return String(error);
+  const { name, message, code, cause, errors } = error as Record<string, unknown>;
+  const own = [name, message || code].filter((part) => part).join(": ");
+  const inner = cause ?? (Array.isArray(errors) ? errors[0] : undefined);
+  return inner === undefined || depth === CAUSES_MAX ? own : `${own} (${describeError(inner, depth + 1)})`;
 }

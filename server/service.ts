@@ -338,7 +338,7 @@ export class Service {
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
-    const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.settled()]);
+    const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.stop()]);
     return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
   }
 

@@ -12,7 +12,16 @@
  */
 import { Buffer, isUtf8 } from "node:buffer";
 import { type ChildProcess, spawn, spawnSync } from "node:child_process";
-import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
+import {
+  closeSync,
+  existsSync,
+  fstatSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+  readSync,
+  statSync,
+} from "node:fs";
 import { constants } from "node:os";
 import { setTimeout as delay } from "node:timers/promises";
 import { isatty } from "node:tty";
@@ -309,9 +318,15 @@ function withShellSetup(
   stderrPath: string | undefined,
 ): CommandLine {
   const traps = signals.map((signal) => `trap '' ${signal.slice("SIG".length)}; `).join("");
-  const redirection = stderrPath === undefined ? "" : `exec 2>${quoted(stderrPath)}; `;
-  const script = `${traps}${redirection}exec "$@"`;
+  const script = `${traps}${stderrPath === undefined ? "" : redirectionTo(stderrPath)}exec "$@"`;
   return ["/bin/sh", "-c", script, "sh", ...restoreVariablesPrefix(command[0]), ...command];
+}
+
+/** Streams with one destination, as under cron or `2>&1`, share the new one, or lines would be reordered. */
+function redirectionTo(stderrPath: string): string {
+  const [stdout, stderr] = [fstatSync(1), fstatSync(2)];
+  const areMerged = stdout.dev === stderr.dev && stdout.ino === stderr.ino && !stdout.isCharacterDevice();
+  return `exec 2>${quoted(stderrPath)}${areMerged ? " >&2" : ""}; `;
 }
 
 /**

@@ -24,11 +24,19 @@ export function outcomeText({ outcome, exitCode }: Pick<JobRun, "outcome" | "exi
   return outcome === "failed" && exitCode !== undefined ? `failed with exit code ${exitCode}` : outcome;
 }
 
-/** Returns one line of a failure's cause: the last of a command's output, or the first of an exception. */
+/** Matches what follows the message of an uncaught exception: indented frames, and Node's closing lines. */
+const STACK_TRACE_LINE = /^(?:\s|$|\}$|Node\.js v\d)/;
+
+/**
+ * Returns one line of a failure's cause: the first of an exception, or the last of a command's output before
+ * any stack trace.
+ */
 export function errorSummary({ error, exitCode, outcome }: JobRun): string | undefined {
   if (error === undefined) return undefined;
   const isException = exitCode === undefined && outcome !== "timed-out";
-  const characters = [...error.split("\n").at(isException ? 0 : -1)!.replaceAll("\t", " ").trim()];
+  const lines = error.split("\n");
+  const line = isException ? lines[0] : lines.findLast((each) => !STACK_TRACE_LINE.test(each));
+  const characters = [...(line ?? lines.at(-1)!).replaceAll("\t", " ").trim()];
   return characters.slice(0, SUMMARY_LENGTH_MAX).join("") +
     (characters.length > SUMMARY_LENGTH_MAX ? "…" : "");
 }

@@ -143,7 +143,7 @@ function changedPathspecs(subcommand: string, args: Arguments, directory: string
       if (args.has("-n")) return [];
       return args.operands.length > 0 ? args.operands : ["."];
     case "stash":
-      return stashedPathspecs(args);
+      return stashedPathspecs(args, directory);
     case "reset":
       return everythingIf(args.has("--hard", "--merge", "--keep"));
     case "rebase":
@@ -163,11 +163,13 @@ function everythingIf(condition: boolean): string[] {
   return condition ? [EVERYTHING] : [];
 }
 
-/** Whether `git checkout` restores files. A single operand can be either a path or a branch. */
+/** Whether `git checkout` restores files. A single operand is a branch if there is one, or else a path. */
 function namesPaths({ operands, separated }: Arguments, directory: string): boolean {
   if (separated.length > 0 || operands.length > 1) return true;
-  return operands.length === 1 && operands.every(isKnown) &&
-    gitOutput(directory, "ls-files", "--", ...operands) !== "";
+  const [operand] = operands;
+  if (operand === undefined || !isKnown(operand)) return false;
+  const isCommit = gitOutput(directory, "rev-parse", "--verify", "--quiet", `${operand}^{commit}`) !== "";
+  return !isCommit && gitOutput(directory, "ls-files", "--", operand) !== "";
 }
 
 function pathsOfCheckout({ operands, separated }: Arguments): string[] {
@@ -180,11 +182,17 @@ function switchesBranch(args: Arguments, { branch }: Place): boolean {
   return (target !== "HEAD" && target !== branch) || args.has("-f", "--force", "--discard-changes");
 }
 
-function stashedPathspecs({ operands, separated }: Arguments): string[] {
+function stashedPathspecs({ operands, separated }: Arguments, directory: string): string[] {
   if (separated.length > 0) return separated;
   const [action = "push", ...pathspecs] = operands;
   if (action === "push" && pathspecs.length > 0) return pathspecs;
-  return everythingIf(["push", "save", "pop", "apply", "branch"].includes(action));
+  if (action !== "pop" && action !== "apply") {
+    return everythingIf(["push", "save", "branch"].includes(action));
+  }
+  if (!pathspecs.every(isKnown)) return [EVERYTHING];
+  const options = ["-z", "--name-only", "--no-renames", "--include-untracked"];
+  const names = gitOutput(directory, "stash", "show", ...options, ...pathspecs).split("\0").slice(0, -1);
+  return names.map((name) => `:(top,literal)${name}`);
 }
 
 function removedWorktrees({ operands }: Arguments, directory: string): string[] {

@@ -23,7 +23,7 @@ import { absolute, locate } from "./repository.ts";
 const UNKNOWN = "\0";
 
 /** Programs that run the rest of their arguments as a command. */
-const WRAPPERS = new Set(["command", "env", "sudo", "timeout"]);
+const WRAPPERS = new Set(["command", "env", "nohup", "sudo", "timeout"]);
 const SHELLS = new Set(["bash", "sh", "zsh"]);
 /** Limits how many iterations of `for` loops are followed in one script, since nested loops multiply. */
 const ITERATIONS_MAX = 1_000;

@@ -13,7 +13,8 @@ export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | 
   const { status } = job;
   const lastSuccessStart = job.lastSuccess?.start;
   if (status === "failed" || status === "overdue" || status === "damaged") {
-    return status === previous?.state ? undefined : { state: status, lastSuccessStart };
+    const isKnown = status === previous?.state && !previous.isCleared;
+    return isKnown ? undefined : { state: status, lastSuccessStart };
   }
   if (status !== "ok" || previous === undefined || previous.state === "recovered") return undefined;
   // A resumed job is ok too, but has recovered only once it has succeeded again.

@@ -81,7 +81,9 @@ export class Jobs {
   /** The last queued operation of each job. */
   readonly #queues = new Map<string, Promise<unknown>>();
   readonly #pending = new Quotas("pendingJobRequestsMax", PENDING_REQUESTS_MAX);
-  readonly #watchTask: Task = { dueMs: Infinity, heapIndex: -1, run: () => void this.#watch() };
+  readonly #watchTask: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.#startWatch() };
+  /** The latest search. Undefined once the daemon is stopping. */
+  #watching: Promise<void> | undefined = Promise.resolve();
   /** The damaged files that have been reported, which have no record to remember that in. */
   readonly #reportedDamage = new Set<string>();
 
@@ -139,8 +141,11 @@ export class Jobs {
     if (notifier) batch(() => timers.set(this.#watchTask, sessions.clock.now() + watchIntervalMs));
   }
 
-  /** Resolves once the queued operations have completed. */
-  async settled(): Promise<void> {
+  /** Stops searching, and resolves once the queued operations have completed. */
+  async stop(): Promise<void> {
+    const watching = this.#watching;
+    this.#watching = undefined;
+    await watching;
     await Promise.all(this.#queues.values());
   }
 
@@ -237,7 +242,8 @@ export class Jobs {
         await records.writeNotes(name, { pause: { state: "paused", at, by } });
       } else if (op === "resumeJob" && isPaused) {
         const expected = expectedStart(stored.record.schedule, at);
-        await records.writeNotes(name, { pause: { state: "resumed", at, expected } });
+        const alert = stored.alert && { ...stored.alert, isCleared: true as const };
+        await records.writeNotes(name, { pause: { state: "resumed", at, expected }, alert });
       }
       return { found: true };
     });
@@ -379,6 +385,10 @@ export class Jobs {
     notifier.notify(notificationOf(job, alert));
   }
 
+  #startWatch(): void {
+    if (this.#watching) this.#watching = this.#watch();
+  }
+
   async #watch(): Promise<void> {
     await this.#guard(OPEN_ACCESS, TIMEOUT_MS, async () => {
       if (!this.#options.sessions.store.available) return;
@@ -392,7 +402,7 @@ export class Jobs {
         });
       }
     });
-    this.scheduleWatch();
+    if (this.#watching) this.scheduleWatch();
   }
 
   #enqueue<T>(name: string, work: () => Promise<T>): Promise<T> {

@@ -115,8 +115,17 @@ function checkExpression(expression: string, tz: string, wallMs: number): void {
     const why = (cause as Error).message.replace(/^CronPattern: |\.$/g, "");
     throw invalidSchedule(expression, why, { cause });
   }
-  const fault = fields.length > 5 ? dialectFault(fields) : undefined;
+  const fault = fields.length > 5 ? dialectFault(fields) : crontabFault(fields);
   if (fault !== undefined) throw invalidSchedule(expression, fault);
+}
+
+/** Explains why five fields mean different things to cron and Kubernetes, if they do. */
+function crontabFault(
+  [_minute, _hour, day = "", _month, weekday = ""]: readonly string[],
+): string | undefined {
+  if (!/^\*\/\d+$/.test(day) || day === "*/1" || /^[*?+]/.test(weekday)) return undefined;
+  return "it is ambiguous, because cron requires both the day and the weekday to match, and Kubernetes either. " +
+    `Write "+${weekday}" for both, or use two schedules for either`;
 }
 
 /** Explains why an expression with seconds means different things to different schedulers, if it does. */

@@ -47,6 +47,8 @@ export type JobPause =
 export interface JobAlert {
   readonly state: "failed" | "overdue" | "damaged" | "recovered";
   readonly lastSuccessStart?: number | undefined;
+  /** Set when the job is resumed. That clears its status, so the same state is then news again. */
+  readonly isCleared?: true;
 }
 
 /**

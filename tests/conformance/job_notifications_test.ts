@@ -87,6 +87,18 @@ for (const store of ["directory", "standalone", "etcd"]) {
     deepEqual(await site.events(later), ["job.failed job", "job.recovered job"]);
   });
 
+  Deno.test(`[P-128] a job that fails again after a pause is sent again (${store})`, async () => {
+    await using site = new Site(store);
+    const client = await site.connect(await site.start());
+    await rejects(client.once("job", YEARLY, throwError));
+    await client.pauseJob("job");
+    await client.resumeJob("job");
+    // A run that ends in the millisecond of the resume counts as an earlier one.
+    site.wallOffsetMs = 1_000;
+    await rejects(client.once("job", YEARLY, throwError));
+    deepEqual(await site.events(client), ["job.failed job", "job.failed job"]);
+  });
+
   Deno.test(`[P-128] an overdue job and a dead holder are found, but a paused job is not (${store})`, async () => {
     await using site = new Site(store);
     const daemon = await site.start();

@@ -41,7 +41,6 @@ async function checkAllowed(agent: McpAgent, commands: readonly string[]): Promi
 test("git commands that rewrite the worktree are denied, except to the holder", async (other, holder) => {
   const commands = [
     "git stash",
-    "git stash pop",
     "git stash -um docs",
     "git stash push -m 'a; b' >/dev/null 2>&1",
     "make && A=1 git -c x=y --no-pager reset --hard HEAD~",
@@ -80,6 +79,7 @@ test("git, rm and mv are denied on claimed paths, except to the holder", async (
     "git mv src/a.ts src/c.ts",
     "git rm -rf src",
     "rm src/a.ts",
+    "nohup rm -rf src",
     "/bin/rm -f -- ./docs/../src/new.ts",
     "rm -rf src/",
     "rm link/a.ts",
@@ -180,6 +180,17 @@ test("rm and mv on other files, and mentions of harmful commands, proceed", asyn
     "cat <<'EOF' >notes\ngit stash\n$(rm src/a.ts)\nEOF",
     `git commit -m "$(cat <<'EOF'\nDon't run "git stash" (or\nrm -rf src)\n\ngit reset --hard\nEOF\n)"`,
     "rm docs/x.md; echo 'unterminated",
+  ]);
+});
+
+test("a stash is checked by its files, and a branch wins over a folder", async (other, _holder, project) => {
+  await project.run(`git branch docs
+    for file in src/a.ts src/b.ts; do echo x >> $file && git stash push -q -- $file; done`);
+  await checkAllowed(other, ["git stash pop", "cd docs && git stash apply"]);
+  await checkDenied(other, [
+    "git stash pop 1",
+    "cd docs && git stash apply 'stash@{1}'",
+    "git checkout -f docs",
   ]);
 });
 

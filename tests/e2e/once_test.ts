@@ -1,6 +1,7 @@
 // A short cron job runs once across hosts with skewed clocks, on both stores, even if the daemon restarts
 // meanwhile.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { resultOfError } from "../../client/job.ts";
 import { connect, InvalidRequestError } from "../../client/mod.ts";
 import { commandArgv, runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
@@ -254,6 +255,27 @@ Deno.test("[P-126] jobs shows the end of stderr, all of which still reaches the 
   match((await job.jobs("job")).output, /\n {2}50000\n {2}No space left on device\n$/);
   equal((await job.once([...YEARLY, "--no-capture"], script)).errors, errors);
   equal((await job.latestRun()).error, undefined);
+});
+
+Deno.test("[P-126] output keeps its order when stdout and stderr have one destination", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const script = "for n in $(seq 200); do echo $n; echo $n >&2; done";
+  const before = ["sh", "-c", 'exec "$@" 2>&1', "sh"];
+  await using command = startCommand(daemon.url, ["once", "job", ...YEARLY, "--", "sh", "-c", script], {
+    before,
+  });
+  await within("the exit", command.status);
+  equal(command.output, Array.from({ length: 200 }, (_, index) => `${index + 1}\n`.repeat(2)).join(""));
+});
+
+Deno.test("[P-126] the cause of a failure is the exception, not its stack trace or wrapper", async () => {
+  await using job = await openJob();
+  await job.once(YEARLY, `node -e 'throw Object.assign(new Error("db down"), { code: 7 })'`);
+  match((await job.jobs("--check")).output, /Error: db down\n$/);
+  const refused = new AggregateError([new Error("connect ECONNREFUSED ::1:5432")]);
+  const { error } = resultOfError(new TypeError("fetch failed", { cause: refused }), true);
+  equal(error, "TypeError: fetch failed (AggregateError (Error: connect ECONNREFUSED ::1:5432))");
 });
 
 Deno.test("capturing stderr neither kills a background process nor waits for a detached one", async () => {

@@ -84,14 +84,17 @@ class JobCall:
             yield from _report(lock, {"outcome": "timed-out"})
         yield from _send(lock, "finishJob", lambda: {"outcome": "succeeded"})
 
-    def fail(self, lock: BaseLock, error: BaseException) -> Steps[None]:
-        if self._has_timed_out(lock):
+    def finish_with(self, lock: BaseLock, error: BaseException) -> Steps[None]:
+        """Records a run that has raised `error`. Command-line frameworks end successful runs with sys.exit(0)."""
+        if _is_own_exit(error) and getattr(error, "code") in (0, None):
+            yield from self.succeed(lock)
+        elif self._has_timed_out(lock):
             yield from _report(lock, {"outcome": "timed-out"})
         elif lock.held:
             yield from _report(lock, self._result_of(error))
 
     def _result_of(self, error: BaseException) -> Message:
-        if not isinstance(error, Exception):
+        if not isinstance(error, Exception) and not _is_own_exit(error):
             return {"outcome": "interrupted"}
         if not self._capture:
             return {"outcome": "failed"}
@@ -105,6 +108,17 @@ class JobCall:
     def _period_fields(self) -> Message:
         waited = time.monotonic() - self._invoked
         return {**self._schedule, "now": round(time.time() * 1000), "waited": round(waited * 1000)}
+
+
+def _is_own_exit(error: BaseException) -> bool:
+    """Whether the job has called sys.exit itself, as opposed to a signal handler that interrupted it."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    for caller, frame in zip(frames, frames[1:]):
+        # A signal handler receives the frame that it has interrupted, possibly through *args.
+        for value in frame.f_locals.values():
+            if value is caller or (isinstance(value, tuple) and any(item is caller for item in value)):
+                return False
+    return isinstance(error, SystemExit)
 
 
 def _to_datetime(ms: int) -> datetime.datetime:

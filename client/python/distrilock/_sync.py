@@ -265,7 +265,7 @@ class Client(BaseClient[Lock]):
             try:
                 _require_sync("once", work(lock, context))
             except BaseException as error:
-                run(job.fail(lock, error))
+                run(job.finish_with(lock, error))
                 raise
             run(job.succeed(lock))
         return True

@@ -257,7 +257,7 @@ class Client(BaseClient[Lock]):
             try:
                 await work(lock, context)
             except BaseException as error:
-                await _run(job.fail(lock, error))
+                await _run(job.finish_with(lock, error))
                 raise
             await _run(job.succeed(lock))
         return True

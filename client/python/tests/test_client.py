@@ -475,6 +475,13 @@ class ClientTest(unittest.TestCase):
         errors = [run.get("error") for run in self.client.jobs("mailing")[0]["runs"]]
         self.assertEqual(errors, [None, None, None, "OSError: No space left on device"])
 
+    def test_sys_exit_decides_the_outcome_of_a_job_unless_a_signal_handler_calls_it(self) -> None:
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, lambda *_: sys.exit()))
+        for end in (lambda: signal.raise_signal(signal.SIGUSR1), lambda: sys.exit("disk full"), sys.exit):
+            self.assertRaises(SystemExit, self.client.once, "exiting", lambda *_: end(), schedule="@yearly")
+        runs = [(run["outcome"], run.get("error")) for run in self.client.jobs("exiting")[0]["runs"]]
+        self.assertEqual(runs, [("succeeded", None), ("failed", "SystemExit: disk full"), ("interrupted", None)])
+
     def test_once_stops_waiting_when_its_period_ends(self) -> None:
         with self.other.lock("slow"):
             self.assertFalse(self.client.once("slow", never, every="300ms"))
