@@ -238,7 +238,13 @@ loss(
   },
 );
 
-const LEADER = { ...SLOW_END, verb: "lead", flags: ["--drain-timeout", "4s"], isElsewhere: true };
+const LEADER = {
+  ...SLOW_END,
+  verb: "lead",
+  options: ["--kill-after", "3s"],
+  flags: ["--drain-timeout", "4s"],
+  isElsewhere: true,
+};
 loss(
   "[I-13] lead keeps leadership until the process tree exits, even if signalled while terminating it",
   LEADER,
@@ -273,14 +279,14 @@ prototype.unref = function () {
   this.unref();
 };`;
 
-for (const verb of ["lock", "lead"]) {
+for (const [verb, options] of [["lock", KINDS.grace.options], ["lead", ["--failover", "4s"]]] as const) {
   Deno.test(`[I-13] ${verb} does not start its command if the lock is already lost`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", KINDS.grace.heartbeat]);
     Deno.writeTextFileSync(`${directory.path}/pause.cjs`, PAUSE);
     const environment = { NODE_OPTIONS: `--require ${directory.path}/pause.cjs` };
     // A spawn attempt is visible here, whereas a real command might be killed before leaving a trace.
-    const args = [verb, "job", ...KINDS.grace.options, "--", "/nowhere"];
+    const args = [verb, "job", ...options, "--", "/nowhere"];
     await using command = startCommand(daemon.url, args, { environment });
     await eventually("it is stopped", () => command.output === "stopped\n");
     await using successor = await connect(daemon.url);
@@ -308,7 +314,7 @@ prototype.write = function (frame, ...rest) {
   return write.call(this, frame, ...rest);
 };`;
 
-for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --failover 1m"]) {
+for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --failover 100s"]) {
   Deno.test(`${start} does not blame the server for a pause of its own`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);

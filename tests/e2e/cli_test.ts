@@ -687,7 +687,7 @@ Deno.test("without a terminal, a command reports an unreachable daemon unless cr
   const start = (line: string) => stack.use(startCommand(server, line.split(" ")));
   using directory = temporaryDirectory();
   const key = `--key-file ${directory.path}/key`;
-  Deno.writeTextFileSync(`${directory.path}/key`, `${"A".repeat(16)}.${"B".repeat(32)}\n`);
+  Deno.writeTextFileSync(`${directory.path}/key`, "DISTRILOCK_KEY=secret\n");
   const quiet = ["lock a -q -- true", "acquire a -q --ttl 1m", "once a --every 1d -- true"].map(start);
   const loud = ["lock a -n -- true", "acquire a --ttl 1m", `acquire a --ttl 1m ${key}`, `release ${key}`];
   for (const command of loud.map(start)) {

@@ -79,7 +79,7 @@ Deno.test("[P-104] verify and break with --slot reject another slot's token", as
   const { token } = await client.acquire("api", { slots: 2 });
   match((await runCommand(daemon.url, ["explain", "api"])).output, new RegExp(`token ${token}, slot 0`));
   for (const words of [["verify"], ["break", "--reason=test"]]) {
-    for (const [slot, code] of [["1", 76], ["1000", 64], ["0", 0]] as const) {
+    for (const [slot, code] of [["1", 76], ["1024", 64], ["0", 0]] as const) {
       const run = await runCommand(daemon.url, [...words, "api", `--token=${token}`, `--slot=${slot}`]);
       equal(run.code, code, run.errors);
     }
