@@ -150,7 +150,8 @@ def _send(lock: BaseLock, op: str, fields: Callable[[], Message]) -> Steps[Messa
 
 def local_zone() -> str:
     """Returns the time zone in which cron schedules this process. The server rejects one that it cannot read."""
-    setting = (os.environ.get("CRON_TZ") or os.environ.get("TZ", "/etc/localtime")).lstrip(":")
+    process_zone = os.environ.get("TZ", "/etc/localtime")
+    setting = (os.environ.get("CRON_TZ") or process_zone).lstrip(":")
     if not setting.startswith("/"):
         return setting or "UTC"
     if match := re.search(r"/zoneinfo[^/]*/(?:posix/)?(.+)", os.path.realpath(setting)):

@@ -25,9 +25,9 @@ class _WaitOptions(TypedDict, total=False):
     supersede: bool  # cancels your earlier waiters for the same names that also set it (code SUPERSEDED)
 
 
-class LeaseOptions(_HolderOptions, _WaitOptions, total=False):
+class _LockOptions(TypedDict, total=False):
     """
-    Options for acquiring a lease or a lock.
+    Options that describe what a lease or a lock covers.
 
     Options are sent to the server with camelCase names (`max_hold` as `maxHold`). A new protocol field needs
     an entry here only for type checkers, and an entry in `_SECONDS` if it is a duration.
@@ -38,6 +38,10 @@ class LeaseOptions(_HolderOptions, _WaitOptions, total=False):
     any: int  # acquire only this many of the names, whichever are free first
     mode: str  # "exclusive" (default), "shared", "update", or one of NL CR CW PR PW EX
     at_least: Optional[Duration]  # minimum hold time: the name stays locked even after a release
+
+
+class LeaseOptions(_HolderOptions, _WaitOptions, _LockOptions, total=False):
+    """Options for acquiring a lease."""
 
 
 class HoldOptions(_HolderOptions, total=False):
@@ -55,7 +59,7 @@ class OnceOptions(HoldOptions, _WaitOptions, total=False):
     ttl: Optional[Duration]  # the lock expires this long after its last renewal; renewed automatically
 
 
-class AcquireOptions(OnceOptions, LeaseOptions, total=False):
+class AcquireOptions(OnceOptions, _LockOptions, total=False):
     """Options for acquiring a lock."""
 
 

@@ -24,7 +24,8 @@ async function withWebpack() {
   const common = { context: here, mode: "production", entry, optimization: { minimize: false } };
   const asModule = { module: true, library: { type: "module" }, chunkFormat: "module" };
   const compiler = webpack([
-    { ...common, target: "web", output: { path: `${here}/out/webpack` } },
+    // Minified, as in production, because webpack warns about the size of bundles for the web.
+    { ...common, target: "web", optimization: { minimize: true }, output: { path: `${here}/out/webpack` } },
     {
       ...common,
       target: "node20",

@@ -9,13 +9,16 @@ import {
   type Administrator,
   type BreakOptions,
   type Client,
+  type ClientOptions,
   type ClientProfile,
   type ClosedEvent,
   connect,
+  type ConnectedClient,
   type ConnectedEvent,
   ConnectionError,
   type ConnectOptions,
   type ConvertOptions,
+  createClient,
   type CycleParty,
   type DaemonStatus,
   type DisconnectedEvent,
@@ -29,12 +32,16 @@ import {
   type Guarantee,
   InvalidRequestError,
   type Job,
+  type JobContext,
   type JobOutcome,
   type JobRun,
   type JobSchedule,
+  type JobSkipReason,
   type Labels,
   type Leader,
   type LeadOptions,
+  type Lease,
+  type LeaseOptions,
   type ListOptions,
   type Lock,
   LockBusyError,
@@ -54,8 +61,10 @@ import {
   type Party,
   type PartyRef,
   type ReleaseFailedEvent,
+  type RenewOptions,
   type Requester,
   type RequestOptions,
+  type RestoreLeaseOptions,
   type RetryingEvent,
   type SessionState,
   type Snapshot,
@@ -84,10 +93,20 @@ import {
 export interface Everything {
   readonly asking: AcquireOptions & TryOptions & ConvertOptions & BreakOptions & ListOptions & WatchOptions;
   readonly connecting: ConnectOptions & LockListeners & ClientProfile;
-  readonly things: readonly [Administrator, Client, Lock, Requester, Watch, WebSocketMaker, WebSocketLike];
+  readonly things: readonly [
+    Administrator,
+    Client,
+    ConnectedClient,
+    Lock,
+    Requester,
+    Watch,
+    WebSocketMaker,
+    WebSocketLike,
+  ];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
   readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
-  readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule];
+  readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule, JobContext, JobSkipReason];
+  readonly leases: readonly [Lease, LeaseOptions, RestoreLeaseOptions, RenewOptions];
   readonly events: readonly [MissedEvents, NameEvent, WatchedEvent, Snapshot, NamedParty];
   readonly status: readonly [
     ConnectedEvent,
@@ -145,7 +164,8 @@ export async function schedule(client: Client, signal: AbortSignal): Promise<str
 }
 
 /** Exercises the options that a lease shares with a lock. */
-export async function handOver(client: Client): Promise<string> {
+export async function handOver(options: ClientOptions): Promise<string> {
+  const client = createClient(options);
   const lease = await client.lease("export/42", { ttl: "10m", wait: 0, mode: "shared", reason: "export" });
   return lease.key;
 }
