@@ -128,7 +128,6 @@ Deno.test({
     await within("the end of the storm", playing, TIMEOUT_MS);
     watching.abort();
     await seeing;
-    deepEqual(players.faults(), []);
     ok(queues.sightings.length > history.holds.length / 4, "an observer that sees little shows little");
     console.log(history.holds.length, "locks; failures", Object.fromEntries(players.failures));
     for (const lock of kept) await lock.release();
@@ -137,5 +136,7 @@ Deno.test({
       return lists.flat().length === 0;
     });
     await Promise.all(keepers.map((keeper) => keeper.close()));
+    // This comes last, because it can block the event loop for longer than the keepers' grace period.
+    deepEqual(players.faults(), []);
   },
 });
