@@ -5,6 +5,7 @@
  */
 import { type Certificates, type Dial, dialer, parseAddress, SERVER_DEFAULT } from "./address.ts";
 import { Client, type ConnectedClient } from "./client.ts";
+import { loadClientConfig } from "./client_config.ts";
 import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts";
 import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Failover, type FailoverOptions } from "./failover.ts";
@@ -115,11 +116,14 @@ export interface ConnectInternals {
 }
 
 /**
- * Creates a client for `DISTRILOCK_SERVER`, or else `distrilock://127.0.0.1:13123`. See the other overload.
+ * Creates a client for `DISTRILOCK_SERVER`, the servers in the client config file, or else
+ * `distrilock://127.0.0.1:13123`. The file also supplies defaults for `accessKey` and `ca`. Its path is
+ * `DISTRILOCK_CLIENT_CONFIG`, `~/.config/distrilock/client.json` or `/etc/distrilock/client.json`. See the
+ * other overload.
  */
 export function createClient(options?: ClientOptions): Client;
 /**
- * Creates a client without any I/O, so it is safe to call when a module loads. The client connects on first
+ * Creates a client without connecting, so it is safe to call when a module loads. It connects on first
  * use. While no server is reachable, its calls fail with a `ConnectionError`, and it recovers by itself.
  * `urls` is an address, an array of addresses, or a comma-separated list as in `DISTRILOCK_SERVER`.
  *
@@ -137,7 +141,7 @@ export function createClient(options?: ClientOptions): Client;
  * await client.close();
  * ```
  *
- * @throws {TypeError} for an invalid address, or an unknown option.
+ * @throws {TypeError} for an invalid address or client config file, or an unknown option.
  * @throws {RangeError} if `urls` is empty, or `connectTimeoutMs` or `grace` is out of range.
  */
 export function createClient(urls: Addresses | undefined, options?: ClientOptions): Client;
@@ -147,7 +151,7 @@ export function createClient(first?: Addresses | ClientOptions, second?: ClientO
   return clientOf(new Failover(failoverOptions(urls, options, parts)), options, parts);
 }
 
-/** Connects to `DISTRILOCK_SERVER`, or else to `distrilock://127.0.0.1:13123`. See the other overload. */
+/** Connects to the default servers of {@link createClient}. See the other overload. */
 export function connect(options?: ConnectOptions): Promise<ConnectedClient>;
 /**
  * Like {@link createClient}, but connects first, for programs that want to fail early.
@@ -156,7 +160,7 @@ export function connect(options?: ConnectOptions): Promise<ConnectedClient>;
  * await using client = await connect("distrilock://127.0.0.1:13123", { connectTimeoutMs: "2s" });
  * ```
  *
- * @throws {TypeError} for an invalid address, or an unknown option.
+ * @throws {TypeError} for an invalid address or client config file, or an unknown option.
  * @throws {RangeError} if `urls` is empty, or `connectTimeoutMs` or `grace` is out of range.
  * @throws {ConnectionError} after `connectTimeoutMs`, with `UNREACHABLE` or the code that a server returned.
  * Thrown immediately if every server fails with `UNSUPPORTED` or `BAD_REQUEST`.
@@ -179,13 +183,15 @@ function withDefaults(
   const isOptions = Object.prototype.toString.call(first) === "[object Object]";
   const urls = isOptions ? undefined : first as Addresses | undefined;
   const options = checkedOptions(isOptions ? first as ConnectOptions : second);
-  return [urls ?? environmentVariable("DISTRILOCK_SERVER") ?? SERVER_DEFAULT, {
+  const servers = urls ?? environmentVariable("DISTRILOCK_SERVER");
+  const config = loadClientConfig(servers !== undefined);
+  return [servers ?? config?.servers ?? SERVER_DEFAULT, {
     ...options,
     name: options.name ?? programName(),
     host: options.host ?? hostName(),
     grace: options.grace ?? GRACE_MS_DEFAULT,
-    accessKey: options.accessKey ?? fileReader("DISTRILOCK_ACCESS_KEY_FILE"),
-    ca: options.ca ?? fileReader("DISTRILOCK_CA_FILE"),
+    accessKey: options.accessKey ?? fileReader("DISTRILOCK_ACCESS_KEY_FILE") ?? config?.accessKey,
+    ca: options.ca ?? fileReader("DISTRILOCK_CA_FILE") ?? config?.ca,
   }];
 }
 

@@ -43,7 +43,7 @@ export function builtin<N extends keyof Builtins>(name: N): Builtins[N] | undefi
 }
 
 /** Whether Deno grants a permission without prompting. Always true in other runtimes. */
-function isPermitted(permission: object): boolean {
+export function isPermitted(permission: object): boolean {
   return (HOST.Deno?.permissions.querySync?.(permission).state ?? "granted") === "granted";
 }
 

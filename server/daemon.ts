@@ -196,9 +196,9 @@ export class Daemon {
     return this.#reloads.parts;
   }
 
-  /** Reloads the access keys and the TLS certificate, and reopens the audit log. */
-  async reload(): Promise<void> {
-    await this.#reloads.run(this.#context.log, this.#context.audit);
+  /** Reloads the access keys and the TLS certificate, and reopens the audit log, or does only one `part`. */
+  async reload(part?: string): Promise<void> {
+    await this.#reloads.run(this.#context.log, this.#context.audit, part);
   }
 
   /**
@@ -397,7 +397,7 @@ function failureReporter(directory: string, log: Log): <T extends Fault>(fault: 
 }
 
 /**
- * The components that reload their files on SIGHUP. A component that fails keeps its previous state and does
+ * The components that can reload their files. A component that fails keeps its previous state and does
  * not affect the others.
  */
 export class Reloads {
@@ -409,9 +409,10 @@ export class Reloads {
     this.parts.set(part, reload);
   }
 
-  /** Reloads every component. Failures are logged, not thrown. */
-  async run(log: Log, audit: Audit): Promise<void> {
+  /** Reloads every component, or `only` one. Failures are logged, not thrown. */
+  async run(log: Log, audit: Audit, only?: string): Promise<void> {
     for (const [part, reload] of this.parts) {
+      if (only !== undefined && part !== only) continue;
       try {
         await reload();
         this.counts.done++;

@@ -7,6 +7,38 @@
 import { type Command, EXIT_CODES, type OptionSpec } from "../client/cli/command.ts";
 import { run } from "../client/cli/main.ts";
 
+const INIT_COMMAND: Command = {
+  name: "init",
+  operands: "DIR",
+  summary: "Create the certificates, keys and settings for a deployment",
+  description:
+    `Writes a CA, an install script for each server and a config file for each client to DIR, and prints the next steps. The client "admin" is always created. No host is contacted.
+
+Run it again on the same DIR to add clients, renew the certificates or replace a server, and after you edit DIR/access-keys. Existing keys are never replaced.`,
+  options: [
+    {
+      name: "servers",
+      value: "HOST,…",
+      help: "Names or IP addresses of the servers: one, or three for high availability",
+    },
+    { name: "clients", value: "NAME,…", help: "Add these clients, each with its own access key" },
+    {
+      name: "allow",
+      value: "RULE",
+      repeats: true,
+      help: "Permissions of the added clients; repeatable (default read,acquire:*)",
+    },
+    { name: "aliases", value: "HOST,…", help: "More names for the certificates, such as a load balancer's" },
+    { name: "etcd", value: "URL,…", help: "Use this etcd cluster instead of running etcd on the servers" },
+    { name: "renew", help: "Issue new server certificates, valid for five years" },
+  ],
+  examples: [
+    ["distrilock init secrets --servers lock1,lock2,lock3 --clients app1", "Set up a cluster"],
+    ["distrilock init secrets --clients billing --allow 'read,acquire:invoice/*'", "Add a client"],
+  ],
+  run: async (args) => await (await import("./cli/init/init.ts")).init(args),
+};
+
 async function loadDaemonCommands(): Promise<readonly Command[]> {
   const fault = (await import("./runtime/system_error.ts")).checkDenoVersion();
   // A compiled binary cannot switch runtimes, so `serve` only logs a warning there.
@@ -29,6 +61,7 @@ Every option can also be set in the environment or in the --config file: --http-
       examples: [["distrilock serve --directory /srv/locks", "Run a single server on localhost"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).serve(args),
     },
+    INIT_COMMAND,
     ...storeCommands(options, OUTPUT_OPTION),
     {
       name: "access-key",

@@ -49,7 +49,16 @@ const MANIFEST = {
   optionalDependencies: Object.fromEntries(DENO_PLATFORMS.map((name) => [`@deno/${name}`, DENO_VERSION])),
 };
 
-const SOURCES = ["deno.json", "deno.lock", "mod.ts", "client", "ffi", "server", "tools/npm"];
+const SOURCES = [
+  "deno.json",
+  "deno.lock",
+  "mod.ts",
+  "client",
+  "deploy/systemd",
+  "ffi",
+  "server",
+  "tools/npm",
+];
 const RENEWAL_WORKER = "client/worker/distrilock_worker.ts";
 const SHELL_CHECK = "server/agents/changes.ts";
 const DENO_ENTRY_POINTS = [

@@ -28,6 +28,13 @@ import {
 /** Connection options shared by all commands that contact a daemon. */
 export const SERVER_OPTIONS: readonly OptionSpec[] = [
   {
+    name: "client-config",
+    value: "PATH",
+    isPath: true,
+    help:
+      "Read the servers, access key and CA from this file (default $DISTRILOCK_CLIENT_CONFIG, ~/.config/distrilock/client.json or /etc/distrilock/client.json)",
+  },
+  {
     name: "server",
     value: "URL,…",
     help:

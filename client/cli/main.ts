@@ -22,6 +22,7 @@ import { describe, flushMessages, printData, printMessage } from "./output.ts";
 /** Commands that are in the full binary but not in `@distrilock/client`. */
 const DAEMON_COMMANDS: readonly string[] = [
   "serve",
+  "init",
   "doctor",
   "raise-tokens",
   "access-key",

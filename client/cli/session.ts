@@ -9,6 +9,7 @@ import { resolve } from "node:path";
 import { isatty } from "node:tty";
 import { parseAddress, SERVER_DEFAULT } from "../address.ts";
 import type { ConnectedClient } from "../client.ts";
+import { type ClientConfig, defaultConfigPaths, parseClientConfig } from "../client_config.ts";
 import { type ConnectOptions, connectWith } from "../connect.ts";
 import { LockError } from "../errors.ts";
 import { textFault } from "../protocol/text.ts";
@@ -118,10 +119,11 @@ export async function withCloseTimeout(closing: PromiseLike<void>): Promise<void
   }
 }
 
-/** The variables allowed in a `client.env` settings file, which has one `NAME=value` per line. */
-const SETTINGS = ["DISTRILOCK_SERVER", "DISTRILOCK_ACCESS_KEY_FILE", "DISTRILOCK_CA_FILE"] as const;
-
-type Settings = Partial<Record<typeof SETTINGS[number], string>>;
+type Variable =
+  | "DISTRILOCK_CLIENT_CONFIG"
+  | "DISTRILOCK_SERVER"
+  | "DISTRILOCK_ACCESS_KEY_FILE"
+  | "DISTRILOCK_CA_FILE";
 
 /** Matches a common size limit for HTTP headers. */
 const ACCESS_KEY_BYTES_MAX = 4_096;
@@ -137,11 +139,11 @@ export interface Servers {
   /** The value of `--connect-timeout`, if specified. */
   readonly connectTimeoutMs: number | undefined;
   /** Environment variables that pass these settings on to nested commands. */
-  readonly environment: Settings;
+  readonly environment: Readonly<Record<Variable, string | undefined>>;
 }
 
 /**
- * Resolves connection settings from flags, the environment and the settings file, in that order of
+ * Resolves connection settings from flags, the environment and the client config file, in that order of
  * precedence.
  *
  * @throws {UsageError} for an invalid address, or a file that is missing or invalid.
@@ -152,27 +154,35 @@ export function readServers(args: ParsedArgs): Servers {
   if (connectTimeoutMs === 0) {
     throw new UsageError("Invalid --connect-timeout 0: expected a positive duration.");
   }
-  const server = args.text("server") ?? (process.env.DISTRILOCK_SERVER || undefined);
-  // Ignore the settings file if a server was specified elsewhere, so that its access key is never sent there.
-  const settings = server === undefined ? readSettings() : {};
-  const path = (option: string, variable: keyof Settings) => {
-    const path = args.text(option) ?? (process.env[variable] || settings[variable]);
+  const setting = (option: string, variable: Variable) => {
+    // As a flag, --client-config overrides the whole environment.
+    if (args.text("client-config") !== undefined) return args.text(option);
+    return args.text(option) ?? (process.env[variable] || undefined);
+  };
+  const path = (option: string, variable: Variable) => {
+    const path = setting(option, variable);
     return path === undefined ? undefined : resolve(path);
   };
+  const server = setting("server", "DISTRILOCK_SERVER");
   const accessKeyFile = path("access-key-file", "DISTRILOCK_ACCESS_KEY_FILE");
   const caFile = path("ca-file", "DISTRILOCK_CA_FILE");
-  const addresses = readAddresses(server ?? settings.DISTRILOCK_SERVER ?? SERVER_DEFAULT);
-  const accessKey = accessKeyFile === undefined ? () => undefined : reader(readAccessKey, accessKeyFile);
-  const ca = caFile === undefined ? undefined : reader(readCertificates, caFile);
+  // Ignore the default files if a server was specified, so that their access key is never sent there.
+  const configFile = path("client-config", "DISTRILOCK_CLIENT_CONFIG") ??
+    (server === undefined ? findClientConfig() : undefined);
+  const config = configFile === undefined ? () => undefined : reader(readClientConfig, configFile);
+  const { servers = [SERVER_DEFAULT], ca } = config() ?? {};
+  const addresses = readAddresses(server ?? servers.join());
+  const configuredCa = ca === undefined ? undefined : () => config()?.ca ?? ca;
   return {
     addresses,
-    accessKey,
-    ca,
+    accessKey: accessKeyFile === undefined ? () => config()?.accessKey : reader(readAccessKey, accessKeyFile),
+    ca: caFile === undefined ? configuredCa : reader(readCertificates, caFile),
     connectTimeoutMs,
     environment: {
+      DISTRILOCK_CLIENT_CONFIG: configFile,
       DISTRILOCK_SERVER: addresses.map(({ href }) => href).join(","),
-      ...(accessKeyFile !== undefined && { DISTRILOCK_ACCESS_KEY_FILE: accessKeyFile }),
-      ...(caFile !== undefined && { DISTRILOCK_CA_FILE: caFile }),
+      DISTRILOCK_ACCESS_KEY_FILE: accessKeyFile,
+      DISTRILOCK_CA_FILE: caFile,
     },
   };
 }
@@ -186,25 +196,18 @@ function readAddresses(text: string): readonly URL[] {
   }
 }
 
-/** Reads the first settings file that exists. */
-function readSettings(): Settings {
+function findClientConfig(): string | undefined {
   // System services that run as root have no HOME.
-  const home = process.env.HOME ?? lookUpUser(homedir);
-  const paths = [`${home}/.config/distrilock/client.env`, "/etc/distrilock/client.env"];
-  const path = paths.find(exists);
-  if (path === undefined) return {};
-  return Object.fromEntries(
-    readText("the settings file", path).split("\n").flatMap((line, index) => {
-      if (/^\s*(?:#|$)/.test(line)) return [];
-      const [, name, value] = /^(\w+)=([^\s"']+)\s*$/.exec(line) ?? [];
-      if (SETTINGS.some((known) => known === name)) return [[name, value]];
-      // Do not echo the line, which could contain a secret.
-      const expected = SETTINGS.map((known) => `${known}=…`).join(" or ");
-      throw new UsageError(
-        `Invalid setting in ${path}, line ${index + 1}: expected ${expected}, without quotes.`,
-      );
-    }),
-  );
+  return defaultConfigPaths(process.env.HOME ?? lookUpUser(homedir)).find(exists);
+}
+
+function readClientConfig(path: string): ClientConfig {
+  try {
+    return parseClientConfig(readText("the client config", path), path);
+  } catch (error) {
+    if (error instanceof TypeError) throw new UsageError(error.message, { cause: error });
+    throw error;
+  }
 }
 
 /** Whether a file exists. Also false if Deno's permissions deny reading it. */
@@ -221,7 +224,7 @@ function exists(path: string): boolean {
  * Reads a file now and returns a function that rereads it, to support rotation. The function returns the
  * previous content if the file was deleted or is a pipe, such as `<(…)`, which can be read only once.
  */
-function reader(read: (path: string) => string, path: string): () => string {
+function reader<T>(read: (path: string) => T, path: string): () => T {
   let last = read(path);
   return () => last = statSync(path, { throwIfNoEntry: false })?.isFile() ? read(path) : last;
 }
@@ -233,7 +236,7 @@ function readText(what: string, path: string): string {
     const { code, message } = error as NodeJS.ErrnoException;
     const problem = `Cannot read ${what} ${path}: ${code ?? message}.`;
     if (code !== "EACCES") throw new UsageError(problem, { cause: error });
-    const remedy = "Configure a file that you can read in ~/.config/distrilock/client.env.";
+    const remedy = "Put your own credentials in ~/.config/distrilock/client.json.";
     throw new LockError({ code: "DENIED", message: `${problem} ${remedy}`, cause: error });
   }
 }

@@ -13,8 +13,6 @@ services:
       dockerfile: deploy/docker/Dockerfile
     command: [
       "serve",
-      "--directory",
-      "/locks",
       "--address",
       "0.0.0.0:13123",
       "--http-address",
@@ -30,7 +28,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     ulimits:
       nofile: 65536
-    volumes: ["locks:/locks"]
+    volumes: ["locks:/var/lib/distrilock"]
     ports: ["127.0.0.1:13123:13123", "127.0.0.1:13124:13124"]
 
 volumes:

@@ -1,8 +1,11 @@
 # syntax=docker/dockerfile:1
-# The distrilock server image. Build from the repository root:
+# The distrilock server and CLI. Build from the repository root:
 #   docker build -f deploy/docker/Dockerfile -t distrilock:0.1.0 .
 # For reproducible builds, append the image digest (@sha256:…) to the tag.
 FROM denoland/deno:debian-2.9.6
+
+# Required by the commands for coding agents.
+RUN apt-get update && apt-get install -y --no-install-recommends git && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /app
 ENV DENO_DIR=/app/.deno DENO_NO_UPDATE_CHECK=1 NO_COLOR=1
@@ -12,15 +15,20 @@ ENV DENO_USE_CGROUPS=1
 COPY --from=quay.io/coreos/etcd:v3.5.23 /usr/local/bin/etcd /usr/local/bin/
 COPY deno.json deno.lock mod.ts ./
 COPY client ./client
+COPY deploy/systemd ./deploy/systemd
+COPY deploy/docker/distrilock /usr/local/bin/
 COPY ffi ./ffi
 COPY server ./server
 # Fetch dependencies at build time and verify them against deno.lock. --cached-only prevents later downloads.
-RUN deno cache --frozen server/main.ts \
+RUN deno cache --frozen server/main.ts server/agents/mcp.ts server/agents/changes.ts \
   && chmod -R a+rX /app \
-  && install -d -o 13123 -g 13123 -m 0750 /locks
+  && chmod 755 /usr/local/bin/distrilock \
+  && install -d -o 13123 -g 13123 -m 0750 /var/lib/distrilock
 
 USER 13123:13123
-VOLUME /locks
+# Contains ./locks or, with --etcd-managed, ./etcd.
+WORKDIR /var/lib/distrilock
+VOLUME /var/lib/distrilock
 EXPOSE 13123 13124 13125
 STOPSIGNAL SIGTERM
 # Give the container more time to stop than --drain-timeout (30 s): docker stop --time 45.
@@ -30,8 +38,5 @@ HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 \
   CMD ["deno", "eval", "--quiet", "--unsafely-ignore-certificate-errors=127.0.0.1", \
   "const { ok } = await fetch(Deno.env.get('HEALTH_URL')); Deno.exit(ok ? 0 : 1);"]
 
-# --allow-ffi lists libc for both architectures. The path that does not exist grants nothing.
-ENTRYPOINT ["deno", "run", "--no-prompt", "--cached-only", "--quiet", "--allow-env", "--allow-net", \
-  "--allow-ffi=/lib/x86_64-linux-gnu/libc.so.6,/lib/aarch64-linux-gnu/libc.so.6", \
-  "--allow-read=/locks,/run/secrets", "--allow-write=/locks", "--allow-run=etcd", "server/main.ts"]
-CMD ["serve", "--directory", "/locks"]
+ENTRYPOINT ["distrilock"]
+CMD ["serve"]

@@ -24,6 +24,12 @@ export const SETTINGS_OPTIONS: readonly OptionSpec[] = [
     value: "NAME",
     help: "Lock name prefix on the server (default: from the first commit)",
   },
+  {
+    name: "client-config",
+    value: "PATH",
+    isPath: true,
+    help: "File with the access key and CA for --server",
+  },
   { name: "access-key-file", value: "PATH", isPath: true, help: "File with the server's access key" },
   { name: "ca-file", value: "PATH", isPath: true, help: "CA certificates (PEM) to trust for the server" },
 ];

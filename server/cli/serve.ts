@@ -6,6 +6,7 @@
  *
  * @module
  */
+import { setTimeout as sleep } from "node:timers/promises";
 import { EXIT_CODES } from "../../client/cli/command.ts";
 import { durationText, printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -23,6 +24,7 @@ import {
 } from "../runtime/log.ts";
 import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/system_error.ts";
 import { type Config, managedCluster, peerAddressOf, readConfig } from "../config/config.ts";
+import { FileWatch } from "../config/file_watch.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnsupportedDirectoryError } from "../store/doctor/directory.ts";
 import { createApp } from "../api/rest/routes.ts";
@@ -45,6 +47,9 @@ const EXIT_INTERNAL_ERROR = 70;
  * the daemon has already received through its process group.
  */
 export const SAME_SIGNAL_MS = 500;
+
+/** A changed credential file is loaded after one to two of these intervals. */
+const CREDENTIALS_POLL_MS = 1_000;
 
 /**
  * Runs `distrilock serve` until the daemon has stopped. Resolves to the exit code.
@@ -80,6 +85,7 @@ export async function serve(
     }
     const member = await startMember(config, { libc, log, onBroken });
     const audit = openAudit(config, { log, write, libc });
+    const watches = await watchCredentials(config);
     const daemon = await Daemon.start(config, {
       createApp: tracing ? tracedApp(tracing) : createApp,
       // Import lazily, so that loading gRPC does not slow down startup with the directory store.
@@ -91,6 +97,7 @@ export async function serve(
     });
     audit.record("daemon.start", { version: SOFTWARE_VERSION, pid: Deno.pid });
     const notify = systemdNotifier(libc, log);
+    reloadOnChange(daemon, watches).catch(onBroken);
     let stoppingMs: number | undefined;
     signals.reload = () => void daemon.reload();
     signals.stop = (signal) => {
@@ -145,6 +152,26 @@ export async function repair(argv: readonly string[]): Promise<number> {
     await printData(await runRepair(readConfig(argv, readEnvironment, Deno.readTextFileSync)));
     return EXIT_CODES.ok;
   });
+}
+
+/** Returns a watch for each component of {@link Daemon.reloads} that reads files. */
+async function watchCredentials({ tlsCert, tlsKey, accessKeys }: Config): Promise<Map<string, FileWatch>> {
+  const watches = new Map<string, FileWatch>();
+  if (tlsCert !== null && tlsKey !== null) watches.set("tls", await FileWatch.open([tlsCert, tlsKey]));
+  if (accessKeys !== null) watches.set("access-keys", await FileWatch.open([accessKeys]));
+  return watches;
+}
+
+/** Reloads the components whose files change, until the daemon has stopped. */
+async function reloadOnChange(daemon: Daemon, watches: ReadonlyMap<string, FileWatch>): Promise<void> {
+  let isRunning = true;
+  void daemon.stopped.then(() => isRunning = false);
+  while (isRunning && watches.size > 0) {
+    await sleep(CREDENTIALS_POLL_MS);
+    for (const [part, watch] of watches) {
+      if (await watch.poll() && isRunning) await daemon.reload(part);
+    }
+  }
 }
 
 /** Runs `start`, and turns a startup error into a message and exit code 69. */

@@ -110,7 +110,7 @@ export class ClusterNode {
    */
   static async start(context: ServiceContext, options: ClusterOptions): Promise<ClusterNode> {
     const tls = usesTls(context.config)
-      ? (await import("./certificate.ts")).createPeerCertificate()
+      ? (await import("../net/certificates.ts")).createPeerCertificate()
       : undefined;
     const node = new ClusterNode(context, options, tls);
     node.#idle = await node.#openIdleService();

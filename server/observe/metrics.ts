@@ -294,7 +294,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "reloads_total",
     "result",
-    "Components reloaded on SIGHUP, by result: done, or failed (previous state kept).",
+    "Components reloaded, by result: done, or failed (previous state kept).",
     ({ reloads: { done, failed } }) => ({ done, failed }),
   ),
   counter("process_cpu_seconds_total", "User and system CPU time.", ({ process }) => process().cpuSeconds),

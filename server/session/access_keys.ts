@@ -218,7 +218,7 @@ export class AccessKeysFileError extends Error {
 const FIELD_OR_COMMENT = /#.*|(?:\\.|\S)+/gs;
 /** A rule's pattern: literal text with backslash escapes, and an optional wildcard at the end. */
 const PATTERN = /^((?:\\[\s*"\\]|[^\s*"\\])*)(\*?)$/;
-const SUBJECT = /^[A-Za-z0-9][A-Za-z0-9._@-]{0,63}$/;
+export const SUBJECT = /^[A-Za-z0-9][A-Za-z0-9._@-]{0,63}$/;
 const DIGEST = /^sha256:([0-9a-fA-F]{64})$/;
 const ANONYMOUS = "anonymous";
 const EXPIRES = "expires:";

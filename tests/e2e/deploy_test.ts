@@ -1,11 +1,11 @@
 // Checks the files in deploy/ against the daemon's flags, metrics and permissions. External validators also
 // run if they are installed.
-import type { StatefulSet } from "kubernetes-types/apps/v1";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
-import { parse, parseAllDocuments } from "yaml";
+import { parse } from "yaml";
+import { serverEnvironment } from "../../server/cli/init/topology.ts";
 import { readConfig } from "../../server/config/config.ts";
-import { configOptions, PEER_PORT } from "../../server/config/options.ts";
+import { configOptions } from "../../server/config/options.ts";
 import { metricName, METRICS } from "../../server/observe/metrics.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { runTool } from "../support/tools.ts";
@@ -124,9 +124,12 @@ Deno.test("the dashboard shows exactly the existing metrics, in panels that do n
 });
 
 /** Returns the daemon configuration from the systemd unit and its settings file. */
-function configured(settings: string, ...more: readonly string[]) {
+function configured(servers: readonly string[], self: string) {
   const [, environment = ""] = /^Environment=(.*)$/m.exec(read("deploy/systemd/distrilock.service")) ?? [];
-  const lines = [...environment.split(" "), ...read(settings).split("\n"), ...more];
+  const lines = [
+    ...environment.split(" "),
+    ...serverEnvironment({ servers, aliases: [], etcd: [] }, self).split("\n"),
+  ];
   const variables = new Map(
     lines.filter((line) => /^\w+=/.test(line)).map((line) => line.split("=") as [string, string]),
   );
@@ -141,14 +144,13 @@ function variableOf(option: string): string {
 }
 
 Deno.test("the systemd unit uses valid settings, and its stop timeout exceeds the drain timeout", () => {
-  const { tlsCert, etcd, auditLog, limits } = configured("deploy/systemd/several-hosts.env");
+  const { tlsCert, etcd, auditLog, limits } = configured(["a"], "a");
   deepEqual([tlsCert, etcd, auditLog], [
     "/etc/distrilock/cert.pem",
     null,
     "/var/log/distrilock/audit.jsonl",
   ]);
-  const members = ["DISTRILOCK_ETCD_MANAGED=a,b,c", "DISTRILOCK_ETCD_SELF=b"];
-  const three = configured("deploy/systemd/three-daemons.env", ...members);
+  const three = configured(["a", "b", "c"], "b");
   deepEqual([three.etcd, three.bootstrap], [["https://b:2379", "https://a:2379", "https://c:2379"], true]);
   const [, seconds] = /^TimeoutStopSec=(\d+)s$/m.exec(read("deploy/systemd/distrilock.service")) ?? [];
   ok(Number(seconds) * 1_000 > limits.drainTimeoutMs + 15_000);
@@ -207,75 +209,6 @@ Deno.test("every etcd member in the Compose cluster compacts its history", () =>
     const environment = services[name]?.environment ?? {};
     equal(environment.ETCD_AUTO_COMPACTION_MODE, "periodic", name);
     equal(environment.ETCD_AUTO_COMPACTION_RETENTION, "1m", name);
-  }
-});
-
-const MANIFESTS = ["deploy/kubernetes/one.yaml", "deploy/kubernetes/three.yaml"];
-
-/** The documents of a manifest. */
-function manifest(path: string): { readonly apiVersion: string; readonly kind: string }[] {
-  return parseAllDocuments(read(path), { strict: true, uniqueKeys: true }).map((document) => {
-    deepEqual(document.errors, []);
-    return document.toJS();
-  });
-}
-
-Deno.test("the manifests match the Kubernetes types", async () => {
-  using directory = temporaryDirectory();
-  // The type checker finds missing and unknown fields.
-  const files = MANIFESTS.map((path, index) => {
-    const lines = manifest(path).map((document) => {
-      const { apiVersion, kind } = document;
-      const module = apiVersion.includes("/") ? apiVersion : `core/${apiVersion}`;
-      return `(${JSON.stringify(document)}) satisfies import("kubernetes-types/${module}").${kind};\n`;
-    });
-    ok(lines.length > 1, path);
-    const file = `${directory.path}/manifest_${index}.ts`;
-    Deno.writeTextFileSync(file, `export {};\n${lines.join("")}`);
-    return file;
-  });
-  const args = ["check", "--quiet", "--config", `${ROOT}deno.json`, ...files];
-  const checked = await runTool(Deno.execPath(), args);
-  equal(checked?.code, 0, checked?.text);
-});
-
-Deno.test("pods use valid flags and probe routes, and allow time for a drain", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  const [, image] = /^# {3}docker build .* -t (\S+) \.$/m.exec(read("deploy/docker/Dockerfile")) ?? [];
-  for (const path of MANIFESTS) {
-    const [set] = manifest(path).filter(({ kind }) => kind === "StatefulSet") as StatefulSet[];
-    const { replicas = 0, serviceName, template } = set?.spec ?? {};
-    const [container] = template?.spec?.containers ?? [];
-    const [command, ...flags] = container?.args ?? [];
-    deepEqual([command, container?.image], ["serve", image]);
-
-    const pods = Array.from({ length: replicas }, (_, index) => `${set?.metadata?.name}-${index}`);
-    for (const pod of pods) {
-      const words = flags.map((flag) => flag.replace("$(POD)", pod));
-      const { address, httpAddress, insecure, etcdManaged, limits } = readConfig(
-        words,
-        () => undefined,
-        () => "",
-      );
-      const ports = container?.ports?.map(({ containerPort }) => containerPort);
-      const peerPorts = etcdManaged ? [PEER_PORT] : [];
-      deepEqual([address?.port, httpAddress?.port, ...peerPorts, insecure], [...ports ?? [], false]);
-      if (etcdManaged) {
-        deepEqual(
-          etcdManaged.map(({ host }) => host),
-          pods.map((name) => `${name}.${serviceName}`),
-        );
-      } else equal(replicas, 1, "a directory is for one pod");
-      ok((template?.spec?.terminationGracePeriodSeconds ?? 0) * 1_000 > limits.drainTimeoutMs + 10_000);
-
-      for (const probe of [container?.startupProbe, container?.livenessProbe, container?.readinessProbe]) {
-        const { path, port } = probe?.httpGet ?? {};
-        equal(port, httpAddress?.port);
-        const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`);
-        equal(response.status, 200, await response.text());
-      }
-    }
   }
 });
 

@@ -1,90 +1,64 @@
 /**
- * A cluster as the high availability guide deploys it, with default options: three hosts in network
- * namespaces, with TLS, access keys and managed etcd, behind HAProxy.
+ * A cluster that is set up with the commands of the high availability guide: three machines with systemd, TLS,
+ * access keys and managed etcd, behind HAProxy.
  *
  * @module
  */
 import { fileURLToPath } from "node:url";
-import { testAccessKey, writeAccessKeys } from "./access_keys.ts";
-import { type Certificates, makeCertificates } from "./certificates.ts";
-import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./daemon.ts";
+import type { ClientConfig } from "../../client/client_config.ts";
+import { temporaryDirectory } from "./daemon.ts";
 import { moveLeader } from "./etcd_operator.ts";
-import { eventually, within } from "./eventually.ts";
-import { type NetNamespace, NetNamespaces } from "./net_namespaces.ts";
+import { eventually } from "./eventually.ts";
+import { commandsOf } from "./guides.ts";
+import { Machines } from "./machines.ts";
+import type { NetNamespace } from "./net_namespaces.ts";
 import { freePorts } from "./ports.ts";
 import { DIE_WITH_PARENT } from "./tools.ts";
 
 const HAPROXY_CONFIG = new URL("../../deploy/haproxy/haproxy.cfg", import.meta.url);
 const START_MS = 60_000;
-export const ACCESS_KEY = testAccessKey("app");
+const SERVERS = ["lock1", "lock2", "lock3"];
 
-/** A daemon and its etcd member. */
-export class LabHost implements AsyncDisposable {
-  daemon!: DaemonProcess;
-
-  constructor(readonly space: NetNamespace, readonly directory: string, readonly flags: readonly string[]) {}
-
-  async start(): Promise<void> {
-    await this.daemon?.[Symbol.asyncDispose]();
-    const flags = [...this.flags, "--etcd-self", this.space.host, "--etcd-data", this.directory];
-    const starting = startDaemonProcess("", flags, {}, ["-A"], this.space.through);
-    this.daemon = await within(`${this.space.host} starts`, starting, START_MS);
-  }
-
-  /** Sends a signal to the daemon and to the member. */
-  signal(signal: "SIGKILL" | "SIGSTOP" | "SIGCONT"): void {
-    const memberPid = parseInt(Deno.readTextFileSync(`${this.directory}/etcd.pid`));
-    for (const pid of [this.daemon.pid, memberPid].filter(Boolean)) {
-      try {
-        Deno.kill(pid, signal);
-      } catch (error) {
-        if (!(error instanceof Deno.errors.NotFound)) throw error;
-      }
-    }
-  }
-
-  async [Symbol.asyncDispose](): Promise<void> {
-    if (!this.daemon) return;
-    this.signal("SIGKILL");
-    await this.daemon[Symbol.asyncDispose]();
-  }
+/** A machine with a daemon and its etcd member. */
+export interface LabHost {
+  readonly space: NetNamespace;
+  /** Runs `systemctl ACTION distrilock`, and returns the output. */
+  systemctl(action: string): Promise<string>;
 }
 
 export class ClusterLab extends AsyncDisposableStack {
   readonly directory = this.use(temporaryDirectory()).path;
-  readonly hosts: readonly LabHost[];
-  readonly certificates: Certificates;
-  /** The URLs of the three daemons' TCP ports, and those of the balancer's two ports. */
-  readonly urls: readonly string[];
-  readonly balancerUrl: string;
-  readonly httpUrl: string;
+  /** The directory of `distrilock init`. */
+  readonly secrets = `${this.directory}/project/secrets`;
+  readonly #machines = this.use(new Machines(this.directory, SERVERS, ["app1"]));
+  readonly hosts: readonly LabHost[] = SERVERS.map((name) => ({
+    space: this.#machines.network(name),
+    systemctl: (action) => this.#machines.must(`ssh root@${name} systemctl ${action} distrilock`),
+  }));
   readonly #ports = freePorts(2);
-  readonly #http: Deno.HttpClient;
+  readonly balancerUrl = `distrilocks://127.0.0.1:${this.#ports[0]}`;
+  readonly httpUrl = `https://127.0.0.1:${this.#ports[1]}`;
+  #http!: Deno.HttpClient;
 
-  constructor() {
-    super();
-    const { directory } = this;
-    const spaces = this.use(new NetNamespaces(3)).all;
-    const addresses = spaces.map(({ host }) => host);
-    const { ca, cert, key } = this.certificates = makeCertificates(directory, "lab", 2, addresses);
-    writeAccessKeys(`${directory}/access-keys`, { app: "read,acquire,admin:*" });
-    Deno.writeTextFileSync(`${directory}/app.key`, ACCESS_KEY, { mode: 0o600 });
-    const flags = [
-      ...["--address", "0.0.0.0:13123", "--http-address", "0.0.0.0:13124", "--bootstrap"],
-      ...["--access-keys", `${directory}/access-keys`, "--tls-cert", cert, "--tls-key", key],
-      ...["--etcd-managed", addresses.join(), "--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key],
-    ];
-    this.hosts = spaces.map((space) => this.use(new LabHost(space, `${directory}/${space.host}`, flags)));
-    this.urls = addresses.map((address) => `distrilocks://${address}`);
-    this.balancerUrl = `distrilocks://127.0.0.1:${this.#ports[0]}`;
-    this.httpUrl = `https://127.0.0.1:${this.#ports[1]}`;
-    // Without idle connections, each request goes through the balancer's rotation.
-    const options = { caCerts: [Deno.readTextFileSync(ca)], poolMaxIdlePerHost: 0 };
-    this.#http = this.use(Deno.createHttpClient(options));
+  /** The settings of the guide's client. Available after {@link start}. */
+  get client(): Required<ClientConfig> {
+    return JSON.parse(Deno.readTextFileSync(`${this.secrets}/clients/app1.json`));
   }
 
   async start(): Promise<void> {
-    await Promise.all(this.hosts.map((host) => host.start()));
+    await this.#machines.installBinary();
+    let guide = commandsOf("deployment/high-availability", "Deploy three servers").join("\n");
+    for (const name of SERVERS) {
+      // The test process cannot resolve the machines' names, so the guide gets their addresses instead.
+      const { host } = this.#machines.network(name);
+      Deno.symlinkSync(name, `${this.directory}/${host}`);
+      guide = guide.replaceAll(name, host);
+      // The recommended version of etcd takes precedence over Debian's.
+      await this.#machines.must(`scp "$(command -v etcd)" root@${name}:/usr/local/bin/`);
+    }
+    await this.#machines.must(guide);
+    // Without idle connections, each request goes through the balancer's rotation.
+    this.#http = this.use(Deno.createHttpClient({ caCerts: [this.client.ca], poolMaxIdlePerHost: 0 }));
     const config = Deno.readTextFileSync(HAPROXY_CONFIG)
       .replaceAll(/10\.0\.0\.(\d)/g, (_, number) => this.hosts[number - 1]!.space.host)
       .replaceAll(/bind :(\d+)/g, (_, port) => `bind 127.0.0.1:${this.#ports[port - 13123]}`);
@@ -93,14 +67,12 @@ export class ClusterLab extends AsyncDisposableStack {
     await this.untilHealthy();
   }
 
-  /** Starts a program that finds the cluster's credentials in its environment. */
-  spawn(argv: readonly string[], servers = this.urls): Deno.ChildProcess {
-    const { ca } = this.certificates;
+  /** Starts a program with the client's config file. Any `servers` override those in the file. */
+  spawn(argv: readonly string[], servers: readonly string[] = []): Deno.ChildProcess {
     const env = {
+      DISTRILOCK_CLIENT_CONFIG: `${this.secrets}/clients/app1.json`,
       DISTRILOCK_SERVER: servers.join(),
-      DISTRILOCK_CA_FILE: ca,
-      DISTRILOCK_ACCESS_KEY_FILE: `${this.directory}/app.key`,
-      SSL_CERT_FILE: ca,
+      SSL_CERT_FILE: `${this.secrets}/ca.pem`,
       PYTHONPATH: fileURLToPath(new URL("../../client/python", import.meta.url)),
       CHECKPOINT_DISABLE: "1",
     };
@@ -126,7 +98,11 @@ export class ClusterLab extends AsyncDisposableStack {
         method,
         client: this.#http,
         signal: AbortSignal.timeout(3_000),
-        headers: { authorization: `Bearer ${ACCESS_KEY}`, "content-type": "application/json", ...headers },
+        headers: {
+          authorization: `Bearer ${this.client.accessKey}`,
+          "content-type": "application/json",
+          ...headers,
+        },
         body: body ? JSON.stringify(body) : null,
       });
       return { status: response.status, text: await response.text() };
@@ -152,9 +128,13 @@ export class ClusterLab extends AsyncDisposableStack {
       }
       return undefined;
     });
-    const { ca, cert, key } = this.certificates;
+    const files = `${this.secrets}/servers/${active.space.host}`;
     const urlOf = ({ space }: LabHost) => `https://${space.host}:2379`;
-    moveLeader(this.hosts.map(urlOf), urlOf(active), [`--cacert=${ca}`, `--cert=${cert}`, `--key=${key}`]);
+    moveLeader(this.hosts.map(urlOf), urlOf(active), [
+      `--cacert=${this.secrets}/ca.pem`,
+      `--cert=${files}/cert.pem`,
+      `--key=${files}/key.pem`,
+    ]);
     return active;
   }
 }

@@ -9,7 +9,8 @@
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { eventually } from "./eventually.ts";
-import { NetNamespaces, NO_NAMESPACES } from "./net_namespaces.ts";
+import { commandsOf } from "./guides.ts";
+import { type NetNamespace, NetNamespaces, NO_NAMESPACES } from "./net_namespaces.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const SYSTEMD = "/usr/lib/systemd/systemd";
@@ -122,17 +123,23 @@ chmod +x dist/distrilock
 `,
 };
 
+/** Returns a command that takes a lock, creates /tmp/begun, and runs until /tmp/end exists. */
+export function holding(name: string): string {
+  return `distrilock lock ${name} -- sh -c "touch /tmp/begun; until [ -e /tmp/end ]; do sleep 0.1; done"`;
+}
+
 /** A set of machines and a shell to administer them. */
 export class Machines implements AsyncDisposable {
   readonly #directory: string;
   readonly #spaces: NetNamespaces;
+  readonly #names: readonly string[];
   /** Supervisor processes by machine name. */
   readonly #supervisors = new Map<string, Deno.ChildProcess>();
 
   /** Starts machines that resolve each other by name. Those in `services` run systemd. */
   constructor(directory: string, services: readonly string[], others: readonly string[] = []) {
     this.#directory = directory;
-    const names = [...services, ...others];
+    const names = this.#names = [...services, ...others];
     this.#spaces = new NetNamespaces(names.length);
     const hosts = names.map((name, index) => `${this.#spaces.all[index]?.host} ${name}\n`);
     Deno.writeTextFileSync(`${directory}/hosts`, `127.0.0.1 localhost\n${hosts.join("")}`);
@@ -153,6 +160,17 @@ export class Machines implements AsyncDisposable {
     }
   }
 
+  network(name: string): NetNamespace {
+    return this.#spaces.all[this.#names.indexOf(name)]!;
+  }
+
+  /** Waits for all machines, and puts the binary on the PATH of the administrator and of `hosts`. */
+  async installBinary(hosts: readonly string[] = []): Promise<void> {
+    for (const name of this.#names) await this.up(name);
+    await this.must(commandsOf("installation", "Build the binary").join("\n"));
+    for (const host of hosts) await this.must(`scp dist/distrilock root@${host}:/usr/local/bin/`);
+  }
+
   /** Waits until a machine has booted. */
   async up(name: string): Promise<void> {
     const isUp =
@@ -168,10 +186,14 @@ export class Machines implements AsyncDisposable {
   async run(
     script: string,
   ): Promise<{ readonly code: number; readonly output: string; readonly errors: string }> {
-    const { code, stdout, stderr } = await new Deno.Command("sh", {
-      args: ["-c", script],
+    const { code, stdout, stderr } = await new Deno.Command("unshare", {
+      // The shell resolves the machines' names too.
+      args: ["--mount", "sh", "-c", `mount --bind ../hosts /etc/hosts\n${script}`],
       cwd: `${this.#directory}/project`,
-      env: { MACHINES: this.#directory, PATH: `${this.#directory}/tools:${Deno.env.get("PATH")}` },
+      env: {
+        MACHINES: this.#directory,
+        PATH: `${this.#directory}/tools:${this.#directory}/project/dist:${Deno.env.get("PATH")}`,
+      },
       stdin: "null",
     }).output();
     const [output = "", errors = ""] = [stdout, stderr].map((bytes) => new TextDecoder().decode(bytes));

@@ -79,7 +79,7 @@ export const LAYERS: readonly Layer[] = [
     place: "server/testing/",
     may: ["server/", "client/clock.ts", "client/protocol/", "client/transport/transport.ts"],
   },
-  { place: "server/cli/", may: ["server/", "client/", "ffi/"] },
+  { place: "server/cli/", may: ["server/", "client/", "ffi/", "deploy/systemd/"] },
   {
     place: "server/agents/",
     may: ["server/agents/", "server/lock/paths.ts", "server/net/socket.ts", "server/runtime/", "client/"],
@@ -111,7 +111,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "fast-check": ["tests/"],
   "kubernetes-types": [],
   "kubernetes-types/apps/v1": ["tests/"],
-  "node-forge": ["server/cluster/certificate.ts"],
+  "node-forge": ["server/net/certificates.ts"],
   "playwright-core": ["tests/"],
   "postgres": ["examples/", "tests/"],
   "hono": ["server/api/rest/"],

@@ -15,7 +15,7 @@ from typing import Any, Callable, Generic, Iterable, List, Optional, Set, Tuple,
 
 from . import _clock as clock
 from ._connection import (
-    PORT, connections, display_name, parse_address, program_name, read_settings, read_text, rereading,
+    PORT, connections, display_name, load_client_config, parse_address, program_name, read_text, rereading,
     tls_context,
 )
 from ._errors import (
@@ -58,12 +58,15 @@ class BaseClient(Generic[LockT]):
         grace: Optional[Duration] = None,
         connect_timeout: Duration = 10,
     ) -> None:
-        settings = read_settings(has_servers=servers is not None)
         if servers is None:
-            servers = settings.get("DISTRILOCK_SERVER", f"distrilock://127.0.0.1:{PORT}")
-        ca_file = ca_file or settings.get("DISTRILOCK_CA_FILE")
-        if access_key is None and "DISTRILOCK_ACCESS_KEY_FILE" in settings:
-            access_key = rereading(read_text, settings["DISTRILOCK_ACCESS_KEY_FILE"])
+            servers = os.environ.get("DISTRILOCK_SERVER") or None
+        config = load_client_config(has_servers=servers is not None)
+        if servers is None:
+            servers = list(config().get("servers", [f"distrilock://127.0.0.1:{PORT}"]))
+        if access_key is None and (key_file := os.environ.get("DISTRILOCK_ACCESS_KEY_FILE")):
+            access_key = rereading(read_text, key_file)
+        elif access_key is None and "accessKey" in config():
+            access_key = lambda: config().get("accessKey")
         servers = servers.split(",") if isinstance(servers, str) else servers
         self._servers = [parse_address(server) for server in servers]
         if not self._servers:
@@ -77,7 +80,11 @@ class BaseClient(Generic[LockT]):
         self._prefix = prefix
         self._scope = object()  # only blocks with the same scope count as nested
         self._access_key = access_key
-        self._tls = rereading(tls_context, ca_file) if ca_file else ssl.create_default_context
+        self._tls: Callable[[], ssl.SSLContext] = ssl.create_default_context
+        if ca_file := ca_file or os.environ.get("DISTRILOCK_CA_FILE"):
+            self._tls = rereading(tls_context, ca_file)
+        elif "ca" in config():
+            self._tls = lambda: tls_context(pem=config().get("ca"))
         self._connect_timeout = to_seconds("connect_timeout", connect_timeout)
         self._is_closed = False
         self._is_visit = False  # declares that the client takes no locks, so a draining server accepts it

@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
-import re
 import socket
 import ssl
 import sys
@@ -42,9 +42,9 @@ def rereading(read: Callable[[str], Any], path: str) -> Callable[[], Any]:
     return again
 
 
-def tls_context(ca_file: str) -> ssl.SSLContext:
+def tls_context(ca_file: Optional[str] = None, pem: Optional[str] = None) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=ca_file)
+        context = ssl.create_default_context(cafile=ca_file, cadata=pem)
     except (FileNotFoundError, PermissionError) as error:
         error.filename = ca_file
         raise
@@ -92,28 +92,43 @@ def parse_address(text: str) -> SplitResult:
     return address
 
 
-def read_settings(has_servers: bool) -> Dict[str, str]:
+def load_client_config(has_servers: bool) -> Callable[[], Dict[str, Any]]:
     """
-    Reads the environment and the settings file. Ignores the file if the caller or the environment sets the
-    server, so that the file's access key is never sent to a different server.
+    Returns a function that rereads the client config file, or returns {} if there is none. With
+    `has_servers`, the default paths are ignored, so that their access key is never sent to another server.
     """
-    names = ("DISTRILOCK_SERVER", "DISTRILOCK_ACCESS_KEY_FILE", "DISTRILOCK_CA_FILE")
-    found = {name: os.environ[name] for name in names if os.environ.get(name)}
-    paths = (os.path.expanduser("~/.config/distrilock/client.env"), "/etc/distrilock/client.env")
-    path = next(filter(os.path.exists, paths), None)
-    if has_servers or "DISTRILOCK_SERVER" in found or path is None:
-        return found
-    written = {}
-    for number, line in enumerate(read_text(path).split("\n"), 1):
-        if re.match(r"\s*(?:#|$)", line):
-            continue
-        setting = re.fullmatch(r"(\w+)=([^\s\"']+)\s*", line)
-        if setting is None or setting[1] not in names:
-            # Do not quote the line, because it may contain a secret.
-            expected = " or ".join(f"{name}=…" for name in names)
-            raise invalid(f"Invalid setting in {path}, line {number}: expected {expected}, without quotes.")
-        written[setting[1]] = setting[2]
-    return {**written, **found}
+    path = os.environ.get("DISTRILOCK_CLIENT_CONFIG")
+    if not path and not has_servers:
+        paths = (os.path.expanduser("~/.config/distrilock/client.json"), "/etc/distrilock/client.json")
+        path = next(filter(os.path.exists, paths), None)
+    if not path:
+        return dict
+    config = rereading(_read_client_config, path)
+    try:
+        config()
+    except OSError as error:
+        raise invalid(f"Cannot read the client config {path}: {error.strerror}.") from error
+    return config
+
+
+def _read_client_config(path: str) -> Dict[str, Any]:
+    """Errors never quote the content, because it contains a secret."""
+
+    def is_text(value: object) -> bool:
+        return isinstance(value, str) and value != ""
+
+    problem = f"Invalid client config {path}: expected"
+    try:
+        config = json.loads(read_text(path))
+    except ValueError:
+        raise invalid(f"{problem} JSON.") from None
+    servers = config.get("servers") if isinstance(config, dict) else None
+    if not isinstance(servers, list) or not servers or not all(map(is_text, servers)):
+        raise invalid(f'{problem} a list of addresses in "servers".')
+    for key in ("accessKey", "ca"):
+        if key in config and not is_text(config[key]):
+            raise invalid(f'{problem} a non-empty string in "{key}".')
+    return dict(config)
 
 
 def program_name() -> str:

@@ -163,7 +163,8 @@ class Client(BaseClient[Lock]):
         print(client.who("invoice/42")["held"])
 
     - `servers`: a list or comma-separated string of `distrilock://host:13123` or, for TLS,
-      `distrilocks://host`. Default: DISTRILOCK_SERVER, or the CLI's settings file (docs/reference/cli.md).
+      `distrilocks://host`. Default: DISTRILOCK_SERVER, or the client config file, which also supplies the
+      access key and CA: DISTRILOCK_CLIENT_CONFIG, or client.json in ~/.config/distrilock or /etc/distrilock.
     - `prefix`: prepended to every lock name that you pass, and removed from the names that you receive.
     - `name`, `host`: shown to other clients and operators. Default: the program and host name.
     - `access_key`: a string, or a function that is called in another thread before each connection attempt.

@@ -571,29 +571,6 @@ class ClientTest(unittest.TestCase):
             lock.lost.wait(TIMEOUT)
             self.assertRaisesRegex(distrilock.LockLostError, "the vault is sealed", lock.check)
 
-    def test_settings_file_names_the_server_and_a_wrong_line_is_refused(self) -> None:
-        home = os.path.join(os.environ["TEST_DIRECTORY"], "home")
-        path = os.path.join(home, ".config", "distrilock", "client.env")
-        os.makedirs(os.path.dirname(path))
-
-        def write(line: str) -> None:
-            with open(path, "w") as file:
-                file.write(f"# where our locks are\n\n{line}\n")
-
-        with mock.patch.dict(os.environ, {"HOME": home, "DISTRILOCK_SERVER": ""}):
-            write(f"DISTRILOCK_SERVER={SERVERS[0]} ")
-            with distrilock.lock("a"):
-                self.assertEqual(self.client.who("a")["heldCount"], 1)
-            for wrong in (
-                "export DISTRILOCK_SERVER=s3cret", "DISTRILOCK_SERVER = s3cret", "DISTRILOCK_SERVERS=s3cret",
-                "DISTRILOCK_SERVER='s3cret'", "DISTRILOCK_SERVER=", "s3cret",
-            ):
-                write(wrong)
-                with self.subTest(wrong), self.assertRaises(ValueError) as caught:
-                    distrilock.connect(connect_timeout=0)
-                self.assertIn(f"{path}, line 3: expected DISTRILOCK_SERVER=", str(caught.exception))
-                self.assertNotIn("s3cret", str(caught.exception))
-
     def test_missing_permissions_are_rejected(self) -> None:
         away = "distrilock://127.0.0.1:1"
         for servers in ([GUARDED], [GUARDED, away], [away, GUARDED]):

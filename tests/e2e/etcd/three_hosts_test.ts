@@ -9,13 +9,14 @@ import { existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, connect, LockError } from "../../../client/mod.ts";
 import { packClient } from "../../../tools/pack.ts";
-import { ACCESS_KEY, ClusterLab, type LabHost } from "../../support/cluster_lab.ts";
-import { commandArgv } from "../../support/command.ts";
+import { moveSingleServer } from "../../support/backup.ts";
+import { ClusterLab, type LabHost } from "../../support/cluster_lab.ts";
+import { commandArgv, runCommand } from "../../support/command.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
 import { NO_ETCDCTL } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { checkHistory, type Hold } from "../../support/history.ts";
-import { NO_NAMESPACES } from "../../support/net_namespaces.ts";
+import { NO_MACHINES } from "../../support/machines.ts";
 import { runTool } from "../../support/tools.ts";
 import { runProgram } from "../runtimes/toolbox.ts";
 
@@ -44,23 +45,25 @@ with distrilock.connect() as client, client.lock(sys.argv[1]) as lock:
 const FAULTS: Record<string, (host: LabHost, lab: ClusterLab) => Promise<void>> = {
   async "a rolling restart"(_host, lab) {
     for (const host of lab.hosts) {
-      host.daemon.kill("SIGTERM");
-      equal((await within("the daemon stops", host.daemon.status, 30_000)).code, 0);
-      await host.start();
+      await within("the daemon stops", host.systemctl("stop"), 30_000);
+      equal(await host.systemctl("show -P ExecMainStatus"), "0\n");
+      await within("the daemon starts", host.systemctl("start"), 60_000);
       await lab.untilHealthy();
     }
   },
   async "a crash"(host) {
     host.space.cut();
-    host.signal("SIGKILL");
+    await host.systemctl("kill -s KILL");
+    // Cancel the automatic restart.
+    await host.systemctl("stop");
     await sleep(FAULT_MS);
     host.space.heal();
-    await host.start();
+    await within("the daemon starts", host.systemctl("start"), 60_000);
   },
   async "a freeze"(host) {
-    host.signal("SIGSTOP");
+    await host.systemctl("kill -s STOP");
     await sleep(FAULT_MS);
-    host.signal("SIGCONT");
+    await host.systemctl("kill -s CONT");
   },
   async "a partition"({ space }) {
     space.cut();
@@ -75,7 +78,7 @@ async function startHolders(lab: ClusterLab): Promise<Map<string, Promise<number
   const add = (name: string, argv: readonly string[], servers?: readonly string[]) =>
     holders.set(name, lab.spawn(argv, servers).status.then(({ code }) => code));
   await runProgram("tar", ["xzf", await packClient(lab.directory)], { cwd: lab.directory });
-  for (const [route, servers] of Object.entries({ direct: lab.urls, balanced: [lab.balancerUrl] })) {
+  for (const [route, servers] of Object.entries({ direct: [], balanced: [lab.balancerUrl] })) {
     add(`node/${route}`, ["node", "-e", NODE_HOLDER, `node/${route}`], servers);
     add(`python/${route}`, ["python3", "-c", PYTHON_HOLDER, `python/${route}`], servers);
     add(`cli/${route}`, commandArgv(["lock", `cli/${route}`, "--", "sh", "-c", WAIT_UNTIL_DONE]), servers);
@@ -92,7 +95,7 @@ async function startHolders(lab: ClusterLab): Promise<Map<string, Promise<number
         lock_address   = "${lab.httpUrl}/terraform/prod"
         unlock_address = "${lab.httpUrl}/terraform/prod"
         username       = "app"
-        password       = "${ACCESS_KEY}"
+        password       = "${lab.client.accessKey}"
       }
     }
     resource "terraform_data" "slow" {
@@ -139,16 +142,21 @@ const hasTools = await runTool("haproxy", ["-v"]) && await runTool("tofu", ["ver
 
 Deno.test({
   name: "[I-1] [I-6] [I-18] [I-20] holders keep their locks when a cluster behind HAProxy loses a host",
-  ignore: !hasTools || (NO_ETCD ?? NO_ETCDCTL ?? NO_NAMESPACES) !== undefined,
+  ignore: !hasTools || (NO_ETCD ?? NO_ETCDCTL ?? NO_MACHINES) !== undefined,
   // esbuild, which packs the client, keeps a worker.
   sanitizeResources: false,
   async fn(test) {
     await using lab = new ClusterLab();
     await lab.start();
-    const options = { accessKey: ACCESS_KEY, ca: Deno.readTextFileSync(lab.certificates.ca) };
-    const routes = [lab.urls, lab.urls.toReversed(), [lab.balancerUrl], [lab.balancerUrl]];
+    const { servers, ...options } = lab.client;
+    const routes = [servers, servers.toReversed(), [lab.balancerUrl], [lab.balancerUrl]];
     const clients = await Promise.all(routes.map(async (urls) => lab.use(await connect(urls, options))));
-    const rival = lab.use(await connect(lab.urls, options));
+    const rival = lab.use(await connect(servers, options));
+    await test.step("a single server's data moves into the cluster", () =>
+      moveSingleServer({
+        client: rival,
+        run: (words) => runCommand("", [...words, "--client-config", `${lab.secrets}/clients/admin.json`]),
+      }));
     const holders = await startHolders(lab);
     const ended: string[] = [];
     const waits = [];

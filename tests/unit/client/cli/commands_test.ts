@@ -63,7 +63,7 @@ Deno.test("docs/reference/cli.md documents exactly the existing commands, with t
   const written = [...MANUAL.matchAll(/^### distrilock ([\w-]+)$/gm)].map(([, name]) => name);
   deepEqual(
     written.filter((name) =>
-      !["serve", "doctor", "raise-tokens", "repair", "access-key", "agents", "claims", "mcp", "guard"]
+      !["serve", "init", "doctor", "raise-tokens", "repair", "access-key", "agents", "claims", "mcp", "guard"]
         .includes(name!)
     ),
     ALL.map(({ name }) => name),
@@ -96,12 +96,13 @@ Deno.test("programHelp lists the commands and notes those missing from the clien
   const text = programHelp(ALL);
   for (const { name, summary } of ALL) ok(text.includes(name) && text.includes(summary));
   ok(text.includes("This client-only package omits serve"));
-  const whole = ["serve", "doctor", "raise-tokens", "access-key", "agents", "claims", "mcp", "guard"].map((
-    name,
-  ) => ({
-    ...ALL[0]!,
-    name,
-  }));
+  const whole = ["serve", "init", "doctor", "raise-tokens", "access-key", "agents", "claims", "mcp", "guard"]
+    .map((
+      name,
+    ) => ({
+      ...ALL[0]!,
+      name,
+    }));
   equal(programHelp([...ALL, ...whole]).includes("client-only"), false);
   for (const line of text.split("\n")) ok([...line].length <= 80, line);
 });

@@ -1,4 +1,4 @@
-import { deepEqual, equal, match, throws } from "node:assert/strict";
+import { deepEqual, match, throws } from "node:assert/strict";
 import process from "node:process";
 import { ParsedArgs } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
@@ -10,13 +10,11 @@ import { temporaryDirectory } from "../../../support/daemon.ts";
 const WHO = COMMANDS.find(({ name }) => name === "who")!;
 const PEM = "-----BEGIN CERTIFICATE-----";
 
-/** Calls `readServers` with the given settings file content and arguments. */
+/** Calls `readServers` with the given client config content and arguments. */
 function read(settings: string, ...args: readonly string[]) {
   using home = temporaryDirectory();
   Deno.mkdirSync(`${home.path}/.config/distrilock`, { recursive: true });
-  Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.env`, settings.replaceAll("~", home.path));
-  Deno.writeTextFileSync(`${home.path}/key`, "s3cret\n");
-  Deno.writeTextFileSync(`${home.path}/ca.pem`, PEM);
+  Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.json`, settings);
   // Leave the real environment alone, because tests in other threads pass it to subprocesses.
   const { env } = process;
   process.env = { HOME: home.path };
@@ -28,14 +26,13 @@ function read(settings: string, ...args: readonly string[]) {
   }
 }
 
-const SETTINGS = `# where our locks are
-DISTRILOCK_SERVER=distrilocks://locks,distrilocks://more
-DISTRILOCK_ACCESS_KEY_FILE=~/key
+const SETTINGS = JSON.stringify({
+  servers: ["distrilocks://locks", "distrilocks://more"],
+  accessKey: "s3cret",
+  ca: PEM,
+});
 
-DISTRILOCK_CA_FILE=~/ca.pem
-`;
-
-Deno.test("readServers reads the servers, access key and CA from a settings file", () => {
+Deno.test("readServers reads the servers, access key and CA from a client config", () => {
   deepEqual(read(SETTINGS), {
     addresses: ["distrilocks://locks:13123", "distrilocks://more:13123"],
     accessKey: "s3cret",
@@ -43,7 +40,7 @@ Deno.test("readServers reads the servers, access key and CA from a settings file
   });
 });
 
-Deno.test("readServers does not use the settings file's access key for other servers", () => {
+Deno.test("readServers does not use the client config's access key for other servers", () => {
   deepEqual(read(SETTINGS, "--server", SERVER_DEFAULT), {
     addresses: [SERVER_DEFAULT],
     accessKey: undefined,
@@ -66,20 +63,24 @@ Deno.test("readServers reads a piped access key and CA only once", async () => {
 });
 
 Deno.test("readServers refuses a CA file without a certificate", () => {
-  for (const path of ["~/key", "/dev/null"]) {
-    throws(() => read(`DISTRILOCK_CA_FILE=${path}`), /Invalid CA file \S+: no PEM certificate/);
+  for (const path of ["/etc/passwd", "/dev/null"]) {
+    throws(() => read(SETTINGS, "--ca-file", path), /Invalid CA file \S+: no PEM certificate/);
   }
 });
 
-Deno.test("readServers reports an invalid settings line by number without echoing it", () => {
-  throws(() => read("\nDISTRILOCK_ACCESS_KEY=s3cret\n"), (error: Error) => {
-    equal(
-      error.message.includes("client.env, line 2: expected DISTRILOCK_SERVER=… or "),
-      true,
-      error.message,
-    );
-    return !error.message.includes("s3cret");
-  });
+Deno.test("--client-config overrides the environment, and is reread for a rotated key", () => {
+  using directory = temporaryDirectory();
+  const path = `${directory.path}/client.json`;
+  Deno.writeTextFileSync(path, SETTINGS);
+  const { env } = process;
+  process.env = { DISTRILOCK_SERVER: SERVER_DEFAULT, DISTRILOCK_ACCESS_KEY_FILE: "/missing" };
+  try {
+    const { addresses, accessKey } = readServers(new ParsedArgs(["x", "--client-config", path], WHO));
+    Deno.writeTextFileSync(path, SETTINGS.replace("s3cret", "rotated"));
+    deepEqual([addresses[0]?.hostname, accessKey()], ["locks", "rotated"]);
+  } finally {
+    process.env = env;
+  }
 });
 
 /** Runs a program as root in a private mount namespace. */
@@ -90,12 +91,12 @@ function runInNamespace(...args: readonly string[]): Deno.CommandOutput {
 const hasMounts = runInNamespace("mount", "--bind", "/etc/hostname", "/etc/passwd").success;
 if (!hasMounts) console.warn("a user without HOME is not tested: mount namespaces cannot be made here");
 
-Deno.test("the CLI finds the user's settings file when HOME is unset", {
+Deno.test("the CLI finds the user's client config when HOME is unset", {
   ignore: !hasMounts,
 }, () => {
   using home = temporaryDirectory();
   Deno.mkdirSync(`${home.path}/.config/distrilock`, { recursive: true });
-  Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.env`, "DISTRILOCK_SERVER=http://no\n");
+  Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.json`, '{"servers":["http://no"]}');
   Deno.writeTextFileSync(`${home.path}/passwd`, `root:x:0:0::${home.path}:/bin/sh\n`);
   const script = 'mount --bind "$0" /etc/passwd && exec env -u HOME -u DISTRILOCK_SERVER "$@"';
   const words = commandArgv(["who", "job"]);

@@ -1,0 +1,74 @@
+/**
+ * The client config file, which holds everything that a client needs to connect. Clients in all languages
+ * find and read it in the same way (`docs/reference/configuration.md`).
+ *
+ * @module
+ */
+import { builtin, environmentVariable, isPermitted } from "./host.ts";
+
+export interface ClientConfig {
+  /** Non-empty, in failover order. */
+  readonly servers: readonly string[];
+  readonly accessKey?: string;
+  /** CA certificates as PEM. */
+  readonly ca?: string;
+}
+
+/** Returns where to look for the file if neither a file nor a server was specified, in order. */
+export function defaultConfigPaths(home: string | undefined): string[] {
+  const folders = home ? [`${home}/.config`, "/etc"] : ["/etc"];
+  return folders.map((folder) => `${folder}/distrilock/client.json`);
+}
+
+/**
+ * Parses the content of a file. Ignores unknown keys, so that clients of different versions can share it.
+ *
+ * @throws {TypeError} if the content is invalid. The error never quotes it, because it contains a secret.
+ */
+export function parseClientConfig(text: string, path: string): ClientConfig {
+  const invalid = (expected: string) => new TypeError(`Invalid client config ${path}: expected ${expected}.`);
+  const isText = (value: unknown) => typeof value === "string" && value !== "";
+  let config;
+  try {
+    config = JSON.parse(text);
+  } catch {
+    throw invalid("JSON");
+  }
+  if (!Array.isArray(config?.servers) || config.servers.length === 0 || !config.servers.every(isText)) {
+    throw invalid('a list of addresses in "servers"');
+  }
+  for (const key of ["accessKey", "ca"]) {
+    if (key in config && !isText(config[key])) throw invalid(`a non-empty string in "${key}"`);
+  }
+  return config;
+}
+
+/**
+ * Finds and reads the library's file, if there is one. `accessKey` and `ca` reread it, to support rotation.
+ * With `hasServers`, the default paths are ignored, so that their key is never sent to another server.
+ *
+ * @throws {TypeError} if the file is unreadable or invalid.
+ */
+export function loadClientConfig(hasServers: boolean) {
+  const fs = builtin("fs");
+  const variable = (name: string) =>
+    isPermitted({ name: "env", variable: name }) ? environmentVariable(name) : undefined;
+  const defaults = hasServers ? [] : defaultConfigPaths(variable("HOME") ?? variable("USERPROFILE"));
+  const path = variable("DISTRILOCK_CLIENT_CONFIG") ??
+    defaults.find((path) => isPermitted({ name: "read", path }) && fs?.existsSync(path));
+  if (path === undefined) return undefined;
+  if (!fs) throw new TypeError("DISTRILOCK_CLIENT_CONFIG requires Node 20.16 or later.");
+  let config: ClientConfig | undefined;
+  const read = (): ClientConfig => {
+    try {
+      return config = parseClientConfig(fs.readFileSync(path, "utf8"), path);
+    } catch (cause) {
+      // A reconnect must not fail, and lose its locks, because the file is being replaced.
+      if (config) return config;
+      if (cause instanceof TypeError) throw cause;
+      throw new TypeError(`Cannot read the client config ${path}: ${(cause as Error).message}.`, { cause });
+    }
+  };
+  const { servers, ca } = read();
+  return { servers, accessKey: () => read().accessKey, ca: ca && (() => read().ca ?? ca) };
+}

@@ -1,0 +1,69 @@
+{{/* A StatefulSet's name must leave room for a revision hash in a label of 63 characters. */}}
+{{- define "distrilock.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-distrilock" .Release.Name) (contains "distrilock" .Release.Name) -}}
+{{- $name | trunc 52 | trimSuffix "-" -}}
+{{- end -}}
+
+{{- define "distrilock.labels" -}}
+app.kubernetes.io/name: distrilock
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{- define "distrilock.store" -}}
+{{- if .Values.externalEtcd.endpoints -}}
+external-etcd
+{{- else if eq (int .Values.replicas) 3 -}}
+managed-etcd
+{{- else if eq (int .Values.replicas) 1 -}}
+directory
+{{- else -}}
+{{- fail "Two replicas tolerate no failure. Set replicas to 1 or 3, or set externalEtcd.endpoints." -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "distrilock.tlsSecret" -}}
+{{- .Values.tls.existingSecret | default (printf "%s-tls" (include "distrilock.name" .)) -}}
+{{- end -}}
+
+{{- define "distrilock.serviceHost" -}}
+{{ include "distrilock.name" . }}.{{ .Release.Namespace }}.svc
+{{- end -}}
+
+{{- define "distrilock.podDomain" -}}
+{{ include "distrilock.name" . }}-pods.{{ .Release.Namespace }}.svc
+{{- end -}}
+
+{{/* The DNS names of all pods, separated by commas. */}}
+{{- define "distrilock.podHosts" -}}
+{{- range $index := until (int .Values.replicas) -}}
+{{ if $index }},{{ end }}{{ include "distrilock.name" $ }}-{{ $index }}.{{ include "distrilock.podDomain" $ }}
+{{- end -}}
+{{- end -}}
+
+{{/*
+The addresses for clients, separated by commas. A Service keeps routing to a dead node for longer than the grace
+period, so clients get every pod's address. For a single pod the Service is better, because its IP address
+survives a restart of the pod, and DNS caches do not delay the reconnect.
+*/}}
+{{- define "distrilock.servers" -}}
+{{- if eq (int .Values.replicas) 1 -}}
+distrilocks://{{ include "distrilock.serviceHost" . }}
+{{- else -}}
+distrilocks://{{ include "distrilock.podHosts" . | replace "," ",distrilocks://" }}
+{{- end -}}
+{{- end -}}
+
+{{/* Renders a Secret from a list of the root context, a name suffix and a dictionary of files. */}}
+{{- define "distrilock.secret" -}}
+{{- $root := index . 0 }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "distrilock.name" $root }}-{{ index . 1 }}
+  labels: {{- include "distrilock.labels" $root | nindent 4 }}
+data:
+  {{- range $file, $content := index . 2 }}
+  {{ $file }}: {{ b64enc $content | quote }}
+  {{- end }}
+{{- end -}}

@@ -1,0 +1,143 @@
+{{- $name := include "distrilock.name" . }}
+{{- $store := include "distrilock.store" . }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" "distrilock/store" $store }}
+{{- if ne $installed $store }}
+  {{- fail (printf "Cannot change the store from %s to %s, which would reset the fencing tokens. Install a second release, and move the data with distrilock backup and distrilock restore." $installed $store) }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "distrilock.labels" . | nindent 4 }}
+  annotations:
+    distrilock/store: {{ $store }}
+spec:
+  serviceName: {{ $name }}-pods
+  replicas: {{ .Values.replicas }}
+  # All members must be running to bootstrap the cluster.
+  podManagementPolicy: Parallel
+  # Before the next pod restarts, let etcd catch up and DNS caches learn this pod's new address.
+  minReadySeconds: 30
+  selector:
+    matchLabels: {{- include "distrilock.labels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "distrilock.labels" . | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      # Must exceed --drain-timeout (30 s) plus the time to stop etcd (5 s).
+      terminationGracePeriodSeconds: 60
+      automountServiceAccountToken: false
+      # Service links would add DISTRILOCK_* variables, which the server reads as options.
+      enableServiceLinks: false
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      {{- range $field, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
+      {{- if $value }}
+      {{ $field }}: {{ toJson $value }}
+      {{- end }}
+      {{- end }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 13123
+        runAsGroup: 13123
+        fsGroup: 13123
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      {{- if .Values.antiAffinity.enabled }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: {{ .Values.antiAffinity.topologyKey }}
+              labelSelector:
+                matchLabels: {{- include "distrilock.labels" . | nindent 18 }}
+      {{- end }}
+      containers:
+        - name: distrilock
+          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          args: {{ prepend .Values.extraArgs "serve" | toJson }}
+          # Options are variables, so that "kubectl exec … distrilock doctor" sees them too.
+          env:
+            - { name: DISTRILOCK_ADDRESS, value: "0.0.0.0:13123" }
+            - { name: DISTRILOCK_HTTP_ADDRESS, value: "0.0.0.0:13124" }
+            - { name: DISTRILOCK_ACCESS_KEYS, value: /run/secrets/access-keys/access-keys }
+            - { name: DISTRILOCK_TLS_CERT, value: /run/secrets/tls/tls.crt }
+            - { name: DISTRILOCK_TLS_KEY, value: /run/secrets/tls/tls.key }
+            {{- if eq $store "managed-etcd" }}
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: DISTRILOCK_ETCD_MANAGED, value: {{ include "distrilock.podHosts" . | quote }} }
+            - { name: DISTRILOCK_ETCD_SELF, value: "$(POD_NAME).{{ include "distrilock.podDomain" . }}" }
+            - { name: DISTRILOCK_ETCD_CA, value: /run/secrets/tls/ca.crt }
+            - { name: DISTRILOCK_ETCD_CERT, value: /run/secrets/tls/tls.crt }
+            - { name: DISTRILOCK_ETCD_KEY, value: /run/secrets/tls/tls.key }
+            # Creates a new cluster if no pod has data.
+            - { name: DISTRILOCK_BOOTSTRAP, value: "true" }
+            {{- else if eq $store "external-etcd" }}
+            - { name: DISTRILOCK_ETCD, value: {{ join "," .Values.externalEtcd.endpoints | quote }} }
+            - { name: DISTRILOCK_PEER_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            {{- if .Values.externalEtcd.existingSecret }}
+            - { name: DISTRILOCK_ETCD_CA, value: /run/secrets/etcd/ca.crt }
+            - { name: DISTRILOCK_ETCD_CERT, value: /run/secrets/etcd/tls.crt }
+            - { name: DISTRILOCK_ETCD_KEY, value: /run/secrets/etcd/tls.key }
+            {{- end }}
+            {{- end }}
+            {{- if not .Values.accessKeys.existingSecret }}
+            - { name: DISTRILOCK_CLIENT_CONFIG, value: /run/secrets/admin/client.json }
+            - { name: DISTRILOCK_SERVER, value: "distrilocks://localhost" }
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - { name: locks, containerPort: 13123 }
+            - { name: http, containerPort: 13124 }
+          # A member without data waits for the other two, which may have to wait for their volumes.
+          startupProbe:
+            httpGet: { path: /livez, port: 13124, scheme: HTTPS }
+            periodSeconds: 1
+            failureThreshold: 600
+          livenessProbe:
+            httpGet: { path: /livez, port: 13124, scheme: HTTPS }
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: { path: /readyz, port: 13124, scheme: HTTPS }
+            periodSeconds: 2
+            failureThreshold: 5
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          {{- $secrets := dict "tls" (include "distrilock.tlsSecret" .) "access-keys" .Values.accessKeys.existingSecret }}
+          {{- if not .Values.accessKeys.existingSecret }}
+            {{- $_ := set $secrets "access-keys" (printf "%s-access-keys" $name) }}
+            {{- $_ := set $secrets "admin" (printf "%s-client-admin" $name) }}
+          {{- end }}
+          {{- with .Values.externalEtcd.existingSecret }}
+            {{- $_ := set $secrets "etcd" . }}
+          {{- end }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/distrilock }
+            - { name: tmp, mountPath: /tmp }
+            {{- range $volume, $secret := $secrets }}
+            - { name: {{ $volume }}, mountPath: /run/secrets/{{ $volume }}, readOnly: true }
+            {{- end }}
+      volumes:
+        - { name: tmp, emptyDir: {} }
+        # 288 is 0440 in decimal, because YAML versions disagree on octal syntax.
+        {{- range $volume, $secret := $secrets }}
+        - { name: {{ $volume }}, secret: { secretName: {{ quote $secret }}, defaultMode: 288 } }
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [{{ .Values.storage.accessMode }}]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ .Values.storage.size }} }
