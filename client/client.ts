@@ -44,8 +44,9 @@ import {
 } from "./lock.ts";
 import { type Body, requestReentrant } from "./nesting.ts";
 import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
-import { BREAK_LOCKS_MAX } from "./protocol/limits.ts";
+import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "./protocol/limits.ts";
 import type {
+  BackupSummary,
   DaemonStatus,
   ExplainedName,
   Guarantee,
@@ -945,6 +946,39 @@ export class Administrator {
   async status(): Promise<DaemonStatus> {
     const { id: _id, ok: _ok, ...status } = await this.#failover.ask("status", {});
     return status as DaemonStatus;
+  }
+
+  /** Backs up the server's values, job records and token floor. `file` is the input of {@link restore}. */
+  async backup(): Promise<BackupSummary & { readonly file: Uint8Array }> {
+    let binary = "";
+    for (;;) {
+      const { data, summary } = await this.#failover.ask("backup", { offset: binary.length });
+      binary += atob(data);
+      if (!summary) continue;
+      const file = new Uint8Array(binary.length).map((_zero, index) => binary.charCodeAt(index));
+      return { ...summary, file };
+    }
+  }
+
+  /**
+   * Restores a backup into a server that has no data and no locks.
+   *
+   * @throws {LockError} `BAD_REQUEST` if the file is damaged or the server has data. `BUSY` if the server has
+   * locks, or if locks were held during the backup and `force` is not set.
+   */
+  async restore(file: Uint8Array, options: { readonly force?: boolean } = {}): Promise<BackupSummary> {
+    const { force } = checkedOptions(options, ["force"]);
+    for (let offset = 0;; offset += BACKUP_CHUNK_BYTES) {
+      const end = offset + BACKUP_CHUNK_BYTES;
+      const data = btoa(String.fromCharCode(...file.subarray(offset, end)));
+      const { summary } = await this.#failover.ask("restore", {
+        offset,
+        data,
+        more: end < file.length,
+        force,
+      });
+      if (summary) return summary;
+    }
   }
 
   /** Starts a graceful server shutdown. Resolves to the maximum milliseconds that holders have to finish. */

@@ -59,6 +59,7 @@ export {
 export type { Duration } from "./protocol/duration.ts";
 export type { ErrorCode } from "./protocol/codes.ts";
 export type {
+  BackupSummary,
   ClientProfile,
   CycleParty,
   DaemonStatus,

@@ -42,9 +42,12 @@ import {
 } from "./service.ts";
 import { OPEN_GATE } from "./session/access.ts";
 import { openAccessKeyGate } from "./session/access_keys.ts";
+import { memoryContents } from "./store/contents.ts";
+import { DirectoryContents } from "./store/directory/contents.ts";
 import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
 import { SharingError } from "./store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
+import { ContentsThread } from "./store/directory/nfs/contents_thread.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
 import { JobThread } from "./store/directory/nfs/job_thread.ts";
 import type { NfsFacts } from "./store/directory/nfs/mount.ts";
@@ -280,6 +283,7 @@ function openLocalStore(
     return {
       store,
       jobRecords: openJobFiles(directory, store, resources),
+      contents: memoryContents(store),
       keySecret: standaloneSecret(directory),
     };
   }
@@ -305,7 +309,10 @@ function openLocalStore(
   const keySecret = store.savesSessions
     ? secretOf(store.guarantee === "nfs" ? new DirectFiles(libc) : libc, directory)
     : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES));
-  return { store, jobRecords: openJobFiles(directory, store, resources), keySecret };
+  const contents = store.guarantee === "nfs"
+    ? new ContentsThread(libc.path, directory)
+    : resources.use(new DirectoryContents(libc, directory, clock.running));
+  return { store, contents, jobRecords: openJobFiles(directory, store, resources), keySecret };
 }
 
 function openJobFiles(directory: string, { guarantee }: Store, resources: DisposableStack): JobStore {

@@ -24,6 +24,7 @@ import type { Protocols } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
 import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
+import { Backups } from "./backup/backups.ts";
 import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import { Jobs } from "./jobs/jobs.ts";
@@ -55,6 +56,7 @@ import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
+import type { ContentStore } from "./store/contents.ts";
 import type { JobStore } from "./store/job_store.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { TableStore } from "./store/table_store.ts";
@@ -117,6 +119,8 @@ export interface StoreParts {
 export interface OpenedStore {
   readonly store: TableStore;
   readonly jobRecords: JobStore;
+  /** Absent on a standby. */
+  readonly contents?: ContentStore;
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** In a cluster, the journal that confirms all output. */
@@ -212,7 +216,14 @@ export class Service {
     });
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     const administration = this.#administration = this.#createAdministration();
-    this.#protocols = createProtocols(context, { sessions, administration, jobs: this.#jobs, leases });
+    const backups = this.#createBackups();
+    this.#protocols = createProtocols(context, {
+      sessions,
+      administration,
+      jobs: this.#jobs,
+      leases,
+      backups,
+    });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -470,6 +481,13 @@ export class Service {
     };
   }
 
+  #createBackups(): Backups | undefined {
+    const { serverName, log } = this.#context;
+    const { contents, jobRecords: records } = this.#opened;
+    if (!contents) return undefined;
+    return new Backups({ sessions: this.#sessions, batch: this.#batch, contents, records, serverName, log });
+  }
+
   #createAdministration(): Administration {
     const { config, storeKind: store, serverName: server, limits, clock, requestDrain } = this.#context;
     const where = store !== "etcd" ? { directory: Deno.realPathSync(config.directory) } : {};
@@ -515,7 +533,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases">,
+  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "backups">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;

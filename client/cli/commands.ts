@@ -7,6 +7,7 @@
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
+import { backup, restore } from "./backup.ts";
 import { jobs } from "./jobs.ts";
 import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
@@ -533,5 +534,25 @@ The lock can be lost right after the check. For full protection, have the resour
     options: QUERY_OPTIONS,
     examples: [["distrilock drain --server distrilock://app3", "Drain app3 before powering it off"]],
     run: drain,
+  },
+  {
+    name: "backup",
+    operands: "FILE",
+    summary: "Save a running server's data to a file",
+    description:
+      "Saves the values, job records and fencing token floor of any store. Held locks are listed but not saved. FILE is replaced only once the new backup is complete. Requires the admin permission.",
+    options: QUERY_OPTIONS,
+    examples: [["distrilock backup locks.backup", "Back up a server or a cluster"]],
+    run: backup,
+  },
+  {
+    name: "restore",
+    operands: "FILE",
+    summary: "Load a backup into a new server",
+    description:
+      "Loads a backup into a running server with any kind of store, and raises its fencing tokens above the old server's. Stop the clients and the old server first. Nothing changes if FILE is damaged, or if the server already has values, jobs or locks. If a restore is interrupted, repeat it. Requires the admin permission.",
+    options: [{ name: "force", help: "Restore even if locks were held during the backup" }, ...QUERY_OPTIONS],
+    examples: [["distrilock restore locks.backup --server distrilock://lock1", "Move to a new cluster"]],
+    run: restore,
   },
 ];

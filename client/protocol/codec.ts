@@ -382,6 +382,10 @@ const VALIDATORS = {
     throw new FieldFault(field, `${formatValue(value)} is not a boolean`);
   },
   value: readValue,
+  base64(value, field) {
+    if (typeof value === "string" && /^[A-Za-z0-9+/]*={0,2}$/.test(value)) return value;
+    throw new FieldFault(field, "expected a string in base64");
+  },
   time: integer(0, Number.MAX_SAFE_INTEGER, " (Unix milliseconds)"),
   count: integer(0, Number.MAX_SAFE_INTEGER),
   attempts: integer(1, JOB_ATTEMPTS_MAX),

@@ -58,6 +58,7 @@ type StringType =
   | "owner"
   | "reason"
   | "output"
+  | "base64"
   | "value";
 
 /** The nested object types. Their schemas are in `operations.ts`. */
@@ -83,6 +84,7 @@ export interface Records {
   explainedWaiter: ExplainedWaiter;
   explainedName: ExplainedName;
   sessionState: SessionState;
+  backupSummary: BackupSummary;
   counts: DaemonStatus["counts"];
 }
 
@@ -408,4 +410,19 @@ export interface ErrorResponse {
   readonly id: number | null;
   readonly ok: false;
   readonly error: ErrorBody;
+}
+
+/** What a backup contains. */
+export interface BackupSummary {
+  /** The name of the server that took the backup. */
+  readonly server: string;
+  /** When the backup was taken, in Unix milliseconds. */
+  readonly created: number;
+  /** The number of values. */
+  readonly values: number;
+  /** The number of job records. */
+  readonly jobs: number;
+  /** The first 100 of the `heldCount` names that were locked. A restore does not lock them again. */
+  readonly held: readonly string[];
+  readonly heldCount: number;
 }

@@ -94,3 +94,6 @@ export const JOB_ATTEMPTS_DEFAULT = 3;
 export const JOB_ATTEMPTS_MAX = 1_000_000;
 /** How much of the cause of a job's failure is kept. */
 export const JOB_ERROR_BYTES_MAX = 2_048;
+
+/** How much of a backup file one message carries, before base64 encoding. */
+export const BACKUP_CHUNK_BYTES = 32_768;

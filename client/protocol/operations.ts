@@ -430,6 +430,18 @@ export const OPERATIONS = {
       limits: "numbers",
     },
   },
+  /** Returns a chunk of a backup file. Offset 0 takes the backup, and the last chunk has the summary. */
+  backup: {
+    fields: { offset: "count" },
+    right: "admin",
+    answer: { data: "text", summary: "backupSummary?" },
+  },
+  /** Sends a chunk of a backup file. The last one, without `more`, restores the backup. */
+  restore: {
+    fields: { offset: "count", data: "base64", more: "flag?", force: "flag?" },
+    right: "admin",
+    answer: { summary: "backupSummary?" },
+  },
   /** Starts a graceful shutdown of the daemon. */
   drain: {
     fields: {},
@@ -564,6 +576,14 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     expires: "time?",
     locks: "count",
     waits: "count",
+  },
+  backupSummary: {
+    server: "text",
+    created: "time",
+    values: "count",
+    jobs: "count",
+    held: "text[]",
+    heldCount: "count",
   },
   counts: { connections: "count", sessions: "count", detached: "count", locks: "count", waiters: "count" },
 };

@@ -24,6 +24,7 @@ import type {
   ServerMessage,
 } from "../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
+import type { Backups } from "../backup/backups.ts";
 import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
@@ -52,6 +53,8 @@ export interface NativeOptions {
   readonly sessions: Sessions;
   readonly administration: Administration;
   readonly jobs: Jobs;
+  /** Absent if nothing is stored, as in the test server. */
+  readonly backups?: Backups | undefined;
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
   readonly limits: HelloResponse["limits"];
@@ -332,15 +335,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "pauseJob":
       case "resumeJob":
       case "removeJob":
-        session.trackResponse(id);
-        return void this.#options.jobs.execute(session, request).then((result) => {
-          this.#channel.defer(() => {
-            session.pendingResponses.delete(id);
-            if (this.#isClosed) return;
-            if ("code" in result) this.#refuse(id, result.code, result.message);
-            else this.#send({ id, ok: true, ...result });
-          });
-        });
+        return this.#respondLater(session, id, () => this.#options.jobs.execute(session, request));
+      case "backup":
+      case "restore":
+        return this.#transfer(session, request);
       case "lease":
       case "getLease":
       case "renewLease":
@@ -358,6 +356,28 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     }
   }
 
+  #transfer(session: Session, request: Checked<"backup"> | Checked<"restore">): void {
+    const { administration, backups } = this.#options;
+    const { id, op } = request;
+    const administrator = administration.authorize(session, op);
+    if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
+    if (!backups) return this.#refuse(id, "UNSUPPORTED", `Cannot run "${op}": this server stores nothing.`);
+    this.#respondLater(session, id, () => backups.execute(session, request));
+  }
+
+  /** Responds with the fields or the error that `work` resolves to. */
+  #respondLater(session: Session, id: number, work: () => Promise<object | Fault>): void {
+    session.trackResponse(id);
+    void work().then((result) => {
+      this.#channel.defer(() => {
+        session.pendingResponses.delete(id);
+        if (this.#isClosed) return;
+        if ("code" in result) this.#refuse(id, result.code, result.message);
+        else this.#send({ id, ok: true, ...result });
+      });
+    });
+  }
+
   #pong(id: number, { validForMs: validFor }: Session): void {
     const frame = encodeMessage({ id, ok: true, now: this.#wallMs, validFor });
     // Until the hello is confirmed, the journal may know the session only as detached.
@@ -366,7 +386,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   #executeAdmin(
     administrator: Administrator,
-    request: CheckedRequest & { readonly op: AdministrationVerb },
+    request: CheckedRequest & { readonly op: Exclude<AdministrationVerb, "backup" | "restore"> },
   ): void {
     const { id } = request;
     switch (request.op) {

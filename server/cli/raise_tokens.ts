@@ -15,9 +15,7 @@ import { raiseEtcdTokens } from "../store/etcd/repair.ts";
 import { ifExists, openFile, syncDirectory } from "../store/standalone/files.ts";
 import { inUse, ownDirectory, pathOf } from "../store/standalone/owner.ts";
 import { readFloor, writeLimit } from "../store/standalone/token_counter.ts";
-
-/** Half of all tokens, so that a typing error cannot exhaust them. */
-const FLOOR_MAX = 2 ** 52;
+import { FLOOR_MAX } from "../store/token_floor.ts";
 
 /** Resolves to the text to print. Rejects with a UsageError, a LedgerError, an EtcdFault or an OS error. */
 export async function runRaiseTokens(argv: readonly string[], env: ReadVariable): Promise<string> {

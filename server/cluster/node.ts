@@ -26,6 +26,7 @@ import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { KEY_SECRET_BYTES, Service, type ServiceContext, STOP_TIMEOUT_MS, within } from "../service.ts";
+import { memoryContents } from "../store/contents.ts";
 import { watchCluster } from "../store/doctor/etcd.ts";
 import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
 import { type ClusterState, Election, type StoredHead } from "../store/etcd/election.ts";
@@ -405,13 +406,20 @@ export class ClusterNode {
         return journal.outage;
       },
       nextToken: () => journal.nextToken(),
+      raiseTokens: (floor: number) => journal.raiseTokens(floor),
     } as const;
     return Service.open(this.#context, (parts) => {
       const store = new MemoryStore({ ...parts, clock, limits, persistence });
       const secrets = store.table<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       const keySecret = Buffer.from(secrets.get("lock-keys")!);
-      return { store, jobRecords: jobTables(store), keySecret, replication: journal };
+      return {
+        store,
+        jobRecords: jobTables(store),
+        contents: memoryContents(store),
+        keySecret,
+        replication: journal,
+      };
     });
   }
 

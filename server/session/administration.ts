@@ -40,7 +40,7 @@ export interface AdminCaller {
 }
 
 /** The operation's name, for error messages and the audit log. */
-export type AdministrationVerb = "sessions" | "kick" | "status" | "drain";
+export type AdministrationVerb = "sessions" | "kick" | "status" | "drain" | "backup" | "restore";
 
 /** Guards a daemon's administrative operations. */
 export class Administration {

@@ -29,23 +29,10 @@ import { compareForRestore, type JournalSink, type SavedLock, VALUES_TABLE } fro
 import type { Replay } from "./journal/replay.ts";
 import type { RestoredSession, SessionStatus } from "./store.ts";
 import { TableStore, type TableStoreOptions } from "./table_store.ts";
+import { Values } from "./values.ts";
 
 /** How many requests {@link MemoryStore.restoreAll} restores between two pauses. */
 const RESTORES_PER_SLICE = 2_000;
-
-/** A name's value. Until its writer has released the lock, it is valid only while that writer is alive. */
-export interface StoredValue {
-  readonly text: string;
-  readonly isReleased: boolean;
-}
-
-/** The values by lock name. */
-export interface Values {
-  readonly size: number;
-  get(name: string): StoredValue | undefined;
-  /** Stores or deletes a value. After a fault the previous value remains. */
-  put(name: string, value: StoredValue | undefined): Fault | undefined;
-}
 
 /** The state that outlives a daemon. */
 export interface Persistence {
@@ -64,6 +51,8 @@ export interface Persistence {
   readonly outage: string | undefined;
   /** Returns a token above all earlier tokens. */
   nextToken(): number | Fault;
+  /** Makes all later tokens exceed `floor`, and returns a number that no token has exceeded. May throw. */
+  raiseTokens(floor: number): number;
   /** Announces that the next journal write changes a lock with this grace period. */
   protect?(graceMs: number): void;
   /** Called after each journal write, before any response. */
@@ -83,6 +72,7 @@ export interface MemoryStoreOptions
 }
 
 export class MemoryStore extends TableStore {
+  readonly values: Values;
   readonly #persistence: Persistence | undefined;
   readonly #clock: Clock;
   #isRestoring = false;
@@ -99,10 +89,11 @@ export class MemoryStore extends TableStore {
       tables: persistence.recovered.tables,
       recordsAll: persistence.validForMs !== undefined,
     });
-    const values = persistence?.values ?? valuesIn(recorder?.table(VALUES_TABLE) ?? new Map());
+    const values = persistence?.values ?? new Values(recorder?.table(VALUES_TABLE) ?? new Map());
     const arbiter = () => new MemoryArbiter(persistence, values, limits.locksMax ?? Infinity);
     super({ ...options, limits: { ...limits, lockFilesMax: Infinity }, daemon: "", arbiter });
     this.recorder = recorder;
+    this.values = values;
     this.#persistence = persistence;
     this.#clock = clock;
   }
@@ -153,6 +144,12 @@ export class MemoryStore extends TableStore {
     this.restoreSaved(id as SessionId, lock, saved, { epochMs, run: 0, generations: 0 }, this.#clock.now());
   }
 
+  /** See {@link Persistence.raiseTokens}. */
+  raiseTokens(floor: number): number {
+    assert(this.#persistence, "the store is persistent");
+    return this.#persistence.raiseTokens(floor);
+  }
+
   override get restoresSessions(): boolean {
     return this.#persistence !== undefined;
   }
@@ -183,16 +180,6 @@ export class MemoryStore extends TableStore {
     this.#persistence?.protect?.(request.graceMs);
     super.changed(request);
   }
-}
-
-function valuesIn(rows: Map<string, StoredValue>): Values {
-  return {
-    get size() {
-      return rows.size;
-    },
-    get: (name) => rows.get(name),
-    put: (name, value) => void (value ? rows.set(name, value) : rows.delete(name)),
-  };
 }
 
 /** Issues tokens and keeps values. There are no claims to take, so most other operations are trivial. */

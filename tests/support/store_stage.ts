@@ -188,6 +188,7 @@ export class EtcdStage extends StoreStage {
       validForMs: 10_000,
       outage: undefined,
       nextToken: () => journal.nextToken(),
+      raiseTokens: (floor: number) => journal.raiseTokens(floor),
     } as const;
     // The effects of a restore, and of a store whose term has ended, reach no client.
     const effects = (effect: Effect) => void (this.stores.includes(store) && this.effects.push(effect));

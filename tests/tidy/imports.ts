@@ -43,11 +43,19 @@ export const LAYERS: readonly Layer[] = [
     place: "server/store/",
     may: ["server/store/", "server/lock/", "ffi/", "server/runtime/", "client/protocol/"],
   },
+  { place: "server/backup/", may: ["server/backup/", ...UNDER_SESSION] },
   { place: "server/jobs/", may: ["server/jobs/", ...UNDER_SESSION] },
   { place: "server/session/", may: UNDER_SESSION },
   {
     place: "server/api/",
-    may: ["server/api/", "server/jobs/", "server/web/", "server/observe/", ...UNDER_SESSION],
+    may: [
+      "server/api/",
+      "server/jobs/",
+      "server/backup/",
+      "server/web/",
+      "server/observe/",
+      ...UNDER_SESSION,
+    ],
   },
   // Runs in browsers, and refers to the daemon's response types only in JSDoc.
   { place: "server/web/", may: ["server/web/"] },

@@ -28,15 +28,8 @@ import { isCompound, SLOT_PROBES_MAX } from "../../lock/slots.ts";
 import { hasMarks } from "./grace_marks.ts";
 import { Recovery } from "./recovery.ts";
 import { Ledger } from "./ledger.ts";
-import {
-  claimRange,
-  FIELD,
-  type LockFile,
-  LockFiles,
-  lockNameOf,
-  PRIVATE_DIRECTORY,
-  SUFFIX,
-} from "./lock_files.ts";
+import { claimRange, FIELD, type LockFile, LockFiles, PRIVATE_DIRECTORY } from "./lock_files.ts";
+import { lockNameOf, SUFFIX } from "../file_names.ts";
 import { type FairnessTiming, writeHolderNote } from "./notes.ts";
 import { LockFileError } from "./record.ts";
 import type { Arbiter, ArbiterHost, ExternalLookup, OnBroken, Verdict } from "../arbiter.ts";

@@ -134,6 +134,11 @@ export class EtcdJournal implements JournalSink {
     return { code: "STORE_UNAVAILABLE", message: `Cannot grant the lock: ${FULL}` };
   }
 
+  /** See `Persistence.raiseTokens`. The next batch commits the change, before any response. */
+  raiseTokens(floor: number): number {
+    return this.#token = Math.max(this.#token, floor);
+  }
+
   append(records: readonly JournalRecord[]): void {
     if (this.#end || records.length === 0) return;
     for (const line of encodeLines(records)) this.#lines.push(line);

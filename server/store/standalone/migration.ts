@@ -15,7 +15,8 @@ import { graceOf, markNumber, readMark, runOf } from "../directory/grace_marks.t
 import { Recovery } from "../directory/recovery.ts";
 import { TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
 import { SharingError } from "../directory/ledger.ts";
-import { lockFileName, PRIVATE_DIRECTORY, SUFFIX } from "../directory/lock_files.ts";
+import { PRIVATE_DIRECTORY } from "../directory/lock_files.ts";
+import { lockFileName, SUFFIX } from "../file_names.ts";
 import { formatValueBlock, parseValueBlock, VALUE_AT } from "../directory/notes.ts";
 import {
   hasValue,
@@ -29,7 +30,7 @@ import {
   writeLine,
 } from "../directory/record.ts";
 import type { JournalRecord, SavedLock } from "../journal/records.ts";
-import type { StoredValue } from "../memory_store.ts";
+import type { StoredValue } from "../values.ts";
 import { ifExists, openFile, readAt, RecordFile, syncDirectory, writeAt } from "./files.ts";
 import { graceMsOfSaved, Journal, type JournalOptions, type StandaloneRecord } from "./journal.ts";
 import { pathOf } from "./owner.ts";

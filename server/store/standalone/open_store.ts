@@ -9,7 +9,7 @@ import { compatible } from "../../lock/mode.ts";
 import { Deadlines, type Task, type Timed } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
 import { type ExternalLocks, NO_EXTERNAL_LOCKS } from "../arbiter.ts";
-import { lockFileName, lockNameOf } from "../directory/lock_files.ts";
+import { lockFileName, lockNameOf } from "../file_names.ts";
 import { SECRET_BYTES } from "../directory/secret.ts";
 import type { JournalRecord } from "../journal/records.ts";
 import type { Replay } from "../journal/replay.ts";
@@ -158,6 +158,10 @@ class DirectoryPersistence implements Persistence {
       this.log.warn("directory.failed", { error });
       return { code: "STORE_UNAVAILABLE", message: "Cannot issue a fencing token. See the server log." };
     }
+  }
+
+  raiseTokens(floor: number): number {
+    return this.#tokens.raise(floor);
   }
 
   protect(graceMs: number): void {

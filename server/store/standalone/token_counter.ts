@@ -43,8 +43,15 @@ export class TokenCounter {
   }
 
   next(): number {
-    if (this.#token === this.#limit) this.#reserve();
+    if (this.#token >= this.#limit) this.#reserve();
     return ++this.#token;
+  }
+
+  /** Makes all later tokens exceed `floor`, and returns a number that no token has exceeded. */
+  raise(floor: number): number {
+    this.#token = Math.max(this.#token, floor);
+    if (this.#token > this.#limit) this.#reserve();
+    return this.#token;
   }
 
   #reserve(): void {

@@ -5,50 +5,36 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Log } from "../../runtime/log.ts";
-import { lockFileName, lockNameOf } from "../directory/lock_files.ts";
 import type { RecordFile } from "./files.ts";
-import { type JournalRecord, type Row, VALUES_TABLE } from "../journal/records.ts";
+import { type JournalRecord, VALUES_TABLE } from "../journal/records.ts";
 import { Replay } from "../journal/replay.ts";
-import type { StoredValue, Values } from "../memory_store.ts";
-
-/**
- * A value's key is its lock name. A value imported from a lock file whose name is a hash has no known lock
- * name, so its key is this prefix and the file name.
- */
-const HASHED = "\0";
+import { type StoredValue, Values } from "../values.ts";
 
 /** Values that survive a restart. */
-export class ValueFile implements Values {
+export class ValueFile extends Values {
   readonly #file: RecordFile<JournalRecord>;
   readonly #log: Log;
-  readonly #values = new Map<string, StoredValue>();
-  readonly #replay = new Replay();
-  #hasHashedKeys = false;
+  readonly #replay: Replay;
   #needsSync = false;
 
   constructor(file: RecordFile<JournalRecord>, log: Log) {
+    const rows = new Map<string, StoredValue>();
+    const replay = new Replay();
+    replay.tables.set(VALUES_TABLE, rows);
+    for (const record of file.recover()) replay.apply(record);
+    super(rows);
     this.#file = file;
     this.#log = log;
-    this.#replay.tables.set(VALUES_TABLE, this.#values);
-    for (const record of file.recover()) this.#apply(record);
+    this.#replay = replay;
   }
 
-  get size(): number {
-    return this.#values.size;
-  }
-
-  get(name: string): StoredValue | undefined {
-    return this.#values.get(this.#keyOf(name));
-  }
-
-  put(name: string, value: StoredValue | undefined): Fault | undefined {
-    const key = this.#keyOf(name);
+  override put(name: string, value: StoredValue | undefined): Fault | undefined {
     try {
       if (this.#file.needsCompaction) {
         this.#file.beginCompaction([...this.#replay.records()]);
         this.#file.finishCompaction();
       }
-      this.#write(key, value);
+      super.put(name, value);
       // Losing the record of a release is safe, because the value is then marked invalid.
       this.#needsSync ||= value?.isReleased === false;
       return undefined;
@@ -60,19 +46,7 @@ export class ValueFile implements Values {
     }
   }
 
-  /** Stores the value of a lock file. */
-  import(fileName: string, value: StoredValue): void {
-    this.#write(lockNameOf(fileName) ?? HASHED + fileName, value);
-  }
-
-  /** Yields each value with the name of its lock file. */
-  *export(): Generator<[fileName: string, value: StoredValue]> {
-    for (const [key, value] of this.#values) {
-      yield [key.startsWith(HASHED) ? key.slice(HASHED.length) : lockFileName(key), value];
-    }
-  }
-
-  sync(): void {
+  override sync(): void {
     this.#file.sync();
     this.#needsSync = false;
   }
@@ -82,20 +56,8 @@ export class ValueFile implements Values {
     if (this.#needsSync) this.sync();
   }
 
-  #keyOf(name: string): string {
-    if (!this.#hasHashedKeys) return name;
-    const key = HASHED + lockFileName(name);
-    return this.#values.has(key) ? key : name;
-  }
-
-  #write(key: string, value: StoredValue | undefined): void {
-    const row = { table: VALUES_TABLE, key, value };
-    this.#file.append([row]);
-    this.#apply(row);
-  }
-
-  #apply(record: JournalRecord): void {
-    this.#replay.apply(record);
-    this.#hasHashedKeys ||= (record as Row).key.startsWith(HASHED);
+  protected override write(key: string, value: StoredValue | undefined): void {
+    this.#file.append([{ table: VALUES_TABLE, key, value }]);
+    super.write(key, value);
   }
 }

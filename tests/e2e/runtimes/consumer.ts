@@ -7,6 +7,7 @@ import {
   AccessDeniedError,
   type AcquireOptions,
   type Administrator,
+  type BackupSummary,
   type BreakOptions,
   type Client,
   type ClientOptions,
@@ -105,6 +106,7 @@ export interface Everything {
   ];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
   readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
+  readonly administration: readonly [BackupSummary];
   readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule, JobContext, JobSkipReason];
   readonly leases: readonly [Lease, LeaseOptions, RestoreLeaseOptions, RenewOptions];
   readonly events: readonly [MissedEvents, NameEvent, WatchedEvent, Snapshot, NamedParty];

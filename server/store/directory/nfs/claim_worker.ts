@@ -7,10 +7,15 @@
 import { Libc } from "../../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
 import { ClaimHost, instrumentCalls } from "./claim_host.ts";
+import { type ContentsCall, serveContents } from "./contents_thread.ts";
 import { serveJobFiles } from "./job_thread.ts";
 import type { CallSample, Job, WorkerReply, WorkerSetup } from "./worker_pool.ts";
 
-self.onmessage = ({ data }: MessageEvent<WorkerSetup | { readonly jobFolder: string }>) => {
+self.onmessage = ({ data }: MessageEvent<WorkerSetup | ContentsCall | { readonly jobFolder: string }>) => {
+  if ("write" in data) {
+    void serveContents(data).then((reply) => self.postMessage(reply));
+    return;
+  }
   if ("jobFolder" in data) {
     self.onmessage = serveJobFiles(data.jobFolder, (reply) => self.postMessage(reply));
     return;

@@ -9,7 +9,8 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO, type ErrnoName } from "../../../../../ffi/errno.ts";
 import { LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
 import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
-import { claimRange, FIELD, lockFileName } from "../../../../../server/store/directory/lock_files.ts";
+import { claimRange, FIELD } from "../../../../../server/store/directory/lock_files.ts";
+import { lockFileName } from "../../../../../server/store/file_names.ts";
 import {
   CLEANUP_INTERVAL_MS,
   IDLE_FILE_MS,

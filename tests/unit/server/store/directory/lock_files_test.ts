@@ -20,11 +20,9 @@ import {
   FIELD,
   FIELD_END,
   FIELD_LENGTH,
-  FILE_NAME_BYTES_MAX,
-  lockFileName,
-  lockNameOf,
   PRIVATE_DIRECTORY,
 } from "../../../../../server/store/directory/lock_files.ts";
+import { FILE_NAME_BYTES_MAX, lockFileName, lockNameOf } from "../../../../../server/store/file_names.ts";
 import { NOTE_TEXT_AT } from "../../../../../server/store/directory/notes.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";

@@ -1,0 +1,80 @@
+/**
+ * `distrilock backup` and `distrilock restore`. The server produces and checks the file's content.
+ *
+ * @module
+ */
+import {
+  closeSync,
+  fsyncSync,
+  lstatSync,
+  openSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  writeFileSync,
+} from "node:fs";
+import type { BackupSummary } from "../protocol/messages.ts";
+import { type ParsedArgs, UsageError } from "./command.ts";
+import { printResult, process } from "./output.ts";
+import { withClient } from "./session.ts";
+
+export async function backup(args: ParsedArgs): Promise<void> {
+  const [path = ""] = args.operands;
+  const { file, ...summary } = await withClient(args, ({ administrator }) => administrator.backup());
+  accessFile("write", path, () => replaceFile(path, file));
+  await printResult(args, summary, () => `Saved ${contentText(summary)} to ${path}.\n${heldText(summary)}`);
+}
+
+export async function restore(args: ParsedArgs): Promise<void> {
+  const [path = ""] = args.operands;
+  const file = accessFile("read", path, () => readFileSync(path));
+  const force = args.has("force");
+  const summary = await withClient(args, ({ administrator }) => administrator.restore(file, { force }));
+  const source = `${summary.server} as of ${new Date(summary.created).toISOString()}`;
+  await printResult(
+    args,
+    summary,
+    () => `Restored ${contentText(summary)} of ${source}.\n${heldText(summary)}`,
+  );
+}
+
+/** Replaces a file atomically, so that a failure leaves the previous backup intact. */
+function replaceFile(path: string, bytes: Uint8Array): void {
+  // Renaming would replace a link or device such as /dev/stdout, instead of writing to it.
+  if (path === "-" || lstatSync(path, { throwIfNoEntry: false })?.isFile() === false) {
+    throw new Error("it is not a regular file");
+  }
+  const temporary = `${path}.${process.pid}-${Date.now()}.tmp`;
+  const fd = openSync(temporary, "wx", 0o600);
+  try {
+    try {
+      writeFileSync(fd, bytes);
+      fsyncSync(fd);
+    } finally {
+      closeSync(fd);
+    }
+    renameSync(temporary, path);
+  } finally {
+    rmSync(temporary, { force: true });
+  }
+}
+
+function accessFile<T>(verb: "read" | "write", path: string, work: () => T): T {
+  try {
+    return work();
+  } catch (error) {
+    const { code, message } = error as NodeJS.ErrnoException;
+    throw new UsageError(`Cannot ${verb} the backup ${path}: ${code ?? message}.`, { cause: error });
+  }
+}
+
+function contentText({ values, jobs }: BackupSummary): string {
+  const count = (number: number, noun: string) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+  return `${count(values, "value")}, ${count(jobs, "job")} and the token floor`;
+}
+
+function heldText({ held, heldCount }: BackupSummary): string {
+  if (heldCount === 0) return "";
+  const lines = heldCount > held.length ? [...held, `and ${heldCount - held.length} more`] : held;
+  return `These locks were held, and are not part of the backup:\n  ${lines.join("\n  ")}\n`;
+}

@@ -1,0 +1,207 @@
+/**
+ * Executes `backup` and `restore`. See `docs/internals/design/0052-backup.md`.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
+import { BACKUP_CHUNK_BYTES, LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
+import type { BackupSummary, Checked, ResponseByOperation } from "../../client/protocol/messages.ts";
+import type { Log } from "../runtime/log.ts";
+import { OPEN_ACCESS } from "../session/access.ts";
+import type { AdminCaller } from "../session/administration.ts";
+import { executeOnce, type SessionContext } from "../session/async_session.ts";
+import { Refusal } from "../session/refusal.ts";
+import type { ContentStore } from "../store/contents.ts";
+import type { JobStore, StoredJob } from "../store/job_store.ts";
+import { type Backup, BACKUP_BYTES_MAX, decodeBackup, encodeBackup, floorAfter } from "./format.ts";
+
+/** How many held locks a response names. */
+const HELD_NAMES_MAX = 100;
+
+type Response<O extends "backup" | "restore"> = Omit<ResponseByOperation[O], "id" | "ok">;
+
+export interface BackupsOptions extends SessionContext {
+  readonly contents: ContentStore;
+  readonly records: JobStore;
+  readonly serverName: string;
+  readonly log: Log;
+}
+
+export class Backups {
+  readonly #options: BackupsOptions;
+  /** A file is larger than a frame, so each session can have one transfer in progress in each direction. */
+  readonly #downloads = new WeakMap<
+    AdminCaller,
+    { readonly file: Buffer; readonly summary: BackupSummary }
+  >();
+  readonly #uploads = new WeakMap<AdminCaller, { readonly chunks: Buffer[]; size: number }>();
+  #isWorking = false;
+
+  constructor(options: BackupsOptions) {
+    this.#options = options;
+  }
+
+  /** Resolves to the response fields or an error, and never rejects. The caller must be an administrator. */
+  async execute(
+    caller: AdminCaller,
+    request: Checked<"backup"> | Checked<"restore">,
+  ): Promise<Response<"backup"> | Response<"restore"> | Fault> {
+    try {
+      return await (request.op === "backup"
+        ? this.#download(caller, request)
+        : this.#upload(caller, request));
+    } catch (error) {
+      if (error instanceof Refusal) return error.error;
+      this.#options.log.warn("backup.failed", { operation: request.op, error });
+      const message = `The ${request.op} failed. Fix the error in the server log, then repeat the command.`;
+      return { code: "STORE_UNAVAILABLE", message };
+    }
+  }
+
+  async #download(caller: AdminCaller, { offset }: Checked<"backup">): Promise<Response<"backup">> {
+    if (offset === 0) {
+      const backup = await this.#exclusively(() => this.#read());
+      this.#downloads.set(caller, { file: await encodeBackup(backup), summary: summarize(backup) });
+      this.#audit("store.backup", caller, backup);
+    }
+    const { file, summary } = this.#downloads.get(caller) ?? refuseOffset(offset);
+    const end = offset + BACKUP_CHUNK_BYTES;
+    const data = file.subarray(offset, end).toString("base64");
+    if (end < file.length) return { data };
+    this.#downloads.delete(caller);
+    return { data, summary };
+  }
+
+  async #upload(caller: AdminCaller, request: Checked<"restore">): Promise<Response<"restore">> {
+    const { offset, data, more, force = false } = request;
+    if (offset === 0) this.#uploads.set(caller, { chunks: [], size: 0 });
+    const upload = this.#uploads.get(caller);
+    if (upload?.size !== offset) refuseOffset(offset);
+    const chunk = Buffer.from(data, "base64");
+    if (offset + chunk.length > BACKUP_BYTES_MAX) {
+      refuse("LIMIT", `Cannot restore: a backup has at most ${BACKUP_BYTES_MAX} bytes.`);
+    }
+    upload.chunks.push(chunk);
+    upload.size += chunk.length;
+    if (more) return {};
+    this.#uploads.delete(caller);
+    const backup = await decodeBackup(Buffer.concat(upload.chunks));
+    await this.#exclusively(() => this.#restore(backup, force));
+    this.#audit("store.restore", caller, backup);
+    return { summary: summarize(backup) };
+  }
+
+  async #read(): Promise<Backup> {
+    const { sessions: { store, clock }, records, contents, serverName: server } = this.#options;
+    if (!store.available) refuse("STORE_UNAVAILABLE", "The store is unavailable. Retry later.");
+    const jobs: StoredJob[] = [];
+    for (const job of await records.list()) {
+      if ("record" in job) jobs.push(job);
+      else {refuse(
+          "INTERNAL",
+          `Job "${job.name}" is damaged. Delete it with "distrilock jobs NAME --remove".`,
+        );}
+    }
+    const listed = await this.#heldNames();
+    const { token, values, held } = await contents.read();
+    const allHeld = [...new Set([...listed, ...held])].sort();
+    return { server, created: Math.round(clock.wallMs()), token, held: allHeld, values, jobs };
+  }
+
+  async #heldNames(): Promise<string[]> {
+    const held: string[] = [];
+    let after: string | null = "";
+    while (after !== null) {
+      const query: Omit<Checked<"list">, "id"> = { op: "list", prefix: "", after, limit: LIST_NAMES_MAX };
+      const { names, next } = await executeOnce(this.#options, { access: OPEN_ACCESS }, "listed", query);
+      for (const { name, heldCount } of names) if (heldCount > 0) held.push(name);
+      after = next;
+    }
+    return held;
+  }
+
+  async #restore(backup: Backup, isForced: boolean): Promise<void> {
+    const { sessions: { clock }, contents, records } = this.#options;
+    const target = await this.#read();
+    checkTarget(target, backup);
+    if (backup.held.length > 0 && !isForced) {
+      refuse(
+        "BUSY",
+        `Cannot restore: these locks were held during the backup, and will be free: ${
+          listNames(backup.held)
+        }. ` +
+          "Make sure that their holders have stopped, then add --force.",
+      );
+    }
+    if (!await contents.write(floorAfter(backup, clock.wallMs()), backup.values)) {
+      refuse(
+        "BUSY",
+        "The restore is incomplete because a client took a lock. Stop all clients and repeat it.",
+      );
+    }
+    for (const { name, record, pause, alert } of backup.jobs) {
+      // A job exists once it has a record, so an interrupted restore leaves no job without its pause.
+      await records.writeNotes(name, { pause, alert });
+      await records.write(record);
+    }
+  }
+
+  async #exclusively<T>(work: () => Promise<T>): Promise<T> {
+    if (this.#isWorking) refuse("BUSY", "Another backup or restore is in progress. Retry later.");
+    this.#isWorking = true;
+    try {
+      return await work();
+    } finally {
+      this.#isWorking = false;
+    }
+  }
+
+  #audit(event: string, { id: session, client, access: { subject } }: AdminCaller, backup: Backup): void {
+    const { values, jobs, heldCount } = summarize(backup);
+    this.#options.sessions.audit(event, { session, subject, client, values, jobs, heldCount });
+  }
+}
+
+/** Throws unless the target is empty, or has only what an interrupted restore of this backup has left. */
+function checkTarget(target: Backup, backup: Backup): void {
+  if (target.held.length > 0) {
+    refuse(
+      "BUSY",
+      `Cannot restore: the server has locks in use: ${listNames(target.held)}. Stop its clients.`,
+    );
+  }
+  const itemsOf = ({ values, jobs }: Backup) =>
+    [...values, ...jobs.map(({ record }) => record)].map((item) => JSON.stringify(item));
+  const present = itemsOf(target);
+  if (present.length === 0) return;
+  const expected = new Set(itemsOf(backup));
+  if (!present.every((item) => expected.has(item))) {
+    const counts = `values: ${target.values.length}, jobs: ${target.jobs.length}`;
+    refuse(
+      "BAD_REQUEST",
+      `Cannot restore: the server already has data (${counts}). Restore into a new store.`,
+    );
+  }
+  if (present.length === expected.size) {
+    refuse("BAD_REQUEST", "Cannot restore: the server already has all values and jobs of this backup.");
+  }
+}
+
+function summarize({ server, created, values, jobs, held }: Backup): BackupSummary {
+  const counts = { values: values.length, jobs: jobs.length, heldCount: held.length };
+  return { server, created, ...counts, held: held.slice(0, HELD_NAMES_MAX) };
+}
+
+function listNames(names: readonly string[]): string {
+  const shown = names.slice(0, HELD_NAMES_MAX).map((name) => JSON.stringify(name)).join(", ");
+  return names.length > HELD_NAMES_MAX ? `${shown} and ${names.length - HELD_NAMES_MAX} more` : shown;
+}
+
+function refuseOffset(offset: number): never {
+  refuse("BAD_REQUEST", `This session has no transfer at offset ${offset}. Start again from the beginning.`);
+}
+
+function refuse(code: ErrorCode, message: string): never {
+  throw new Refusal({ code, message });
+}

@@ -1,0 +1,90 @@
+/**
+ * The backup file: one JSON document, compressed with gzip (RFC 1952), whose checksum and length reveal damage.
+ *
+ * @module
+ */
+import type { Buffer } from "node:buffer";
+import { promisify } from "node:util";
+import { gunzip, gzip } from "node:zlib";
+import { isFields, parseObject } from "../../client/protocol/codec.ts";
+import { VALUE_BYTES_MAX } from "../../client/protocol/limits.ts";
+import { Refusal } from "../session/refusal.ts";
+import type { Contents } from "../store/contents.ts";
+import { isLockFileName } from "../store/file_names.ts";
+import type { StoredJob } from "../store/job_store.ts";
+import { FLOOR_MAX, tokenFloorAt, TOKENS_PER_SECOND } from "../store/token_floor.ts";
+
+const FORMAT = "distrilock-backup-1";
+/** The largest backup, before and after compression. Half of what a JavaScript string can hold. */
+export const BACKUP_BYTES_MAX = 256 * 2 ** 20;
+/** Allows for clocks that disagree, and for the tokens that each restart of the old server has skipped. */
+const MARGIN_SECONDS = 3_600;
+
+export interface Backup extends Contents {
+  /** The name of the server that took the backup. */
+  readonly server: string;
+  /** Unix milliseconds. */
+  readonly created: number;
+  readonly jobs: readonly StoredJob[];
+}
+
+/** Rejects with a Refusal if the backup would be too large to restore. */
+export async function encodeBackup(backup: Backup): Promise<Buffer> {
+  const bytes = new TextEncoder().encode(JSON.stringify({ format: FORMAT, ...backup }));
+  if (bytes.length <= BACKUP_BYTES_MAX) return await promisify(gzip)(bytes);
+  const message = `Cannot back up more than ${BACKUP_BYTES_MAX} bytes. Delete unused values.`;
+  throw new Refusal({ code: "LIMIT", message });
+}
+
+/** Rejects with a Refusal unless the bytes are an intact backup. */
+export async function decodeBackup(bytes: Uint8Array): Promise<Backup> {
+  const json = await promisify(gunzip)(bytes, { maxOutputLength: BACKUP_BYTES_MAX }).catch((error) => {
+    throw damaged(error.message);
+  });
+  const fields = parseObject(json.toString());
+  if (fields?.format !== FORMAT) throw damaged(`expected the format ${FORMAT}`);
+  const { server, created, token, values, jobs, held } = fields;
+  const hasHeader = typeof server === "string" && Number.isSafeInteger(created) &&
+    Number.isSafeInteger(token);
+  if (!hasHeader || !isListOf(held, (name) => typeof name === "string")) throw damaged("invalid header");
+  if (!isListOf(values, isValue)) throw damaged("invalid value");
+  if (!isListOf(jobs, isJob)) throw damaged("invalid job");
+  const backup = fields as unknown as Backup;
+  if (floorAfter(backup, backup.created) > FLOOR_MAX) throw damaged("its fencing token is too high");
+  return backup;
+}
+
+/**
+ * Returns a number above the tokens that the backup's store can have issued by the Unix time `wallMs`,
+ * assuming that they advanced no faster than {@link TOKENS_PER_SECOND} on average [P-142].
+ */
+export function floorAfter({ token, created }: Backup, wallMs: number): number {
+  const elapsedSeconds = Math.max(0, Math.ceil((wallMs - created) / 1_000));
+  // A restart or failover would have moved the old store's tokens up to the clock.
+  const start = Math.max(token, tokenFloorAt(created));
+  return start + (elapsedSeconds + MARGIN_SECONDS) * TOKENS_PER_SECOND;
+}
+
+function isListOf(list: unknown, isItem: (item: unknown) => boolean): boolean {
+  return Array.isArray(list) && list.every(isItem);
+}
+
+function isValue(entry: unknown): boolean {
+  const [fileName, value] = Array.isArray(entry) ? entry : [];
+  if (typeof fileName !== "string" || !fileName.isWellFormed() || !isLockFileName(fileName)) return false;
+  if (!isFields(value) || typeof value.isReleased !== "boolean") return false;
+  return typeof value.text === "string" && new TextEncoder().encode(value.text).length <= VALUE_BYTES_MAX;
+}
+
+function isJob(job: unknown): boolean {
+  if (!isFields(job) || !isFields(job.record)) return false;
+  const { name, token, schedule, expected, runs } = job.record;
+  // The token becomes part of a file name.
+  if (typeof name !== "string" || name !== job.name || !Number.isSafeInteger(token)) return false;
+  return isFields(schedule) && isFields(expected) && isListOf(runs, isFields);
+}
+
+function damaged(cause: string): Refusal {
+  const message = `Cannot restore: the file is damaged or is not a backup (${cause}). Nothing was changed.`;
+  return new Refusal({ code: "BAD_REQUEST", message });
+}

@@ -1,0 +1,150 @@
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { randomBytes } from "node:crypto";
+import { gunzipSync, gzipSync } from "node:zlib";
+import { connect } from "../../client/mod.ts";
+import { TOKENS_PER_SECOND } from "../../server/store/token_floor.ts";
+import { checkRestored, fill, nextToken } from "../support/backup.ts";
+import { ON_DIRECTORY, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { FakeEtcd } from "../support/fake_etcd.ts";
+
+const STORES = ["directory", "standalone", "cluster"] as const;
+
+/** Starts a store with two clients. On a directory, each has its own daemon. */
+async function openStore(kind: typeof STORES[number]) {
+  const directory = temporaryDirectory();
+  const etcd = new FakeEtcd();
+  const startServer = () => {
+    if (kind === "cluster") return startBehindStandby({ etcd });
+    return startDaemon(directory.path, [kind === "directory" ? ON_DIRECTORY : "--standalone"]);
+  };
+  let running: AsyncDisposableStack | undefined;
+  async function restart() {
+    await running?.disposeAsync();
+    running = new AsyncDisposableStack();
+    const first = running.use(await startServer());
+    const second = kind === "directory" ? running.use(await startServer()) : first;
+    const { administrator } = running.use(await connect(first.url));
+    return { administrator, client: running.use(await connect(second.url)) };
+  }
+  return {
+    ...await restart(),
+    path: directory.path,
+    restart,
+    async [Symbol.asyncDispose]() {
+      using _directory = directory;
+      await running?.disposeAsync();
+    },
+  };
+}
+
+/** Returns a backup with some fields replaced, and a valid checksum. */
+function edit(file: Uint8Array, fields: object): Uint8Array {
+  return gzipSync(JSON.stringify({ ...JSON.parse(gunzipSync(file).toString()), ...fields }));
+}
+
+for (const from of STORES) {
+  for (const to of STORES) {
+    Deno.test(`[P-140] [P-141] [I-2] a backup moves from ${from} to ${to}, and survives a restart`, async () => {
+      await using source = await openStore(from);
+      await using target = await openStore(to);
+      // Put the source far ahead of the clock, and leave a lock file with a low token in the target.
+      await source.administrator.restore(
+        edit((await source.administrator.backup()).file, { token: 2 ** 50 }),
+      );
+      await nextToken(target.client);
+      const jobs = await fill(source.client);
+      const { file, ...summary } = await source.administrator.backup();
+      deepEqual([summary.values, summary.jobs, summary.held], [3, 2, []]);
+      const lastToken = await nextToken((await source.restart()).client);
+      ok(lastToken > 2 ** 50);
+      deepEqual(await target.administrator.restore(file), summary);
+      await checkRestored(target.client, jobs, lastToken);
+      await checkRestored((await target.restart()).client, jobs, lastToken);
+    });
+  }
+
+  Deno.test(`[P-141] ${from}: held locks require force, and their unreleased values become invalid`, async () => {
+    await using source = await openStore(from);
+    await using target = await openStore(from);
+    await (await source.client.acquire("report")).setValue("half");
+    await source.client.acquire("a/b", { tree: true });
+    await source.client.acquire("pool", { slots: 3, take: 2 });
+    const { file, held } = await source.administrator.backup();
+    deepEqual(held, ["a/b", "pool", "report"]);
+    await rejects(target.administrator.restore(file), { code: "BUSY", message: /"pool", "report".*--force/ });
+    equal((await target.administrator.backup()).values, 0);
+    await target.administrator.restore(file, { force: true });
+    deepEqual((await target.client.acquire("report", { wait: 0 })).value, { text: "half", valid: false });
+  });
+
+  Deno.test(`[P-141] ${from}: a target with a lock, value or job is refused and stays unchanged`, async () => {
+    await using source = await openStore("standalone");
+    await using target = await openStore(from);
+    const { client, administrator } = target;
+    await fill(source.client);
+    const file = edit((await source.administrator.backup()).file, { token: 2 ** 50 });
+    const restore = () => administrator.restore(file, { force: true });
+    await client.request("own", () => rejects(restore, { code: "BUSY", message: /in use: "own"/ }));
+    await client.request("own", (lock) => lock.setValue("1"));
+    await rejects(restore, { code: "BAD_REQUEST", message: /values: 1, jobs: 0/ });
+    await client.request("own", (lock) => lock.setValue(""));
+    await client.once("own", { every: 3_600_000 }, () => {});
+    await rejects(restore, { code: "BAD_REQUEST", message: /values: 0, jobs: 1/ });
+    ok(await nextToken(client) < 2 ** 50);
+  });
+}
+
+Deno.test("[P-141] a damaged file is refused, and a file of several chunks is not", async () => {
+  await using source = await openStore("cluster");
+  await using target = await openStore("directory");
+  for (let index = 0; index < 100; index++) {
+    await source.client.request(
+      `name/${index}`,
+      (lock) => lock.setValue(randomBytes(768).toString("base64")),
+    );
+  }
+  const { file } = await source.administrator.backup();
+  const damaged = [
+    ...[0, 1, 40_000, -8, -1].map((end) => file.subarray(0, end)),
+    ...[0, 20, 40_000, -6, -1].map((at) => file.with(at, file.at(at)! ^ 1)),
+    edit(file, { format: "other" }),
+    edit(file, { token: Number.MAX_SAFE_INTEGER }),
+    edit(file, { values: [["../outside.lck", { text: "", isReleased: true }]] }),
+    edit(file, { jobs: [{ name: "a", record: {} }] }),
+  ];
+  for (const [index, bytes] of damaged.entries()) {
+    await rejects(
+      target.administrator.restore(bytes),
+      { code: "BAD_REQUEST", message: /damaged/ },
+      `case ${index}`,
+    );
+  }
+  equal((await target.administrator.backup()).values, 0);
+  await target.administrator.restore(file);
+  equal((await target.administrator.backup()).values, 100);
+});
+
+Deno.test("[P-141] an interrupted restore can be repeated, and a complete one cannot", async () => {
+  await using source = await openStore("standalone");
+  await using target = await openStore("directory");
+  const jobs = await fill(source.client);
+  const { file } = await source.administrator.backup();
+  const obstacle = `${target.path}/${encodeURIComponent("moved/größe")}.lck`;
+  Deno.mkdirSync(obstacle);
+  await rejects(target.administrator.restore(file), { code: "STORE_UNAVAILABLE" });
+  equal((await target.administrator.backup()).values, 1);
+  Deno.removeSync(obstacle);
+  await target.administrator.restore(file);
+  await rejects(target.administrator.restore(file), { message: /already has all values and jobs/ });
+  await checkRestored(target.client, jobs, await nextToken(source.client));
+});
+
+Deno.test("[P-142] a restore skips the tokens that may have been issued since the backup", async () => {
+  await using target = await openStore("standalone");
+  const weekSeconds = 7 * 24 * 3_600;
+  const { file } = await target.administrator.backup();
+  await target.administrator.restore(
+    edit(file, { token: 2 ** 50, created: Date.now() - weekSeconds * 1_000 }),
+  );
+  ok(await nextToken(target.client) > 2 ** 50 + weekSeconds * TOKENS_PER_SECOND);
+});
