@@ -122,6 +122,7 @@ export class Daemon {
       notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log }),
       gate: keys?.gate ?? OPEN_GATE,
       reloads: this.#reloads.counts,
+      standbyMethods: {},
       addresses: () => this.#ports?.addresses,
       tunePort: (port) => void libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES),
       requestDrain: () => void this.drain(true).catch(onBroken),

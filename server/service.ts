@@ -50,6 +50,7 @@ import type { Notifier } from "./runtime/notifier.ts";
 import { OutputGate, RESPONSE_TIMEOUT_MS } from "./runtime/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
+import type { CallStandbys, StandbyMethods } from "./runtime/standby_calls.ts";
 import type { Gate } from "./session/access.ts";
 import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
@@ -88,6 +89,8 @@ export interface ServiceContext {
   readonly jobWatchIntervalMs?: number | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
+  /** What the active daemon of a cluster can call while this daemon is a standby. */
+  readonly standbyMethods: StandbyMethods;
   /** Additional session observers, such as tracing. Metrics are always collected. */
   readonly extraObservers?: readonly Observer[] | undefined;
   /** Creates the HTTP routes. Without it, only WebSockets are served. */
@@ -121,6 +124,8 @@ export interface OpenedStore {
   readonly keySecret: Uint8Array;
   /** In a cluster, the journal that confirms all output. */
   readonly replication?: { wake(): void; readonly outage: string | undefined };
+  /** Set on the active daemon of a cluster. */
+  readonly callStandbys?: CallStandbys;
   /** Returns the number of connections that this daemon forwards. */
   readonly forwardedCount?: () => number;
 }

@@ -19,15 +19,19 @@ import {
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
+import type { StandbyMethods } from "../runtime/standby_calls.ts";
 import type { ActiveDaemon } from "../store/etcd/keys.ts";
 import {
   type ActiveStatus,
+  type CallNotice,
+  type CallRequest,
   type Hello,
   LENGTH_BYTES,
   MessageReader,
   type PortKind,
   STATUS_INTERVAL_MS,
   writeJson,
+  writeLongJson,
 } from "./wire.ts";
 
 const LINK_ID_BYTES = 12;
@@ -42,6 +46,7 @@ export interface ForwarderOptions {
   readonly name: string;
   readonly clock: Clock;
   readonly log: Log;
+  readonly methods: StandbyMethods;
   /** How long the link may be silent before all clients are disconnected. */
   readonly silenceMsMax: number;
   /** Returns the time left until this daemon's drain times out, if it is draining. */
@@ -57,6 +62,8 @@ export class Forwarder {
   readonly #options: ForwarderOptions;
   readonly #id = randomString(LINK_ID_BYTES);
   readonly #tunnels = new Set<Tunnel>();
+  /** The connections of the calls that are being served. */
+  readonly #calls = new Set<Socket>();
   readonly #timer: ReturnType<typeof setInterval>;
   readonly #closed = new AbortController();
   /** Undefined while the link is down. */
@@ -130,6 +137,7 @@ export class Forwarder {
   #disconnect(): void {
     if (this.#link) closeQuietly(this.#link);
     for (const tunnel of this.#tunnels) tunnel.destroy();
+    for (const socket of this.#calls) closeQuietly(socket);
   }
 
   #tick(): void {
@@ -152,7 +160,12 @@ export class Forwarder {
       );
       const reader = new MessageReader(link);
       while (!this.#closed.signal.aborted) {
-        this.#status = await reader.nextJson<ActiveStatus>();
+        const message = await reader.nextJson<ActiveStatus | CallNotice>();
+        if ("call" in message) {
+          void this.#serveCall(message);
+          continue;
+        }
+        this.#status = message;
         this.#heardMs = clock.now();
         this.#silentTicks = 0;
         this.isGone = false;
@@ -166,6 +179,21 @@ export class Forwarder {
     if (this.#link) closeQuietly(this.#link);
     this.#link = this.#status = undefined;
     onChange();
+  }
+
+  /** Serves a call from the active daemon. Never rejects. */
+  async #serveCall({ call }: CallNotice): Promise<void> {
+    const { active: { key, host }, methods, log } = this.#options;
+    try {
+      const socket = await this.#dial({ key, link: this.#id, kind: "call", call }, CONNECT_TIMEOUT_MS);
+      using cleanup = new DisposableStack();
+      cleanup.defer(() => this.#calls.delete(socket));
+      this.#calls.add(cleanup.adopt(socket, closeQuietly));
+      const { method, params } = await new MessageReader(socket).nextLongJson<CallRequest>();
+      await writeLongJson(socket, { result: await methods[method]?.(params as never) });
+    } catch (error) {
+      if (!isDisconnect(error)) log.warn("connection.failed", { peer: host, error });
+    }
   }
 
   async #dial(hello: Hello, timeoutMs: number): Promise<Socket> {

@@ -306,6 +306,7 @@ export class ClusterNode {
       name,
       clock,
       log: this.#log,
+      methods: this.#context.standbyMethods,
       silenceMsMax: this.#stepDownMs,
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       onChange: () => {
@@ -370,7 +371,7 @@ export class ClusterNode {
     const { journal, standbys } = term;
     const sinceMs = clock.now();
     try {
-      const service = await this.#openService(journal, await this.#election.replay(won));
+      const service = await this.#openService(term, await this.#election.replay(won));
       if (this.#term !== term || this.#isStopping) return await service.close();
       journal.host = service;
       term.service = service;
@@ -392,7 +393,7 @@ export class ClusterNode {
     this.#notify();
   }
 
-  #openService(journal: EtcdJournal, recovered: Replay): Promise<Service> {
+  #openService({ journal, standbys }: Term, recovered: Replay): Promise<Service> {
     const { clock, limits, log } = this.#context;
     const persistence = {
       guarantee: "quorum",
@@ -411,7 +412,7 @@ export class ClusterNode {
       const secrets = store.table<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       const keySecret = Buffer.from(secrets.get("lock-keys")!);
-      return { store, jobRecords: jobTables(store), keySecret, replication: journal };
+      return { store, jobRecords: jobTables(store), keySecret, replication: journal, callStandbys: standbys.call };
     });
   }
 

@@ -9,10 +9,14 @@ import type { Connections } from "../net/connections.ts";
 import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
-import type { Service } from "../service.ts";
+import type { CallStandbys } from "../runtime/standby_calls.ts";
+import { type Service, within } from "../service.ts";
 import type { Forwarding, Standby } from "../session/session.ts";
 import type { EtcdJournal } from "../store/etcd/journal.ts";
-import { type Hello, MessageReader, type StandbyStatus, STATUS_INTERVAL_MS, writeJson } from "./wire.ts";
+import { type ActiveStatus, type CallNotice, type CallRequest, type Hello, MessageReader, type StandbyStatus, STATUS_INTERVAL_MS, writeJson, writeLongJson } from "./wire.ts";
+
+/** A standby that has missed more status messages is probably down, so calls do not wait for it. */
+const CALLABLE_SILENT_CHECKS_MAX = 6;
 
 export interface StandbysOptions {
   /** See `ActiveDaemon.key`. */
@@ -24,10 +28,20 @@ export interface StandbysOptions {
   readonly silenceMsMax: number;
 }
 
+/** A call that is waiting for its result. */
+interface PendingCall {
+  readonly request: CallRequest;
+  readonly resolve: (result: unknown) => void;
+  /** Set once the standby has connected. */
+  socket?: Socket;
+}
+
 /** The standbys of one term. */
 export class Standbys {
   readonly #options: StandbysOptions;
   readonly #links = new Map<string, StandbyLink>();
+  readonly #calls = new Map<number, PendingCall>();
+  #lastCall = 0;
   readonly #timer: ReturnType<typeof setInterval>;
   #service: Service | undefined;
   /** Why there is no service, if it is not merely being restored. */
@@ -61,6 +75,7 @@ export class Standbys {
         log.warn("cluster.peer_refused", { peer: socket.remoteAddr.hostname });
       } else if (this.#isClosed) return closeQuietly(socket);
       else if (hello.kind === "link") return await this.#follow(hello, socket, reader);
+      else if (hello.kind === "call") await this.#exchange(hello.call, socket, reader);
       else {
         const link = this.#links.get(hello.link);
         if (link && this.#service) {
@@ -73,11 +88,45 @@ export class Standbys {
     closeQuietly(socket);
   }
 
+  readonly call: CallStandbys = <Result>(method: string, params: unknown, timeoutMs: number) =>
+    Promise.all(this.#links.values().map(async (link) => {
+      const result = await this.#callOne(link, { method, params }, timeoutMs);
+      return { name: link.name, result: result as Result | undefined };
+    }));
+
+  async #callOne(link: StandbyLink, request: CallRequest, timeoutMs: number): Promise<unknown> {
+    if (this.#isClosed || link.silentChecks > CALLABLE_SILENT_CHECKS_MAX) return undefined;
+    const id = ++this.#lastCall;
+    const { promise, resolve } = Promise.withResolvers<unknown>();
+    const call: PendingCall = { request, resolve };
+    this.#calls.set(id, call);
+    void link.send({ call: id }).then((isSent) => isSent || resolve(undefined));
+    const result = await within(promise, timeoutMs);
+    this.#calls.delete(id);
+    if (call.socket) closeQuietly(call.socket);
+    return result;
+  }
+
+  /** Sends a call's request on the connection that the standby has opened for it, and reads the result. */
+  async #exchange(id: number, socket: Socket, reader: MessageReader): Promise<void> {
+    const call = this.#calls.get(id);
+    if (!call) return;
+    call.socket = socket;
+    let result: unknown;
+    try {
+      await writeLongJson(socket, call.request);
+      ({ result } = await reader.nextLongJson<{ result?: unknown }>());
+    } finally {
+      call.resolve(result);
+    }
+  }
+
   /** Closes the links, which makes the standbys look for the next active daemon. */
   close(): void {
     this.#isClosed = true;
     clearInterval(this.#timer);
     for (const { socket } of this.#links.values()) closeQuietly(socket);
+    for (const { resolve } of this.#calls.values()) resolve(undefined);
   }
 
   async #follow(
@@ -122,9 +171,7 @@ export class Standbys {
       void this.#service?.isStandbyDrained(link).then((result) => link.isDrained = result);
     }
     const status = { isServing: !!this.#service, isConfirmed, outage: this.damage ?? outage, isDrained };
-    // The read loop notices a failed link.
-    link.writing = link.writing.then(() => writeJson(link.socket, { ...status, mustDrain }))
-      .catch(() => {});
+    void link.send({ ...status, mustDrain });
   }
 }
 
@@ -134,9 +181,15 @@ class StandbyLink implements Standby {
   mustDrain = false;
   isDrained = false;
   silentChecks = 0;
-  writing = Promise.resolve();
+  #writing = Promise.resolve(true);
 
   constructor(readonly id: string, readonly name: string, public socket: Socket) {}
+
+  /** Queues a message, and resolves to whether it was written. The read loop reports a failed link. */
+  send(message: ActiveStatus | CallNotice): Promise<boolean> {
+    const written = this.#writing.then(() => writeJson(this.socket, message));
+    return this.#writing = written.then(() => true, () => false);
+  }
 
   requestDrain(): void {
     this.mustDrain = true;

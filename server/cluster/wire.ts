@@ -7,6 +7,8 @@
  * - On the link, both sides send their status as JSON messages, several times a second.
  * - For a client, the standby sends the client's bytes as messages, and an empty message when the client has
  *   disconnected. A connection that ends without one has failed on the way. Responses are sent unframed.
+ * - To call a standby, the active daemon sends a {@link CallNotice} on the link. The standby then opens a
+ *   connection for the request and its result, so that a large result cannot delay the link's heartbeats.
  *
  * @module
  */
@@ -25,7 +27,18 @@ export type Hello = {
   readonly key: string;
   /** A random id of the standby's link. */
   readonly link: string;
-} & ({ readonly kind: "link"; readonly name: string } | { readonly kind: PortKind; readonly peer: string });
+} & ({ readonly kind: "link"; readonly name: string } | ({ readonly kind: "call" } & CallNotice) | { readonly kind: PortKind; readonly peer: string });
+
+/** Announces a call by its id. */
+export interface CallNotice {
+  readonly call: number;
+}
+
+/** See `CallStandbys`. */
+export interface CallRequest {
+  readonly method: string;
+  readonly params: unknown;
+}
 
 /** What a standby sends on its link. */
 export interface StandbyStatus {
@@ -47,9 +60,22 @@ export interface ActiveStatus {
   readonly isDrained: boolean;
 }
 
-export function writeJson(socket: Socket, message: Hello | StandbyStatus | ActiveStatus): Promise<void> {
-  const bytes = Buffer.from(`\0\0${JSON.stringify(message)}`);
-  bytes.writeUInt16BE(bytes.length - LENGTH_BYTES);
+export function writeJson(socket: Socket, message: Hello | StandbyStatus | ActiveStatus | CallNotice): Promise<void> {
+  return writeMessage(socket, Buffer.from(JSON.stringify(message)));
+}
+
+/** Writes JSON of any length as a series of messages, followed by an empty one. */
+export async function writeLongJson(socket: Socket, value: unknown): Promise<void> {
+  const bytes = Buffer.from(JSON.stringify(value));
+  for (let start = 0; start < bytes.length; start += READ_BYTES) {
+    await writeMessage(socket, bytes.subarray(start, start + READ_BYTES));
+  }
+  await writeMessage(socket, Buffer.alloc(0));
+}
+
+function writeMessage(socket: Socket, body: Buffer): Promise<void> {
+  const bytes = Buffer.concat([Buffer.alloc(LENGTH_BYTES), body]);
+  bytes.writeUInt16BE(body.length);
   return writeAll(socket, bytes);
 }
 
@@ -86,5 +112,12 @@ export class MessageReader {
   /** Like {@link next}, and also rejects with a SyntaxError. */
   async nextJson<T>(): Promise<T> {
     return JSON.parse((await this.next()).toString());
+  }
+
+  /** Reads what {@link writeLongJson} has written. Rejects like {@link nextJson}. */
+  async nextLongJson<T>(): Promise<T> {
+    const parts: Buffer[] = [];
+    for (let part = await this.next(); part.length > 0; part = await this.next()) parts.push(Buffer.from(part));
+    return JSON.parse(Buffer.concat(parts).toString());
   }
 }
