@@ -307,6 +307,7 @@ export class ClusterNode {
       name,
       clock,
       log: this.#log,
+      methods: this.#context.standbyMethods,
       silenceMsMax: this.#stepDownMs,
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       onChange: () => {
@@ -371,7 +372,7 @@ export class ClusterNode {
     const { journal, standbys } = term;
     const sinceMs = clock.now();
     try {
-      const service = await this.#openService(journal, await this.#election.replay(won));
+      const service = await this.#openService(term, await this.#election.replay(won));
       if (this.#term !== term || this.#isStopping) return await service.close();
       journal.host = service;
       term.service = service;
@@ -393,7 +394,7 @@ export class ClusterNode {
     this.#notify();
   }
 
-  #openService(journal: EtcdJournal, recovered: Replay): Promise<Service> {
+  #openService({ journal, standbys }: Term, recovered: Replay): Promise<Service> {
     const { clock, limits, log } = this.#context;
     const persistence = {
       guarantee: "quorum",
@@ -419,6 +420,7 @@ export class ClusterNode {
         contents: memoryContents(store),
         keySecret,
         replication: journal,
+        callStandbys: standbys.call,
       };
     });
   }
