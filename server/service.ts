@@ -24,6 +24,7 @@ import type { Protocols } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
 import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
+import { Backups } from "./backup/backups.ts";
 import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import { Jobs } from "./jobs/jobs.ts";
@@ -50,11 +51,13 @@ import type { Notifier } from "./runtime/notifier.ts";
 import { OutputGate, RESPONSE_TIMEOUT_MS } from "./runtime/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
+import type { CallStandbys, StandbyMethods } from "./runtime/standby_calls.ts";
 import type { Gate } from "./session/access.ts";
 import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
+import type { ContentStore } from "./store/contents.ts";
 import type { JobStore } from "./store/job_store.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { TableStore } from "./store/table_store.ts";
@@ -88,6 +91,8 @@ export interface ServiceContext {
   readonly jobWatchIntervalMs?: number | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
+  /** What the active daemon of a cluster can call while this daemon is a standby. */
+  readonly standbyMethods: StandbyMethods;
   /** Additional session observers, such as tracing. Metrics are always collected. */
   readonly extraObservers?: readonly Observer[] | undefined;
   /** Creates the HTTP routes. Without it, only WebSockets are served. */
@@ -117,10 +122,14 @@ export interface StoreParts {
 export interface OpenedStore {
   readonly store: TableStore;
   readonly jobRecords: JobStore;
+  /** Absent on a standby. */
+  readonly contents?: ContentStore;
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** In a cluster, the journal that confirms all output. */
   readonly replication?: { wake(): void; readonly outage: string | undefined };
+  /** Set on the active daemon of a cluster. */
+  readonly callStandbys?: CallStandbys;
   /** Returns the number of connections that this daemon forwards. */
   readonly forwardedCount?: () => number;
 }
@@ -212,7 +221,14 @@ export class Service {
     });
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     const administration = this.#administration = this.#createAdministration();
-    this.#protocols = createProtocols(context, { sessions, administration, jobs: this.#jobs, leases });
+    const backups = this.#createBackups();
+    this.#protocols = createProtocols(context, {
+      sessions,
+      administration,
+      jobs: this.#jobs,
+      leases,
+      backups,
+    });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -470,6 +486,13 @@ export class Service {
     };
   }
 
+  #createBackups(): Backups | undefined {
+    const { serverName, log } = this.#context;
+    const { contents, jobRecords: records } = this.#opened;
+    if (!contents) return undefined;
+    return new Backups({ sessions: this.#sessions, batch: this.#batch, contents, records, serverName, log });
+  }
+
   #createAdministration(): Administration {
     const { config, storeKind: store, serverName: server, limits, clock, requestDrain } = this.#context;
     const where = store !== "etcd" ? { directory: Deno.realPathSync(config.directory) } : {};
@@ -515,7 +538,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases">,
+  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "backups">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;

@@ -26,6 +26,7 @@ import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { KEY_SECRET_BYTES, Service, type ServiceContext, STOP_TIMEOUT_MS, within } from "../service.ts";
+import { memoryContents } from "../store/contents.ts";
 import { watchCluster } from "../store/doctor/etcd.ts";
 import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
 import { type ClusterState, Election, type StoredHead } from "../store/etcd/election.ts";
@@ -306,6 +307,7 @@ export class ClusterNode {
       name,
       clock,
       log: this.#log,
+      methods: this.#context.standbyMethods,
       silenceMsMax: this.#stepDownMs,
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       onChange: () => {
@@ -370,7 +372,7 @@ export class ClusterNode {
     const { journal, standbys } = term;
     const sinceMs = clock.now();
     try {
-      const service = await this.#openService(journal, await this.#election.replay(won));
+      const service = await this.#openService(term, await this.#election.replay(won));
       if (this.#term !== term || this.#isStopping) return await service.close();
       journal.host = service;
       term.service = service;
@@ -392,7 +394,7 @@ export class ClusterNode {
     this.#notify();
   }
 
-  #openService(journal: EtcdJournal, recovered: Replay): Promise<Service> {
+  #openService({ journal, standbys }: Term, recovered: Replay): Promise<Service> {
     const { clock, limits, log } = this.#context;
     const persistence = {
       guarantee: "quorum",
@@ -405,13 +407,21 @@ export class ClusterNode {
         return journal.outage;
       },
       nextToken: () => journal.nextToken(),
+      raiseTokens: (floor: number) => journal.raiseTokens(floor),
     } as const;
     return Service.open(this.#context, (parts) => {
       const store = new MemoryStore({ ...parts, clock, limits, persistence });
       const secrets = store.table<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       const keySecret = Buffer.from(secrets.get("lock-keys")!);
-      return { store, jobRecords: jobTables(store), keySecret, replication: journal };
+      return {
+        store,
+        jobRecords: jobTables(store),
+        contents: memoryContents(store),
+        keySecret,
+        replication: journal,
+        callStandbys: standbys.call,
+      };
     });
   }
 
