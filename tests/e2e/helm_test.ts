@@ -16,7 +16,7 @@ import {
 import { holding, Machines, NO_MACHINES } from "../support/machines.ts";
 
 const CHART = "deploy/helm/distrilock";
-const UPGRADE = `helm upgrade distrilock ${CHART} --reuse-values`;
+const UPGRADE = `helm upgrade distrilock ${CHART} --set image.repository=registry.example.com/distrilock`;
 const POD_HOSTS = [0, 1, 2].map((index) => `distrilock-${index}.distrilock-pods.default.svc`);
 const [, INSTALL = "", CHECK = ""] = commandsOf("deployment/kubernetes", "Kubernetes");
 
@@ -90,7 +90,7 @@ Deno.test(
           (await api.secret(name))[key],
         );
       }
-      await api.must(`${UPGRADE} --set clients.billing=null`);
+      await api.must(`${UPGRADE} --set serviceMonitor.enabled=true`);
       deepEqual(await subjects(), ["admin", "app", "prometheus"]);
       deepEqual(await credentials(), before);
       equal((await api.statefulSet("distrilock")).metadata?.generation, 1);

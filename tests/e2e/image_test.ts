@@ -6,21 +6,11 @@ import { startProcess } from "../support/command.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { NO_ETCD } from "../support/etcd_cluster.ts";
 import { NO_NAMESPACES } from "../support/net_namespaces.ts";
-import { DIE_WITH_PARENT, runTool } from "../support/tools.ts";
+import { runTool } from "../support/tools.ts";
 
 const BUILD = fileURLToPath(new URL("../support/build_image.sh", import.meta.url));
 /** No process or mount outlives a command with this prefix. */
-const CONTAINED = [
-  ...DIE_WITH_PARENT,
-  "timeout",
-  "-s",
-  "KILL",
-  "15m",
-  "unshare",
-  "--pid",
-  "--mount-proc",
-  "--kill-child",
-];
+const CONTAINED = "setpriv --pdeathsig KILL unshare --pid --mount-proc --kill-child".split(" ");
 const OFFLINE = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"];
 const MCP_PING = JSON.stringify({ jsonrpc: "2.0", id: 1, method: "ping" });
 
@@ -31,16 +21,18 @@ distrilock lock job -- sh -ec '
   distrilock verify job --token $DISTRILOCK_TOKEN'
 distrilock once nightly --every 1d -- echo ran | grep ran
 distrilock jobs | grep nightly
-distrilock lead leader -- true
-distrilock value set cursor 42
+distrilock lead leader -- touch /tmp/led &
+until [ -e /tmp/led ]; do sleep 0.1; done
+kill $!
+distrilock value cursor 42
 distrilock acquire lease --ttl 1m --key-file /tmp/lease
 distrilock renew --key-file /tmp/lease
 distrilock release --key-file /tmp/lease
 distrilock watch >/tmp/events &
 until grep watched /tmp/events; do distrilock lock watched -- true; done
 kill $!
-distrilock lock broken -- sh -c 'distrilock break broken --yes; sleep 30' || [ $? = 76 ]
-distrilock lock kicked -- sh -c 'distrilock kick $DISTRILOCK_SESSION; sleep 30' || [ $? = 76 ]
+distrilock lock broken -- sh -c 'distrilock break broken --token $DISTRILOCK_TOKEN --reason test; sleep 30' || [ $? = 76 ]
+distrilock lock kicked -- sh -c 'distrilock kick $DISTRILOCK_SESSION --reason test; sleep 30' || [ $? = 76 ]
 distrilock backup /tmp/backup
 distrilock drain
 wait
@@ -56,7 +48,7 @@ distrilock serve --etcd-managed localhost --bootstrap --access-keys /tmp/secrets
 export DISTRILOCK_CLIENT_CONFIG=/tmp/secrets/clients/admin.json
 distrilock status --connect-timeout 1m
 distrilock restore /tmp/backup
-distrilock value get cursor | grep 42
+distrilock value cursor | grep 42
 kill $!
 wait $!
 
@@ -87,7 +79,8 @@ Deno.test("the image serves, passes its health check, and runs every command", {
     equal((await process.status).code, 0, process.output.slice(-2_000) + process.errors.slice(-4_000));
     return process.output;
   };
-  const runInImage = (...argv: string[]) => run(...OFFLINE, "buildah", "run", "test", "--", ...argv);
+  const runInImage = (...argv: string[]) =>
+    run("timeout", "-k", "5", "4m", ...OFFLINE, "buildah", "run", "test", "--", ...argv);
   await run("sh", BUILD, path, Deno.execPath());
   const { Entrypoint, Cmd, Healthcheck } = JSON.parse(await run("buildah", "inspect", "test")).Docker.config;
 
