@@ -50,6 +50,7 @@ import type {
   DaemonStatus,
   ExplainedName,
   Guarantee,
+  Health,
   Job,
   JobRun,
   JobSkipReason,
@@ -946,6 +947,17 @@ export class Administrator {
   async status(): Promise<DaemonStatus> {
     const { id: _id, ok: _ok, ...status } = await this.#failover.ask("status", {});
     return status as DaemonStatus;
+  }
+
+  /** Checks every server and etcd member. This takes a few seconds if one of them does not respond. */
+  async health(): Promise<Health> {
+    const { id: _id, ok: _ok, ...health } = await this.#failover.ask("health", {});
+    return health;
+  }
+
+  /** Removes a retired server from {@link health}. Resolves to false if no server of that name is down. */
+  async forget(server: string): Promise<boolean> {
+    return (await this.#failover.ask("forget", { server })).found;
   }
 
   /** Backs up the server's values, job records and token floor. `file` is the input of {@link restore}. */

@@ -68,7 +68,8 @@ const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
 
 /** A daemon's injected dependencies. */
 export interface DaemonOptions
-  extends Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs"> {
+  extends
+    Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs" | "healthIntervalMs"> {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   readonly clock?: Clock;
@@ -126,6 +127,7 @@ export class Daemon {
       gate: keys?.gate ?? OPEN_GATE,
       reloads: this.#reloads.counts,
       standbyMethods: {},
+      certificateExpires: () => this.#ports?.certificateExpires ?? Infinity,
       addresses: () => this.#ports?.addresses,
       tunePort: (port) => void libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES),
       requestDrain: () => void this.drain(true).catch(onBroken),

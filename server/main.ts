@@ -77,9 +77,9 @@ The server runs the same checks at startup, except for the test with a second pr
       operands: "TOKEN",
       summary: "Make all future fencing tokens exceed TOKEN",
       description:
-        `Raises the fencing tokens of a store above TOKEN, and never lowers them. After restoring a backup, pass the highest token that your resources have seen. Stop a directory's servers first. With etcd, restart the active server afterwards.`,
+        `Raises the fencing tokens of a store above TOKEN, and never lowers them. If a store was lost without a backup, pass the highest token that your resources have seen. Stop a directory's servers first. With etcd, restart the active server afterwards.`,
       options: showingOnly(/^(directory|etcd|config)$/),
-      examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After a restore"]],
+      examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After losing a store"]],
       run: async (_words, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
     },
     {

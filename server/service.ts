@@ -15,6 +15,7 @@
  * @module
  */
 import process from "node:process";
+import type { ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
@@ -38,6 +39,7 @@ import { TcpConnection } from "./net/tcp.ts";
 import type { Audit } from "./observe/audit.ts";
 import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
+import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
 import { EventLoopLag, History } from "./observe/history.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
@@ -89,6 +91,8 @@ export interface ServiceContext {
   readonly notifier?: Notifier | undefined;
   /** Lets tests find overdue jobs sooner. */
   readonly jobWatchIntervalMs?: number | undefined;
+  /** Lets tests check the health more often. */
+  readonly healthIntervalMs?: number | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
   /** What the active daemon of a cluster can call while this daemon is a standby. */
@@ -99,6 +103,8 @@ export interface ServiceContext {
   readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
   /** Returns the daemon's addresses. Clients are served only once they are known. */
   addresses(): DaemonAddresses | undefined;
+  /** Returns when the first of the daemon's certificates expires, in Unix milliseconds, or Infinity. */
+  certificateExpires(): number;
   /** Applies the daemon's socket options to the connections of a listening port. */
   tunePort(port: number): void;
   /** Starts shutting the daemon down, at an administrator's request. */
@@ -130,6 +136,7 @@ export interface OpenedStore {
   readonly replication?: { wake(): void; readonly outage: string | undefined };
   /** Set on the active daemon of a cluster. */
   readonly callStandbys?: CallStandbys;
+  readonly cluster?: ClusterView;
   /** Returns the number of connections that this daemon forwards. */
   readonly forwardedCount?: () => number;
 }
@@ -145,6 +152,7 @@ export class Service {
   readonly #operations = new StoreCounters();
   readonly #gate: OutputGate | undefined;
   readonly #jobs: Jobs;
+  readonly #health: HealthMonitor;
   readonly #leases: Leases;
   readonly #administration: Administration;
   readonly #protocols: Protocols;
@@ -220,6 +228,7 @@ export class Service {
       batch,
     });
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
+    this.#health = this.#createHealthMonitor();
     const administration = this.#administration = this.#createAdministration();
     const backups = this.#createBackups();
     this.#protocols = createProtocols(context, {
@@ -245,6 +254,7 @@ export class Service {
       service.#batch(() => service.#sessions.restore(restored));
       service.#leases.restore();
       service.#jobs.scheduleWatch();
+      service.#health.schedule();
       service.#startHttp();
       return service;
     } catch (error) {
@@ -279,6 +289,21 @@ export class Service {
   /** See `JournalHost`. */
   record(outcome: "ok" | "failed", seconds: number): void {
     this.#operations.record({ operation: "transaction", outcome, seconds });
+  }
+
+  /** Describes this daemon for the health report. */
+  describeServer(): ServerHealth {
+    const { serverName: name, certificateExpires } = this.#context;
+    const { store, cluster } = this.#opened;
+    const expires = certificateExpires();
+    const trouble = store.trouble ?? (store.available ? undefined : "its store is unavailable.");
+    return {
+      name,
+      role: cluster?.role ?? "active",
+      version: SOFTWARE_VERSION,
+      certificateExpires: Number.isFinite(expires) ? expires : undefined,
+      error: this.#sessions.draining ? "it is shutting down." : trouble,
+    };
   }
 
   /** Serves a client until its connection is closed. Never rejects. */
@@ -351,6 +376,7 @@ export class Service {
   /** Disconnects the clients, and waits a limited time for them to receive their last responses. */
   finish(): Promise<void> {
     if (this.#finished) return this.#finished;
+    this.#health.stop();
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
@@ -361,6 +387,7 @@ export class Service {
   /** Closes all connections and the store. */
   async close(): Promise<void> {
     this.#isClosing = true;
+    this.#health.stop();
     this.#gate?.close();
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
@@ -464,7 +491,7 @@ export class Service {
     const { connections } = this;
     const sessions = this.#sessions;
     const readiness = () => readinessChecks({ store, sessions, refusal: () => connections.refusal });
-    const sources: Omit<MetricSources, "jobs"> = {
+    const sources: Omit<MetricSources, "jobs" | "health"> = {
       jobRuns: this.#jobs.counts,
       build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
       limits,
@@ -482,8 +509,25 @@ export class Service {
     };
     return {
       readiness,
-      metrics: async (scraper) => renderMetrics({ ...sources, jobs: await this.#jobs.forMetrics(scraper) }),
+      metrics: async (scraper) =>
+        renderMetrics({
+          ...sources,
+          health: await this.#health.forMetrics(),
+          jobs: await this.#jobs.forMetrics(scraper),
+        }),
     };
+  }
+
+  #createHealthMonitor(): HealthMonitor {
+    const { store, cluster } = this.#opened;
+    return new HealthMonitor({
+      ...this.#context,
+      self: () => this.describeServer(),
+      cluster,
+      saved: store.table("health"),
+      timers: this.#timers,
+      batch: this.#batch,
+    });
   }
 
   #createBackups(): Backups | undefined {
@@ -500,6 +544,7 @@ export class Service {
       sessions: this.#sessions,
       clock,
       daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
+      health: this.#health,
       connectionCount: () => this.connections.size,
       // Draining runs its own batch, so it must start after the request's batch.
       drain: () => queueMicrotask(requestDrain),

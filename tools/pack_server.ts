@@ -9,8 +9,8 @@
  *
  * @module
  */
-import { cpSync, globSync, readdirSync } from "node:fs";
-import { join } from "node:path";
+import { accessSync, constants, cpSync, existsSync, globSync, readdirSync } from "node:fs";
+import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { type BuildOptions, buildSync } from "esbuild";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
@@ -150,7 +150,30 @@ function licenceNotices(scratch: string, inputs: readonly string[]): string {
   }).join("\n");
 }
 
+/** Returns npm's global folder if this user cannot install into it. */
+function unwritableGlobalFolder(): string | undefined {
+  const { stdout } = new Deno.Command("npm", { args: ["root", "--global"] }).outputSync();
+  const folder = new TextDecoder().decode(stdout).trim();
+  // npm creates the folders that are missing.
+  let existing = folder;
+  while (!existsSync(existing) && existing !== dirname(existing)) existing = dirname(existing);
+  try {
+    accessSync(existing, constants.W_OK);
+    return undefined;
+  } catch {
+    return folder;
+  }
+}
+
 if (import.meta.main) {
+  const unwritable = Deno.args.includes("--install") && unwritableGlobalFolder();
+  if (unwritable) {
+    console.error(
+      `Cannot write to ${unwritable}. To install into ~/.local/bin, run: ` +
+        `npm_config_prefix=~/.local npx -y deno@${DENO_VERSION} task install`,
+    );
+    Deno.exit(1);
+  }
   const tarball = await packServer(`${ROOT}dist`);
   console.log(tarball);
   if (Deno.args.includes("--install")) {

@@ -12,19 +12,8 @@ import { jobs } from "./jobs.ts";
 import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
 import { OUTPUT_OPTION } from "./output.ts";
-import {
-  breakLock,
-  drain,
-  explain,
-  kick,
-  ls,
-  sessions,
-  status,
-  value,
-  verify,
-  watch,
-  who,
-} from "./requests.ts";
+import { breakLock, drain, explain, kick, ls, sessions, value, verify, watch, who } from "./requests.ts";
+import { forget, status } from "./status.ts";
 
 /** Connection options shared by all commands that contact a daemon. */
 export const SERVER_OPTIONS: readonly OptionSpec[] = [
@@ -498,11 +487,14 @@ The lock can be lost right after the check. For full protection, have the resour
   {
     name: "status",
     operands: "",
-    summary: "Show server status",
+    summary: "Show server status and cluster health",
     description:
-      "Shows the server's version, uptime, guarantee level and usage counts. Add -o wide to include its limits.",
-    options: QUERY_OPTIONS,
-    examples: [["distrilock status -o json | jq .counts.waiters", "Count waiting requests"]],
+      "Shows the server's version, uptime, guarantee level, usage counts and certificate expiry. In a cluster, also shows each server and etcd member, and how many more failures the cluster tolerates. Add -o wide to include the limits.",
+    options: [{ name: "check", help: "Exit with 1 if the server or cluster is degraded" }, ...QUERY_OPTIONS],
+    examples: [["distrilock status --check", "Check a cluster before restarting a server"], [
+      "distrilock status -o json | jq .counts.waiters",
+      "Count waiting requests",
+    ]],
     run: status,
   },
   {
@@ -534,6 +526,16 @@ The lock can be lost right after the check. For full protection, have the resour
     options: QUERY_OPTIONS,
     examples: [["distrilock drain --server distrilock://app3", "Drain app3 before powering it off"]],
     run: drain,
+  },
+  {
+    name: "forget",
+    operands: "SERVER",
+    summary: "Stop reporting a retired server as down",
+    description:
+      "A cluster remembers its servers, and is degraded while one of them is down. Run this after removing a server without replacing it. etcd's membership does not change. Exits with 1 if no server of that name is down.",
+    options: SERVER_OPTIONS,
+    examples: [["distrilock forget lock4", "After shrinking a cluster"]],
+    run: forget,
   },
   {
     name: "backup",

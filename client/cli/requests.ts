@@ -17,7 +17,6 @@ import {
   age,
   durationText,
   explanationText,
-  layOut,
   partyTable,
   printData,
   printMessage,
@@ -98,24 +97,6 @@ async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
   const found = [];
   for await (const item of items) found.push(item);
   return found;
-}
-
-/** Shows the status of the daemon. */
-export async function status(args: ParsedArgs): Promise<void> {
-  const found = await withClient(args, ({ administrator }) => administrator.status());
-  await printResult(args, found, ({ isWide, width }) => {
-    const { counts, limits, uptime, draining, ...plain } = found;
-    const rows = Object.entries({
-      ...plain,
-      uptime: age(uptime),
-      ...(draining ? { draining } : {}),
-      ...counts,
-      ...Object.fromEntries(
-        isWide ? Object.entries(limits).map(([name, value]) => [`limits.${name}`, value]) : [],
-      ),
-    });
-    return layOut([rows.map(([name]) => name), rows.map(([, value]) => String(value))], width);
-  });
 }
 
 /** Prints lock events until the client closes or stdout is closed. */

@@ -27,6 +27,9 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   outcome: JobOutcome;
   runState: JobRun["outcome"];
   jobStatus: Job["status"];
+  healthState: Health["state"];
+  serverRole: ServerHealth["role"];
+  etcdRole: EtcdMemberHealth["role"];
   skipReason: JobSkipReason;
 }
 type NumberType =
@@ -85,6 +88,8 @@ export interface Records {
   explainedName: ExplainedName;
   sessionState: SessionState;
   backupSummary: BackupSummary;
+  serverHealth: ServerHealth;
+  etcdMemberHealth: EtcdMemberHealth;
   counts: DaemonStatus["counts"];
 }
 
@@ -425,4 +430,42 @@ export interface BackupSummary {
   /** The first 100 of the `heldCount` names that were locked. A restore does not lock them again. */
   readonly held: readonly string[];
   readonly heldCount: number;
+}
+
+/** The health of a cluster, or of a single server. */
+export interface Health {
+  /** `degraded` if there are problems. */
+  readonly state: "healthy" | "degraded";
+  /** What has failed, as sentences. */
+  readonly problems: readonly string[];
+  /** What needs attention before it fails, as sentences. */
+  readonly warnings: readonly string[];
+  /** How many more hosts can fail without stopping the service. Present only in a cluster. */
+  readonly failuresTolerated?: number | undefined;
+  readonly servers: readonly ServerHealth[];
+  readonly etcdMembers: readonly EtcdMemberHealth[];
+}
+
+/** One daemon in a {@link Health} report. */
+export interface ServerHealth {
+  readonly name: string;
+  readonly role: "active" | "standby" | "down";
+  readonly version?: string | undefined;
+  /** When the first of its certificates expires, in Unix milliseconds. */
+  readonly certificateExpires?: number | undefined;
+  /** Why a running server cannot be relied on. */
+  readonly error?: string | undefined;
+}
+
+/** One etcd member in a {@link Health} report. Some releases show the details only to etcd's root user. */
+export interface EtcdMemberHealth {
+  readonly name: string;
+  /** `voter` is a leader or follower whose details are hidden. A `learner` has no vote, and is never `down`. */
+  readonly role: "leader" | "follower" | "voter" | "learner" | "down";
+  readonly version?: string | undefined;
+  readonly dbBytes?: number | undefined;
+  /** The limit on `dbBytes`. etcd reports it from version 3.6. */
+  readonly quotaBytes?: number | undefined;
+  /** Why the member is down, or the alarms that it reports. */
+  readonly error?: string | undefined;
 }

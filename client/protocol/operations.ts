@@ -430,6 +430,21 @@ export const OPERATIONS = {
       limits: "numbers",
     },
   },
+  /** Checks every daemon and etcd member. */
+  health: {
+    fields: {},
+    right: "admin",
+    answer: {
+      state: "healthState",
+      problems: "text[]",
+      warnings: "text[]",
+      failuresTolerated: "count?",
+      servers: "serverHealth[]",
+      etcdMembers: "etcdMemberHealth[]",
+    },
+  },
+  /** Stops expecting a daemon that is down. */
+  forget: { fields: { server: "text" }, right: "admin", answer: { found: "flag" } },
   /** Returns a chunk of a backup file. Offset 0 takes the backup, and the last chunk has the summary. */
   backup: {
     fields: { offset: "count" },
@@ -584,6 +599,21 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     jobs: "count",
     held: "text[]",
     heldCount: "count",
+  },
+  serverHealth: {
+    name: "text",
+    role: "serverRole",
+    version: "text?",
+    certificateExpires: "time?",
+    error: "text?",
+  },
+  etcdMemberHealth: {
+    name: "text",
+    role: "etcdRole",
+    version: "text?",
+    dbBytes: "count?",
+    quotaBytes: "count?",
+    error: "text?",
   },
   counts: { connections: "count", sessions: "count", detached: "count", locks: "count", waiters: "count" },
 };

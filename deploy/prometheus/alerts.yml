@@ -1,4 +1,4 @@
-# See docs/deployment/monitoring.md for how to respond. Severity "page" is urgent; "ticket" can wait a few days.
+# See docs/reference/alerts.md for how to respond. Severity "page" is urgent; "ticket" can wait a few days.
 groups:
   - name: distrilock
     rules:
@@ -19,6 +19,25 @@ groups:
         for: 30s
         labels: { severity: page }
         annotations: { summary: "The lock store of {{ $labels.instance }} is unavailable" }
+
+      # Averaged, so that a restart does not fire the alert but a crash loop does.
+      - alert: DistrilockDegraded
+        expr: max by (job) (avg_over_time(distrilock_degraded[2m])) > 0.5
+        for: 3m
+        labels: { severity: page }
+        annotations: { summary: "A server or etcd member has failed; run distrilock status" }
+
+      - alert: DistrilockCertificateExpiring
+        expr: min by (job, server) (distrilock_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+        labels: { severity: ticket }
+        annotations: { summary: "A certificate of {{ $labels.server }} expires within 14 days" }
+
+      # etcd reports its quota from version 3.6. For older versions, replace 2^31 if you have changed the default.
+      - alert: DistrilockEtcdNearlyFull
+        expr: (distrilock_etcd_database_bytes / distrilock_etcd_quota_bytes or distrilock_etcd_database_bytes / 2^31) > 0.8
+        for: 1m
+        labels: { severity: page }
+        annotations: { summary: "etcd member {{ $labels.member }} uses over 80% of its quota" }
 
       # Failed etcd transactions are retried, and are normal during an etcd election.
       - alert: DistrilockStoreErrors

@@ -323,10 +323,12 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "sessions":
       case "kick":
       case "status":
+      case "health":
+      case "forget":
       case "drain": {
         const administrator = this.#options.administration.authorize(session, request.op);
         if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
-        return this.#executeAdmin(administrator, request);
+        return this.#executeAdmin(session, administrator, request);
       }
       case "jobPeriod":
       case "startJob":
@@ -385,6 +387,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   #executeAdmin(
+    session: Session,
     administrator: Administrator,
     request: CheckedRequest & { readonly op: Exclude<AdministrationVerb, "backup" | "restore"> },
   ): void {
@@ -407,6 +410,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       }
       case "status":
         return this.#send({ id, ok: true, ...administrator.status() });
+      case "health":
+        return this.#respondLater(session, id, () => administrator.health());
+      case "forget":
+        return this.#respondLater(session, id, () => administrator.forget(request.server));
       case "drain":
         return this.#send({ id, ok: true, closesIn: administrator.drain() });
     }

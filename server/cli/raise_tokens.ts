@@ -1,5 +1,5 @@
 /**
- * `distrilock raise-tokens`: raises the token floor of a store, typically after a restore.
+ * `distrilock raise-tokens`: raises the token floor of a store, typically after its data was lost.
  *
  * @module
  */

@@ -18,10 +18,12 @@
  */
 import { Buffer } from "node:buffer";
 import { createSecureContext } from "node:tls";
+import type { ServerHealth } from "../../client/protocol/messages.ts";
 import { type Config, peerAddressOf } from "../config/config.ts";
 import { isLoopback } from "../config/options.ts";
 import { Listener } from "../net/listener.ts";
 import { closeQuietly, PrefixedSocket, READ_BYTES, type Socket, whileIdle } from "../net/socket.ts";
+import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
@@ -32,6 +34,7 @@ import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
 import { type ClusterState, Election, type StoredHead } from "../store/etcd/election.ts";
 import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "../store/etcd/journal.ts";
 import { type ActiveDaemon, Keys, TERM_BYTES } from "../store/etcd/keys.ts";
+import type { MemberProbe } from "../store/etcd/member_probe.ts";
 import { jobTables } from "../store/job_store.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
 import type { Replay } from "../store/journal/replay.ts";
@@ -56,6 +59,8 @@ const RESPONSE_WAIT_MS = 1_000;
 /** The connection to etcd, which the node closes when it stops. */
 export interface ClusterOptions extends Pick<EtcdJournalOptions, "sizes"> {
   readonly calls: EtcdCalls;
+  /** Absent with a simulated etcd, which has no members. */
+  readonly probe?: MemberProbe;
 }
 
 /** The state of this daemon's own term. */
@@ -92,7 +97,9 @@ export class ClusterNode {
 
   private constructor(context: ServiceContext, options: ClusterOptions, tls: PeerTls | undefined) {
     const { config, serverName: name, log } = context;
-    this.#context = context;
+    const certificateExpires = () =>
+      Math.min(context.certificateExpires(), options.probe?.certificateExpires() ?? Infinity);
+    this.#context = { ...context, certificateExpires };
     this.#options = options;
     this.#keys = new Keys(config.etcdPrefix);
     this.#election = new Election(options.calls, this.#keys);
@@ -217,6 +224,7 @@ export class ClusterNode {
     closePorts();
     this.#listener.close();
     this.#options.calls.close();
+    this.#options.probe?.close();
     if (this.#forwarder) await within(this.#forwarder.responded(), RESPONSE_WAIT_MS);
     await this.#forwarder?.close();
     await this.#idle.close();
@@ -307,7 +315,7 @@ export class ClusterNode {
       name,
       clock,
       log: this.#log,
-      methods: this.#context.standbyMethods,
+      methods: { ...this.#context.standbyMethods, health: () => this.#describeStandby() },
       silenceMsMax: this.#stepDownMs,
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       onChange: () => {
@@ -421,8 +429,27 @@ export class ClusterNode {
         keySecret,
         replication: journal,
         callStandbys: standbys.call,
+        cluster: this.#viewThrough(standbys),
       };
     });
+  }
+
+  #viewThrough(standbys: Standbys): ClusterView {
+    return {
+      role: "active",
+      hostCount: this.#context.config.etcdManaged?.length,
+      async standbys() {
+        const responses = await standbys.call<ServerHealth>("health", null, PROBE_TIMEOUT_MS);
+        return responses.flatMap(({ result }) => result ?? []);
+      },
+      etcdMembers: async () => await this.#options.probe?.members() ?? [],
+    };
+  }
+
+  /** A standby that cannot reach etcd still forwards its clients, but could not take over. */
+  #describeStandby(): ServerHealth {
+    const server = this.#idle.describeServer();
+    return { ...server, error: server.error ?? this.#pollFailure };
   }
 
   async #openIdleService(): Promise<Service> {
@@ -439,6 +466,7 @@ export class ClusterNode {
       jobRecords: jobTables(),
       keySecret: new Uint8Array(),
       replication,
+      cluster: { role: "standby", outage: () => this.#term?.service ? undefined : outage() },
       forwardedCount: () => this.#forwarder?.connectionCount ?? 0,
     }));
     service.fence();

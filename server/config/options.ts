@@ -174,7 +174,7 @@ export const OPTIONS = {
   notifyUrl: {
     form: WEBHOOK,
     help:
-      "Post JSON to this webhook, such as Slack's, when a job fails, becomes overdue or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
+      "Post JSON to this webhook, such as Slack's, when a job or a server fails or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
   },
   metricClasses: { form: NAME_CLASSES, help: "Label lock metrics with a class based on the name prefix" },
   libc: { form: PATH, help: "Path to the C library (default: auto-detected)" },

@@ -324,11 +324,21 @@ function isUngated(path: string): boolean {
   return LOCAL_PATHS.test(path) || WEB_UI_PATHS.test(path);
 }
 
+/** Bounds the overestimate for a single line with many separators. */
+const REPEATED_HEADERS_BYTES_MAX = 4_096;
+
 /** Estimates the size of a request line and its headers on the wire. */
 function headBytes({ method, url, headers }: Request): number {
   const origin = `http://${headers.get("host") ?? ""}`;
   let bytes = `${method} ${url} HTTP/1.1\r\n\r\n`.length - origin.length;
-  for (const [name, value] of headers) bytes += name.length + value.length + ": \r\n".length;
+  let repeatedBytes = 0;
+  for (const [name, value] of headers) {
+    bytes += name.length + value.length + ": \r\n".length;
+    // The runtime joins the lines of a repeated header, so each separator may stand for another line.
+    const separators = value.split(name === "cookie" ? "; " : ", ").length - 1;
+    repeatedBytes += separators * (name.length + "\r\n".length);
+  }
+  bytes += Math.min(repeatedBytes, REPEATED_HEADERS_BYTES_MAX);
   // A chunked body also has chunk headers, which the runtime does not show us.
   return headers.has("transfer-encoding") ? bytes + CHUNK_HEADERS_BYTES : bytes;
 }

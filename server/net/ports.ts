@@ -20,6 +20,8 @@ export class Ports {
   readonly addresses: DaemonAddresses;
   /** Resolves after {@link close}, once the handlers of all connections have returned. */
   closed: Promise<unknown> = Promise.resolve();
+  /** When the certificate in use expires, in Unix milliseconds. Infinity without TLS. */
+  certificateExpires: number;
   readonly #config: Config;
   readonly #log: Log;
   readonly #listeners = new Map<"tcp" | "http", Listener>();
@@ -30,9 +32,12 @@ export class Ports {
     this.#log = log;
     // An out-of-date certificate does not prevent startup: the clock may not be set yet.
     const tls = loadCertificate(config, log, (finding) => log.error("tls.out_of_date", { finding }));
+    this.certificateExpires = tls?.expires ?? Infinity;
     try {
-      if (config.address) this.#listeners.set("tcp", new Listener("tcp", config.address, tls));
-      if (config.httpAddress) this.#listeners.set("http", new Listener("http", config.httpAddress, tls));
+      if (config.address) this.#listeners.set("tcp", new Listener("tcp", config.address, tls?.context));
+      if (config.httpAddress) {
+        this.#listeners.set("http", new Listener("http", config.httpAddress, tls?.context));
+      }
     } catch (error) {
       this.close();
       throw error;
@@ -61,7 +66,8 @@ export class Ports {
     const tls = loadCertificate(this.#config, this.#log, (finding) => {
       throw new Error(finding);
     });
-    for (const listener of this.#listeners.values()) listener.tls = tls;
+    for (const listener of this.#listeners.values()) listener.tls = tls?.context;
+    this.certificateExpires = tls?.expires ?? Infinity;
   }
 
   /** Stops accepting connections. Idempotent. */

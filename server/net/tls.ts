@@ -27,7 +27,7 @@ export function loadCertificate(
   { tlsCert, tlsKey }: { readonly tlsCert: string | null; readonly tlsKey: string | null },
   log: Log,
   onOutOfDate: (finding: string) => void,
-): SecureContext | undefined {
+): { readonly context: SecureContext; readonly expires: number } | undefined {
   if (tlsCert === null || tlsKey === null) return undefined;
   try {
     const [cert, key] = [Deno.readTextFileSync(tlsCert), Deno.readTextFileSync(tlsKey)];
@@ -44,7 +44,7 @@ export function loadCertificate(
       onOutOfDate(`the certificate is valid only from ${validFrom} to ${validTo}`);
     }
     log.info("tls.loaded", { certificate: tlsCert, subject, validTo });
-    return createSecureContext({ cert, key });
+    return { context: createSecureContext({ cert, key }), expires: Date.parse(validTo) };
   } catch (error) {
     if (!(error instanceof Error)) throw error;
     throw new TlsFilesError([tlsCert, tlsKey], error);

@@ -7,10 +7,11 @@
  *
  * @module
  */
-import type { Guarantee, Job } from "../../client/protocol/messages.ts";
+import type { Guarantee, Health, Job } from "../../client/protocol/messages.ts";
 import { LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { type Histogram, type LockCounters, RESULTS, type StoreCounters } from "./counters.ts";
+import { isUp } from "./health_report.ts";
 
 /** The content type of a `/metrics` response. */
 export const EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8";
@@ -34,6 +35,8 @@ export interface MetricSources {
   readonly forwardedCount: () => number;
   /** Returns false on a standby. */
   readonly isActive: () => boolean;
+  /** Undefined on a standby. */
+  readonly health?: Health | undefined;
   /** The jobs that the scraper may read. */
   readonly jobs: readonly Job[];
   readonly jobRuns: Readonly<Record<string, number>>;
@@ -93,6 +96,30 @@ function counters(
   return { name, type: "counter", labels: [label], help, read: (from) => byLabel(label, read(from)) };
 }
 
+/** Makes a gauge from the health report. `read` returns a row for each series: its value, then its labels. */
+function healthGauge(
+  name: string,
+  labels: readonly string[],
+  help: string,
+  read: (health: Health) => [value: number | undefined, ...labels: string[]][],
+): Metric {
+  return {
+    name,
+    type: "gauge",
+    labels,
+    help,
+    read({ health }) {
+      // Daemons on one host can have the same name, and a series must not repeat.
+      const samples = new Map<string, Sample>();
+      for (const [value, ...texts] of health ? read(health) : []) {
+        const named = Object.fromEntries(labels.map((label, index) => [label, texts[index]!]));
+        if (value !== undefined) samples.set(texts.join(), { labels: named, value });
+      }
+      return [...samples.values()];
+    },
+  };
+}
+
 /** Makes a histogram of durations for each mode and class. */
 function durations(name: string, help: string, read: (locks: LockCounters) => Histogram): Metric {
   return {
@@ -139,6 +166,50 @@ export const METRICS: readonly Metric[] = [
     "forwarded_connections",
     "Connections that a standby forwards to the active server.",
     ({ forwardedCount }) => forwardedCount(),
+  ),
+  healthGauge(
+    "degraded",
+    [],
+    "1 if status --check would fail.",
+    ({ state }) => [[Number(state === "degraded")]],
+  ),
+  healthGauge(
+    "failures_tolerated",
+    [],
+    "How many more hosts the cluster can lose.",
+    ({ failuresTolerated }) => [[failuresTolerated]],
+  ),
+  healthGauge(
+    "server_up",
+    ["server", "role", "version"],
+    "1 for each server that works, otherwise 0.",
+    ({ servers }) =>
+      servers.map((server) => [Number(isUp(server)), server.name, server.role, server.version ?? ""]),
+  ),
+  healthGauge(
+    "certificate_expiry_timestamp_seconds",
+    ["server"],
+    "When the first of each server's certificates expires.",
+    ({ servers }) => servers.map(({ name, certificateExpires: ms }) => [ms && ms / 1_000, name]),
+  ),
+  healthGauge(
+    "etcd_member_up",
+    ["member", "role", "version"],
+    "1 for each etcd member that works, otherwise 0.",
+    ({ etcdMembers }) =>
+      etcdMembers.map((member) => [Number(isUp(member)), member.name, member.role, member.version ?? ""]),
+  ),
+  healthGauge(
+    "etcd_database_bytes",
+    ["member"],
+    "The size of each etcd member's database.",
+    ({ etcdMembers }) => etcdMembers.map(({ name, dbBytes }) => [dbBytes, name]),
+  ),
+  healthGauge(
+    "etcd_quota_bytes",
+    ["member"],
+    "The limit on each member's database, from etcd 3.6.",
+    ({ etcdMembers }) => etcdMembers.map(({ name, quotaBytes }) => [quotaBytes, name]),
   ),
   gauge("connections", "Open connections, including closing ones.", ({ connections }) => connections.size),
   counters(

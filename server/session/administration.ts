@@ -5,7 +5,7 @@
  *
  * @module
  */
-import type { ClientProfile, DaemonStatus, SessionState } from "../../client/protocol/messages.ts";
+import type { ClientProfile, DaemonStatus, Health, SessionState } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { type Access, checkPermission, type Denial, WHOLE_DAEMON } from "./access.ts";
@@ -17,6 +17,7 @@ export interface AdministrationOptions {
   readonly clock: Clock;
   /** The part of the status that never changes while the daemon runs. */
   readonly daemon: Pick<DaemonStatus, "version" | "server" | "store" | "directory" | "limits">;
+  readonly health: { check(): Promise<Health>; forget(server: string): Promise<boolean> };
   readonly connectionCount: () => number;
   /** Schedules a drain of this daemon, unless one is in progress. */
   readonly drain: () => void;
@@ -40,7 +41,15 @@ export interface AdminCaller {
 }
 
 /** The operation's name, for error messages and the audit log. */
-export type AdministrationVerb = "sessions" | "kick" | "status" | "drain" | "backup" | "restore";
+export type AdministrationVerb =
+  | "sessions"
+  | "kick"
+  | "status"
+  | "drain"
+  | "health"
+  | "forget"
+  | "backup"
+  | "restore";
 
 /** Guards a daemon's administrative operations. */
 export class Administration {
@@ -122,6 +131,18 @@ export class Administrator {
         waiters: store.waiterCount,
       },
     };
+  }
+
+  health(): Promise<Health> {
+    return this.#options.health.check();
+  }
+
+  /** Stops expecting a server that is down. */
+  async forget(server: string): Promise<{ readonly found: boolean }> {
+    const { sessions, health } = this.#options;
+    const found = await health.forget(server);
+    if (found) sessions.audit("daemon.forget", { ...this.#auditFields(), server });
+    return { found };
   }
 
   /** Drains the daemon that the caller is connected to. Returns the milliseconds left until the deadline. */

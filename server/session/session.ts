@@ -35,7 +35,7 @@ export type Command = ProtocolCommand | Checked<"renew"> & Pick<Renew, "limitMs"
 type ProtocolCommand = Exclude<
   CheckedRequest,
   | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
-  | { readonly op: JobOperation | "backup" | "restore" }
+  | { readonly op: JobOperation | "health" | "forget" | "backup" | "restore" }
   | { readonly op: "renew" | "lease" | "getLease" | "renewLease" | "releaseLease" }
 >;
 

@@ -31,6 +31,14 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 /** Connections yield to the event loop by count, because fake time does not show how busy they are. */
 const BATCHES_PER_YIELD = 500;
 
+const HEALTH = {
+  state: "healthy",
+  problems: [],
+  warnings: [],
+  servers: [{ name: SERVER_NAME, role: "active", version: SOFTWARE_VERSION }],
+  etcdMembers: [],
+} as const;
+
 export class MemoryDaemon {
   /** Works like the client's clock, so both agree under fake timers that replace only `Date`. */
   readonly #clock = new BatchClock({
@@ -107,6 +115,7 @@ export class MemoryDaemon {
       sessions,
       clock: this.#clock,
       daemon: { version: SOFTWARE_VERSION, server: SERVER_NAME, store: "standalone", limits },
+      health: { check: () => Promise.resolve(HEALTH), forget: () => Promise.resolve(false) },
       connectionCount: () => this.#connections.size,
       // Draining runs its own batch, so it must start after the request's batch.
       drain: () => void Promise.resolve().then(drain),

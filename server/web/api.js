@@ -3,7 +3,7 @@
  *
  * @module
  */
-/** @import { DaemonStatus, ErrorBody, Job, Party } from "../../client/protocol/messages.ts" */
+/** @import { DaemonStatus, ErrorBody, Health, Job, Party } from "../../client/protocol/messages.ts" */
 /** @import { SessionState, NameReport } from "../../client/protocol/messages.ts" */
 /** @import { NamePage, NameQuery } from "./board.js" */
 
@@ -103,6 +103,11 @@ export class Api {
       after = page.next;
     }
     return jobs;
+  }
+
+  /** @returns {Promise<Health>} */
+  async health() {
+    return await this.#request("v1/health");
   }
 
   /** @returns {Promise<DaemonStatus>} */

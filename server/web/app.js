@@ -12,6 +12,7 @@ import { AccessKeyDialog, BreakDialog } from "./dialogs.js";
 import { byId, setText } from "./element.js";
 import { Feed } from "./feed.js";
 import { Follower } from "./follower.js";
+import { HealthPanel } from "./health.js";
 import { JobPanel } from "./jobs.js";
 import { LockTable, SessionTable } from "./tables.js";
 import { NamePanel } from "./name_panel.js";
@@ -46,6 +47,7 @@ class Page {
   #breakDialog;
   #accessKeys;
   #jobs = new JobPanel(this.#api);
+  #health = new HealthPanel(this.#api);
   #numbers = new Numbers();
   #search = byId("search", HTMLInputElement);
   /** @type {DaemonStatus | undefined} */
@@ -163,6 +165,7 @@ class Page {
         this.#pollStore(),
         this.#sessions.poll(),
         this.#jobs.poll(),
+        this.#health.poll(),
         this.#panel.poll(),
       ]);
     } finally {
@@ -224,6 +227,7 @@ class Page {
     // Discard data that was loaded with the previous access key.
     this.#sessions.reset();
     this.#jobs.reset();
+    this.#health.reset();
     this.#feed.reset();
     this.#panel.reset();
     this.#follower.restart();
@@ -269,7 +273,7 @@ class Page {
     const stuckCount = this.#summary.show({
       now,
       isLoaded: isLoaded && prefix === "",
-      hasJobTrouble: jobCount > 0,
+      hasJobTrouble: this.#health.show() || jobCount > 0,
       isStoreAway: this.#isStoreDown,
     });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });

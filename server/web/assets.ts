@@ -13,6 +13,7 @@ import dialogs from "./dialogs.js" with { type: "text" };
 import element from "./element.js" with { type: "text" };
 import follower from "./follower.js" with { type: "text" };
 import feed from "./feed.js" with { type: "text" };
+import health from "./health.js" with { type: "text" };
 import jobs from "./jobs.js" with { type: "text" };
 import tables from "./tables.js" with { type: "text" };
 import namePanel from "./name_panel.js" with { type: "text" };
@@ -50,6 +51,7 @@ export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/web/element.js", element),
   asset("/web/feed.js", feed),
   asset("/web/follower.js", follower),
+  asset("/web/health.js", health),
   asset("/web/jobs.js", jobs),
   asset("/web/tables.js", tables),
   asset("/web/name_panel.js", namePanel),

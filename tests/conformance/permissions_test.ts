@@ -124,6 +124,10 @@ testWithAccessKeys(
       { op: "kick", session, reason: "mine" },
       { op: "status" },
       { op: "drain" },
+      { op: "health" },
+      { op: "forget", server: "a" },
+      { op: "backup", offset: 0 },
+      { op: "restore", offset: 0, data: "" },
     ];
     for (const [index, request] of requests.entries()) {
       const response = await alice.request({ id: index + 2, ...request });

@@ -79,7 +79,7 @@ Deno.test("every alert uses existing metrics, has a severity and is documented",
     ok(["page", "ticket"].includes(severity), alert);
     ok(summary.length > 0, alert);
   }
-  const described = [...read("docs/deployment/monitoring.md").matchAll(/^### (Distrilock\w+)$/gm)].map((
+  const described = [...read("docs/reference/alerts.md").matchAll(/^## (Distrilock\w+)$/gm)].map((
     [, name],
   ) => name);
   deepEqual(described, names);

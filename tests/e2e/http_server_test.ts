@@ -725,3 +725,16 @@ Deno.test("[H-1] a body close to the size limit is not mistaken for pipelined re
   const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
   equal((await rawHttp(daemon.httpPort, head, '{"name":"a"}'.padEnd(1_000_000))).status, 201);
 });
+
+Deno.test("[H-20] repeated header lines on a keep-alive connection are not mistaken for pipelined requests", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  using socket = await Deno.connect({ hostname: "127.0.0.1", port: daemon.httpPort });
+  const forwarded = "X-Forwarded-For: 10.0.0.1\r\n".repeat(40);
+  const request = new TextEncoder().encode(`HEAD /livez HTTP/1.1\r\nHost: localhost\r\n${forwarded}\r\n`);
+  const buffer = new Uint8Array(4_096);
+  for (let count = 1; count <= 7_000; count++) {
+    await socket.write(request);
+    ok(await socket.read(buffer), `request ${count} gets a response`);
+  }
+});

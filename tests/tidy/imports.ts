@@ -81,7 +81,7 @@ export const LAYERS: readonly Layer[] = [
       "client/cli/command.ts",
     ],
   },
-  { place: "server/cluster/", may: ["server/", "ffi/"] },
+  { place: "server/cluster/", may: ["server/", "client/protocol/", "ffi/"] },
   { place: "server/*", may: ["server/", "client/", "ffi/"] },
   {
     place: "server/testing/",

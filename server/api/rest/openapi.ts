@@ -257,6 +257,11 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "KickResponse",
     refusals: ["SESSION_GONE", ...STORE],
   }),
+  operation("getHealth", "GET /v1/health", {
+    summary: "Check the health of the cluster",
+    description: "Checks every server and etcd member. Requires the admin permission.",
+    response: "Health",
+  }),
   operation("getStatus", "GET /v1/status", {
     summary: "Get the server status",
     description: "Returns the version, store, limits and usage. Requires the admin permission.",
@@ -465,6 +470,9 @@ const RESPONSE_TYPES: Schemas = {
   "text|null": { type: ["string", "null"] },
   guarantee: { enum: ["local", "nfs", "quorum"] },
   runState: { enum: ["running", "succeeded", "failed", "interrupted", "timed-out", "died"] },
+  healthState: { enum: ["healthy", "degraded"] },
+  serverRole: { enum: ["active", "standby", "down"] },
+  etcdRole: { enum: ["leader", "follower", "voter", "learner", "down"] },
   jobStatus: { enum: ["ok", "running", "failed", "overdue", "paused", "damaged"] },
   skipReason: { enum: ["succeeded", "exhausted", "missed", "deferred", "paused"] },
   connection: { enum: ["connected", "detached"] },
@@ -678,6 +686,7 @@ const SCHEMAS: Schemas = {
   BreakResponse: response(OPERATIONS.break.answer),
   SessionList: response(OPERATIONS.sessions.answer),
   KickResponse: open({ session: TEXT }),
+  Health: response(OPERATIONS.health.answer),
   Status: response(OPERATIONS.status.answer),
   History: open({
     step: { ...COUNT, description: "The sampling interval in milliseconds" },

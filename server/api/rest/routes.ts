@@ -237,6 +237,7 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpContext)
       requireAdmin(request, "status");
       return json({ step: HISTORY_STEP_MS, samples: history.samples });
     },
+    "GET /v1/health": async (request) => json(await requireAdmin(request, "health").health()),
     "GET /v1/sessions": (request) => {
       const command = readRest("sessions", request.queryFields("limit"));
       return json(requireAdmin(request, "sessions").list(command));

@@ -15,6 +15,8 @@ import {
   type MemberHealth,
   type MemberStatus,
   put,
+  QUOTA_BYTES,
+  QUOTA_FRACTION,
 } from "../etcd/calls.ts";
 import type { GrpcCalls } from "../etcd/grpc_calls.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
@@ -26,10 +28,6 @@ const CHECK_INTERVAL_MS = 3_600_000;
 const UNCOMPACTED_REVISIONS_MAX = 500_000;
 /** Warning threshold for the write test. Slow writes delay every lock operation. */
 const SLOW_MS = 500;
-/** etcd's default quota for the database, in bytes. */
-const QUOTA_BYTES = 2 ** 31;
-/** Warn when the database exceeds this fraction of the quota. */
-const QUOTA_FRACTION = 0.8;
 /** Fragmentation is reported only for databases above this size. */
 const FRAGMENTED_BYTES_MIN = 2 ** 28;
 

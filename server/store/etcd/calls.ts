@@ -63,12 +63,19 @@ export interface PageQuery {
   readonly limit: number;
 }
 
+/** etcd's default quota for the database, in bytes. */
+export const QUOTA_BYTES = 2 ** 31;
+/** Warn when the database exceeds this fraction of the quota. */
+export const QUOTA_FRACTION = 0.8;
+
 /** What any etcd user can learn about a member. */
 export interface MemberHealth {
   readonly endpoint: string;
   /** The id of its cluster, in hexadecimal. */
   readonly clusterId: string;
   readonly hasLeader: boolean;
+  /** In hexadecimal. A proxy may not report it. */
+  readonly memberId?: string | undefined;
 }
 
 /** A member's `Status` response. Some etcd releases (3.5.30, 3.6.0 to 3.6.11) restrict this call to root. */
@@ -76,6 +83,9 @@ export interface MemberStatus extends MemberHealth {
   readonly version: string;
   readonly dbBytes: number;
   readonly dbBytesInUse: number;
+  /** Reported from etcd 3.6. */
+  readonly quotaBytes?: number | undefined;
+  readonly isLeader?: boolean;
   readonly revision: number;
   readonly errors: readonly string[];
 }

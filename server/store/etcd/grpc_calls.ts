@@ -63,6 +63,7 @@ export interface ClusterOptions {
 
 /** Implements {@link EtcdCalls} against a real cluster. */
 export class GrpcCalls implements EtcdCalls {
+  readonly options: ClusterOptions;
   readonly #endpoints: Endpoints;
   readonly #identity: ClusterIdentity;
 
@@ -70,6 +71,7 @@ export class GrpcCalls implements EtcdCalls {
   constructor(options: ClusterOptions, onReplaced: (fault: EtcdFault) => void = () => {}) {
     assert(options.endpoints.length > 0, "a cluster has at least one endpoint");
     this.#endpoints = new Endpoints(options);
+    this.options = options;
     this.#identity = new ClusterIdentity(onReplaced);
   }
 
@@ -107,7 +109,7 @@ export class GrpcCalls implements EtcdCalls {
         const status = await this.#endpoints.callAuthenticated((options) =>
           endpoint.call(Maintenance.method.status, {}, options)
         );
-        const { header, version, dbSize, dbSizeInUse, leader, errors } = status;
+        const { header, version, dbSize, dbSizeInUse, dbSizeQuota, leader, errors } = status;
         return {
           endpoint: url,
           clusterId: (header?.clusterId ?? 0n).toString(16),
@@ -116,6 +118,9 @@ export class GrpcCalls implements EtcdCalls {
           dbBytesInUse: Number(dbSizeInUse),
           revision: Number(header?.revision ?? 0n),
           hasLeader: leader !== 0n,
+          memberId: header?.memberId.toString(16),
+          isLeader: leader === header?.memberId,
+          quotaBytes: dbSizeQuota > 0n ? Number(dbSizeQuota) : undefined,
           errors,
         } satisfies MemberStatus;
       } catch (error) {
@@ -144,10 +149,22 @@ export class GrpcCalls implements EtcdCalls {
         if (codeOf(error) === CODE.unavailable) return false;
         throw error;
       });
-      return { endpoint: url, clusterId: (header?.clusterId ?? 0n).toString(16), hasLeader };
+      return {
+        endpoint: url,
+        clusterId: (header?.clusterId ?? 0n).toString(16),
+        memberId: header?.memberId.toString(16),
+        hasLeader,
+      };
     } catch (error) {
       return { endpoint: url, fault: faultOf(error, url) };
     }
+  }
+
+  /** Lists the cluster's members. This needs no quorum. */
+  members(): Promise<readonly Member[]> {
+    return this.#callAnyMember(async (channel, options) => {
+      return (await channel.call(Cluster.method.memberList, {}, options)).members;
+    });
   }
 
   isFull(): Promise<boolean> {

@@ -26,11 +26,13 @@ import {
   type DrainingEvent,
   type Duration,
   type ErrorCode,
+  type EtcdMemberHealth,
   type EventName,
   type ExplainedHolder,
   type ExplainedName,
   type ExplainedWaiter,
   type Guarantee,
+  type Health,
   InvalidRequestError,
   type Job,
   type JobContext,
@@ -67,6 +69,7 @@ import {
   type RequestOptions,
   type RestoreLeaseOptions,
   type RetryingEvent,
+  type ServerHealth,
   type SessionState,
   type Snapshot,
   type StatusEvent,
@@ -106,7 +109,7 @@ export interface Everything {
   ];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
   readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
-  readonly administration: readonly [BackupSummary];
+  readonly administration: readonly [BackupSummary, Health, ServerHealth, EtcdMemberHealth];
   readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule, JobContext, JobSkipReason];
   readonly leases: readonly [Lease, LeaseOptions, RestoreLeaseOptions, RenewOptions];
   readonly events: readonly [MissedEvents, NameEvent, WatchedEvent, Snapshot, NamedParty];

@@ -376,6 +376,7 @@ Deno.test("[P-81] administration requires the admin permission, and denials are 
   const { sessions } = bench;
   const drains: number[] = [];
   const administration = new Administration({
+    health: { check: () => Promise.reject(new Error("not used")), forget: () => Promise.resolve(false) },
     sessions,
     clock: sessions.clock,
     daemon: { version: "1", server: "s", store: "directory", directory: "d", limits: {} },

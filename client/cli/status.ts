@@ -1,0 +1,88 @@
+/**
+ * `distrilock status` and `distrilock forget`.
+ *
+ * @module
+ */
+import type { DaemonStatus, EtcdMemberHealth, Health } from "../protocol/messages.ts";
+import { EXIT_CODES, type ParsedArgs } from "./command.ts";
+import { age, layOut, printMessage, printResult, table, type TableOptions } from "./output.ts";
+import { withClient } from "./session.ts";
+
+/** Shows the status of the daemon and the health of its cluster. */
+export async function status(args: ParsedArgs): Promise<number> {
+  const [found, health] = await withClient(
+    args,
+    ({ administrator }) => Promise.all([administrator.status(), administrator.health()]),
+  );
+  await printResult(args, { ...found, health }, (options) => {
+    const sections = [
+      summaryText(found, health, options),
+      ...memberTables(health, options),
+      findingsText(health),
+    ];
+    return sections.filter((text) => text !== "").join("\n");
+  });
+  return args.has("check") && health.state !== "healthy" ? EXIT_CODES.nothing : EXIT_CODES.ok;
+}
+
+/** Removes a retired server from the health report. */
+export async function forget(args: ParsedArgs): Promise<number> {
+  const [server = ""] = args.operands;
+  if (await withClient(args, ({ administrator }) => administrator.forget(server))) {
+    printMessage(`The cluster no longer expects server ${server}.`);
+    return EXIT_CODES.ok;
+  }
+  printMessage(`Cannot forget ${server}: no server of that name is down. See "distrilock status".`);
+  return EXIT_CODES.nothing;
+}
+
+function summaryText(found: DaemonStatus, health: Health, { isWide, width }: TableOptions): string {
+  const { counts, limits, uptime, draining, ...plain } = found;
+  const { state, failuresTolerated } = health;
+  const rows: Record<string, unknown> = {
+    ...plain,
+    uptime: age(uptime),
+    ...draining && { draining },
+    ...counts,
+  };
+  if (isWide) {
+    for (const [name, value] of Object.entries(limits)) rows[`limits.${name}`] = value;
+  }
+  rows.health = state;
+  if (failuresTolerated !== undefined) {
+    rows.tolerates = `${failuresTolerated} more ${failuresTolerated === 1 ? "failure" : "failures"}`;
+  }
+  return layOut([Object.keys(rows), Object.values(rows).map(String)], width);
+}
+
+function memberTables({ failuresTolerated, servers, etcdMembers }: Health, options: TableOptions): string[] {
+  // For a single server without TLS, a table would only repeat the summary.
+  if (failuresTolerated === undefined && servers[0]?.certificateExpires === undefined) return [];
+  const serverRows = servers.map(({ name, role, version, certificateExpires: expires }) => ({
+    SERVER: name,
+    ROLE: role,
+    VERSION: version,
+    CERTIFICATE: expires === undefined ? "" : `until ${new Date(expires).toISOString().split("T")[0]}`,
+  }));
+  const memberRows = etcdMembers.map((member) => ({
+    ETCD: member.name,
+    ROLE: member.role,
+    VERSION: member.version,
+    DATABASE: databaseText(member),
+    ERROR: member.error,
+  }));
+  return [
+    table(["SERVER", "ROLE", "VERSION", "CERTIFICATE"], serverRows, options),
+    table(["ETCD", "ROLE", "VERSION", "DATABASE", "ERROR"], memberRows, options),
+  ];
+}
+
+function databaseText({ dbBytes, quotaBytes }: EtcdMemberHealth): string {
+  const known = [dbBytes, quotaBytes].filter((bytes) => bytes !== undefined);
+  return known.map((bytes) => `${Math.ceil(bytes / 2 ** 20)} MB`).join(" of ");
+}
+
+function findingsText({ problems, warnings }: Health): string {
+  return [...problems.map((text) => `Degraded: ${text}\n`), ...warnings.map((text) => `Warning: ${text}\n`)]
+    .join("");
+}

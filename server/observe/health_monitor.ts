@@ -1,0 +1,154 @@
+/**
+ * Checks the health of a service on request and periodically, and announces lasting changes. See
+ * `docs/internals/design/0053-cluster-health.md`.
+ *
+ * @module
+ */
+import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Task, Timers } from "../runtime/deadlines.ts";
+import type { Log } from "../runtime/log.ts";
+import type { Notifier } from "../runtime/notifier.ts";
+import { assessHealth, lastingFindings, missingServers, WINDOW_CHECKS } from "./health_report.ts";
+
+/** A daemon or etcd member that takes longer to respond counts as down. */
+export const PROBE_TIMEOUT_MS = 1_500;
+const INTERVAL_MS = 5_000;
+
+/** What a service can find out about its cluster. */
+export type ClusterView =
+  | {
+    readonly role: "active";
+    /** See `Observation`. */
+    readonly hostCount: number | undefined;
+    /** Resolves to the standbys that respond. */
+    standbys(): Promise<readonly ServerHealth[]>;
+    etcdMembers(): Promise<readonly EtcdMemberHealth[]>;
+  }
+  | {
+    /** It reports only its own outage, which matters when no daemon is active to report anything. */
+    readonly role: "standby";
+    outage(): string | undefined;
+  };
+
+export interface HealthMonitorOptions {
+  /** Describes this daemon. */
+  readonly self: () => ServerHealth;
+  readonly cluster: ClusterView | undefined;
+  /** A table of the store, so that the known `servers` and the `announced` findings survive a failover. */
+  readonly saved: Map<string, readonly string[]>;
+  readonly clock: Clock;
+  readonly timers: Timers;
+  readonly batch: (work: () => void) => void;
+  readonly log: Log;
+  readonly notifier?: Pick<Notifier, "notify"> | undefined;
+  readonly healthIntervalMs?: number | undefined;
+  readonly onBroken: (error: unknown) => void;
+}
+
+export class HealthMonitor {
+  readonly #options: HealthMonitorOptions;
+  readonly #task: Task = {
+    dueMs: Infinity,
+    heapIndex: -1,
+    run: () => void this.#watch().catch(this.#options.onBroken),
+  };
+  #checking: Promise<Health> | undefined;
+  #latest: Health | undefined;
+  /** The findings of the last periodic checks. */
+  #recent: (readonly string[])[] = [];
+  #isStopped = false;
+
+  constructor(options: HealthMonitorOptions) {
+    this.#options = options;
+  }
+
+  /** Checks now. Concurrent callers share one check, which bounds the load on the cluster. */
+  check(): Promise<Health> {
+    return this.#checking ??= this.#check().finally(() => this.#checking = undefined);
+  }
+
+  /** Never waits for the network. Resolves to undefined on a standby, and before a cluster's first check. */
+  async forMetrics(): Promise<Health | undefined> {
+    return this.#options.cluster ? this.#latest : await this.check();
+  }
+
+  /** Stops expecting a server. Resolves to false unless it is down. */
+  async forget(server: string): Promise<boolean> {
+    const { servers } = await this.check();
+    const kept = servers.filter(({ name, role }) => name !== server || role !== "down");
+    if (kept.length === servers.length) return false;
+    return this.#save("servers", kept.map(({ name }) => name));
+  }
+
+  /** Schedules the next periodic check, if anything depends on it. Call it outside a batch. */
+  schedule(): void {
+    const { cluster, notifier, timers, clock, batch, healthIntervalMs = INTERVAL_MS } = this.#options;
+    if (this.#isStopped || !(cluster || notifier)) return;
+    batch(() => timers.set(this.#task, clock.now() + healthIntervalMs));
+  }
+
+  /** Keeps a check in progress from saving or announcing its result. */
+  stop(): void {
+    this.#isStopped = true;
+  }
+
+  async #check(): Promise<Health> {
+    const { self, cluster, saved, clock } = this.#options;
+    const wallMs = clock.wallMs();
+    const servers = [self()];
+    if (cluster?.role !== "active") return assessHealth({ servers, etcdMembers: undefined, wallMs });
+    const [standbys, etcdMembers] = await Promise.all([cluster.standbys(), cluster.etcdMembers()]);
+    servers.push(...standbys);
+    const missing = missingServers(saved.get("servers") ?? [], servers.map(({ name }) => name));
+    for (const name of missing) servers.push({ name, role: "down" });
+    this.#save("servers", servers.map(({ name }) => name));
+    return this.#latest = assessHealth({ servers, etcdMembers, hostCount: cluster.hostCount, wallMs });
+  }
+
+  async #watch(): Promise<void> {
+    const findings = await this.#findings();
+    this.#recent = [...this.#recent, findings].slice(-WINDOW_CHECKS);
+    const lasting = lastingFindings(this.#options.saved.get("announced") ?? [], this.#recent);
+    if (this.#save("announced", lasting)) this.#announce(lasting);
+    this.schedule();
+  }
+
+  async #findings(): Promise<readonly string[]> {
+    const { cluster, self } = this.#options;
+    if (cluster?.role === "standby") {
+      return cluster.outage() === undefined ? [] : [`Server ${self().name} cannot serve clients.`];
+    }
+    const { problems, warnings } = await this.check();
+    return [...problems, ...warnings];
+  }
+
+  #announce(findings: readonly string[]): void {
+    const { cluster, self, log, notifier, clock } = this.#options;
+    const notify = (type: string, text: string) =>
+      notifier?.notify({
+        id: `${type}:${self().name}:${Math.round(clock.wallMs())}`,
+        type,
+        text,
+        fields: { findings },
+      });
+    if (findings.length > 0) log.warn("health.alert", { findings });
+    else log.info("health.recovered");
+    if (cluster?.role === "standby") {
+      if (findings.length > 0) {
+        notify("server.unavailable", `${findings.join(" ")} Cause: ${cluster.outage()}`);
+      } else notify("server.available", `Server ${self().name} serves clients again.`);
+    } else if (findings.length > 0) {
+      notify("health.alert", `distrilock needs attention. ${findings.join(" ")}`);
+    } else notify("health.recovered", "distrilock is healthy again.");
+  }
+
+  /** Returns whether the list has changed, in any way but its order. */
+  #save(key: "servers" | "announced", list: readonly string[]): boolean {
+    const { saved, batch } = this.#options;
+    const sorted = list.toSorted();
+    if (this.#isStopped || JSON.stringify(sorted) === JSON.stringify(saved.get(key) ?? [])) return false;
+    batch(() => saved.set(key, sorted));
+    return true;
+  }
+}

@@ -1,0 +1,102 @@
+/**
+ * Decides what the state of the daemons and etcd members means [P-143]. Pure.
+ *
+ * @module
+ */
+import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts";
+import { QUOTA_BYTES, QUOTA_FRACTION } from "../store/etcd/calls.ts";
+
+const CERTIFICATE_WARNING_MS = 14 * 24 * 3_600_000;
+/** How many recent checks decide on a notification, and how many of them must have a finding. */
+export const WINDOW_CHECKS = 6;
+const CONFIRMING_CHECKS = 4;
+
+export interface Observation {
+  readonly servers: readonly ServerHealth[];
+  /** Undefined outside a cluster. */
+  readonly etcdMembers: readonly EtcdMemberHealth[] | undefined;
+  /** With managed etcd, the number of hosts. It reveals a daemon that has never reached the active one. */
+  readonly hostCount?: number | undefined;
+  readonly wallMs: number;
+}
+
+/** Findings are compared between checks, so their texts contain no figures that keep changing. */
+export function assessHealth({ servers, etcdMembers, hostCount = 0, wallMs }: Observation): Health {
+  const problems: string[] = [];
+  const warnings: string[] = [];
+  if (servers.length < hostCount) {
+    problems.push(`Only ${servers.length} of ${hostCount} servers have joined the cluster.`);
+  }
+  for (const { name, role, error, certificateExpires = Infinity } of servers) {
+    if (role === "down") problems.push(`Server ${name} is down.`);
+    if (error !== undefined) problems.push(`Server ${name}: ${error}`);
+    if (certificateExpires > wallMs + CERTIFICATE_WARNING_MS) continue;
+    const [date] = new Date(certificateExpires).toISOString().split("T");
+    if (certificateExpires <= wallMs) problems.push(`A certificate of server ${name} expired on ${date}.`);
+    else warnings.push(`A certificate of server ${name} expires on ${date}.`);
+  }
+  for (const member of etcdMembers ?? []) {
+    const { name, role, error } = member;
+    if (role === "learner") continue;
+    if (role === "down") problems.push(`etcd member ${name} is down.`);
+    else if (error !== undefined) problems.push(`etcd member ${name} reports: ${error}.`);
+    if (!isNearlyFull(member)) continue;
+    const quota = member.quotaBytes === undefined ? "the default quota" : "its quota";
+    warnings.push(`etcd member ${name} uses over ${100 * QUOTA_FRACTION}% of ${quota}.`);
+  }
+  const byName = (one: { name: string }, other: { name: string }) => one.name.localeCompare(other.name);
+  return {
+    state: problems.length > 0 ? "degraded" : "healthy",
+    problems,
+    warnings,
+    failuresTolerated: etcdMembers && failuresTolerated(servers, etcdMembers),
+    servers: servers.toSorted(byName),
+    etcdMembers: etcdMembers?.toSorted(byName) ?? [],
+  };
+}
+
+/** A database that has outgrown the default quota evidently has a larger one. */
+function isNearlyFull({ dbBytes = 0, quotaBytes = QUOTA_BYTES }: EtcdMemberHealth): boolean {
+  return dbBytes > QUOTA_FRACTION * quotaBytes && dbBytes <= quotaBytes;
+}
+
+/** Whether a daemon or etcd member can be relied on. */
+export function isUp({ role, error }: ServerHealth | EtcdMemberHealth): boolean {
+  return role !== "down" && error === undefined;
+}
+
+/** The service needs one daemon, and a majority of etcd's voting members. */
+function failuresTolerated(servers: readonly ServerHealth[], members: readonly EtcdMemberHealth[]): number {
+  const voters = members.filter(({ role }) => role !== "learner");
+  const majority = Math.floor(voters.length / 2) + 1;
+  const spareVoters = voters.filter(isUp).length - majority;
+  const spareServers = servers.filter(isUp).length - 1;
+  return Math.max(0, Math.min(spareVoters, spareServers));
+}
+
+/**
+ * Returns the known servers that are not running. A server with a new name replaces a missing one, as when a
+ * container is recreated. Names can repeat, because daemons on one host have the same default name.
+ */
+export function missingServers(known: readonly string[], running: readonly string[]): string[] {
+  const missing = [...known];
+  for (const name of running) {
+    if (missing.includes(name)) missing.splice(missing.indexOf(name), 1);
+  }
+  return missing.slice(0, Math.max(0, known.length - running.length));
+}
+
+/**
+ * Returns the findings to announce, given those of the recent checks. A finding is added once most checks
+ * have it, and removed once none has. A restart then causes no notification, and a crash loop only one.
+ */
+export function lastingFindings(
+  announced: readonly string[],
+  recent: readonly (readonly string[])[],
+): string[] {
+  return [...new Set([...announced, ...recent.flat()])].filter((finding) => {
+    const count = recent.filter((findings) => findings.includes(finding)).length;
+    if (announced.includes(finding)) return count > 0 || recent.length < WINDOW_CHECKS;
+    return count >= CONFIRMING_CHECKS;
+  });
+}

@@ -1,0 +1,26 @@
+// The health section of the web UI, and its entry in the summary.
+import { equal } from "node:assert/strict";
+import { startDaemon } from "../../support/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
+import { openBrowser } from "../runtimes/browser.ts";
+import { chromium, Visit } from "./visit.ts";
+
+Deno.test({
+  name: "web UI: names a dead server and a dead etcd member",
+  ignore: chromium === undefined || NO_ETCD !== undefined,
+  async fn() {
+    await using etcd = await EtcdCluster.start();
+    const flags = ["--etcd", etcd.members.map(({ url }) => url).join()];
+    await using active = await startDaemon("", [...flags, "--server-name=lock1"]);
+    await using standby = await startDaemon("", [...flags, "--server-name=lock2"]);
+    await using browser = await openBrowser(chromium!);
+    const seen = await Visit.open(browser, active.httpPort);
+    await seen.shows("#health", /Healthy: the cluster tolerates 1 more failure.*lock2 standby.*leader/);
+    equal(await seen.page.isVisible("#health-trouble"), false);
+
+    await standby.daemon.stop();
+    await (await etcd.follower()).kill();
+    await seen.shows("#health-trouble", /Degraded.*Server lock2 is down.*etcd member \S+ is down/);
+    equal(await seen.page.isVisible("#well"), false);
+  },
+});
