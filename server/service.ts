@@ -171,7 +171,7 @@ export class Service {
     openStore: (parts: StoreParts) => OpenedStore,
     resources: DisposableStack,
   ) {
-    const { config, clock, limits, log, notifier, onBroken } = this.#context = context;
+    const { config, clock, limits, log, onBroken } = this.#context = context;
     this.#resources = resources;
     const timers = this.#timers = new Timers(() => clock.running.now());
     const effects = (effect: Effect) => {
@@ -179,7 +179,7 @@ export class Service {
       this.#sessions.deliver(effect);
     };
     const parts = { effects, timers, wake: () => this.#wake(), operations: this.#operations, resources };
-    const { store, replication, jobRecords: records, keySecret } = this.#opened = openStore(parts);
+    const { store, replication, keySecret } = this.#opened = openStore(parts);
     this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
     const sessions = this.#sessions = new Sessions({
       store,
@@ -215,29 +215,12 @@ export class Service {
       outputGate: this.#gate,
       onBroken,
     });
-    const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
-    const watchIntervalMs = context.jobWatchIntervalMs;
-    this.#jobs = new Jobs({
-      records,
-      sessions,
-      timers,
-      limits,
-      log: jobLog,
-      notifier,
-      watchIntervalMs,
-      batch,
-    });
+    const jobs = this.#jobs = this.#createJobs();
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     this.#health = this.#createHealthMonitor();
     const administration = this.#administration = this.#createAdministration();
     const backups = this.#createBackups();
-    this.#protocols = createProtocols(context, {
-      sessions,
-      administration,
-      jobs: this.#jobs,
-      leases,
-      backups,
-    });
+    this.#protocols = createProtocols(context, { sessions, administration, jobs, leases, backups });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -516,6 +499,20 @@ export class Service {
           jobs: await this.#jobs.forMetrics(scraper),
         }),
     };
+  }
+
+  #createJobs(): Jobs {
+    const { log, limits, notifier, jobWatchIntervalMs } = this.#context;
+    return new Jobs({
+      records: this.#opened.jobRecords,
+      sessions: this.#sessions,
+      timers: this.#timers,
+      limits,
+      log: throttledLog(log, this.#resources.use(new Throttle()), (event) => event === "job.store_failed"),
+      notifier,
+      watchIntervalMs: jobWatchIntervalMs,
+      batch: this.#batch,
+    });
   }
 
   #createHealthMonitor(): HealthMonitor {

@@ -170,7 +170,7 @@ if (import.meta.main) {
   if (unwritable) {
     console.error(
       `Cannot write to ${unwritable}. To install into ~/.local/bin, run: ` +
-        `npm_config_prefix=~/.local npx -y deno@${DENO_VERSION} task install`,
+        `npm_config_prefix=~/.local npx -y deno@${DENO_VERSION} task -q install`,
     );
     Deno.exit(1);
   }

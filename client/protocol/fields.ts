@@ -460,7 +460,7 @@ export interface ServerHealth {
 /** One etcd member in a {@link Health} report. Some releases show the details only to etcd's root user. */
 export interface EtcdMemberHealth {
   readonly name: string;
-  /** `voter` is a leader or follower whose details are hidden. A `learner` has no vote, and is never `down`. */
+  /** `voter` is a leader or follower whose details are hidden. A `learner` is never `down`. */
   readonly role: "leader" | "follower" | "voter" | "learner" | "down";
   readonly version?: string | undefined;
   readonly dbBytes?: number | undefined;

@@ -1,5 +1,5 @@
 /**
- * The backup file: one JSON document, compressed with gzip (RFC 1952), whose checksum and length reveal damage.
+ * The backup file: one JSON document, compressed with gzip (RFC 1952), whose checksum reveals damage.
  *
  * @module
  */

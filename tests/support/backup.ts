@@ -53,7 +53,7 @@ export interface MoveTarget {
 }
 
 /**
- * Fills a new single server, backs it up, stops it and restores the backup into `target`, both through the CLI.
+ * Fills a new single server, backs it up, stops it and restores the backup into `target` with the CLI.
  * Checks the values, the jobs, and that tokens exceed one that was issued after the backup.
  */
 export async function moveSingleServer(target: MoveTarget): Promise<void> {

@@ -248,6 +248,8 @@ Deno.test({
     await using daemon = await startDaemonProcess(directory.path, flags);
     await using client = await connect(daemon.url, { grace: 30_000 });
     const lock = await client.acquire("x");
+    const { problems, etcdMembers } = await client.administrator.health();
+    deepEqual([problems, etcdMembers.map(({ name }) => name)], [[], ["m0"]], "health needs no root role");
     Deno.writeTextFileSync(file, "changed\n");
     // The restart invalidates etcd's auth tokens, and etcd does not have the new password yet.
     await restart(cluster, client);
