@@ -49,6 +49,7 @@ import type {
   DaemonStatus,
   ExplainedName,
   Guarantee,
+  HistoryPage,
   Job,
   JobRun,
   JobSkipReason,
@@ -60,6 +61,7 @@ import type {
   Party,
   ResponseByOperation,
   SessionState,
+  TopPage,
 } from "./protocol/messages.ts";
 import type { Session } from "./session.ts";
 import { type StatusStream, Watch, type WatchOptions } from "./watch.ts";
@@ -129,6 +131,30 @@ export interface BreakOptions {
   readonly slot?: number | undefined;
   /** Explanation that is sent to the holders and written to the audit log. */
   readonly reason: string;
+}
+
+/** Options of {@link Client.top}. */
+export interface TopOptions {
+  /** A name, in which `*` matches any text. Default: all names. */
+  readonly name?: string | undefined;
+  /** The start of the time range, in Unix milliseconds. */
+  readonly since?: number | undefined;
+  /** The end of the time range, in Unix milliseconds. */
+  readonly until?: number | undefined;
+  /** The maximum number of results, up to 1,000. Default: 100. */
+  readonly limit?: number | undefined;
+}
+
+/** Options of {@link Client.history}. */
+export interface HistoryOptions extends TopOptions {
+  /** Only the holds with this fencing token. */
+  readonly token?: number | undefined;
+  /** Only clients whose `name@host` contains this text. */
+  readonly client?: string | undefined;
+  /** Only requests that were granted. */
+  readonly granted?: boolean | undefined;
+  /** Only losses, failed waits, and requests that took a second or longer. */
+  readonly notable?: boolean | undefined;
 }
 
 /** Options for {@link Client.list}. */
@@ -768,6 +794,27 @@ export class Client extends Requester implements AsyncDisposable {
    */
   async explain(name: string): Promise<readonly ExplainedName[]> {
     return (await this.#failover.ask("explain", { name })).names;
+  }
+
+  /**
+   * Returns the latest holds and waits that match, including those that have ended. `gaps` lists what the
+   * result may lack.
+   *
+   * @throws {LockError} `DENIED` without the `read` permission, or `UNSUPPORTED` if the history is off.
+   */
+  async history(options: HistoryOptions = {}): Promise<HistoryPage> {
+    const { entries, more, periods, gaps } = await this.#failover.ask("history", { ...options });
+    return { entries, more, periods, gaps };
+  }
+
+  /**
+   * Ranks names by the time spent waiting for them. Without `name`, groups names such as `order/123`.
+   *
+   * @throws the same errors as {@link history}.
+   */
+  async top(options: TopOptions = {}): Promise<TopPage> {
+    const { names, more, periods, gaps } = await this.#failover.ask("top", { ...options });
+    return { names, more, periods, gaps };
   }
 
   /**

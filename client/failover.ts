@@ -72,7 +72,7 @@ const FOUND = new ConnectionError(CONNECTION_LOST);
 const VISIT_MS = 2_000;
 /** Operations that are safe to retry in another session. */
 const REPEATABLE: ReadonlySet<Operation> = new Set([
-  ...["who", "explain", "list", "jobs", "jobPeriod", "sessions", "status"] as const,
+  ...["who", "explain", "list", "history", "top", "jobs", "jobPeriod", "sessions", "status"] as const,
   ...["getLease", "renewLease", "releaseLease"] as const,
 ]);
 

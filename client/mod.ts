@@ -20,6 +20,7 @@ export type {
   BreakOptions,
   Client,
   ConnectedClient,
+  HistoryOptions,
   JobContext,
   ListOptions,
   NamedParty,
@@ -28,6 +29,7 @@ export type {
   Requester,
   RequestOptions,
   Snapshot,
+  TopOptions,
   TryOptions,
 } from "./client.ts";
 export type { Leader, LeadOptions, Term, TermBody } from "./leadership.ts";
@@ -67,6 +69,11 @@ export type {
   ExplainedName,
   ExplainedWaiter,
   Guarantee,
+  HistoryBlocker,
+  HistoryCoverage,
+  HistoryEntry,
+  HistoryGap,
+  HistoryPage,
   Job,
   JobOutcome,
   JobRun,
@@ -74,13 +81,17 @@ export type {
   JobSkipReason,
   Labels,
   LossReason,
+  NameRanking,
   NameReport,
   NameState,
   Party,
   PartyRef,
+  ServerPeriod,
   SessionState,
+  TopPage,
   ValueBlock,
 } from "./protocol/messages.ts";
+export type { HistoryOutcome } from "./protocol/history.ts";
 export type { Mode, ModeName } from "./protocol/modes.ts";
 export {
   STEAL_MS,

@@ -15,6 +15,7 @@ import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import type { ClusterNode } from "./cluster/node.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
+import type { HistoryStorage, Query } from "./history/entries.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
 import { type Socket, SOCKET_BUFFER_BYTES } from "./net/socket.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
@@ -78,6 +79,8 @@ export interface DaemonOptions
    * Joins the etcd cluster. Injected, like `createApp`, so that an embedded daemon does not load the code.
    */
   readonly joinCluster?: (context: ServiceContext, libc: Libc | undefined) => Promise<ClusterNode>;
+  /** Starts the lock history. An embedded daemon has none. */
+  readonly openHistory?: (config: Config, libc: Libc | undefined, log: Log) => HistoryStorage | undefined;
 }
 
 /** A running daemon. */
@@ -110,6 +113,7 @@ export class Daemon {
     // client may stall indefinitely.
     const peerTimeoutMs = limits.heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * limits.heartbeatMs);
     const serverName = config.serverName ?? hostName(libc) ?? "distrilock";
+    const history = options.openHistory?.(config, libc, log);
     this.#context = {
       ...options,
       config,
@@ -122,7 +126,8 @@ export class Daemon {
       notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log }),
       gate: keys?.gate ?? OPEN_GATE,
       reloads: this.#reloads.counts,
-      standbyMethods: {},
+      history,
+      standbyMethods: { history: (query: Query) => history?.query(query) },
       addresses: () => this.#ports?.addresses,
       tunePort: (port) => void libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES),
       requestDrain: () => void this.drain(true).catch(onBroken),
@@ -239,6 +244,7 @@ export class Daemon {
     this.#ports?.close();
     await this.#own?.close();
     await this.#ports?.closed;
+    await this.#context.history?.close();
     await this.#context.notifier?.close();
     await this.#context.poll.close();
   }

@@ -26,6 +26,10 @@ import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
 import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
+import type { HistoryStorage } from "./history/entries.ts";
+import { LossLog } from "./history/loss_log.ts";
+import { type History, HistoryQueries, NO_HISTORY, type Term } from "./history/queries.ts";
+import { HistoryRecorder } from "./history/recorder.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
 import { Connections } from "./net/connections.ts";
@@ -37,7 +41,7 @@ import { TcpConnection } from "./net/tcp.ts";
 import type { Audit } from "./observe/audit.ts";
 import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
-import { EventLoopLag, History } from "./observe/history.ts";
+import { EventLoopLag, Statistics } from "./observe/statistics.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { assert } from "./runtime/assert.ts";
@@ -51,6 +55,7 @@ import { OutputGate, RESPONSE_TIMEOUT_MS } from "./runtime/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import type { CallStandbys, StandbyMethods } from "./runtime/standby_calls.ts";
+import { within } from "./runtime/within.ts";
 import type { Gate } from "./session/access.ts";
 import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
@@ -85,6 +90,8 @@ export interface ServiceContext {
   readonly audit: Audit;
   /** Set with `--notify-url`. It belongs to the daemon, so that its queue outlives a term. */
   readonly notifier?: Notifier | undefined;
+  /** Undefined if the history is off. */
+  readonly history: HistoryStorage | undefined;
   /** Lets tests find overdue jobs sooner. */
   readonly jobWatchIntervalMs?: number | undefined;
   readonly gate: Gate;
@@ -144,6 +151,8 @@ export class Service {
   readonly #leases: Leases;
   readonly #administration: Administration;
   readonly #protocols: Protocols;
+  readonly #history: History;
+  #recorder: HistoryRecorder | undefined;
   #http: HttpServer | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #timerDueMs = Infinity;
@@ -217,7 +226,14 @@ export class Service {
     });
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     const administration = this.#administration = this.#createAdministration();
-    this.#protocols = createProtocols(context, { sessions, administration, jobs: this.#jobs, leases });
+    const history = this.#history = this.#startHistory();
+    this.#protocols = createProtocols(context, {
+      sessions,
+      administration,
+      jobs: this.#jobs,
+      leases,
+      history,
+    });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -235,6 +251,7 @@ export class Service {
       service.#leases.restore();
       service.#jobs.scheduleWatch();
       service.#startHttp();
+      void service.#recorder?.flush();
       return service;
     } catch (error) {
       resources.dispose();
@@ -334,6 +351,7 @@ export class Service {
   fence(): void {
     const { gate } = this;
     gate.close();
+    this.#stopHistory();
     this.#batch(() => this.connections.abortAll(gate.fault));
   }
 
@@ -343,6 +361,8 @@ export class Service {
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
+    // A cluster confirms nothing after the handover, which follows at once.
+    void this.#recorder?.flush();
     const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.stop()]);
     return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
   }
@@ -354,6 +374,7 @@ export class Service {
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
     this.#batch(() => this.#sessions.disconnect("all"));
+    this.#stopHistory();
     clearTimeout(this.#timer);
     await this.#opened.store.close();
     // Ignores later wake-ups.
@@ -411,6 +432,32 @@ export class Service {
     });
   }
 
+  /** Starts observing the lock table, and returns the handler for queries. */
+  #startHistory(): History {
+    const { history: storage, config, clock, serverName, log } = this.#context;
+    const { store, callStandbys } = this.#opened;
+    const lossLog = store.observer = this.#resources.use(new LossLog(log));
+    if (!storage) return NO_HISTORY;
+    const whenConfirmed = (deliver: () => void) => {
+      if (!this.#gate) return deliver();
+      this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
+    };
+    const common = { storage, clock, serverName };
+    const recorder = store.observer = this.#recorder = new HistoryRecorder({
+      ...common,
+      lossLog,
+      whenConfirmed,
+    });
+    this.#resources.defer(() => this.#stopHistory());
+    const terms = callStandbys ? store.table<Term>("terms") : new Map();
+    return new HistoryQueries({ ...common, recorder, callStandbys, terms, ageMsMax: config.historyAge });
+  }
+
+  #stopHistory(): void {
+    this.#opened.store.observer = undefined;
+    this.#recorder?.close();
+  }
+
   /** Creates the routes and the HTTP server. */
   #startHttp(): void {
     const { config, gate, serverName, limits, createApp, addresses, tunePort } = this.#context;
@@ -420,12 +467,13 @@ export class Service {
     const app = createApp?.({
       sessions: this.#sessions,
       administration: this.#administration,
-      history: this.#resources.use(new History(sample)),
+      statistics: this.#resources.use(new Statistics(sample)),
       serverName,
       limits,
       log: connections.log,
       batch: this.#batch,
       jobs: this.#jobs,
+      history: this.#history,
       monitoring: this.#monitoring(),
       apiKey: config.apiKey,
       newStreamId: () => randomString(STREAM_ID_BYTES),
@@ -490,17 +538,6 @@ export class Service {
   }
 }
 
-/** Resolves like `promise`, or to undefined after `timeoutMs`. */
-export async function within<T>(promise: Promise<T>, timeoutMs: number): Promise<T | undefined> {
-  const timeout = Promise.withResolvers<undefined>();
-  const timer = setTimeout(() => timeout.resolve(undefined), Math.max(0, timeoutMs));
-  try {
-    return await Promise.race([promise, timeout.promise]);
-  } finally {
-    clearTimeout(timer);
-  }
-}
-
 function processStats(startSeconds: number): ProcessStats {
   const { user, system } = process.cpuUsage();
   return { cpuSeconds: (user + system) / 1_000_000, residentBytes: Deno.memoryUsage().rss, startSeconds };
@@ -520,7 +557,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases">,
+  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "history">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;

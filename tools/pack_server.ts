@@ -57,6 +57,7 @@ const DENO_ENTRY_POINTS = [
   "server/agents/mcp.ts",
   SHELL_CHECK,
   "server/store/directory/nfs/claim_worker.ts",
+  "server/history/history_worker.ts",
   "tools/npm/supervised.ts",
   RENEWAL_WORKER,
 ];

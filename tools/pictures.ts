@@ -1,6 +1,6 @@
 /**
  * Takes the README screenshots of the web UI, showing a chain of waiters blocked by one lock. The daemon's
- * clock is fast-forwarded to produce minutes of history in a second.
+ * clock is fast-forwarded to produce minutes of statistics in a second.
  *
  * ```sh
  * deno task pictures
@@ -11,7 +11,7 @@
 import { fileURLToPath } from "node:url";
 import { type Client, connect } from "../mod.ts";
 import type { Clock } from "../server/runtime/clock.ts";
-import { HISTORY_STEP_MS } from "../server/observe/history.ts";
+import { STATISTICS_STEP_MS } from "../server/observe/statistics.ts";
 import { findChromium, openBrowser } from "../tests/e2e/runtimes/browser.ts";
 import { startDaemon, temporaryDirectory } from "../tests/support/daemon.ts";
 import { eventually } from "../tests/support/eventually.ts";
@@ -95,7 +95,7 @@ async function makePictures(): Promise<void> {
   const work = async () => await worker.request(`invoice/${++invoice}`, () => Promise.resolve());
   for await (const step of play({ url: daemon.url, clock, stack })) {
     for (let count = step % 7 % 4; count > 0; count--) await work();
-    daemon.history.sample();
+    daemon.statistics.sample();
   }
   await using browser = await openBrowser(chromium);
   for (const colorScheme of ["light", "dark"] as const) {
@@ -132,8 +132,8 @@ interface Stage {
 async function* play({ url, clock, stack }: Stage): AsyncGenerator<number> {
   const clients = new Map<string, Client>();
   const acts = [...ACTS];
-  for (let leftMs = SCENE_MS; leftMs > 0; leftMs -= HISTORY_STEP_MS) {
-    clock.move(HISTORY_STEP_MS);
+  for (let leftMs = SCENE_MS; leftMs > 0; leftMs -= STATISTICS_STEP_MS) {
+    clock.move(STATISTICS_STEP_MS);
     for (let act = acts[0]; act && act.minutesAgo * MINUTE_MS >= leftMs; act = acts[0]) {
       acts.shift();
       const { client: name, host, name: lock, minutesAgo: _, ...wish } = act;
@@ -148,6 +148,6 @@ async function* play({ url, clock, stack }: Stage): AsyncGenerator<number> {
         return held.length + waiting.length > before.held.length + before.waiting.length;
       });
     }
-    yield leftMs / HISTORY_STEP_MS;
+    yield leftMs / STATISTICS_STEP_MS;
   }
 }

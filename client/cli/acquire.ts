@@ -17,7 +17,6 @@ import { acquireWith, withSignals } from "./lock.ts";
 import { readLockPlan } from "./lock_options.ts";
 import { checkNesting } from "./nesting.ts";
 import { printData, printMessage, process } from "./output.ts";
-import { readToken } from "./requests.ts";
 import { readServers, type Servers, withClientOf, withCloseTimeout } from "./session.ts";
 
 /** Only lets the client notice a dead connection within seconds. A lease does not depend on the session. */
@@ -211,7 +210,7 @@ function readReference(args: ParsedArgs): LeaseReference | undefined {
   // An empty path usually comes from an unset variable. Treating it as a missing file would silently leave
   // the lock held.
   if (path === "") throw new UsageError("Invalid --key-file: the path is empty.");
-  const [name, token] = [args.operands[0], readToken(args)];
+  const [name, token] = [args.operands[0], args.integer("token")];
   if (path === undefined) {
     const key = readKeyOption(args);
     const reference: LeaseReference | undefined = key === undefined

@@ -187,6 +187,20 @@ export class ParsedArgs {
       `Invalid --${option} ${text}: expected a duration such as 30, 500ms, 30s, 5m, 2h or 1d, up to ${days} days.`,
     );
   }
+
+  /**
+   * Returns the value of an option as a positive integer.
+   *
+   * @throws {UsageError} if the value is malformed or exceeds `max`.
+   */
+  integer(option: string, max?: number): number | undefined {
+    const text = this.text(option);
+    if (text === undefined) return undefined;
+    const number = /^\d+$/.test(text) ? Number(text) : 0;
+    if (number >= 1 && number <= (max ?? Number.MAX_SAFE_INTEGER)) return number;
+    const expected = max === undefined ? "a positive integer" : `an integer from 1 to ${max}`;
+    throw new UsageError(`Invalid --${option} ${text}: expected ${expected}.`);
+  }
 }
 
 /** Returns the index of the `--` that precedes the command to run, or -1. */

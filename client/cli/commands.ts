@@ -7,6 +7,7 @@
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
+import { history, top } from "./history.ts";
 import { jobs } from "./jobs.ts";
 import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
@@ -433,10 +434,53 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     operands: "NAME",
     summary: "Show what is blocking a lock",
     description:
-      "Shows a lock's holders and queue, marking what blocks each waiter with ←. Then does the same for any locks that those holders are waiting for. With -o jsonl, prints one line per lock.",
+      "Shows a lock's holders and queue, marking what blocks each waiter with ←. Then does the same for any locks that those holders are waiting for. For a free lock, shows its last holder. With -o jsonl, prints one line per lock.",
     options: QUERY_OPTIONS,
     examples: [["distrilock explain invoice/42", "Find out why a request is still waiting"]],
     run: explain,
+  },
+  {
+    name: "history",
+    operands: "[NAME]",
+    summary: "Show who held and waited for locks, and how that ended",
+    description:
+      `Lists holds and waits by the time of their request, with the server's restarts in between. A * in NAME matches any text. BEHIND is the client that was in the way when the request arrived. A message on standard error says if entries may be missing.
+
+A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:15") or an ISO 8601 timestamp. With -o wide, times have milliseconds.`,
+    options: [
+      { name: "since", value: "TIME", help: "Start of the time range" },
+      { name: "until", value: "TIME", help: "End of the time range" },
+      { name: "at", value: "TIME", help: "Show only who was holding or waiting at this time" },
+      { name: "token", value: "N", help: "Show only the holder of this fencing token" },
+      { name: "client", value: "TEXT", help: "Show only clients whose name@host contains this text" },
+      { name: "notable", help: "Show only losses, failed waits, and requests that took a second or longer" },
+      { name: "limit", value: "N", help: "Show the latest N entries (default 50)" },
+      ...QUERY_OPTIONS,
+    ],
+    examples: [
+      ["distrilock history deploy --at 03:00", "Find out who held the lock last night"],
+      ["distrilock history invoice/42 --token 1805", "Find out whose write the database rejected"],
+      ["distrilock history 'order/*' --since 2h --notable", "Show what went wrong or was slow"],
+    ],
+    run: history,
+  },
+  {
+    name: "top",
+    operands: "[NAME]",
+    summary: "Rank locks by the time spent waiting for them",
+    description:
+      'Shows the most contended locks in the history. Names such as order/123 are grouped as order/*. Pass a group as NAME to rank its members. Times are written as for "history".',
+    options: [
+      { name: "since", value: "TIME", help: "Start of the time range (default: 24 hours before its end)" },
+      { name: "until", value: "TIME", help: "End of the time range" },
+      { name: "limit", value: "N", help: "Show the first N names (default 20)" },
+      ...QUERY_OPTIONS,
+    ],
+    examples: [
+      ["distrilock top --since 1h", "Find the most contended locks"],
+      ["distrilock top 'order/*'", "Find the most contended order"],
+    ],
+    run: top,
   },
   {
     name: "watch",

@@ -12,6 +12,7 @@ import type { NameReport, Party, SessionState, ValueBlock } from "../protocol/me
 import { clientText, textFault } from "../protocol/text.ts";
 import type { WatchedEvent } from "../watch.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
+import { lastHolder, lastHolderText } from "./history.ts";
 import { readWait } from "./lock_options.ts";
 import {
   age,
@@ -53,9 +54,14 @@ export async function explain(args: ParsedArgs): Promise<void> {
   const [name = ""] = args.operands;
   await withClient(args, async (client) => {
     const names = await client.explain(name);
-    await printResult(args, names, ({ nowMs }) => explanationText(names, nowMs), client.now());
+    const [own] = names;
+    const isFree = own?.heldCount === 0 && own.outside === null && names.length === 1;
+    const last = isFree ? await lastHolder(client, name) : undefined;
+    const text = ({ nowMs }: TableOptions) =>
+      explanationText(names, nowMs) + (last ? lastHolderText(last, nowMs) : "");
+    await printResult(args, last ? [{ ...own, lastHolder: last }] : names, text, client.now());
     // Only `who` reports path locks on the name's ancestors and descendants.
-    if (names[0]?.heldCount === 0) reportIfFree(await client.who(name));
+    if (own?.heldCount === 0) reportIfFree(await client.who(name));
   });
 }
 
@@ -279,7 +285,7 @@ function readKnownLocks(
   args: ParsedArgs,
 ): readonly KnownLock[] {
   const [name] = args.operands;
-  const token = readToken(args);
+  const token = args.integer("token");
   const slot = readSlot(args);
   if (name !== undefined && token !== undefined) return [{ name, token, slot }];
   if ((name ?? token ?? slot) !== undefined) {
@@ -349,7 +355,7 @@ async function atAnyDaemon<T>(
  */
 export function readBreak(args: ParsedArgs): BreakOptions & { name: string } {
   const [name = ""] = args.operands;
-  const token = readToken(args);
+  const token = args.integer("token");
   if (token === undefined) {
     throw new UsageError(`Missing --token N. Run "distrilock who ${name}" to find the token.`);
   }
@@ -361,14 +367,6 @@ function readSlot(args: ParsedArgs): number | undefined {
   if (text === undefined) return undefined;
   if (/^\d+$/.test(text) && Number(text) < SLOTS_MAX) return Number(text);
   throw new UsageError(`Invalid --slot ${text}: expected an integer from 0 to ${SLOTS_MAX - 1}.`);
-}
-
-export function readToken(args: ParsedArgs): number | undefined {
-  const text = args.text("token");
-  if (text === undefined) return undefined;
-  const number = /^\d+$/.test(text) ? Number(text) : 0;
-  if (number >= 1 && Number.isSafeInteger(number)) return number;
-  throw new UsageError(`Invalid --token ${text}: expected a positive integer.`);
 }
 
 function readReason(args: ParsedArgs): string {

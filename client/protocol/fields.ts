@@ -5,6 +5,7 @@
  * @module
  */
 import type { ErrorCode } from "./codes.ts";
+import type { HistoryOutcome } from "./history.ts";
 import type { Mode } from "./modes.ts";
 
 /** A type name in a schema, with an optional modifier. */
@@ -28,6 +29,8 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   runState: JobRun["outcome"];
   jobStatus: Job["status"];
   skipReason: JobSkipReason;
+  historyOutcome: HistoryOutcome;
+  periodState: ServerPeriod["state"];
 }
 type NumberType =
   | "id"
@@ -76,6 +79,11 @@ export interface Records {
   fenced: Fenced;
   job: Job;
   jobRun: JobRun;
+  historyEntry: HistoryEntry;
+  historyBlocker: HistoryBlocker;
+  historyGap: HistoryGap;
+  serverPeriod: ServerPeriod;
+  nameRanking: NameRanking;
   heldLock: HeldLock;
   lostLock: LostLock;
   partyRef: PartyRef;
@@ -127,6 +135,8 @@ export interface Party {
   readonly labels?: Labels;
   /** Expiry time. Absent if the lock does not expire. */
   readonly expires?: number;
+  /** Set if `expires` is the end of the maximum hold, which renewals do not extend. */
+  readonly atMaxHold?: boolean;
   /** End of the minimum hold. The name stays locked until then, even if the holder releases it or dies. */
   readonly keptUntil?: number;
   /**
@@ -292,6 +302,95 @@ export interface JobStart {
   readonly lastSuccess?: JobRun | undefined;
   /** Set if the previous caller used another schedule or time zone. */
   readonly warning?: string | undefined;
+}
+
+/** A hold or a wait in the history. Timestamps are Unix milliseconds, and durations are milliseconds. */
+export interface HistoryEntry extends PartyRef {
+  readonly name: string;
+  readonly mode: Mode;
+  /** The fencing token. Like `granted` and `held`, it is absent if the lock was not granted. */
+  readonly token?: number | undefined;
+  readonly slot?: number | undefined;
+  readonly client?: ClientProfile | undefined;
+  readonly reason?: string | undefined;
+  readonly labels?: Labels | undefined;
+  readonly requested: number;
+  readonly granted?: number | undefined;
+  /** When the request was last restored after a restart or failover. */
+  readonly restored?: number | undefined;
+  /** Absent while the lock is held or awaited. */
+  readonly ended?: number | undefined;
+  readonly waited: number;
+  readonly held?: number | undefined;
+  /** Set for the rest of a minimum hold, after the holder has gone. */
+  readonly kept?: boolean | undefined;
+  /** Who blocked the request when it arrived. */
+  readonly behind?: HistoryBlocker | undefined;
+  readonly outcome: HistoryOutcome;
+  /** Who broke the lock or terminated the session. */
+  readonly by?: string | undefined;
+  /** The reason that `by` gave, or details of another outcome. */
+  readonly why?: string | undefined;
+}
+
+/** A holder or, without a token, an earlier waiter. */
+export interface HistoryBlocker {
+  readonly name: string;
+  readonly session: string;
+  readonly client?: ClientProfile | undefined;
+  readonly token?: number | undefined;
+}
+
+/** A time range, in Unix milliseconds, for which a result may lack entries. */
+export interface HistoryGap {
+  readonly from: number;
+  readonly to: number;
+  /** What is missing, and why. */
+  readonly message: string;
+}
+
+/** A time range, in Unix milliseconds, in which a server was granting locks. */
+export interface ServerPeriod {
+  readonly server: string;
+  readonly from: number;
+  /** After a crash, the last time at which the server is known to have run. */
+  readonly to: number;
+  /** `unknown` means that the server's history is unavailable. */
+  readonly state: "running" | "stopped" | "crashed" | "unknown";
+}
+
+/** What the history knows about the time range of a query. Without gaps, the result is complete. */
+export interface HistoryCoverage {
+  readonly periods: readonly ServerPeriod[];
+  readonly gaps: readonly HistoryGap[];
+}
+
+/** The latest matching entries, in the order of their requests. */
+export interface HistoryPage extends HistoryCoverage {
+  readonly entries: readonly HistoryEntry[];
+  /** Whether earlier entries match too. */
+  readonly more: boolean;
+}
+
+/** The totals of a name, or of a group such as `order/*`. Durations are milliseconds. */
+export interface NameRanking {
+  readonly name: string;
+  /** The sum of all waits. */
+  readonly waited: number;
+  readonly longestWait: number;
+  readonly grants: number;
+  /** The number of requests that ended without a grant. */
+  readonly failed: number;
+  /** The number of holders that lost their lock. */
+  readonly losses: number;
+  readonly longestHold: number;
+}
+
+/** The most contended names first. */
+export interface TopPage extends HistoryCoverage {
+  readonly names: readonly NameRanking[];
+  /** Whether there are further names. */
+  readonly more: boolean;
 }
 
 /** One name of a lock, with its fencing token. */

@@ -127,6 +127,22 @@ const PERIOD_FIELDS = {
   waited: "wait?",
 } as const satisfies FieldSchema;
 
+/** The fields that select a part of the history. */
+const HISTORY_FIELDS = {
+  /** A name, in which `*` matches any text. */
+  name: "name",
+  /** Only the requests that were waiting or held at some time in this range. */
+  since: "time?",
+  until: "time?",
+  limit: "limit",
+} as const satisfies FieldSchema;
+
+const HISTORY_COVERAGE = {
+  more: "flag",
+  periods: "serverPeriod[]",
+  gaps: "historyGap[]",
+} as const satisfies FieldSchema;
+
 /** All operations. */
 export const OPERATIONS = {
   /** First message of a connection: opens a session, or resumes one. */
@@ -393,6 +409,29 @@ export const OPERATIONS = {
       next: "text|null",
     },
   },
+  /** Returns the latest holds and waits that match. */
+  history: {
+    fields: {
+      ...HISTORY_FIELDS,
+      token: "id?",
+      /** Only clients whose `name@host` contains this text. */
+      client: "text?",
+      /** Only requests that were granted. */
+      granted: "flag?",
+      /** Only losses, failed waits, and requests that took a second or longer. */
+      notable: "flag?",
+    },
+    defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
+    right: "read",
+    answer: { entries: "historyEntry[]", ...HISTORY_COVERAGE },
+  },
+  /** Ranks names by the time spent waiting for them. They are grouped if `name` is `*`. */
+  top: {
+    fields: HISTORY_FIELDS,
+    defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
+    right: "read",
+    answer: { names: "nameRanking[]", ...HISTORY_COVERAGE },
+  },
   /** Subscribes to lock events for a name prefix, until the request is cancelled. */
   watch: {
     fields: { prefix: "prefix" },
@@ -490,6 +529,7 @@ const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
   reason: "text?",
   labels: "labels?",
   expires: "time?",
+  atMaxHold: "flag?",
   keptUntil: "time?",
   detachedUntil: "time?",
   daemon: "text?",
@@ -532,6 +572,40 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     pausedBy: "text?",
     lastSuccess: "jobRun?",
     runs: "jobRun[]",
+  },
+  historyEntry: {
+    name: "text",
+    mode: "mode",
+    token: "token?",
+    slot: "count?",
+    session: "text",
+    request: "id",
+    client: "profile?",
+    reason: "text?",
+    labels: "labels?",
+    requested: "time",
+    granted: "time?",
+    restored: "time?",
+    ended: "time?",
+    waited: "ms",
+    held: "ms?",
+    kept: "flag?",
+    behind: "historyBlocker?",
+    outcome: "historyOutcome",
+    by: "text?",
+    why: "text?",
+  },
+  historyBlocker: { name: "text", session: "text", client: "profile?", token: "token?" },
+  historyGap: { from: "time", to: "time", message: "text" },
+  serverPeriod: { server: "text", from: "time", to: "time", state: "periodState" },
+  nameRanking: {
+    name: "text",
+    waited: "ms",
+    longestWait: "ms",
+    grants: "count",
+    failed: "count",
+    losses: "count",
+    longestHold: "ms",
   },
   heldLock: {
     lock: "id",

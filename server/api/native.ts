@@ -24,6 +24,7 @@ import type {
   ServerMessage,
 } from "../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
+import type { History } from "../history/queries.ts";
 import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
@@ -52,6 +53,7 @@ export interface NativeOptions {
   readonly sessions: Sessions;
   readonly administration: Administration;
   readonly jobs: Jobs;
+  readonly history: History;
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
   readonly limits: HelloResponse["limits"];
@@ -332,15 +334,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "pauseJob":
       case "resumeJob":
       case "removeJob":
-        session.trackResponse(id);
-        return void this.#options.jobs.execute(session, request).then((result) => {
-          this.#channel.defer(() => {
-            session.pendingResponses.delete(id);
-            if (this.#isClosed) return;
-            if ("code" in result) this.#refuse(id, result.code, result.message);
-            else this.#send({ id, ok: true, ...result });
-          });
-        });
+        return this.#respondLater(session, id, this.#options.jobs.execute(session, request));
+      case "history":
+      case "top":
+        return this.#respondLater(session, id, this.#options.history.execute(session.access, request));
       case "lease":
       case "getLease":
       case "renewLease":
@@ -356,6 +353,19 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       default:
         session.execute(request);
     }
+  }
+
+  /** Sends the result of an asynchronous operation, which never rejects. */
+  #respondLater(session: Session, id: number, pending: Promise<Fault | object>): void {
+    session.trackResponse(id);
+    void pending.then((result) => {
+      this.#channel.defer(() => {
+        session.pendingResponses.delete(id);
+        if (this.#isClosed) return;
+        if ("code" in result) this.#refuse(id, result.code, result.message);
+        else this.#send({ id, ok: true, ...result });
+      });
+    });
   }
 
   #pong(id: number, { validForMs: validFor }: Session): void {

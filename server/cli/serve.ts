@@ -25,6 +25,7 @@ import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/syste
 import { type Config, managedCluster, peerAddressOf, readConfig } from "../config/config.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnsupportedDirectoryError } from "../store/doctor/directory.ts";
+import { openHistory } from "../history/open.ts";
 import { createApp } from "../api/rest/routes.ts";
 import { checkEtcdVersion, MemberDirectory } from "../store/etcd/managed/etcd_process.ts";
 import { checkCaBundle, MemberError } from "../store/etcd/managed/managed_cluster.ts";
@@ -84,6 +85,7 @@ export async function serve(
       createApp: tracing ? tracedApp(tracing) : createApp,
       // Import lazily, so that loading gRPC does not slow down startup with the directory store.
       ...(config.etcd && { joinCluster: (await import("../cluster/join.ts")).joinCluster }),
+      openHistory,
       log,
       audit,
       extraObservers: tracing ? [tracing] : [],

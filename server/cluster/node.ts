@@ -25,7 +25,8 @@ import { closeQuietly, PrefixedSocket, READ_BYTES, type Socket, whileIdle } from
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
-import { KEY_SECRET_BYTES, Service, type ServiceContext, STOP_TIMEOUT_MS, within } from "../service.ts";
+import { within } from "../runtime/within.ts";
+import { KEY_SECRET_BYTES, Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";
 import { watchCluster } from "../store/doctor/etcd.ts";
 import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
 import { type ClusterState, Election, type StoredHead } from "../store/etcd/election.ts";
@@ -412,7 +413,13 @@ export class ClusterNode {
       const secrets = store.table<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       const keySecret = Buffer.from(secrets.get("lock-keys")!);
-      return { store, jobRecords: jobTables(store), keySecret, replication: journal, callStandbys: standbys.call };
+      return {
+        store,
+        jobRecords: jobTables(store),
+        keySecret,
+        replication: journal,
+        callStandbys: standbys.call,
+      };
     });
   }
 
@@ -425,7 +432,7 @@ export class ClusterNode {
         return outage();
       },
     };
-    const service = await Service.open(this.#context, (parts) => ({
+    const service = await Service.open({ ...this.#context, history: undefined }, (parts) => ({
       store: new StandbyStore({ ...parts, clock, limits }, outage),
       jobRecords: jobTables(),
       keySecret: new Uint8Array(),

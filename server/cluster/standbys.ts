@@ -10,10 +10,21 @@ import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socke
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import type { CallStandbys } from "../runtime/standby_calls.ts";
-import { type Service, within } from "../service.ts";
+import { within } from "../runtime/within.ts";
+import type { Service } from "../service.ts";
 import type { Forwarding, Standby } from "../session/session.ts";
 import type { EtcdJournal } from "../store/etcd/journal.ts";
-import { type ActiveStatus, type CallNotice, type CallRequest, type Hello, MessageReader, type StandbyStatus, STATUS_INTERVAL_MS, writeJson, writeLongJson } from "./wire.ts";
+import {
+  type ActiveStatus,
+  type CallNotice,
+  type CallRequest,
+  type Hello,
+  MessageReader,
+  type StandbyStatus,
+  STATUS_INTERVAL_MS,
+  writeJson,
+  writeLongJson,
+} from "./wire.ts";
 
 /** A standby that has missed more status messages is probably down, so calls do not wait for it. */
 const CALLABLE_SILENT_CHECKS_MAX = 6;
@@ -89,10 +100,12 @@ export class Standbys {
   }
 
   readonly call: CallStandbys = <Result>(method: string, params: unknown, timeoutMs: number) =>
-    Promise.all(this.#links.values().map(async (link) => {
-      const result = await this.#callOne(link, { method, params }, timeoutMs);
-      return { name: link.name, result: result as Result | undefined };
-    }));
+    Promise.all(
+      this.#links.values().map(async (link) => {
+        const result = await this.#callOne(link, { method, params }, timeoutMs);
+        return { name: link.name, result: result as Result | undefined };
+      }),
+    );
 
   async #callOne(link: StandbyLink, request: CallRequest, timeoutMs: number): Promise<unknown> {
     if (this.#isClosed || link.silentChecks > CALLABLE_SILENT_CHECKS_MAX) return undefined;

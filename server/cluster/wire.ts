@@ -22,12 +22,17 @@ export const STATUS_INTERVAL_MS = 250;
 /** The client port through which a connection has arrived. */
 export type PortKind = "tcp" | "http";
 
-export type Hello = {
-  /** See `ActiveDaemon.key`. */
-  readonly key: string;
-  /** A random id of the standby's link. */
-  readonly link: string;
-} & ({ readonly kind: "link"; readonly name: string } | ({ readonly kind: "call" } & CallNotice) | { readonly kind: PortKind; readonly peer: string });
+export type Hello =
+  & {
+    /** See `ActiveDaemon.key`. */
+    readonly key: string;
+    /** A random id of the standby's link. */
+    readonly link: string;
+  }
+  & ({ readonly kind: "link"; readonly name: string } | ({ readonly kind: "call" } & CallNotice) | {
+    readonly kind: PortKind;
+    readonly peer: string;
+  });
 
 /** Announces a call by its id. */
 export interface CallNotice {
@@ -60,7 +65,10 @@ export interface ActiveStatus {
   readonly isDrained: boolean;
 }
 
-export function writeJson(socket: Socket, message: Hello | StandbyStatus | ActiveStatus | CallNotice): Promise<void> {
+export function writeJson(
+  socket: Socket,
+  message: Hello | StandbyStatus | ActiveStatus | CallNotice,
+): Promise<void> {
   return writeMessage(socket, Buffer.from(JSON.stringify(message)));
 }
 
@@ -117,7 +125,9 @@ export class MessageReader {
   /** Reads what {@link writeLongJson} has written. Rejects like {@link nextJson}. */
   async nextLongJson<T>(): Promise<T> {
     const parts: Buffer[] = [];
-    for (let part = await this.next(); part.length > 0; part = await this.next()) parts.push(Buffer.from(part));
+    for (let part = await this.next(); part.length > 0; part = await this.next()) {
+      parts.push(Buffer.from(part));
+    }
     return JSON.parse(Buffer.concat(parts).toString());
   }
 }

@@ -7,7 +7,7 @@
  */
 import { isIPv4, isIPv6 } from "node:net";
 import type { OptionSpec } from "../../client/cli/command.ts";
-import { parseDuration } from "../../client/protocol/duration.ts";
+import { MS_BY_UNIT, parseDuration } from "../../client/protocol/duration.ts";
 import { TEXT_BYTES_MAX } from "../../client/protocol/limits.ts";
 import { type ConfigurableLimit, LIMIT_NAMES, LIMIT_RULES } from "../runtime/limits.ts";
 import { LOG_LEVELS, type LogLevel } from "../runtime/log.ts";
@@ -153,6 +153,17 @@ const PREFIX: ValueFormat<string> = {
   parse: (text) => /^[A-Za-z0-9._/-]{0,99}\/$/.test(text) ? text : undefined,
 };
 
+/** Parsed into bytes. */
+const SIZE: ValueFormat<number> = {
+  placeholder: "SIZE",
+  expected: "a size such as 64MB or 2GB, or off",
+  parse(text) {
+    if (text === "off" || text === "0") return 0;
+    const [, count, unit] = /^(\d{1,6})([MG])i?B?$/.exec(text) ?? [];
+    return count === undefined ? undefined : Number(count) * 2 ** (unit === "G" ? 30 : 20);
+  },
+};
+
 /** All options except the limits. */
 export const OPTIONS = {
   /** Null if TCP is disabled. */
@@ -175,6 +186,18 @@ export const OPTIONS = {
     form: WEBHOOK,
     help:
       "Post JSON to this webhook, such as Slack's, when a job fails, becomes overdue or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
+  },
+  historyAge: {
+    form: duration(MS_BY_UNIT.s, 3_660 * MS_BY_UNIT.d),
+    initial: "7d",
+    help: "How long to keep the lock history",
+  },
+  /** 0 if the history is off. */
+  historySize: { form: SIZE, initial: "256MB", help: 'Maximum size of the lock history, or "off"' },
+  historyDirectory: {
+    form: PATH,
+    help:
+      "Local directory for the lock history (default: within --directory or --etcd-data; in memory with NFS or --etcd)",
   },
   metricClasses: { form: NAME_CLASSES, help: "Label lock metrics with a class based on the name prefix" },
   libc: { form: PATH, help: "Path to the C library (default: auto-detected)" },

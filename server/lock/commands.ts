@@ -5,6 +5,7 @@
  * @module
  */
 import type { ErrorCode } from "../../client/protocol/codes.ts";
+import type { HistoryOutcome } from "../../client/protocol/history.ts";
 import type {
   CancelledState,
   CycleParty,
@@ -127,6 +128,15 @@ export interface Break extends Command {
   readonly slot?: number | undefined;
   /** The reason, for the holder and the audit log. */
   readonly reason: string;
+  /** The caller, for the history. */
+  readonly by?: string | undefined;
+}
+
+/** How a lock or a wait ends. See `HistoryEntry` for the fields. */
+export interface Ending {
+  readonly outcome: HistoryOutcome;
+  readonly by?: string | undefined;
+  readonly why?: string | undefined;
 }
 
 export type { Fenced } from "../../client/protocol/messages.ts";

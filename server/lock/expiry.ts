@@ -68,6 +68,12 @@ export class Expiry<T extends ExpiringLock> {
   }
 }
 
-function maxHoldEndMs({ sinceMs, wanted: { maxHoldMs = Infinity } }: ExpiringLock): number {
+/** Returns when a lock reaches its maximum hold, or Infinity. */
+export function maxHoldEndMs(
+  { sinceMs, wanted: { maxHoldMs = Infinity } }: {
+    readonly sinceMs: number;
+    readonly wanted: Pick<Acquire, "maxHoldMs">;
+  },
+): number {
   return sinceMs + maxHoldMs;
 }

@@ -17,6 +17,7 @@ import type {
   ExplainedHolder,
   ExplainedName,
   ExplainedWaiter,
+  HistoryBlocker,
   LossReason,
   NameState,
   Party,
@@ -38,6 +39,7 @@ import type {
   Renewed,
   SessionId,
 } from "./commands.ts";
+import { maxHoldEndMs } from "./expiry.ts";
 import { minimumHoldEndMs, publicSessionId } from "./minimum_hold.ts";
 import { compatible } from "./mode.ts";
 import {
@@ -161,6 +163,28 @@ export class Responder {
     this.#notGranted(waiter, { code, fault, blockedBy });
   }
 
+  /** Describes the first holder or waiter that blocks a request, for the history. */
+  firstBlocker(waiter: Waiter): HistoryBlocker | undefined {
+    for (const { request: { session, wanted }, resource, token } of blockersOf(waiter)) {
+      const name = pathAt(wanted, resource.name) ?? withoutSlot(resource.name);
+      return {
+        name,
+        session: publicSessionId(session.id),
+        client: session.client,
+        token: token || undefined,
+      };
+    }
+    const { name } = requestOf(waiter).place.resource;
+    const holder = this.#claims.outsideHolder(name);
+    if (!holder) return undefined;
+    return {
+      name: holder.path ?? withoutSlot(name),
+      session: holder.session,
+      client: holder.client,
+      token: holder.token,
+    };
+  }
+
   /**
    * Refuses a request at its deadline. A try-lock (`waitMs` 0) only times out when the store is slow, so the
    * name may well be free and the error is STORE_UNAVAILABLE.
@@ -282,6 +306,7 @@ export function partyOf(
     ? place
     : request.places.find((other) => other.resource.name === path) ?? place;
   const expires = wallTime(request.endsMs, epochMs);
+  const isAtMaxHold = expires !== undefined && request.endsMs === maxHoldEndMs(request);
   const keptUntil = token > 0 ? keptUntilOf(request, epochMs) : undefined;
   return {
     session: publicSessionId(session.id),
@@ -294,6 +319,7 @@ export function partyOf(
     ...(reason === undefined ? {} : { reason }),
     ...(labels ? { labels } : {}),
     ...(expires === undefined ? {} : { expires }),
+    ...(isAtMaxHold ? { atMaxHold: true } : {}),
     ...(keptUntil === undefined ? {} : { keptUntil }),
     ...(conversion ? { convertingTo: conversion.mode } : {}),
     ...(path === undefined ? {} : { path }),

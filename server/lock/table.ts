@@ -37,6 +37,7 @@ import {
   type Break,
   type Convert,
   type EffectSink,
+  type Ending,
   type LockCommand,
   type LockEvent,
   type Release,
@@ -48,6 +49,16 @@ import {
 import { Expiry } from "./expiry.ts";
 import { keptSessionId, minimumHoldEndMs } from "./minimum_hold.ts";
 import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
+import {
+  BUSY,
+  CANCELLED,
+  CLOSED,
+  DEADLOCK,
+  endingOf,
+  RELEASED,
+  type TableObserver,
+  TIMED_OUT,
+} from "./observer.ts";
 import { modeAt, sortNames } from "./paths.ts";
 import {
   Conversion,
@@ -128,6 +139,8 @@ export class LockTable {
   readonly resources: Resources = new Resources();
   /** The number of held locks. A multi-name lock counts once. */
   lockCount = 0;
+  /** Set before the first request. */
+  observer: TableObserver | undefined;
   readonly #claims: Claims;
   readonly #emit: EffectSink;
   readonly #responder: Responder;
@@ -190,7 +203,7 @@ export class LockTable {
    * holds remain. With `mayResume`, the locks can still be restored from the journal, so none is kept, and
    * watches get no `lost` events.
    */
-  endSession(id: SessionId, now: number, { mayResume = false } = {}): void {
+  endSession(id: SessionId, now: number, { mayResume = false, ending = CLOSED } = {}): void {
     const session = this.sessions.get(id);
     if (!session) return;
     this.sessions.delete(id);
@@ -200,8 +213,8 @@ export class LockTable {
       const isKept = !mayResume && request.state === "held" && minimumHoldEndMs(request) > now;
       if (request.state !== "held") this.#responder.gaveUp(request, "session");
       else if (!mayResume && !isKept) this.#responder.publish("lost", request, "session");
-      if (request.conversion) this.#endConversion(request.conversion);
-      this.#end(request, "died");
+      if (request.conversion) this.#failConversion(request.conversion, ending);
+      this.#end(request, ending);
       if (isKept) this.#keep(request, now);
     }
     const isBulk = touched.size > BULK_THRESHOLD;
@@ -254,6 +267,7 @@ export class LockTable {
     const endsMs = Math.min(saved.endsMs, latestMs + (isWait ? wanted.waitMs : ttlMs));
     if (isWait) {
       request.dueMs = endsMs;
+      this.observer?.onRestore?.(request);
       this.#wait(request, undefined, now);
       return true;
     }
@@ -279,6 +293,7 @@ export class LockTable {
     session.add(request);
     this.lockCount++;
     this.expiry.restore(request, endsMs, now);
+    this.observer?.onRestore?.(request);
     this.changed(request);
     return true;
   }
@@ -295,7 +310,7 @@ export class LockTable {
       else {
         this.#responder.overdue(request);
         this.#responder.gaveUp(request);
-        this.#end(request, "died");
+        this.#end(request, TIMED_OUT);
       }
     }
     this.#checkRestoredWaits(now);
@@ -308,7 +323,7 @@ export class LockTable {
       if (cycle) {
         this.#responder.deadlocked(request, cycle);
         this.#responder.gaveUp(request);
-        this.#end(request, "died");
+        this.#end(request, DEADLOCK);
         for (const { resource } of request.places) this.#reevaluate(resource, now);
       }
       if (this.#timers.isOverBudget(now)) break;
@@ -345,6 +360,7 @@ export class LockTable {
     const cycle = !isBlockedLocally(request) && passesWaiters(request) && findCycle(request);
     if (cycle) {
       this.#responder.deadlocked(request, cycle);
+      this.#observeRefusal(request, DEADLOCK);
       for (const { resource } of places) this.#dropIfEmpty(resource);
       return;
     }
@@ -390,7 +406,7 @@ export class LockTable {
     const held = this.#held(command, "release");
     if (!held) return;
     const { session, request, lock } = command;
-    this.#end(held, "released");
+    this.#end(held, RELEASED);
     this.#emit({ type: "released", session, request, lock });
     if (command.isWithdrawn) this.#responder.publish("released", held);
     else this.#publishOrKeep(held, now);
@@ -408,7 +424,7 @@ export class LockTable {
     const requests = [...this.sessions.get(id)?.requests.values() ?? []];
     const held = requests.filter((request) => request.state === "held" && request.id < command);
     for (const request of held) {
-      this.#end(request, "released");
+      this.#end(request, RELEASED);
       this.#publishOrKeep(request, now);
     }
     const ended = held.map((request) => request.id);
@@ -440,8 +456,11 @@ export class LockTable {
     // value that the holder wrote is available.
     if (place.valueOpen) place.value ??= this.#claims.value(place.resource.name);
     const changes = place.mode !== mode;
-    if (changes) place.resource.change(place, mode);
-    if (changes) this.changed(held);
+    if (changes) {
+      this.observer?.onConvert?.(held);
+      place.resource.change(place, mode);
+      this.changed(held);
+    }
     this.#responder.converted(id, place);
     if (!changes) return;
     this.#responder.publish("converted", held);
@@ -511,7 +530,7 @@ export class LockTable {
     if (conversion) {
       const message = `The conversion of "${conversion.resource.name}" was cancelled.`;
       this.#responder.refused(id, target, { code: "CANCELLED", message });
-      this.#abortConversion(conversion);
+      this.#abortConversion(conversion, CANCELLED);
       this.#reevaluate(conversion.resource, now);
       return "waiting";
     }
@@ -523,7 +542,7 @@ export class LockTable {
     }
     const was = request.state === "held" ? "held" : "waiting";
     if (was === "held") {
-      this.#end(request, "released");
+      this.#end(request, RELEASED);
       this.#publishOrKeep(request, now);
     } else this.#abortWait(request, { code: "CANCELLED", message: "The request was cancelled." });
     for (const { resource } of request.places) this.#reevaluate(resource, now);
@@ -536,7 +555,7 @@ export class LockTable {
    * @param abandoned The holders at dead daemons whose locks the caller has broken, or the error it hit.
    */
   break(command: Break, now: number, abandoned: readonly Party[] | Fault = []): void {
-    const { session, request, name, slot = 0, reason } = command;
+    const { session, request, name, slot = 0, reason, by } = command;
     const { targets, other } = findBreakTargets(this.resources, command);
     if ("code" in abandoned) return this.#responder.refused(session, request, abandoned);
     if (targets.length + abandoned.length === 0) {
@@ -552,8 +571,11 @@ export class LockTable {
     const parties = targets.map((place) => partyOf(place, this.#epochMs()));
     parties.push(...abandoned.slice(0, BREAK_LOCKS_MAX));
     this.#emit({ type: "broken", session, request, parties });
-    this.#lose(targets, now, "broken", reason);
-    for (const party of abandoned) this.#responder.onEvent?.({ what: "broken", name, party, reason });
+    this.#lose(targets, now, "broken", { by, why: reason });
+    for (const party of abandoned) {
+      this.#responder.onEvent?.({ what: "broken", name, party, reason });
+      this.observer?.onAbandonedEnd?.(name, party, { outcome: "broken", by, why: reason });
+    }
     if (abandoned.length > 0) this.retry(name, now);
   }
 
@@ -593,7 +615,7 @@ export class LockTable {
       if (isExempt(id)) continue;
       for (const conversion of [...conversions.values()]) {
         this.#responder.refused(id, conversion.id, refusal);
-        this.#abortConversion(conversion);
+        this.#abortConversion(conversion, endingOf(refusal));
       }
       for (const request of [...requests.values()]) {
         if (request.state !== "held") this.#abortWait(request, refusal);
@@ -678,15 +700,36 @@ export class LockTable {
     } else if (outcome === "later") this.#awaitClaims(request, now);
     else if (outcome !== undefined && !(outcome instanceof QueueEntry)) {
       this.#responder.refused(session.id, id, outcome);
-    } else if (request.wanted.waitMs === 0) this.#responder.blocked(request, "BUSY");
-    else {
-      const refusal = refuseWait(request, this.#limits);
-      const cycle = refusal ? undefined : findCycle(request);
-      if (refusal) this.#responder.refused(session.id, id, refusal);
-      else if (cycle) this.#responder.deadlocked(request, cycle);
-      else this.#wait(request, outcome, now);
-    }
+      this.observer?.onEnd(request, endingOf(outcome));
+    } else this.#queueOrRefuse(request, outcome, now);
     for (const { resource } of places) this.#dropIfEmpty(resource);
+  }
+
+  /** Handles a new request that is blocked. `outside` is the entry blocked by another process, if any. */
+  #queueOrRefuse(request: LockRequest, outside: QueueEntry | undefined, now: number): void {
+    if (request.wanted.waitMs === 0) {
+      this.#responder.blocked(request, "BUSY");
+      return this.#observeRefusal(request, BUSY);
+    }
+    const refusal = refuseWait(request, this.#limits);
+    if (refusal) {
+      this.#responder.refused(request.session.id, request.id, refusal);
+      return this.#observeRefusal(request, endingOf(refusal));
+    }
+    const cycle = findCycle(request);
+    if (!cycle) return this.#wait(request, outside, now);
+    this.#responder.deadlocked(request, cycle);
+    this.#observeRefusal(request, DEADLOCK);
+  }
+
+  #observeBlocked(waiter: Waiter): void {
+    this.observer?.onBlocked?.(waiter, this.#responder.firstBlocker(waiter));
+  }
+
+  /** Reports a blocked request that is refused instead of queued. */
+  #observeRefusal(waiter: Waiter, ending: Ending): void {
+    this.#observeBlocked(waiter);
+    this.observer?.onEnd(waiter, ending);
   }
 
   /**
@@ -844,6 +887,7 @@ export class LockTable {
     this.lockCount++;
     this.expiry.restart(request, now);
     this.changed(request);
+    this.observer?.onGrant?.(request);
     this.#responder.granted(request, true);
     if (request.wanted.yieldNotice) this.#yields.onHold([request]);
   }
@@ -868,6 +912,7 @@ export class LockTable {
     this.changed(request);
     if (request.hasWaited) return;
     request.hasWaited = true;
+    this.#observeBlocked(request);
     this.#responder.publish("waiting", request);
     this.#yields.onWait(request);
   }
@@ -879,31 +924,32 @@ export class LockTable {
   }
 
   /**
-   * → ENDED: unlinks a request, leaving entries with a pending claim as orphans. `how` determines whether a
-   * value that the holder has set stays valid.
+   * → ENDED: unlinks a request, leaving entries with a pending claim as orphans. A value that the holder has
+   * set stays valid only if the lock is released.
    */
-  #end(request: LockRequest, how: "released" | "died"): void {
+  #end(request: LockRequest, ending: Ending): void {
     const { session, places, state, conversion } = request;
     assert(state !== "ended", "a request ends only once");
     if (conversion) {
       const message = `Cannot convert "${conversion.resource.name}": lock ${request.id} is no longer held.`;
       this.#responder.refused(session.id, conversion.id, { code: "NOT_HELD", message });
-      this.#endConversion(conversion);
+      this.#failConversion(conversion, CANCELLED);
     }
-    this.#forget(request);
+    this.#forget(request, ending);
     if (state === "waiting") {
       for (const place of places) place.resource.queue?.remove(place);
       return session.removeWait(request);
     }
     if (state === "held") this.lockCount--;
     for (const place of places) {
-      if (place.valueOpen) this.#closeValue(place, how);
+      if (place.valueOpen) this.#closeValue(place, ending === RELEASED ? "released" : "died");
       if (place.isClaimPending) place.orphan = true;
       else place.resource.drop(place);
     }
   }
 
-  #forget(request: LockRequest): void {
+  #forget(request: LockRequest, ending: Ending): void {
+    this.observer?.onEnd(request, ending);
     this.#deadlines.remove(request);
     request.session.remove(request);
     request.state = "ended";
@@ -945,11 +991,12 @@ export class LockTable {
     this.lockCount++;
     this.expiry.restore(kept, Math.min(minimumHoldEndMs(ended), ended.endsMs), now);
     this.changed(kept);
+    this.observer?.onGrant?.(kept);
   }
 
   /** Releases a kept lock at its deadline. */
   #endMinimumHold(kept: LockRequest, now: number): void {
-    this.#end(kept, "released");
+    this.#end(kept, RELEASED);
     this.#responder.publish("released", kept);
     this.endSession(kept.session.id, now);
     for (const { resource } of kept.places) this.#reevaluate(resource, now);
@@ -959,7 +1006,7 @@ export class LockTable {
   #abortWait(request: LockRequest, refusal: Fault): void {
     this.#responder.refused(request.session.id, request.id, refusal);
     this.#responder.gaveUp(request);
-    this.#end(request, "died");
+    this.#end(request, endingOf(refusal));
   }
 
   /** Finalizes the value that the entry's holder has set. */
@@ -972,23 +1019,31 @@ export class LockTable {
   #expire(due: Waiter, now: number): void {
     if (due instanceof Conversion) {
       this.#responder.timedOut(due, due.waitMs);
-      this.#abortConversion(due);
+      this.#abortConversion(due, TIMED_OUT);
       this.#reevaluate(due.resource, now);
     } else if (due.state === "held") this.expiry.onDue(due, now);
     else {
       this.#responder.timedOut(due, due.wanted.waitMs);
       this.#responder.gaveUp(due);
-      this.#end(due, "died");
+      this.#end(due, TIMED_OUT);
       for (const { resource } of due.places) this.#reevaluate(resource, now);
     }
   }
 
   /** Revokes the locks that own these entries, including their other names. */
-  #lose(places: readonly QueueEntry[], now: number, reason: LossReason, why?: string): void {
+  #lose(
+    places: readonly QueueEntry[],
+    now: number,
+    reason: LossReason,
+    cause?: Omit<Ending, "outcome">,
+  ): void {
+    const ending: Ending = reason === "store" || reason === "session"
+      ? { outcome: "failed", why: "the store lost the lock" }
+      : { outcome: reason, ...cause };
     const lost = places.filter(({ request, orphan }) => request.state === "held" && !orphan);
     for (const place of lost) {
-      this.#end(place.request, "died");
-      this.#responder.lost(place, reason, why);
+      this.#end(place.request, ending);
+      this.#responder.lost(place, reason, cause?.why);
       if (place.request.isKept) this.endSession(place.request.session.id, now);
     }
     for (const resource of resourcesOfAll(lost.map(({ request }) => request))) {
@@ -1115,7 +1170,7 @@ export class LockTable {
     else {
       this.#responder.refused(request.session.id, request.id, outcome);
       this.#responder.gaveUp(request);
-      this.#forget(request);
+      this.#forget(request, endingOf(outcome));
     }
   }
 
@@ -1197,7 +1252,7 @@ export class LockTable {
       if (result === "outside") this.#responder.blocked(request, "BUSY");
       else this.#responder.refused(request.session.id, request.id, result);
       this.#responder.gaveUp(request);
-      this.#forget(request);
+      this.#forget(request, result === "outside" ? BUSY : endingOf(result));
     }
     for (const { resource } of request.places) {
       const modes = waits && resource === place.resource ? MODE_BIT[place.mode] : 0;
@@ -1213,7 +1268,10 @@ export class LockTable {
   #convertUp(conversion: Conversion, now: number): void {
     const { resource, request: { session }, id, waitMs } = conversion;
     const isFree = resource.canConvert(conversion);
-    if (!isFree && waitMs === 0) return this.#responder.blocked(conversion, "BUSY");
+    if (!isFree && waitMs === 0) {
+      this.#responder.blocked(conversion, "BUSY");
+      return this.#observeRefusal(conversion, BUSY);
+    }
     const subject = `Cannot convert "${resource.name}"`;
     const refusal = refuseWaits(session, { subject, limits: this.#limits });
     if (!isFree && refusal) return this.#responder.refused(session.id, id, refusal);
@@ -1257,9 +1315,10 @@ export class LockTable {
       return;
     }
     if (typeof admission === "number") this.#endConversion(conversion);
-    else this.#abortConversion(conversion);
+    else this.#abortConversion(conversion, admission === "outside" ? BUSY : endingOf(admission));
     if (admission === "outside") return this.#responder.blocked(conversion, "BUSY");
     if (typeof admission === "object") return this.#responder.refused(request.session.id, id, admission);
+    this.observer?.onConvert?.(request, conversion);
     resource.change(place, mode);
     place.token = resource.newestToken(admission);
     place.value = this.#claims.value(resource.name);
@@ -1300,20 +1359,28 @@ export class LockTable {
     const cycle = findCycle(conversion);
     if (!cycle) return false;
     this.#responder.deadlocked(conversion, cycle);
-    this.#abortConversion(conversion);
+    this.#observeBlocked(conversion);
+    this.#abortConversion(conversion, DEADLOCK);
     return true;
   }
 
   /** Publishes the conversion's `waiting` event, at most once. */
   #conversionWaits(conversion: Conversion): void {
-    if (!conversion.hasWaited) this.#responder.publish("waiting", conversion.request);
+    if (conversion.hasWaited) return;
     conversion.hasWaited = true;
+    this.#observeBlocked(conversion);
+    this.#responder.publish("waiting", conversion.request);
   }
 
   /** Removes an unsuccessful conversion and notifies watches. The lock stays held. */
-  #abortConversion(conversion: Conversion): void {
-    this.#endConversion(conversion);
+  #abortConversion(conversion: Conversion, ending: Ending): void {
+    this.#failConversion(conversion, ending);
     if (conversion.hasWaited) this.#responder.publish("gave-up", conversion.request);
+  }
+
+  #failConversion(conversion: Conversion, ending: Ending): void {
+    this.observer?.onEnd(conversion, ending);
+    this.#endConversion(conversion);
   }
 
   /** Unlinks a conversion without changing the lock's mode. */

@@ -6,7 +6,8 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { isAccessKeyText } from "../../client/protocol/text.ts";
+import type { ClientProfile } from "../../client/protocol/messages.ts";
+import { clientText, isAccessKeyText } from "../../client/protocol/text.ts";
 import { displayName } from "../lock/paths.ts";
 
 /** The permissions: see who holds a name, lock it, break other clients' locks, and administer the daemon. */
@@ -16,6 +17,16 @@ export type Permission = typeof PERMISSIONS[number];
 
 /** The placeholder name for checking a daemon-wide permission such as `admin`. */
 export const WHOLE_DAEMON = "";
+
+/** One permission in an access keys file. See `parseRule`. */
+export interface Rule {
+  readonly right: Permission;
+  readonly allows: boolean;
+  /** A lock name or a prefix. */
+  readonly pattern: string;
+  /** Whether the pattern must match the whole name. */
+  readonly whole: boolean;
+}
 
 /** A live view of a client's permissions. Results change when access keys are reloaded or expire. */
 export interface Access {
@@ -29,6 +40,8 @@ export interface Access {
   readonly ended: string | undefined;
   /** Whether the key is no longer valid but its subject has another valid key, as after a key rotation. */
   readonly isReplaced?: boolean;
+  /** The rules behind {@link allows}, for checks in another thread or daemon. */
+  readonly rules?: readonly Rule[] | undefined;
   /** Whether the client currently has the permission for `name`. */
   allows(right: Permission, name: string): boolean;
   /** Whether the client currently has the permission for at least one name that starts with `prefix`. */
@@ -90,6 +103,12 @@ export const OPEN_GATE: Gate = Object.freeze({
   authenticate: (_accessKey: string | undefined, peer?: string) =>
     peer === undefined ? OPEN_ACCESS : { ...OPEN_ACCESS, account: peer },
 });
+
+/** Names a caller by its own profile and, if access keys are in use, by its authenticated subject. */
+export function callerText({ subject }: Access, client: ClientProfile | undefined): string {
+  const profile = clientText(client, "a client");
+  return subject === OPEN_ACCESS.subject ? profile : `${profile} as ${subject}`;
+}
 
 /** Whether authentication succeeded. */
 export function isAccess(who: Access | Unauthenticated): who is Access {

@@ -20,6 +20,7 @@ import {
   KEY_REVOKED,
   type Permission,
   PERMISSIONS,
+  type Rule,
   type Unauthenticated,
 } from "./access.ts";
 
@@ -119,6 +120,9 @@ export class AccessKeyGate implements Gate {
       keyId: `${owner.subject} ${key}`,
       get ended() {
         return rules() ? undefined : KEY_REVOKED;
+      },
+      get rules() {
+        return rules();
       },
       get isReplaced() {
         return !rules() && hasKey();
@@ -329,15 +333,6 @@ export function accessKeyDigest(accessKey: string): Buffer {
   return createHash("sha256").update(accessKey).digest();
 }
 
-export interface Rule {
-  readonly right: Permission;
-  readonly allows: boolean;
-  /** A lock name or a prefix. */
-  readonly pattern: string;
-  /** Whether the pattern must match the whole name. */
-  readonly whole: boolean;
-}
-
 /** Why a rule is invalid, as a clause for an error message. */
 export interface RuleFault {
   readonly fault: string;
@@ -400,7 +395,7 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
  * import { equal } from "node:assert/strict";
  *
  * const texts = ["acquire:invoice/*", "!acquire:invoice/closed/*"];
- * const rules = texts.flatMap((text) => parseRule(text) as Rule[]);
+ * const rules = texts.map(parseRule).flatMap((parsed) => "fault" in parsed ? [] : parsed);
  * equal(allows(rules, "acquire", "invoice/42"), true);
  * equal(allows(rules, "acquire", "invoice/closed/41"), false);
  * equal(allows(rules, "read", "invoice/42"), false);

@@ -8,7 +8,7 @@
 import type { ClientProfile, DaemonStatus, SessionState } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { LogFields } from "../runtime/log.ts";
-import { type Access, checkPermission, type Denial, WHOLE_DAEMON } from "./access.ts";
+import { type Access, callerText, checkPermission, type Denial, WHOLE_DAEMON } from "./access.ts";
 import type { Forwarding, Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 
@@ -102,7 +102,7 @@ export class Administrator {
       kickedClient: session.client,
       reason,
     });
-    sessions.terminate(session, `kicked: ${reason}`);
+    sessions.terminate(session, `kicked: ${reason}`, callerText(this.#caller.access, this.#caller.client));
   }
 
   status(): DaemonStatus {

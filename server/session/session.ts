@@ -16,7 +16,7 @@ import type { LogFields } from "../runtime/log.ts";
 import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
 import type { Acquire, Convert, Effect, Renew, SessionId, Store } from "../store/store.ts";
-import { type Access, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
+import { type Access, callerText, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
 /** The operations that `server/jobs/` executes. */
@@ -35,7 +35,7 @@ export type Command = ProtocolCommand | Checked<"renew"> & Pick<Renew, "limitMs"
 type ProtocolCommand = Exclude<
   CheckedRequest,
   | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
-  | { readonly op: JobOperation }
+  | { readonly op: JobOperation | "history" | "top" }
   | { readonly op: "renew" | "lease" | "getLease" | "renewLease" | "releaseLease" }
 >;
 
@@ -257,7 +257,8 @@ export class Session implements Timed {
         return this.#cancel(request, command.request, now);
       case "break": {
         const { name, token, slot, reason } = command;
-        return store.break({ session, request, name, token, slot, reason }, now);
+        const by = callerText(this.accessOf(request), this.client);
+        return store.break({ session, request, name, token, slot, reason, by }, now);
       }
       case "who":
         return store.who(session, request, command.name, now);

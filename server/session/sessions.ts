@@ -39,7 +39,8 @@ import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
-import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
+import { type Ending, INTERNAL_REQUEST_ID } from "../lock/commands.ts";
+import { CLOSED, SERVER_STOPPED } from "../lock/observer.ts";
 import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
 import type { RestoredRequest } from "../lock/request.ts";
 import {
@@ -143,7 +144,10 @@ export class Sessions {
     this.store.isCongested = (id) =>
       (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) >
         CONGESTED_FRACTION * options.limits.outputBytesMax;
-    this.#detached = new Deadlines(options.timers, (session) => this.end(session));
+    this.#detached = new Deadlines(
+      options.timers,
+      (session) => this.end(session, endingAfterGracePeriod(session)),
+    );
     this.watches = new Watches({
       limits: options.limits,
       timers: options.timers,
@@ -433,7 +437,7 @@ export class Sessions {
     if (session.listener !== listener) return;
     const now = this.clock.now();
     if (session.graceMs > 0) return this.#startGracePeriod(session, now + session.graceMs);
-    if (!listener.forwarding?.isBroken) return this.end(session);
+    if (!listener.forwarding?.isBroken) return this.end(session, { outcome: "died", why: "disconnected" });
     // The client may still be relying on its locks, for as long as the last pong has promised.
     this.#startGracePeriod(session, now + (session.validForMs ?? 0));
     cancelWaits(this.store, session.id, now);
@@ -452,14 +456,14 @@ export class Sessions {
   }
 
   /** See {@link Session.end}. */
-  end(session: Session): void {
-    if (this.#forget(session)) this.store.endSession(session.id, this.clock.now());
+  end(session: Session, ending = CLOSED): void {
+    if (this.#forget(session)) this.store.endSession(session.id, this.clock.now(), { ending });
   }
 
   /** Like {@link end}, but gives the client a reason, either now or when it tries to resume. */
-  terminate(session: Session, why: string): void {
+  terminate(session: Session, why: string, by?: string): void {
     const { listener, graceMs, id } = session;
-    session.end();
+    this.end(session, { outcome: "kicked", by, why });
     session.endReason = why;
     if (graceMs > 0) this.#terminated.set(id, session);
     const [oldest] = this.#terminated.keys();
@@ -663,7 +667,7 @@ export class Sessions {
     const { listener, id } = session;
     const isLeft = this.#isCluster ? this.survivesDrain(session) : this.store.leaveSession(id);
     if (isLeft) this.#forget(session, true);
-    else session.end();
+    else this.end(session, SERVER_STOPPED);
     listener?.disconnect();
   }
 
@@ -767,6 +771,12 @@ export interface ResumeOptions {
   readonly access: Access;
   /** The new connection's transport. */
   readonly transport: string;
+}
+
+/** A session without a grace period is detached only if its daemon has failed. */
+function endingAfterGracePeriod({ graceMs }: Session): Ending {
+  if (graceMs === 0) return SERVER_STOPPED;
+  return { outcome: "died", why: `disconnected for ${graceMs / 1_000} s` };
 }
 
 /** Whether a session holds leases that survive this daemon. */

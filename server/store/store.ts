@@ -25,6 +25,7 @@ import type {
   Acquire,
   Break,
   Convert,
+  Ending,
   LockCommand,
   LockEvent,
   Release,
@@ -191,7 +192,7 @@ export interface Store {
    */
   leaveSession(session: SessionId): boolean;
   /** Removes a session with its locks and waits, except for minimum holds. Emits no response. */
-  endSession(session: SessionId, now: number): void;
+  endSession(session: SessionId, now: number, how?: { readonly ending: Ending }): void;
   /** Effect: `granted` or `refused`. */
   acquire(wanted: Acquire, now: number): void;
   /** Effect: `released`, or `refused` with NOT_HELD. */

@@ -21,7 +21,15 @@ import {
   pathHolders,
   wallTime,
 } from "../lock/responses.ts";
-import type { Break, EffectSink, LockCommand, Renew, SessionId, SessionParams } from "../lock/commands.ts";
+import type {
+  Break,
+  EffectSink,
+  Ending,
+  LockCommand,
+  Renew,
+  SessionId,
+  SessionParams,
+} from "../lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../lock/claims.ts";
 import { enclosingSubtrees, isRelated, publicGrants } from "../lock/paths.ts";
 import { findBreakTargets, publicName, refuseBreak, slotsElsewhere } from "../lock/slots.ts";
@@ -130,7 +138,7 @@ export class TableStore extends LockTable implements Store {
     this.recorder?.open(id, client, terms, now);
   }
 
-  override endSession(id: SessionId, now: number, how?: { mayResume?: boolean }): void {
+  override endSession(id: SessionId, now: number, how?: { mayResume?: boolean; ending?: Ending }): void {
     this.recorder?.end(id);
     super.endSession(id, now, how);
   }

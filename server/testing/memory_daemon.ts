@@ -9,6 +9,7 @@ import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { NativeHandler } from "../api/native.ts";
 import type { HandlerFactory } from "../api/protocol_handler.ts";
+import { NO_HISTORY } from "../history/queries.ts";
 import { Jobs } from "../jobs/jobs.ts";
 import type { Effect } from "../lock/commands.ts";
 import { Connections } from "../net/connections.ts";
@@ -74,6 +75,7 @@ export class MemoryDaemon {
       sessions: this.#sessions,
       administration: this.#administration(),
       jobs: this.#jobs,
+      history: NO_HISTORY,
       leases: new Leases({ sessions: this.#sessions, batch, limits, keySecret: randomBytes(32) }),
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
       limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },

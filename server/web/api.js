@@ -4,14 +4,14 @@
  * @module
  */
 /** @import { DaemonStatus, ErrorBody, Job, Party } from "../../client/protocol/messages.ts" */
-/** @import { SessionState, NameReport } from "../../client/protocol/messages.ts" */
+/** @import { HistoryPage, SessionState, NameReport, TopPage } from "../../client/protocol/messages.ts" */
 /** @import { NamePage, NameQuery } from "./board.js" */
 
-/** @typedef {{ readonly locks: number, readonly waiters: number, readonly grants: number }} HistorySample */
+/** @typedef {{ readonly locks: number, readonly waiters: number, readonly grants: number }} StatisticsSample */
 /**
- * @typedef {object} DaemonHistory Statistics for the last ten minutes, oldest first.
+ * @typedef {object} DaemonStatistics Statistics for the last ten minutes, oldest first.
  * @property {number} step Duration of one sample in milliseconds.
- * @property {readonly HistorySample[]} samples
+ * @property {readonly StatisticsSample[]} samples
  */
 
 const REQUEST_TIMEOUT_MS = 10_000;
@@ -94,6 +94,37 @@ export class Api {
     return await this.#request("v1/sessions", { query });
   }
 
+  /**
+   * @param {Readonly<Record<string, string | number>>} query
+   * @returns {Promise<HistoryPage>}
+   */
+  async history(query) {
+    return await this.#request("v1/history", { query });
+  }
+
+  /**
+   * @param {Readonly<Record<string, string | number>>} query
+   * @returns {Promise<TopPage>}
+   */
+  async top(query) {
+    return await this.#request("v1/top", { query });
+  }
+
+  /**
+   * Returns the latest holds of a name or pattern, or none if the history is unavailable.
+   *
+   * @param {string} name
+   * @param {number} limit
+   */
+  async latestHolds(name, limit) {
+    try {
+      return (await this.history({ name, limit, granted: "true" })).entries;
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      return [];
+    }
+  }
+
   /** @returns {Promise<Job[]>} */
   async jobs() {
     const jobs = [];
@@ -123,9 +154,9 @@ export class Api {
     }
   }
 
-  /** @returns {Promise<DaemonHistory>} */
-  async history() {
-    return await this.#request("v1/history");
+  /** @returns {Promise<DaemonStatistics>} */
+  async statistics() {
+    return await this.#request("v1/statistics");
   }
 
   /**

@@ -1,24 +1,26 @@
 /**
- * The web UI's entry point. Connects the components and polls the daemon while the tab is visible. The search
- * text and the selected lock live in the URL fragment, so links can be shared and never reach server logs.
+ * The web UI's entry point. Connects the components and polls the daemon while the tab is visible.
  *
  * @module
  */
 /** @import { DaemonStatus } from "../../client/protocol/messages.ts" */
-/** @import { DaemonHistory } from "./api.js" */
+/** @import { DaemonStatistics } from "./api.js" */
 import { Api, ApiError } from "./api.js";
 import { Board } from "./board.js";
 import { AccessKeyDialog, BreakDialog } from "./dialogs.js";
 import { byId, setText } from "./element.js";
 import { Feed } from "./feed.js";
 import { Follower } from "./follower.js";
+import { HistoryView } from "./history.js";
 import { JobPanel } from "./jobs.js";
 import { LockTable, SessionTable } from "./tables.js";
 import { NamePanel } from "./name_panel.js";
 import { Numbers } from "./numbers.js";
+import { currentRoute, fragmentOf } from "./route.js";
 import { BlockerSummary } from "./trouble.js";
 import { clockTime, duration, plural, sentence } from "./words.js";
 
+const VIEWS = ["locks", "history", "jobs", "server"];
 const POLL_INTERVAL_MS = 2_000;
 /** The minimum and maximum interval between renders. */
 const DRAW_MS_MIN = 200;
@@ -46,12 +48,13 @@ class Page {
   #breakDialog;
   #accessKeys;
   #jobs = new JobPanel(this.#api);
+  #history = new HistoryView(this.#api);
   #numbers = new Numbers();
   #search = byId("search", HTMLInputElement);
   /** @type {DaemonStatus | undefined} */
   #status;
-  /** @type {DaemonHistory | undefined} */
-  #history;
+  /** @type {DaemonStatistics | undefined} */
+  #statistics;
   /** Stops status polling after a denial, because each denial adds an audit record. */
   #isStatusRefused = false;
   #isStoreDown = false;
@@ -111,21 +114,17 @@ class Page {
    * @param {{ readonly find?: string, readonly lock?: string }} change
    */
   #navigate(change) {
-    const params = new URLSearchParams(location.hash.slice(1));
-    for (const [key, value] of Object.entries(change)) {
-      if (value === "") params.delete(key);
-      else params.set(key, value);
-    }
-    const hash = `#${String(params).replaceAll("%2F", "/").replaceAll("%3A", ":").replaceAll("%40", "@")}`;
+    const hash = fragmentOf(change);
     if (hash === (location.hash || "#")) return;
     // Opening a lock adds a history entry, but typing in the search box does not.
     if (change.lock) location.hash = hash;
     else history.replaceState(null, "", hash === "#" ? location.pathname + location.search : hash);
   }
 
-  /** Applies the search text and the selected lock from the URL fragment. */
+  /** Applies the view, the search text and the selected lock from the URL fragment. */
   #applyUrl() {
-    const params = new URLSearchParams(location.hash.slice(1));
+    const params = currentRoute();
+    this.#showView(params);
     const [find, lock] = [params.get("find") ?? "", params.get("lock") ?? ""];
     if (find !== this.#search.value) {
       this.#search.value = find;
@@ -133,6 +132,19 @@ class Page {
     }
     if (lock !== "") this.#panel.open(lock);
     else this.#panel.close();
+  }
+
+  /** @param {URLSearchParams} route */
+  #showView(route) {
+    const view = VIEWS.find((known) => known === route.get("view")) ?? "locks";
+    document.body.dataset["shown"] = view;
+    for (const link of byId("views", HTMLElement).querySelectorAll("a")) {
+      link.setAttribute("aria-current", String(link.dataset["link"] === view));
+    }
+    if (view === "history") this.#history.load();
+    const job = route.get("job");
+    if (job !== null) this.#jobs.expand(job);
+    this.#drawSoon();
   }
 
   #changed() {
@@ -179,13 +191,13 @@ class Page {
     if (this.#isStatusRefused) return;
     try {
       this.#status = await this.#api.status();
-      this.#history = await this.#api.history();
+      this.#statistics = await this.#api.statistics();
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       if (!error.isAuthError) return;
       this.#isStatusRefused = true;
       this.#status = undefined;
-      this.#history = undefined;
+      this.#statistics = undefined;
     }
   }
 
@@ -219,14 +231,16 @@ class Page {
     this.#api.setAccessKey(accessKey);
     this.#isStatusRefused = false;
     this.#status = undefined;
-    this.#history = undefined;
+    this.#statistics = undefined;
     this.#refusedWhy = "";
     // Discard data that was loaded with the previous access key.
     this.#sessions.reset();
     this.#jobs.reset();
     this.#feed.reset();
     this.#panel.reset();
+    this.#history.reset();
     this.#follower.restart();
+    this.#showView(currentRoute());
   }
 
   /**
@@ -273,11 +287,11 @@ class Page {
       isStoreAway: this.#isStoreDown,
     });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });
-    if (this.#follower.phase === "live") this.#feed.seed(this.#board);
+    if (this.#follower.phase === "live") this.#feed.seed(this.#board, this.#api);
     this.#feed.show({ search, nowMs: now });
     this.#sessions.show(now, isLoaded);
     const { heldCount: held, waitingCount: waiting } = this.#board;
-    this.#numbers.show(isLoaded && !isTruncated ? { held, waiting } : undefined, this.#history);
+    this.#numbers.show(isLoaded && !isTruncated ? { held, waiting } : undefined, this.#statistics);
     this.#drawDaemon(stuckCount, jobCount);
   }
 

@@ -13,6 +13,10 @@ import dialogs from "./dialogs.js" with { type: "text" };
 import element from "./element.js" with { type: "text" };
 import follower from "./follower.js" with { type: "text" };
 import feed from "./feed.js" with { type: "text" };
+import history from "./history.js" with { type: "text" };
+import historyText from "./history_text.js" with { type: "text" };
+import route from "./route.js" with { type: "text" };
+import timeline from "./timeline.js" with { type: "text" };
 import jobs from "./jobs.js" with { type: "text" };
 import tables from "./tables.js" with { type: "text" };
 import namePanel from "./name_panel.js" with { type: "text" };
@@ -50,6 +54,10 @@ export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/web/element.js", element),
   asset("/web/feed.js", feed),
   asset("/web/follower.js", follower),
+  asset("/web/history.js", history),
+  asset("/web/history_text.js", historyText),
+  asset("/web/route.js", route),
+  asset("/web/timeline.js", timeline),
   asset("/web/jobs.js", jobs),
   asset("/web/tables.js", tables),
   asset("/web/name_panel.js", namePanel),

@@ -4,8 +4,11 @@
  *
  * @module
  */
+/** @import { HistoryEntry } from "../../client/protocol/messages.ts" */
+/** @import { Api } from "./api.js" */
 /** @import { Board, BoardEvent } from "./board.js" */
 import { byId, element, nameButton, setText } from "./element.js";
+import { isFailure, outcomeText } from "./history_text.js";
 import { clockTime, matchesSearch, nameOf } from "./words.js";
 
 /** The maximum number of lines kept, and added per render. Excess events are only counted. */
@@ -61,17 +64,18 @@ export class Feed {
   }
 
   /**
-   * Fills an empty feed, once, with the grants and waits that led to the current state. The daemon keeps no
-   * event history, because building events would slow down every lock even when nobody is watching.
+   * Fills an empty feed, once, with the latest finished holds, and with the current grants and waits.
    *
    * @param {Board} board
+   * @param {Api} api
    */
-  seed(board) {
+  async seed(board, api) {
     if (this.#isSeeded) return;
     this.#isSeeded = true;
+    const holds = await api.latestHolds("*", BURST_MAX);
     if (this.#pending.length > 0 || this.#rows.childElementCount > 0) return;
     /** @type {BoardEvent[]} */
-    const events = [];
+    const events = holds.flatMap(endOf);
     for (const name of board.names) {
       for (const party of board.get(name)?.held ?? []) events.push({ event: "granted", name, party });
       for (const party of board.get(name)?.waiting ?? []) events.push({ event: "waiting", name, party });
@@ -146,4 +150,21 @@ export class Feed {
       ),
     );
   }
+}
+
+/**
+ * Returns the event with which a hold ended, if it has. `party.since` is the time of the event.
+ *
+ * @param {HistoryEntry} entry
+ * @returns {BoardEvent[]}
+ */
+function endOf(entry) {
+  const { name, session, request, mode, client = {}, ended, outcome } = entry;
+  if (ended === undefined || outcome === "converted") return [];
+  const party = { session, request, mode, client, since: ended };
+  return [
+    isFailure(entry)
+      ? { event: "lost", name, party, reason: outcomeText(entry) }
+      : { event: "released", name, party },
+  ];
 }

@@ -7,6 +7,7 @@
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
 import { byId, element, replaceAll, setText } from "./element.js";
+import { linkTo } from "./route.js";
 import { duration, formatCount, plural, shortDuration } from "./words.js";
 
 const STATUS_ORDER = ["failed", "damaged", "overdue", "running", "paused", "ok"];
@@ -42,6 +43,16 @@ export class JobPanel {
     this.#error = "";
   }
 
+  /**
+   * Lists a job's runs.
+   *
+   * @param {string} name
+   */
+  expand(name) {
+    this.#expanded.add(name);
+    this.#drawn = "";
+  }
+
   async poll() {
     try {
       const rank = (/** @type {Job} */ job) => STATUS_ORDER.indexOf(job.status);
@@ -60,7 +71,8 @@ export class JobPanel {
    */
   show(now) {
     const unhealthy = this.#jobs.filter(({ status }) => status in TROUBLE);
-    this.#section.hidden = this.#jobs.length === 0;
+    byId("job-table", HTMLElement).hidden = this.#jobs.length === 0;
+    byId("jobs-empty", HTMLElement).hidden = this.#jobs.length > 0;
     this.#headline.hidden = unhealthy.length === 0;
     setText(byId("jobs-count", HTMLElement), formatCount(this.#jobs.length));
     setText(byId("jobs-error", HTMLElement), this.#error);
@@ -137,10 +149,15 @@ function headlineOf(jobs) {
     ? `${plural(jobs.length, "job")} need attention`
     : `Job ${first.name} ${TROUBLE[first.status]}`;
   const lines = jobs.slice(0, HEADLINE_JOBS_MAX).map((job) =>
-    element("li", {}, element("bdi", { class: "who" }, job.name), ...troubleOf(job))
+    element(
+      "li",
+      {},
+      element("a", { class: "who", href: linkTo("jobs", { job: job.name }) }, job.name),
+      ...troubleOf(job),
+    )
   );
   const more = jobs.length - lines.length;
-  if (more > 0) lines.push(element("li", { class: "hint" }, `${formatCount(more)} more in the table below.`));
+  if (more > 0) lines.push(element("li", { class: "hint" }, `${formatCount(more)} more under Jobs.`));
   return [element("h2", {}, element("bdi", {}, title)), element("ul", { class: "culprit" }, ...lines)];
 }
 

@@ -3,11 +3,13 @@
  *
  * @module
  */
-/** @import { NameReport } from "../../client/protocol/messages.ts" */
+/** @import { HistoryEntry, NameReport } from "../../client/protocol/messages.ts" */
 /** @import { Party } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
 import { bindCopyButton, byId, element, replaceAll, setText } from "./element.js";
+import { entryText } from "./history_text.js";
+import { linkTo } from "./route.js";
 import {
   clockTime,
   duration,
@@ -64,6 +66,7 @@ export class NamePanel {
     this.#shown = "";
     this.#outcome.hidden = true;
     setText(this.#title, name);
+    byId("name-history", HTMLAnchorElement).href = linkTo("history", { name });
     this.#body.replaceChildren(element("p", { class: "empty" }, "Loading…"));
     if (!this.#dialog.open) this.#dialog.showModal();
     this.poll();
@@ -97,7 +100,8 @@ export class NamePanel {
     if (!this.#dialog.open) return;
     try {
       const state = await this.#api.who(name);
-      if (name === this.#name) this.#show(state);
+      const [last] = state.free ? await this.#api.latestHolds(name, 1) : [];
+      if (name === this.#name) this.#show(state, last);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       this.#shown = "";
@@ -105,13 +109,19 @@ export class NamePanel {
     }
   }
 
-  /** @param {NameReport} state */
-  #show(state) {
+  /**
+   * @param {NameReport} state
+   * @param {HistoryEntry | undefined} last The last hold of a free name.
+   */
+  #show(state, last) {
     const now = this.#api.clock.at(Date.now());
-    const text = JSON.stringify(state);
+    const text = JSON.stringify([state, last]);
     if (text !== this.#shown) {
       this.#shown = text;
-      replaceAll(this.#body, this.#sections(state));
+      const lastHolder = last
+        ? [element("h3", {}, "Last recorded holder"), element("bdi", {}, entryText(last))]
+        : [];
+      replaceAll(this.#body, [...this.#sections(state), ...lastHolder]);
     }
     for (const time of this.#body.querySelectorAll("time")) {
       const [since, until] = [Number(time.dataset["since"]), Number(time.dataset["until"])];

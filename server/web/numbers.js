@@ -3,7 +3,7 @@
  *
  * @module
  */
-/** @import { DaemonHistory } from "./api.js" */
+/** @import { DaemonStatistics } from "./api.js" */
 import { byId, element, setText, svgElement } from "./element.js";
 import { formatCount, shortDuration } from "./words.js";
 
@@ -26,15 +26,17 @@ export class Numbers {
 
   /**
    * @param {Counts | undefined} counts
-   * @param {DaemonHistory | undefined} history Undefined without the admin permission.
+   * @param {DaemonStatistics | undefined} statistics Undefined without the admin permission.
    */
-  show(counts, history) {
-    const { samples = [], step = MINUTE_MS } = history ?? {};
+  show(counts, statistics) {
+    const { samples = [], step = MINUTE_MS } = statistics ?? {};
     const perMinute = samples.map((_, index) => {
       const minute = samples.slice(Math.max(0, index + 1 - Math.round(MINUTE_MS / step)), index + 1);
       return minute.reduce((sum, { grants }) => sum + grants, 0);
     });
-    if (history) setText(byId("numbers-title", HTMLElement), `Last ${shortDuration(samples.length * step)}`);
+    if (statistics) {
+      setText(byId("numbers-title", HTMLElement), `Last ${shortDuration(samples.length * step)}`);
+    }
     this.#held.show(counts?.held, samples.map(({ locks }) => locks));
     this.#waiting.show(counts?.waiting, samples.map(({ waiters }) => waiters));
     this.#grants.show(perMinute.at(-1), perMinute);

@@ -3,7 +3,7 @@
  *
  * @module
  */
-/** @import { Party } from "../../client/protocol/messages.ts" */
+/** @import { HistoryEntry, Party } from "../../client/protocol/messages.ts" */
 
 /** A non-breaking space, used between a number and its unit. */
 const NBSP = "\u00a0";
@@ -78,7 +78,7 @@ export function plural(count, noun) {
 /**
  * Returns a client's display name, falling back to its pid or session id.
  *
- * @param {Pick<Party, "session" | "client">} party
+ * @param {Pick<HistoryEntry, "session" | "client">} party
  */
 export function nameOf({ session, client }) {
   return client?.name ?? (client?.pid === undefined ? `session ${session}` : `process ${client.pid}`);
@@ -87,7 +87,7 @@ export function nameOf({ session, client }) {
 /**
  * Returns a client's name and host, such as `root at app3`. The name alone is often ambiguous.
  *
- * @param {Pick<Party, "session" | "client">} party
+ * @param {Pick<HistoryEntry, "session" | "client">} party
  */
 export function nameAndHostOf(party) {
   const host = party.client?.host;
@@ -97,7 +97,7 @@ export function nameAndHostOf(party) {
 /**
  * Returns where a client runs: `app3, pid 4711`; empty if unknown.
  *
- * @param {Pick<Party, "client" | "daemon">} party
+ * @param {Pick<HistoryEntry, "client"> & Pick<Party, "daemon">} party
  */
 export function locationOf({ client, daemon }) {
   const pid = client?.pid === undefined ? undefined : `pid ${client.pid}`;
@@ -107,13 +107,14 @@ export function locationOf({ client, daemon }) {
 /**
  * Returns when a lock or wait expires, with an explanatory suffix, or undefined if it has no expiry.
  *
- * @param {Pick<Party, "expires" | "detachedUntil">} party
+ * @param {Pick<Party, "expires" | "atMaxHold" | "detachedUntil">} party
  */
-export function expiryOf({ expires = Infinity, detachedUntil }) {
+export function expiryOf({ expires = Infinity, atMaxHold, detachedUntil }) {
   if (detachedUntil !== undefined) {
     return { at: Math.min(expires, detachedUntil), why: ", because the client is disconnected" };
   }
-  return expires === Infinity ? undefined : { at: expires, why: ", unless renewed" };
+  if (expires === Infinity) return undefined;
+  return { at: expires, why: atMaxHold ? ", at its maximum hold" : ", unless renewed" };
 }
 
 /**

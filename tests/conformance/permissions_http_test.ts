@@ -73,7 +73,7 @@ const REQUESTS: readonly (readonly [line: string, body?: object])[] = [
   ["GET /v1/events?prefix=b/"],
   ["POST /v1/break", { name: "b/1", token: 1, reason: "mine" }],
   ["GET /v1/status"],
-  ["GET /v1/history"],
+  ["GET /v1/statistics"],
   ["GET /v1/sessions"],
   ["POST /v1/kick", { session: "x", reason: "mine" }],
   ["POST /v1/drain"],

@@ -246,7 +246,7 @@ async function exerciseNameRoutes(answers: ResponseValidator, peer: RestPeer): P
   await answers.ask("listNames", "GET /v1/names?prefix=x&limit=1");
   const { body: { sessions } } = await answers.ask("listSessions", "GET /v1/sessions?limit=10");
   await answers.ask("getStatus", "GET /v1/status");
-  await answers.ask("getHistory", "GET /v1/history");
+  await answers.ask("getStatistics", "GET /v1/statistics");
   await answers.ask("getOpenApiDocument", "GET /v1/openapi.json");
   leaving.abort();
   await wait;

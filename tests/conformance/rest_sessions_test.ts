@@ -280,12 +280,12 @@ testRest("[H-14] sessions are listed, and a kick ends the session's lock or wait
   await peer.acquire(body, IDEMPOTENT);
 });
 
-testRest("[H-45] recent statistics are returned oldest first", async (peer, { history }) => {
+testRest("[H-45] recent statistics are returned oldest first", async (peer, { statistics }) => {
   const { lock, key } = await peer.acquire({ name: "a" });
-  history.sample();
+  statistics.sample();
   await peer.request(`DELETE /v1/locks/${lock}`, { key });
-  history.sample();
-  const { body: { step, samples } } = await peer.request("GET /v1/history");
+  statistics.sample();
+  const { body: { step, samples } } = await peer.request("GET /v1/statistics");
   equal(step, 5_000);
   // On a busy machine the daemon's timer may have added a sample.
   const told = samples.filter(({ locks, grants }: Record<string, number>) => locks! + grants! > 0);

@@ -14,7 +14,7 @@ import { Daemon, type DaemonOptions } from "../../server/daemon.ts";
 import { joinCluster } from "../../server/cluster/join.ts";
 import { ClusterNode, type ClusterOptions } from "../../server/cluster/node.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
-import type { History } from "../../server/observe/history.ts";
+import type { Statistics } from "../../server/observe/statistics.ts";
 import { eventually } from "./eventually.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
 import { isOverride, readTestConfig } from "./limits.ts";
@@ -68,8 +68,8 @@ function storeFlags(directory: string, flags: readonly string[]): readonly strin
 /** A daemon in this process. */
 export interface StartedDaemon extends DaemonAddress, AsyncDisposable {
   readonly daemon: Daemon;
-  /** The daemon's recent history. Each `sample()` adds a data point. */
-  readonly history: Pick<History, "sample">;
+  /** The daemon's recent statistics. Each `sample()` adds a data point. */
+  readonly statistics: Pick<Statistics, "sample">;
 }
 
 /**
@@ -99,13 +99,13 @@ async function startOne(
   options: Partial<DaemonOptions>,
 ): Promise<StartedDaemon> {
   const config = readTestConfig([...ANY_PORTS, ...storeFlags(directory, flags)]);
-  const remembered: History[] = [];
+  const remembered: Statistics[] = [];
   // With a real clock, short hello timeouts would be flaky under load.
   const clock = config.limits.helloTimeoutMs <= 200 ? steppingClock() : undefined;
   const daemon = await Daemon.start(config, {
     clock: clock ?? SYSTEM_CLOCK,
     createApp(parts) {
-      remembered.push(parts.history);
+      remembered.push(parts.statistics);
       return createApp(parts);
     },
     joinCluster,
@@ -116,7 +116,7 @@ async function startOne(
   const { tcp, http } = daemon.addresses;
   return {
     daemon,
-    history: { sample: () => remembered.forEach((history) => history.sample()) },
+    statistics: { sample: () => remembered.forEach((statistics) => statistics.sample()) },
     ...place(tcp?.port ?? 0, http?.port ?? 0),
     [Symbol.asyncDispose]: () => daemon.stop().finally(clock?.[Symbol.dispose]),
   };
@@ -160,7 +160,7 @@ export async function startBehindStandby(options: FakeClusterOptions = {}): Prom
   });
   Object.defineProperty(standby.daemon, "reloads", { value: new Map(reloads) });
   const started = both.move();
-  return { ...standby, history: active.history, [Symbol.asyncDispose]: () => started.disposeAsync() };
+  return { ...standby, statistics: active.statistics, [Symbol.asyncDispose]: () => started.disposeAsync() };
 }
 
 /** A daemon subprocess. */
@@ -176,20 +176,20 @@ export interface DaemonProcess extends DaemonAddress, AsyncDisposable {
 export const WITHOUT_FFI = ["-A", "--deny-ffi"];
 
 /** The documented minimal Deno permissions for a daemon. */
-export function daemonPermissions(directory: string, hasWorkers = false): string[] {
+export function daemonPermissions(directory: string): string[] {
   using libc = Libc.open();
   return [
     `--allow-ffi=${libc.path}`,
     "--allow-net=127.0.0.1",
-    // On NFS the daemon starts workers, which requires read access to their source.
-    `--allow-read=${directory}${hasWorkers ? `,${PROGRAM}` : ""}`,
+    // The daemon starts workers, which requires read access to their source.
+    `--allow-read=${directory},${PROGRAM}`,
     `--allow-write=${directory}`,
   ];
 }
 
 /**
  * Starts a daemon subprocess and waits until it is ready. `through` is a wrapper such as `nsenter`, which
- * must exec the daemon. A wrapped daemon gets the permissions needed for NFS.
+ * must exec the daemon.
  */
 export async function startDaemonProcess(
   directory: string,
@@ -207,7 +207,7 @@ export async function startDaemonProcess(
       "run",
       "--no-prompt",
       "--quiet",
-      ...morePermissions.includes("-A") ? [] : daemonPermissions(directory, through.length > 0),
+      ...morePermissions.includes("-A") ? [] : daemonPermissions(directory),
       ...morePermissions,
       flags.some(isOverride) ? MAIN_WITH_OVERRIDES : MAIN,
       ...ports,

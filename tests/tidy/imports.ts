@@ -44,10 +44,19 @@ export const LAYERS: readonly Layer[] = [
     may: ["server/store/", "server/lock/", "ffi/", "server/runtime/", "client/protocol/"],
   },
   { place: "server/jobs/", may: ["server/jobs/", ...UNDER_SESSION] },
+  { place: "server/history/open.ts", may: ["server/history/", "server/config/", "ffi/", ...UNDER_SESSION] },
+  { place: "server/history/", may: ["server/history/", ...UNDER_SESSION] },
   { place: "server/session/", may: UNDER_SESSION },
   {
     place: "server/api/",
-    may: ["server/api/", "server/jobs/", "server/web/", "server/observe/", ...UNDER_SESSION],
+    may: [
+      "server/api/",
+      "server/history/",
+      "server/jobs/",
+      "server/web/",
+      "server/observe/",
+      ...UNDER_SESSION,
+    ],
   },
   // Runs in browsers, and refers to the daemon's response types only in JSDoc.
   { place: "server/web/", may: ["server/web/"] },

@@ -3,9 +3,10 @@
  *
  * @module
  */
+import type { History } from "../../history/queries.ts";
 import type { Jobs } from "../../jobs/jobs.ts";
 import type { Check } from "../../observe/health.ts";
-import type { History } from "../../observe/history.ts";
+import type { Statistics } from "../../observe/statistics.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import type { Access } from "../../session/access.ts";
@@ -20,6 +21,7 @@ export interface HttpContext extends SessionContext {
   readonly administration: Administration;
   readonly jobs: Jobs;
   readonly history: History;
+  readonly statistics: Statistics;
   readonly serverName: string;
   readonly limits: Limits;
   readonly log: Log;

@@ -9,6 +9,7 @@
  * @module
  */
 import { ERROR_CODES, type ErrorCode } from "../../../client/protocol/codes.ts";
+import { HISTORY_OUTCOMES } from "../../../client/protocol/history.ts";
 import {
   JOB_ATTEMPTS_MAX,
   KEY_LENGTH_MAX,
@@ -236,6 +237,20 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "Explanation",
     refusals: STORE,
   }),
+  operation("getHistory", "GET /v1/history", {
+    summary: "List past and present holds and waits",
+    description: "Returns the latest matching entries, oldest first. `gaps` lists what may be missing.",
+    parameters: ["pattern", "since", "until", "limit", "token", "client", "granted", "notable"],
+    response: "History",
+    refusals: ["UNSUPPORTED", ...STORE],
+  }),
+  operation("getTop", "GET /v1/top", {
+    summary: "Rank names by the time spent waiting",
+    description: "Without `name`, groups names such as `order/123` as `order/*`.",
+    parameters: ["pattern", "since", "until", "limit"],
+    response: "Ranking",
+    refusals: ["UNSUPPORTED", ...STORE],
+  }),
   operation("breakLock", "POST /v1/break", {
     summary: "Break a lock",
     description:
@@ -262,10 +277,10 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     description: "Returns the version, store, limits and usage. Requires the admin permission.",
     response: "Status",
   }),
-  operation("getHistory", "GET /v1/history", {
+  operation("getStatistics", "GET /v1/statistics", {
     summary: "Get recent lock statistics",
     description: "Returns samples for the last ten minutes, oldest first. Requires the admin permission.",
-    response: "History",
+    response: "Statistics",
   }),
   operation("drainServer", "POST /v1/drain", {
     summary: "Shut the server down gracefully",
@@ -467,6 +482,8 @@ const RESPONSE_TYPES: Schemas = {
   runState: { enum: ["running", "succeeded", "failed", "interrupted", "timed-out", "died"] },
   jobStatus: { enum: ["ok", "running", "failed", "overdue", "paused", "damaged"] },
   skipReason: { enum: ["succeeded", "exhausted", "missed", "deferred", "paused"] },
+  historyOutcome: { enum: Object.keys(HISTORY_OUTCOMES) },
+  periodState: { enum: ["running", "stopped", "crashed", "unknown"] },
   connection: { enum: ["connected", "detached"] },
   labels: { type: "object", additionalProperties: TEXT },
   numbers: { type: "object", additionalProperties: { type: "number" } },
@@ -477,6 +494,18 @@ const PARAMETERS = {
   name: parameter("path", "name", "The lock name, percent-encoded", ref("LockName")),
   nameInQuery: { ...parameter("query", "name", "The lock name", ref("LockName")), required: true },
   prefix: parameter("query", "prefix", "Include only names with this prefix"),
+  pattern: parameter("query", "name", "A lock name, in which `*` matches any text", ref("LockName")),
+  since: parameter("query", "since", "The start of the time range, in Unix milliseconds", COUNT),
+  until: parameter("query", "until", "The end of the time range, in Unix milliseconds", COUNT),
+  token: parameter("query", "token", "Only the holds with this fencing token", REQUEST_TYPES.id),
+  client: parameter("query", "client", "Only clients whose `name@host` contains this text"),
+  granted: parameter("query", "granted", "Only requests that were granted", BOOLEAN),
+  notable: parameter(
+    "query",
+    "notable",
+    "Only losses, failed waits, and requests of a second or more",
+    BOOLEAN,
+  ),
   after: parameter("query", "after", "Pagination cursor: the `next` value from the previous page"),
   limit: {
     name: "limit",
@@ -524,6 +553,7 @@ const NAMES: Readonly<Record<string, string>> = {
   valueBlock: "Value",
   job: "Job",
   jobRun: "JobRun",
+  historyEntry: "HistoryEntry",
 };
 
 function ref(name: string): Schema {
@@ -675,11 +705,13 @@ const SCHEMAS: Schemas = {
   }),
   NameList: response(OPERATIONS.list.answer),
   Explanation: response(OPERATIONS.explain.answer),
+  History: response(OPERATIONS.history.answer),
+  Ranking: response(OPERATIONS.top.answer),
   BreakResponse: response(OPERATIONS.break.answer),
   SessionList: response(OPERATIONS.sessions.answer),
   KickResponse: open({ session: TEXT }),
   Status: response(OPERATIONS.status.answer),
-  History: open({
+  Statistics: open({
     step: { ...COUNT, description: "The sampling interval in milliseconds" },
     samples: { type: "array", items: open({ locks: COUNT, waiters: COUNT, grants: COUNT }) },
   }),

@@ -74,14 +74,14 @@ export class HttpRequest {
     this.#disconnect.abort(refusal ?? "left");
   }
 
-  /** Parses the query string, rejecting duplicates. Parameters named in `numbers` are converted. */
-  queryFields(...numbers: readonly string[]): Fields {
+  /** Parses the query string, rejecting duplicates. The `typed` parameters are integers or booleans. */
+  queryFields(...typed: readonly string[]): Fields {
     const fields: Record<string, unknown> = {};
     for (const [name, text] of new URLSearchParams(this.query)) {
       if (Object.hasOwn(fields, name)) {
         throw badRequest(`Duplicate query parameter ${JSON.stringify(name)}.`);
       }
-      fields[name] = numbers.includes(name) && /^\d{1,16}$/.test(text) ? Number(text) : text;
+      fields[name] = typed.includes(name) ? parseScalar(text) : text;
     }
     return fields;
   }
@@ -119,6 +119,11 @@ export class HttpRequest {
     if (!isFields(value)) throw badRequest("The request body must be a JSON object.");
     return value;
   }
+}
+
+function parseScalar(text: string): number | boolean | string {
+  if (text === "true" || text === "false") return text === "true";
+  return /^\d{1,16}$/.test(text) ? Number(text) : text;
 }
 
 /** Matches each run of percent-encoded bytes. */

@@ -6,10 +6,11 @@
  */
 import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fields } from "../../../client/protocol/codec.ts";
+import type { HistoryRequest } from "../../history/queries.ts";
 import type { JobRequest } from "../../jobs/jobs.ts";
 import { publicExplanation } from "../../lock/paths.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
-import { HISTORY_STEP_MS } from "../../observe/history.ts";
+import { STATISTICS_STEP_MS } from "../../observe/statistics.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
 import type { AdministrationVerb, Administrator } from "../../session/administration.ts";
 import { executeOnce } from "../../session/async_session.ts";
@@ -38,6 +39,7 @@ export function createApp(context: HttpContext): HttpApp {
   const all: Routes = {
     ...leaseRoutes(context),
     ...nameRoutes(context),
+    ...historyRoutes(context),
     ...jobRoutes(context),
     ...daemonRoutes(context),
     "GET /v1/events": (request) => streams.handle(request),
@@ -93,12 +95,14 @@ function decodeParams(indexes: ParamIndexes, values: readonly string[]): Record<
 const WITH_QUERY = [
   "/v1/events",
   "/v1/explain",
+  "/v1/history",
   "/v1/jobs",
   "/v1/jobs/pause",
   "/v1/jobs/resume",
   "/v1/lease",
   "/v1/names",
   "/v1/sessions",
+  "/v1/top",
   "/v1/who",
 ];
 
@@ -189,6 +193,21 @@ function nameRoutes(context: HttpContext): Routes {
   };
 }
 
+/** Routes for the lock history. */
+function historyRoutes({ history }: HttpContext): Routes {
+  const fieldsOf = (request: HttpRequest) =>
+    request.queryFields("since", "until", "limit", "token", "granted", "notable");
+  const execute = async ({ caller }: HttpRequest, command: HistoryRequest) => {
+    const result = await history.execute(caller, command);
+    if ("code" in result) throw new Refusal(result);
+    return json(result);
+  };
+  return {
+    "GET /v1/history": (request) => execute(request, readRest("history", fieldsOf(request))),
+    "GET /v1/top": (request) => execute(request, readRest("top", fieldsOf(request))),
+  };
+}
+
 /** Routes for scheduled jobs [H-47] [H-60] [H-61]. */
 function jobRoutes({ jobs, leases }: HttpContext): Routes {
   const execute = async ({ client }: HttpRequest, command: JobRequest, lock?: Lease) => {
@@ -221,7 +240,7 @@ function jobRoutes({ jobs, leases }: HttpContext): Routes {
 }
 
 /** Administrative routes (section 4). */
-function daemonRoutes({ administration, history, sessions, batch }: HttpContext): Routes {
+function daemonRoutes({ administration, statistics, sessions, batch }: HttpContext): Routes {
   const requireAdmin = ({ client, forwarding }: HttpRequest, verb: AdministrationVerb): Administrator => {
     const administrator = administration.authorize({
       access: client.access,
@@ -233,9 +252,9 @@ function daemonRoutes({ administration, history, sessions, batch }: HttpContext)
   };
   return {
     "GET /v1/status": (request) => json(requireAdmin(request, "status").status()),
-    "GET /v1/history": (request) => {
+    "GET /v1/statistics": (request) => {
       requireAdmin(request, "status");
-      return json({ step: HISTORY_STEP_MS, samples: history.samples });
+      return json({ step: STATISTICS_STEP_MS, samples: statistics.samples });
     },
     "GET /v1/sessions": (request) => {
       const command = readRest("sessions", request.queryFields("limit"));

@@ -236,7 +236,7 @@ export class DirectoryStore extends TableStore {
       if (typeof result === "object") {
         // The rollback must not invalidate value blocks: their writer is alive and may still release cleanly.
         for (const { place } of session.requests.values()) place.valueOpen = false;
-        this.endSession(id, now, { mayResume: true });
+        this.endSession(id, now, { mayResume: true, ending: { outcome: "server-stopped" } });
         done(report?.(result) ?? result);
         return false;
       }

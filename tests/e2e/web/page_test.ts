@@ -260,9 +260,9 @@ test("columns sort by mouse and keyboard", async ({ daemon, client, visit }) => 
 
 test("loads recent statistics immediately and does not count as a client", async ({ client, daemon, visit }) => {
   const lock = await client.acquire("a");
-  for (let step = 0; step < 100; step++) daemon.history.sample();
+  for (let step = 0; step < 100; step++) daemon.statistics.sample();
   await lock.release();
-  for (let step = 0; step < 20; step++) daemon.history.sample();
+  for (let step = 0; step < 20; step++) daemon.statistics.sample();
   const seen = await visit({ width: 1_100 });
   await seen.shows("#numbers-title", "Last 10 min");
   await eventually("the chart goes from one lock to none", async () => {

@@ -5,8 +5,8 @@ import {
   allowsUnderPrefix,
   parseAccessKeys,
   parseRule,
-  type Rule,
 } from "../../../../server/session/access_keys.ts";
+import type { Rule } from "../../../../server/session/access.ts";
 import { type Permission, PERMISSIONS } from "../../../../server/session/access.ts";
 import { subtreeName } from "../../../../server/lock/paths.ts";
 import { ANY_NAME } from "../../../support/any_text.ts";

@@ -257,7 +257,7 @@ function connectNative(bench: SessionBench) {
     close() {},
     closeLater() {},
   };
-  const options: Omit<NativeOptions, "administration" | "jobs" | "leases"> = {
+  const options: Omit<NativeOptions, "administration" | "jobs" | "leases" | "history"> = {
     sessions: bench.sessions,
     server: { name: "bench", version: "0" },
     limits: { frameBytesMax: 1_000, locksPerSessionMax: 1, waitersPerSessionMax: 1 },

@@ -14,7 +14,7 @@ import { observers } from "../../../../server/session/sessions.ts";
 import type { Acquire, SessionId } from "../../../../server/store/store.ts";
 import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
 import { AssertionError } from "../../../../server/runtime/assert.ts";
-import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/history.ts";
+import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/statistics.ts";
 import { Libc } from "../../../../ffi/libc.ts";
 import { emptyStatus, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../../../ffi/file_calls.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";

@@ -1,7 +1,7 @@
-// Health checks and the statistics history.
+// Health checks and the statistics.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { describeChecks, isHealthy, readinessChecks } from "../../../../server/observe/health.ts";
-import { History, HISTORY_SAMPLES_MAX } from "../../../../server/observe/history.ts";
+import { Statistics, STATISTICS_SAMPLES_MAX } from "../../../../server/observe/statistics.ts";
 
 const WELL = { store: { available: true }, sessions: { draining: false }, refusal: () => undefined };
 
@@ -29,15 +29,15 @@ Deno.test("describeChecks reports failure if any check fails", () => {
   );
 });
 
-Deno.test("History records grants per interval and keeps ten minutes", () => {
+Deno.test("Statistics records grants per interval and keeps ten minutes", () => {
   let grants = 5;
-  using history = new History(() => ({ locks: 1, waiters: 2, grants }));
-  equal(history.samples.length, 0);
+  using statistics = new Statistics(() => ({ locks: 1, waiters: 2, grants }));
+  equal(statistics.samples.length, 0);
   grants = 12;
-  history.sample();
-  history.sample();
-  deepEqual(history.samples, [{ locks: 1, waiters: 2, grants: 7 }, { locks: 1, waiters: 2, grants: 0 }]);
-  for (let step = 0; step < HISTORY_SAMPLES_MAX; step++) history.sample();
-  equal(history.samples.length, HISTORY_SAMPLES_MAX);
-  equal(history.samples[0]?.grants, 0);
+  statistics.sample();
+  statistics.sample();
+  deepEqual(statistics.samples, [{ locks: 1, waiters: 2, grants: 7 }, { locks: 1, waiters: 2, grants: 0 }]);
+  for (let step = 0; step < STATISTICS_SAMPLES_MAX; step++) statistics.sample();
+  equal(statistics.samples.length, STATISTICS_SAMPLES_MAX);
+  equal(statistics.samples[0]?.grants, 0);
 });

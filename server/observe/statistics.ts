@@ -7,10 +7,10 @@ import type { Clock } from "../runtime/clock.ts";
 import { Histogram } from "./counters.ts";
 
 /** 120 samples at 5-second intervals cover ten minutes. */
-export const HISTORY_STEP_MS = 5_000;
-export const HISTORY_SAMPLES_MAX = 120;
+export const STATISTICS_STEP_MS = 5_000;
+export const STATISTICS_SAMPLES_MAX = 120;
 
-export interface HistoryCounts {
+export interface StatisticsSample {
   /** Number of locks. */
   readonly locks: number;
   /** Number of waiting requests. */
@@ -20,27 +20,27 @@ export interface HistoryCounts {
 }
 
 /** A sliding window of lock statistics. */
-export class History implements Disposable {
-  readonly #read: () => HistoryCounts;
-  readonly #samples: HistoryCounts[] = [];
+export class Statistics implements Disposable {
+  readonly #read: () => StatisticsSample;
+  readonly #samples: StatisticsSample[] = [];
   readonly #timer: ReturnType<typeof setInterval>;
   #grants: number;
 
-  constructor(read: () => HistoryCounts) {
+  constructor(read: () => StatisticsSample) {
     this.#read = read;
     this.#grants = read().grants;
-    this.#timer = setInterval(() => this.sample(), HISTORY_STEP_MS);
+    this.#timer = setInterval(() => this.sample(), STATISTICS_STEP_MS);
   }
 
   /** Oldest first. Here `grants` is the count per interval, not the running total. */
-  get samples(): readonly HistoryCounts[] {
+  get samples(): readonly StatisticsSample[] {
     return this.#samples;
   }
 
   sample(): void {
     const { locks, waiters, grants } = this.#read();
     this.#samples.push({ locks, waiters, grants: grants - this.#grants });
-    if (this.#samples.length > HISTORY_SAMPLES_MAX) this.#samples.shift();
+    if (this.#samples.length > STATISTICS_SAMPLES_MAX) this.#samples.shift();
     this.#grants = grants;
   }
 

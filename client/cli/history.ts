@@ -1,0 +1,251 @@
+/**
+ * `distrilock history` and `distrilock top`. Times are read and shown in the local time zone.
+ *
+ * @module
+ */
+import type { Client } from "../client.ts";
+import { LockError } from "../errors.ts";
+import { durationMs, MS_BY_UNIT } from "../protocol/duration.ts";
+import { HISTORY_OUTCOMES } from "../protocol/history.ts";
+import { LIST_NAMES_MAX } from "../protocol/limits.ts";
+import type { HistoryCoverage, HistoryEntry, HistoryPage, NameRanking } from "../protocol/messages.ts";
+import { clientText } from "../protocol/text.ts";
+import { type ParsedArgs, UsageError } from "./command.ts";
+import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
+import { withClient } from "./session.ts";
+
+const HISTORY_LIMIT = 50;
+const TOP_LIMIT = 20;
+const TOP_RANGE_MS = MS_BY_UNIT.d;
+const TIME_OF_DAY = /^\d?\d:\d\d(:\d\d(\.\d+)?)?$/;
+const DATE_AND_TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d(?::\d\d(?:\.\d+)?)?) ?(Z|UTC|[+-]\d\d:?\d\d)?)?$/;
+
+const HEADINGS = [
+  "TIME",
+  "NAME",
+  "MODE",
+  "TOKEN",
+  "CLIENT",
+  "WAITED",
+  "BEHIND",
+  "HELD",
+  "UNTIL",
+  "OUTCOME",
+  "SESSION",
+  "REASON",
+] as const;
+type Row = { readonly time: number } & { readonly [H in typeof HEADINGS[number]]?: string | undefined };
+
+/** Shows past and present holds and waits. */
+export async function history(args: ParsedArgs): Promise<void> {
+  const [name] = args.operands;
+  const filters = { token: args.integer("token"), client: args.text("client"), notable: args.has("notable") };
+  const limit = args.integer("limit", LIST_NAMES_MAX) ?? HISTORY_LIMIT;
+  await withClient(args, async (client) => {
+    const page = await client.history({ name, ...filters, ...readRange(args, serverTime(client)), limit });
+    const result = args.text("output") === "jsonl" ? page.entries : page;
+    await printResult(args, result, (options) => historyTable(page, name, options), serverTime(client));
+    if (page.entries.length === 0) {
+      const hint = name === undefined || name.includes("*") ? "" : ` For a prefix, use '${name}*'.`;
+      printMessage(`No holds or waits match.${hint}`);
+    }
+    if (page.more) {
+      printMessage(
+        `Showing the latest ${page.entries.length} entries. For others, use --notable, --until or --limit.`,
+      );
+    }
+    printGaps(page, serverTime(client));
+  });
+}
+
+/** Ranks names by the time spent waiting for them. */
+export async function top(args: ParsedArgs): Promise<void> {
+  const [name] = args.operands;
+  const limit = args.integer("limit", LIST_NAMES_MAX) ?? TOP_LIMIT;
+  await withClient(args, async (client) => {
+    const nowMs = serverTime(client);
+    const { until, since = (until ?? nowMs) - TOP_RANGE_MS } = readRange(args, nowMs);
+    const page = await client.top({ name, since, until, limit });
+    const result = args.text("output") === "jsonl" ? page.names : page;
+    await printResult(args, result, (options) => topTable(page.names, options));
+    if (page.names.length === 0) printMessage(`No locks were requested since ${timeText(since, nowMs)}.`);
+    if (page.more) printMessage(`Showing the first ${page.names.length} names. For more, use --limit.`);
+    printGaps(page, nowMs);
+  });
+}
+
+/** Finds the last recorded holder of a free name. Resolves to undefined if the server keeps no history. */
+export async function lastHolder(client: Client, name: string): Promise<HistoryEntry | undefined> {
+  try {
+    const { entries, gaps } = await client.history({ name, granted: true, limit: HISTORY_LIMIT });
+    const last = entries.filter((entry) => entry.name === name).sort((a, b) =>
+      (a.ended ?? 0) - (b.ended ?? 0)
+    ).at(-1);
+    printGaps({ gaps: gaps.filter(({ to }) => to >= (last?.ended ?? 0)) }, serverTime(client));
+    return last;
+  } catch (error) {
+    if (!(error instanceof LockError)) throw error;
+    if (error.code !== "UNSUPPORTED") printMessage(error.message);
+    return undefined;
+  }
+}
+
+/** Formats the result of {@link lastHolder} as a line of `explain`. */
+export function lastHolderText(entry: HistoryEntry, nowMs: number): string {
+  const { client, session, token, held = 0, ended = nowMs, reason } = entry;
+  const who = `${clientText(client, session)}${reason === undefined ? "" : ` (${reason})`}`;
+  const when = `for ${elapsedText(held)} until ${timeText(ended, nowMs)}`;
+  return `  last held by ${who} ${when}, token ${token}: ${outcomeText(entry)}\n`;
+}
+
+function serverTime(client: Client): number {
+  return Math.round(client.now() ?? Date.now());
+}
+
+function readRange(
+  args: ParsedArgs,
+  nowMs: number,
+): { since: number | undefined; until: number | undefined } {
+  const [since, until, at] = ["since", "until", "at"].map((option) => {
+    const text = args.text(option);
+    if (text === undefined) return undefined;
+    const time = parseTime(text, nowMs);
+    if (time !== undefined) return Math.max(0, time);
+    throw new UsageError(
+      `Invalid --${option} ${text}: expected a time such as 2h (ago), 03:00, "2027-01-31 03:00" or 2027-01-31T03:00:00Z.`,
+    );
+  });
+  if (at === undefined) {
+    if ((since ?? 0) > (until ?? Infinity)) throw new UsageError("Invalid --since: it is after --until.");
+    return { since, until };
+  }
+  if ((since ?? until) !== undefined) throw new UsageError("Cannot combine --at with --since or --until.");
+  // Logs usually show whole seconds, so such a time stands for the whole second.
+  return { since: at, until: at % 1_000 === 0 ? at + 999 : at };
+}
+
+/**
+ * Parses a duration before `nowMs`, the latest occurrence of a time of day, or an ISO 8601 date with an
+ * optional time and zone. Returns Unix milliseconds, or undefined if the text is invalid.
+ *
+ * ```ts
+ * import { equal } from "node:assert/strict";
+ *
+ * equal(parseTime("2s", 5_000), 3_000);
+ * equal(parseTime("1970-01-01 01:00:01 +01:00", 0), 1_000);
+ * ```
+ */
+export function parseTime(text: string, nowMs: number): number | undefined {
+  const agoMs = durationMs(text);
+  if (agoMs !== undefined) return nowMs - agoMs;
+  if (TIME_OF_DAY.test(text)) {
+    const time = new Date(`${localDate(nowMs)}T${text.replace(/^\d:/, "0$&")}`);
+    if (time.getTime() > nowMs) time.setDate(time.getDate() - 1);
+    return time.getTime() || undefined;
+  }
+  const [, date, time = "00:00", zone = ""] = DATE_AND_TIME.exec(text) ?? [];
+  return date === undefined
+    ? undefined
+    : Date.parse(`${date}T${time}${zone.replace("UTC", "Z")}`) || undefined;
+}
+
+function historyTable(page: HistoryPage, name: string | undefined, options: TableOptions): string {
+  const { entries } = page;
+  if (entries.length === 0) return "";
+  const hasOtherNames = entries.some((entry) => entry.name !== name);
+  const hasOtherModes = entries.some(({ mode, slot }) => mode !== "EX" || slot !== undefined);
+  const timeOf = (ms: number) => timeText(ms, options.nowMs, options.isWide);
+  const rows = entries.map((entry): Row => {
+    const { requested, ended, waited, held, behind, slot } = entry;
+    const mode = slot === undefined ? entry.mode : `slot ${slot}`;
+    return {
+      time: requested,
+      NAME: hasOtherNames ? entry.name : "",
+      MODE: hasOtherModes || options.isWide ? mode : "",
+      TOKEN: entry.token?.toString(),
+      CLIENT: clientText(entry.client, entry.session),
+      WAITED: waited > 0 ? elapsedText(waited) : "",
+      BEHIND: behind &&
+        clientText(behind.client, behind.session) + (behind.name === entry.name ? "" : ` on ${behind.name}`),
+      HELD: held === undefined ? "" : elapsedText(held),
+      UNTIL: ended === undefined ? "" : timeText(ended, requested, options.isWide),
+      OUTCOME: outcomeText(entry),
+      SESSION: options.isWide ? entry.session : "",
+      REASON: entry.reason,
+    };
+  });
+  const restarts = serverRows(page).filter(({ time }) => time > entries[0]!.requested);
+  const all = [...rows, ...restarts].sort((a, b) => a.time - b.time);
+  // Every column is evidence, so long lines wrap instead of being truncated.
+  return table(HEADINGS, all.map((row) => ({ ...row, TIME: timeOf(row.time) })), {
+    ...options,
+    width: Infinity,
+  });
+}
+
+/** Returns a row for each end and start of a server between two periods. */
+function serverRows({ periods }: HistoryCoverage): Row[] {
+  return periods.slice(1).flatMap((next, index) => {
+    const { server, to, state } = periods[index]!;
+    const start = { time: next.from, CLIENT: `(server ${next.server})`, OUTCOME: "started serving" };
+    if (state === "unknown") return [start];
+    const OUTCOME = state === "crashed" ? "last seen before a crash" : "stopped serving";
+    return [{ time: to, CLIENT: `(server ${server})`, OUTCOME }, start];
+  });
+}
+
+function outcomeText({ outcome, by, why, kept }: HistoryEntry): string {
+  return [
+    kept ? "minimum hold, " : "",
+    HISTORY_OUTCOMES[outcome] ?? outcome,
+    by === undefined ? "" : ` by ${by}`,
+    why === undefined ? "" : ` (${why})`,
+  ].join("");
+}
+
+function topTable(names: readonly NameRanking[], options: TableOptions): string {
+  const rows = names.map((row) => ({
+    NAME: row.name,
+    WAITED: elapsedText(row.waited),
+    "LONGEST WAIT": elapsedText(row.longestWait),
+    GRANTS: String(row.grants),
+    "FAILED WAITS": String(row.failed),
+    LOSSES: String(row.losses),
+    "LONGEST HOLD": elapsedText(row.longestHold),
+  }));
+  const headings = [
+    "NAME",
+    "WAITED",
+    "LONGEST WAIT",
+    "GRANTS",
+    "FAILED WAITS",
+    "LOSSES",
+    "LONGEST HOLD",
+  ] as const;
+  // Users copy the names into `history`, so they are never truncated.
+  return table(headings, rows, { ...options, width: Infinity });
+}
+
+function printGaps({ gaps }: Pick<HistoryCoverage, "gaps">, nowMs: number): void {
+  for (const { from, to, message } of gaps) {
+    const start = from === 0 ? "before" : `from ${timeText(from, nowMs)} to`;
+    printMessage(`Incomplete ${start} ${timeText(to, nowMs)}: ${message}`);
+  }
+}
+
+/** Formats a time, with its date unless that is the date of `referenceMs`. */
+function timeText(ms: number, referenceMs: number, hasMilliseconds = false): string {
+  const date = localDate(ms) === localDate(referenceMs) ? "" : `${localDate(ms)} `;
+  const fraction = hasMilliseconds ? `.${String(ms % 1_000).padStart(3, "0")}` : "";
+  return date + new Date(ms).toLocaleTimeString("sv") + fraction;
+}
+
+function localDate(ms: number): string {
+  // The Swedish locale formats dates as in ISO 8601.
+  return new Date(ms).toLocaleDateString("sv");
+}
+
+function elapsedText(ms: number): string {
+  if (ms < 1_000) return `${ms}ms`;
+  return ms < MS_BY_UNIT.m ? `${(ms / 1_000).toFixed(1)}s` : age(ms);
+}

@@ -1,0 +1,94 @@
+/**
+ * The data that passes between the recorder, the database and the queries. Times are Unix milliseconds.
+ *
+ * @module
+ */
+import type { HistoryOutcome } from "../../client/protocol/history.ts";
+import type { HistoryEntry, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
+import type { Rule } from "../session/access.ts";
+
+/** Under load, and when the history is full, the less important entries are dropped first. */
+export const IMPORTANCE = { routine: 0, contended: 1, notable: 2 } as const;
+export type Importance = typeof IMPORTANCE[keyof typeof IMPORTANCE];
+
+/** What may be missing once entries of each importance are dropped. */
+export const DROPPED_ENTRIES: Readonly<Record<Importance, string>> = {
+  [IMPORTANCE.routine]: "Short, uncontended holds",
+  [IMPORTANCE.contended]: "Holds and waits of under a second",
+  [IMPORTANCE.notable]: "Entries of all kinds",
+};
+
+/** A request that takes this long, from its arrival to its end, is notable. */
+const NOTABLE_MS = 1_000;
+const ORDINARY_OUTCOMES: readonly HistoryOutcome[] = ["released", "converted", "closed", "busy", "cancelled"];
+
+export function importanceOf(outcome: HistoryOutcome, durationMs: number, wasBlocked: boolean): Importance {
+  if (durationMs >= NOTABLE_MS || !ORDINARY_OUTCOMES.includes(outcome)) return IMPORTANCE.notable;
+  return wasBlocked ? IMPORTANCE.contended : IMPORTANCE.routine;
+}
+
+/** An entry without the fields that are derived from its times. */
+export type RecordedEntry = Omit<HistoryEntry, "waited" | "held">;
+
+/** The entries of one request, which has one for each of its names. */
+export interface RequestRecord {
+  readonly entries: readonly RecordedEntry[];
+  readonly importance: Importance;
+  /** Identifies a request that is written while unfinished. Each record replaces the one with its key. */
+  readonly key: number | undefined;
+}
+
+/** What a recorder writes at once. */
+export interface Batch {
+  /** The recorder's life so far. */
+  readonly period: Omit<ServerPeriod, "state">;
+  readonly records: readonly RequestRecord[];
+  readonly gaps: readonly HistoryGap[];
+}
+
+/** A `history` or `top` request, as one daemon's database sees it. */
+export interface Query {
+  readonly op: "history" | "top";
+  /** A name in which `*` matches any text. */
+  readonly name: string;
+  readonly since: number;
+  readonly until: number;
+  readonly limit: number;
+  readonly token?: number | undefined;
+  readonly client?: string | undefined;
+  readonly granted?: boolean | undefined;
+  readonly notable?: boolean | undefined;
+  /** The caller's permissions, or null if it may read every name. */
+  readonly rules: readonly Rule[] | null;
+}
+
+/** One daemon's part of a response. */
+export interface QueryResult {
+  /** For `history`: the latest requests first. */
+  readonly entries: readonly RecordedEntry[];
+  /** For `top`. */
+  readonly names: readonly NameRanking[];
+  readonly periods: readonly ServerPeriod[];
+  readonly gaps: readonly HistoryGap[];
+}
+
+/** A daemon's own history. No method blocks or fails. */
+export interface HistoryStorage {
+  /** Resolves when the batch has been written or dropped. */
+  write(batch: Batch): Promise<void>;
+  /** Ends the current period, with its unfinished requests. */
+  endPeriod(): void;
+  /** Resolves to undefined if the history cannot be read. */
+  query(query: Query): Promise<QueryResult | undefined>;
+  close(): Promise<void>;
+}
+
+/** A call to the worker, which is sent as JSON. */
+export type WorkerCall =
+  | { readonly method: "write"; readonly batch: Batch }
+  | { readonly method: "query"; readonly query: Query }
+  | { readonly method: "endPeriod" }
+  | { readonly method: "close" };
+
+/** There is one result for each call, in order. */
+export type WorkerMessage = { readonly result: QueryResult | void } | { readonly warning: string };

@@ -1,0 +1,31 @@
+/**
+ * The entry point of the history's worker. The first message has the archive's options, and each later one
+ * is a call.
+ *
+ * @module
+ */
+/// <reference lib="deno.worker" />
+import { assertNever } from "../runtime/assert.ts";
+import { Archive, type ArchiveOptions } from "./archive.ts";
+import type { QueryResult, WorkerCall, WorkerMessage } from "./entries.ts";
+
+function execute(archive: Archive, call: WorkerCall): QueryResult | void {
+  switch (call.method) {
+    case "write":
+      return archive.write(call.batch);
+    case "query":
+      return archive.query(call.query);
+    case "endPeriod":
+      return archive.endPeriod();
+    case "close":
+      return archive.close();
+    default:
+      return assertNever(call, "call");
+  }
+}
+
+self.onmessage = ({ data: options }: MessageEvent<ArchiveOptions>) => {
+  const post = (message: WorkerMessage) => self.postMessage(message);
+  const archive = new Archive(options, (warning) => post({ warning }));
+  self.onmessage = ({ data }: MessageEvent<string>) => post({ result: execute(archive, JSON.parse(data)) });
+};

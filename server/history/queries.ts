@@ -1,0 +1,213 @@
+/**
+ * Executes `history` and `top`: checks the permission, queries this daemon and its standbys, and merges the
+ * results. See `docs/internals/design/0048-history.md`.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import type { Fault } from "../../client/protocol/codes.ts";
+import type {
+  Checked,
+  HistoryCoverage,
+  HistoryEntry,
+  HistoryGap,
+  HistoryPage,
+  ServerPeriod,
+  TopPage,
+} from "../../client/protocol/messages.ts";
+import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import type { CallStandbys } from "../runtime/standby_calls.ts";
+import { within } from "../runtime/within.ts";
+import { type Access, OPEN_ACCESS } from "../session/access.ts";
+import type { HistoryStorage, Query, QueryResult, RecordedEntry } from "./entries.ts";
+import { Ranking } from "./ranking.ts";
+import type { HistoryRecorder } from "./recorder.ts";
+
+/** How long a query waits for the latest entries to be written, and for its results. */
+const FLUSH_TIMEOUT_MS = 1_000;
+const QUERY_TIMEOUT_MS = 10_000;
+const CONCURRENT_QUERIES_MAX = 16;
+/** Keeps a response well within a connection's output buffer. */
+const RESPONSE_BYTES_MAX = 400_000;
+const TERMS_MAX = 100;
+
+export type HistoryRequest = Checked<"history"> | Checked<"top">;
+
+/** The start of a period in which a daemon of the cluster was active. */
+export type Term = Pick<ServerPeriod, "server" | "from">;
+
+export interface HistoryQueriesOptions {
+  readonly storage: HistoryStorage;
+  readonly recorder: HistoryRecorder;
+  readonly clock: Clock;
+  readonly serverName: string;
+  readonly ageMsMax: number;
+  readonly callStandbys: CallStandbys | undefined;
+  /** The recent terms. A cluster journals this table, so it knows whose history is missing. */
+  readonly terms: Map<string, Term>;
+}
+
+export class HistoryQueries {
+  readonly #options: HistoryQueriesOptions;
+  #running = 0;
+
+  constructor(options: HistoryQueriesOptions) {
+    const { terms, serverName: server, recorder: { sinceWallMs: from } } = this.#options = options;
+    terms.set(String(from), { server, from });
+    for (const key of [...terms.keys()].slice(0, -TERMS_MAX)) terms.delete(key);
+  }
+
+  /** Resolves to the response, or to DENIED, BAD_REQUEST or LIMIT. */
+  async execute(access: Access, request: HistoryRequest): Promise<HistoryPage | TopPage | Fault> {
+    const refusal = refuseRequest(access, request);
+    if (refusal) return refusal;
+    if (this.#running >= CONCURRENT_QUERIES_MAX) {
+      return { code: "LIMIT", message: "Too many history queries are running. Retry later." };
+    }
+    this.#running++;
+    try {
+      return await this.#execute(access, request);
+    } finally {
+      this.#running--;
+    }
+  }
+
+  async #execute(access: Access, request: HistoryRequest): Promise<HistoryPage | TopPage> {
+    const { recorder, clock } = this.#options;
+    const { op, name, since = 0, until = Infinity, limit } = request;
+    const flushed = recorder.flush().then(() => true);
+    const isBehind = recorder.isBehind;
+    const isFlushed = await within(flushed, FLUSH_TIMEOUT_MS);
+    const now = Math.round(epochMsOf(clock) + clock.now());
+    // Entries from before and after a restart are merged, so fetch more than the limit.
+    const query = {
+      ...request,
+      since,
+      until: Math.min(until, now),
+      limit: 2 * limit + 1,
+      rules: rulesOf(access),
+    };
+    const results = await this.#collect(query);
+    const { periods, gaps } = this.#coverage(results, query, now);
+    const late = { from: now, to: now, message: "The latest entries have not been written yet." };
+    const coverage = { periods, gaps: isBehind || !isFlushed ? [...gaps, late] : gaps };
+    if (op === "top") {
+      const ranking = new Ranking(name);
+      for (const row of results.flatMap(({ names }) => names)) ranking.add(row);
+      const all = ranking.rows();
+      const names = firstPage(all, limit);
+      return { names, more: names.length < all.length, ...coverage };
+    }
+    const all = joinRestored(results.flatMap(({ entries }) => entries.toReversed()));
+    const entries = firstPage(all.reverse().map((entry) => withDurations(entry, now)), limit).reverse();
+    const more = entries.length < all.length || results.some(({ entries }) => entries.length === query.limit);
+    return { entries, more, ...coverage };
+  }
+
+  /** Returns the results of the daemons that respond in time. */
+  async #collect(query: Query): Promise<QueryResult[]> {
+    const { storage, callStandbys } = this.#options;
+    const [own, others = []] = await Promise.all([
+      within(storage.query(query), QUERY_TIMEOUT_MS),
+      callStandbys<QueryResult>?.("history", query, QUERY_TIMEOUT_MS),
+    ]);
+    return [own, ...others.map(({ result }) => result)].filter((result) => result !== undefined);
+  }
+
+  /** Works out when a server was running during the query's range, and what the results lack. */
+  #coverage(results: readonly QueryResult[], { since, until }: Query, now: number): HistoryCoverage {
+    const periods = results.flatMap(({ periods }) => periods)
+      .map((period) => period.state === "running" ? { ...period, to: now } : period);
+    const gaps: HistoryGap[] = results.flatMap(({ gaps }) => gaps);
+    const terms = [...this.#options.terms.values()];
+    const oldestKept = now - this.#options.ageMsMax;
+    for (const [index, { server, from }] of terms.entries()) {
+      const to = terms[index + 1]?.from ?? now;
+      if (to < oldestKept || periods.some((period) => period.from === from)) continue;
+      periods.push({ server, from, to, state: "unknown" });
+      const message = `The entries of server ${server} are missing. It is down, or cannot read its history.`;
+      gaps.push({ from, to, message });
+    }
+    periods.sort((a, b) => a.from - b.from);
+    const start = Math.max(oldestKept, periods[0]?.from ?? now);
+    if (since > 0 && since < start) {
+      gaps.push({ from: 0, to: start, message: "The history does not go back that far." });
+    }
+    const overlaps = ({ from, to }: Pick<HistoryGap, "from" | "to">) => to >= since && from <= until;
+    return { periods: periods.filter(overlaps), gaps: gaps.filter(overlaps) };
+  }
+}
+
+/** What a service needs to answer queries. */
+export type History = Pick<HistoryQueries, "execute">;
+
+/** Stands in for the history of a daemon that keeps none. */
+export const NO_HISTORY: History = {
+  execute: () =>
+    Promise.resolve({
+      code: "UNSUPPORTED",
+      message: "This server keeps no history. See its --history-size.",
+    }),
+};
+
+function refuseRequest(
+  access: Access,
+  { name, since = 0, until = Infinity }: HistoryRequest,
+): Fault | undefined {
+  if (since > until) return { code: "BAD_REQUEST", message: 'Invalid field "since": it is after "until".' };
+  const [prefix = ""] = name.split("*");
+  if (prefix === name ? access.allows("read", name) : access.allowsUnderPrefix("read", prefix)) {
+    return undefined;
+  }
+  const why = access.ended ?? `${access.subject} lacks the read permission for this name`;
+  return { code: "DENIED", message: `Cannot read the history of "${name}": ${why}.` };
+}
+
+/** See {@link Query.rules}. */
+function rulesOf(access: Access): Query["rules"] {
+  if (access.allows === OPEN_ACCESS.allows) return null;
+  const rules = access.rules?.filter(({ right }) => right === "read") ?? [];
+  const readsAll = rules.every(({ allows }) => allows) && rules.some(({ pattern }) => pattern === "");
+  return readsAll ? null : rules;
+}
+
+/**
+ * Joins each entry that a restart or failover interrupted with the entry of the restored request. Returns
+ * the entries in the order of their requests.
+ */
+function joinRestored(entries: RecordedEntry[]): RecordedEntry[] {
+  const joined = new Set<RecordedEntry>();
+  const interrupted = new Map<string, RecordedEntry>();
+  for (let entry of entries.sort((a, b) => (a.restored ?? a.requested) - (b.restored ?? b.requested))) {
+    const keyOf = (token?: number, slot?: number) =>
+      JSON.stringify([entry.session, entry.request, entry.name, token, slot]);
+    // A request that was still waiting had no token yet.
+    const earlier = interrupted.get(keyOf(entry.token, entry.slot)) ?? interrupted.get(keyOf());
+    if (earlier && entry.restored !== undefined) {
+      const { requested, granted = entry.granted, behind } = earlier;
+      entry = { ...entry, requested, granted, behind };
+      joined.delete(earlier);
+    }
+    if (entry.outcome === "server-stopped") interrupted.set(keyOf(entry.token, entry.slot), entry);
+    joined.add(entry);
+  }
+  return [...joined].sort((a, b) => a.requested - b.requested);
+}
+
+function withDurations(entry: RecordedEntry, now: number): HistoryEntry {
+  const { requested, granted, ended = now } = entry;
+  const held = granted === undefined ? undefined : Math.max(0, ended - granted);
+  return { ...entry, waited: Math.max(0, (granted ?? ended) - requested), held };
+}
+
+/** Returns as many of the first `limit` rows as fit into a response. */
+function firstPage<Row>(rows: readonly Row[], limit: number): Row[] {
+  const page: Row[] = [];
+  let bytes = 0;
+  for (const row of rows.slice(0, limit)) {
+    bytes += Buffer.byteLength(JSON.stringify(row));
+    if (bytes > RESPONSE_BYTES_MAX) break;
+    page.push(row);
+  }
+  return page;
+}

@@ -1,0 +1,106 @@
+/**
+ * Groups lock names and ranks them by the time spent waiting. Two rules find the groups without
+ * configuration: parts of a name that look like ids become `*`, and so does everything below a prefix that
+ * has very many different names.
+ *
+ * @module
+ */
+import type { NameRanking } from "../../client/protocol/messages.ts";
+
+/** UUIDs, numbers and dates, and words of eight or more characters with a digit before a letter. */
+const ID =
+  /(?<![a-z\d])(?:[a-f\d]{8}(?:-[a-f\d]{4}){3}-[a-f\d]{12}|\d+(?:[-.]\d+)*|(?=[a-z]*\d+[a-z])[a-z\d]{8,})(?![a-z\d])|\d{3,}/gi;
+/** A prefix with more children than this is shown as one group. */
+const CHILDREN_MAX = 50;
+/** Bounds the memory of a query. */
+const ROWS_MAX = 20_000;
+
+/**
+ * Replaces the ids in a name by `*`.
+ *
+ * ```ts
+ * import { equal } from "node:assert/strict";
+ *
+ * equal(groupOf("order/123"), "order/*");
+ * equal(groupOf("s3-sync"), "s3-sync");
+ * ```
+ */
+export function groupOf(name: string): string {
+  return name.replace(ID, "*");
+}
+
+/** Adds up partial rankings, such as those of several daemons. */
+export class Ranking {
+  /** Whether there were too many names to keep them all. */
+  isTrimmed = false;
+  readonly #isGrouped: boolean;
+  /** By group. A group's row has the name of its only member until there is a second one. */
+  readonly #rows = new Map<string, NameRanking>();
+  /** The prefixes that are shown as one group. */
+  readonly #collapsed = new Set<string>();
+
+  /** Names are grouped only if the query's `pattern` selects all of them. */
+  constructor(pattern: string) {
+    this.#isGrouped = pattern === "*";
+  }
+
+  add(row: NameRanking): void {
+    this.#merge(row);
+    if (this.#rows.size < ROWS_MAX) return;
+    const rows = this.rows();
+    this.isTrimmed ||= rows.length > ROWS_MAX / 2;
+    this.#replaceAll(rows.slice(0, ROWS_MAX / 2));
+  }
+
+  /** Returns the rows, the most contended first. */
+  rows(): NameRanking[] {
+    if (this.#isGrouped) this.#collapse();
+    return [...this.#rows.values()].sort((a, b) =>
+      b.waited - a.waited || b.losses - a.losses || b.failed - a.failed || b.grants - a.grants
+    );
+  }
+
+  #merge(row: NameRanking): void {
+    const key = this.#isGrouped ? this.#groupOf(row.name) : row.name;
+    const known = this.#rows.get(key);
+    if (!known) return void this.#rows.set(key, row);
+    this.#rows.set(key, {
+      name: known.name === row.name ? row.name : key,
+      waited: known.waited + row.waited,
+      longestWait: Math.max(known.longestWait, row.longestWait),
+      grants: known.grants + row.grants,
+      failed: known.failed + row.failed,
+      losses: known.losses + row.losses,
+      longestHold: Math.max(known.longestHold, row.longestHold),
+    });
+  }
+
+  #groupOf(name: string): string {
+    const group = groupOf(name);
+    const prefix = prefixesOf(group).find((each) => this.#collapsed.has(each));
+    return prefix === undefined ? group : `${prefix}*`;
+  }
+
+  #collapse(): void {
+    const childrenByPrefix = new Map<string, Set<string>>();
+    for (const group of this.#rows.keys()) {
+      const prefixes = prefixesOf(group);
+      for (const [depth, prefix] of prefixes.entries()) {
+        const children = childrenByPrefix.get(prefix) ?? new Set();
+        childrenByPrefix.set(prefix, children.add(prefixes[depth + 1] ?? group));
+        if (children.size > CHILDREN_MAX) this.#collapsed.add(prefix);
+      }
+    }
+    this.#replaceAll([...this.#rows.values()]);
+  }
+
+  #replaceAll(rows: readonly NameRanking[]): void {
+    this.#rows.clear();
+    for (const row of rows) this.#merge(row);
+  }
+}
+
+/** Returns `a/` and `a/b:` for `a/b:c`. */
+function prefixesOf(name: string): string[] {
+  return [...name.matchAll(/(?<=[^/:])[/:]+/g)].map((match) => name.slice(0, match.index + match[0].length));
+}

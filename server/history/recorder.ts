@@ -1,0 +1,267 @@
+/**
+ * Turns a lock table's requests into history entries, and passes them to the storage twice a second. A
+ * request that is still unfinished by then is written too, so that it can be found now and after a crash.
+ *
+ * This is the only part of the history on the path of a lock. A token bucket bounds its cost.
+ *
+ * @module
+ */
+import type { HistoryBlocker, HistoryGap, Party } from "../../client/protocol/messages.ts";
+import type { Ending } from "../lock/commands.ts";
+import { publicSessionId } from "../lock/minimum_hold.ts";
+import type { TableObserver } from "../lock/observer.ts";
+import { isSubtreeName } from "../lock/paths.ts";
+import { Conversion, type LockRequest, requestOf, type Waiter } from "../lock/request.ts";
+import { withoutSlot } from "../lock/slot_names.ts";
+import { ChurnMap } from "../runtime/churn_map.ts";
+import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import {
+  DROPPED_ENTRIES,
+  type HistoryStorage,
+  IMPORTANCE,
+  type Importance,
+  importanceOf,
+  type RecordedEntry,
+  type RequestRecord,
+} from "./entries.ts";
+
+const FLUSH_INTERVAL_MS = 500;
+/** How often an idle daemon records that it is running, which dates a crash. */
+const HEARTBEAT_MS = 2_000;
+/** The token bucket, in entries. */
+const ENTRIES_PER_SECOND = 1_200;
+const BUCKET_SIZE = 12_000;
+/** How much of the bucket an entry must leave for more important ones. */
+const BUCKET_RESERVE: Readonly<Record<Importance, number>> = {
+  [IMPORTANCE.routine]: 9_000,
+  [IMPORTANCE.contended]: 6_000,
+  [IMPORTANCE.notable]: 0,
+};
+/** These bound the time that one flush takes. The remaining requests wait for the next one. */
+const FINISHED_PER_FLUSH_MAX = 4_000;
+const UNFINISHED_PER_FLUSH_MAX = 1_000;
+/** With this many batches unwritten the storage counts as stalled, and the bucket is not refilled. */
+const PENDING_BATCHES_MAX = 8;
+
+export interface HistoryRecorderOptions {
+  readonly storage: HistoryStorage;
+  readonly clock: Clock;
+  readonly serverName: string;
+  readonly lossLog: TableObserver;
+  /**
+   * Calls `write` once everything so far is known to have happened. In a cluster that is after the next
+   * commit, or never: a deposed daemon must not record that it has expired a lock that is still held.
+   */
+  readonly whenConfirmed: (write: () => void) => void;
+}
+
+/** What the table does not remember about an unfinished request. Times are monotonic. */
+interface Progress {
+  readonly requestedMs: number;
+  grantedMs: number | undefined;
+  restoredMs: number | undefined;
+  wasBlocked: boolean;
+  behind: HistoryBlocker | undefined;
+  /** Set once the request has been written. See {@link RequestRecord.key}. */
+  key: number | undefined;
+}
+
+export class HistoryRecorder implements TableObserver {
+  /** The Unix time in milliseconds at which this recorder's period began. */
+  readonly sinceWallMs: number;
+  readonly #options: HistoryRecorderOptions;
+  /** Each unfinished request is in one of these maps, depending on whether its state has been written. */
+  readonly #unwritten = new ChurnMap<Waiter, Progress>();
+  readonly #written = new Map<Waiter, Progress>();
+  readonly #finished: RequestRecord[] = [];
+  readonly #timer: ReturnType<typeof setInterval>;
+  #bucket = BUCKET_SIZE;
+  /** The highest importance that was dropped since the last flush. */
+  #dropped: Importance | undefined;
+  #flushedMs: number;
+  #heartbeatDueMs = 0;
+  #pendingBatches = 0;
+  #lastWrite = Promise.resolve();
+  #lastKey = 0;
+  #isClosed = false;
+
+  constructor(options: HistoryRecorderOptions) {
+    this.#options = options;
+    this.#flushedMs = options.clock.now();
+    this.sinceWallMs = this.#wallMs(this.#flushedMs);
+    this.#timer = setInterval(() => this.#hasWork() && this.flush(), FLUSH_INTERVAL_MS);
+  }
+
+  /** Whether some entries are waiting for a later flush. */
+  get isBehind(): boolean {
+    return this.#finished.length + this.#unwritten.size > 0;
+  }
+
+  onBlocked(waiter: Waiter, blocker: HistoryBlocker | undefined): void {
+    const progress = this.#update(waiter, waiter.sinceMs);
+    progress.wasBlocked = true;
+    progress.behind ??= blocker;
+  }
+
+  onGrant(lock: LockRequest): void {
+    const now = this.#options.clock.now();
+    this.#update(lock, now).grantedMs = now;
+  }
+
+  onRestore(request: LockRequest): void {
+    const progress = this.#update(request, request.sinceMs);
+    progress.restoredMs = this.#options.clock.now();
+    if (request.state === "held") progress.grantedMs = request.sinceMs;
+  }
+
+  onConvert(lock: LockRequest, conversion?: Conversion): void {
+    this.onEnd(lock, { outcome: "converted" });
+    const wait = conversion && this.#take(conversion);
+    if (wait) this.#unwritten.set(lock, wait);
+    this.onGrant(lock);
+  }
+
+  onEnd(waiter: Waiter, ending: Ending): void {
+    const { clock, lossLog } = this.#options;
+    lossLog.onEnd(waiter, ending);
+    const now = clock.now();
+    const progress = this.#take(waiter) ?? newProgress(waiter.sinceMs);
+    const { key, requestedMs, restoredMs, wasBlocked } = progress;
+    const importance = restoredMs === undefined
+      ? importanceOf(ending.outcome, now - requestedMs, wasBlocked)
+      : IMPORTANCE.notable;
+    // A request that was written as unfinished must be completed, whatever the load.
+    if (key === undefined && this.#bucket <= BUCKET_RESERVE[importance]) {
+      if (importance >= (this.#dropped ?? importance)) this.#dropped = importance;
+      return;
+    }
+    const entries = this.#entriesOf(waiter, progress, ending, now);
+    this.#bucket = Math.max(0, this.#bucket - entries.length);
+    if (entries.length > 0) this.#finished.push({ entries, importance, key });
+  }
+
+  onAbandonedEnd(name: string, holder: Party, ending: Ending): void {
+    const { session, request, mode, token, slot, client, reason, since } = holder;
+    const now = this.#wallMs(this.#options.clock.now());
+    const times = { requested: since, granted: since, restored: now, ended: now };
+    const entry = { name, mode, token, slot, session, request, client, reason, ...times, ...ending };
+    this.#finished.push({ entries: [entry], importance: IMPORTANCE.notable, key: undefined });
+  }
+
+  /** Writes the pending entries. The result stays pending while the storage or the cluster is stalled. */
+  flush(): Promise<void> {
+    if (this.#isClosed || this.#pendingBatches >= PENDING_BATCHES_MAX) return this.#lastWrite;
+    const { clock, storage, serverName: server, whenConfirmed } = this.#options;
+    const now = clock.now();
+    const records = this.#finished.splice(0, FINISHED_PER_FLUSH_MAX);
+    if (this.#finished.length === 0) records.push(...this.#takeUnfinished());
+    const period = { server, from: this.sinceWallMs, to: this.#wallMs(now) };
+    const batch = { period, records, gaps: this.#takeGaps(now) };
+    this.#bucket = Math.min(BUCKET_SIZE, this.#bucket + (now - this.#flushedMs) * ENTRIES_PER_SECOND / 1_000);
+    this.#flushedMs = now;
+    this.#heartbeatDueMs = now + HEARTBEAT_MS;
+    this.#pendingBatches++;
+    const written = new Promise<void>((resolve) => whenConfirmed(() => resolve(storage.write(batch))));
+    return this.#lastWrite = written.finally(() => this.#pendingBatches--);
+  }
+
+  /** Writes the last entries, and ends the period. Idempotent. */
+  close(): void {
+    if (this.#isClosed) return;
+    do void this.flush(); while (this.#finished.length > 0 && this.#pendingBatches < PENDING_BATCHES_MAX);
+    this.#isClosed = true;
+    clearInterval(this.#timer);
+    this.#options.storage.endPeriod();
+  }
+
+  #hasWork(): boolean {
+    return this.isBehind || this.#dropped !== undefined || this.#options.clock.now() >= this.#heartbeatDueMs;
+  }
+
+  /** Returns a request's progress for modification, and schedules it to be written. */
+  #update(waiter: Waiter, requestedMs: number): Progress {
+    const progress = this.#take(waiter) ?? newProgress(requestedMs);
+    this.#unwritten.set(waiter, progress);
+    return progress;
+  }
+
+  #take(waiter: Waiter): Progress | undefined {
+    const progress = this.#unwritten.get(waiter) ?? this.#written.get(waiter);
+    if (progress && !this.#unwritten.delete(waiter)) this.#written.delete(waiter);
+    return progress;
+  }
+
+  #takeUnfinished(): RequestRecord[] {
+    const records: RequestRecord[] = [];
+    for (const [waiter, progress] of this.#unwritten) {
+      if (records.length === UNFINISHED_PER_FLUSH_MAX) break;
+      this.#unwritten.delete(waiter);
+      this.#written.set(waiter, progress);
+      const outcome = progress.grantedMs === undefined ? "waiting" : "held";
+      const entries = this.#entriesOf(waiter, progress, { outcome }, undefined);
+      records.push({ entries, importance: IMPORTANCE.notable, key: progress.key ??= ++this.#lastKey });
+    }
+    return records;
+  }
+
+  #takeGaps(now: number): HistoryGap[] {
+    if (this.#dropped === undefined) return [];
+    const message = `${DROPPED_ENTRIES[this.#dropped]} were only partly recorded, because of the load.`;
+    this.#dropped = undefined;
+    return [{ from: this.#wallMs(this.#flushedMs), to: this.#wallMs(now), message }];
+  }
+
+  /** Returns an entry for each name that the client asked for. NL locks have none: they block nobody. */
+  #entriesOf(
+    waiter: Waiter,
+    progress: Progress,
+    ending: Ending,
+    endedMs: number | undefined,
+  ): RecordedEntry[] {
+    const { session, id, wanted, places, isKept } = requestOf(waiter);
+    const { requestedMs, grantedMs, restoredMs, behind } = progress;
+    const isGranted = grantedMs !== undefined;
+    const optionalTime = (ms: number | undefined) => ms === undefined ? undefined : this.#wallMs(ms);
+    const entries: RecordedEntry[] = [];
+    for (const place of places) {
+      const mode = waiter instanceof Conversion ? waiter.mode : place.mode;
+      if (mode === "NL" || isSubtreeName(place.resource.name)) continue;
+      entries.push({
+        name: withoutSlot(place.resource.name),
+        mode,
+        token: isGranted ? place.token : undefined,
+        slot: isGranted && wanted.slots !== undefined ? place.resource.slot : undefined,
+        session: publicSessionId(session.id),
+        request: id,
+        client: session.client,
+        reason: wanted.reason,
+        labels: wanted.labels,
+        requested: this.#wallMs(requestedMs),
+        granted: optionalTime(grantedMs),
+        restored: optionalTime(restoredMs),
+        ended: optionalTime(endedMs),
+        kept: isKept || undefined,
+        behind,
+        outcome: ending.outcome,
+        by: ending.by,
+        why: ending.why,
+      });
+    }
+    return entries;
+  }
+
+  #wallMs(monotonicMs: number): number {
+    return Math.round(epochMsOf(this.#options.clock) + monotonicMs);
+  }
+}
+
+function newProgress(requestedMs: number): Progress {
+  return {
+    requestedMs,
+    grantedMs: undefined,
+    restoredMs: undefined,
+    wasBlocked: false,
+    behind: undefined,
+    key: undefined,
+  };
+}

@@ -1,0 +1,67 @@
+/**
+ * Runs a daemon's history in a worker, so that neither a slow disk nor a long query delays a lock.
+ *
+ * @module
+ */
+import type { Log } from "../runtime/log.ts";
+import { within } from "../runtime/within.ts";
+import type { ArchiveOptions } from "./archive.ts";
+import type { Batch, HistoryStorage, Query, QueryResult, WorkerCall, WorkerMessage } from "./entries.ts";
+
+const WORKER = new URL("./history_worker.ts", import.meta.url);
+/** How long shutdown waits for the last writes. */
+const CLOSE_TIMEOUT_MS = 2_000;
+/** Queries fail while the worker has this many calls to execute. */
+const PENDING_CALLS_MAX = 64;
+
+export class HistoryThread implements HistoryStorage {
+  /** Undefined once the worker has failed or was closed. */
+  #worker: Worker | undefined;
+  /** Resolves each pending call, in order. */
+  readonly #pending: ((result: QueryResult | void) => void)[] = [];
+
+  constructor(options: ArchiveOptions, log: Log) {
+    const worker = this.#worker = new Worker(WORKER.href, { type: "module" });
+    worker.onmessage = ({ data }: MessageEvent<WorkerMessage>) => {
+      if ("warning" in data) log.warn("history.failed", { finding: data.warning });
+      else this.#pending.shift()?.(data.result);
+    };
+    worker.onerror = (event) => {
+      // An unhandled error in a worker would terminate the daemon.
+      event.preventDefault();
+      log.warn("history.failed", { finding: `The history has stopped: ${event.message}` });
+      this.#terminate();
+    };
+    worker.postMessage(options);
+  }
+
+  async write(batch: Batch): Promise<void> {
+    await this.#call({ method: "write", batch });
+  }
+
+  endPeriod(): void {
+    void this.#call({ method: "endPeriod" });
+  }
+
+  async query(query: Query): Promise<QueryResult | undefined> {
+    if (this.#pending.length >= PENDING_CALLS_MAX) return undefined;
+    return await this.#call({ method: "query", query }) ?? undefined;
+  }
+
+  async close(): Promise<void> {
+    await within(this.#call({ method: "close" }), CLOSE_TIMEOUT_MS);
+    this.#terminate();
+  }
+
+  #call(call: WorkerCall): Promise<QueryResult | void> {
+    if (!this.#worker) return Promise.resolve();
+    this.#worker.postMessage(JSON.stringify(call));
+    return new Promise((resolve) => this.#pending.push(resolve));
+  }
+
+  #terminate(): void {
+    this.#worker?.terminate();
+    this.#worker = undefined;
+    for (const resolve of this.#pending.splice(0)) resolve();
+  }
+}

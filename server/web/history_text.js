@@ -1,0 +1,92 @@
+/**
+ * Describes history entries. Pure.
+ *
+ * @module
+ */
+/** @import { HISTORY_OUTCOMES } from "../../client/protocol/history.ts" */
+/** @import { HistoryEntry } from "../../client/protocol/messages.ts" */
+import { clockTime, duration, nameAndHostOf } from "./words.js";
+
+/** The type keeps these texts equal to the CLI's. @type {typeof HISTORY_OUTCOMES} */
+const OUTCOMES = {
+  "held": "still held",
+  "waiting": "still waiting",
+  "released": "released",
+  "converted": "converted",
+  "closed": "session closed",
+  "expired": "expired",
+  "max-hold": "exceeded maxHold",
+  "died": "client died",
+  "broken": "broken",
+  "kicked": "session terminated",
+  "server-stopped": "server stopped",
+  "busy": "busy",
+  "timed-out": "timed out",
+  "deadlock": "deadlock",
+  "cancelled": "cancelled",
+  "superseded": "superseded",
+  "failed": "failed",
+};
+const HARMLESS = ["held", "waiting", "released", "converted", "closed", "busy", "cancelled", "superseded"];
+
+/**
+ * Whether a holder lost its lock, or a wait failed.
+ *
+ * @param {HistoryEntry} entry
+ */
+export function isFailure({ outcome }) {
+  return !HARMLESS.includes(outcome);
+}
+
+/** @param {HistoryEntry} entry */
+export function outcomeText({ outcome, by, why, kept }) {
+  return [kept && "minimum hold,", OUTCOMES[outcome], by && `by ${by}`, why && `(${why})`].filter(Boolean)
+    .join(" ");
+}
+
+/**
+ * Returns `12 s behind worker at app3`, or "" for a request that was granted at once.
+ *
+ * @param {HistoryEntry} entry
+ */
+export function waitText({ name, waited, behind }) {
+  if (!behind) return waited > 0 ? elapsed(waited) : "";
+  return `${elapsed(waited)} behind ${nameAndHostOf(behind)}${
+    behind.name === name ? "" : ` on ${behind.name}`
+  }`;
+}
+
+/**
+ * Summarizes an entry in one line.
+ *
+ * @param {HistoryEntry} entry
+ */
+export function entryText(entry) {
+  const { reason, held, token, ended } = entry;
+  return [
+    `${nameAndHostOf(entry)}${reason === undefined ? "" : ` (${reason})`}`,
+    waitText(entry) && `waited ${waitText(entry)}`,
+    held !== undefined && `held ${elapsed(held)} with token ${token}`,
+    `${outcomeText(entry)}${ended === undefined ? "" : ` at ${dateAndTime(ended)}`}`,
+  ].filter(Boolean).join(", ");
+}
+
+/**
+ * Formats a duration that may be very short: `3 ms`, `1.5 s`, `3 min 20 s`.
+ *
+ * @param {number} ms
+ */
+export function elapsed(ms) {
+  if (ms < 1_000) return `${ms}\u00a0ms`;
+  return ms < 60_000 ? `${(ms / 1_000).toFixed(1)}\u00a0s` : duration(ms);
+}
+
+/**
+ * Formats a time in the browser's zone, as in `2027-01-31 03:00:00`.
+ *
+ * @param {number} ms
+ */
+export function dateAndTime(ms) {
+  // The Swedish locale formats dates as in ISO 8601.
+  return `${new Date(ms).toLocaleDateString("sv")} ${clockTime(ms)}`;
+}
