@@ -20,6 +20,7 @@ export type {
   BreakOptions,
   Client,
   ConnectedClient,
+  HistoryOptions,
   JobContext,
   ListOptions,
   NamedParty,
@@ -28,6 +29,7 @@ export type {
   Requester,
   RequestOptions,
   Snapshot,
+  TopOptions,
   TryOptions,
 } from "./client.ts";
 export type { Leader, LeadOptions, Term, TermBody } from "./leadership.ts";
@@ -70,6 +72,11 @@ export type {
   ExplainedWaiter,
   Guarantee,
   Health,
+  HistoryBlocker,
+  HistoryCoverage,
+  HistoryEntry,
+  HistoryGap,
+  HistoryPage,
   Job,
   JobOutcome,
   JobRun,
@@ -77,14 +84,18 @@ export type {
   JobSkipReason,
   Labels,
   LossReason,
+  NameRanking,
   NameReport,
   NameState,
   Party,
   PartyRef,
   ServerHealth,
+  ServerPeriod,
   SessionState,
+  TopPage,
   ValueBlock,
 } from "./protocol/messages.ts";
+export type { HistoryOutcome } from "./protocol/history.ts";
 export type { Mode, ModeName } from "./protocol/modes.ts";
 export {
   STEAL_MS,

@@ -28,6 +28,10 @@ import type { HttpApp } from "./api/rest/routes.ts";
 import { Backups } from "./backup/backups.ts";
 import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
+import type { HistoryStorage } from "./history/entries.ts";
+import { LossLog } from "./history/loss_log.ts";
+import { type History, HistoryQueries, NO_HISTORY, type Term } from "./history/queries.ts";
+import { HistoryRecorder } from "./history/recorder.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
 import { Connections } from "./net/connections.ts";
@@ -39,8 +43,8 @@ import { TcpConnection } from "./net/tcp.ts";
 import type { Audit } from "./observe/audit.ts";
 import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
+import { EventLoopLag, Statistics } from "./observe/statistics.ts";
 import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
-import { EventLoopLag, History } from "./observe/history.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { assert } from "./runtime/assert.ts";
@@ -54,6 +58,7 @@ import { OutputGate, RESPONSE_TIMEOUT_MS } from "./runtime/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import type { CallStandbys, StandbyMethods } from "./runtime/standby_calls.ts";
+import { within } from "./runtime/within.ts";
 import type { Gate } from "./session/access.ts";
 import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
@@ -89,6 +94,8 @@ export interface ServiceContext {
   readonly audit: Audit;
   /** Set with `--notify-url`. It belongs to the daemon, so that its queue outlives a term. */
   readonly notifier?: Notifier | undefined;
+  /** Undefined if the history is off. */
+  readonly history: HistoryStorage | undefined;
   /** Lets tests find overdue jobs sooner. */
   readonly jobWatchIntervalMs?: number | undefined;
   /** Lets tests check the health more often. */
@@ -156,6 +163,8 @@ export class Service {
   readonly #leases: Leases;
   readonly #administration: Administration;
   readonly #protocols: Protocols;
+  readonly #history: History;
+  #recorder: HistoryRecorder | undefined;
   #http: HttpServer | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #timerDueMs = Infinity;
@@ -219,8 +228,9 @@ export class Service {
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     this.#health = this.#createHealthMonitor();
     const administration = this.#administration = this.#createAdministration();
+    const history = this.#history = this.#startHistory();
     const backups = this.#createBackups();
-    this.#protocols = createProtocols(context, { sessions, administration, jobs, leases, backups });
+    this.#protocols = createProtocols(context, { sessions, administration, jobs, leases, history, backups });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -239,6 +249,7 @@ export class Service {
       service.#jobs.scheduleWatch();
       service.#health.schedule();
       service.#startHttp();
+      void service.#recorder?.flush();
       return service;
     } catch (error) {
       resources.dispose();
@@ -353,6 +364,7 @@ export class Service {
   fence(): void {
     const { gate } = this;
     gate.close();
+    this.#stopHistory();
     this.#batch(() => this.connections.abortAll(gate.fault));
   }
 
@@ -363,6 +375,8 @@ export class Service {
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
+    // A cluster confirms nothing after the handover, which follows at once.
+    void this.#recorder?.flush();
     const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.stop()]);
     return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
   }
@@ -375,6 +389,7 @@ export class Service {
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
     this.#batch(() => this.#sessions.disconnect("all"));
+    this.#stopHistory();
     clearTimeout(this.#timer);
     await this.#opened.store.close();
     // Ignores later wake-ups.
@@ -432,6 +447,32 @@ export class Service {
     });
   }
 
+  /** Starts observing the lock table, and returns the handler for queries. */
+  #startHistory(): History {
+    const { history: storage, config, clock, serverName, log } = this.#context;
+    const { store, callStandbys } = this.#opened;
+    const lossLog = store.observer = this.#resources.use(new LossLog(log));
+    if (!storage) return NO_HISTORY;
+    const whenConfirmed = (deliver: () => void) => {
+      if (!this.#gate) return deliver();
+      this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
+    };
+    const common = { storage, clock, serverName };
+    const recorder = store.observer = this.#recorder = new HistoryRecorder({
+      ...common,
+      lossLog,
+      whenConfirmed,
+    });
+    this.#resources.defer(() => this.#stopHistory());
+    const terms = callStandbys ? store.table<Term>("terms") : new Map();
+    return new HistoryQueries({ ...common, recorder, callStandbys, terms, ageMsMax: config.historyAge });
+  }
+
+  #stopHistory(): void {
+    this.#opened.store.observer = undefined;
+    this.#recorder?.close();
+  }
+
   /** Creates the routes and the HTTP server. */
   #startHttp(): void {
     const { config, gate, serverName, limits, createApp, addresses, tunePort } = this.#context;
@@ -441,12 +482,13 @@ export class Service {
     const app = createApp?.({
       sessions: this.#sessions,
       administration: this.#administration,
-      history: this.#resources.use(new History(sample)),
+      statistics: this.#resources.use(new Statistics(sample)),
       serverName,
       limits,
       log: connections.log,
       batch: this.#batch,
       jobs: this.#jobs,
+      history: this.#history,
       monitoring: this.#monitoring(),
       apiKey: config.apiKey,
       newStreamId: () => randomString(STREAM_ID_BYTES),
@@ -550,17 +592,6 @@ export class Service {
   }
 }
 
-/** Resolves like `promise`, or to undefined after `timeoutMs`. */
-export async function within<T>(promise: Promise<T>, timeoutMs: number): Promise<T | undefined> {
-  const timeout = Promise.withResolvers<undefined>();
-  const timer = setTimeout(() => timeout.resolve(undefined), Math.max(0, timeoutMs));
-  try {
-    return await Promise.race([promise, timeout.promise]);
-  } finally {
-    clearTimeout(timer);
-  }
-}
-
 function processStats(startSeconds: number): ProcessStats {
   const { user, system } = process.cpuUsage();
   return { cpuSeconds: (user + system) / 1_000_000, residentBytes: Deno.memoryUsage().rss, startSeconds };
@@ -580,7 +611,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "backups">,
+  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "history" | "backups">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;

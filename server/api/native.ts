@@ -25,6 +25,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
 import type { Backups } from "../backup/backups.ts";
+import type { History } from "../history/queries.ts";
 import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
@@ -55,6 +56,7 @@ export interface NativeOptions {
   readonly jobs: Jobs;
   /** Absent if nothing is stored, as in the test server. */
   readonly backups?: Backups | undefined;
+  readonly history: History;
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
   readonly limits: HelloResponse["limits"];
@@ -337,7 +339,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "pauseJob":
       case "resumeJob":
       case "removeJob":
-        return this.#respondLater(session, id, () => this.#options.jobs.execute(session, request));
+        return this.#respondLater(session, id, this.#options.jobs.execute(session, request));
+      case "history":
+      case "top":
+        return this.#respondLater(session, id, this.#options.history.execute(session.access, request));
       case "backup":
       case "restore":
         return this.#transfer(session, request);
@@ -364,13 +369,13 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     const administrator = administration.authorize(session, op);
     if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
     if (!backups) return this.#refuse(id, "UNSUPPORTED", `Cannot run "${op}": this server stores nothing.`);
-    this.#respondLater(session, id, () => backups.execute(session, request));
+    this.#respondLater(session, id, backups.execute(session, request));
   }
 
-  /** Responds with the fields or the error that `work` resolves to. */
-  #respondLater(session: Session, id: number, work: () => Promise<object | Fault>): void {
+  /** Sends the result of an asynchronous operation, which never rejects. */
+  #respondLater(session: Session, id: number, pending: Promise<Fault | object>): void {
     session.trackResponse(id);
-    void work().then((result) => {
+    void pending.then((result) => {
       this.#channel.defer(() => {
         session.pendingResponses.delete(id);
         if (this.#isClosed) return;
@@ -411,9 +416,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "status":
         return this.#send({ id, ok: true, ...administrator.status() });
       case "health":
-        return this.#respondLater(session, id, () => administrator.health());
+        return this.#respondLater(session, id, administrator.health());
       case "forget":
-        return this.#respondLater(session, id, () => administrator.forget(request.server));
+        return this.#respondLater(session, id, administrator.forget(request.server));
       case "drain":
         return this.#send({ id, ok: true, closesIn: administrator.drain() });
     }

@@ -27,7 +27,8 @@ import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
-import { KEY_SECRET_BYTES, Service, type ServiceContext, STOP_TIMEOUT_MS, within } from "../service.ts";
+import { within } from "../runtime/within.ts";
+import { KEY_SECRET_BYTES, Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";
 import { memoryContents } from "../store/contents.ts";
 import { watchCluster } from "../store/doctor/etcd.ts";
 import { type EtcdCalls, EtcdFault } from "../store/etcd/calls.ts";
@@ -461,7 +462,7 @@ export class ClusterNode {
         return outage();
       },
     };
-    const service = await Service.open(this.#context, (parts) => ({
+    const service = await Service.open({ ...this.#context, history: undefined }, (parts) => ({
       store: new StandbyStore({ ...parts, clock, limits }, outage),
       jobRecords: jobTables(),
       keySecret: new Uint8Array(),

@@ -10,7 +10,8 @@ import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socke
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import type { CallStandbys } from "../runtime/standby_calls.ts";
-import { type Service, within } from "../service.ts";
+import { within } from "../runtime/within.ts";
+import type { Service } from "../service.ts";
 import type { Forwarding, Standby } from "../session/session.ts";
 import type { EtcdJournal } from "../store/etcd/journal.ts";
 import {

@@ -14,8 +14,10 @@ Deno.test({
     await using active = await startDaemon("", [...flags, "--server-name=lock1"]);
     await using standby = await startDaemon("", [...flags, "--server-name=lock2"]);
     await using browser = await openBrowser(chromium!);
-    const seen = await Visit.open(browser, active.httpPort);
+    const seen = await Visit.open(browser, active.httpPort, { hash: "#view=server" });
     await seen.shows("#health", /Healthy: the cluster tolerates 1 more failure.*lock2 standby.*leader/);
+    await seen.page.click("[data-link=locks]");
+    await seen.page.waitForSelector("#well");
     equal(await seen.page.isVisible("#health-trouble"), false);
 
     await standby.daemon.stop();
