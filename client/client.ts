@@ -50,6 +50,8 @@ import type {
   DaemonStatus,
   ExplainedName,
   Guarantee,
+  Health,
+  HistoryPage,
   Job,
   JobRun,
   JobSkipReason,
@@ -61,6 +63,7 @@ import type {
   Party,
   ResponseByOperation,
   SessionState,
+  TopPage,
 } from "./protocol/messages.ts";
 import type { Session } from "./session.ts";
 import { type StatusStream, Watch, type WatchOptions } from "./watch.ts";
@@ -130,6 +133,30 @@ export interface BreakOptions {
   readonly slot?: number | undefined;
   /** Explanation that is sent to the holders and written to the audit log. */
   readonly reason: string;
+}
+
+/** Options of {@link Client.top}. */
+export interface TopOptions {
+  /** A name, in which `*` matches any text. Default: all names. */
+  readonly name?: string | undefined;
+  /** The start of the time range, in Unix milliseconds. */
+  readonly since?: number | undefined;
+  /** The end of the time range, in Unix milliseconds. */
+  readonly until?: number | undefined;
+  /** The maximum number of results, up to 1,000. Default: 100. */
+  readonly limit?: number | undefined;
+}
+
+/** Options of {@link Client.history}. */
+export interface HistoryOptions extends TopOptions {
+  /** Only the holds with this fencing token. */
+  readonly token?: number | undefined;
+  /** Only clients whose `name@host` contains this text. */
+  readonly client?: string | undefined;
+  /** Only requests that were granted. */
+  readonly granted?: boolean | undefined;
+  /** Only losses, failed waits, and requests that took a second or longer. */
+  readonly notable?: boolean | undefined;
 }
 
 /** Options for {@link Client.list}. */
@@ -772,6 +799,27 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
+   * Returns the latest holds and waits that match, including those that have ended. `gaps` lists what the
+   * result may lack.
+   *
+   * @throws {LockError} `DENIED` without the `read` permission, or `UNSUPPORTED` if the history is off.
+   */
+  async history(options: HistoryOptions = {}): Promise<HistoryPage> {
+    const { entries, more, periods, gaps } = await this.#failover.ask("history", { ...options });
+    return { entries, more, periods, gaps };
+  }
+
+  /**
+   * Ranks names by the time spent waiting for them. Without `name`, groups names such as `order/123`.
+   *
+   * @throws the same errors as {@link history}.
+   */
+  async top(options: TopOptions = {}): Promise<TopPage> {
+    const { names, more, periods, gaps } = await this.#failover.ask("top", { ...options });
+    return { names, more, periods, gaps };
+  }
+
+  /**
    * Returns the holders and waiters of all names with `prefix`, up to 1,024 of each per name. As with {@link
    * list}, the result is not an atomic snapshot.
    *
@@ -946,6 +994,17 @@ export class Administrator {
   async status(): Promise<DaemonStatus> {
     const { id: _id, ok: _ok, ...status } = await this.#failover.ask("status", {});
     return status as DaemonStatus;
+  }
+
+  /** Checks every server and etcd member. This takes a few seconds if one of them does not respond. */
+  async health(): Promise<Health> {
+    const { id: _id, ok: _ok, ...health } = await this.#failover.ask("health", {});
+    return health;
+  }
+
+  /** Removes a retired server from {@link health}. Resolves to false if no server of that name is down. */
+  async forget(server: string): Promise<boolean> {
+    return (await this.#failover.ask("forget", { server })).found;
   }
 
   /** Backs up the server's values, job records and token floor. `file` is the input of {@link restore}. */

@@ -15,6 +15,7 @@
  * @module
  */
 import process from "node:process";
+import type { ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
@@ -27,6 +28,10 @@ import type { HttpApp } from "./api/rest/routes.ts";
 import { Backups } from "./backup/backups.ts";
 import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
+import type { HistoryStorage } from "./history/entries.ts";
+import { LossLog } from "./history/loss_log.ts";
+import { type History, HistoryQueries, NO_HISTORY, type Term } from "./history/queries.ts";
+import { HistoryRecorder } from "./history/recorder.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
 import { Connections } from "./net/connections.ts";
@@ -38,7 +43,8 @@ import { TcpConnection } from "./net/tcp.ts";
 import type { Audit } from "./observe/audit.ts";
 import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
-import { EventLoopLag, History } from "./observe/history.ts";
+import { EventLoopLag, Statistics } from "./observe/statistics.ts";
+import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { assert } from "./runtime/assert.ts";
@@ -52,6 +58,7 @@ import { OutputGate, RESPONSE_TIMEOUT_MS } from "./runtime/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import type { CallStandbys, StandbyMethods } from "./runtime/standby_calls.ts";
+import { within } from "./runtime/within.ts";
 import type { Gate } from "./session/access.ts";
 import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
@@ -87,8 +94,12 @@ export interface ServiceContext {
   readonly audit: Audit;
   /** Set with `--notify-url`. It belongs to the daemon, so that its queue outlives a term. */
   readonly notifier?: Notifier | undefined;
+  /** Undefined if the history is off. */
+  readonly history: HistoryStorage | undefined;
   /** Lets tests find overdue jobs sooner. */
   readonly jobWatchIntervalMs?: number | undefined;
+  /** Lets tests check the health more often. */
+  readonly healthIntervalMs?: number | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
   /** What the active daemon of a cluster can call while this daemon is a standby. */
@@ -99,6 +110,8 @@ export interface ServiceContext {
   readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
   /** Returns the daemon's addresses. Clients are served only once they are known. */
   addresses(): DaemonAddresses | undefined;
+  /** Returns when the first of the daemon's certificates expires, in Unix milliseconds, or Infinity. */
+  certificateExpires(): number;
   /** Applies the daemon's socket options to the connections of a listening port. */
   tunePort(port: number): void;
   /** Starts shutting the daemon down, at an administrator's request. */
@@ -130,6 +143,7 @@ export interface OpenedStore {
   readonly replication?: { wake(): void; readonly outage: string | undefined };
   /** Set on the active daemon of a cluster. */
   readonly callStandbys?: CallStandbys;
+  readonly cluster?: ClusterView;
   /** Returns the number of connections that this daemon forwards. */
   readonly forwardedCount?: () => number;
 }
@@ -145,9 +159,12 @@ export class Service {
   readonly #operations = new StoreCounters();
   readonly #gate: OutputGate | undefined;
   readonly #jobs: Jobs;
+  readonly #health: HealthMonitor;
   readonly #leases: Leases;
   readonly #administration: Administration;
   readonly #protocols: Protocols;
+  readonly #history: History;
+  #recorder: HistoryRecorder | undefined;
   #http: HttpServer | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #timerDueMs = Infinity;
@@ -163,7 +180,7 @@ export class Service {
     openStore: (parts: StoreParts) => OpenedStore,
     resources: DisposableStack,
   ) {
-    const { config, clock, limits, log, notifier, onBroken } = this.#context = context;
+    const { config, clock, limits, log, onBroken } = this.#context = context;
     this.#resources = resources;
     const timers = this.#timers = new Timers(() => clock.running.now());
     const effects = (effect: Effect) => {
@@ -171,7 +188,7 @@ export class Service {
       this.#sessions.deliver(effect);
     };
     const parts = { effects, timers, wake: () => this.#wake(), operations: this.#operations, resources };
-    const { store, replication, jobRecords: records, keySecret } = this.#opened = openStore(parts);
+    const { store, replication, keySecret } = this.#opened = openStore(parts);
     this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
     const sessions = this.#sessions = new Sessions({
       store,
@@ -207,28 +224,13 @@ export class Service {
       outputGate: this.#gate,
       onBroken,
     });
-    const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
-    const watchIntervalMs = context.jobWatchIntervalMs;
-    this.#jobs = new Jobs({
-      records,
-      sessions,
-      timers,
-      limits,
-      log: jobLog,
-      notifier,
-      watchIntervalMs,
-      batch,
-    });
+    const jobs = this.#jobs = this.#createJobs();
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
+    this.#health = this.#createHealthMonitor();
     const administration = this.#administration = this.#createAdministration();
+    const history = this.#history = this.#startHistory();
     const backups = this.#createBackups();
-    this.#protocols = createProtocols(context, {
-      sessions,
-      administration,
-      jobs: this.#jobs,
-      leases,
-      backups,
-    });
+    this.#protocols = createProtocols(context, { sessions, administration, jobs, leases, history, backups });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -245,7 +247,9 @@ export class Service {
       service.#batch(() => service.#sessions.restore(restored));
       service.#leases.restore();
       service.#jobs.scheduleWatch();
+      service.#health.schedule();
       service.#startHttp();
+      void service.#recorder?.flush();
       return service;
     } catch (error) {
       resources.dispose();
@@ -279,6 +283,21 @@ export class Service {
   /** See `JournalHost`. */
   record(outcome: "ok" | "failed", seconds: number): void {
     this.#operations.record({ operation: "transaction", outcome, seconds });
+  }
+
+  /** Describes this daemon for the health report. */
+  describeServer(): ServerHealth {
+    const { serverName: name, certificateExpires } = this.#context;
+    const { store, cluster } = this.#opened;
+    const expires = certificateExpires();
+    const trouble = store.trouble ?? (store.available ? undefined : "its store is unavailable.");
+    return {
+      name,
+      role: cluster?.role ?? "active",
+      version: SOFTWARE_VERSION,
+      certificateExpires: Number.isFinite(expires) ? expires : undefined,
+      error: this.#sessions.draining ? "it is shutting down." : trouble,
+    };
   }
 
   /** Serves a client until its connection is closed. Never rejects. */
@@ -345,15 +364,19 @@ export class Service {
   fence(): void {
     const { gate } = this;
     gate.close();
+    this.#stopHistory();
     this.#batch(() => this.connections.abortAll(gate.fault));
   }
 
   /** Disconnects the clients, and waits a limited time for them to receive their last responses. */
   finish(): Promise<void> {
     if (this.#finished) return this.#finished;
+    this.#health.stop();
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
+    // A cluster confirms nothing after the handover, which follows at once.
+    void this.#recorder?.flush();
     const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.stop()]);
     return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
   }
@@ -361,10 +384,12 @@ export class Service {
   /** Closes all connections and the store. */
   async close(): Promise<void> {
     this.#isClosing = true;
+    this.#health.stop();
     this.#gate?.close();
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
     this.#batch(() => this.#sessions.disconnect("all"));
+    this.#stopHistory();
     clearTimeout(this.#timer);
     await this.#opened.store.close();
     // Ignores later wake-ups.
@@ -422,6 +447,32 @@ export class Service {
     });
   }
 
+  /** Starts observing the lock table, and returns the handler for queries. */
+  #startHistory(): History {
+    const { history: storage, config, clock, serverName, log } = this.#context;
+    const { store, callStandbys } = this.#opened;
+    const lossLog = store.observer = this.#resources.use(new LossLog(log));
+    if (!storage) return NO_HISTORY;
+    const whenConfirmed = (deliver: () => void) => {
+      if (!this.#gate) return deliver();
+      this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
+    };
+    const common = { storage, clock, serverName };
+    const recorder = store.observer = this.#recorder = new HistoryRecorder({
+      ...common,
+      lossLog,
+      whenConfirmed,
+    });
+    this.#resources.defer(() => this.#stopHistory());
+    const terms = callStandbys ? store.table<Term>("terms") : new Map();
+    return new HistoryQueries({ ...common, recorder, callStandbys, terms, ageMsMax: config.historyAge });
+  }
+
+  #stopHistory(): void {
+    this.#opened.store.observer = undefined;
+    this.#recorder?.close();
+  }
+
   /** Creates the routes and the HTTP server. */
   #startHttp(): void {
     const { config, gate, serverName, limits, createApp, addresses, tunePort } = this.#context;
@@ -431,12 +482,13 @@ export class Service {
     const app = createApp?.({
       sessions: this.#sessions,
       administration: this.#administration,
-      history: this.#resources.use(new History(sample)),
+      statistics: this.#resources.use(new Statistics(sample)),
       serverName,
       limits,
       log: connections.log,
       batch: this.#batch,
       jobs: this.#jobs,
+      history: this.#history,
       monitoring: this.#monitoring(),
       apiKey: config.apiKey,
       newStreamId: () => randomString(STREAM_ID_BYTES),
@@ -464,7 +516,7 @@ export class Service {
     const { connections } = this;
     const sessions = this.#sessions;
     const readiness = () => readinessChecks({ store, sessions, refusal: () => connections.refusal });
-    const sources: Omit<MetricSources, "jobs"> = {
+    const sources: Omit<MetricSources, "jobs" | "health"> = {
       jobRuns: this.#jobs.counts,
       build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
       limits,
@@ -482,8 +534,39 @@ export class Service {
     };
     return {
       readiness,
-      metrics: async (scraper) => renderMetrics({ ...sources, jobs: await this.#jobs.forMetrics(scraper) }),
+      metrics: async (scraper) =>
+        renderMetrics({
+          ...sources,
+          health: await this.#health.forMetrics(),
+          jobs: await this.#jobs.forMetrics(scraper),
+        }),
     };
+  }
+
+  #createJobs(): Jobs {
+    const { log, limits, notifier, jobWatchIntervalMs } = this.#context;
+    return new Jobs({
+      records: this.#opened.jobRecords,
+      sessions: this.#sessions,
+      timers: this.#timers,
+      limits,
+      log: throttledLog(log, this.#resources.use(new Throttle()), (event) => event === "job.store_failed"),
+      notifier,
+      watchIntervalMs: jobWatchIntervalMs,
+      batch: this.#batch,
+    });
+  }
+
+  #createHealthMonitor(): HealthMonitor {
+    const { store, cluster } = this.#opened;
+    return new HealthMonitor({
+      ...this.#context,
+      self: () => this.describeServer(),
+      cluster,
+      saved: store.table("health"),
+      timers: this.#timers,
+      batch: this.#batch,
+    });
   }
 
   #createBackups(): Backups | undefined {
@@ -500,22 +583,12 @@ export class Service {
       sessions: this.#sessions,
       clock,
       daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
+      health: this.#health,
       connectionCount: () => this.connections.size,
       // Draining runs its own batch, so it must start after the request's batch.
       drain: () => queueMicrotask(requestDrain),
       drainTimeoutMs: limits.drainTimeoutMs,
     });
-  }
-}
-
-/** Resolves like `promise`, or to undefined after `timeoutMs`. */
-export async function within<T>(promise: Promise<T>, timeoutMs: number): Promise<T | undefined> {
-  const timeout = Promise.withResolvers<undefined>();
-  const timer = setTimeout(() => timeout.resolve(undefined), Math.max(0, timeoutMs));
-  try {
-    return await Promise.race([promise, timeout.promise]);
-  } finally {
-    clearTimeout(timer);
   }
 }
 
@@ -538,7 +611,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "backups">,
+  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "history" | "backups">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;

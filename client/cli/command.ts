@@ -68,7 +68,7 @@ export function optionsOf({ options }: ArgsSpec): readonly OptionSpec[] {
 /** The CLI's own exit codes, as opposed to those passed through from a child process. */
 export const EXIT_CODES = {
   ok: 0,
-  /** The requested value or job does not exist, or `jobs --check` found a problem. */
+  /** The requested value or job does not exist, or `--check` found a problem. */
   nothing: 1,
   /** The command line is invalid. */
   usage: 64,
@@ -186,6 +186,20 @@ export class ParsedArgs {
     throw new UsageError(
       `Invalid --${option} ${text}: expected a duration such as 30, 500ms, 30s, 5m, 2h or 1d, up to ${days} days.`,
     );
+  }
+
+  /**
+   * Returns the value of an option as a positive integer.
+   *
+   * @throws {UsageError} if the value is malformed or exceeds `max`.
+   */
+  integer(option: string, max?: number): number | undefined {
+    const text = this.text(option);
+    if (text === undefined) return undefined;
+    const number = /^\d+$/.test(text) ? Number(text) : 0;
+    if (number >= 1 && number <= (max ?? Number.MAX_SAFE_INTEGER)) return number;
+    const expected = max === undefined ? "a positive integer" : `an integer from 1 to ${max}`;
+    throw new UsageError(`Invalid --${option} ${text}: expected ${expected}.`);
   }
 }
 

@@ -5,6 +5,7 @@
  * @module
  */
 import type { ErrorCode } from "./codes.ts";
+import type { HistoryOutcome } from "./history.ts";
 import type { Mode } from "./modes.ts";
 
 /** A type name in a schema, with an optional modifier. */
@@ -27,7 +28,12 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   outcome: JobOutcome;
   runState: JobRun["outcome"];
   jobStatus: Job["status"];
+  healthState: Health["state"];
+  serverRole: ServerHealth["role"];
+  etcdRole: EtcdMemberHealth["role"];
   skipReason: JobSkipReason;
+  historyOutcome: HistoryOutcome;
+  periodState: ServerPeriod["state"];
 }
 type NumberType =
   | "id"
@@ -77,6 +83,11 @@ export interface Records {
   fenced: Fenced;
   job: Job;
   jobRun: JobRun;
+  historyEntry: HistoryEntry;
+  historyBlocker: HistoryBlocker;
+  historyGap: HistoryGap;
+  serverPeriod: ServerPeriod;
+  nameRanking: NameRanking;
   heldLock: HeldLock;
   lostLock: LostLock;
   partyRef: PartyRef;
@@ -85,6 +96,8 @@ export interface Records {
   explainedName: ExplainedName;
   sessionState: SessionState;
   backupSummary: BackupSummary;
+  serverHealth: ServerHealth;
+  etcdMemberHealth: EtcdMemberHealth;
   counts: DaemonStatus["counts"];
 }
 
@@ -129,6 +142,8 @@ export interface Party {
   readonly labels?: Labels;
   /** Expiry time. Absent if the lock does not expire. */
   readonly expires?: number;
+  /** Set if `expires` is the end of the maximum hold, which renewals do not extend. */
+  readonly atMaxHold?: boolean;
   /** End of the minimum hold. The name stays locked until then, even if the holder releases it or dies. */
   readonly keptUntil?: number;
   /**
@@ -296,6 +311,95 @@ export interface JobStart {
   readonly warning?: string | undefined;
 }
 
+/** A hold or a wait in the history. Timestamps are Unix milliseconds, and durations are milliseconds. */
+export interface HistoryEntry extends PartyRef {
+  readonly name: string;
+  readonly mode: Mode;
+  /** The fencing token. Like `granted` and `held`, it is absent if the lock was not granted. */
+  readonly token?: number | undefined;
+  readonly slot?: number | undefined;
+  readonly client?: ClientProfile | undefined;
+  readonly reason?: string | undefined;
+  readonly labels?: Labels | undefined;
+  readonly requested: number;
+  readonly granted?: number | undefined;
+  /** When the request was last restored after a restart or failover. */
+  readonly restored?: number | undefined;
+  /** Absent while the lock is held or awaited. */
+  readonly ended?: number | undefined;
+  readonly waited: number;
+  readonly held?: number | undefined;
+  /** Set for the rest of a minimum hold, after the holder has gone. */
+  readonly kept?: boolean | undefined;
+  /** Who blocked the request when it arrived. */
+  readonly behind?: HistoryBlocker | undefined;
+  readonly outcome: HistoryOutcome;
+  /** Who broke the lock or terminated the session. */
+  readonly by?: string | undefined;
+  /** The reason that `by` gave, or details of another outcome. */
+  readonly why?: string | undefined;
+}
+
+/** A holder or, without a token, an earlier waiter. */
+export interface HistoryBlocker {
+  readonly name: string;
+  readonly session: string;
+  readonly client?: ClientProfile | undefined;
+  readonly token?: number | undefined;
+}
+
+/** A time range, in Unix milliseconds, for which a result may lack entries. */
+export interface HistoryGap {
+  readonly from: number;
+  readonly to: number;
+  /** What is missing, and why. */
+  readonly message: string;
+}
+
+/** A time range, in Unix milliseconds, in which a server was granting locks. */
+export interface ServerPeriod {
+  readonly server: string;
+  readonly from: number;
+  /** After a crash, the last time at which the server is known to have run. */
+  readonly to: number;
+  /** `unknown` means that the server's history is unavailable. */
+  readonly state: "running" | "stopped" | "crashed" | "unknown";
+}
+
+/** What the history knows about the time range of a query. Without gaps, the result is complete. */
+export interface HistoryCoverage {
+  readonly periods: readonly ServerPeriod[];
+  readonly gaps: readonly HistoryGap[];
+}
+
+/** The latest matching entries, in the order of their requests. */
+export interface HistoryPage extends HistoryCoverage {
+  readonly entries: readonly HistoryEntry[];
+  /** Whether earlier entries match too. */
+  readonly more: boolean;
+}
+
+/** The totals of a name, or of a group such as `order/*`. Durations are milliseconds. */
+export interface NameRanking {
+  readonly name: string;
+  /** The sum of all waits. */
+  readonly waited: number;
+  readonly longestWait: number;
+  readonly grants: number;
+  /** The number of requests that ended without a grant. */
+  readonly failed: number;
+  /** The number of holders that lost their lock. */
+  readonly losses: number;
+  readonly longestHold: number;
+}
+
+/** The most contended names first. */
+export interface TopPage extends HistoryCoverage {
+  readonly names: readonly NameRanking[];
+  /** Whether there are further names. */
+  readonly more: boolean;
+}
+
 /** One name of a lock, with its fencing token. */
 export interface Fenced {
   readonly name: string;
@@ -425,4 +529,42 @@ export interface BackupSummary {
   /** The first 100 of the `heldCount` names that were locked. A restore does not lock them again. */
   readonly held: readonly string[];
   readonly heldCount: number;
+}
+
+/** The health of a cluster, or of a single server. */
+export interface Health {
+  /** `degraded` if there are problems. */
+  readonly state: "healthy" | "degraded";
+  /** What has failed, as sentences. */
+  readonly problems: readonly string[];
+  /** What needs attention before it fails, as sentences. */
+  readonly warnings: readonly string[];
+  /** How many more hosts can fail without stopping the service. Present only in a cluster. */
+  readonly failuresTolerated?: number | undefined;
+  readonly servers: readonly ServerHealth[];
+  readonly etcdMembers: readonly EtcdMemberHealth[];
+}
+
+/** One daemon in a {@link Health} report. */
+export interface ServerHealth {
+  readonly name: string;
+  readonly role: "active" | "standby" | "down";
+  readonly version?: string | undefined;
+  /** When the first of its certificates expires, in Unix milliseconds. */
+  readonly certificateExpires?: number | undefined;
+  /** Why a running server cannot be relied on. */
+  readonly error?: string | undefined;
+}
+
+/** One etcd member in a {@link Health} report. Some releases show the details only to etcd's root user. */
+export interface EtcdMemberHealth {
+  readonly name: string;
+  /** `voter` is a leader or follower whose details are hidden. A `learner` is never `down`. */
+  readonly role: "leader" | "follower" | "voter" | "learner" | "down";
+  readonly version?: string | undefined;
+  readonly dbBytes?: number | undefined;
+  /** The limit on `dbBytes`. etcd reports it from version 3.6. */
+  readonly quotaBytes?: number | undefined;
+  /** Why the member is down, or the alarms that it reports. */
+  readonly error?: string | undefined;
 }

@@ -127,6 +127,22 @@ const PERIOD_FIELDS = {
   waited: "wait?",
 } as const satisfies FieldSchema;
 
+/** The fields that select a part of the history. */
+const HISTORY_FIELDS = {
+  /** A name, in which `*` matches any text. */
+  name: "name",
+  /** Only the requests that were waiting or held at some time in this range. */
+  since: "time?",
+  until: "time?",
+  limit: "limit",
+} as const satisfies FieldSchema;
+
+const HISTORY_COVERAGE = {
+  more: "flag",
+  periods: "serverPeriod[]",
+  gaps: "historyGap[]",
+} as const satisfies FieldSchema;
+
 /** All operations. */
 export const OPERATIONS = {
   /** First message of a connection: opens a session, or resumes one. */
@@ -393,6 +409,29 @@ export const OPERATIONS = {
       next: "text|null",
     },
   },
+  /** Returns the latest holds and waits that match. */
+  history: {
+    fields: {
+      ...HISTORY_FIELDS,
+      token: "id?",
+      /** Only clients whose `name@host` contains this text. */
+      client: "text?",
+      /** Only requests that were granted. */
+      granted: "flag?",
+      /** Only losses, failed waits, and requests that took a second or longer. */
+      notable: "flag?",
+    },
+    defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
+    right: "read",
+    answer: { entries: "historyEntry[]", ...HISTORY_COVERAGE },
+  },
+  /** Ranks names by the time spent waiting for them. They are grouped if `name` is `*`. */
+  top: {
+    fields: HISTORY_FIELDS,
+    defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
+    right: "read",
+    answer: { names: "nameRanking[]", ...HISTORY_COVERAGE },
+  },
   /** Subscribes to lock events for a name prefix, until the request is cancelled. */
   watch: {
     fields: { prefix: "prefix" },
@@ -430,6 +469,21 @@ export const OPERATIONS = {
       limits: "numbers",
     },
   },
+  /** Checks every daemon and etcd member. */
+  health: {
+    fields: {},
+    right: "admin",
+    answer: {
+      state: "healthState",
+      problems: "text[]",
+      warnings: "text[]",
+      failuresTolerated: "count?",
+      servers: "serverHealth[]",
+      etcdMembers: "etcdMemberHealth[]",
+    },
+  },
+  /** Stops expecting a daemon that is down. */
+  forget: { fields: { server: "text" }, right: "admin", answer: { found: "flag" } },
   /** Returns a chunk of a backup file. Offset 0 takes the backup, and the last chunk has the summary. */
   backup: {
     fields: { offset: "count" },
@@ -502,6 +556,7 @@ const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
   reason: "text?",
   labels: "labels?",
   expires: "time?",
+  atMaxHold: "flag?",
   keptUntil: "time?",
   detachedUntil: "time?",
   daemon: "text?",
@@ -545,6 +600,40 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     lastSuccess: "jobRun?",
     runs: "jobRun[]",
   },
+  historyEntry: {
+    name: "text",
+    mode: "mode",
+    token: "token?",
+    slot: "count?",
+    session: "text",
+    request: "id",
+    client: "profile?",
+    reason: "text?",
+    labels: "labels?",
+    requested: "time",
+    granted: "time?",
+    restored: "time?",
+    ended: "time?",
+    waited: "ms",
+    held: "ms?",
+    kept: "flag?",
+    behind: "historyBlocker?",
+    outcome: "historyOutcome",
+    by: "text?",
+    why: "text?",
+  },
+  historyBlocker: { name: "text", session: "text", client: "profile?", token: "token?" },
+  historyGap: { from: "time", to: "time", message: "text" },
+  serverPeriod: { server: "text", from: "time", to: "time", state: "periodState" },
+  nameRanking: {
+    name: "text",
+    waited: "ms",
+    longestWait: "ms",
+    grants: "count",
+    failed: "count",
+    losses: "count",
+    longestHold: "ms",
+  },
   heldLock: {
     lock: "id",
     name: "text",
@@ -584,6 +673,21 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     jobs: "count",
     held: "text[]",
     heldCount: "count",
+  },
+  serverHealth: {
+    name: "text",
+    role: "serverRole",
+    version: "text?",
+    certificateExpires: "time?",
+    error: "text?",
+  },
+  etcdMemberHealth: {
+    name: "text",
+    role: "etcdRole",
+    version: "text?",
+    dbBytes: "count?",
+    quotaBytes: "count?",
+    error: "text?",
   },
   counts: { connections: "count", sessions: "count", detached: "count", locks: "count", waiters: "count" },
 };

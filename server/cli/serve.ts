@@ -27,6 +27,7 @@ import { type Config, managedCluster, peerAddressOf, readConfig } from "../confi
 import { FileWatch } from "../config/file_watch.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnsupportedDirectoryError } from "../store/doctor/directory.ts";
+import { openHistory } from "../history/open.ts";
 import { createApp } from "../api/rest/routes.ts";
 import { checkEtcdVersion, MemberDirectory } from "../store/etcd/managed/etcd_process.ts";
 import { checkCaBundle, MemberError } from "../store/etcd/managed/managed_cluster.ts";
@@ -90,6 +91,7 @@ export async function serve(
       createApp: tracing ? tracedApp(tracing) : createApp,
       // Import lazily, so that loading gRPC does not slow down startup with the directory store.
       ...(config.etcd && { joinCluster: (await import("../cluster/join.ts")).joinCluster }),
+      openHistory,
       log,
       audit,
       extraObservers: tracing ? [tracing] : [],

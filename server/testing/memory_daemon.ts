@@ -9,6 +9,7 @@ import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { NativeHandler } from "../api/native.ts";
 import type { HandlerFactory } from "../api/protocol_handler.ts";
+import { NO_HISTORY } from "../history/queries.ts";
 import { Jobs } from "../jobs/jobs.ts";
 import type { Effect } from "../lock/commands.ts";
 import { Connections } from "../net/connections.ts";
@@ -30,6 +31,14 @@ export const SERVER_NAME = "test-server";
 const TIMER_MS_MAX = 2 ** 31 - 1;
 /** Connections yield to the event loop by count, because fake time does not show how busy they are. */
 const BATCHES_PER_YIELD = 500;
+
+const HEALTH = {
+  state: "healthy",
+  problems: [],
+  warnings: [],
+  servers: [{ name: SERVER_NAME, role: "active", version: SOFTWARE_VERSION }],
+  etcdMembers: [],
+} as const;
 
 export class MemoryDaemon {
   /** Works like the client's clock, so both agree under fake timers that replace only `Date`. */
@@ -74,6 +83,7 @@ export class MemoryDaemon {
       sessions: this.#sessions,
       administration: this.#administration(),
       jobs: this.#jobs,
+      history: NO_HISTORY,
       leases: new Leases({ sessions: this.#sessions, batch, limits, keySecret: randomBytes(32) }),
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
       limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
@@ -107,6 +117,7 @@ export class MemoryDaemon {
       sessions,
       clock: this.#clock,
       daemon: { version: SOFTWARE_VERSION, server: SERVER_NAME, store: "standalone", limits },
+      health: { check: () => Promise.resolve(HEALTH), forget: () => Promise.resolve(false) },
       connectionCount: () => this.#connections.size,
       // Draining runs its own batch, so it must start after the request's batch.
       drain: () => void Promise.resolve().then(drain),

@@ -45,11 +45,14 @@ export const LAYERS: readonly Layer[] = [
   },
   { place: "server/backup/", may: ["server/backup/", ...UNDER_SESSION] },
   { place: "server/jobs/", may: ["server/jobs/", ...UNDER_SESSION] },
+  { place: "server/history/open.ts", may: ["server/history/", "server/config/", "ffi/", ...UNDER_SESSION] },
+  { place: "server/history/", may: ["server/history/", ...UNDER_SESSION] },
   { place: "server/session/", may: UNDER_SESSION },
   {
     place: "server/api/",
     may: [
       "server/api/",
+      "server/history/",
       "server/jobs/",
       "server/backup/",
       "server/web/",
@@ -81,7 +84,7 @@ export const LAYERS: readonly Layer[] = [
       "client/cli/command.ts",
     ],
   },
-  { place: "server/cluster/", may: ["server/", "ffi/"] },
+  { place: "server/cluster/", may: ["server/", "client/protocol/", "ffi/"] },
   { place: "server/*", may: ["server/", "client/", "ffi/"] },
   {
     place: "server/testing/",
