@@ -33,6 +33,8 @@ until grep watched /tmp/events; do distrilock lock watched -- true; done
 kill $!
 distrilock lock broken -- sh -c 'distrilock break broken --token $DISTRILOCK_TOKEN --reason test; sleep 30' || [ $? = 76 ]
 distrilock lock kicked -- sh -c 'distrilock kick $DISTRILOCK_SESSION --reason test; sleep 30' || [ $? = 76 ]
+until distrilock history job | grep job; do sleep 1; done
+distrilock top
 distrilock backup /tmp/backup
 distrilock drain
 wait
@@ -47,6 +49,7 @@ distrilock serve --etcd-managed localhost --bootstrap --access-keys /tmp/secrets
   --tls-cert $tls/cert.pem --tls-key $tls/key.pem &
 export DISTRILOCK_CLIENT_CONFIG=/tmp/secrets/clients/admin.json
 distrilock status --connect-timeout 1m
+distrilock forget unknown || [ $? = 64 ]
 distrilock restore /tmp/backup
 distrilock value cursor | grep 42
 kill $!

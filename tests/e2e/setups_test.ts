@@ -131,6 +131,7 @@ Deno.test("two daemons use an existing etcd, and can be upgraded", {
     new RegExp(SOFTWARE_VERSION),
   );
   equal(await run(`ssh root@lock2 ${once}`), "");
+  await run("ssh root@lock1 'ls /var/lib/distrilock/history/*'");
 });
 
 Deno.test("three daemons: a job keeps its lock when one host dies and is replaced", {

@@ -89,7 +89,11 @@ export function serverEnvironment({ servers, etcd }: Topology, server: string): 
     "DISTRILOCK_TLS_KEY=/etc/distrilock/key.pem",
   ];
   if (etcd.length > 0) {
-    lines.push(`DISTRILOCK_ETCD=${etcd.join()}`, `DISTRILOCK_PEER_ADDRESS=${server}`);
+    lines.push(
+      `DISTRILOCK_ETCD=${etcd.join()}`,
+      `DISTRILOCK_PEER_ADDRESS=${server}`,
+      "DISTRILOCK_HISTORY_DIRECTORY=/var/lib/distrilock/history",
+    );
   } else if (servers.length > 1) {
     lines.push(
       `DISTRILOCK_ETCD_MANAGED=${servers.join()}`,

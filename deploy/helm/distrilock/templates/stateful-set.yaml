@@ -78,6 +78,7 @@ spec:
             {{- else if eq $store "external-etcd" }}
             - { name: DISTRILOCK_ETCD, value: {{ join "," .Values.externalEtcd.endpoints | quote }} }
             - { name: DISTRILOCK_PEER_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: DISTRILOCK_HISTORY_DIRECTORY, value: /var/lib/distrilock/history }
             {{- if .Values.externalEtcd.existingSecret }}
             - { name: DISTRILOCK_ETCD_CA, value: /run/secrets/etcd/ca.crt }
             - { name: DISTRILOCK_ETCD_CERT, value: /run/secrets/etcd/tls.crt }
