@@ -168,7 +168,7 @@ export class Service {
     openStore: (parts: StoreParts) => OpenedStore,
     resources: DisposableStack,
   ) {
-    const { config, clock, limits, log, notifier, onBroken } = this.#context = context;
+    const { config, clock, limits, log, onBroken } = this.#context = context;
     this.#resources = resources;
     const timers = this.#timers = new Timers(() => clock.running.now());
     const effects = (effect: Effect) => {
@@ -176,7 +176,7 @@ export class Service {
       this.#sessions.deliver(effect);
     };
     const parts = { effects, timers, wake: () => this.#wake(), operations: this.#operations, resources };
-    const { store, replication, jobRecords: records, keySecret } = this.#opened = openStore(parts);
+    const { store, replication, keySecret } = this.#opened = openStore(parts);
     this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
     const sessions = this.#sessions = new Sessions({
       store,
@@ -212,18 +212,7 @@ export class Service {
       outputGate: this.#gate,
       onBroken,
     });
-    const jobLog = throttledLog(log, resources.use(new Throttle()), (event) => event === "job.store_failed");
-    const watchIntervalMs = context.jobWatchIntervalMs;
-    this.#jobs = new Jobs({
-      records,
-      sessions,
-      timers,
-      limits,
-      log: jobLog,
-      notifier,
-      watchIntervalMs,
-      batch,
-    });
+    this.#jobs = this.#createJobs();
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     const administration = this.#administration = this.#createAdministration();
     const history = this.#history = this.#startHistory();
@@ -521,6 +510,20 @@ export class Service {
       readiness,
       metrics: async (scraper) => renderMetrics({ ...sources, jobs: await this.#jobs.forMetrics(scraper) }),
     };
+  }
+
+  #createJobs(): Jobs {
+    const { limits, log, notifier, jobWatchIntervalMs } = this.#context;
+    return new Jobs({
+      records: this.#opened.jobRecords,
+      sessions: this.#sessions,
+      timers: this.#timers,
+      limits,
+      log: throttledLog(log, this.#resources.use(new Throttle()), (event) => event === "job.store_failed"),
+      notifier,
+      watchIntervalMs: jobWatchIntervalMs,
+      batch: this.#batch,
+    });
   }
 
   #createAdministration(): Administration {

@@ -1,5 +1,5 @@
 /**
- * Takes the README screenshots of the web UI, showing a chain of waiters blocked by one lock. The daemon's
+ * Takes the README screenshots of the web UI: a chain of waiters, and an incident. For the first, the
  * clock is fast-forwarded to produce minutes of statistics in a second.
  *
  * ```sh
@@ -15,6 +15,8 @@ import { STATISTICS_STEP_MS } from "../server/observe/statistics.ts";
 import { findChromium, openBrowser } from "../tests/e2e/runtimes/browser.ts";
 import { startDaemon, temporaryDirectory } from "../tests/support/daemon.ts";
 import { eventually } from "../tests/support/eventually.ts";
+import { stageIncident } from "../tests/support/incident.ts";
+import { Visit } from "../tests/e2e/web/visit.ts";
 
 const FOLDER = fileURLToPath(new URL("../docs/pictures/", import.meta.url));
 const SIZE = { width: 1_200, height: 900 };
@@ -77,11 +79,14 @@ const ACTS: readonly Act[] = [
   { minutesAgo: 0.6, client: "billing-2", host: "app2", name: "invoice/57", reason: "crediting a return" },
 ];
 
-if (import.meta.main) await makePictures();
-
-async function makePictures(): Promise<void> {
+if (import.meta.main) {
   const chromium = findChromium();
   if (chromium === undefined) throw new Error("Screenshots require Chromium. Install it and retry.");
+  await drawLocks(chromium);
+  await drawHistory(chromium);
+}
+
+async function drawLocks(chromium: string): Promise<void> {
   using directory = temporaryDirectory();
   await using stack = new AsyncDisposableStack();
   const clock = new SceneClock();
@@ -109,16 +114,32 @@ async function makePictures(): Promise<void> {
     await page.locator("#feed-rows > li:nth-child(4)").waitFor();
     const locks = await page.locator("#locks").boundingBox();
     const height = Math.ceil((locks?.y ?? 0) + (locks?.height ?? 0) + MARGIN);
-    // Use CDP because Playwright cannot write WebP, which is a third of the size.
-    const session = await browser.newCDPSession(page);
-    const { data } = await session.send("Page.captureScreenshot", {
-      format: "webp",
-      quality: QUALITY,
-      clip: { x: 0, y: 0, width: SIZE.width, height, scale: 2 },
-    });
-    Deno.writeFileSync(`${FOLDER}page-${colorScheme}.webp`, Uint8Array.fromBase64(data));
+    await capture(page, `page-${colorScheme}`, { x: 0, y: 0, width: SIZE.width, height });
     await page.close();
   }
+}
+
+async function drawHistory(chromium: string): Promise<void> {
+  await using incident = await stageIncident(1_000);
+  await using browser = await openBrowser(chromium);
+  for (const colorScheme of ["light", "dark"] as const) {
+    const hash = "#view=history&name=ledger/eu";
+    const { page } = await Visit.open(browser, incident.daemon.httpPort, { ...SIZE, colorScheme, hash });
+    await page.locator("#timeline .mark.lost").last().hover();
+    await capture(page, `history-${colorScheme}`, (await page.locator("#timeline-card").boundingBox())!);
+  }
+}
+
+/** Uses CDP because Playwright cannot write WebP, which is a third of the size. */
+async function capture(
+  page: Visit["page"],
+  name: string,
+  box: Record<"x" | "y" | "width" | "height", number>,
+): Promise<void> {
+  const session = await page.context().newCDPSession(page);
+  const options = { format: "webp", quality: QUALITY, clip: { ...box, scale: 2 } } as const;
+  const { data } = await session.send("Page.captureScreenshot", options);
+  Deno.writeFileSync(`${FOLDER}${name}.webp`, Uint8Array.fromBase64(data));
 }
 
 interface Stage {

@@ -188,7 +188,7 @@ export const OPTIONS = {
       "Post JSON to this webhook, such as Slack's, when a job fails, becomes overdue or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
   },
   historyAge: {
-    form: duration(MS_BY_UNIT.s, 3_660 * MS_BY_UNIT.d),
+    form: { ...duration(MS_BY_UNIT.s, 3_660 * MS_BY_UNIT.d), placeholder: "AGE" },
     initial: "7d",
     help: "How long to keep the lock history",
   },

@@ -155,7 +155,7 @@ function openPrivate(path: string): Deno.FsFile {
   return Deno.openSync(path, { read: true, write: true, create: true, mode: 0o600 });
 }
 
-/** Detects SQLITE_CORRUPT and SQLITE_NOTADB by their fixed texts, because Deno omits `errcode` from some errors. */
+/** Detects SQLITE_CORRUPT and SQLITE_NOTADB by their fixed texts, because Deno may omit `errcode`. */
 function isDamage(error: unknown): boolean {
   return error instanceof Error && /malformed|not a database/.test(error.message);
 }

@@ -44,7 +44,7 @@ const UNFINISHED_PER_FLUSH_MAX = 1_000;
 const PENDING_BATCHES_MAX = 8;
 
 export interface HistoryRecorderOptions {
-  readonly storage: HistoryStorage;
+  readonly storage: Pick<HistoryStorage, "write" | "endPeriod">;
   readonly clock: Clock;
   readonly serverName: string;
   readonly lossLog: TableObserver;

@@ -7,7 +7,7 @@
 /** @import { HistoryPage, SessionState, NameReport, TopPage } from "../../client/protocol/messages.ts" */
 /** @import { NamePage, NameQuery } from "./board.js" */
 
-/** @typedef {{ readonly locks: number, readonly waiters: number, readonly grants: number }} StatisticsSample */
+/** @typedef {Readonly<{ locks: number, waiters: number, grants: number }>} StatisticsSample */
 /**
  * @typedef {object} DaemonStatistics Statistics for the last ten minutes, oldest first.
  * @property {number} step Duration of one sample in milliseconds.

@@ -12,6 +12,7 @@ import { type ManagedHost, ManagedHosts } from "../support/managed_hosts.ts";
 import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
 import type { Library, Workload } from "./application.ts";
+import { measureHistoryQueries } from "./history.ts";
 import { type Application, cpuMicros, HAS_ZOOKEEPER, memoryMb, type Server, Testbed } from "./processes.ts";
 import { comparisonTable, format, markdownTable, type Row, saveChart, saveSection } from "./report.ts";
 
@@ -153,6 +154,14 @@ async function measureFailover(): Promise<string> {
   return markdownTable(["Fault", "Locks held", "Pause", "Locks lost"], rows);
 }
 
+async function measureHistory(bed: Testbed): Promise<string> {
+  const rows = await measure({
+    "history on": await startWithDaemon(bed, STORES.standalone),
+    "history off": await startWithDaemon(bed, [...STORES.standalone, "--history-size=off"]),
+  });
+  return `${comparisonTable(rows, "history off")}\n\n${measureHistoryQueries(bed.directory())}`;
+}
+
 async function measureScale(bed: Testbed): Promise<string> {
   const flags = [...STORES.standalone, "--locks-max", String(2 * lockCount + 1_000)];
   const fullFlags = [...flags, "--directory", bed.directory()];
@@ -204,6 +213,7 @@ const SECTIONS = [
   { name: "application", run: measureApplication, missing: REDIS_SERVER && POSTGRES ? undefined : NO_PEERS },
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
   { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL },
+  { name: "history", run: measureHistory, missing: undefined },
   { name: "scale", run: measureScale, missing: undefined },
 ];
 

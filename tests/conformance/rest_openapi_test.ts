@@ -10,6 +10,7 @@ import {
   REST_OPERATIONS,
 } from "../../server/api/rest/openapi.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
+import { openHistory } from "../../server/history/open.ts";
 import { STATUS_OF } from "../../server/api/rest/problem.ts";
 import type { HttpContext } from "../../server/api/rest/context.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
@@ -135,7 +136,7 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
     ONE_SERVER,
     withLimit("httpWaitMsMax", 60_000),
     withLimit("frameBytesMax", 4_096),
-  ]);
+  ], { openHistory });
   const peer = new RestPeer(daemon);
   const answers = new ResponseValidator(peer);
   await exerciseLockRoutes(answers);
@@ -245,6 +246,8 @@ async function exerciseNameRoutes(answers: ResponseValidator, peer: RestPeer): P
   await answers.ask("explainName", "GET /v1/explain/x");
   await answers.ask("listNames", "GET /v1/names?prefix=x&limit=1");
   const { body: { sessions } } = await answers.ask("listSessions", "GET /v1/sessions?limit=10");
+  await answers.ask("getHistory", "GET /v1/history?limit=1000");
+  await answers.ask("getTop", "GET /v1/top");
   await answers.ask("getStatus", "GET /v1/status");
   await answers.ask("getStatistics", "GET /v1/statistics");
   await answers.ask("getOpenApiDocument", "GET /v1/openapi.json");

@@ -8,7 +8,17 @@
 export const SMOKE_TAG = "[smoke:";
 
 /** Each of these areas must have a passing smoke test. */
-export const SMOKE_AREAS = ["cli", "restart", "tls", "etcd", "nfs", "web", "npm", "binary"] as const;
+export const SMOKE_AREAS = [
+  "cli",
+  "restart",
+  "tls",
+  "etcd",
+  "nfs",
+  "web",
+  "history",
+  "npm",
+  "binary",
+] as const;
 
 /** Returns the areas that have no passing smoke test in a JUnit report of `deno test`. */
 export function uncoveredAreas(report: string): string[] {

@@ -160,6 +160,8 @@ test("shows when a disconnected holder's lock expires", async ({ daemon, client,
   peer.end();
   await seen.shows("#name-body", /Expires in 9 min \d+ s, because the client is disconnected/);
   await seen.shows("#trouble-list dl", /expires in 9 min, because the client is disconnected/);
+  await seen.page.keyboard.press("Escape");
+  await seen.page.click("#views >> text=Server");
   await seen.shows("#session-rows", /detached, expires in 9 min/);
   const isCut =
     "[...document.querySelectorAll('#session-rows .state')].some((e) => e.scrollWidth > e.clientWidth)";
@@ -269,6 +271,7 @@ test("loads recent statistics immediately and does not count as a client", async
     const curve = await seen.page.getAttribute("[data-field=held] .curve", "d");
     return /^M0\.0 2\.0L.* 26\.0$/.test(curve ?? "");
   });
+  await seen.page.click("#views >> text=Server");
   await seen.shows("#session-rows", /^billing-1 app3, pid 4711 /);
   await seen.shows("#sessions-count", /^1$/);
   const isCut = await seen.page.$eval("#session-rows th", (cell) => cell.scrollWidth > cell.clientWidth);
@@ -600,9 +603,9 @@ test("a failed job replaces the green headline until it succeeds", async ({ clie
   const tab = await visit({ width: 375, colorScheme: "dark" });
   await tab.shows("#trouble", `Job ${HOSTILE} failed`);
   ok(await tab.page.locator("#well").isHidden());
-  await tab.page.locator("#job-rows button").click();
-  await tab.shows("#job-rows .details", "failed on app3");
   await tab.shows("#trouble .cause", /^AssertionError: disk full$/);
+  await tab.page.click("#trouble a");
+  await tab.shows("#job-rows .details:visible", "failed on app3");
   await tab.shows("#job-rows .cause", HOSTILE);
   equal(await tab.page.evaluate("document.documentElement.scrollWidth"), 375);
   await tab.checkAccessibility();
@@ -618,8 +621,17 @@ test("a paused job needs no attention", async ({ client, visit }) => {
   const tab = await visit();
   await tab.shows("#job-rows .status", "paused");
   await tab.shows("#trouble", "Nothing is locked");
+  await tab.page.click("#views >> text=Jobs");
   await tab.page.locator("#job-rows button").click();
   await tab.shows("#job-rows .details", /Paused .* ago by billing-1@app3/);
   await tab.checkAccessibility();
   await tab.check();
+});
+
+test("shows long names in full, and does not suggest renewing past a maximum hold", async ({ client, visit }) => {
+  await client.acquire(`tenant/${crypto.randomUUID()}/invoice/4200`, { maxHold: "10m" });
+  const tab = await visit({ width: 1_100 });
+  await tab.page.click("#lock-rows button");
+  equal(await tab.page.$eval("#lock-rows button", (name) => name.scrollWidth - name.clientWidth), 0);
+  await tab.shows("#name-body", /Expires in .*, at its maximum hold/);
 });
