@@ -435,6 +435,7 @@ export class Service {
     const recorder = store.observer = this.#recorder = new HistoryRecorder({
       ...common,
       lossLog,
+      restoresLazily: !store.restoresSessions,
       whenConfirmed,
     });
     this.#resources.defer(() => this.#stopHistory());

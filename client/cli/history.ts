@@ -17,11 +17,11 @@ import { withClient } from "./session.ts";
 const HISTORY_LIMIT = 50;
 const TOP_LIMIT = 20;
 const TOP_RANGE_MS = MS_BY_UNIT.d;
-const TIME_OF_DAY = /^\d?\d:\d\d(:\d\d(\.\d+)?)?$/;
+const TIME_OF_DAY = /^(\d?\d:\d\d(?::\d\d(?:\.\d+)?)?) ?(Z|UTC)?$/;
 const DATE_AND_TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d(?::\d\d(?:\.\d+)?)?) ?(Z|UTC|[+-]\d\d:?\d\d)?)?$/;
 
 const HEADINGS = [
-  "TIME",
+  "REQUESTED",
   "NAME",
   "MODE",
   "TOKEN",
@@ -29,7 +29,7 @@ const HEADINGS = [
   "WAITED",
   "BEHIND",
   "HELD",
-  "UNTIL",
+  "ENDED",
   "OUTCOME",
   "SESSION",
   "REASON",
@@ -49,6 +49,7 @@ export async function history(args: ParsedArgs): Promise<void> {
       const hint = name === undefined || name.includes("*") ? "" : ` For a prefix, use '${name}*'.`;
       printMessage(`No holds or waits match.${hint}`);
     }
+    if (filters.token !== undefined) printTokenHint(page.entries);
     if (page.more) {
       printMessage(
         `Showing the latest ${page.entries.length} entries. For others, use --notable, --until or --limit.`,
@@ -116,8 +117,10 @@ function readRange(
     );
   });
   if (at === undefined) {
-    if ((since ?? 0) > (until ?? Infinity)) throw new UsageError("Invalid --since: it is after --until.");
-    return { since, until };
+    if ((since ?? 0) <= (until ?? Infinity)) return { since, until };
+    // At 15:30, "--since 15:00 --until 16:00" means today, and so has not ended yet.
+    if (TIME_OF_DAY.test(args.text("until")!)) return { since, until: undefined };
+    throw new UsageError("Invalid --since: it is after --until.");
   }
   if ((since ?? until) !== undefined) throw new UsageError("Cannot combine --at with --since or --until.");
   // Logs usually show whole seconds, so such a time stands for the whole second.
@@ -138,8 +141,10 @@ function readRange(
 export function parseTime(text: string, nowMs: number): number | undefined {
   const agoMs = durationMs(text);
   if (agoMs !== undefined) return nowMs - agoMs;
-  if (TIME_OF_DAY.test(text)) {
-    const time = new Date(`${localDate(nowMs)}T${text.replace(/^\d:/, "0$&")}`);
+  const [, clock, utc] = TIME_OF_DAY.exec(text) ?? [];
+  if (clock !== undefined) {
+    const today = utc ? new Date(nowMs).toISOString().slice(0, "YYYY-MM-DD".length) : localDate(nowMs);
+    const time = new Date(`${today}T${clock.replace(/^\d:/, "0$&")}${utc ? "Z" : ""}`);
     if (time.getTime() > nowMs) time.setDate(time.getDate() - 1);
     return time.getTime() || undefined;
   }
@@ -153,11 +158,11 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
   const { entries } = page;
   if (entries.length === 0) return "";
   const hasOtherNames = entries.some((entry) => entry.name !== name);
-  const hasOtherModes = entries.some(({ mode, slot }) => mode !== "EX" || slot !== undefined);
+  const hasOtherModes = entries.some(({ mode, slot, tree }) => mode !== "EX" || tree || slot !== undefined);
   const timeOf = (ms: number) => timeText(ms, options.nowMs, options.isWide);
   const rows = entries.map((entry): Row => {
     const { requested, ended, waited, held, behind, slot } = entry;
-    const mode = slot === undefined ? entry.mode : `slot ${slot}`;
+    const mode = slot === undefined ? entry.mode + (entry.tree ? " tree" : "") : `slot ${slot}`;
     return {
       time: requested,
       NAME: hasOtherNames ? entry.name : "",
@@ -168,7 +173,7 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
       BEHIND: behind &&
         clientText(behind.client, behind.session) + (behind.name === entry.name ? "" : ` on ${behind.name}`),
       HELD: held === undefined ? "" : elapsedText(held),
-      UNTIL: ended === undefined ? "" : timeText(ended, requested, options.isWide),
+      ENDED: ended === undefined ? "" : timeText(ended, requested, options.isWide),
       OUTCOME: outcomeText(entry),
       SESSION: options.isWide ? entry.session : "",
       REASON: entry.reason,
@@ -177,7 +182,7 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
   const restarts = serverRows(page).filter(({ time }) => time > entries[0]!.requested);
   const all = [...rows, ...restarts].sort((a, b) => a.time - b.time);
   // Every column is evidence, so long lines wrap instead of being truncated.
-  return table(HEADINGS, all.map((row) => ({ ...row, TIME: timeOf(row.time) })), {
+  return table(HEADINGS, all.map((row) => ({ ...row, REQUESTED: timeOf(row.time) })), {
     ...options,
     width: Infinity,
   });
@@ -209,7 +214,7 @@ function topTable(names: readonly NameRanking[], options: TableOptions): string 
     WAITED: elapsedText(row.waited),
     "LONGEST WAIT": elapsedText(row.longestWait),
     GRANTS: String(row.grants),
-    "FAILED WAITS": String(row.failed),
+    "NOT GRANTED": String(row.failed),
     LOSSES: String(row.losses),
     "LONGEST HOLD": elapsedText(row.longestHold),
   }));
@@ -218,12 +223,22 @@ function topTable(names: readonly NameRanking[], options: TableOptions): string 
     "WAITED",
     "LONGEST WAIT",
     "GRANTS",
-    "FAILED WAITS",
+    "NOT GRANTED",
     "LOSSES",
     "LONGEST HOLD",
   ] as const;
   // Users copy the names into `history`, so they are never truncated.
   return table(headings, rows, { ...options, width: Infinity });
+}
+
+function printTokenHint([first, ...others]: readonly HistoryEntry[]): void {
+  if (others.some(({ name }) => name !== first?.name)) {
+    printMessage(
+      "Each name has its own tokens, so several locks can have the same one. Pass NAME to choose.",
+    );
+  } else if (first?.ended !== undefined) {
+    printMessage(`To see who came next, replace --token by --since ${new Date(first.ended).toISOString()}.`);
+  }
 }
 
 function printGaps({ gaps }: Pick<HistoryCoverage, "gaps">, nowMs: number): void {

@@ -322,6 +322,8 @@ export interface HistoryEntry extends PartyRef {
   readonly ended?: number | undefined;
   readonly waited: number;
   readonly held?: number | undefined;
+  /** Set for a path lock, which also covers the names below `name`. */
+  readonly tree?: boolean | undefined;
   /** Set for the rest of a minimum hold, after the holder has gone. */
   readonly kept?: boolean | undefined;
   /** Who blocked the request when it arrived. */

@@ -589,6 +589,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     ended: "time?",
     waited: "ms",
     held: "ms?",
+    tree: "flag?",
     kept: "flag?",
     behind: "historyBlocker?",
     outcome: "historyOutcome",

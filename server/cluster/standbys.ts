@@ -41,6 +41,7 @@ export interface StandbysOptions {
 
 /** A call that is waiting for its result. */
 interface PendingCall {
+  readonly link: StandbyLink;
   readonly request: CallRequest;
   readonly resolve: (result: unknown) => void;
   /** Set once the standby has connected. */
@@ -111,7 +112,7 @@ export class Standbys {
     if (this.#isClosed || link.silentChecks > CALLABLE_SILENT_CHECKS_MAX) return undefined;
     const id = ++this.#lastCall;
     const { promise, resolve } = Promise.withResolvers<unknown>();
-    const call: PendingCall = { request, resolve };
+    const call: PendingCall = { link, request, resolve };
     this.#calls.set(id, call);
     void link.send({ call: id }).then((isSent) => isSent || resolve(undefined));
     const result = await within(promise, timeoutMs);
@@ -166,6 +167,9 @@ export class Standbys {
 
   #check(link: StandbyLink): void {
     const { log, silenceMsMax } = this.#options;
+    if (link.silentChecks > CALLABLE_SILENT_CHECKS_MAX) {
+      for (const call of this.#calls.values()) if (call.link === link) call.resolve(undefined);
+    }
     // Count the checks instead of the time, in case this process was the one that paused.
     if (++link.silentChecks * STATUS_INTERVAL_MS < silenceMsMax) return this.#report(link);
     if (link.clients.size > 0) {

@@ -8,11 +8,14 @@ import { rmSync, statfsSync } from "node:fs";
 import { dirname } from "node:path";
 import type { HistoryGap } from "../../client/protocol/messages.ts";
 import { HistoryDatabase } from "./database.ts";
-import type { Batch, Query, QueryResult } from "./entries.ts";
+import type { Batch, Query, QueryResult, RequestRecord } from "./entries.ts";
 
 const MEMORY_BYTES_MAX = 16 * 2 ** 20;
 /** The history does not shrink further on a full disk. */
 const DISK_BYTES_MIN = 2 ** 20;
+/** The free space that the history leaves, which also covers SQLite's log. */
+const DISK_RESERVE_BYTES = 16 * 2 ** 20;
+const RETRIES_MAX = 20_000;
 
 export interface ArchiveOptions {
   /** The file's path without its extension. Undefined to keep the history in memory. */
@@ -29,6 +32,8 @@ export class Archive {
   #file: LockedFile | undefined;
   /** The entries that were lost, until that fact has been written. */
   #lost: HistoryGap | undefined;
+  /** The latest unwritten record of each long request, so that current holders are not forgotten. */
+  readonly #retries = new Map<number, RequestRecord>();
 
   constructor(options: ArchiveOptions, warn: (finding: string) => void) {
     this.#options = options;
@@ -38,24 +43,22 @@ export class Archive {
 
   /** Writes a batch, or else reports a gap. */
   write(batch: Batch): void {
-    const { to } = batch.period;
     try {
-      this.#database.pruneByAge(to - this.#options.ageMsMax);
-      this.#database.pruneBySize(this.#bytesMax());
-      if (this.#lost) this.#database.deleteUnfinished();
-      this.#database.write(this.#lost ? { ...batch, gaps: [...batch.gaps, this.#lost] } : batch);
+      this.#makeRoom(batch.period.to);
+      if (this.#retries.size >= RETRIES_MAX) this.#database.deleteUnfinished();
+      const retries = this.#retries.size < RETRIES_MAX ? this.#retries.values() : [];
+      const gaps = this.#lost ? [...batch.gaps, this.#lost] : batch.gaps;
+      this.#database.write({ ...batch, records: [...retries, ...batch.records], gaps });
+      this.#retries.clear();
       this.#lost = undefined;
     } catch (error) {
-      const from = Math.min(
-        this.#lost?.from ?? to,
-        ...batch.records.map(({ entries }) => entries[0]?.requested ?? to),
-      );
       if (!this.#lost || isDamage(error)) this.#onFailure("write", error);
-      this.#lost = { message: "Entries could not be written. See the server log.", from, ...this.#lost, to };
+      this.#onUnwritten(batch);
     }
   }
 
   endPeriod(): void {
+    this.#retries.clear();
     try {
       this.#database.endPeriod("stopped");
     } catch (error) {
@@ -67,7 +70,7 @@ export class Archive {
   query(query: Query): QueryResult | undefined {
     try {
       const result = this.#database.query(query);
-      return this.#lost ? { ...result, gaps: [...result.gaps, this.#lost] } : result;
+      return this.#lost ? { ...result, gaps: [...result.gaps, { ...this.#lost, to: query.now }] } : result;
     } catch (error) {
       this.#onFailure("read", error);
       return undefined;
@@ -120,14 +123,38 @@ export class Archive {
     return openDatabase(this.#file);
   }
 
-  /** The history takes at most half of the space that it could, so it never fills the journal's disk. */
-  #bytesMax(): number {
-    const { bytesMax } = this.#options;
-    if (!this.#file) return Math.min(bytesMax, MEMORY_BYTES_MAX);
-    if (Deno.permissions.querySync({ name: "sys", kind: "statfs" }).state !== "granted") return bytesMax;
-    const { bavail, bsize } = statfsSync(dirname(this.#file.path));
-    return Math.min(bytesMax, Math.max(DISK_BYTES_MIN, (this.#database.bytes + bavail * bsize) / 2));
+  #onUnwritten({ period: { to }, records }: Batch): void {
+    let from = this.#lost?.from ?? to;
+    for (const record of records) {
+      from = Math.min(from, record.entries[0]?.requested ?? to);
+      if (record.key !== undefined && this.#retries.size < RETRIES_MAX) this.#retries.set(record.key, record);
+    }
+    this.#lost = {
+      from,
+      to,
+      message: this.#lost?.message ?? "Entries could not be written. See the server log.",
+    };
   }
+
+  /** Prunes the history so that it never fills the journal's disk. Throws if there is no room to write. */
+  #makeRoom(now: number): void {
+    const { ageMsMax, bytesMax } = this.#options;
+    this.#database.pruneByAge(now - ageMsMax);
+    if (!this.#file) return this.#database.pruneBySize(Math.min(bytesMax, MEMORY_BYTES_MAX));
+    const spareBytes = freeBytes(dirname(this.#file.path)) - DISK_RESERVE_BYTES;
+    const halfOfAvailable = (this.#database.bytes + spareBytes) / 2;
+    this.#database.pruneBySize(Math.min(bytesMax, Math.max(DISK_BYTES_MIN, halfOfAvailable)));
+    if (spareBytes >= 0) return;
+    this.#database.checkpoint();
+    throw new Error("the disk is almost full");
+  }
+}
+
+/** Returns Infinity without the permission to find out. */
+function freeBytes(directory: string): number {
+  if (Deno.permissions.querySync({ name: "sys", kind: "statfs" }).state !== "granted") return Infinity;
+  const { bavail, bsize } = statfsSync(directory);
+  return bavail * bsize;
 }
 
 interface LockedFile {

@@ -8,6 +8,7 @@ import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlit
 import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import { LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
 import type { HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
+import { ancestors } from "../lock/paths.ts";
 import { allows } from "../session/access_keys.ts";
 import {
   type Batch,
@@ -17,6 +18,7 @@ import {
   type Query,
   type QueryResult,
   type RecordedEntry,
+  type RequestRecord,
 } from "./entries.ts";
 import { groupOf, Ranking } from "./ranking.ts";
 
@@ -33,6 +35,10 @@ const RECENT_FRACTION = 0.1;
 const GAP_MERGE_MS = 5_000;
 const PERIODS_MAX = 100;
 
+/** Selects the parts of the requests that a restart or failover has interrupted. */
+const IS_FRAGMENT = "(restored IS NOT NULL OR outcome = 'server-stopped')";
+const IS_IN_RANGE = "(requested <= :until AND ended >= :since)";
+
 // Exclusive locking lets the write-ahead log work without a memory-mapped file, which would kill the whole
 // process with SIGBUS on a disk error. Both large indexes cover the filters, so a search reads no entry.
 const SCHEMA = `
@@ -45,10 +51,12 @@ const SCHEMA = `
   CREATE TABLE IF NOT EXISTS entries (
     id INTEGER PRIMARY KEY, unfinished_key INTEGER, importance INTEGER, name TEXT, name_group TEXT,
     token INTEGER, requested INTEGER, granted INTEGER, restored INTEGER, ended INTEGER, kept INTEGER,
-    outcome TEXT, details TEXT
+    tree INTEGER, is_extra_slot INTEGER, grace INTEGER, expires INTEGER, outcome TEXT, details TEXT
   );
   CREATE INDEX IF NOT EXISTS by_name ON entries (name, requested, ended, importance, token);
   CREATE INDEX IF NOT EXISTS by_time ON entries (requested, ended, importance, token);
+  CREATE INDEX IF NOT EXISTS trees ON entries (name, requested) WHERE tree;
+  CREATE INDEX IF NOT EXISTS fragments ON entries (name, requested) WHERE ${IS_FRAGMENT};
   CREATE INDEX IF NOT EXISTS unfinished ON entries (unfinished_key) WHERE unfinished_key IS NOT NULL;
   CREATE TABLE IF NOT EXISTS periods ("from" INTEGER PRIMARY KEY, "to" INTEGER, server TEXT, state TEXT);
   CREATE TABLE IF NOT EXISTS gaps (message TEXT, "from" INTEGER, "to" INTEGER);
@@ -58,11 +66,11 @@ const SCHEMA = `
 // A restored request has one entry before the restart and one after it, but must count only once.
 const RANKING_COLUMNS = `
   total(max(0, min(coalesce(granted, ended), :until) - max(coalesce(restored, requested), :since))) AS waited,
-  max(0, max(min(coalesce(granted, ended), :until) - requested)) AS longestWait,
-  total(granted >= coalesce(restored, 0) AND NOT kept) AS grants,
-  total(granted IS NULL AND outcome NOT IN ('waiting', 'server-stopped')) AS failed,
+  max(0, max(min(coalesce(granted, ended), :now) - requested)) AS longestWait,
+  total(granted BETWEEN max(coalesce(restored, 0), :since) AND :until AND NOT kept) AS grants,
+  total(granted IS NULL AND ended <= :until AND outcome NOT IN ('waiting', 'server-stopped')) AS failed,
   total(granted IS NOT NULL AND ended <= :until AND outcome IN ('${LOSS_OUTCOMES.join("', '")}')) AS losses,
-  max(0, coalesce(max(min(ended, :until) - granted), 0)) AS longestHold
+  max(0, coalesce(max(min(ended, :now) - granted), 0)) AS longestHold
 `;
 
 type Parameters = Record<string, SQLInputValue>;
@@ -100,19 +108,20 @@ export class HistoryDatabase {
     this.#transaction(() => {
       this.#run("REPLACE INTO periods VALUES (:from, :to, :server, 'running')", { ...period });
       for (const gap of gaps) this.#addGap(gap);
-      for (const { key, importance, entries } of records) {
+      for (const record of records) {
+        const { key, entries } = record;
         if (key !== undefined) this.#run("DELETE FROM entries WHERE unfinished_key = :key", { key });
-        for (const entry of entries) this.#insert(entry, importance, key);
+        for (const index of entries.keys()) this.#insert(record, index);
       }
     });
   }
 
-  /** Ends the running period, if any, and its unfinished entries at the time of its last batch. */
+  /** Ends the running period, if any, and its unfinished entries after their reservations. */
   endPeriod(state: "stopped" | "crashed"): void {
     this.#transaction(() => {
       this.#run(`
         UPDATE entries SET unfinished_key = NULL, outcome = 'server-stopped',
-          ended = (SELECT max("to") FROM periods WHERE state = 'running')
+          ended = min(coalesce(expires, ended), grace + (SELECT max("to") FROM periods WHERE state = 'running'))
         WHERE unfinished_key IS NOT NULL`);
       this.#run("UPDATE periods SET state = :state WHERE state = 'running'", { state });
     });
@@ -144,6 +153,11 @@ export class HistoryDatabase {
     this.#database.exec("PRAGMA incremental_vacuum");
   }
 
+  /** Returns the space of the log and of deleted entries to the file system. */
+  checkpoint(): void {
+    this.#database.exec("PRAGMA wal_checkpoint(TRUNCATE)");
+  }
+
   query(query: Query): QueryResult {
     const { op, since, until, rules } = query;
     this.#rules = rules;
@@ -155,31 +169,45 @@ export class HistoryDatabase {
     const periods = this.#all<ServerPeriod>(
       `SELECT * FROM periods ORDER BY "from" DESC LIMIT ${PERIODS_MAX}`,
     );
-    if (op === "history") return { entries: this.#entries(query), names: [], periods, gaps };
+    if (op === "history") return { ...this.#search(query), names: [], periods, gaps };
     const ranking = this.#rank(query);
     if (ranking.isTrimmed) {
       gaps.push({ from: since, to: until, message: "There are too many names to add up all their entries." });
     }
-    return { entries: [], names: ranking.rows().slice(0, LIST_NAMES_MAX + 1), periods, gaps };
+    return { entries: [], fragments: [], names: ranking.rows().slice(0, LIST_NAMES_MAX + 1), periods, gaps };
   }
 
   close(): void {
     this.#database.close();
   }
 
-  #insert(entry: RecordedEntry, importance: Importance, key: number | undefined): void {
-    const { name, token, requested, granted, restored, ended, kept, outcome, ...details } = entry;
-    this.#prepare("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)").run(
+  #insert({ entries, importance, key, reservation }: RequestRecord, index: number): void {
+    const { name, token = null, requested, granted, restored, ended, kept, tree, outcome, ...details } =
+      entries[index]!;
+    if (restored !== undefined) {
+      // The reservation of the request's previous entry is over.
+      const previous =
+        `${IS_FRAGMENT} AND name = :name AND token = :token AND details ->> 'session' = :session`;
+      this.#run(
+        `UPDATE entries INDEXED BY fragments SET ended = min(ended, :restored) WHERE ${previous} AND outcome = 'server-stopped'`,
+        { name, token, restored, session: details.session },
+      );
+    }
+    this.#prepare("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)").run(
       ended === undefined ? key! : null,
       importance,
       name,
       groupOf(name),
-      token ?? null,
+      token,
       requested,
       granted ?? null,
       restored ?? null,
       ended ?? NOT_ENDED,
       kept ? 1 : 0,
+      tree ? 1 : 0,
+      entries[index - 1]?.name === name ? 1 : 0,
+      reservation?.graceMs ?? 0,
+      reservation?.expires ?? null,
       outcome,
       JSON.stringify(details),
     );
@@ -213,18 +241,33 @@ export class HistoryDatabase {
     return true;
   }
 
-  #entries(query: Query): RecordedEntry[] {
+  #search(query: Query): Pick<QueryResult, "entries" | "fragments"> {
+    const entries = this.#select(query, `entries WHERE ${IS_IN_RANGE}`);
+    for (const name of query.name.includes("*") ? [] : ancestors(query.name)) {
+      entries.push(
+        ...this.#select({ ...query, name }, `entries INDEXED BY trees WHERE tree AND ${IS_IN_RANGE}`),
+      );
+    }
+    const outside = `entries INDEXED BY fragments WHERE ${IS_FRAGMENT} AND NOT ${IS_IN_RANGE}`;
+    return { entries, fragments: this.#select(query, outside) };
+  }
+
+  /** Returns the latest entries that match. `source` is a table with the start of a WHERE clause. */
+  #select(query: Query, source: string): RecordedEntry[] {
     const { where, parameters } = filterOf(query);
-    const rows = this.#all<{ details: string; kept: number }>(
-      `SELECT name, token, requested, granted, restored, nullif(ended, ${NOT_ENDED}) AS ended, kept, outcome, details
-      FROM entries WHERE id IN (SELECT id FROM entries WHERE ${where} ORDER BY requested DESC, id DESC LIMIT :limit)
+    const rows = this.#all<{ details: string; kept: number; tree: number; grace: number }>(
+      `SELECT name, token, requested, granted, restored, nullif(ended, ${NOT_ENDED}) AS ended, outcome,
+        kept, tree, grace, details
+      FROM entries WHERE id IN (SELECT id FROM ${source} AND ${where} ORDER BY requested DESC, id DESC LIMIT :limit)
       ORDER BY requested DESC, id DESC`,
       { ...parameters, limit: query.limit },
     );
-    return rows.map(({ details, kept, ...columns }) => {
+    return rows.map(({ details, kept, tree, grace, ...columns }) => {
       const present = Object.entries(columns).filter(([, value]) => value !== null);
       const entry = { ...Object.fromEntries(present), ...JSON.parse(details) };
       if (kept) entry.kept = true;
+      if (tree) entry.tree = true;
+      if (grace > 0 && entry.outcome === "server-stopped") entry.why = "then reserved for its client";
       if (entry.behind && !this.#mayRead(entry.behind.name)) delete entry.behind;
       return entry;
     });
@@ -232,18 +275,18 @@ export class HistoryDatabase {
 
   #rank(query: Query): Ranking {
     const { where, parameters } = filterOf(query);
-    const { since, until, name } = query;
+    const { since, until, now, name } = query;
     const chunks = this.#all<{ startId: number }>(
-      `SELECT DISTINCT id - id % ${RANKING_CHUNK} AS startId FROM entries WHERE requested <= :until AND ended >= :since`,
+      `SELECT DISTINCT id - id % ${RANKING_CHUNK} AS startId FROM entries WHERE ${IS_IN_RANGE}`,
       { since, until },
     );
     const sql = `
       SELECT iif(min(name) = max(name), name, name_group) AS name, ${RANKING_COLUMNS} FROM entries NOT INDEXED
-      WHERE id >= :startId AND id < :startId + ${RANKING_CHUNK} AND ${where}
+      WHERE id >= :startId AND id < :startId + ${RANKING_CHUNK} AND ${IS_IN_RANGE} AND NOT is_extra_slot AND ${where}
       GROUP BY ${name === "*" ? "name_group" : "entries.name"}`;
     const ranking = new Ranking(name);
     for (const { startId } of chunks) {
-      for (const row of this.#all<NameRanking>(sql, { ...parameters, startId })) ranking.add(row);
+      for (const row of this.#all<NameRanking>(sql, { ...parameters, now, startId })) ranking.add(row);
     }
     return ranking;
   }
@@ -276,10 +319,10 @@ export class HistoryDatabase {
   }
 }
 
-/** Translates a query's filters into SQL. */
+/** Translates a query's filters, other than its time range, into SQL. */
 function filterOf(query: Query): { where: string; parameters: Parameters } {
   const { name, since, until, token, client, granted, notable, rules } = query;
-  const conditions = ["requested <= :until", "ended >= :since"];
+  const conditions = ["true"];
   const parameters: Parameters = { since, until };
   const add = (condition: string, values: Parameters = {}) => {
     conditions.push(condition);

@@ -36,6 +36,8 @@ export interface RequestRecord {
   readonly importance: Importance;
   /** Identifies a request that is written while unfinished. Each record replaces the one with its key. */
   readonly key: number | undefined;
+  /** How long a directory keeps an unfinished lock for its client after this daemon, and when it expires. */
+  readonly reservation?: { readonly graceMs: number; readonly expires: number | undefined } | undefined;
 }
 
 /** What a recorder writes at once. */
@@ -53,6 +55,7 @@ export interface Query {
   readonly name: string;
   readonly since: number;
   readonly until: number;
+  readonly now: number;
   readonly limit: number;
   readonly token?: number | undefined;
   readonly client?: string | undefined;
@@ -66,6 +69,8 @@ export interface Query {
 export interface QueryResult {
   /** For `history`: the latest requests first. */
   readonly entries: readonly RecordedEntry[];
+  /** For `history`: entries outside the time range that may be another part of a restored request. */
+  readonly fragments: readonly RecordedEntry[];
   /** For `top`. */
   readonly names: readonly NameRanking[];
   readonly periods: readonly ServerPeriod[];

@@ -21,7 +21,7 @@ import { within } from "../runtime/within.ts";
 import { type Access, OPEN_ACCESS } from "../session/access.ts";
 import type { HistoryStorage, Query, QueryResult, RecordedEntry } from "./entries.ts";
 import { Ranking } from "./ranking.ts";
-import type { HistoryRecorder } from "./recorder.ts";
+import { HEARTBEAT_MS, type HistoryRecorder } from "./recorder.ts";
 
 /** How long a query waits for the latest entries to be written, and for its results. */
 const FLUSH_TIMEOUT_MS = 1_000;
@@ -84,11 +84,12 @@ export class HistoryQueries {
       ...request,
       since,
       until: Math.min(until, now),
+      now,
       limit: 2 * limit + 1,
       rules: rulesOf(access),
     };
     const results = await this.#collect(query);
-    const { periods, gaps } = this.#coverage(results, query, now);
+    const { periods, gaps } = this.#coverage(results, query);
     const late = { from: now, to: now, message: "The latest entries have not been written yet." };
     const coverage = { periods, gaps: isBehind || !isFlushed ? [...gaps, late] : gaps };
     if (op === "top") {
@@ -98,9 +99,12 @@ export class HistoryQueries {
       const names = firstPage(all, limit);
       return { names, more: names.length < all.length, ...coverage };
     }
-    const all = joinRestored(results.flatMap(({ entries }) => entries.toReversed()));
+    const all = joinRestored(
+      results.flatMap(({ entries, fragments }) => [...entries.toReversed(), ...fragments]),
+    )
+      .filter(({ requested, ended = Infinity }) => requested <= until && ended >= since);
     const entries = firstPage(all.reverse().map((entry) => withDurations(entry, now)), limit).reverse();
-    const more = entries.length < all.length || results.some(({ entries }) => entries.length === query.limit);
+    const more = entries.length < all.length || results.some(({ entries }) => entries.length >= query.limit);
     return { entries, more, ...coverage };
   }
 
@@ -115,17 +119,22 @@ export class HistoryQueries {
   }
 
   /** Works out when a server was running during the query's range, and what the results lack. */
-  #coverage(results: readonly QueryResult[], { since, until }: Query, now: number): HistoryCoverage {
+  #coverage(results: readonly QueryResult[], { since, until, now }: Query): HistoryCoverage {
     const periods = results.flatMap(({ periods }) => periods)
       .map((period) => period.state === "running" ? { ...period, to: now } : period);
     const gaps: HistoryGap[] = results.flatMap(({ gaps }) => gaps);
+    for (const { server, to } of periods.filter(({ state }) => state === "crashed")) {
+      const message = `Server ${server} crashed, so its last entries may be missing.`;
+      gaps.push({ from: to, to: to + HEARTBEAT_MS, message });
+    }
     const terms = [...this.#options.terms.values()];
     const oldestKept = now - this.#options.ageMsMax;
     for (const [index, { server, from }] of terms.entries()) {
       const to = terms[index + 1]?.from ?? now;
       if (to < oldestKept || periods.some((period) => period.from === from)) continue;
       periods.push({ server, from, to, state: "unknown" });
-      const message = `The entries of server ${server} are missing. It is down, or cannot read its history.`;
+      const message = `The entries of server ${server} are missing. It is down, cannot read its history, ` +
+        "or has restarted with its history in memory (see --history-directory).";
       gaps.push({ from, to, message });
     }
     periods.sort((a, b) => a.from - b.from);
@@ -195,7 +204,9 @@ function joinRestored(entries: RecordedEntry[]): RecordedEntry[] {
 }
 
 function withDurations(entry: RecordedEntry, now: number): HistoryEntry {
-  const { requested, granted, ended = now } = entry;
+  const { requested, granted } = entry;
+  // A reservation can end in the future.
+  const ended = Math.min(entry.ended ?? now, now);
   const held = granted === undefined ? undefined : Math.max(0, ended - granted);
   return { ...entry, waited: Math.max(0, (granted ?? ended) - requested), held };
 }

@@ -102,5 +102,7 @@ export class Ranking {
 
 /** Returns `a/` and `a/b:` for `a/b:c`. */
 function prefixesOf(name: string): string[] {
-  return [...name.matchAll(/(?<=[^/:])[/:]+/g)].map((match) => name.slice(0, match.index + match[0].length));
+  return [...name.matchAll(/(?<=[^/:_-])[/:_-]+/g)].map((match) =>
+    name.slice(0, match.index + match[0].length)
+  );
 }

@@ -27,7 +27,7 @@ import {
 
 const FLUSH_INTERVAL_MS = 500;
 /** How often an idle daemon records that it is running, which dates a crash. */
-const HEARTBEAT_MS = 2_000;
+export const HEARTBEAT_MS = 2_000;
 /** The token bucket, in entries. */
 const ENTRIES_PER_SECOND = 1_200;
 const BUCKET_SIZE = 12_000;
@@ -48,6 +48,8 @@ export interface HistoryRecorderOptions {
   readonly clock: Clock;
   readonly serverName: string;
   readonly lossLog: TableObserver;
+  /** Whether the next daemon restores a lock only when its client returns, as on a directory. */
+  readonly restoresLazily: boolean;
   /**
    * Calls `write` once everything so far is known to have happened. In a cluster that is after the next
    * commit, or never: a deposed daemon must not record that it has expired a lock that is still held.
@@ -106,6 +108,11 @@ export class HistoryRecorder implements TableObserver {
   onGrant(lock: LockRequest): void {
     const now = this.#options.clock.now();
     this.#update(lock, now).grantedMs = now;
+  }
+
+  onRenew(lock: LockRequest): void {
+    // The lock's reservation has changed.
+    if (this.#options.restoresLazily && lock.graceMs > 0) this.#update(lock, lock.sinceMs);
   }
 
   onRestore(request: LockRequest): void {
@@ -199,9 +206,21 @@ export class HistoryRecorder implements TableObserver {
       this.#written.set(waiter, progress);
       const outcome = progress.grantedMs === undefined ? "waiting" : "held";
       const entries = this.#entriesOf(waiter, progress, { outcome }, undefined);
-      records.push({ entries, importance: IMPORTANCE.notable, key: progress.key ??= ++this.#lastKey });
+      const key = progress.key ??= ++this.#lastKey;
+      records.push({
+        entries,
+        importance: IMPORTANCE.notable,
+        key,
+        reservation: this.#reservationOf(waiter),
+      });
     }
     return records;
+  }
+
+  #reservationOf(waiter: Waiter): RequestRecord["reservation"] {
+    if (!this.#options.restoresLazily || waiter.state !== "held" || waiter.graceMs === 0) return undefined;
+    const { graceMs, endsMs } = waiter;
+    return { graceMs, expires: endsMs === Infinity ? undefined : this.#wallMs(endsMs) };
   }
 
   #takeGaps(now: number): HistoryGap[] {
@@ -240,6 +259,7 @@ export class HistoryRecorder implements TableObserver {
         granted: optionalTime(grantedMs),
         restored: optionalTime(restoredMs),
         ended: optionalTime(endedMs),
+        tree: wanted.paths && true,
         kept: isKept || undefined,
         behind,
         outcome: ending.outcome,

@@ -15,6 +15,7 @@ export interface TableObserver {
   onBlocked?(waiter: Waiter, blocker: HistoryBlocker | undefined): void;
   /** A lock was granted, or is kept for its minimum hold. */
   onGrant?(lock: LockRequest): void;
+  onRenew?(lock: LockRequest): void;
   /** A lock or wait of an earlier daemon was put back into the table. */
   onRestore?(request: LockRequest): void;
   /** A lock is about to change its mode. Only an upward change has a `conversion`. */

@@ -489,6 +489,7 @@ export class LockTable {
     }
     this.expiry.restart(held, now, Math.max(now + limitMs, minimumHoldEndMs(held)));
     this.changed(held);
+    this.observer?.onRenew?.(held);
     this.#emit(renewed(command, held, { now, epochMs: this.#epochMs() }));
   }
 

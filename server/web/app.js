@@ -21,6 +21,7 @@ import { BlockerSummary } from "./trouble.js";
 import { clockTime, duration, plural, sentence } from "./words.js";
 
 const VIEWS = ["locks", "history", "jobs", "server"];
+const RECENT_INTERVAL_MS = 60_000;
 const POLL_INTERVAL_MS = 2_000;
 /** The minimum and maximum interval between renders. */
 const DRAW_MS_MIN = 200;
@@ -97,6 +98,7 @@ class Page {
     this.#applyUrl();
     this.#follower.start();
     setInterval(() => this.#poll(), POLL_INTERVAL_MS);
+    setInterval(() => this.#phase === "live" && this.#history.loadRecent(), RECENT_INTERVAL_MS);
     setInterval(() => this.#draw(), DRAW_MS_MAX);
     this.#search.addEventListener("input", () => this.#onSearch());
     addEventListener("hashchange", () => this.#applyUrl());
@@ -151,6 +153,7 @@ class Page {
     const { phase, prefix, isTruncated } = this.#follower;
     if (phase === "live" && this.#phase !== "live") {
       this.#poll();
+      this.#history.loadRecent();
       // The list turned out to be truncated, so an earlier search must be repeated on the server.
       if (isTruncated && this.#search.value !== prefix) this.#onSearch();
     }

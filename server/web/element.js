@@ -110,7 +110,7 @@ export function nameButton(name, onOpen) {
   const button = element(
     "button",
     { type: "button", class: "link mono", "aria-haspopup": "dialog", "data-key": name, title: name },
-    name,
+    element("bdi", {}, name),
   );
   button.addEventListener("click", () => onOpen(name));
   return button;

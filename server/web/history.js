@@ -13,10 +13,11 @@ import { bindCopyButton, byId, element, setText } from "./element.js";
 import { dateAndTime, elapsed, isFailure, outcomeText, waitText } from "./history_text.js";
 import { currentRoute, fragmentOf } from "./route.js";
 import { Timeline } from "./timeline.js";
-import { clockTime, formatCount, locationOf, nameOf } from "./words.js";
+import { clockTime, formatCount, locationOf, nameOf, plural } from "./words.js";
 
 /** @type {Readonly<Record<string, number>>} */
 const RANGES_MS = { "5m": 300_000, "1h": 3_600_000, "6h": 21_600_000, "24h": 86_400_000, "7d": 604_800_000 };
+const HOUR_MS = 3_600_000;
 const DEFAULT_RANGE = "24h";
 const ENTRIES_MAX = 1_000;
 const TOP_NAMES_MAX = 10;
@@ -29,6 +30,7 @@ export class HistoryView {
   #timeline = new Timeline((range) => this.#navigate(routeOf(range)));
   #name = byId("history-name", HTMLInputElement);
   #token = byId("history-token", HTMLInputElement);
+  #client = byId("history-client", HTMLInputElement);
   #last = byId("history-last", HTMLSelectElement);
   #from = byId("history-from", HTMLInputElement);
   #to = byId("history-to", HTMLInputElement);
@@ -68,6 +70,26 @@ export class HistoryView {
   reset() {
     this.#loads++;
     this.#results.hidden = true;
+    byId("recent", HTMLElement).hidden = true;
+  }
+
+  /** Mentions the last hour's failures in the summary, which otherwise shows only the present. */
+  async loadRecent() {
+    const line = byId("recent", HTMLElement);
+    try {
+      const query = { since: this.#now() - HOUR_MS, notable: "true", granted: "true", limit: ENTRIES_MAX };
+      const { entries, periods, more } = await this.#api.history(query);
+      const lossCount = entries.filter(isFailure).length;
+      const parts = [
+        lossCount > 0 && `${more ? "at least " : ""}${plural(lossCount, "lock")} lost or interrupted`,
+        periods.some(({ state }) => state === "crashed") && "a server crashed",
+      ].filter(Boolean);
+      setText(byId("recent-text", HTMLElement), `In the last hour: ${parts.join(", and ")}.`);
+      line.hidden = parts.length === 0;
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      line.hidden = true;
+    }
   }
 
   /** Loads and shows what the URL selects. */
@@ -78,10 +100,10 @@ export class HistoryView {
     this.#results.setAttribute("aria-busy", "true");
     try {
       const [page, top] = await Promise.all([
-        this.#loadEntries({ ...query, token }, notable),
+        this.#loadEntries({ ...query, token, client: this.#client.value }, notable),
         this.#api.top({ ...query, limit: TOP_NAMES_MAX }),
       ]);
-      if (load === this.#loads) this.#show(page, top, isRelative ? fitRange(range, page.entries) : range);
+      if (load === this.#loads) this.#show(page, top, isRelative ? fitRange(range, page) : range);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       if (load !== this.#loads) return;
@@ -100,6 +122,7 @@ export class HistoryView {
     const [name, token, notable] = [route.get("name") ?? "", route.get("token") ?? "", route.has("notable")];
     this.#name.value = name;
     this.#token.value = token;
+    this.#client.value = route.get("client") ?? "";
     this.#notable.checked = notable;
     this.#last.value = isRelative ? last : "";
     this.#from.value = dateAndTime(range.from);
@@ -111,6 +134,7 @@ export class HistoryView {
     const filters = {
       name: this.#name.value,
       token: this.#token.value.trim(),
+      client: this.#client.value.trim(),
       notable: this.#notable.checked ? 1 : "",
     };
     if (this.#last.value !== "") {
@@ -173,6 +197,11 @@ export class HistoryView {
     const notes = [...distinctGaps.values()].map(({ from, to, message }) =>
       `Incomplete ${from === 0 ? "before" : `from ${dateAndTime(from)} to`} ${dateAndTime(to)}: ${message}`
     );
+    if (this.#token.value !== "" && entries.length > 0) {
+      notes.unshift("Each name has its own tokens. Click a name below to see who held it before and after.");
+    }
+    // The ranking covers all clients and tokens, so it would contradict the other results.
+    byId("top-card", HTMLElement).hidden = this.#token.value + this.#client.value !== "";
     showNotes(
       entries.length === 0
         ? ["No holds or waits match. Use * in the name to match any text.", ...notes]
@@ -186,7 +215,8 @@ export class HistoryView {
     const visible = periods.filter(({ from, to }) => to >= range.from && from <= range.to);
     this.#timeline.show(entries, visible, range);
     byId("timeline-outages", HTMLElement).replaceChildren(...outageItems(visible));
-    byId("top-rows", HTMLElement).replaceChildren(...top.names.map(topRow));
+    byId("top-rows", HTMLElement).replaceChildren();
+    appendRows("top-rows", top.names.map(topRow));
     this.#unlisted = entries.toReversed();
     setText(byId("entry-count", HTMLElement), formatCount(entries.length));
     byId("entry-rows", HTMLElement).replaceChildren();
@@ -194,7 +224,7 @@ export class HistoryView {
   }
 
   #listMore() {
-    byId("entry-rows", HTMLElement).append(...this.#unlisted.splice(0, ROWS_PER_PAGE).map(entryRow));
+    appendRows("entry-rows", this.#unlisted.splice(0, ROWS_PER_PAGE).map(entryRow));
     this.#more.hidden = this.#unlisted.length === 0;
   }
 
@@ -222,14 +252,29 @@ function withGap(page, message) {
  * Narrows a range such as "the last day" to the part that has entries.
  *
  * @param {TimeRange} range
- * @param {readonly HistoryEntry[]} entries
+ * @param {HistoryPage} page
  */
-function fitRange(range, entries) {
+function fitRange(range, { entries, periods }) {
   if (!entries[0]) return range;
   const from = Math.max(range.from, entries[0].requested);
   const to = Math.max(...entries.map(({ requested, waited, held = 0 }) => requested + waited + held));
   const marginMs = Math.ceil(Math.max(100, (to - from) * MARGIN_FRACTION));
-  return { from: from - marginMs, to: to + marginMs };
+  return { from: Math.max(from - marginMs, Math.min(from, periods[0]?.from ?? 0)), to: to + marginMs };
+}
+
+/**
+ * Appends rows to a table body, and labels their cells for phones, which show no table heading.
+ *
+ * @param {string} id
+ * @param {readonly HTMLTableRowElement[]} rows
+ */
+function appendRows(id, rows) {
+  const body = byId(id, HTMLElement);
+  const headings = body.closest("table")?.rows[0]?.cells;
+  for (const cell of rows.flatMap(({ cells }) => [...cells])) {
+    cell.dataset["label"] = cell.textContent ? headings?.[cell.cellIndex]?.textContent : "";
+  }
+  body.append(...rows);
 }
 
 /** @param {readonly string[]} notes */
@@ -280,7 +325,9 @@ function entryRow(entry) {
   const { name, mode, slot, token, requested, held, ended, reason } = entry;
   const hint = (/** @type {string | undefined} */ text) => element("bdi", { class: "hint" }, text);
   const [date, time] = dateAndTime(requested).split(" ");
-  const kind = slot === undefined ? mode : `slot ${slot}`;
+  const kind = [mode !== "EX" && mode, slot !== undefined && `slot ${slot}`, entry.tree && "tree"].filter(
+    Boolean,
+  );
   return element(
     "tr",
     {},
@@ -292,7 +339,7 @@ function entryRow(entry) {
     element(
       "td",
       { class: "time" },
-      ...held === undefined ? [] : [`${elapsed(held)}, ${kind}`, hint(`token ${token}`)],
+      ...held === undefined ? [] : [[elapsed(held), ...kind].join(", "), hint(`token ${token}`)],
     ),
     element(
       "td",

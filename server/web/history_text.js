@@ -45,13 +45,13 @@ export function outcomeText({ outcome, by, why, kept }) {
 }
 
 /**
- * Returns `12 s behind worker at app3`, or "" for a request that was granted at once.
+ * Returns `12 s, first behind worker at app3`, or "" for a request that was granted at once.
  *
  * @param {HistoryEntry} entry
  */
 export function waitText({ name, waited, behind }) {
   if (!behind) return waited > 0 ? elapsed(waited) : "";
-  return `${elapsed(waited)} behind ${nameAndHostOf(behind)}${
+  return `${elapsed(waited)}, first behind ${nameAndHostOf(behind)}${
     behind.name === name ? "" : ` on ${behind.name}`
   }`;
 }

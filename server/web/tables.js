@@ -169,7 +169,10 @@ class LockRow {
       "tr",
       { role: "row" },
       element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen)),
-      cell("holder", this.#holder, " ", this.#mode, this.#others, this.#place),
+      cell(
+        "holder",
+        element("span", { dir: "ltr" }, this.#holder, " ", this.#mode, this.#others, this.#place),
+      ),
       cell("reason", this.#reason),
       cell("age", this.#age),
       cell("waiting", this.#waiting),

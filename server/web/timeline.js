@@ -28,6 +28,7 @@ export class Timeline {
   #backdrop = byId("timeline-backdrop", HTMLElement);
   #caption = byId("timeline-caption", HTMLElement);
   #selection = element("div", { class: "selection", hidden: true });
+  #hasSeveralNames = false;
   /** @type {TimeRange} */
   #range = { from: 0, to: 1 };
 
@@ -43,6 +44,7 @@ export class Timeline {
    */
   show(entries, periods, range) {
     this.#range = range;
+    this.#hasSeveralNames = entries.some(({ name }) => name !== entries[0]?.name);
     const lanes = [...Map.groupBy(entries, nameAndHostOf)];
     const shown = new Set(lanes.toSorted(([, a], [, b]) => weightOf(b) - weightOf(a)).slice(0, LANES_MAX));
     this.#lanes.replaceChildren(
@@ -81,12 +83,15 @@ export class Timeline {
     const { from, to } = this.#range;
     const waitEnd = requested + waited;
     const end = waitEnd + held;
+    const label = [this.#hasSeveralNames && name, entry.reason].filter(Boolean).join(": ");
     const bars = [];
     if ((waited > 0 || granted === undefined) && waitEnd >= from) {
       bars.push(this.#position(element("span", { class: "bar wait" }), requested, waitEnd));
     }
     if (granted !== undefined && granted <= to) {
-      bars.push(this.#position(element("span", { class: "bar hold" }, entry.reason ?? name), granted, end));
+      bars.push(
+        this.#position(element("span", { class: "bar hold" }, element("span", {}, label)), granted, end),
+      );
     }
     if (isFailure(entry) && end <= to) {
       const kind = granted === undefined ? "failed" : "lost";

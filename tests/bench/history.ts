@@ -27,7 +27,15 @@ export function measureHistoryQueries(directory: string): string {
     const records = Array.from({ length: 10_000 }, () => recordOf(count++));
     database.write({ period: { server: "a", from: START_MS, to: START_MS + count }, records, gaps: [] });
   }
-  const all: Query = { op: "history", name: "*", since: 0, until: START_MS + count, limit: 100, rules: null };
+  const all: Query = {
+    op: "history",
+    name: "*",
+    since: 0,
+    until: START_MS + count,
+    now: START_MS + count,
+    limit: 100,
+    rules: null,
+  };
   const rows = Object.entries(QUERIES).map(([title, query]) => {
     const times = Array.from({ length: ROUNDS }, () => {
       const startMs = performance.now();

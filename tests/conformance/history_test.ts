@@ -4,7 +4,7 @@ import { type Client, connect, type ConnectOptions, type HistoryOptions } from "
 import { openHistory } from "../../server/history/open.ts";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer } from "../support/rest_peer.ts";
@@ -119,6 +119,8 @@ test("[P-130] conversions, several names, paths and semaphores appear under thei
     "a PR converted",
     ...["a", "b", "c", "d/e", "f", "f"].map((name) => `${name} EX released`),
   ]);
+  deepEqual(await summary(alice, { name: "d/e/file" }), ["d/e EX released"]);
+  equal((await alice.top({ name: "f" })).names[0]!.grants, 1);
 });
 
 test("[P-130] the rest of a minimum hold is an entry, but not a grant", async ({ alice }) => {
@@ -185,3 +187,18 @@ test("[P-131] without a history, queries fail and losses are still logged", asyn
   await rejects(alice.history(), { code: "UNSUPPORTED" });
   equal(losses[0]?.name, "a");
 }, ["--history-size=off"]);
+
+Deno.test("[P-135] a lease is found after a restart for as long as it is held", async () => {
+  using directory = temporaryDirectory();
+  const start = () => startDaemon(directory.path, [ONE_SERVER], { openHistory });
+  await using before = await start();
+  const { key } = await new RestPeer(before).acquire({ name: "deploy", ttl: 600_000 });
+  await before.daemon.stop();
+  await using after = await start();
+  await using client = await connect(after.url);
+  const heldLater = async () => (await client.history({ since: Date.now() + 60_000 })).entries.length;
+  equal(await heldLater(), 1);
+  await new RestPeer(after).request("DELETE /v1/lease", { headers: { "distrilock-key": key } });
+  equal(await heldLater(), 0);
+  deepEqual(await summary(client), ["deploy EX released"]);
+});

@@ -146,6 +146,11 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
   await requestMissingResources(answers);
   await leave(answers, peer);
   await daemon.daemon.stopped;
+  await using withoutHistory = await startDaemon(directory.path);
+  const others = new ResponseValidator(new RestPeer(withoutHistory));
+  for (const [id, line] of [["getHistory", "GET /v1/history"], ["getTop", "GET /v1/top"]] as const) {
+    answers.seen.get(id)!.add((await others.ask(id, line)).status);
+  }
   checkSeen(answers);
 });
 

@@ -39,6 +39,7 @@ async function investigateInBrowser({ daemon }: Incident): Promise<void> {
   await using browser = await openBrowser(chromium!);
   const tab = await Visit.open(browser, daemon.httpPort);
   await tab.shows("#feed-rows", "reports released ledger/eu");
+  await tab.shows("#recent", /2 locks lost.*crashed/);
   await tab.page.click("#views >> text=History");
   await tab.page.click("#top-rows >> text=ledger/eu");
   await tab.shows("#entry-count", /^10$/);
@@ -93,11 +94,14 @@ Deno.test("[P-135] a cluster's history spans a failover, and names a daemon that
   await using reader = await connect(restarted.url);
   await eventually(
     "the standby contributes its entries",
-    async () => (await reader.history()).gaps.length === 0,
+    async () => (await reader.history()).periods[0]?.state !== "unknown",
   );
   const { entries, periods } = await reader.history();
   deepEqual(entries.map(({ name, outcome }) => `${name} ${outcome}`), ["before released", "across released"]);
   equal(entries[1]!.granted, granted);
+  const atGrant = await reader.history({ name: "across", since: granted, until: granted });
+  deepEqual(atGrant.entries, [entries[1]], "a time before the failover finds the whole hold");
+  match((await reader.history()).gaps[0]!.message, /one crashed/);
   deepEqual(periods.map(({ server, state }) => `${server} ${state}`), ["one crashed", "two running"]);
   ok((await reader.top()).names.every(({ grants }) => grants === 1), "a restored lock is not counted again");
 });
@@ -109,4 +113,20 @@ Deno.test("a daemon serves locks although its history cannot start", async () =>
   await using client = await connect(daemon.url);
   await client.request("a", () => {});
   match((await client.history()).gaps[0]!.message, /cannot read its history/);
+});
+
+Deno.test("the history pauses on an almost full disk, and then records the current holders", {
+  ignore: Deno.uid() !== 0,
+}, async () => {
+  using directory = temporaryDirectory();
+  const mount = 'mount -t tmpfs -o size=24m tmpfs "$0" && fallocate -l 20m "$0/ballast" && exec "$@"';
+  const through = ["unshare", "--mount", "sh", "-c", mount, directory.path];
+  await using daemon = await startDaemonProcess(directory.path, ["--force"], {}, ["-A"], through);
+  await using client = await connect(daemon.url);
+  await client.acquire("deploy");
+  const { entries, gaps } = await client.history();
+  deepEqual(entries, []);
+  match(gaps[0]!.message, /could not be written/);
+  Deno.removeSync(`/proc/${daemon.pid}/root${directory.path}/ballast`);
+  equal((await client.history()).entries[0]?.outcome, "held");
 });

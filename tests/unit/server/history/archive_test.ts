@@ -5,7 +5,15 @@ import { IMPORTANCE, type Importance, type Query } from "../../../../server/hist
 import { temporaryDirectory } from "../../../support/daemon.ts";
 
 const MEGABYTE = 2 ** 20;
-const ALL: Query = { op: "history", name: "*", since: 0, until: 2 ** 50, limit: 100_000, rules: null };
+const ALL: Query = {
+  op: "history",
+  name: "*",
+  since: 0,
+  until: 2 ** 50,
+  now: 2 ** 50,
+  limit: 100_000,
+  rules: null,
+};
 
 function open(options: Partial<ArchiveOptions> = {}) {
   const warnings: string[] = [];

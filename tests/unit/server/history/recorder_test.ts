@@ -20,7 +20,7 @@ function openFixture({ isStalled = false } = {}) {
     endPeriod() {},
   };
   const store = new MemoryStore({ clock, timers: new Timers(), limits, effects() {} });
-  const options = { storage, clock, serverName: "a", lossLog: { onEnd() {} } };
+  const options = { storage, clock, serverName: "a", restoresLazily: false, lossLog: { onEnd() {} } };
   const recorder = store.observer = new HistoryRecorder({ ...options, whenConfirmed: (write) => write() });
   store.openSession(session);
   return {
