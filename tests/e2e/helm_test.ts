@@ -15,6 +15,7 @@ import {
 } from "../support/kubernetes.ts";
 import { holding, Machines, NO_MACHINES } from "../support/machines.ts";
 
+const ignore = !HAS_KUBERNETES;
 const CHART = "deploy/helm/distrilock";
 const UPGRADE = `helm upgrade distrilock ${CHART} --set image.repository=registry.example.com/distrilock`;
 const POD_HOSTS = [0, 1, 2].map((index) => `distrilock-${index}.distrilock-pods.default.svc`);
@@ -51,103 +52,106 @@ async function admit(api: ApiServer, name: string): Promise<Config> {
   return config;
 }
 
-Deno.test(
-  "the chart installs and upgrades under the restricted profile",
-  { ignore: !HAS_KUBERNETES },
-  async (test) => {
-    await using api = new ApiServer();
-    await api.start();
-    await api.must(`helm lint --strict ${CHART}\n${INSTALL}`);
-    const credentials = () =>
-      Promise.all(
-        ["ca", "tls", "client-app", "client-admin"].map((name) => api.secret(`distrilock-${name}`)),
+Deno.test("the chart installs and upgrades under the restricted profile", { ignore }, async (test) => {
+  await using api = new ApiServer();
+  await api.start();
+  await api.must(`helm lint --strict ${CHART}\n${INSTALL}`);
+  const credentials = () =>
+    Promise.all(
+      ["ca", "tls", "client-app", "client-admin"].map((name) => api.secret(`distrilock-${name}`)),
+    );
+  const subjects = async () =>
+    parseAccessKeys((await api.secret("distrilock-access-keys"))["access-keys"]!).map(({ subject }) =>
+      subject
+    );
+
+  await test.step("three replicas form a cluster, and clients get every pod's address", async () => {
+    deepEqual((await admit(api, "distrilock")).etcdManaged?.map(({ host }) => host), POD_HOSTS);
+    const { servers } = JSON.parse((await api.secret("distrilock-client-app"))["client.json"]!);
+    deepEqual(servers, POD_HOSTS.map((host) => `distrilocks://${host}`));
+    equal(await api.must("kubectl get service distrilock -o jsonpath={.spec.sessionAffinity}"), "None");
+    equal(await api.must("kubectl get pdb distrilock -o jsonpath={.spec.maxUnavailable}"), "1");
+  });
+
+  await test.step("adding and removing clients keeps the other credentials, and restarts no pod", async () => {
+    const before = await credentials();
+    await api.must(
+      "kubectl create -f -; kubectl wait --for condition=established crd --all",
+      SERVICE_MONITOR_CRD,
+    );
+    await api.must(`${UPGRADE} --set 'clients.billing=read:*' --set serviceMonitor.enabled=true`);
+    deepEqual(await subjects(), ["admin", "app", "billing", "prometheus"]);
+    const monitor = JSON.parse(await api.must("kubectl get servicemonitor distrilock -o json"));
+    const { authorization, tlsConfig } = monitor.spec.endpoints[0];
+    for (const { name, key } of [authorization.credentials, tlsConfig.ca.secret]) {
+      ok(
+        (await api.secret(name))[key],
       );
-    const subjects = async () =>
-      parseAccessKeys((await api.secret("distrilock-access-keys"))["access-keys"]!).map(({ subject }) =>
-        subject
+    }
+    await api.must(`${UPGRADE} --set serviceMonitor.enabled=true`);
+    deepEqual(await subjects(), ["admin", "app", "prometheus"]);
+    deepEqual(await credentials(), before);
+    equal((await api.statefulSet("distrilock")).metadata?.generation, 1);
+  });
+
+  await test.step("invalid values and a change of store are refused", async () => {
+    const refusals = {
+      "replicas=1": /Cannot change the store from managed-etcd to directory/,
+      "replicas=2": /Two replicas/,
+      "replicaCount=3": /replicaCount/,
+      "clients.app=everything": /clients.app/,
+      "tls.existingSecret=missing": /Cannot read ca.crt from the Secret missing/,
+    };
+    for (const [value, message] of Object.entries(refusals)) {
+      match(
+        (await api.run(`${UPGRADE} --set ${value}`)).errors,
+        message,
       );
+    }
+  });
+});
 
-    await test.step("three replicas form a cluster, and clients get every pod's address", async () => {
-      deepEqual((await admit(api, "distrilock")).etcdManaged?.map(({ host }) => host), POD_HOSTS);
-      const { servers } = JSON.parse((await api.secret("distrilock-client-app"))["client.json"]!);
-      deepEqual(servers, POD_HOSTS.map((host) => `distrilocks://${host}`));
-      equal(await api.must("kubectl get service distrilock -o jsonpath={.spec.sessionAffinity}"), "None");
-      equal(await api.must("kubectl get pdb distrilock -o jsonpath={.spec.maxUnavailable}"), "1");
-    });
+Deno.test("the chart accepts other stores and supplied credentials", { ignore }, async (test) => {
+  await using api = new ApiServer();
+  await api.start();
+  // This release provides the Secrets.
+  await api.must(INSTALL);
 
-    await test.step("adding and removing clients keeps the other credentials, and restarts no pod", async () => {
-      const before = await credentials();
-      await api.must(
-        "kubectl create -f -; kubectl wait --for condition=established crd --all",
-        SERVICE_MONITOR_CRD,
-      );
-      await api.must(`${UPGRADE} --set 'clients.billing=read:*' --set serviceMonitor.enabled=true`);
-      deepEqual(await subjects(), ["admin", "app", "billing", "prometheus"]);
-      const monitor = JSON.parse(await api.must("kubectl get servicemonitor distrilock -o json"));
-      const { authorization, tlsConfig } = monitor.spec.endpoints[0];
-      for (const { name, key } of [authorization.credentials, tlsConfig.ca.secret]) {
-        ok(
-          (await api.secret(name))[key],
-        );
-      }
-      await api.must(`${UPGRADE} --set serviceMonitor.enabled=true`);
-      deepEqual(await subjects(), ["admin", "app", "prometheus"]);
-      deepEqual(await credentials(), before);
-      equal((await api.statefulSet("distrilock")).metadata?.generation, 1);
-    });
+  await test.step("one replica uses a directory, and its clients trust a supplied CA", async () => {
+    await api.must(`helm install one ${CHART} --set replicas=1,tls.existingSecret=distrilock-tls`);
+    equal((await admit(api, "one-distrilock")).etcd, null);
+    const { ca } = JSON.parse((await api.secret("one-distrilock-client-app"))["client.json"]!);
+    equal(ca, (await api.secret("distrilock-tls"))["ca.crt"]);
+  });
 
-    await test.step("invalid values and a change of store are refused", async () => {
-      const refusals = {
-        "replicas=1": /Cannot change the store from managed-etcd to directory/,
-        "replicas=2": /Two replicas/,
-        "replicaCount=3": /replicaCount/,
-        "clients.app=everything": /clients.app/,
-        "tls.existingSecret=missing": /Cannot read ca.crt from the Secret missing/,
-      };
-      for (const [value, message] of Object.entries(refusals)) {
-        match(
-          (await api.run(`${UPGRADE} --set ${value}`)).errors,
-          message,
-        );
-      }
-    });
-
-    await test.step("one replica uses a directory, and its clients trust a supplied CA", async () => {
-      await api.must(`helm install one ${CHART} --set replicas=1,tls.existingSecret=distrilock-tls`);
-      equal((await admit(api, "one-distrilock")).etcd, null);
-      const { ca } = JSON.parse((await api.secret("one-distrilock-client-app"))["client.json"]!);
-      equal(ca, (await api.secret("distrilock-tls"))["ca.crt"]);
-    });
-
-    await test.step("an external etcd with supplied credentials generates no Secret", async () => {
-      const values = {
-        replicas: 2,
-        externalEtcd: { endpoints: ["https://etcd1:2379"], existingSecret: "distrilock-tls" },
-        tls: { existingSecret: "distrilock-tls" },
-        accessKeys: { existingSecret: "distrilock-access-keys" },
-        extraArgs: ["--log-level=warn"],
-        extraEnv: [{ name: "DISTRILOCK_ETCD_PREFIX", value: "other/" }],
-        image: { pullSecrets: [{ name: "registry" }] },
-        storage: { className: "fast" },
-        nodeSelector: { disk: "ssd" },
-        tolerations: [{ operator: "Exists" }],
-        podAnnotations: { team: "platform" },
-      };
-      await api.must(`helm install own ${CHART} -f -`, JSON.stringify(values));
-      const { etcd, peerAddress, logLevel, etcdPrefix } = await admit(api, "own-distrilock");
-      deepEqual([etcd, peerAddress?.host, logLevel, etcdPrefix], [
-        ["https://etcd1:2379"],
-        "10.1.2.3",
-        "warn",
-        "other/",
-      ]);
-      equal(await api.must("kubectl get secrets -l app.kubernetes.io/instance=own -o name"), "");
-    });
-  },
-);
+  await test.step("an external etcd with supplied credentials generates no Secret", async () => {
+    const values = {
+      replicas: 2,
+      externalEtcd: { endpoints: ["https://etcd1:2379"], existingSecret: "distrilock-tls" },
+      tls: { existingSecret: "distrilock-tls" },
+      accessKeys: { existingSecret: "distrilock-access-keys" },
+      extraArgs: ["--log-level=warn"],
+      extraEnv: [{ name: "DISTRILOCK_ETCD_PREFIX", value: "other/" }],
+      image: { pullSecrets: [{ name: "registry" }] },
+      storage: { className: "fast" },
+      nodeSelector: { disk: "ssd" },
+      tolerations: [{ operator: "Exists" }],
+      podAnnotations: { team: "platform" },
+    };
+    await api.must(`helm install own ${CHART} -f -`, JSON.stringify(values));
+    const { etcd, peerAddress, logLevel, etcdPrefix } = await admit(api, "own-distrilock");
+    deepEqual([etcd, peerAddress?.host, logLevel, etcdPrefix], [
+      ["https://etcd1:2379"],
+      "10.1.2.3",
+      "warn",
+      "other/",
+    ]);
+    equal(await api.must("kubectl get secrets -l app.kubernetes.io/instance=own -o name"), "");
+  });
+});
 
 Deno.test("the chart's pods serve, load changed Secrets, and may lose one volume of three", {
-  ignore: !HAS_KUBERNETES || NO_MACHINES !== undefined,
+  ignore: ignore || NO_MACHINES !== undefined,
 }, async () => {
   await using api = new ApiServer();
   await api.start();

@@ -1,5 +1,5 @@
-// Builds the image on stand-in base images, and runs every command in it as the image's user, without internet
-// access. buildah's chroot isolation has no cgroups, seccomp or PID 1.
+// Builds the image on stand-in base images, and runs every command in it as the image's user, without
+// internet access. buildah's chroot isolation has no cgroups, seccomp or PID 1.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { startProcess } from "../support/command.ts";
@@ -33,7 +33,7 @@ until grep watched /tmp/events; do distrilock lock watched -- true; done
 kill $!
 distrilock lock broken -- sh -c 'distrilock break broken --token $DISTRILOCK_TOKEN --reason test; sleep 30' || [ $? = 76 ]
 distrilock lock kicked -- sh -c 'distrilock kick $DISTRILOCK_SESSION --reason test; sleep 30' || [ $? = 76 ]
-until distrilock history job | grep job; do sleep 1; done
+distrilock history | grep broken
 distrilock top
 distrilock backup /tmp/backup
 distrilock drain
@@ -49,7 +49,7 @@ distrilock serve --etcd-managed localhost --bootstrap --access-keys /tmp/secrets
   --tls-cert $tls/cert.pem --tls-key $tls/key.pem &
 export DISTRILOCK_CLIENT_CONFIG=/tmp/secrets/clients/admin.json
 distrilock status --connect-timeout 1m
-distrilock forget unknown || [ $? = 64 ]
+distrilock forget unknown || [ $? = 1 ]
 distrilock restore /tmp/backup
 distrilock value cursor | grep 42
 kill $!

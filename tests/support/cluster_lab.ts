@@ -1,6 +1,6 @@
 /**
- * A cluster that is set up with the commands of the high availability guide: three machines with systemd, TLS,
- * access keys and managed etcd, behind HAProxy.
+ * A cluster that is set up with the commands of the high availability guide: three machines with systemd,
+ * TLS, access keys and managed etcd, behind HAProxy.
  *
  * @module
  */
