@@ -92,7 +92,7 @@ testWithFixture(
     equal(serve.code, 64);
     match(serve.errors, /not available in this client-only package/);
     match((await run()).errors, /^distrilock: No command specified\.\n/);
-    match((await run("help")).output, /This client-only package omits serve, doctor/);
+    match((await run("help")).output, /This client-only package omits serve, init, doctor/);
 
     await using successor = await connect(daemon.url, { name: "heir" });
     const family = new HeartbeatTree(directory, { isStubborn: true });
