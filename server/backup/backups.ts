@@ -97,11 +97,13 @@ export class Backups {
     if (!store.available) refuse("STORE_UNAVAILABLE", "The store is unavailable. Retry later.");
     const jobs: StoredJob[] = [];
     for (const job of await records.list()) {
-      if ("record" in job) jobs.push(job);
-      else {refuse(
+      if (!("record" in job)) {
+        refuse(
           "INTERNAL",
           `Job "${job.name}" is damaged. Delete it with "distrilock jobs NAME --remove".`,
-        );}
+        );
+      }
+      jobs.push(job);
     }
     const listed = await this.#heldNames();
     const { token, values, held } = await contents.read();

@@ -22,9 +22,14 @@ Deno.test("[I-1] [I-2] the two kinds exclude each other, and pass on values and 
   }
 });
 
-Deno.test("100,000 names leave five files", async () => {
+Deno.test("100,000 names leave five files, apart from the history", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--standalone"], {}, WITHOUT_FFI);
+  await using daemon = await startDaemonProcess(
+    directory.path,
+    ["--standalone", "--history-size=off"],
+    {},
+    WITHOUT_FFI,
+  );
   await using client = await connect(daemon.url, { grace: 30_000 });
   for (let batch = 0; batch < 100; batch++) {
     const locks = await Promise.all(

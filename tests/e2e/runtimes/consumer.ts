@@ -33,6 +33,13 @@ import {
   type ExplainedWaiter,
   type Guarantee,
   type Health,
+  type HistoryBlocker,
+  type HistoryCoverage,
+  type HistoryEntry,
+  type HistoryGap,
+  type HistoryOptions,
+  type HistoryOutcome,
+  type HistoryPage,
   InvalidRequestError,
   type Job,
   type JobContext,
@@ -57,6 +64,7 @@ import {
   type ModeName,
   type NamedParty,
   type NameEvent,
+  type NameRanking,
   type NameReport,
   type NameState,
   type OnceOptions,
@@ -70,6 +78,7 @@ import {
   type RestoreLeaseOptions,
   type RetryingEvent,
   type ServerHealth,
+  type ServerPeriod,
   type SessionState,
   type Snapshot,
   type StatusEvent,
@@ -77,6 +86,8 @@ import {
   STEAL_MS,
   type Term,
   type TermBody,
+  type TopOptions,
+  type TopPage,
   type TryOptions,
   type ValueBlock,
   type Watch,
@@ -110,6 +121,19 @@ export interface Everything {
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
   readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
   readonly administration: readonly [BackupSummary, Health, ServerHealth, EtcdMemberHealth];
+  readonly history: readonly [
+    HistoryBlocker,
+    HistoryCoverage,
+    HistoryEntry,
+    HistoryGap,
+    HistoryOptions,
+    HistoryOutcome,
+    HistoryPage,
+    NameRanking,
+    ServerPeriod,
+    TopOptions,
+    TopPage,
+  ];
   readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule, JobContext, JobSkipReason];
   readonly leases: readonly [Lease, LeaseOptions, RestoreLeaseOptions, RenewOptions];
   readonly events: readonly [MissedEvents, NameEvent, WatchedEvent, Snapshot, NamedParty];
