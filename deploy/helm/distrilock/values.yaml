@@ -4,6 +4,7 @@ image:
   repository: distrilock
   # Default: the chart's appVersion.
   tag: ""
+  # For example: [{ name: registry }]
   pullSecrets: []
 
 # 3 for high availability, or 1. With an external etcd, 2 works too.
@@ -23,6 +24,9 @@ tls:
   # More DNS names for the generated certificate, such as a load balancer's.
   aliases: []
 
+# Lets "helm template" and "helm diff" generate throwaway credentials. Never deploy their output.
+preview: false
+
 externalEtcd:
   # URLs such as https://etcd1:2379. If empty, three replicas run their own etcd.
   endpoints: []
@@ -34,6 +38,7 @@ extraArgs: []
 extraEnv: []
 
 storage:
+  # Holds etcd's database (up to 2 GB) and its log, and the lock history (256 MB by default).
   size: 8Gi
   # Default: the cluster's default class.
   className: ""
@@ -51,6 +56,7 @@ antiAffinity:
   topologyKey: kubernetes.io/hostname
 nodeSelector: {}
 tolerations: []
+podLabels: {}
 podAnnotations: {}
 priorityClassName: ""
 

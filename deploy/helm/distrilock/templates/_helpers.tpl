@@ -61,6 +61,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ include "distrilock.name" $root }}-{{ index . 1 }}
+  namespace: {{ quote $root.Release.Namespace }}
   labels: {{- include "distrilock.labels" $root | nindent 4 }}
 data:
   {{- range $file, $content := index . 2 }}

@@ -3,6 +3,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "distrilock.name" . }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "distrilock.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1

@@ -15,6 +15,10 @@
     {{- if $saved }}
       {{- fail (printf "The Secret %s-ca is missing, and a new CA would lock out all clients. Restore the Secret." $name) }}
     {{- end }}
+    {{- /* With access to a cluster, even an empty list has fields. */}}
+    {{- if not (or .Values.preview (lookup "v1" "Secret" $namespace "")) }}
+      {{- fail "Cannot read the cluster's Secrets, so every deployment would replace all credentials. With Argo CD or helm template, set tls.existingSecret and accessKeys.existingSecret. To only look at the output, set preview=true." }}
+    {{- end }}
     {{- $ca = genCA (printf "distrilock CA %s" (randAlphaNum 8)) 7300 }}
   {{- end }}
   {{- $caPem = $ca.Cert }}

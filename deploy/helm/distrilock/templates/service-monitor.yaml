@@ -3,6 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ include "distrilock.name" . }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- merge (include "distrilock.labels" . | fromYaml) .Values.serviceMonitor.labels | toYaml | nindent 4 }}
 spec:
   # The alert rules expect job="distrilock".

@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "distrilock.name" . }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "distrilock.labels" . | nindent 4 }}
 spec:
   selector: {{- include "distrilock.labels" . | nindent 4 }}
@@ -15,6 +16,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "distrilock.name" . }}-pods
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "distrilock.labels" . | nindent 4 }}
     app.kubernetes.io/component: pods
 spec:

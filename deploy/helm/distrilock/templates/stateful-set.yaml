@@ -1,6 +1,6 @@
 {{- $name := include "distrilock.name" . }}
 {{- $store := include "distrilock.store" . }}
-{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" "distrilock/store" $store }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "selector" "matchLabels" "distrilock/store" $store }}
 {{- if ne $installed $store }}
   {{- fail (printf "Cannot change the store from %s to %s, which would reset the fencing tokens. Install a second release, and move the data with distrilock backup and distrilock restore." $installed $store) }}
 {{- end }}
@@ -8,9 +8,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "distrilock.labels" . | nindent 4 }}
-  annotations:
-    distrilock/store: {{ $store }}
 spec:
   serviceName: {{ $name }}-pods
   replicas: {{ .Values.replicas }}
@@ -20,9 +19,12 @@ spec:
   minReadySeconds: 30
   selector:
     matchLabels: {{- include "distrilock.labels" . | nindent 6 }}
+      # The selector is immutable, so no tool can roll out another store, whose pods would grant the same locks.
+      distrilock/store: {{ $store }}
   template:
     metadata:
-      labels: {{- include "distrilock.labels" . | nindent 8 }}
+      labels: {{- merge (include "distrilock.labels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        distrilock/store: {{ $store }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
