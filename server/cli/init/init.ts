@@ -174,7 +174,7 @@ function nextSteps(directory: Directory, topology: Topology): string {
     "Install or update the servers:": servers.map((server) =>
       `ssh root@${server} sh <${path(serverFile(server, "install.sh"))}`
     ),
-    "Copy each client's file to /etc/distrilock/client.json on its host, or set DISTRILOCK_CLIENT_CONFIG:":
+    "Copy each client's file to /etc/distrilock/client.json on its host, and chown it to the application's user:":
       clients.map((name) => path(clientFile(name))),
     "Check the result:": [
       `distrilock status --connect-timeout 1m --client-config ${path(clientFile(ADMIN))}`,

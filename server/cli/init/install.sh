@@ -14,6 +14,15 @@ unpack() {
   : FILES
 }
 
+# Moves the file $1 into the directory $2, and keeps the previous version if it differs.
+replace() {
+  if [ -e "$2/$1" ] && ! cmp -s "$1" "$2/$1"; then
+    cp -p "$2/$1" "$2/$1.old"
+    echo "Replacing $2/$1. The previous version is $1.old."
+  fi
+  mv "$1" "$2/"
+}
+
 main() {
   [ "$(id -u)" = 0 ] || fail "Run this script as root."
   [ -x /usr/local/bin/distrilock ] || fail "Install the binary as /usr/local/bin/distrilock first."
@@ -26,6 +35,9 @@ main() {
 
   if [ -e ../key.pem ] && ! cmp -s key.pem ../key.pem; then
     fail "This host has another server's private key. To replace its credentials, remove /etc/distrilock/key.pem."
+  fi
+  if [ ! -e ../key.pem ] && grep -q '^DISTRILOCK_ETCD' init.env && systemctl -q is-active distrilock; then
+    fail "This host runs another server, whose data the cluster would not have. Back it up, then run: systemctl stop distrilock"
   fi
   start=start
   if grep -q '^DISTRILOCK_ETCD_MANAGED=' init.env; then
@@ -43,13 +55,11 @@ main() {
   chown distrilock access-keys key.pem
   chmod 644 ca.pem cert.pem init.env
   install -m 644 distrilock.service /etc/systemd/system/
-  for file in access-keys client.json; do
-    if [ -e ../$file ] && ! cmp -s $file ../$file; then
-      cp -p ../$file ../$file.old
-      echo "Replacing /etc/distrilock/$file. The previous version is $file.old."
-    fi
-  done
-  mv access-keys ca.pem cert.pem client.json init.env key.pem ..
+  # /etc/distrilock/client.json is left to the applications on this host.
+  mkdir -p ~root/.config/distrilock
+  replace client.json ~root/.config/distrilock
+  replace access-keys /etc/distrilock
+  mv ca.pem cert.pem init.env key.pem ..
   systemctl daemon-reload
   systemctl -q enable distrilock
   systemctl $start distrilock
