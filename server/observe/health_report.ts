@@ -94,9 +94,13 @@ export function lastingFindings(
   announced: readonly string[],
   recent: readonly (readonly string[])[],
 ): string[] {
-  return [...new Set([...announced, ...recent.flat()])].filter((finding) => {
+  const lasting = [...new Set([...announced, ...recent.flat()])].filter((finding) => {
     const count = recent.filter((findings) => findings.includes(finding)).length;
     if (announced.includes(finding)) return count > 0 || recent.length < WINDOW_CHECKS;
     return count >= CONFIRMING_CHECKS;
   });
+  // The parts of a host recover seconds apart. Announcing the remainder would report a problem that is over.
+  const isRecovering = lasting.some((finding) => !recent.at(-1)?.includes(finding));
+  const hasNewFinding = lasting.some((finding) => !announced.includes(finding));
+  return isRecovering && !hasNewFinding ? [...announced] : lasting;
 }

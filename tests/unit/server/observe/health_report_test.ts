@@ -63,3 +63,10 @@ Deno.test("[P-144] a managed cluster is degraded until every host's daemon has j
   });
   deepEqual(problems, ["Only 1 of 3 servers have joined the cluster."]);
 });
+
+Deno.test("a host whose etcd member recovers before its server causes no second alert", () => {
+  const announced = ["server", "member"];
+  deepEqual(lastingFindings(announced, [["server"], [], [], [], [], []]), announced);
+  deepEqual(lastingFindings(announced, Array(6).fill([])), []);
+  deepEqual(lastingFindings(announced, Array(6).fill(["server"])), ["server"]);
+});
