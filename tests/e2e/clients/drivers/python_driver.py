@@ -1,0 +1,114 @@
+"""The driver of the Python client. See ../README.md."""
+import asyncio
+import json
+import sys
+import urllib.request
+
+import distrilock
+
+ERROR_KINDS = {
+    distrilock.LockBusyError: "busy",
+    distrilock.ConnectionError: "unavailable",
+    distrilock.LockLostError: "lost",
+    distrilock.InvalidRequestError: "invalid",
+    distrilock.AccessDeniedError: "denied",
+    asyncio.CancelledError: "cancelled",
+    Exception: "other",
+}
+
+
+def emit(id, **fields):
+    print(json.dumps({"id": id, **fields}), flush=True)
+
+
+def emit_error(id, error):
+    kind = next(kind for error_class, kind in ERROR_KINDS.items() if isinstance(error, error_class))
+    emit(id, error=kind, message=repr(error))
+
+
+def parse_request(line):
+    """Returns a request's fields as keyword arguments, for example `waitMs` as `wait` in seconds."""
+    fields = json.loads(line)
+    for field in list(fields):
+        if field.endswith("Ms"):
+            fields[field.removesuffix("Ms")] = fields.pop(field) / 1000
+    return fields
+
+
+def call_counter(method, url):
+    with urllib.request.urlopen(urllib.request.Request(url, method=method)) as response:
+        return int(response.read())
+
+
+class Driver:
+    def __init__(self, client):
+        self.client = client
+        self.held = {}
+        self.tasks = {}
+
+    async def serve(self):
+        async with self.client:
+            while line := await asyncio.to_thread(sys.stdin.readline):
+                request = parse_request(line)
+                self.tasks[request["id"]] = asyncio.create_task(self.respond(**request))
+
+    async def respond(self, id, op, **fields):
+        try:
+            result = await getattr(self, op)(id, **fields)
+            emit(id, **(result or {}))
+        except (Exception, asyncio.CancelledError) as error:
+            emit_error(id, error)
+
+    async def acquire(self, id, names, **options):
+        lock = await self.client.acquire(names, on_lost=lambda _: emit(id, event="lost"), **options)
+        self.held[id] = lock
+        return {"token": lock.token}
+
+    async def release(self, id, target):
+        if not await self.held[target].release():
+            return {"error": "lost"}
+
+    async def cancel(self, id, target):
+        self.tasks[target].cancel()
+
+    async def increment(self, id, name, url):
+        async with self.client.lock(name) as lock:
+            value = await asyncio.to_thread(call_counter, "GET", f"{url}?token={lock.token}")
+            await asyncio.to_thread(call_counter, "POST", f"{url}?token={lock.token}&value={value + 1}")
+
+    async def lease(self, id, name, **options):
+        lease = self.held[id] = await self.client.lease(name, **options)
+        return {"token": lease.token, "key": lease.key}
+
+    async def restore(self, id, name, key):
+        lease = self.held[id] = await self.client.restore_lease(name, key)
+        return {"token": lease.token}
+
+    async def renew(self, id, target, ttl):
+        await self.held[target].renew(ttl)
+
+    async def once(self, id, name, schedule, fail=False):
+        async def work(lock, context):
+            if fail:
+                raise RuntimeError("The job failed.")
+
+        return {"ran": await self.client.once(name, work, schedule=schedule)}
+
+    async def lead(self, id, name, **options):
+        async def work(lock):
+            emit(id, event="elected", token=lock.token)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                emit(id, event="lost")
+
+        await self.client.lead(name, work, **options)
+
+
+try:
+    driver = Driver(distrilock.aio.create_client())
+except distrilock.LockError as error:
+    emit_error(0, error)
+    sys.exit(1)
+emit(0)
+asyncio.run(driver.serve())

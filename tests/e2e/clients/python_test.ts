@@ -1,0 +1,4 @@
+import { PYTHON } from "./drivers/python.ts";
+import { registerScenarios } from "./scenarios.ts";
+
+registerScenarios(PYTHON, "[smoke:python]");

@@ -1,0 +1,4 @@
+import { TYPESCRIPT } from "./drivers/typescript.ts";
+import { registerScenarios } from "./scenarios.ts";
+
+registerScenarios(TYPESCRIPT, "[smoke:typescript]");
