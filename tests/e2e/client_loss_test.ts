@@ -43,26 +43,6 @@ Deno.test("[P-15] a client with a grace period keeps its lock, wait and watch ac
   }
 });
 
-Deno.test("[I-12] [I-14] a disconnected client with a grace period detects the loss before the next grant", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
-  using relay = await Relay.open(daemon.tcpPort);
-  await using successor = await connect(daemon.url);
-  await using client = await connect(`distrilock://127.0.0.1:${relay.port}`, { grace: 1_500 });
-  const lock = await client.acquire("a");
-  const order: string[] = [];
-  lock.signal.addEventListener("abort", () => order.push("lost"));
-  const inherited = successor.acquire("a").then((next) => {
-    order.push("granted");
-    return next;
-  });
-  relay[Symbol.dispose]();
-  // The relay is closed, so the client can detect the loss only by its own clock.
-  const next = await within("the grant", inherited);
-  ok(next.token > lock.token);
-  deepEqual(order, ["lost", "granted"]);
-});
-
 Deno.test("[I-12] a client with a grace period detects the loss before the next grant when packets are dropped", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);

@@ -8,10 +8,23 @@ import { runTool } from "../support/tools.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const PYTHON = Deno.env.get("TEST_PYTHON") ?? "python3";
-const MODULES = "fastapi, httpx, mypy, setuptools, wheel, pip";
+const MODULES = "fastapi, httpx, mypy, ruff, setuptools, wheel, pip";
 
 const ignore = (await runTool(PYTHON, ["-c", `import ${MODULES}`]))?.code !== 0;
 if (ignore) console.warn(`skipped: the Python package test requires TEST_PYTHON with ${MODULES}`);
+
+Deno.test("all Python code passes ruff", { ignore }, async () => {
+  const run = await runTool(PYTHON, [
+    "-m",
+    "ruff",
+    "check",
+    "--no-cache",
+    "--config",
+    `${ROOT}client/python/pyproject.toml`,
+    ROOT,
+  ]);
+  equal(run?.code, 0, run?.text ?? "");
+});
 
 Deno.test("the Python wheel installs, passes mypy and serves the FastAPI example", { ignore }, async () => {
   using directory = temporaryDirectory();

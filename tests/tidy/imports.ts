@@ -165,6 +165,9 @@ export function checkCycles(files: readonly SourceFile[]): string[] {
       file,
     ) => [file.path, relativeImports(file).map(({ path }) => path)]),
   );
+  for (const file of files) {
+    if (file.path.endsWith(".py")) graph.set(file.path, pythonImports(file));
+  }
   const done = new Set<string>();
   const cycles: string[] = [];
   const visit = (path: string, trail: readonly string[]): void => {
@@ -221,6 +224,12 @@ function relativeImports(file: SourceFile): RelativeImport[] {
     const { pathname } = new URL(what, `file:///${file.path}`);
     return { path: decodeURI(pathname.slice(1)), line };
   });
+}
+
+/** Returns the paths of the sibling modules in `from .a import b` and `from . import a`. */
+function pythonImports({ path, text }: SourceFile): string[] {
+  const imports = [...text.matchAll(/^ *from \.(?: import )?(\w+)/gm)];
+  return imports.map(([, module]) => path.replace(/[^/]+$/, `${module}.py`));
 }
 
 function isIn(path: string, place: string): boolean {

@@ -81,6 +81,14 @@ Deno.test("checkCycles finds cycles of any length", () => {
   );
 });
 
+Deno.test("checkCycles finds a Python cycle, even if only type checkers follow it", () => {
+  const files = plant({
+    "p/a.py": "from . import b as c",
+    "p/b.py": "if TYPE_CHECKING:\n    from .a import A",
+  });
+  deepEqual(checkCycles(files).map((report) => report.split(":")[0]), ["p/a.py → p/b.py → p/a.py"]);
+});
+
 Deno.test("checkCycles allows diamond dependencies", () => {
   const files = plant({
     "a.ts": 'import "./b.ts"; import "./c.ts";',

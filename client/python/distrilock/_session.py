@@ -21,7 +21,7 @@ import socket
 import ssl
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Callable, Deque, Dict, List, Optional, Set, Tuple
+from typing import Any, Callable, Deque, Dict, List, Optional, Protocol, Set, Tuple, Type, Union
 from urllib.parse import SplitResult
 
 from . import _clock as clock
@@ -32,11 +32,6 @@ from ._errors import (
 )
 from ._options import add_prefix, remove_prefix, to_fields
 from ._waiting import Latch, Steps, io_threads, may_wait, start_threads
-
-if TYPE_CHECKING:
-    from ._client import BaseClient
-    from ._lock import BaseLock
-    from ._watch import Subscription
 
 MISSED_BEATS_MAX = 3  # missed heartbeats after which the connection counts as dead [P-17]
 
@@ -103,6 +98,50 @@ class Request:
         return self.response
 
 
+class SessionOwner(Protocol):
+    """The settings and connection state that a client shares with its sessions."""
+
+    _servers: List[SplitResult]
+    _prefix: str
+    _name: Optional[str]
+    _host: Optional[str]
+    _grace: float
+    _access_key: Union[str, Callable[[], Optional[str]], None]
+    _tls: Callable[[], ssl.SSLContext]
+    _connect_timeout: float
+    _connect_until: float
+    _retryable: Tuple[Type[Exception], ...]
+    _is_visit: bool
+    _is_closed: bool
+    _sessions: Set[Session]
+
+
+class TrackedLock(Protocol):
+    """What the I/O thread needs to renew a lock, reconcile it after a resume, and report its loss."""
+
+    name: str
+    mode: str
+    tokens: Dict[str, int]
+    _id: int
+    _until: float
+    _renew_at: float
+    _renewal: Optional[Request]
+    _loss_text: Optional[str]
+
+    def _deadline(self) -> float: ...
+    def _check_expiry(self) -> None: ...
+    def _send_renewal(self) -> Request: ...
+    def _call(self, callback: str) -> None: ...
+    def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None: ...
+
+
+class EventSink(Protocol):
+    """Receives the events of a watch until its connection closes."""
+
+    def add(self, push: Message) -> None: ...
+    def interrupt(self) -> None: ...
+
+
 class Session:
     """
     A session and its I/O thread.
@@ -117,7 +156,7 @@ class Session:
     signal handler interrupted its holder and then waited for a response.
     """
 
-    def __init__(self, client: BaseClient[Any]) -> None:
+    def __init__(self, client: SessionOwner) -> None:
         self.opened = Latch()  # also opens if connecting fails
         self.hello: Message = {}  # the first hello response
         self.failures: Dict[SplitResult, Exception] = {}  # connection errors by server
@@ -127,13 +166,13 @@ class Session:
         self.valid_until = -math.inf  # the server guarantees the locks until this time [P-18]
         self.due = math.inf  # the next timer deadline
         self.callbacks: List[threading.Thread] = []  # callback threads that have not been started
-        self.watches: Dict[int, Subscription] = {}  # by request id
+        self.watches: Dict[int, EventSink] = {}  # by request id
         self._client = client
         self._address = client._servers[0]
         self._pending_resumes: Set[SplitResult] = set()  # servers with an unanswered resume request
         self._candidates: Set[SplitResult] = set()  # servers that may have taken over the session
         self._is_gone_at_home = False
-        self._locks: Dict[int, BaseLock] = {}
+        self._locks: Dict[int, TrackedLock] = {}
         self._requests: Dict[int, Request] = {}
         self._last_id = 0
         self._lost: Deque[Tuple[float, int]] = collections.deque()  # (release time, id) of expired locks
@@ -273,7 +312,7 @@ class Session:
         self.send(request)
         return request
 
-    def track(self, lock_id: int, lock: Optional[BaseLock]) -> None:
+    def track(self, lock_id: int, lock: Optional[TrackedLock]) -> None:
         """Starts tracking a lock for renewal and expiry, or stops if `lock` is None."""
         self._locks.pop(lock_id, None)
         if lock is not None:

@@ -2,15 +2,13 @@
 from __future__ import annotations
 
 import collections
-from typing import TYPE_CHECKING, Any, Deque, Optional
+from typing import Any, Deque, Optional
 
 from . import _clock as clock
+from ._client import BaseClient
 from ._errors import ConnectionError, Message, ignoring
 from ._session import Request, Session
 from ._waiting import Latch, Steps, sleep
-
-if TYPE_CHECKING:
-    from ._client import BaseClient
 
 EVENTS_MAX = 10_000  # unread events; one resync event replaces any beyond these
 

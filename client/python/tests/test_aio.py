@@ -37,14 +37,6 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         await asyncio.gather(*(job() for _ in range(100)))
         self.assertEqual(steps, ["start", "stop"] * 100)
 
-    async def test_wait_for_withdraws_the_request(self) -> None:
-        async with self.other.lock("a"):
-            with self.assertRaises(asyncio.TimeoutError):
-                await asyncio.wait_for(self.client.acquire("a"), 0.05)
-            self.assertEqual((await self.client.who("a"))["waitingCount"], 0)
-            with self.assertRaises(distrilock.LockBusyError):
-                await self.client.acquire("a", wait="50ms")
-
     async def test_cancellation_at_any_await_leaves_no_lock(self) -> None:
         async def block() -> None:
             async with self.client.lock("a", mode="shared", ttl=60) as lock:

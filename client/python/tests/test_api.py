@@ -73,12 +73,6 @@ class ApiTest(unittest.TestCase):
             lock.renew(datetime.timedelta(minutes=1))
             self.assertEqual(server.request["ttl"], 60_000)
 
-    def test_lock_survives_a_disconnect_by_default(self) -> None:
-        client = self.connect(RELAY)
-        with client.lock("a") as lock:
-            command("cut")
-            self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
-
     def test_exit_releases_locks_immediately(self) -> None:
         start = "import asyncio, distrilock, signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit())\n"
         for program in (

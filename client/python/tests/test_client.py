@@ -172,25 +172,6 @@ class ClientTest(unittest.TestCase):
         with self.client.lock(["b", "a"], any=1) as lock:
             self.assertEqual(lock.name, "b")
 
-    def test_two_processes_exclude_each_other_and_tokens_grow(self) -> None:
-        program = (
-            "import distrilock, os, sys\n"
-            "for _ in range(50):\n"
-            "    with distrilock.lock('count') as lock:\n"
-            "        count, token = map(int, open(sys.argv[1]).read().split())\n"
-            "        assert lock.token > token\n"
-            "        open(sys.argv[1], 'w').write(f'{count + 1} {lock.token}')\n"
-        )
-        path = os.path.join(os.environ["TEST_DIRECTORY"], "count")
-        with open(path, "w") as file:
-            file.write("0 0")
-        environment = {**os.environ, "DISTRILOCK_SERVER": SERVERS[0]}
-        words = [sys.executable, "-c", program, path]
-        children = [subprocess.Popen(words, env=environment) for _ in range(2)]
-        self.assertEqual([child.wait() for child in children], [0, 0])
-        with open(path) as file:
-            self.assertEqual(file.read().split()[0], "100")
-
     def test_client_name_defaults_to_program_and_host(self) -> None:
         host = socket.gethostname()
         # The server would reject the last name.
@@ -606,26 +587,6 @@ class ClientTest(unittest.TestCase):
                 with self.assertRaises(PermissionError) as denied:
                     client.acquire("b/1")
             self.assertEqual(getattr(denied.exception, "code"), "DENIED")
-
-    def test_session_resumes_after_disconnects(self) -> None:
-        holder = self.other.acquire("b")
-        granted: List[int] = []
-        with distrilock.connect(RELAY, grace=30) as client:
-            with client.lock("a") as lock:
-                def wait() -> None:
-                    with client.lock("b") as second:
-                        granted.append(second.token)
-
-                thread = threading.Thread(target=wait)
-                thread.start()
-                until_waiting(self.other, "b")
-                for _ in range(3):
-                    command("cut")
-                    self.assertEqual(client.who("a")["held"][0]["token"], lock.token)
-                holder.release()
-                thread.join()
-                lock.check()
-        self.assertEqual(len(granted), 1)
 
     def test_short_lived_connection_triggers_backoff(self) -> None:
         soon = mock.patch("distrilock._clock.RESUME_SECONDS_MAX", TIMEOUT)

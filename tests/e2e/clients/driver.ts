@@ -31,7 +31,7 @@ export interface ClientUnderTest {
   readonly features: readonly Feature[];
   /** Whether the toolchain is installed. If not, the client's scenarios are skipped. */
   isInstalled(): boolean;
-  /** Builds the driver and returns its command line. A wrapper must exec, so that signals reach the driver. */
+  /** Builds the driver and returns its command line. A wrapper must exec, to pass on signals. */
   build(): Promise<readonly string[]>;
 }
 

@@ -240,7 +240,7 @@ scenario(
 );
 
 scenario(
-  "[I-12] gives up a lock without a TTL within the grace period",
+  "[I-12] [I-14] gives up a lock without a TTL within the grace period",
   { needs: "sessions" },
   async (stage) => {
     const { driver, rival, relay } = await stage.startWithRelay();
@@ -317,7 +317,7 @@ for (const signal of ["SIGTERM", "SIGKILL"] as const) {
     const { active, standby } = await stage.cluster();
     await expectToSurvive(await stage.driver([active, standby]), stage.rival(standby), async () => {
       active.kill(signal);
-      await active.status;
+      equal((await active.status).success, signal === "SIGTERM");
     });
   });
 }
@@ -360,7 +360,7 @@ scenario("skips a server that is down", {}, async (stage) => {
 scenario("reports invalid requests, and keeps its locks", {}, async (stage) => {
   const { driver } = await stage.start();
   const lock = await driver.hold("a");
-  for (const name of ["", "x".repeat(5_000)]) await driver.acquire(name).fails("invalid");
+  for (const name of ["", "two\nlines", "x".repeat(5_000)]) await driver.acquire(name).fails("invalid");
   await driver.release(lock).succeeds();
 });
 

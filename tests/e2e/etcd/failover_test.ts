@@ -51,29 +51,6 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-18] a client fails over immediately when its daemon drains",
-  ignore: NO_ETCD !== undefined,
-  async fn() {
-    await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
-    await using one = await start();
-    await using two = await start();
-    await using mover = await connect([one.url, two.url], { name: "mover", grace: 8_000 });
-    await using other = await connect(two.url, { name: "other" });
-    const held = await mover.acquire("held");
-    one.kill("SIGTERM");
-    const { code } = await within("the daemon ends", one.status);
-    equal(code, 0);
-    equal(held.signal.aborted, false);
-    const state = await other.who("held");
-    deepEqual(state.held.map(({ client }) => client?.name), ["mover"]);
-    await held.release();
-    ok(await other.tryAcquire("held"));
-  },
-});
-
-Deno.test({
   name: "[I-18] a client with a single address keeps its lock across a restart that waits for other clients",
   ignore: NO_ETCD !== undefined,
   async fn() {

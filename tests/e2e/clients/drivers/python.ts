@@ -1,5 +1,5 @@
 /**
- * Declares the Python client. The driver uses `distrilock.aio`, because only that interface can cancel a call.
+ * Declares the Python client. The driver uses `distrilock.aio`, the only interface that can cancel a call.
  * The synchronous interface wraps the same operations, and `client/python/tests` covers the wrappers.
  *
  * @module
