@@ -26,7 +26,7 @@ async def rebill(invoice: int) -> dict[str, int]:
         async with locks.lock(f"invoice/{invoice}", wait="1s") as lock:
             await asyncio.sleep(0.1)  # Your work goes here. Send lock.token with reads and writes.
             return {"token": lock.token}
-    except distrilock.LockBusyError:
-        raise HTTPException(409, "This invoice is already being rebilled.")
-    except (distrilock.ConnectionError, distrilock.LockLostError):
-        raise HTTPException(503, "The lock service is unavailable.")
+    except distrilock.LockBusyError as error:
+        raise HTTPException(409, "This invoice is already being rebilled.") from error
+    except (distrilock.ConnectionError, distrilock.LockLostError) as error:
+        raise HTTPException(503, "The lock service is unavailable.") from error

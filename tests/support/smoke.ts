@@ -18,6 +18,8 @@ export const SMOKE_AREAS = [
   "history",
   "npm",
   "binary",
+  "typescript",
+  "python",
 ] as const;
 
 /** Returns the areas that have no passing smoke test in a JUnit report of `deno test`. */

@@ -263,14 +263,18 @@ class BaseClient(Generic[LockT]):
         due = clock.now()
         if options.get("on_yield"):
             fields["yield"] = True
+
+        def on_grant(session: Session, grant: Message, sent: float) -> None:
+            taken.append(create_lock(session, options, grant, sent))
+
         has_failed_over, failures = False, 0
         deadline = due + clock.RESPONSE_SECONDS if wait == 0 else until
         while True:
             session = yield from self._session(deadline)
             left = None if wait is None else max(until - clock.now(), 0)
-            granted = functools.partial(create_lock, session, options)
+            granted = functools.partial(on_grant, session)
             try:
-                yield from session.ask("acquire", fields, left, lambda *grant: taken.append(granted(*grant)))
+                yield from session.ask("acquire", fields, left, granted)
                 yield from taken[-1]._confirm(until)
                 return taken[-1]
             except LockBusyError as error:

@@ -71,7 +71,7 @@ class JobCall:
         self._granted = time.monotonic()
         response = yield from _send(lock, "startJob", lambda: {**self._period_fields(), **self._terms})
         if "warning" in response:
-            warnings.warn(response["warning"], RuntimeWarning)
+            warnings.warn(response["warning"], RuntimeWarning, stacklevel=4)  # the caller of `once`
         lock.check()
         if not response["run"]:
             return None
@@ -86,7 +86,7 @@ class JobCall:
 
     def finish_with(self, lock: BaseLock, error: BaseException) -> Steps[None]:
         """Records a run that has raised `error`. Command-line frameworks end successful runs with sys.exit(0)."""
-        if _is_own_exit(error) and getattr(error, "code") in (0, None):
+        if isinstance(error, SystemExit) and _is_own_exit(error) and error.code in (0, None):
             yield from self.succeed(lock)
         elif self._has_timed_out(lock):
             yield from _report(lock, {"outcome": "timed-out"})

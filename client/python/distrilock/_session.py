@@ -21,7 +21,7 @@ import socket
 import ssl
 import threading
 import time
-from typing import Any, Callable, Deque, Dict, List, Optional, Protocol, Set, Tuple, Type, Union
+from typing import Callable, Deque, Dict, List, Optional, Protocol, Set, Tuple, Type, Union
 from urllib.parse import SplitResult
 
 from . import _clock as clock
@@ -131,6 +131,7 @@ class TrackedLock(Protocol):
     def _deadline(self) -> float: ...
     def _check_expiry(self) -> None: ...
     def _send_renewal(self) -> Request: ...
+    def _released(self) -> None: ...
     def _call(self, callback: str) -> None: ...
     def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None: ...
 
@@ -683,7 +684,7 @@ class Session:
                 data += more
             except _BLOCKED:
                 if self.end is not None or clock.now() >= until:
-                    raise self.end or TimeoutError("response timed out")
+                    raise self.end or TimeoutError("response timed out") from None
                 self._sleep(min(self.due, until) - clock.now(), connection, selectors.EVENT_READ)
                 self._run_timers()
         line, _, self._input = data.partition(b"\n")

@@ -140,7 +140,8 @@ class ClientTest(unittest.TestCase):
         with mock.patch("threading.excepthook", errors.put):
             with self.client.acquire("a", on_yield=lambda _: asyncio.sleep(0)):
                 self.assertRaises(distrilock.LockBusyError, self.other.acquire, "a", wait=0.1)
-                self.assertRegex(str(errors.get(timeout=TIMEOUT).exc_value), "^on_yield.. requires a synchronous function")
+                error = errors.get(timeout=TIMEOUT).exc_value
+                self.assertRegex(str(error), "^on_yield.. requires a synchronous function")
 
     def test_coroutines_and_generators_are_rejected(self) -> None:
         async def later(*_: object) -> None: ...
@@ -500,7 +501,7 @@ class ClientTest(unittest.TestCase):
             def send(request: Any) -> Any:
                 return request.settle({}, faults.pop()) if faults else really(request)
 
-            setattr(lock._session, "send", send)
+            lock._session.send = send
 
         self.assertTrue(self.client.once("weekly", work, schedule="@yearly"))
         self.assertEqual(faults, [])
@@ -586,7 +587,7 @@ class ClientTest(unittest.TestCase):
             with client.lock("a/1"):
                 with self.assertRaises(PermissionError) as denied:
                     client.acquire("b/1")
-            self.assertEqual(getattr(denied.exception, "code"), "DENIED")
+            self.assertEqual(denied.exception.code, "DENIED")
 
     def test_short_lived_connection_triggers_backoff(self) -> None:
         soon = mock.patch("distrilock._clock.RESUME_SECONDS_MAX", TIMEOUT)
@@ -819,7 +820,7 @@ class ClientTest(unittest.TestCase):
         context = multiprocessing.get_context("fork")
         with self.client.lock("a") as lock:
             told = context.SimpleQueue()
-            connection = getattr(lock._session, "_socket")
+            connection = lock._session._socket
 
             def child() -> None:
                 # gevent keeps polling the descriptor, and terminates the child if it is closed.
@@ -839,7 +840,7 @@ class ClientTest(unittest.TestCase):
 
     def test_child_can_reuse_the_socket_descriptor(self) -> None:
         context = multiprocessing.get_context("fork")
-        number = getattr(self.client.acquire("a")._session, "_socket").fileno()
+        number = self.client.acquire("a")._session._socket.fileno()
 
         def child() -> None:
             # Mimic a process that daemonizes: it closes all descriptors and then opens its log.
@@ -859,7 +860,7 @@ class ClientTest(unittest.TestCase):
     def test_finalizer_can_release_during_callback_thread_startup(self) -> None:
         gc.disable()
         self.addCleanup(gc.enable)
-        really = getattr(threading.Thread, "_bootstrap_inner")
+        really = threading.Thread._bootstrap_inner
 
         def begin(thread: threading.Thread) -> None:
             if thread.name == "on_yield":
