@@ -7,7 +7,7 @@
  *
  * ```text
  *   acquire ──▶ WAITING ──▶ HELD ──▶ ENDED      [release, lost, session ended]
- *                  └──────────────────▲         [refused, or no request waits for it any more]
+ *                  └──────────────────▲         [refused, cancelled, or no request waits for it any more]
  * ```
  *
  * - WAITING: at least one request is waiting for the grant.
@@ -310,6 +310,19 @@ export class Leases {
     }
   }
 
+  /** Ends a key's lease, whether it is awaited or held. Requests that wait for it get `CANCELLED`. */
+  async cancel(caller: KeyHolder, name: string | undefined): Promise<Lease> {
+    const found = await this.lookUp(caller, name);
+    const lease = found && this.#byId(found.id);
+    if (!lease) {
+      const message = "Nothing to cancel: this key neither holds nor awaits the lock on this server.";
+      throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#isShared || undefined });
+    }
+    if (lease.state === "waiting") this.#abandon(lease);
+    else await this.release(lease);
+    return lease;
+  }
+
   /** Whether other daemons share the store, each with leases that this one does not know. */
   get #isShared(): boolean {
     const { savesSessions, restoresSessions } = this.#options.sessions.store;
@@ -575,5 +588,6 @@ function notHeld(id: string, { mayBeElsewhere = false } = {}): Refusal {
   return new Refusal({
     code: "NOT_HELD",
     message: `Lock ${JSON.stringify(id)} is no longer held${elsewhere}.`,
+    sessionUnknown: mayBeElsewhere || undefined,
   });
 }

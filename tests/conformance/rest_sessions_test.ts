@@ -177,6 +177,21 @@ testRest("[H-48] a lease is read, renewed and released by its key and name", asy
   deepEqual(codeOf(await peer.request("GET /v1/lease?name=a/b", { key })), [404, "NOT_HELD"]);
 });
 
+testRest("[H-66] a cancel ends the key's wait, or releases its grant", async (peer) => {
+  const cancel = (key: string, query = "") => peer.request(`POST /v1/lease/cancel${query}`, { key });
+  const holder = await peer.acquire({ name: "a" });
+  const waiter = peer.request("POST /v1/locks", { key: "k", body: { name: "a", wait: 5_000 } });
+  await peer.untilWaiting("a", 1);
+  deepEqual(codeOf(await cancel("wrong")), [404, "NOT_HELD"]);
+  deepEqual(codeOf(await cancel("k", "?name=b")), [404, "NOT_HELD"]);
+  deepEqual(codeOf(await cancel("k", "?token=1")), [400, "BAD_REQUEST"]);
+  equal((await cancel("k")).status, 200);
+  deepEqual(codeOf(await waiter), [499, "CANCELLED"]);
+  deepEqual(codeOf(await cancel("k")), [404, "NOT_HELD"]);
+  deepEqual((await cancel(holder.key, "?name=a")).body, { lock: holder.lock });
+  equal((await peer.request("GET /v1/names/a")).body.free, true);
+});
+
 testRest("[H-48] [P-112] a lease passes between the native protocol and REST", async (peer, daemon) => {
   await using native = await connectRaw(daemon, "tcp");
   const { token } = await native.request({ id: 2, op: "lease", name: "a", ttl: 60_000, key: "k" });

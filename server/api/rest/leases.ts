@@ -60,6 +60,12 @@ export function leaseRoutes(context: HttpContext): Routes {
     },
     "GET /v1/lease": async (request) => stateResponse(leases, await inQuery(request)),
     "DELETE /v1/lease": async (request) => release(await inQuery(request)),
+    "POST /v1/lease/cancel": async (request) => {
+      const holder = keyHolderOf(request);
+      const { name, token } = readRest("getLease", request.queryFields("token"), { key: holder.key });
+      if (token !== undefined) throw badRequest('Unknown field "token" in the query string.');
+      return json({ lock: (await leases.cancel(holder, name)).id });
+    },
     "POST /v1/lease/renew": async (request) => {
       const command = readRest("renewLease", request.bodyFields(), { key: keyHolderOf(request).key });
       const lease = await byName(request, command);

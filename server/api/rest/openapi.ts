@@ -126,6 +126,14 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "LockReference",
     refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
+  operation("cancelLease", "POST /v1/lease/cancel", {
+    summary: "Cancel an acquire by its key",
+    description:
+      "Ends the wait of an acquire that supplied this key, or releases the lock if it was granted.",
+    parameters: ["key", "leaseName"],
+    response: "LockReference",
+    refusals: OWN_LOCK,
+  }),
   operation("jobPeriod", "POST /v1/jobs/period", {
     summary: "Find the current period of a schedule",
     description: "Validates the schedule. Wait no longer than `wait` for the lock of the job.",
@@ -724,6 +732,7 @@ const SCHEMAS: Schemas = {
     code: { enum: Object.keys(ERROR_CODES) },
     blockedBy: responseType("party[]"),
     cycle: responseType("cycleParty[]"),
+    sessionUnknown: { type: "boolean", description: "Another server on the directory may have the lock." },
   }, ["type", "title", "status", "detail", "code"]),
   EventData: open({ event: TEXT, name: TEXT, party: ref("Party"), reason: TEXT }, ["event"]),
 };

@@ -69,7 +69,7 @@ export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
  * ```
  */
 export function problemResponse(
-  { code, message: detail, blockedBy, cycle }: ErrorBody,
+  { code, message: detail, blockedBy, cycle, sessionUnknown }: ErrorBody,
   { status: own, headers }: {
     readonly status?: HttpStatus | undefined;
     readonly headers?: HttpResponse["headers"];
@@ -86,7 +86,16 @@ export function problemResponse(
       ...(status === 401 ? { "www-authenticate": "Bearer" } : {}),
       ...headers,
     },
-    body: JSON.stringify({ type, title: TITLE_OF[status], status, detail, code, blockedBy, cycle }),
+    body: JSON.stringify({
+      type,
+      title: TITLE_OF[status],
+      status,
+      detail,
+      code,
+      blockedBy,
+      cycle,
+      sessionUnknown,
+    }),
   };
 }
 

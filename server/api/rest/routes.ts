@@ -100,6 +100,7 @@ const WITH_QUERY = [
   "/v1/jobs/pause",
   "/v1/jobs/resume",
   "/v1/lease",
+  "/v1/lease/cancel",
   "/v1/names",
   "/v1/sessions",
   "/v1/top",

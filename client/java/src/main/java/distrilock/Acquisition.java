@@ -1,17 +1,15 @@
 package distrilock;
 
-import java.net.URI;
-import java.util.Map;
-import java.util.Set;
-import java.util.HashSet;
-import java.util.HashMap;
-import java.util.UUID;
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.TimeUnit;
-import java.lang.System.Logger.Level;
 import distrilock.Transport.Call;
 import distrilock.Transport.Exchange;
 import distrilock.Transport.Reply;
+import java.lang.System.Logger.Level;
+import java.net.URI;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 
 /**
  * One call that acquires a lease. The key is chosen before the first request, so that a retry finds
@@ -57,7 +55,9 @@ final class Acquisition {
   }
 
   /** Makes {@link #run} fail because the client is closing. Any thread may call it. */
-  void abort() { aborted.complete(null); }
+  void abort() {
+    aborted.complete(null);
+  }
 
   Lease run() throws InterruptedException {
     try {
@@ -68,11 +68,15 @@ final class Acquisition {
           checkCancelled();
           return lease;
         } catch (LockLostException e) {
-          if (grants == LATE_GRANTS_MAX) { throw e; }
+          if (grants == LATE_GRANTS_MAX) {
+            throw e;
+          }
         }
       }
     } catch (InterruptedException | RuntimeException e) {
-      if (needsWithdrawal) { Tasks.awaitUninterruptibly(Tasks.POOL.submit(this::withdraw), WITHDRAW_MS); }
+      if (needsWithdrawal) {
+        Tasks.awaitUninterruptibly(Tasks.POOL.submit(this::withdraw), WITHDRAW_MS);
+      }
       throw e;
     }
   }
@@ -85,23 +89,33 @@ final class Acquisition {
       if (!reply.isUnavailable()) {
         reachedMs = Tasks.nowMs();
         // A retry may have joined an earlier request, whose wait ends sooner.
-        if (reply.error() instanceof LockBusyException && waitLeftMs() > 0) { continue; }
+        if (reply.error() instanceof LockBusyException && waitLeftMs() > 0) {
+          continue;
+        }
         return reply.orThrow();
       }
       // If only the connection broke, the same daemon may have the grant. Other daemons of a
       // shared directory would queue the retry behind that grant.
       boolean hasConnectionBroken = reply.isUncertain() && reply.error().getCause() != null;
-      if (failures > 0 || !hasConnectionBroken) { transport.avoid(exchange.server); }
+      if (failures > 0 || !hasConnectionBroken) {
+        transport.avoid(exchange.server);
+      }
       failures++;
-      boolean isWaitOver = waitLeftMs() == 0 && !request.maxWait.isZero();
-      if (isWaitOver || Tasks.nowMs() - reachedMs >= transport.connectTimeoutMs) { return reply.orThrow(); }
+      boolean hasTriedAll = failures > transport.servers().size();
+      boolean isWaitOver = hasTriedAll && waitLeftMs() == 0 && !request.maxWait.isZero();
+      if (isWaitOver || Tasks.nowMs() - reachedMs >= transport.connectTimeoutMs) {
+        return reply.orThrow();
+      }
       Tasks.await(aborted, Tasks.backoffMs(failures));
     }
   }
 
   private long waitLeftMs() {
-    if (request.maxWait == null) { return Long.MAX_VALUE; }
-    return Math.max(0, TimeUnit.MILLISECONDS.convert(request.maxWait) - (Tasks.nowMs() - startedMs));
+    if (request.maxWait == null) {
+      return Long.MAX_VALUE;
+    }
+    return Math.max(
+        0, TimeUnit.MILLISECONDS.convert(request.maxWait) - (Tasks.nowMs() - startedMs));
   }
 
   private Reply attempt(long waitMs, String idempotencyKey) throws InterruptedException {
@@ -112,7 +126,7 @@ final class Acquisition {
     URI server = transport.servers().get(0);
     exchange = transport.start(server, new Call("POST", "/v1/locks", key, idempotencyKey, body));
     boolean wasUncertain = needsWithdrawal;
-needsWithdrawal = true;
+    needsWithdrawal = true;
     awaitResponse(Tasks.nowMs() + waitMs + Transport.RESPONSE_MS);
     checkCancelled();
     Reply reply = exchange.finish(0);
@@ -125,22 +139,34 @@ needsWithdrawal = true;
     var ended = CompletableFuture.anyOf(exchange.reply, aborted);
     boolean isConfirmed = false;
     while (!Tasks.await(ended, Math.min(PROBE_INTERVAL_MS, untilMs - Tasks.nowMs()))) {
-      if (Tasks.nowMs() >= untilMs) { break; }
+      if (Tasks.nowMs() >= untilMs) {
+        break;
+      }
       Exchange probe = transport.start(exchange.server, new Call("GET", "/v1/lease", key, null));
       try {
-        Tasks.await(CompletableFuture.anyOf(ended, probe.reply), Math.min(Transport.RESPONSE_MS, untilMs - Tasks.nowMs()));
+        Tasks.await(
+            CompletableFuture.anyOf(ended, probe.reply),
+            Math.min(Transport.RESPONSE_MS, untilMs - Tasks.nowMs()));
       } finally {
         probe.finish(0);
       }
-      if (probe.reply.join().isUnavailable()) { break; }
+      if (probe.reply.join().isUnavailable()) {
+        break;
+      }
       isConfirmed = true;
     }
-    if (isConfirmed) { reachedMs = Tasks.nowMs(); }
+    if (isConfirmed) {
+      reachedMs = Tasks.nowMs();
+    }
   }
 
   private void checkCancelled() throws InterruptedException {
-    if (Thread.interrupted()) { throw new InterruptedException("Interrupted while acquiring " + request.names + "."); }
-    if (aborted.isDone()) { throw LockException.clientClosed(); }
+    if (Thread.interrupted()) {
+      throw new InterruptedException("Interrupted while acquiring " + request.names + ".");
+    }
+    if (aborted.isDone()) {
+      throw LockException.clientClosed();
+    }
   }
 
   /**
@@ -155,7 +181,9 @@ needsWithdrawal = true;
     var cancel = new Call("POST", "/v1/lease/cancel", key, null);
     long untilMs = Tasks.nowMs() + transport.connectTimeoutMs;
     for (int round = 0; !exchange.reply.isDone() && Tasks.nowMs() < untilMs; round++) {
-      if (transport.start(exchange.server, cancel).finish(Transport.RESPONSE_MS).isUnavailable()) { break; }
+      if (transport.start(exchange.server, cancel).finish(Transport.RESPONSE_MS).isUnavailable()) {
+        break;
+      }
       Tasks.awaitUninterruptibly(exchange.reply, Tasks.backoffMs(round));
     }
     exchange.finish(0);
@@ -164,7 +192,12 @@ needsWithdrawal = true;
     } catch (LockLostException e) {
       // Nothing was granted, or an earlier cancel has released it.
     } catch (LockException e) {
-      Tasks.LOG.log(Level.WARNING, "Cannot withdraw the request for " + request.names + ". If it was granted, it expires with its TTL.", e);
+      Tasks.LOG.log(
+          Level.WARNING,
+          "Cannot withdraw the request for "
+              + request.names
+              + ". If it was granted, it expires with its TTL.",
+          e);
     }
   }
 }

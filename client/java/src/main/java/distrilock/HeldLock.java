@@ -2,10 +2,9 @@ package distrilock;
 
 import java.util.Map;
 import java.util.OptionalInt;
-import java.util.function.Consumer;
-import java.util.concurrent.Future;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.locks.Lock;
+import java.util.concurrent.Future;
+import java.util.function.Consumer;
 
 /**
  * A lock that is renewed in the background until you close it. It is not reentrant, and any thread
@@ -18,7 +17,11 @@ public final class HeldLock implements AutoCloseable {
   /** How long to wait for the release of a lost lock, whose server is probably unreachable. */
   private static final long DISCARD_MS = 1_000;
 
-  private enum State { HELD, LOST, CLOSED }
+  private enum State {
+    HELD,
+    LOST,
+    CLOSED
+  }
 
   final Lease lease;
   private final Consumer<HeldLock> onEnd;
@@ -32,21 +35,34 @@ public final class HeldLock implements AutoCloseable {
   private RuntimeException renewalError;
   private Thread worker;
 
-  HeldLock(Lease lease, Consumer<HeldLock> onEnd) { this.lease = lease; this.onEnd = onEnd; }
+  HeldLock(Lease lease, Consumer<HeldLock> onEnd) {
+    this.lease = lease;
+    this.onEnd = onEnd;
+  }
 
   /** Returns the name, or the first of several. */
-  public String name() { return lease.name(); }
+  public String name() {
+    return lease.name();
+  }
 
   /** Returns the fencing token of {@link #name}. Pass it to the resource that the lock protects. */
-  public long token() { return lease.token(); }
+  public long token() {
+    return lease.token();
+  }
 
   /** Returns the fencing token of each name. */
-  public Map<String, Long> tokens() { return lease.tokens(); }
+  public Map<String, Long> tokens() {
+    return lease.tokens();
+  }
 
   /** Returns the slot of a semaphore, numbered from 0. Each slot has its own token sequence. */
-  public OptionalInt slot() { return lease.slot(); }
+  public OptionalInt slot() {
+    return lease.slot();
+  }
 
-  /** Returns whether you may rely on the lock. It reads the clock, so it is right after a pause too. */
+  /**
+   * Returns whether you may rely on the lock. It reads the clock, so it is right after a pause too.
+   */
   public synchronized boolean isHeld() {
     expireIfDue();
     return state == State.HELD;
@@ -54,15 +70,20 @@ public final class HeldLock implements AutoCloseable {
 
   /** Throws {@link LockLostException} unless the lock {@linkplain #isHeld is held}. */
   public void checkHeld() {
-    if (isHeld()) { return; }
+    if (isHeld()) {
+      return;
+    }
     LockLostException cause = loss.getNow(null);
     // Always a new exception, because try-with-resources cannot suppress one with itself.
-    throw cause == null ? new LockLostException("Lock " + this + " was released.", null) : new LockLostException(cause.getMessage(), cause.getCause());
+    throw cause == null
+        ? new LockLostException("Lock " + this + " was released.", null)
+        : new LockLostException(cause.getMessage(), cause.getCause());
   }
 
   /**
-   * Calls the listener in a background thread if the lock is lost, or already was. If renewals fail,
-   * that is before the server can grant the lock again. A break is noticed by the next renewal.
+   * Calls the listener in a background thread if the lock is lost, or already was. If renewals
+   * fail, that is before the server can grant the lock again. A break is noticed by the next
+   * renewal.
    */
   public void onLost(Consumer<? super LockLostException> listener) {
     loss.thenAccept(error -> Tasks.POOL.execute(() -> listener.accept(error)));
@@ -78,7 +99,9 @@ public final class HeldLock implements AutoCloseable {
   public void close() {
     boolean wasHeld;
     synchronized (this) {
-      if (state == State.CLOSED) { return; }
+      if (state == State.CLOSED) {
+        return;
+      }
       wasHeld = isHeld();
       end(State.CLOSED);
     }
@@ -91,10 +114,14 @@ public final class HeldLock implements AutoCloseable {
   }
 
   @Override
-  public String toString() { return lease.toString(); }
+  public String toString() {
+    return lease.toString();
+  }
 
   /** Releases a lost lock in the background, in case the server still has it. */
-  Future<?> discard() { return Tasks.POOL.submit(lease::close); }
+  Future<?> discard() {
+    return Tasks.POOL.submit(lease::close);
+  }
 
   /** Runs work in this thread, and interrupts it if the lock is lost. */
   <T, E extends Exception> T guard(LockClient.Work<T, E> work) throws E, InterruptedException {
@@ -105,7 +132,9 @@ public final class HeldLock implements AutoCloseable {
     try {
       return work.run(this);
     } catch (Exception e) {
-      if (isHeld() || !loss.isDone()) { throw e; }
+      if (isHeld() || !loss.isDone()) {
+        throw e;
+      }
       throw new LockLostException(loss.join().getMessage(), e);
     } finally {
       synchronized (this) {
@@ -127,10 +156,14 @@ public final class HeldLock implements AutoCloseable {
   }
 
   synchronized void lose(String why, Throwable cause) {
-    if (state != State.HELD) { return; }
+    if (state != State.HELD) {
+      return;
+    }
     end(State.LOST);
     loss.complete(new LockLostException("Lock " + this + " was lost: " + why + ".", cause));
-    if (worker != null) { worker.interrupt(); }
+    if (worker != null) {
+      worker.interrupt();
+    }
   }
 
   private void renew() {
@@ -143,7 +176,9 @@ public final class HeldLock implements AutoCloseable {
         lose("it has expired or was broken", e);
       } catch (RuntimeException e) {
         // Even a rejected access key may be replaced while the lease is valid.
-        synchronized (this) { renewalError = e; }
+        synchronized (this) {
+          renewalError = e;
+        }
         Tasks.sleepUninterruptibly(Tasks.backoffMs(failures));
       }
     }
@@ -158,7 +193,9 @@ public final class HeldLock implements AutoCloseable {
   }
 
   private synchronized void expireIfDue() {
-    if (Tasks.nowMs() >= validUntilMs) { lose("no server confirmed a renewal in time", renewalError); }
+    if (Tasks.nowMs() >= validUntilMs) {
+      lose("no server confirmed a renewal in time", renewalError);
+    }
   }
 
   private void end(State next) {

@@ -1,17 +1,16 @@
 package distrilock;
 
-import java.time.Duration;
-import java.util.List;
-import java.util.Map;
-import java.util.LinkedHashMap;
-import java.util.OptionalInt;
-import java.util.Collections;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.concurrent.locks.Lock;
-import java.lang.System.Logger.Level;
 import distrilock.Transport.Call;
 import distrilock.Transport.Reply;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Collections;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.OptionalInt;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * A lock that belongs to a secret {@link #key}. It outlives this process, and ends when it is
@@ -20,7 +19,8 @@ import distrilock.Transport.Reply;
 public final class Lease implements AutoCloseable {
   private record Fenced(String name, long token) {}
 
-  private record Grant(String lock, String name, long token, Integer slot, List<Fenced> all, long expiresIn) {}
+  private record Grant(
+      String lock, String name, long token, Integer slot, List<Fenced> all, long expiresIn) {}
 
   private final Transport transport;
   private final String key;
@@ -42,30 +42,44 @@ public final class Lease implements AutoCloseable {
   }
 
   /** Returns the name, or the first of several. */
-  public String name() { return grant.name(); }
+  public String name() {
+    return grant.name();
+  }
 
   /** Returns the fencing token of {@link #name}. */
-  public long token() { return grant.token(); }
+  public long token() {
+    return grant.token();
+  }
 
   /** Returns the fencing token of each name. */
   public Map<String, Long> tokens() {
-    if (grant.all() == null) { return Map.of(name(), token()); }
+    if (grant.all() == null) {
+      return Map.of(name(), token());
+    }
     var tokens = new LinkedHashMap<String, Long>();
     grant.all().forEach(each -> tokens.put(each.name(), each.token()));
     return Collections.unmodifiableMap(tokens);
   }
 
   /** Returns the slot of a semaphore, numbered from 0. Each slot has its own token sequence. */
-  public OptionalInt slot() { return grant.slot() == null ? OptionalInt.empty() : OptionalInt.of(grant.slot()); }
+  public OptionalInt slot() {
+    return grant.slot() == null ? OptionalInt.empty() : OptionalInt.of(grant.slot());
+  }
 
   /** Returns the secret for {@link LockClient#restoreLease}. Do not log it. */
-  public String key() { return key; }
+  public String key() {
+    return key;
+  }
 
   /** Returns false if the key already held the lease before the call that returned this object. */
-  public boolean isNew() { return isNew; }
+  public boolean isNew() {
+    return isNew;
+  }
 
   /** Returns how much longer you may rely on the lease, unless another process ends it. */
-  public Duration remaining() { return Duration.ofMillis(released.get() ? 0 : Math.max(0, validUntilMs - Tasks.nowMs())); }
+  public Duration remaining() {
+    return Duration.ofMillis(released.get() ? 0 : Math.max(0, validUntilMs - Tasks.nowMs()));
+  }
 
   /**
    * Makes the lease expire {@code ttl} from now.
@@ -86,10 +100,13 @@ public final class Lease implements AutoCloseable {
    * Releases the lease. Further calls do nothing.
    *
    * @throws LockLostException if the lease had already ended
-   * @throws UnavailableException if no server responds within the connect timeout. You can call it again.
+   * @throws UnavailableException if no server responds within the connect timeout. You can call it
+   *     again.
    */
   public void release() {
-    if (released.getAndSet(true)) { return; }
+    if (released.getAndSet(true)) {
+      return;
+    }
     validUntilMs = 0;
     try {
       transport.call(call("DELETE", "", null));
@@ -104,26 +121,38 @@ public final class Lease implements AutoCloseable {
   /** Like {@link #release}, but only logs an outage, because the work itself has succeeded. */
   @Override
   public void close() {
-    try { release(); } catch (UnavailableException e) {
+    try {
+      release();
+    } catch (UnavailableException e) {
       Tasks.LOG.log(Level.WARNING, "Cannot release " + this + ". It expires with its TTL.", e);
     }
   }
 
   @Override
-  public String toString() { return "\"%s\" (token %d)".formatted(name(), token()); }
+  public String toString() {
+    return "\"%s\" (token %d)".formatted(name(), token());
+  }
 
   /** Gets a fresh deadline after a wait, because the time of the grant is unknown [H-6]. */
   void refreshIfLate() {
     if (Tasks.nowMs() - requestedMs >= grant.expiresIn() / 10) {
-      update(isNew ? call("POST", "/renew", null) : call("GET", "", null), transport.connectTimeoutMs);
+      update(
+          isNew ? call("POST", "/renew", null) : call("GET", "", null), transport.connectTimeoutMs);
     }
-    if (remaining().isZero()) { throw new LockLostException("Lock " + this + " expired before it arrived. Use a longer TTL.", null); }
+    if (remaining().isZero()) {
+      throw new LockLostException(
+          "Lock " + this + " expired before it arrived. Use a longer TTL.", null);
+    }
   }
 
   /** Renews with the current TTL, and retries for as long as the lease is valid. */
-  void keepAlive() { update(call("POST", "/renew", null), remaining().toMillis()); }
+  void keepAlive() {
+    update(call("POST", "/renew", null), remaining().toMillis());
+  }
 
-  Call call(String method, String suffix, Object body) { return new Call(method, "/v1/locks/" + grant.lock() + suffix, key, body); }
+  Call call(String method, String suffix, Object body) {
+    return new Call(method, "/v1/locks/" + grant.lock() + suffix, key, body);
+  }
 
   private void update(Call call, long budgetMs) {
     try {
@@ -136,9 +165,12 @@ public final class Lease implements AutoCloseable {
   }
 
   private LockLostException lost(LockLostException refusal) {
-    return new LockLostException("Lock " + this + " was lost: it has expired, or was broken or released.", refusal);
+    return new LockLostException(
+        "Lock " + this + " was lost: it has expired, or was broken or released.", refusal);
   }
 
   /** Reserves 2% for clock drift, and 3% (at most 1 s) for the holder to stop. */
-  private static long withoutMargin(long ms) { return (long) (ms * 0.98 - Math.min(ms * 0.03, 1_000)); }
+  private static long withoutMargin(long ms) {
+    return (long) (ms * 0.98 - Math.min(ms * 0.03, 1_000));
+  }
 }

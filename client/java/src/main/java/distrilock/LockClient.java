@@ -1,23 +1,23 @@
 package distrilock;
 
-import java.util.function.Function;
+import com.google.gson.JsonObject;
+import distrilock.Transport.Call;
+import java.lang.System.Logger.Level;
 import java.net.URLEncoder;
 import java.nio.charset.StandardCharsets;
-import javax.net.ssl.SSLContext;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
-import java.util.Optional;
 import java.util.Objects;
-import java.util.function.Supplier;
-import java.util.concurrent.Future;
+import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Future;
 import java.util.concurrent.locks.Lock;
-import com.google.gson.JsonObject;
-import java.lang.System.Logger.Level;
-import distrilock.Transport.Call;
+import java.util.function.Function;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
 
 /**
  * A distrilock client. Share one between all threads. It connects on first use.
@@ -29,19 +29,23 @@ import distrilock.Transport.Call;
  * }
  * }</pre>
  *
- * <p>Every request can throw {@link InvalidRequestException}, {@link AccessDeniedException} and, after
- * the connect timeout, {@link UnavailableException}.
+ * <p>Every request can throw {@link InvalidRequestException}, {@link AccessDeniedException} and,
+ * after the connect timeout, {@link UnavailableException}.
  */
 public final class LockClient implements AutoCloseable {
   private static final int JOB_ERROR_LENGTH_MAX = 2_048;
 
   /** Code that runs under a lock and returns a result. */
   @FunctionalInterface
-  public interface Work<T, E extends Exception> { T run(HeldLock lock) throws E, InterruptedException; }
+  public interface Work<T, E extends Exception> {
+    T run(HeldLock lock) throws E, InterruptedException;
+  }
 
   /** One run of a scheduled job. */
   @FunctionalInterface
-  public interface Job<E extends Exception> { void run(HeldLock lock) throws E, InterruptedException; }
+  public interface Job<E extends Exception> {
+    void run(HeldLock lock) throws E, InterruptedException;
+  }
 
   private final Transport transport;
   private final Map<String, Object> profile;
@@ -60,12 +64,18 @@ public final class LockClient implements AutoCloseable {
   }
 
   /** Creates a client from the {@code DISTRILOCK_*} variables and the client config file. */
-  public static LockClient create() { return builder().build(); }
+  public static LockClient create() {
+    return builder().build();
+  }
 
-  public static Builder builder() { return new Builder(); }
+  public static Builder builder() {
+    return new Builder();
+  }
 
   /** Waits for an exclusive lock. */
-  public HeldLock acquire(String name) throws InterruptedException { return acquire(LockRequest.of(name)); }
+  public HeldLock acquire(String name) throws InterruptedException {
+    return acquire(LockRequest.of(name));
+  }
 
   /**
    * Waits for a lock, which is then renewed until you close it.
@@ -74,18 +84,23 @@ public final class LockClient implements AutoCloseable {
    * @throws InterruptedException if the thread is interrupted. The request is withdrawn.
    */
   public HeldLock acquire(LockRequest request) throws InterruptedException {
-    return acquire(request, null, lease -> {
-      var lock = new HeldLock(lease, locks::remove);
-      synchronized (lock) {
-        locks.add(lock);
-        lock.schedule();
-      }
-      return lock;
-    });
+    return acquire(
+        request,
+        null,
+        lease -> {
+          var lock = new HeldLock(lease, locks::remove);
+          synchronized (lock) {
+            locks.add(lock);
+            lock.schedule();
+          }
+          return lock;
+        });
   }
 
   /** Returns an exclusive lock, or nothing if it is busy. */
-  public Optional<HeldLock> tryAcquire(String name) { return tryAcquire(LockRequest.of(name)); }
+  public Optional<HeldLock> tryAcquire(String name) {
+    return tryAcquire(LockRequest.of(name));
+  }
 
   /** Returns a lock, or nothing if it is busy. Ignores the request's {@code maxWait}. */
   public Optional<HeldLock> tryAcquire(LockRequest request) {
@@ -97,36 +112,51 @@ public final class LockClient implements AutoCloseable {
   }
 
   /** Like {@link #withLock(LockRequest, Work)}, with an exclusive lock. */
-  public <T, E extends Exception> T withLock(String name, Work<T, E> work) throws E, InterruptedException { return withLock(LockRequest.of(name), work); }
+  public <T, E extends Exception> T withLock(String name, Work<T, E> work)
+      throws E, InterruptedException {
+    return withLock(LockRequest.of(name), work);
+  }
 
   /**
    * Runs work in this thread under a lock, and interrupts it if the lock is lost.
    *
    * @throws LockLostException if the lock was lost, with any exception of the work as its cause
    */
-  public <T, E extends Exception> T withLock(LockRequest request, Work<T, E> work) throws E, InterruptedException {
-    try (HeldLock lock = acquire(request)) { return lock.guard(work); }
+  public <T, E extends Exception> T withLock(LockRequest request, Work<T, E> work)
+      throws E, InterruptedException {
+    try (HeldLock lock = acquire(request)) {
+      return lock.guard(work);
+    }
   }
 
   /** Like {@link #asLock(LockRequest)}, with an exclusive lock. */
-  public Lock asLock(String name) { return asLock(LockRequest.of(name)); }
+  public Lock asLock(String name) {
+    return asLock(LockRequest.of(name));
+  }
 
   /**
    * Returns a reentrant {@link Lock} without conditions. This client's instances for the same names
-   * are interchangeable. After a loss, reentering and the last {@code unlock} throw {@link LockLostException}.
+   * are interchangeable. After a loss, reentering and the last {@code unlock} throw {@link
+   * LockLostException}.
    */
-  public Lock asLock(LockRequest request) { return new ThreadLock(this, request, holds); }
+  public Lock asLock(LockRequest request) {
+    return new ThreadLock(this, request, holds);
+  }
 
   /** Waits for a lease with a random key. It is not renewed, and outlives this client. */
-  public Lease lease(LockRequest request) throws InterruptedException { return acquire(request, null, lease -> lease); }
+  public Lease lease(LockRequest request) throws InterruptedException {
+    return acquire(request, null, lease -> lease);
+  }
 
   /**
-   * Waits for a lease with your own key, or returns the one that the key already holds. If this call
-   * fails, the key may still get the lease.
+   * Waits for a lease with your own key, or returns the one that the key already holds. If this
+   * call fails, the key may still get the lease.
    *
    * @param key 1 to 255 printable ASCII characters without spaces
    */
-  public Lease lease(LockRequest request, String key) throws InterruptedException { return acquire(request, Objects.requireNonNull(key), lease -> lease); }
+  public Lease lease(LockRequest request, String key) throws InterruptedException {
+    return acquire(request, Objects.requireNonNull(key), lease -> lease);
+  }
 
   /**
    * Returns a lease that was acquired earlier, possibly by another process.
@@ -141,31 +171,43 @@ public final class LockClient implements AutoCloseable {
 
   /**
    * Runs a job unless it has already succeeded in the current period. If another client is running
-   * it, this waits until the period ends, and takes over if that run fails. A loss interrupts the job
-   * as in {@link #withLock(LockRequest, Work)}.
+   * it, this waits until the period ends, and takes over if that run fails. A loss interrupts the
+   * job as in {@link #withLock(LockRequest, Work)}.
    *
    * @return whether this call ran the job
    */
-  public <E extends Exception> boolean once(String name, Schedule schedule, Job<E> job) throws E, InterruptedException {
+  public <E extends Exception> boolean once(String name, Schedule schedule, Job<E> job)
+      throws E, InterruptedException {
     checkOpen();
     long invokedMs = Tasks.nowMs();
-    JsonObject period = transport.call(new Call("POST", "/v1/jobs/period", null, schedule.fields(invokedMs))).body();
+    JsonObject period =
+        transport
+            .call(new Call("POST", "/v1/jobs/period", null, schedule.fields(invokedMs)))
+            .body();
     HeldLock lock;
     try {
-      lock = acquire(LockRequest.of(name).maxWait(Duration.ofMillis(period.get("wait").getAsLong())));
+      lock =
+          acquire(LockRequest.of(name).maxWait(Duration.ofMillis(period.get("wait").getAsLong())));
     } catch (LockBusyException e) {
       return false;
     }
     try (lock) {
-      JsonObject start = transport.call(lock.lease.call("POST", "/start", schedule.fields(invokedMs))).body();
-      if (start.has("warning")) { Tasks.LOG.log(Level.WARNING, start.get("warning").getAsString()); }
+      JsonObject start =
+          transport.call(lock.lease.call("POST", "/start", schedule.fields(invokedMs))).body();
+      if (start.has("warning")) {
+        Tasks.LOG.log(Level.WARNING, start.get("warning").getAsString());
+      }
       boolean isDue = start.get("run").getAsBoolean();
-      if (isDue) { runAndRecord(lock, job); }
+      if (isDue) {
+        runAndRecord(lock, job);
+      }
       return isDue;
     }
   }
 
-  /** Fails waiting calls, reports open locks as lost, and releases them. Leases are not affected. */
+  /**
+   * Fails waiting calls, reports open locks as lost, and releases them. Leases are not affected.
+   */
   @Override
   public void close() {
     closed = true;
@@ -181,8 +223,11 @@ public final class LockClient implements AutoCloseable {
     futures.forEach(future -> Tasks.awaitUninterruptibly(future, untilMs - Tasks.nowMs()));
   }
 
-  /** The call counts as pending until {@code adopt} returns, so that {@link #close} misses no lock. */
-  private <T> T acquire(LockRequest request, String key, Function<Lease, T> adopt) throws InterruptedException {
+  /**
+   * The call counts as pending until {@code adopt} returns, so that {@link #close} misses no lock.
+   */
+  private <T> T acquire(LockRequest request, String key, Function<Lease, T> adopt)
+      throws InterruptedException {
     var acquisition = new Acquisition(transport, request, profile, key);
     var ended = new CompletableFuture<Void>();
     pending.put(acquisition, ended);
@@ -195,14 +240,25 @@ public final class LockClient implements AutoCloseable {
     }
   }
 
-  private <E extends Exception> void runAndRecord(HeldLock lock, Job<E> job) throws E, InterruptedException {
+  private <E extends Exception> void runAndRecord(HeldLock lock, Job<E> job)
+      throws E, InterruptedException {
     try {
-      lock.<Void, E>guard(held -> { job.run(held); return null; });
+      lock.<Void, E>guard(
+          held -> {
+            job.run(held);
+            return null;
+          });
     } catch (Exception e) {
       String outcome = e instanceof InterruptedException ? "interrupted" : "failed";
       String error = e.toString();
       try {
-        finish(lock, Map.of("outcome", outcome, "error", error.substring(0, Math.min(error.length(), JOB_ERROR_LENGTH_MAX))));
+        finish(
+            lock,
+            Map.of(
+                "outcome",
+                outcome,
+                "error",
+                error.substring(0, Math.min(error.length(), JOB_ERROR_LENGTH_MAX))));
       } catch (LockException unrecorded) {
         e.addSuppressed(unrecorded);
       }
@@ -216,7 +272,11 @@ public final class LockClient implements AutoCloseable {
     transport.call(lock.lease.call("POST", "/finish", result), lock.lease.remaining().toMillis());
   }
 
-  private void checkOpen() { if (closed) { throw LockException.clientClosed(); } }
+  private void checkOpen() {
+    if (closed) {
+      throw LockException.clientClosed();
+    }
+  }
 
   /** Settings that take precedence over the environment and the client config file. */
   public static final class Builder {
@@ -228,33 +288,56 @@ public final class LockClient implements AutoCloseable {
 
     private Builder() {}
 
-    /** Sets the addresses in failover order, such as {@code https://locks1:13124}. Default: {@code DISTRILOCK_SERVER}. */
-    public Builder servers(String... addresses) { servers = String.join(",", addresses); return this; }
+    /**
+     * Sets the addresses in failover order, such as {@code https://locks1:13124}. Default: {@code
+     * DISTRILOCK_SERVER}.
+     */
+    public Builder servers(String... addresses) {
+      servers = String.join(",", addresses);
+      return this;
+    }
 
-    /** Sets the source of the access key, which is called for each request. Default: {@code DISTRILOCK_ACCESS_KEY_FILE}. */
-    public Builder accessKey(Supplier<String> accessKey) { this.accessKey = accessKey; return this; }
+    /**
+     * Sets the source of the access key, which is called for each request. Default: {@code
+     * DISTRILOCK_ACCESS_KEY_FILE}.
+     */
+    public Builder accessKey(Supplier<String> accessKey) {
+      this.accessKey = accessKey;
+      return this;
+    }
 
     /** Sets whom to trust. Default: {@code DISTRILOCK_CA_FILE}, or else the JVM's trust store. */
-    public Builder sslContext(SSLContext sslContext) { this.sslContext = sslContext; return this; }
+    public Builder sslContext(SSLContext sslContext) {
+      this.sslContext = sslContext;
+      return this;
+    }
 
-    /** Sets how long a request waits for a server to become reachable, up to a day. Default: 10 s. */
+    /**
+     * Sets how long a request waits for a server to become reachable, up to a day. Default: 10 s.
+     */
     public Builder connectTimeout(Duration timeout) {
       if (timeout.isNegative() || timeout.isZero() || timeout.compareTo(Duration.ofDays(1)) > 0) {
-        throw new InvalidRequestException("connectTimeout must be positive and at most a day, but is " + timeout + ".");
+        throw new InvalidRequestException(
+            "connectTimeout must be positive and at most a day, but is " + timeout + ".");
       }
       connectTimeout = timeout;
       return this;
     }
 
     /** Sets the name that operators see. Default: the main class or JAR. */
-    public Builder name(String name) { this.name = Objects.requireNonNull(name); return this; }
+    public Builder name(String name) {
+      this.name = Objects.requireNonNull(name);
+      return this;
+    }
 
     /**
      * Creates the client without connecting.
      *
      * @throws InvalidRequestException if an address or a file is invalid
      */
-    public LockClient build() { return new LockClient(this); }
+    public LockClient build() {
+      return new LockClient(this);
+    }
 
     private static String programName() {
       String program = System.getProperty("sun.java.command", "java").split(" ")[0];

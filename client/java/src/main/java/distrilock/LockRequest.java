@@ -1,9 +1,9 @@
 package distrilock;
 
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.HashMap;
 import java.util.concurrent.TimeUnit;
 
 /**
@@ -21,33 +21,49 @@ public final class LockRequest {
   final Duration maxWait;
 
   private LockRequest(List<String> names, Map<String, Object> fields, Duration maxWait) {
-    this.names = names; this.fields = fields; this.maxWait = maxWait;
+    this.names = names;
+    this.fields = fields;
+    this.maxWait = maxWait;
   }
 
   /** Locks one name, or several atomically. */
   public static LockRequest of(String... names) {
-    if (names.length == 0) { throw new InvalidRequestException("A lock request requires at least one name."); }
+    if (names.length == 0) {
+      throw new InvalidRequestException("A lock request requires at least one name.");
+    }
     var request = new LockRequest(List.of(names), Map.of(), null);
-    return names.length == 1 ? request.with("name", names[0]) : request.with("names", request.names);
+    return names.length == 1
+        ? request.with("name", names[0])
+        : request.with("names", request.names);
   }
 
   /** Sets the mode. Default: exclusive. */
-  public LockRequest mode(Mode mode) { return with("mode", mode.code); }
+  public LockRequest mode(Mode mode) {
+    return with("mode", mode.code);
+  }
 
   /** Limits the wait for a busy lock. Zero fails at once. Default: no limit. */
   public LockRequest maxWait(Duration maxWait) {
-    if (maxWait.isNegative()) { throw new InvalidRequestException("maxWait must not be negative, but is " + maxWait + "."); }
+    if (maxWait.isNegative()) {
+      throw new InvalidRequestException("maxWait must not be negative, but is " + maxWait + ".");
+    }
     return new LockRequest(names, fields, maxWait);
   }
 
   /** Sets how long the lock lasts after its last renewal. Default: 30 s. */
-  public LockRequest ttl(Duration ttl) { return with("ttl", TimeUnit.MILLISECONDS.convert(ttl)); }
+  public LockRequest ttl(Duration ttl) {
+    return with("ttl", TimeUnit.MILLISECONDS.convert(ttl));
+  }
 
   /** Makes the name a semaphore with this many slots, and requests one of them. */
-  public LockRequest slots(int slots) { return with("slots", slots); }
+  public LockRequest slots(int slots) {
+    return with("slots", slots);
+  }
 
   /** Tells operators and waiters why you hold the lock. */
-  public LockRequest reason(String reason) { return with("reason", reason); }
+  public LockRequest reason(String reason) {
+    return with("reason", reason);
+  }
 
   private LockRequest with(String field, Object value) {
     var changed = new HashMap<>(fields);

@@ -1,14 +1,14 @@
 package distrilock;
 
-import java.util.concurrent.Future;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
-import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 
 /**
  * The threads and the clock of all clients. The threads are daemons, and exit when idle. The common
@@ -17,7 +17,8 @@ import java.util.concurrent.ThreadLocalRandom;
 final class Tasks {
   static final System.Logger LOG = System.getLogger("distrilock");
   static final ExecutorService POOL = Executors.newCachedThreadPool(Tasks::daemon);
-  private static final ScheduledThreadPoolExecutor TIMER = new ScheduledThreadPoolExecutor(1, Tasks::daemon);
+  private static final ScheduledThreadPoolExecutor TIMER =
+      new ScheduledThreadPoolExecutor(1, Tasks::daemon);
   private static final long ORIGIN_NANOS = System.nanoTime();
 
   static {
@@ -29,7 +30,9 @@ final class Tasks {
   private Tasks() {}
 
   /** Reads the steady clock, which starts at 0. */
-  static long nowMs() { return TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - ORIGIN_NANOS); }
+  static long nowMs() {
+    return TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - ORIGIN_NANOS);
+  }
 
   /** Runs a task, which may block, after a delay. */
   static Future<?> after(long delayMs, Runnable task) {
@@ -52,19 +55,29 @@ final class Tasks {
     return uninterruptibly(() -> await(future, untilMs - nowMs()));
   }
 
-  static void sleepUninterruptibly(long durationMs) { awaitUninterruptibly(new CompletableFuture<>(), durationMs); }
+  static void sleepUninterruptibly(long durationMs) {
+    awaitUninterruptibly(new CompletableFuture<>(), durationMs);
+  }
 
-  interface Interruptible<T> { T call() throws InterruptedException; }
+  interface Interruptible<T> {
+    T call() throws InterruptedException;
+  }
 
   /** Repeats an action until it is not interrupted, and then restores the interrupt status. */
   static <T> T uninterruptibly(Interruptible<T> action) {
     boolean interrupted = false;
     try {
       while (true) {
-        try { return action.call(); } catch (InterruptedException e) { interrupted = true; }
+        try {
+          return action.call();
+        } catch (InterruptedException e) {
+          interrupted = true;
+        }
       }
     } finally {
-      if (interrupted) { Thread.currentThread().interrupt(); }
+      if (interrupted) {
+        Thread.currentThread().interrupt();
+      }
     }
   }
 

@@ -5,8 +5,8 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.Condition;
+import java.util.concurrent.locks.Lock;
 
 /** See {@link LockClient#asLock(LockRequest)}. */
 final class ThreadLock implements Lock {
@@ -14,10 +14,14 @@ final class ThreadLock implements Lock {
   record Owner(Thread thread, List<String> names) {}
 
   record Hold(HeldLock lock, Object mode, int count) {
-    Hold plus(int change) { return new Hold(lock, mode, count + change); }
+    Hold plus(int change) {
+      return new Hold(lock, mode, count + change);
+    }
   }
 
-  /** Updated on each release and acquire, for the happens-before order that {@link Lock} requires. */
+  /**
+   * Updated on each release and acquire, for the happens-before order that {@link Lock} requires.
+   */
   private static final AtomicInteger HANDOVERS = new AtomicInteger();
 
   private final LockClient client;
@@ -25,17 +29,25 @@ final class ThreadLock implements Lock {
   private final Map<Owner, Hold> holds;
 
   ThreadLock(LockClient client, LockRequest request, Map<Owner, Hold> holds) {
-    this.client = client; this.request = request; this.holds = holds;
+    this.client = client;
+    this.request = request;
+    this.holds = holds;
   }
 
   @Override
-  public void lock() { Tasks.uninterruptibly(() -> enter(request)); }
+  public void lock() {
+    Tasks.uninterruptibly(() -> enter(request));
+  }
 
   @Override
-  public void lockInterruptibly() throws InterruptedException { enter(request); }
+  public void lockInterruptibly() throws InterruptedException {
+    enter(request);
+  }
 
   @Override
-  public boolean tryLock() { return Tasks.uninterruptibly(() -> tryLock(0, TimeUnit.MILLISECONDS)); }
+  public boolean tryLock() {
+    return Tasks.uninterruptibly(() -> tryLock(0, TimeUnit.MILLISECONDS));
+  }
 
   @Override
   public boolean tryLock(long time, TimeUnit unit) throws InterruptedException {
@@ -50,7 +62,9 @@ final class ThreadLock implements Lock {
   @Override
   public void unlock() {
     Hold hold = holds.remove(owner());
-    if (hold == null) { throw new IllegalMonitorStateException("This thread does not hold " + request.names + "."); }
+    if (hold == null) {
+      throw new IllegalMonitorStateException("This thread does not hold " + request.names + ".");
+    }
     if (hold.count() > 1) {
       holds.put(owner(), hold.plus(-1));
       return;
@@ -60,10 +74,14 @@ final class ThreadLock implements Lock {
   }
 
   @Override
-  public Condition newCondition() { throw new UnsupportedOperationException("A distributed lock has no conditions."); }
+  public Condition newCondition() {
+    throw new UnsupportedOperationException("A distributed lock has no conditions.");
+  }
 
   private HeldLock enter(LockRequest terms) throws InterruptedException {
-    if (Thread.interrupted()) { throw new InterruptedException(); }
+    if (Thread.interrupted()) {
+      throw new InterruptedException();
+    }
     Object mode = terms.fields.getOrDefault("mode", Mode.EXCLUSIVE.code);
     Hold hold = holds.get(owner());
     if (hold == null) {
@@ -72,11 +90,14 @@ final class ThreadLock implements Lock {
     } else if (hold.mode().equals(mode)) {
       hold.lock().checkHeld();
     } else {
-      throw new InvalidRequestException("This thread already holds " + request.names + " in another mode.");
+      throw new InvalidRequestException(
+          "This thread already holds " + request.names + " in another mode.");
     }
     holds.put(owner(), hold.plus(1));
     return hold.lock();
   }
 
-  private Owner owner() { return new Owner(Thread.currentThread(), request.names); }
+  private Owner owner() {
+    return new Owner(Thread.currentThread(), request.names);
+  }
 }

@@ -1,22 +1,22 @@
 package distrilock;
 
-import java.io.IOException;
-import java.net.URI;
-import java.net.ConnectException;
-import java.net.http.HttpClient;
-import java.net.http.HttpRequest;
-import java.net.http.HttpResponse;
-import java.net.http.HttpConnectTimeoutException;
-import javax.net.ssl.SSLHandshakeException;
-import java.time.Duration;
-import java.util.List;
-import java.util.ArrayList;
-import java.util.Collections;
-import java.util.concurrent.Future;
-import java.util.concurrent.CompletableFuture;
 import com.google.gson.Gson;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
+import java.io.IOException;
+import java.net.ConnectException;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpConnectTimeoutException;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import javax.net.ssl.SSLHandshakeException;
 
 /** Sends requests of the HTTP API ({@code docs/internals/http.md}), and chooses their server. */
 final class Transport {
@@ -29,7 +29,9 @@ final class Transport {
 
   /** A request. The keys and the body may be null. */
   record Call(String method, String path, String key, String idempotencyKey, Object body) {
-    Call(String method, String path, String key, Object body) { this(method, path, key, null, body); }
+    Call(String method, String path, String key, Object body) {
+      this(method, path, key, null, body);
+    }
   }
 
   /** The outcome of sending a request once. {@code error} is null after a success. */
@@ -42,13 +44,19 @@ final class Transport {
       return this;
     }
 
-    boolean isUnavailable() { return error instanceof UnavailableException; }
+    boolean isUnavailable() {
+      return error instanceof UnavailableException;
+    }
 
     /** Whether the request has failed, but may have taken effect. */
     boolean isUncertain() {
-      if (!isUnavailable()) { return false; }
+      if (!isUnavailable()) {
+        return false;
+      }
       Throwable cause = error.getCause();
-      return !(cause instanceof ConnectException || cause instanceof HttpConnectTimeoutException || cause instanceof SSLHandshakeException);
+      return !(cause instanceof ConnectException
+          || cause instanceof HttpConnectTimeoutException
+          || cause instanceof SSLHandshakeException);
     }
   }
 
@@ -61,8 +69,14 @@ final class Transport {
     this.settings = settings;
     this.connectTimeoutMs = connectTimeoutMs;
     preferred = settings.servers().get(0);
-    var builder = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).connectTimeout(Duration.ofMillis(RESPONSE_MS)).executor(Tasks.POOL);
-    if (settings.tls() != null) { builder.sslContext(settings.tls()); }
+    var builder =
+        HttpClient.newBuilder()
+            .version(HttpClient.Version.HTTP_1_1)
+            .connectTimeout(Duration.ofMillis(RESPONSE_MS))
+            .executor(Tasks.POOL);
+    if (settings.tls() != null) {
+      builder.sslContext(settings.tls());
+    }
     http = builder.build();
   }
 
@@ -76,10 +90,14 @@ final class Transport {
   /** Makes later requests start with the server after one that has failed. */
   synchronized void avoid(URI server) {
     List<URI> servers = servers();
-    if (server.equals(preferred) && servers.size() > 1) { preferred = servers.get(1); }
+    if (server.equals(preferred) && servers.size() > 1) {
+      preferred = servers.get(1);
+    }
   }
 
-  Reply call(Call call) { return call(call, connectTimeoutMs); }
+  Reply call(Call call) {
+    return call(call, connectTimeoutMs);
+  }
 
   /**
    * Sends an idempotent request to the servers in turn, for about {@code budgetMs}. It defers
@@ -92,21 +110,30 @@ final class Transport {
     boolean mayHaveReleased = false;
     for (int round = 0; ; round++) {
       Reply reply = askServers(call, timeoutMs);
-      if (mayHaveReleased && reply.error() instanceof LockLostException) { return reply; }
-      if (!reply.isUnavailable() || Tasks.nowMs() >= untilMs) { return reply.orThrow(); }
+      if (mayHaveReleased && reply.error() instanceof LockLostException) {
+        return reply;
+      }
+      if (!reply.isUnavailable() || Tasks.nowMs() >= untilMs) {
+        return reply.orThrow();
+      }
       mayHaveReleased |= call.method().equals("DELETE") && reply.isUncertain();
       Tasks.sleepUninterruptibly(Tasks.backoffMs(round));
     }
   }
 
-  /** Asks the preferred server and, where daemons share a directory, looks for the lease's daemon [P-114]. */
+  /**
+   * Asks the preferred server and, where daemons share a directory, looks for the lease's daemon
+   * [P-114].
+   */
   private Reply askServers(Call call, long timeoutMs) {
     Reply result = null;
     for (URI server : servers()) {
       Reply reply = start(server, call).finish(timeoutMs);
       if (reply.isUnavailable()) {
         avoid(server);
-        if (result == null) { return reply; }
+        if (result == null) {
+          return reply;
+        }
         result = reply;
       } else if (!reply.body().has("sessionUnknown")) {
         return reply;
@@ -117,21 +144,35 @@ final class Transport {
     return result;
   }
 
-  Exchange start(URI server, Call call) { return new Exchange(server, encode(server, call)); }
+  Exchange start(URI server, Call call) {
+    return new Exchange(server, encode(server, call));
+  }
 
   private HttpRequest encode(URI server, Call call) {
     String body = call.body() == null ? "" : JSON.toJson(call.body());
-    var request = HttpRequest.newBuilder(URI.create(server + call.path())).header("Content-Type", "application/json").method(call.method(), HttpRequest.BodyPublishers.ofString(body));
+    var request =
+        HttpRequest.newBuilder(URI.create(server + call.path()))
+            .header("Content-Type", "application/json")
+            .method(call.method(), HttpRequest.BodyPublishers.ofString(body));
     String accessKey = settings.accessKey().get();
-    if (accessKey != null) { request.header("Authorization", "Bearer " + checked("access key", accessKey.strip())); }
-    if (call.key() != null) { request.header("Distrilock-Key", checked("lease key", call.key())); }
-    if (call.idempotencyKey() != null) { request.header("Idempotency-Key", call.idempotencyKey()); }
+    if (accessKey != null) {
+      request.header("Authorization", "Bearer " + checked("access key", accessKey.strip()));
+    }
+    if (call.key() != null) {
+      request.header("Distrilock-Key", checked("lease key", call.key()));
+    }
+    if (call.idempotencyKey() != null) {
+      request.header("Idempotency-Key", call.idempotencyKey());
+    }
     return request.build();
   }
 
   /** The JDK's own error for an invalid header would quote the secret. */
   private static String checked(String what, String secret) {
-    if (!secret.matches("[!-~]+")) { throw new InvalidRequestException("Invalid " + what + ": expected printable ASCII without spaces."); }
+    if (!secret.matches("[!-~]+")) {
+      throw new InvalidRequestException(
+          "Invalid " + what + ": expected printable ASCII without spaces.");
+    }
     return secret;
   }
 
@@ -167,17 +208,29 @@ final class Transport {
 
     private Reply decode(HttpResponse<String> response) {
       String type = response.headers().firstValue("Content-Type").orElse("");
-      JsonObject body = type.contains("json") ? JsonParser.parseString(response.body()).getAsJsonObject() : new JsonObject();
+      JsonObject body =
+          type.contains("json")
+              ? JsonParser.parseString(response.body()).getAsJsonObject()
+              : new JsonObject();
       if (body.has("code") && body.has("detail")) {
-        return new Reply(sentMs, body, LockException.of(body.get("code").getAsString(), body.get("detail").getAsString()));
+        return new Reply(
+            sentMs,
+            body,
+            LockException.of(body.get("code").getAsString(), body.get("detail").getAsString()));
       }
-      if (response.statusCode() < 300 && body.size() > 0) { return new Reply(sentMs, body, null); }
+      if (response.statusCode() < 300 && body.size() > 0) {
+        return new Reply(sentMs, body, null);
+      }
       // The response comes from a proxy, or from the wrong port.
-      return unreachable("HTTP %d %.200s".formatted(response.statusCode(), response.body().strip()), null);
+      return unreachable(
+          "HTTP %d %.200s".formatted(response.statusCode(), response.body().strip()), null);
     }
 
     private Reply unreachable(String why, Throwable cause) {
-      return new Reply(sentMs, new JsonObject(), new UnavailableException("UNREACHABLE", "Cannot reach " + server + ": " + why, cause));
+      return new Reply(
+          sentMs,
+          new JsonObject(),
+          new UnavailableException("UNREACHABLE", "Cannot reach " + server + ": " + why, cause));
     }
   }
 }

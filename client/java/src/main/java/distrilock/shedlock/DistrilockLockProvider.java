@@ -1,13 +1,13 @@
 package distrilock.shedlock;
 
-import java.time.Duration;
-import java.util.Optional;
-import java.lang.System.Logger.Level;
 import distrilock.Lease;
 import distrilock.LockBusyException;
 import distrilock.LockClient;
 import distrilock.LockLostException;
 import distrilock.LockRequest;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Optional;
 import net.javacrumbs.shedlock.core.AbstractSimpleLock;
 import net.javacrumbs.shedlock.core.ClockProvider;
 import net.javacrumbs.shedlock.core.ExtensibleLockProvider;
@@ -15,22 +15,30 @@ import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.SimpleLock;
 
 /**
- * Stores ShedLock's locks as leases. As with other providers, a lock ends after {@code lockAtMostFor}
- * unless it is extended, whether or not its task is still running.
+ * Stores ShedLock's locks as leases. As with other providers, a lock ends after {@code
+ * lockAtMostFor} unless it is extended, whether or not its task is still running.
  */
 public final class DistrilockLockProvider implements ExtensibleLockProvider {
   private final LockClient client;
   private final String prefix;
 
   /** Locks {@code shedlock/} followed by the task's name. */
-  public DistrilockLockProvider(LockClient client) { this(client, "shedlock/"); }
+  public DistrilockLockProvider(LockClient client) {
+    this(client, "shedlock/");
+  }
 
   /** Locks {@code prefix} followed by the task's name. */
-  public DistrilockLockProvider(LockClient client, String prefix) { this.client = client; this.prefix = prefix; }
+  public DistrilockLockProvider(LockClient client, String prefix) {
+    this.client = client;
+    this.prefix = prefix;
+  }
 
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
-    var request = LockRequest.of(prefix + configuration.getName()).ttl(configuration.getLockAtMostFor()).maxWait(Duration.ZERO);
+    var request =
+        LockRequest.of(prefix + configuration.getName())
+            .ttl(configuration.getLockAtMostFor())
+            .maxWait(Duration.ZERO);
     try {
       return Optional.of(new LeasedLock(client.lease(request), configuration));
     } catch (LockBusyException e) {
@@ -44,16 +52,25 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
   private static final class LeasedLock extends AbstractSimpleLock {
     private final Lease lease;
 
-    LeasedLock(Lease lease, LockConfiguration configuration) { super(configuration); this.lease = lease; }
+    LeasedLock(Lease lease, LockConfiguration configuration) {
+      super(configuration);
+      this.lease = lease;
+    }
 
     @Override
     protected void doUnlock() {
-      Duration rest = Duration.between(ClockProvider.now(), lockConfiguration.getLockAtLeastUntil());
+      Duration rest =
+          Duration.between(ClockProvider.now(), lockConfiguration.getLockAtLeastUntil());
       try {
-        if (rest.toMillis() > 0) { lease.renew(rest); } else { lease.close(); }
+        if (rest.toMillis() > 0) {
+          lease.renew(rest);
+        } else {
+          lease.close();
+        }
       } catch (LockLostException e) {
         // ShedLock unlocks in a finally block, where an exception would replace the task's result.
-        System.getLogger("distrilock").log(Level.WARNING, "A task outlasted its lock. Check lockAtMostFor.", e);
+        System.getLogger("distrilock")
+            .log(Level.WARNING, "A task outlasted its lock. Check lockAtMostFor.", e);
       }
     }
 
