@@ -225,6 +225,9 @@ async function exerciseLeaseRoutes(answers: ResponseValidator, peer: RestPeer): 
     await answers.ask("renewLease", "POST /v1/lease/renew", { key, body: { name: "leased", token: each } });
     await answers.ask("releaseLease", `DELETE /v1/lease?name=leased&token=${each}`, { key });
   }
+  const cancelled = await peer.acquire({ name: "leased" });
+  await answers.ask("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
+  await answers.ask("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
 }
 
 function exerciseLock(lock: string): readonly [id: string, line: string][] {

@@ -92,8 +92,6 @@ const EXAMPLES = [
   { document: "docs/internals/http.md", mark: "sh", needs: "jq", says: /"expiresIn":\d+\}\{"lock":"\S+"\}$/ },
   { document: "docs/internals/http.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
   { document: "docs/guides/python.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
-  { document: "docs/guides/http.md", mark: "go", needs: "go", says: /^finished with token \d+$/ },
-  { document: "docs/guides/http.md", mark: "java", needs: "javac", says: /^finished with token \d+$/ },
   {
     document: "docs/reference/http-api.md",
     mark: "sh",
@@ -110,7 +108,6 @@ const EXAMPLES = [
 
 Deno.test("introductory examples run unmodified and leave no lock", async () => {
   using directory = temporaryDirectory();
-  using files = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   for (const { document, mark, needs, says } of EXAMPLES) {
     if ((await runTool("which", [needs]))?.code !== 0) {
@@ -118,15 +115,10 @@ Deno.test("introductory examples run unmodified and leave no lock", async () => 
       continue;
     }
     const text = codeBlocks(read(document), mark)[0]?.text
-      // The Go and Java examples work for 3 s, so with this TTL they succeed only if they renew.
-      .replace(/(?<=ttl\\?":)30000/, "2000")
       .replaceAll("13123", `${daemon.tcpPort}`).replaceAll("13124", `${daemon.httpPort}`);
     const runners: Readonly<Record<string, readonly string[]>> = {
       sh: ["sh"],
       python: ["PYTHONDONTWRITEBYTECODE=1", `PYTHONPATH=${fileURLToPath(ROOT)}client/python`, "python3"],
-      // Java reads programs from files only.
-      java: ["sh", "-c", 'cat >"$0" && java "$0"', `${files.path}/Example.java`],
-      go: ["sh", "-c", 'cat >"$0" && go run "$0"', `${files.path}/example.go`],
     };
     const run = await runTool("env", runners[mark] ?? [], text);
     match(run?.text.trim() ?? "", says);

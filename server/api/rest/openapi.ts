@@ -363,12 +363,19 @@ function describe(operation: RestOperation): object {
     ...(body === undefined ? {} : {
       requestBody: {
         required: hasRequiredFields(body),
-        content: { "application/json": { schema: ref(body) } },
+        content: { "application/json": { schema: ref(body), ...BODY_EXAMPLES[body] } },
       },
     }),
     responses: { [operation.status]: success(operation), ...refusals(operation) },
   };
 }
+
+/** Without these, API tools build an example from all fields, some of which exclude each other. */
+const BODY_EXAMPLES: Readonly<Record<string, { readonly example: object }>> = {
+  AcquireRequest: { example: { name: "invoice/42", ttl: "30s", reason: "rebill" } },
+  JobPeriodRequest: { example: { schedule: "0 3 * * *" } },
+  StartJobRequest: { example: { schedule: "0 3 * * *" } },
+};
 
 /** Whether a body has required fields. */
 function hasRequiredFields(body: string): boolean {
@@ -414,7 +421,7 @@ const INTEGER = { type: "integer" };
 const COUNT = { type: "integer", minimum: 0 };
 const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
-const KEY = { type: "string", minLength: 1, maxLength: KEY_LENGTH_MAX };
+const KEY = { type: "string", minLength: 1, maxLength: KEY_LENGTH_MAX, pattern: "^[!-~]+$" };
 const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
 const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
 /** Requests also accept a duration as a string with a unit. */
@@ -521,7 +528,10 @@ const PARAMETERS = {
     description: "Maximum number of results per page",
     schema: { type: "integer", minimum: 1, maximum: LIST_NAMES_MAX, default: LIST_NAMES_DEFAULT },
   },
-  key: { ...parameter("header", "Distrilock-Key", "The `key` from the acquire response"), required: true },
+  key: {
+    ...parameter("header", "Distrilock-Key", "The `key` from the acquire response", KEY),
+    required: true,
+  },
   ownKey: parameter(
     "header",
     "Distrilock-Key",
