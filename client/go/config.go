@@ -1,0 +1,234 @@
+package distrilock
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"net"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	defaultPort           = "13123"
+	defaultServer         = "distrilock://127.0.0.1"
+	defaultGrace          = 10 * time.Second
+	defaultConnectTimeout = 10 * time.Second
+)
+
+// NoGrace, as [Config.Grace], ends all locks as soon as the connection drops. The server may then grant a
+// lock again before its holder has noticed, so only the fencing token protects the resource.
+const NoGrace time.Duration = -1
+
+// Config configures a [Client]. The zero value is valid.
+//
+// Unset fields come from the environment, and then from the client config file that DISTRILOCK_CLIENT_CONFIG
+// names. If neither a file nor a server is specified, the client looks for client.json in
+// ~/.config/distrilock and /etc/distrilock. Keys and CAs in files are reread for every connection, so they
+// can be rotated.
+type Config struct {
+	// Servers lists addresses in failover order: "distrilock://host[:port]" or, for TLS,
+	// "distrilocks://host[:port]". Default: the comma-separated DISTRILOCK_SERVER, the config file, or
+	// distrilock://127.0.0.1:13123.
+	Servers []string
+	// AccessKey authenticates the client. Default: the content of DISTRILOCK_ACCESS_KEY_FILE, or the config file.
+	AccessKey string
+	// TLS applies to distrilocks:// addresses. Default for its RootCAs: DISTRILOCK_CA_FILE, the config file, or
+	// the system's CAs.
+	TLS *tls.Config
+	// Name identifies the client to other clients and operators. Default: the name of the program.
+	Name string
+	// Prefix, such as "billing/", is added to the names that you pass and removed from those that you receive.
+	Prefix string
+	// Grace is how long locks and queue positions survive a disconnect, and therefore also how long a crashed
+	// client blocks others. It is at least 1 s, or NoGrace. The server may lower it. Default: 10 s.
+	Grace time.Duration
+	// ConnectTimeout is how long a call waits for a server to become reachable. Default: 10 s.
+	ConnectTimeout time.Duration
+}
+
+// settings is a validated Config with its defaults.
+type settings struct {
+	servers        []server
+	identity       Identity
+	prefix         string
+	grace          time.Duration // 0 for none
+	connectTimeout time.Duration
+	tls            *tls.Config
+	accessKey      func() string
+	rootCAs        func() *x509.CertPool
+}
+
+func (c Config) resolve() (*settings, error) {
+	if c.Grace != 0 && c.Grace != NoGrace && c.Grace < time.Second {
+		return nil, newError(codeBadRequest, "invalid Grace %v: expected at least 1s, or NoGrace", c.Grace)
+	}
+	if c.ConnectTimeout < 0 {
+		return nil, newError(codeBadRequest, "invalid ConnectTimeout %v: must not be negative", c.ConnectTimeout)
+	}
+	host, _ := os.Hostname() // Without a name, the server shows our address.
+	s := &settings{
+		identity:       Identity{Name: cmp.Or(c.Name, filepath.Base(os.Args[0])), Host: host, PID: os.Getpid()},
+		prefix:         c.Prefix,
+		grace:          max(cmp.Or(c.Grace, defaultGrace), 0),
+		connectTimeout: cmp.Or(c.ConnectTimeout, defaultConnectTimeout),
+		tls:            cmp.Or(c.TLS.Clone(), &tls.Config{}),
+	}
+
+	addresses := c.Servers
+	if list := os.Getenv("DISTRILOCK_SERVER"); len(addresses) == 0 && list != "" {
+		addresses = strings.Split(list, ",")
+	}
+	file, err := loadConfigFile(len(addresses) > 0)
+	if err != nil {
+		return nil, err
+	}
+	if len(addresses) == 0 {
+		addresses = file().Servers
+	}
+	for _, address := range addresses {
+		srv, err := parseServer(address)
+		if err != nil {
+			return nil, err
+		}
+		s.servers = append(s.servers, srv)
+	}
+
+	s.accessKey = func() string { return strings.TrimSpace(cmp.Or(c.AccessKey, file().AccessKey)) }
+	if path := os.Getenv("DISTRILOCK_ACCESS_KEY_FILE"); path != "" && c.AccessKey == "" {
+		if s.accessKey, err = reloading(path, parseAccessKey); err != nil {
+			return nil, err
+		}
+	}
+	s.rootCAs = func() *x509.CertPool { return cmp.Or(s.tls.RootCAs, file().rootCAs) }
+	if path := os.Getenv("DISTRILOCK_CA_FILE"); path != "" && s.tls.RootCAs == nil {
+		if s.rootCAs, err = reloading(path, parseCAs); err != nil {
+			return nil, err
+		}
+	}
+	return s, nil
+}
+
+func (s *settings) tlsConfig(srv server) *tls.Config {
+	config := s.tls.Clone()
+	config.ServerName = cmp.Or(config.ServerName, srv.host)
+	config.RootCAs = s.rootCAs()
+	return config
+}
+
+type server struct {
+	host, port string
+	tls        bool
+}
+
+func (s server) address() string { return net.JoinHostPort(s.host, s.port) }
+
+func parseServer(address string) (server, error) {
+	invalid := newError(codeBadRequest,
+		"invalid server address %q: expected distrilock://host[:port] or distrilocks://host[:port]", address)
+	u, err := url.Parse(strings.TrimSuffix(strings.TrimSpace(address), "/"))
+	if err != nil || (u.Scheme != "distrilock" && u.Scheme != "distrilocks") {
+		return server{}, invalid
+	}
+	if u.Hostname() == "" || u.User != nil || u.Path != "" || u.RawQuery != "" || u.Fragment != "" {
+		return server{}, invalid
+	}
+	port := cmp.Or(u.Port(), defaultPort)
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
+		return server{}, invalid
+	}
+	return server{host: u.Hostname(), port: port, tls: u.Scheme == "distrilocks"}, nil
+}
+
+type configFile struct {
+	Servers   []string `json:"servers"`
+	AccessKey string   `json:"accessKey"`
+	CA        string   `json:"ca"`
+
+	rootCAs *x509.CertPool
+}
+
+// loadConfigFile ignores the default paths if hasServers, so that their key is never sent to another server.
+func loadConfigFile(hasServers bool) (func() configFile, error) {
+	path := os.Getenv("DISTRILOCK_CLIENT_CONFIG")
+	if path == "" && !hasServers {
+		path = findConfigFile()
+	}
+	if path == "" {
+		return func() configFile { return configFile{Servers: []string{defaultServer}} }, nil
+	}
+	return reloading(path, parseConfigFile)
+}
+
+func findConfigFile() string {
+	dirs := []string{"/etc"}
+	if home, err := os.UserHomeDir(); err == nil {
+		dirs = []string{filepath.Join(home, ".config"), "/etc"}
+	}
+	for _, dir := range dirs {
+		path := filepath.Join(dir, "distrilock", "client.json")
+		if _, err := os.Stat(path); err == nil {
+			return path
+		}
+	}
+	return ""
+}
+
+func parseConfigFile(path string, data []byte) (file configFile, err error) {
+	// A syntax error would quote the content, which contains a secret.
+	if json.Unmarshal(data, &file) != nil || len(file.Servers) == 0 {
+		return file, newError(codeBadRequest,
+			`invalid client config %s: expected JSON with a list in "servers", and strings in "accessKey" and "ca"`, path)
+	}
+	if file.CA != "" {
+		file.rootCAs, err = parseCAs(path, []byte(file.CA))
+	}
+	return file, err
+}
+
+func parseAccessKey(path string, data []byte) (string, error) {
+	key := strings.TrimSpace(string(data))
+	if key == "" {
+		return "", newError(codeBadRequest, "the access key file %s is empty", path)
+	}
+	return key, nil
+}
+
+func parseCAs(path string, data []byte) (*x509.CertPool, error) {
+	pool := x509.NewCertPool()
+	if !pool.AppendCertsFromPEM(data) {
+		return nil, newError(codeBadRequest, "invalid CA in %s: expected certificates in PEM format", path)
+	}
+	return pool, nil
+}
+
+// reloading reads a file, and returns a function that reads it again. That function falls back to the last
+// good content: a reconnect must not fail, and lose its locks, because the file is being replaced.
+func reloading[T any](path string, parse func(path string, data []byte) (T, error)) (func() T, error) {
+	load := func() (value T, err error) {
+		data, err := os.ReadFile(path)
+		if err != nil {
+			return value, newError(codeBadRequest, "cannot read the client's settings: %w", err)
+		}
+		return parse(path, data)
+	}
+	last, err := load()
+	if err != nil {
+		return nil, err
+	}
+	var mu sync.Mutex
+	return func() T {
+		mu.Lock()
+		defer mu.Unlock()
+		if value, err := load(); err == nil {
+			last = value
+		}
+		return last
+	}, nil
+}

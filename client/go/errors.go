@@ -1,0 +1,124 @@
+package distrilock
+
+import (
+	"errors"
+	"fmt"
+)
+
+// The kinds of error, for use with [errors.Is]. Use [errors.As] with an [*Error] for the details.
+var (
+	// ErrBusy means that someone else has the lock, and the call did not wait or its [WithWait] ran out.
+	ErrBusy = errors.New("distrilock: lock is busy")
+	// ErrUnavailable means that no server is reachable, or that its store has failed.
+	ErrUnavailable = errors.New("distrilock: service is unavailable")
+	// ErrLost means that a lock or lease ended before it was released. Someone else may hold it now.
+	ErrLost = errors.New("distrilock: lock was lost")
+	// ErrInvalid means that a name, option or setting is invalid. Retrying cannot help.
+	ErrInvalid = errors.New("distrilock: invalid argument")
+	// ErrDenied means that the access key is missing or invalid, or lacks a permission.
+	ErrDenied = errors.New("distrilock: access denied")
+)
+
+var (
+	// ErrClosed is returned by calls on a closed [Client]. It also matches [ErrUnavailable].
+	ErrClosed error = newError(codeSessionGone, "the client was closed")
+	// ErrReleased is what [Lock.Err] returns after [Lock.Release].
+	ErrReleased = errors.New("distrilock: lock was released")
+
+	errNoResponse error = newError(codeUnreachable, "no response from the server")
+)
+
+const (
+	codeBadRequest       = "BAD_REQUEST"
+	codeBusy             = "BUSY"
+	codeDeadlock         = "DEADLOCK"
+	codeDenied           = "DENIED"
+	codeDraining         = "DRAINING"
+	codeNotHeld          = "NOT_HELD"
+	codeSessionGone      = "SESSION_GONE"
+	codeStaleToken       = "STALE_TOKEN"
+	codeStoreUnavailable = "STORE_UNAVAILABLE"
+	codeTimeout          = "TIMEOUT"
+	codeUnauthenticated  = "UNAUTHENTICATED"
+	codeUnreachable      = "UNREACHABLE"
+	codeUnsupported      = "UNSUPPORTED"
+)
+
+// Error is a failure that the server or the client has detected.
+type Error struct {
+	// Code is one of the codes in docs/reference/errors.md, such as "BUSY" or "DEADLOCK".
+	Code string `json:"code"`
+	// Message is for people, and may change between versions.
+	Message string `json:"message"`
+	// BlockedBy lists up to 8 conflicting holders and waiters of a busy lock, holders first.
+	BlockedBy []Party `json:"blockedBy"`
+
+	cause          error
+	sessionUnknown bool // another daemon on the directory may know the session or lease [P-15, P-114]
+}
+
+// Party describes a holder or waiter.
+type Party struct {
+	Client Identity          `json:"client"`
+	Mode   Mode              `json:"mode"`
+	Token  int64             `json:"token"` // 0 for a waiter
+	Reason string            `json:"reason"`
+	Labels map[string]string `json:"labels"`
+}
+
+// Identity is how a client has described itself.
+type Identity struct {
+	Name string `json:"name,omitempty"`
+	Host string `json:"host,omitempty"`
+	PID  int    `json:"pid,omitempty"`
+}
+
+func (e *Error) Error() string { return "distrilock: " + e.Message }
+
+// Unwrap returns the underlying network, TLS or file error, if any.
+func (e *Error) Unwrap() error { return e.cause }
+
+// Is reports whether target is the kind of e.
+func (e *Error) Is(target error) bool {
+	switch e.Code {
+	case codeBusy, codeTimeout:
+		return target == ErrBusy
+	case codeUnreachable, codeSessionGone, codeStoreUnavailable, codeDraining:
+		return target == ErrUnavailable
+	case codeNotHeld, codeStaleToken:
+		return target == ErrLost
+	case codeBadRequest:
+		return target == ErrInvalid
+	case codeUnauthenticated, codeDenied:
+		return target == ErrDenied
+	}
+	return false
+}
+
+// newError formats like fmt.Errorf, with at most one %w.
+func newError(code, format string, args ...any) *Error {
+	err := fmt.Errorf(format, args...)
+	return &Error{Code: code, Message: err.Error(), cause: errors.Unwrap(err)}
+}
+
+// codeOf returns the code of err, or "" if it has none.
+func codeOf(err error) string {
+	var e *Error
+	if errors.As(err, &e) {
+		return e.Code
+	}
+	return ""
+}
+
+// messageOf returns the text of err without the package prefix, for use inside another message.
+func messageOf(err error) string {
+	if e, ok := err.(*Error); ok {
+		return e.Message
+	}
+	return err.Error()
+}
+
+func isSessionUnknown(err error) bool {
+	var e *Error
+	return errors.As(err, &e) && e.sessionUnknown
+}

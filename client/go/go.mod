@@ -1,0 +1,3 @@
+module distrilock
+
+go 1.23

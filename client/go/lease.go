@@ -1,0 +1,289 @@
+package distrilock
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"sync"
+	"time"
+)
+
+// Lease is a lock that belongs to a secret key instead of a client, so it can outlive the process or pass to
+// another. Nothing renews or monitors a lease. It is safe for concurrent use.
+type Lease struct {
+	granted
+	client *Client
+	key    string
+	isNew  bool
+
+	// busy admits one request at a time, so that an old response cannot undo a shorter TTL or a release.
+	busy     chan struct{}
+	released bool // guarded by busy
+
+	mu       sync.Mutex
+	deadline time.Time
+}
+
+// AcquireLease waits for a lease that lasts for ttl, unless it is renewed or released. It waits and fails like
+// [Client.Acquire], except that a waiter queues again after a reconnect.
+func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duration, opts ...Option) (*Lease, error) {
+	o := c.options(opts)
+	o.TTL = toMillis(ttl)
+	req, err := c.newRequest("lease", name, o)
+	if err != nil {
+		return nil, err
+	}
+	key, idempotencyKey := randomKey(), randomKey()
+	if o.key != nil {
+		key = *o.key
+	}
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
+	var l *Lease
+	err = c.withSession(ctx, o.grace, func(s *session) error {
+		req.leaseFields = &leaseFields{Key: key, IdempotencyKey: idempotencyKey}
+		l, err = s.acquireLease(ctx, req, o.key == nil)
+		if errors.Is(err, ErrLost) { // The next attempt is for another grant.
+			idempotencyKey = randomKey()
+		}
+		return err
+	})
+	return l, err
+}
+
+// acquireLease makes one attempt. It releases a lease that the caller will not receive, but only if the key
+// is private: others may be relying on a key that the caller has chosen.
+func (s *session) acquireLease(ctx context.Context, req request, private bool) (*Lease, error) {
+	discardLocked := func(m *message, err error) {
+		if err == nil && private {
+			fields := &leaseFields{Key: req.Key, Token: m.Token}
+			s.deliverLocked(request{Op: "releaseLease", Name: m.Name, leaseFields: fields}, func() {})
+		}
+	}
+	c := &call{request: req}
+	c.onAbandon = func() { // A cancel does not undo the grant of a lease [P-112], so await the response.
+		c.onResponse = discardLocked
+		s.calls[c.ID] = c
+		s.cancelLocked(c.ID)
+	}
+	m, err := s.roundTrip(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	l := s.client.newLease(req.Key, m, c.sent)
+
+	// After a wait, the time of the grant is unknown, and the server may require a renewal [P-113].
+	if l.Remaining() < m.TTL.duration()/100*85 {
+		op := "getLease"
+		if l.isNew {
+			op = "renewLease"
+		}
+		if err := l.refresh(ctx, l.request(op)); err != nil {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			discardLocked(m, nil)
+			return nil, err
+		}
+	}
+	return l, nil
+}
+
+// RestoreLease returns the lease that key holds on name, or [ErrLost]. It does not renew the lease. If you
+// reuse keys, compare [Lease.Token] with the token that you expect.
+func (c *Client) RestoreLease(ctx context.Context, name, key string) (*Lease, error) {
+	name, err := c.qualify(name)
+	if err != nil {
+		return nil, err
+	}
+	get := &leaseCall{request: request{Op: "getLease", Name: name, leaseFields: &leaseFields{Key: key}}}
+	m, err := get.do(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	return c.newLease(key, m, get.sent), nil
+}
+
+func (c *Client) newLease(key string, m *message, sent time.Time) *Lease {
+	left := m.ExpiresIn.duration()
+	return &Lease{
+		granted:  newGranted(m, c.cfg.prefix),
+		client:   c,
+		key:      key,
+		isNew:    m.New,
+		busy:     make(chan struct{}, 1),
+		deadline: safeDeadline(sent, left, left),
+	}
+}
+
+func randomKey() string {
+	var key [16]byte
+	if _, err := rand.Read(key[:]); err != nil {
+		panic(err) // as rand.Read itself does since Go 1.24
+	}
+	return hex.EncodeToString(key[:])
+}
+
+// Key returns the secret for [Client.RestoreLease].
+func (l *Lease) Key() string { return l.key }
+
+// IsNew reports whether the call that returned l has created the lease. See [WithKey].
+func (l *Lease) IsNew() bool { return l.isNew }
+
+// String keeps the key out of logs.
+func (l *Lease) String() string { return "lease on " + l.Name() }
+
+// Remaining returns how much longer you may rely on the lease, with a safety margin. It does no I/O, so it
+// does not reflect what other processes or an operator have done to the lease.
+func (l *Lease) Remaining() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return max(remaining(l.deadline), 0)
+}
+
+// Renew makes the lease last for ttl from now or, if ttl is 0, for its previous TTL. It returns [ErrLost] if
+// the lease has ended, and [ErrUnavailable] after retrying for the connect timeout.
+func (l *Lease) Renew(ctx context.Context, ttl time.Duration) error {
+	return l.exclusively(ctx, func() error {
+		// A shorter TTL may take effect although its response never arrives [P-43].
+		if limit := safeDeadline(time.Now(), ttl, ttl); ttl > 0 && remaining(limit) < l.Remaining() {
+			l.setDeadline(limit)
+		}
+		req := l.request("renewLease")
+		req.lockFields = &lockFields{TTL: toMillis(ttl)}
+		return l.refresh(ctx, req)
+	})
+}
+
+// Release ends the lease, and fails like [Lease.Renew]. It may be called more than once. Unlike
+// [Lock.Release], it does not continue after ctx has ended.
+func (l *Lease) Release(ctx context.Context) error {
+	return l.exclusively(ctx, func() error {
+		if l.released {
+			return nil
+		}
+		l.setDeadline(time.Time{})
+		release := &leaseCall{request: l.request("releaseLease")}
+		_, err := release.do(ctx, l.client)
+		if errors.Is(err, ErrLost) && release.uncertain {
+			err = nil
+		}
+		l.released = err == nil
+		return err
+	})
+}
+
+func (l *Lease) exclusively(ctx context.Context, fn func() error) error {
+	select {
+	case l.busy <- struct{}{}:
+		defer func() { <-l.busy }()
+		return fn()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (l *Lease) request(op string) request {
+	fields := &leaseFields{Key: l.key, Token: l.Token()}
+	return request{Op: op, Name: l.client.cfg.prefix + l.Name(), leaseFields: fields}
+}
+
+func (l *Lease) refresh(ctx context.Context, req request) error {
+	c := &leaseCall{request: req}
+	m, err := c.do(ctx, l.client)
+	if err == nil {
+		left := m.ExpiresIn.duration()
+		l.setDeadline(safeDeadline(c.sent, left, left))
+	} else if errors.Is(err, ErrLost) {
+		l.setDeadline(time.Time{})
+	}
+	return err
+}
+
+func (l *Lease) setDeadline(deadline time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.deadline = deadline
+}
+
+// A leaseCall is a request about an existing lease, which any connection can carry.
+type leaseCall struct {
+	request
+	sent      time.Time // of the latest attempt
+	uncertain bool      // an earlier attempt may have taken effect
+}
+
+// do repeats the request through an outage, for up to the connect timeout.
+func (lc *leaseCall) do(ctx context.Context, c *Client) (*message, error) {
+	ctx, cancel := withResponseTimeout(ctx, max(c.cfg.connectTimeout, responseTimeout))
+	defer cancel()
+	for round := 0; ; round++ {
+		s, err := c.session(c.cfg.grace)
+		if err != nil {
+			return nil, err
+		}
+		m, err := lc.attempt(ctx, s)
+		if !errors.Is(err, ErrUnavailable) {
+			return m, err
+		}
+		if stop := sleep(ctx, backoff(round)); stop == errNoResponse {
+			return nil, err
+		} else if stop != nil {
+			return nil, stop
+		}
+	}
+}
+
+// attempt uses the session if it can, and otherwise visits each server. Only one of the daemons that share a
+// directory knows the lease [P-114], and a draining daemon accepts only visits [P-51].
+func (lc *leaseCall) attempt(ctx context.Context, s *session) (m *message, err error) {
+	if s.isAttached() {
+		c := &call{request: lc.request}
+		m, err = s.roundTrip(ctx, c)
+		lc.sent = c.sent
+		lc.uncertain = lc.uncertain || c.writes > 1 || errors.Is(err, ErrUnavailable)
+		if !isSessionUnknown(err) {
+			return m, err
+		}
+	}
+	targets := s.client.targets(s.client.lastServer.Load(), false)
+	unanswered := false
+	for _, t := range targets {
+		m, err = lc.visit(ctx, s.client.cfg, t.server)
+		switch {
+		case err == nil:
+			return m, nil
+		case codeOf(err) == "" || errors.Is(err, ErrUnavailable):
+			t.err, unanswered = err, true
+		case !isSessionUnknown(err):
+			return nil, err
+		}
+	}
+	if unanswered {
+		return nil, connectError(targets)
+	}
+	return nil, err
+}
+
+// visit sends the request over a connection of its own.
+func (lc *leaseCall) visit(ctx context.Context, cfg *settings, srv server) (*message, error) {
+	ctx, cancel := withResponseTimeout(ctx, responseTimeout)
+	defer cancel()
+	cn, err := dial(ctx, cfg, srv, helloRequest{ID: 1, Client: &cfg.identity, Visit: true})
+	if err != nil {
+		return nil, err
+	}
+	defer cn.close()
+	lc.ID, lc.sent = 2, time.Now()
+	m := new(message)
+	if err = cn.exchange(ctx, &lc.request, m); err == nil {
+		err = m.Error.err()
+	}
+	if err == nil && m.Push != "" { // A heartbeat has overtaken the response, so the server is slow.
+		err = errNoResponse
+	}
+	if err != nil && !errors.Is(err, ErrLost) {
+		lc.uncertain = true
+	}
+	return m, err
+}

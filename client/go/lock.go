@@ -1,0 +1,369 @@
+package distrilock
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	// minLifetime is what the server rounds a shorter TTL or maximum hold up to [P-34].
+	minLifetime = 100 * time.Millisecond
+	// storeRetryTimeout is how long a request about a held lock is repeated while the store is unavailable.
+	storeRetryTimeout = 30 * time.Second
+)
+
+// Do waits for the lock, calls fn, and releases the lock, even if fn panics.
+//
+// The context of fn derives from ctx. If the lock is lost, that context is canceled with a cause that matches
+// [ErrLost], and so does the result of Do, even if fn returns nil. Otherwise Do returns the error of fn or of
+// [Client.Acquire]. Canceling ctx does not release the lock until fn has returned.
+//
+// During an outage, Do waits 2 s for the release and then leaves it to the background.
+func (c *Client) Do(ctx context.Context, name string, fn func(context.Context, *Lock) error, opts ...Option) error {
+	l, err := c.acquire(ctx, ctx, name, c.options(opts))
+	if err != nil {
+		return err
+	}
+	return l.run(fn)
+}
+
+// Acquire waits for the lock, which the caller must release. The context limits only the wait: if it ends,
+// Acquire withdraws the request and returns its error. A waiter keeps its place through reconnects.
+//
+// Other errors match [ErrBusy] (see [WithWait]), [ErrUnavailable], [ErrInvalid] or [ErrDenied], or are an
+// [*Error] with a rarer code.
+func (c *Client) Acquire(ctx context.Context, name string, opts ...Option) (*Lock, error) {
+	return c.acquire(ctx, context.WithoutCancel(ctx), name, c.options(opts))
+}
+
+// TryAcquire is like [Client.Acquire], but returns [ErrBusy] instead of waiting.
+func (c *Client) TryAcquire(ctx context.Context, name string, opts ...Option) (*Lock, error) {
+	return c.Acquire(ctx, name, append(slices.Clip(opts), WithWait(0))...)
+}
+
+// acquire waits until ctx ends for a lock whose context derives from parent.
+func (c *Client) acquire(ctx, parent context.Context, name string, o *options) (*Lock, error) {
+	req, err := c.newRequest("acquire", name, o)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := o.limit(ctx)
+	defer cancel()
+	var l *Lock
+	err = c.withSession(ctx, o.grace, func(s *session) error {
+		l = newLock(parent, s, o)
+		return l.acquire(ctx, req)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return l, nil
+}
+
+// Grant is one name, or one slot of a semaphore, in a lock or lease.
+type Grant struct {
+	Name  string `json:"name"`
+	Token int64  `json:"token"`
+	Slot  int    `json:"slot"`
+}
+
+// granted is the immutable part of a lock or lease.
+type granted struct {
+	mode   Mode
+	grants []Grant
+}
+
+func newGranted(m *message, prefix string) granted {
+	grants := m.All
+	if len(grants) == 0 {
+		grants = []Grant{m.Grant}
+	}
+	for i := range grants {
+		grants[i].Name = strings.TrimPrefix(grants[i].Name, prefix)
+	}
+	return granted{mode: m.Mode, grants: grants}
+}
+
+// Name returns the locked name or, if there are several, the first in sorted order.
+func (g *granted) Name() string { return g.grants[0].Name }
+
+// Token returns the fencing token of Name, which is greater than that of every earlier conflicting grant.
+func (g *granted) Token() int64 { return g.grants[0].Token }
+
+// Slot returns the first acquired slot of a semaphore, counted from 0.
+func (g *granted) Slot() int { return g.grants[0].Slot }
+
+// Mode returns the granted mode.
+func (g *granted) Mode() Mode { return g.mode }
+
+// Grants returns every name or slot with its token.
+func (g *granted) Grants() []Grant { return slices.Clone(g.grants) }
+
+// lossKind decides whether a loss still matters after the holder has begun to release the lock.
+type lossKind int
+
+const (
+	expired lossKind = iota // no: the holder had finished before its deadline
+	revoked                 // yes: the lock may have ended while the holder was working
+)
+
+// Lock is a granted lock. It is safe for concurrent use. A lost lock is never reacquired.
+type Lock struct {
+	granted
+	session    *session
+	id         int64
+	ctx        context.Context
+	cancel     context.CancelCauseFunc
+	ttl        time.Duration // forever if unset
+	maxHold    time.Duration // forever if unset
+	renewEvery time.Duration
+
+	// Guarded by session.mu.
+	err      error         // nil while held, then ErrReleased or the loss
+	released chan struct{} // nil until the release is sent, and closed when it is complete
+	deadline time.Time     // the local end of ttl or maxHold, or zero
+	renewAt  time.Time     // zero while a renewal is in flight
+	timer    *time.Timer   // calls tick
+}
+
+func newLock(parent context.Context, s *session, o *options) *Lock {
+	l := &Lock{session: s, ttl: lifetimeOf(o.TTL), maxHold: lifetimeOf(o.MaxHold)}
+	l.renewEvery = min(l.ttl/3, o.renewEvery)
+	l.ctx, l.cancel = context.WithCancelCause(parent)
+	return l
+}
+
+func lifetimeOf(ms millis) time.Duration {
+	if ms == 0 {
+		return forever
+	}
+	return max(ms.duration(), minLifetime)
+}
+
+// Context returns a context that is canceled when the lock is lost or released, with [Lock.Err] as its cause.
+// For a lock that was passed to a function, it is that function's context.
+func (l *Lock) Context() context.Context { return lockContext{l.ctx, l} }
+
+// lockContext reads the clock in Err, because after a pause the holder may run before any timer does.
+type lockContext struct {
+	context.Context
+	lock *Lock
+}
+
+func (c lockContext) Err() error {
+	if c.Context.Err() == nil {
+		_ = c.lock.Err() // cancels the context if the lock has expired
+	}
+	return c.Context.Err()
+}
+
+// Err returns nil while the lock is held, and afterwards [ErrReleased] or an error that matches [ErrLost].
+// It does no I/O, but reads the clock, so it is correct right after the process was paused.
+func (l *Lock) Err() error {
+	l.session.mu.Lock()
+	defer l.session.mu.Unlock()
+	l.checkDeadlineLocked()
+	return l.err
+}
+
+// Release frees the lock, and waits until the server has confirmed that or the session has ended. It returns
+// [ErrLost] if the lock had been lost, and may be called more than once.
+//
+// If ctx ends first, or has already ended, Release returns its error and the release continues in the
+// background. It is therefore safe to defer Release with a context that may be canceled.
+func (l *Lock) Release(ctx context.Context) error {
+	released, err := l.startRelease()
+	if err != ErrReleased {
+		return err
+	}
+	select {
+	case <-released:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if err := l.Err(); err != ErrReleased {
+		return err
+	}
+	return nil
+}
+
+// run calls fn and releases the lock. It adds a loss to the error of fn.
+func (l *Lock) run(fn func(context.Context, *Lock) error) (err error) {
+	defer func() {
+		ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
+		defer cancel()
+		if loss := l.Release(ctx); errors.Is(loss, ErrLost) && !errors.Is(err, loss) {
+			err = errors.Join(loss, err)
+		}
+	}()
+	return fn(l.Context(), l)
+}
+
+// acquire makes one attempt to get the lock. After an error, the lock is free or about to be.
+func (l *Lock) acquire(ctx context.Context, req request) error {
+	s := l.session
+	c := &call{request: req}
+	c.onAbandon = func() { s.cancelLocked(c.ID) }
+	c.onResponse = func(m *message, err error) {
+		if err == nil { // Register the lock now, because the next message may report its loss.
+			l.id, l.granted = c.ID, newGranted(m, s.client.cfg.prefix)
+			s.locks[l.id] = l
+		}
+	}
+	if _, err := s.roundTrip(ctx, c); err != nil {
+		l.cancel(err)
+		return err
+	}
+	err := l.startExpiry(ctx, c.sent)
+	if err == nil {
+		err = l.Err()
+	}
+	if err != nil {
+		l.startRelease()
+	}
+	return err
+}
+
+// startExpiry sets the deadline of a new lock that has a TTL or maximum hold.
+func (l *Lock) startExpiry(ctx context.Context, sent time.Time) error {
+	left := min(l.ttl, l.maxHold)
+	if left == forever {
+		return nil
+	}
+	// The lock was granted at some time since sent. If assuming the worst would waste much of its lifetime, a
+	// renewal finds out what is left [P-43].
+	if time.Since(sent) > min(l.renewEvery, l.maxHold/100) {
+		c, err := l.roundTrip(ctx, request{Op: "renew"})
+		if err != nil {
+			return err
+		}
+		sent, left = c.sent, c.resp.ExpiresIn.duration()
+	}
+	l.session.mu.Lock()
+	defer l.session.mu.Unlock()
+	l.extendLocked(sent, left)
+	return nil
+}
+
+// roundTrip sends an idempotent request about the lock, and repeats it through a store outage.
+func (l *Lock) roundTrip(ctx context.Context, req request) (*call, error) {
+	req.Lock = l.id
+	start := time.Now()
+	for attempt := 0; ; attempt++ {
+		c := &call{request: req}
+		_, err := l.session.roundTrip(ctx, c)
+		if err == nil {
+			return c, nil
+		}
+		if loss := l.Err(); loss != nil {
+			return nil, loss
+		}
+		if codeOf(err) != codeStoreUnavailable || time.Since(start) > storeRetryTimeout {
+			return nil, err
+		}
+		if err := sleep(ctx, backoff(attempt)); err != nil {
+			return nil, err
+		}
+	}
+}
+
+func (l *Lock) extendLocked(sent time.Time, left time.Duration) {
+	l.deadline = later(l.deadline, safeDeadline(sent, left, min(l.ttl, l.maxHold)))
+	l.renewAt = sent.Add(l.renewEvery)
+	l.scheduleLocked()
+}
+
+// scheduleLocked sets the timer of a held lock for its next renewal or its deadline.
+func (l *Lock) scheduleLocked() {
+	if l.err != nil {
+		return
+	}
+	next := min(remaining(l.deadline), maxSleep)
+	if !l.renewAt.IsZero() {
+		next = min(next, remaining(l.renewAt))
+	}
+	l.stopTimerLocked()
+	l.timer = time.AfterFunc(next, l.tick)
+}
+
+func (l *Lock) stopTimerLocked() {
+	if l.timer != nil {
+		l.timer.Stop()
+	}
+}
+
+func (l *Lock) tick() {
+	l.session.mu.Lock()
+	defer l.session.mu.Unlock()
+	l.checkDeadlineLocked()
+	if l.err == nil && !l.renewAt.IsZero() && remaining(l.renewAt) <= 0 {
+		l.renewLocked()
+	}
+	l.scheduleLocked()
+}
+
+func (l *Lock) renewLocked() {
+	l.renewAt = time.Time{}
+	c := &call{request: request{Op: "renew", Lock: l.id}}
+	c.onResponse = func(m *message, err error) {
+		switch {
+		case err == nil:
+			l.extendLocked(c.sent, m.ExpiresIn.duration())
+		case errors.Is(err, ErrLost):
+			l.loseLocked(expired, messageOf(err))
+		default: // The deadline stands, so keep trying until then.
+			l.renewAt = time.Now().Add(min(l.renewEvery/2, maxBackoff))
+			l.scheduleLocked()
+		}
+	}
+	l.session.sendLocked(c)
+}
+
+func (l *Lock) checkDeadlineLocked() {
+	if l.err != nil {
+		return
+	}
+	l.session.checkDeadlineLocked()
+	if !l.deadline.IsZero() && remaining(l.deadline) <= 0 {
+		l.loseLocked(expired, "its TTL or maximum hold ran out")
+	}
+}
+
+// loseLocked notifies the holder. The server may still consider the lock held, so a release follows once the
+// holder has had time to stop.
+func (l *Lock) loseLocked(kind lossKind, why string) {
+	matters := l.err == nil || (l.err == ErrReleased && kind == revoked)
+	if !matters {
+		return
+	}
+	l.err = newError(codeNotHeld, "lock %q was lost: %s", l.Name(), why)
+	l.cancel(l.err)
+	l.stopTimerLocked()
+	if l.session.state != ended {
+		l.timer = time.AfterFunc(stopDelay, func() { l.startRelease() })
+	}
+}
+
+// startRelease sends the release, unless it has been sent. It returns ErrReleased, or the earlier loss.
+func (l *Lock) startRelease() (released <-chan struct{}, err error) {
+	s := l.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	l.checkDeadlineLocked()
+	if l.err == nil {
+		l.err = ErrReleased
+		l.cancel(ErrReleased)
+	}
+	if l.released == nil {
+		l.released = make(chan struct{})
+		l.stopTimerLocked()
+		s.deliverLocked(request{Op: "release", Lock: l.id}, func() {
+			delete(s.locks, l.id)
+			close(l.released)
+		})
+	}
+	return l.released, l.err
+}

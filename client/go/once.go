@@ -1,0 +1,185 @@
+package distrilock
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+)
+
+// maxJobErrorBytes is how much of a failed run's error the server keeps [P-126].
+const maxJobErrorBytes = 2048
+
+// Job says when a job is due. Set either Schedule or Every. docs/reference/jobs.md has the details.
+type Job struct {
+	// Schedule is a cron expression such as "0 3 * * *", or several separated by ";".
+	Schedule string
+	// Every is a fixed period, from 100 ms to below 28 days.
+	Every time.Duration
+	// TimeZone is an IANA name such as "Europe/Berlin". Default: CRON_TZ, TZ, or the system's zone.
+	TimeZone string
+	// Attempts limits the runs per period. Default: 3.
+	Attempts int
+	// StartNext defers a new job to the next period, unless the call is on time.
+	StartNext bool
+	// Force runs the job even if it is not due.
+	Force bool
+	// HideError keeps the text of a failed run's error from the server, which shows it to operators.
+	HideError bool
+}
+
+// Run describes one run of a job.
+type Run struct {
+	// Lock is the job's lock. Do not release it, or the outcome cannot be recorded.
+	Lock *Lock
+	// Due is the start of the period. It is the same for every attempt, which makes it a good idempotency key.
+	Due time.Time
+	// Attempt counts the runs in this period, from 1.
+	Attempt int
+	// LastSuccess is the Due of the last successful run, or zero.
+	LastSuccess time.Time
+}
+
+// JobResult says what [Client.Once] has done.
+type JobResult struct {
+	// Ran reports whether the function was called.
+	Ran bool
+	// Skipped says why the job was not due: "succeeded", "paused", "deferred", "missed" or "exhausted".
+	Skipped string
+	// Warning is set if the previous caller had another schedule or time zone. Log it, because hosts that
+	// disagree can each run the job.
+	Warning string
+}
+
+// Once calls fn under the lock, unless the job has already succeeded in the current period. Call it from the
+// scheduler of every host. While another host runs the job, Once waits, at most until the period ends, and
+// takes over if that run fails. The server records an error or panic of fn as a failed run.
+//
+// Errors are those of [Client.Do]. A run whose success could not be recorded returns an error and may be
+// repeated, so make the job idempotent.
+func (c *Client) Once(
+	ctx context.Context, name string, job Job, fn func(context.Context, Run) error, opts ...Option,
+) (JobResult, error) {
+	if (job.Schedule == "") == (job.Every == 0) {
+		return JobResult{}, newError(codeBadRequest, "invalid Job: set either Schedule or Every")
+	}
+	fields := &jobFields{
+		Schedule: job.Schedule,
+		Every:    toMillis(job.Every),
+		TZ:       job.TimeZone,
+		LocalTZ:  localTimeZone(),
+		invoked:  time.Now(),
+	}
+	o := c.options(opts)
+	waitsForPeriod := o.wait == nil && !job.Force
+	if waitsForPeriod { // Callers must not pile up behind a slow run [P-120].
+		period, err := c.query(ctx, request{Op: "jobPeriod", jobFields: fields})
+		if err != nil {
+			return JobResult{}, err
+		}
+		WithWait(period.Wait.duration())(o)
+	}
+	l, err := c.acquire(ctx, ctx, name, o)
+	if waitsForPeriod && errors.Is(err, ErrBusy) {
+		return JobResult{Skipped: "missed"}, nil
+	}
+	if err != nil {
+		return JobResult{}, err
+	}
+
+	fields.Attempts, fields.StartNext, fields.Force = job.Attempts, job.StartNext, job.Force
+	r := &jobRunner{job: job, fields: fields, fn: fn, granted: time.Now()}
+	err = l.run(r.run)
+	return r.result, err
+}
+
+// jobRunner is the part of a call of Once that holds the lock.
+type jobRunner struct {
+	job     Job
+	fields  *jobFields
+	fn      func(context.Context, Run) error
+	granted time.Time
+	result  JobResult
+}
+
+func (r *jobRunner) run(ctx context.Context, l *Lock) (err error) {
+	start, err := l.roundTrip(ctx, request{Op: "startJob", jobFields: r.fields})
+	if err != nil {
+		return err
+	}
+	if err := l.Err(); err != nil {
+		return err
+	}
+	m := start.resp
+	r.result = JobResult{Ran: m.Run, Skipped: m.Skipped, Warning: m.Warning}
+	if !m.Run {
+		return nil
+	}
+	run := Run{Lock: l, Due: time.UnixMilli(m.Due), Attempt: m.Attempt}
+	if m.LastSuccess != nil {
+		run.LastSuccess = time.UnixMilli(m.LastSuccess.Due)
+	}
+	err = errors.New("the job panicked") // replaced if fn returns
+	defer func() { err = r.finish(ctx, l, err) }()
+	return r.fn(ctx, run)
+}
+
+// finish records the outcome of a run that has returned runErr, even if ctx has ended.
+func (r *jobRunner) finish(ctx context.Context, l *Lock, runErr error) error {
+	fields := new(jobFields)
+	timeout := responseTimeout
+	lockErr := l.Err()
+	switch {
+	case lockErr != nil && time.Since(r.granted) >= l.maxHold/10*9: // A lock expires locally a little early.
+		fields.Outcome = "timed-out"
+	case lockErr != nil:
+		return cmp.Or(runErr, lockErr)
+	case runErr == nil:
+		fields.Outcome, timeout = "succeeded", storeRetryTimeout
+	case ctx.Err() == context.Canceled:
+		fields.Outcome = "interrupted"
+	default:
+		fields.Outcome = "failed"
+		if text := runErr.Error(); !r.job.HideError {
+			fields.Error = text[:min(len(text), maxJobErrorBytes)]
+		}
+	}
+	ctx, cancel := withResponseTimeout(context.Background(), timeout)
+	defer cancel()
+	_, err := l.roundTrip(ctx, request{Op: "finishJob", jobFields: fields})
+	// The run's own error matters more, and the server counts an unrecorded run as a failure anyway.
+	return cmp.Or(runErr, err)
+}
+
+// localTimeZone returns the zone in which cron schedules this process [P-122]. Package time knows it only as
+// "Local". The server rejects a zone that it needs and cannot interpret.
+func localTimeZone() string {
+	const systemZone = "/etc/localtime"
+	zone, ok := os.LookupEnv("TZ")
+	if !ok {
+		zone = systemZone
+	}
+	zone = strings.TrimPrefix(cmp.Or(os.Getenv("CRON_TZ"), zone, "UTC"), ":")
+	if !strings.HasPrefix(zone, "/") {
+		return zone
+	}
+	if path, err := filepath.EvalSymlinks(zone); err == nil {
+		if _, rest, ok := strings.Cut(path, "/zoneinfo"); ok {
+			_, name, _ := strings.Cut(rest, "/") // macOS has "zoneinfo.default".
+			return strings.TrimPrefix(name, "posix/")
+		}
+	}
+	if zone != systemZone {
+		return zone
+	}
+	if name, _ := time.Now().Zone(); name == "UTC" {
+		return name
+	}
+	if name, err := os.ReadFile("/etc/timezone"); err == nil {
+		return strings.TrimSpace(string(name))
+	}
+	return "unknown"
+}
