@@ -31,6 +31,10 @@ jobs:
       options: --init --privileged --tmpfs /dev/shm:exec
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false
       - run: .ci/run ${{ inputs.full && '--full' || '' }}
 
   packages:

@@ -88,8 +88,12 @@ func (s *session) resume(token resumeToken, old *conn, silent bool) *conn {
 			case codeStoreUnavailable:
 				mayHaveMoved = true
 			case codeSessionGone:
-				if old.isCluster() || !isSessionUnknown(err) {
+				if !isSessionUnknown(err) { // a kick, for example
 					s.end(err, revoked)
+					return nil
+				}
+				if old.isCluster() {
+					s.end(err, expired)
 					return nil
 				}
 				if t.server == old.server {
@@ -98,7 +102,8 @@ func (s *session) resume(token resumeToken, old *conn, silent bool) *conn {
 			}
 		}
 		if goneAtHome != nil && !mayHaveMoved {
-			s.end(goneAtHome, revoked)
+			// This is no revocation: a restart drops a session whose last release has succeeded.
+			s.end(goneAtHome, expired)
 		}
 		if sleep(s.ctx, min(backoff(round), max(s.timeLeft()/4, minBackoff))) != nil {
 			break

@@ -336,6 +336,9 @@ func (s *session) tick() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.checkDeadlineLocked()
+	if s.draining && len(s.locks) == 0 && len(s.calls) == 0 {
+		s.endLocked(sessionEnded("the server is shutting down"), expired)
+	}
 	next := min(remaining(s.deadline), maxSleep)
 	if s.state != attached {
 		return next

@@ -8,6 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { NO_ETCD } from "../support/etcd_cluster.ts";
 import { NO_ETCDCTL } from "../support/etcd_operator.ts";
+import { hasGo } from "../support/go.ts";
 import { type ManagedHost, ManagedHosts } from "../support/managed_hosts.ts";
 import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
@@ -79,6 +80,18 @@ async function measureApplication(bed: Testbed): Promise<string> {
   });
   if (options.write) await saveChart(rows);
   return comparisonTable(rows, "redlock");
+}
+
+async function measureGo(bed: Testbed): Promise<string> {
+  const path = await bed.buildGoApplication();
+  const startGo = (library: string, server: Server) =>
+    bed.program(path, [library, String(server.port)], library, server);
+  const daemon = await bed.daemon(current, [...STORES.standalone, "--directory", bed.directory()]);
+  const rows = await measure({
+    "distrilock, standalone": startGo("distrilock", daemon),
+    redsync: startGo("redsync", await bed.redis()),
+  });
+  return comparisonTable(rows, "redsync");
 }
 
 /** Starts daemons on an etcd of their own, with one member per daemon. */
@@ -211,6 +224,11 @@ function fail(message: string): never {
 const NO_PEERS = "Redis or PostgreSQL is not installed (Debian: redis-server, postgresql)";
 const SECTIONS = [
   { name: "application", run: measureApplication, missing: REDIS_SERVER && POSTGRES ? undefined : NO_PEERS },
+  {
+    name: "go",
+    run: measureGo,
+    missing: REDIS_SERVER && hasGo() ? undefined : "Redis or Go is not installed",
+  },
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
   { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL },
   { name: "history", run: measureHistory, missing: undefined },

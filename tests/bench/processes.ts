@@ -92,6 +92,13 @@ export class Testbed extends AsyncDisposableStack {
     return outfile;
   }
 
+  /** Compiles the Go application, and returns its path. */
+  async buildGoApplication(): Promise<string> {
+    const path = `${this.directory()}/application`;
+    await runProgram("go", ["build", "-buildvcs=false", "-o", path], { cwd: `${ROOT}tests/bench/go` });
+    return path;
+  }
+
   application(path: string, library: Library, server: Server, { client }: Build): Application {
     const args = [
       "--max-old-space-size=4096",
@@ -100,7 +107,12 @@ export class Testbed extends AsyncDisposableStack {
       [server.port, ...server.otherPorts ?? []].join(),
       client,
     ];
-    const child = spawn("node", args, { stdio: ["pipe", "pipe", "inherit"] });
+    return this.program("node", args, library, server);
+  }
+
+  /** Starts a program that takes the commands of `application.ts`. */
+  program(path: string, args: readonly string[], library: string, server: Server): Application {
+    const child = spawn(path, args, { stdio: ["pipe", "pipe", "inherit"] });
     const closed = once(child, "close");
     this.defer(async () => {
       child.kill();

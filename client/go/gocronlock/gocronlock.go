@@ -1,0 +1,71 @@
+// Package gocronlock makes the gocron schedulers of several hosts run each job on only one of them.
+//
+// gocron cannot interrupt a job whose lock is lost, and passes it no fencing token. If a job needs either, or
+// another host should repeat a failed run, call [distrilock.Client.Once] in the job instead.
+package gocronlock
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"distrilock"
+
+	"github.com/go-co-op/gocron/v2"
+)
+
+// NewLocker returns a locker for [gocron.WithDistributedLocker]. It locks the job's name for each run, and a
+// scheduler that finds the name locked skips that run.
+//
+// The name stays locked for at least minHold, so that a host whose clock is behind does not repeat a short
+// job. Choose more than your clock skew, and less than the interval between runs.
+func NewLocker(client *distrilock.Client, minHold time.Duration, opts ...distrilock.Option) gocron.Locker {
+	return &locker{client, append([]distrilock.Option{distrilock.WithAtLeast(minHold)}, opts...)}
+}
+
+type locker struct {
+	client *distrilock.Client
+	opts   []distrilock.Option
+}
+
+func (l *locker) Lock(ctx context.Context, key string) (gocron.Lock, error) {
+	lock, err := l.client.TryAcquire(ctx, key, l.opts...)
+	if err != nil {
+		return nil, err
+	}
+	return jobLock{lock}, nil
+}
+
+type jobLock struct{ lock *distrilock.Lock }
+
+func (l jobLock) Unlock(ctx context.Context) error { return l.lock.Release(ctx) }
+
+// ErrNotLeader is returned by [Elector.IsLeader].
+var ErrNotLeader = errors.New("gocronlock: not the leader")
+
+// Elector is for [gocron.WithDistributedElector], which runs all jobs on one host. The zero value is ready
+// for [Elector.Run].
+type Elector struct {
+	term atomic.Pointer[distrilock.Lock]
+}
+
+var _ gocron.Elector = (*Elector)(nil)
+
+// Run campaigns for name until ctx ends, and returns like [distrilock.Client.Lead]. Shut the scheduler down
+// before you cancel ctx, or its running jobs can overlap with those of the next leader.
+func (e *Elector) Run(ctx context.Context, client *distrilock.Client, name string, opts ...distrilock.Option) error {
+	return client.Lead(ctx, name, func(ctx context.Context, lock *distrilock.Lock) error {
+		e.term.Store(lock)
+		<-ctx.Done()
+		return nil
+	}, opts...)
+}
+
+// IsLeader returns nil during a term, and [ErrNotLeader] otherwise.
+func (e *Elector) IsLeader(context.Context) error {
+	if lock := e.term.Load(); lock == nil || lock.Err() != nil {
+		return ErrNotLeader
+	}
+	return nil
+}

@@ -1,0 +1,188 @@
+package distrilock
+
+// These tests script the server, for orders of events that a real one produces only by chance.
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net"
+	"testing"
+	"time"
+)
+
+const (
+	clusterHello = `"session":"s","secret":"x","guarantee":"quorum","grace":60000`
+	grantFields  = `"name":"a","token":7,"mode":"EX"`
+)
+
+// script is the server's side of a test.
+type script struct {
+	t        *testing.T
+	listener *net.TCPListener
+	conn     net.Conn
+	requests *json.Decoder
+}
+
+type scriptedRequest struct {
+	ID, Request int64
+	Op          string
+}
+
+func listen(t *testing.T) *net.TCPListener {
+	listener, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	wantErr(t, err, nil)
+	t.Cleanup(func() { listener.Close() })
+	listener.SetDeadline(time.Now().Add(testTimeout))
+	return listener
+}
+
+func newScript(t *testing.T) (context.Context, *Client, *script) {
+	t.Parallel()
+	listener := listen(t)
+	ctx, c := newClient(t, Config{Servers: []string{"distrilock://" + listener.Addr().String()}})
+	return ctx, c, &script{t: t, listener: listener}
+}
+
+func (s *script) accept(hello string) {
+	s.t.Helper()
+	conn, err := s.listener.Accept()
+	wantErr(s.t, err, nil)
+	s.t.Cleanup(func() { conn.Close() })
+	conn.SetDeadline(time.Now().Add(testTimeout))
+	s.conn, s.requests = conn, json.NewDecoder(conn)
+	s.respond(s.expect("hello"), hello)
+}
+
+// expect reads the next request, and answers the pings before it.
+func (s *script) expect(op string) scriptedRequest {
+	s.t.Helper()
+	for {
+		var req scriptedRequest
+		wantErr(s.t, s.requests.Decode(&req), nil)
+		switch req.Op {
+		case op:
+			return req
+		case "ping":
+			s.respond(req, `"now":1`)
+		default:
+			s.t.Fatalf("got request %q, want %q", req.Op, op)
+		}
+	}
+}
+
+func (s *script) respond(req scriptedRequest, fields string) {
+	fmt.Fprintf(s.conn, `{"id":%d,"ok":true,%s}`+"\n", req.ID, fields)
+}
+
+func (s *script) reject(req scriptedRequest, code string) {
+	fmt.Fprintf(s.conn, `{"id":%d,"ok":false,"error":{"code":%q}}`+"\n", req.ID, code)
+}
+
+// grant opens a session and returns a lock in it.
+func (s *script) grant(ctx context.Context, c *Client, hello string, opts ...Option) (l *Lock) {
+	s.t.Helper()
+	acquired := async(func() (err error) {
+		l, err = c.Acquire(ctx, "a", opts...)
+		return err
+	})
+	s.accept(hello)
+	s.respond(s.expect("acquire"), grantFields)
+	wantErr(s.t, <-acquired, nil)
+	return l
+}
+
+func async(fn func() error) <-chan error {
+	result := make(chan error, 1)
+	go func() { result <- fn() }()
+	return result
+}
+
+func TestLossPrecedesEveryPromise(t *testing.T) {
+	const promise = 6 * time.Second
+	for _, tt := range []struct {
+		name, hello string
+		ttl         time.Duration
+	}{
+		{name: "grace", hello: `"session":"s","secret":"x","grace":6000`},
+		{name: "heartbeats", hello: `"session":"s","heartbeatMs":2000`},
+		{name: "validFor", hello: `"session":"s","secret":"x","grace":60000,"validFor":6000`},
+		{name: "ttl", hello: clusterHello, ttl: promise},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			ctx, c, s := newScript(t)
+			start := time.Now()
+			l := s.grant(ctx, c, tt.hello, WithTTL(tt.ttl))
+			select {
+			case <-l.Context().Done():
+			case <-time.After(promise / 100 * 99): // The server's clock may be 1% faster.
+				t.Fatal("the holder was not notified in time")
+			}
+			wantErr(t, l.Err(), ErrLost)
+			if held := time.Since(start); held < promise/10*9 {
+				t.Errorf("gave up after %v of %v", held, promise)
+			}
+		})
+	}
+}
+
+func TestContextReadsTheClock(t *testing.T) {
+	ctx, c, s := newScript(t)
+	l := s.grant(ctx, c, clusterHello)
+	l.session.mu.Lock()
+	l.session.deadline = time.Now() // as after a pause, before any timer has fired
+	l.session.mu.Unlock()
+	wantErr(t, l.Context().Err(), context.Canceled)
+	s.expect("bye")
+}
+
+func TestReleaseIsRepeatedAfterStoreOutage(t *testing.T) {
+	ctx, c, s := newScript(t)
+	l := s.grant(ctx, c, clusterHello)
+	released := async(func() error { return l.Release(ctx) })
+	s.reject(s.expect("release"), codeStoreUnavailable)
+	s.reject(s.expect("release"), codeNotHeld)
+	wantErr(t, <-released, nil)
+}
+
+func TestBreakThatCrossesReleaseIsReported(t *testing.T) {
+	ctx, c, s := newScript(t)
+	l := s.grant(ctx, c, clusterHello)
+	released := async(func() error { return l.Release(ctx) })
+	release := s.expect("release")
+	fmt.Fprintf(s.conn, `{"push":"lost","lock":%d,"reason":"broken"}`+"\n", l.id)
+	s.reject(release, codeNotHeld)
+	wantErr(t, <-released, ErrLost)
+}
+
+func TestResumeReconcilesLocks(t *testing.T) {
+	ctx, c, s := newScript(t)
+	missing := s.grant(ctx, c, clusterHello)
+	done := async(func() error { return c.Do(ctx, "b", untilCanceled) })
+	unreported := s.expect("acquire")
+	s.reject(unreported, codeStoreUnavailable)
+	wantErr(t, <-done, ErrUnavailable)
+
+	s.conn.Close()
+	s.accept(fmt.Sprintf(`%s,"locks":[{"lock":%d}]`, clusterHello, unreported.ID))
+	if got := s.expect("cancel").Request; got != unreported.ID {
+		t.Errorf("canceled request %d, want %d", got, unreported.ID)
+	}
+	wantErr(t, missing.Err(), ErrLost)
+}
+
+func TestLeaseThatCrossesCancelIsReleased(t *testing.T) {
+	ctx, c, s := newScript(t)
+	ctx, cancel := context.WithCancel(ctx)
+	done := async(func() error {
+		_, err := c.AcquireLease(ctx, "a", time.Hour)
+		return err
+	})
+	s.accept(clusterHello)
+	lease := s.expect("lease")
+	cancel()
+	wantErr(t, <-done, context.Canceled)
+	s.expect("cancel")
+	s.respond(lease, grantFields)
+	s.expect("releaseLease")
+}

@@ -1,0 +1,7 @@
+module driver
+
+go 1.23
+
+require distrilock v0.0.0
+
+replace distrilock => ../../../../../client/go

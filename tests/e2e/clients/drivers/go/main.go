@@ -1,0 +1,209 @@
+// Command driver runs the client scenarios on the Go client. ../../README.md specifies its protocol.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"os"
+	"strconv"
+	"sync"
+	"time"
+
+	"distrilock"
+)
+
+type request struct {
+	ID, Target, Slots, TTLMs, FailoverMs int
+	WaitMs                               *int
+	Op, Name, Reason, Mode               string
+	Key, URL, Schedule, Value            string
+	Names                                []string
+	Fail                                 bool
+}
+
+type response struct {
+	ID      int    `json:"id"`
+	Event   string `json:"event,omitempty"`
+	Error   string `json:"error,omitempty"`
+	Message string `json:"message,omitempty"`
+	Token   int64  `json:"token,omitempty"`
+	Key     string `json:"key,omitempty"`
+	Ran     *bool  `json:"ran,omitempty"`
+}
+
+type driver struct {
+	client *distrilock.Client
+	held   sync.Map // locks and leases by request id
+}
+
+func main() {
+	client, err := distrilock.New(distrilock.Config{})
+	emit(response{}, err)
+	if err != nil {
+		return
+	}
+	defer client.Close()
+	d := &driver{client: client}
+	cancels := make(map[int]context.CancelFunc)
+	for input := json.NewDecoder(os.Stdin); input.More(); {
+		var req request
+		if err := input.Decode(&req); err != nil {
+			log.Fatal(err)
+		}
+		if req.Op == "cancel" {
+			cancels[req.Target]()
+			emit(response{ID: req.ID}, nil)
+			continue
+		}
+		ctx, cancel := context.WithCancel(context.Background())
+		cancels[req.ID] = cancel
+		go func() {
+			resp, err := d.execute(ctx, req)
+			resp.ID = req.ID
+			emit(resp, err)
+		}()
+	}
+}
+
+func (d *driver) execute(ctx context.Context, req request) (response, error) {
+	target, _ := d.held.Load(req.Target)
+	keep := func(lease *distrilock.Lease, err error) (response, error) {
+		if err != nil {
+			return response{}, err
+		}
+		d.held.Store(req.ID, lease)
+		return response{Token: lease.Token(), Key: lease.Key()}, nil
+	}
+	switch req.Op {
+	case "acquire":
+		return d.acquire(ctx, req)
+	case "release":
+		return response{}, target.(interface{ Release(context.Context) error }).Release(ctx)
+	case "increment":
+		return response{}, d.client.Do(ctx, req.Name, req.increment)
+	case "lease":
+		return keep(d.client.AcquireLease(ctx, req.Name, millis(req.TTLMs), req.options()...))
+	case "restore":
+		return keep(d.client.RestoreLease(ctx, req.Name, req.Key))
+	case "renew":
+		return response{}, target.(*distrilock.Lease).Renew(ctx, millis(req.TTLMs))
+	case "once":
+		result, err := d.client.Once(ctx, req.Name, distrilock.Job{Schedule: req.Schedule}, req.job)
+		return response{Ran: &result.Ran}, err
+	case "lead":
+		failover := distrilock.WithFailover(millis(req.FailoverMs))
+		return response{}, d.client.Lead(ctx, req.Name, req.term, failover, distrilock.WithReason(req.Value))
+	}
+	return response{}, fmt.Errorf("unknown op %q", req.Op)
+}
+
+func (d *driver) acquire(ctx context.Context, req request) (response, error) {
+	opts := append(req.options(), distrilock.WithNames(req.Names[1:]...), distrilock.WithTTL(millis(req.TTLMs)))
+	lock, err := d.client.Acquire(ctx, req.Names[0], opts...)
+	if err != nil {
+		return response{}, err
+	}
+	d.held.Store(req.ID, lock)
+	context.AfterFunc(lock.Context(), func() {
+		if errors.Is(context.Cause(lock.Context()), distrilock.ErrLost) {
+			emit(response{ID: req.ID, Event: "lost"}, nil)
+		}
+	})
+	return response{Token: lock.Token()}, nil
+}
+
+func (r request) options() []distrilock.Option {
+	opts := []distrilock.Option{distrilock.WithReason(r.Reason)}
+	if r.WaitMs != nil {
+		opts = append(opts, distrilock.WithWait(millis(*r.WaitMs)))
+	}
+	if r.Mode == "shared" {
+		opts = append(opts, distrilock.WithMode(distrilock.Shared))
+	}
+	if r.Slots != 0 {
+		opts = append(opts, distrilock.WithSlots(r.Slots))
+	}
+	if r.Key != "" {
+		opts = append(opts, distrilock.WithKey(r.Key))
+	}
+	return opts
+}
+
+func (r request) job(context.Context, distrilock.Run) error {
+	if r.Fail {
+		return errors.New("the job failed")
+	}
+	return nil
+}
+
+func (r request) term(ctx context.Context, lock *distrilock.Lock) error {
+	emit(response{ID: r.ID, Event: "elected", Token: lock.Token()}, nil)
+	<-ctx.Done()
+	emit(response{ID: r.ID, Event: "lost"}, nil)
+	return nil
+}
+
+func (r request) increment(ctx context.Context, lock *distrilock.Lock) error {
+	url := fmt.Sprintf("%s?token=%d", r.URL, lock.Token())
+	body, err := fetch(ctx, http.MethodGet, url)
+	if err != nil {
+		return err
+	}
+	value, err := strconv.Atoi(body)
+	if err != nil {
+		return err
+	}
+	_, err = fetch(ctx, http.MethodPost, fmt.Sprintf("%s&value=%d", url, value+1))
+	return err
+}
+
+func fetch(ctx context.Context, method, url string) (string, error) {
+	req, err := http.NewRequestWithContext(ctx, method, url, nil)
+	if err != nil {
+		return "", err
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return "", err
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return "", fmt.Errorf("%s %s: %s", method, url, resp.Status)
+	}
+	body, err := io.ReadAll(resp.Body)
+	return string(body), err
+}
+
+func millis(ms int) time.Duration { return time.Duration(ms) * time.Millisecond }
+
+func emit(resp response, err error) {
+	if err != nil {
+		resp.Error, resp.Message = kindOf(err), err.Error()
+	}
+	if err := json.NewEncoder(os.Stdout).Encode(resp); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func kindOf(err error) string {
+	switch {
+	case errors.Is(err, distrilock.ErrLost):
+		return "lost"
+	case errors.Is(err, distrilock.ErrBusy):
+		return "busy"
+	case errors.Is(err, distrilock.ErrUnavailable):
+		return "unavailable"
+	case errors.Is(err, distrilock.ErrInvalid):
+		return "invalid"
+	case errors.Is(err, distrilock.ErrDenied):
+		return "denied"
+	case errors.Is(err, context.Canceled):
+		return "cancelled"
+	}
+	return "other"
+}
