@@ -20,6 +20,8 @@ export const SMOKE_AREAS = [
   "binary",
   "typescript",
   "python",
+  "go",
+  "java",
 ] as const;
 
 /** Returns the areas that have no passing smoke test in a JUnit report of `deno test`. */

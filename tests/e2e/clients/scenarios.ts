@@ -279,13 +279,13 @@ scenario(
     const lock = await driver.hold("a");
     const waiter = driver.acquire("a");
     await untilWaiting(rival, "a", 1);
-    const last = rival.acquire("a");
+    // This request comes second, and is withdrawn when the stage closes.
+    rival.acquire("a").catch(() => {});
     await untilWaiting(rival, "a", 2);
     relay.cut();
     await driver.release(lock).succeeds();
     await waiter.succeeds();
     await driver.release(waiter).succeeds();
-    await last;
   },
 );
 
@@ -385,6 +385,34 @@ scenario("refuses a certificate from another CA", WITH_TLS, async (stage) => {
     DISTRILOCK_CA_FILE: makeCertificates(stage.directory, "other").ca,
   });
   await driver.acquire("mine/a", { waitMs: 0 }).fails("unavailable");
+});
+
+scenario("reads the client config file, which variables override", WITH_TLS, async (stage) => {
+  const { DISTRILOCK_SERVER, DISTRILOCK_CA_FILE } = await stage.secureServer();
+  const config = {
+    servers: [DISTRILOCK_SERVER],
+    accessKey: testAccessKey("alice"),
+    ca: Deno.readTextFileSync(DISTRILOCK_CA_FILE),
+    unknownKey: true,
+  };
+  const DISTRILOCK_CLIENT_CONFIG = stage.file("client.json", JSON.stringify(config));
+  const configured = await stage.driverWith({ DISTRILOCK_CLIENT_CONFIG });
+  await configured.hold("mine/a");
+  const DISTRILOCK_ACCESS_KEY_FILE = stage.file("wrong.key", testAccessKey("mallory"));
+  const overridden = await stage.driverWith({ DISTRILOCK_CLIENT_CONFIG, DISTRILOCK_ACCESS_KEY_FILE });
+  await overridden.acquire("mine/b").fails("denied");
+});
+
+scenario("rejects invalid settings when it is created", {}, async (stage) => {
+  const settings = [
+    ["DISTRILOCK_SERVER", "redis://localhost"],
+    ["DISTRILOCK_CLIENT_CONFIG", `${stage.directory}/missing.json`],
+    ["DISTRILOCK_CLIENT_CONFIG", stage.file("empty.json", '{"servers":[]}')],
+  ] as const;
+  for (const [variable, value] of settings) {
+    const driver = await stage.driverWith({ [variable]: value });
+    await driver.startup.fails("invalid");
+  }
 });
 
 // Leases, jobs and elections
