@@ -28,6 +28,9 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   outcome: JobOutcome;
   runState: JobRun["outcome"];
   jobStatus: Job["status"];
+  healthState: Health["state"];
+  serverRole: ServerHealth["role"];
+  etcdRole: EtcdMemberHealth["role"];
   skipReason: JobSkipReason;
   historyOutcome: HistoryOutcome;
   periodState: ServerPeriod["state"];
@@ -61,6 +64,7 @@ type StringType =
   | "owner"
   | "reason"
   | "output"
+  | "base64"
   | "value";
 
 /** The nested object types. Their schemas are in `operations.ts`. */
@@ -91,6 +95,9 @@ export interface Records {
   explainedWaiter: ExplainedWaiter;
   explainedName: ExplainedName;
   sessionState: SessionState;
+  backupSummary: BackupSummary;
+  serverHealth: ServerHealth;
+  etcdMemberHealth: EtcdMemberHealth;
   counts: DaemonStatus["counts"];
 }
 
@@ -509,4 +516,57 @@ export interface ErrorResponse {
   readonly id: number | null;
   readonly ok: false;
   readonly error: ErrorBody;
+}
+
+/** What a backup contains. */
+export interface BackupSummary {
+  /** The name of the server that took the backup. */
+  readonly server: string;
+  /** When the backup was taken, in Unix milliseconds. */
+  readonly created: number;
+  /** The number of values. */
+  readonly values: number;
+  /** The number of job records. */
+  readonly jobs: number;
+  /** The first 100 of the `heldCount` names that were locked. A restore does not lock them again. */
+  readonly held: readonly string[];
+  readonly heldCount: number;
+}
+
+/** The health of a cluster, or of a single server. */
+export interface Health {
+  /** `degraded` if there are problems. */
+  readonly state: "healthy" | "degraded";
+  /** What has failed, as sentences. */
+  readonly problems: readonly string[];
+  /** What needs attention before it fails, as sentences. */
+  readonly warnings: readonly string[];
+  /** How many more hosts can fail without stopping the service. Present only in a cluster. */
+  readonly failuresTolerated?: number | undefined;
+  readonly servers: readonly ServerHealth[];
+  readonly etcdMembers: readonly EtcdMemberHealth[];
+}
+
+/** One daemon in a {@link Health} report. */
+export interface ServerHealth {
+  readonly name: string;
+  readonly role: "active" | "standby" | "down";
+  readonly version?: string | undefined;
+  /** When the first of its certificates expires, in Unix milliseconds. */
+  readonly certificateExpires?: number | undefined;
+  /** Why a running server cannot be relied on. */
+  readonly error?: string | undefined;
+}
+
+/** One etcd member in a {@link Health} report. Some releases show the details only to etcd's root user. */
+export interface EtcdMemberHealth {
+  readonly name: string;
+  /** `voter` is a leader or follower whose details are hidden. A `learner` is never `down`. */
+  readonly role: "leader" | "follower" | "voter" | "learner" | "down";
+  readonly version?: string | undefined;
+  readonly dbBytes?: number | undefined;
+  /** The limit on `dbBytes`. etcd reports it from version 3.6. */
+  readonly quotaBytes?: number | undefined;
+  /** Why the member is down, or the alarms that it reports. */
+  readonly error?: string | undefined;
 }

@@ -24,6 +24,7 @@ import type {
   ServerMessage,
 } from "../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
+import type { Backups } from "../backup/backups.ts";
 import type { History } from "../history/queries.ts";
 import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
@@ -53,6 +54,8 @@ export interface NativeOptions {
   readonly sessions: Sessions;
   readonly administration: Administration;
   readonly jobs: Jobs;
+  /** Absent if nothing is stored, as in the test server. */
+  readonly backups?: Backups | undefined;
   readonly history: History;
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
@@ -322,10 +325,12 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "sessions":
       case "kick":
       case "status":
+      case "health":
+      case "forget":
       case "drain": {
         const administrator = this.#options.administration.authorize(session, request.op);
         if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
-        return this.#executeAdmin(administrator, request);
+        return this.#executeAdmin(session, administrator, request);
       }
       case "jobPeriod":
       case "startJob":
@@ -338,6 +343,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "history":
       case "top":
         return this.#respondLater(session, id, this.#options.history.execute(session.access, request));
+      case "backup":
+      case "restore":
+        return this.#transfer(session, request);
       case "lease":
       case "getLease":
       case "renewLease":
@@ -353,6 +361,15 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       default:
         session.execute(request);
     }
+  }
+
+  #transfer(session: Session, request: Checked<"backup"> | Checked<"restore">): void {
+    const { administration, backups } = this.#options;
+    const { id, op } = request;
+    const administrator = administration.authorize(session, op);
+    if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
+    if (!backups) return this.#refuse(id, "UNSUPPORTED", `Cannot run "${op}": this server stores nothing.`);
+    this.#respondLater(session, id, backups.execute(session, request));
   }
 
   /** Sends the result of an asynchronous operation, which never rejects. */
@@ -375,8 +392,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   #executeAdmin(
+    session: Session,
     administrator: Administrator,
-    request: CheckedRequest & { readonly op: AdministrationVerb },
+    request: CheckedRequest & { readonly op: Exclude<AdministrationVerb, "backup" | "restore"> },
   ): void {
     const { id } = request;
     switch (request.op) {
@@ -397,6 +415,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       }
       case "status":
         return this.#send({ id, ok: true, ...administrator.status() });
+      case "health":
+        return this.#respondLater(session, id, administrator.health());
+      case "forget":
+        return this.#respondLater(session, id, administrator.forget(request.server));
       case "drain":
         return this.#send({ id, ok: true, closesIn: administrator.drain() });
     }

@@ -185,7 +185,7 @@ export const OPTIONS = {
   notifyUrl: {
     form: WEBHOOK,
     help:
-      "Post JSON to this webhook, such as Slack's, when a job fails, becomes overdue or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
+      "Post JSON to this webhook, such as Slack's, when a job or a server fails or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
   },
   historyAge: {
     form: { ...duration(MS_BY_UNIT.s, 3_660 * MS_BY_UNIT.d), placeholder: "AGE" },

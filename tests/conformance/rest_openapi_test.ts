@@ -255,6 +255,7 @@ async function exerciseNameRoutes(answers: ResponseValidator, peer: RestPeer): P
   await answers.ask("getTop", "GET /v1/top");
   await answers.ask("getStatus", "GET /v1/status");
   await answers.ask("getStatistics", "GET /v1/statistics");
+  await answers.ask("getHealth", "GET /v1/health");
   await answers.ask("getOpenApiDocument", "GET /v1/openapi.json");
   leaving.abort();
   await wait;

@@ -257,6 +257,7 @@ function daemonRoutes({ administration, statistics, sessions, batch }: HttpConte
       requireAdmin(request, "status");
       return json({ step: STATISTICS_STEP_MS, samples: statistics.samples });
     },
+    "GET /v1/health": async (request) => json(await requireAdmin(request, "health").health()),
     "GET /v1/sessions": (request) => {
       const command = readRest("sessions", request.queryFields("limit"));
       return json(requireAdmin(request, "sessions").list(command));
