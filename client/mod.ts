@@ -61,14 +61,17 @@ export {
 export type { Duration } from "./protocol/duration.ts";
 export type { ErrorCode } from "./protocol/codes.ts";
 export type {
+  BackupSummary,
   ClientProfile,
   CycleParty,
   DaemonStatus,
+  EtcdMemberHealth,
   EventName,
   ExplainedHolder,
   ExplainedName,
   ExplainedWaiter,
   Guarantee,
+  Health,
   HistoryBlocker,
   HistoryCoverage,
   HistoryEntry,
@@ -86,6 +89,7 @@ export type {
   NameState,
   Party,
   PartyRef,
+  ServerHealth,
   ServerPeriod,
   SessionState,
   TopPage,

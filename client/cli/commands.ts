@@ -7,27 +7,24 @@
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
+import { backup, restore } from "./backup.ts";
 import { history, top } from "./history.ts";
 import { jobs } from "./jobs.ts";
 import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
 import { OUTPUT_OPTION } from "./output.ts";
-import {
-  breakLock,
-  drain,
-  explain,
-  kick,
-  ls,
-  sessions,
-  status,
-  value,
-  verify,
-  watch,
-  who,
-} from "./requests.ts";
+import { breakLock, drain, explain, kick, ls, sessions, value, verify, watch, who } from "./requests.ts";
+import { forget, status } from "./status.ts";
 
 /** Connection options shared by all commands that contact a daemon. */
 export const SERVER_OPTIONS: readonly OptionSpec[] = [
+  {
+    name: "client-config",
+    value: "PATH",
+    isPath: true,
+    help:
+      "Read the servers, access key and CA from this file (default $DISTRILOCK_CLIENT_CONFIG, ~/.config/distrilock/client.json or /etc/distrilock/client.json)",
+  },
   {
     name: "server",
     value: "URL,…",
@@ -541,11 +538,14 @@ The lock can be lost right after the check. For full protection, have the resour
   {
     name: "status",
     operands: "",
-    summary: "Show server status",
+    summary: "Show server status and cluster health",
     description:
-      "Shows the server's version, uptime, guarantee level and usage counts. Add -o wide to include its limits.",
-    options: QUERY_OPTIONS,
-    examples: [["distrilock status -o json | jq .counts.waiters", "Count waiting requests"]],
+      "Shows the server's version, uptime, guarantee level, usage counts and certificate expiry. In a cluster, also shows each server and etcd member, and how many more failures the cluster tolerates. Add -o wide to include the limits.",
+    options: [{ name: "check", help: "Exit with 1 if the server or cluster is degraded" }, ...QUERY_OPTIONS],
+    examples: [["distrilock status --check", "Check a cluster before restarting a server"], [
+      "distrilock status -o json | jq .counts.waiters",
+      "Count waiting requests",
+    ]],
     run: status,
   },
   {
@@ -577,5 +577,35 @@ The lock can be lost right after the check. For full protection, have the resour
     options: QUERY_OPTIONS,
     examples: [["distrilock drain --server distrilock://app3", "Drain app3 before powering it off"]],
     run: drain,
+  },
+  {
+    name: "forget",
+    operands: "SERVER",
+    summary: "Stop reporting a retired server as down",
+    description:
+      "A cluster remembers its servers, and is degraded while one of them is down. Run this after removing a server without replacing it. etcd's membership does not change. Exits with 1 if no server of that name is down.",
+    options: SERVER_OPTIONS,
+    examples: [["distrilock forget lock4", "After shrinking a cluster"]],
+    run: forget,
+  },
+  {
+    name: "backup",
+    operands: "FILE",
+    summary: "Save a running server's data to a file",
+    description:
+      "Saves the values, job records and fencing token floor of any store. Held locks are listed but not saved. FILE is replaced only once the new backup is complete. Requires the admin permission.",
+    options: QUERY_OPTIONS,
+    examples: [["distrilock backup locks.backup", "Back up a server or a cluster"]],
+    run: backup,
+  },
+  {
+    name: "restore",
+    operands: "FILE",
+    summary: "Load a backup into a new server",
+    description:
+      "Loads a backup into a running server with any kind of store, and raises its fencing tokens above the old server's. Stop the clients and the old server first. Nothing changes if FILE is damaged, or if the server already has values, jobs or locks. If a restore is interrupted, repeat it. Requires the admin permission.",
+    options: [{ name: "force", help: "Restore even if locks were held during the backup" }, ...QUERY_OPTIONS],
+    examples: [["distrilock restore locks.backup --server distrilock://lock1", "Move to a new cluster"]],
+    run: restore,
   },
 ];

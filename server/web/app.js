@@ -11,6 +11,7 @@ import { AccessKeyDialog, BreakDialog } from "./dialogs.js";
 import { byId, setText } from "./element.js";
 import { Feed } from "./feed.js";
 import { Follower } from "./follower.js";
+import { HealthPanel } from "./health.js";
 import { HistoryView } from "./history.js";
 import { JobPanel } from "./jobs.js";
 import { LockTable, SessionTable } from "./tables.js";
@@ -49,6 +50,7 @@ class Page {
   #breakDialog;
   #accessKeys;
   #jobs = new JobPanel(this.#api);
+  #health = new HealthPanel(this.#api);
   #history = new HistoryView(this.#api);
   #numbers = new Numbers();
   #search = byId("search", HTMLInputElement);
@@ -178,6 +180,7 @@ class Page {
         this.#pollStore(),
         this.#sessions.poll(),
         this.#jobs.poll(),
+        this.#health.poll(),
         this.#panel.poll(),
       ]);
     } finally {
@@ -239,6 +242,7 @@ class Page {
     // Discard data that was loaded with the previous access key.
     this.#sessions.reset();
     this.#jobs.reset();
+    this.#health.reset();
     this.#feed.reset();
     this.#panel.reset();
     this.#history.reset();
@@ -286,7 +290,7 @@ class Page {
     const stuckCount = this.#summary.show({
       now,
       isLoaded: isLoaded && prefix === "",
-      hasJobTrouble: jobCount > 0,
+      hasJobTrouble: this.#health.show() || jobCount > 0,
       isStoreAway: this.#isStoreDown,
     });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });
