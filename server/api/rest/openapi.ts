@@ -126,6 +126,14 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "LockReference",
     refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
+  operation("cancelLease", "POST /v1/lease/cancel", {
+    summary: "Cancel an acquire by its key",
+    description:
+      "Ends the wait of an acquire that supplied this key, or releases the lock if it was granted.",
+    parameters: ["key", "leaseName"],
+    response: "LockReference",
+    refusals: OWN_LOCK,
+  }),
   operation("jobPeriod", "POST /v1/jobs/period", {
     summary: "Find the current period of a schedule",
     description: "Validates the schedule. Wait no longer than `wait` for the lock of the job.",
@@ -360,12 +368,19 @@ function describe(operation: RestOperation): object {
     ...(body === undefined ? {} : {
       requestBody: {
         required: hasRequiredFields(body),
-        content: { "application/json": { schema: ref(body) } },
+        content: { "application/json": { schema: ref(body), ...BODY_EXAMPLES[body] } },
       },
     }),
     responses: { [operation.status]: success(operation), ...refusals(operation) },
   };
 }
+
+/** Without these, API tools build an example from all fields, some of which exclude each other. */
+const BODY_EXAMPLES: Readonly<Record<string, { readonly example: object }>> = {
+  AcquireRequest: { example: { name: "invoice/42", ttl: "30s", reason: "rebill" } },
+  JobPeriodRequest: { example: { schedule: "0 3 * * *" } },
+  StartJobRequest: { example: { schedule: "0 3 * * *" } },
+};
 
 /** Whether a body has required fields. */
 function hasRequiredFields(body: string): boolean {
@@ -411,7 +426,7 @@ const INTEGER = { type: "integer" };
 const COUNT = { type: "integer", minimum: 0 };
 const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
-const KEY = { type: "string", minLength: 1, maxLength: KEY_LENGTH_MAX };
+const KEY = { type: "string", minLength: 1, maxLength: KEY_LENGTH_MAX, pattern: "^[!-~]+$" };
 const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
 const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
 /** Requests also accept a duration as a string with a unit. */
@@ -521,7 +536,10 @@ const PARAMETERS = {
     description: "Maximum number of results per page",
     schema: { type: "integer", minimum: 1, maximum: LIST_NAMES_MAX, default: LIST_NAMES_DEFAULT },
   },
-  key: { ...parameter("header", "Distrilock-Key", "The `key` from the acquire response"), required: true },
+  key: {
+    ...parameter("header", "Distrilock-Key", "The `key` from the acquire response", KEY),
+    required: true,
+  },
   ownKey: parameter(
     "header",
     "Distrilock-Key",
@@ -733,6 +751,7 @@ const SCHEMAS: Schemas = {
     code: { enum: Object.keys(ERROR_CODES) },
     blockedBy: responseType("party[]"),
     cycle: responseType("cycleParty[]"),
+    sessionUnknown: { type: "boolean", description: "Another server on the directory may have the lock." },
   }, ["type", "title", "status", "detail", "code"]),
   EventData: open({ event: TEXT, name: TEXT, party: ref("Party"), reason: TEXT }, ["event"]),
 };
