@@ -100,7 +100,7 @@ def load_client_config(has_servers: bool) -> Callable[[], Dict[str, Any]]:
     path = os.environ.get("DISTRILOCK_CLIENT_CONFIG")
     if not path and not has_servers:
         paths = (os.path.expanduser("~/.config/distrilock/client.json"), "/etc/distrilock/client.json")
-        path = next(filter(os.path.exists, paths), None)
+        path = next((each for each in paths if os.path.exists(each)), None)
     if not path:
         return dict
     config = rereading(_read_client_config, path)
