@@ -43,9 +43,12 @@ import {
 } from "./service.ts";
 import { OPEN_GATE } from "./session/access.ts";
 import { openAccessKeyGate } from "./session/access_keys.ts";
+import { memoryContents } from "./store/contents.ts";
+import { DirectoryContents } from "./store/directory/contents.ts";
 import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
 import { SharingError } from "./store/directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
+import { ContentsThread } from "./store/directory/nfs/contents_thread.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
 import { JobThread } from "./store/directory/nfs/job_thread.ts";
 import type { NfsFacts } from "./store/directory/nfs/mount.ts";
@@ -66,7 +69,8 @@ const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
 
 /** A daemon's injected dependencies. */
 export interface DaemonOptions
-  extends Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs"> {
+  extends
+    Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs" | "healthIntervalMs"> {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   readonly clock?: Clock;
@@ -128,6 +132,7 @@ export class Daemon {
       reloads: this.#reloads.counts,
       history,
       standbyMethods: { history: (query: Query) => history?.query(query) },
+      certificateExpires: () => this.#ports?.certificateExpires ?? Infinity,
       addresses: () => this.#ports?.addresses,
       tunePort: (port) => void libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES),
       requestDrain: () => void this.drain(true).catch(onBroken),
@@ -202,9 +207,9 @@ export class Daemon {
     return this.#reloads.parts;
   }
 
-  /** Reloads the access keys and the TLS certificate, and reopens the audit log. */
-  async reload(): Promise<void> {
-    await this.#reloads.run(this.#context.log, this.#context.audit);
+  /** Reloads the access keys and the TLS certificate, and reopens the audit log, or does only one `part`. */
+  async reload(part?: string): Promise<void> {
+    await this.#reloads.run(this.#context.log, this.#context.audit, part);
   }
 
   /**
@@ -287,6 +292,7 @@ function openLocalStore(
     return {
       store,
       jobRecords: openJobFiles(directory, store, resources),
+      contents: memoryContents(store),
       keySecret: standaloneSecret(directory),
     };
   }
@@ -312,7 +318,10 @@ function openLocalStore(
   const keySecret = store.savesSessions
     ? secretOf(store.guarantee === "nfs" ? new DirectFiles(libc) : libc, directory)
     : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES));
-  return { store, jobRecords: openJobFiles(directory, store, resources), keySecret };
+  const contents = store.guarantee === "nfs"
+    ? new ContentsThread(libc.path, directory)
+    : resources.use(new DirectoryContents(libc, directory, clock.running));
+  return { store, contents, jobRecords: openJobFiles(directory, store, resources), keySecret };
 }
 
 function openJobFiles(directory: string, { guarantee }: Store, resources: DisposableStack): JobStore {
@@ -404,7 +413,7 @@ function failureReporter(directory: string, log: Log): <T extends Fault>(fault: 
 }
 
 /**
- * The components that reload their files on SIGHUP. A component that fails keeps its previous state and does
+ * The components that can reload their files. A component that fails keeps its previous state and does
  * not affect the others.
  */
 export class Reloads {
@@ -416,9 +425,10 @@ export class Reloads {
     this.parts.set(part, reload);
   }
 
-  /** Reloads every component. Failures are logged, not thrown. */
-  async run(log: Log, audit: Audit): Promise<void> {
+  /** Reloads every component, or `only` one. Failures are logged, not thrown. */
+  async run(log: Log, audit: Audit, only?: string): Promise<void> {
     for (const [part, reload] of this.parts) {
+      if (only !== undefined && part !== only) continue;
       try {
         await reload();
         this.counts.done++;

@@ -15,6 +15,7 @@
  * @module
  */
 import process from "node:process";
+import type { ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
@@ -24,6 +25,7 @@ import type { Protocols } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
 import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
+import { Backups } from "./backup/backups.ts";
 import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import type { HistoryStorage } from "./history/entries.ts";
@@ -42,6 +44,7 @@ import type { Audit } from "./observe/audit.ts";
 import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, Statistics } from "./observe/statistics.ts";
+import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { assert } from "./runtime/assert.ts";
@@ -61,6 +64,7 @@ import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
+import type { ContentStore } from "./store/contents.ts";
 import type { JobStore } from "./store/job_store.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { TableStore } from "./store/table_store.ts";
@@ -94,6 +98,8 @@ export interface ServiceContext {
   readonly history: HistoryStorage | undefined;
   /** Lets tests find overdue jobs sooner. */
   readonly jobWatchIntervalMs?: number | undefined;
+  /** Lets tests check the health more often. */
+  readonly healthIntervalMs?: number | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
   /** What the active daemon of a cluster can call while this daemon is a standby. */
@@ -104,6 +110,8 @@ export interface ServiceContext {
   readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
   /** Returns the daemon's addresses. Clients are served only once they are known. */
   addresses(): DaemonAddresses | undefined;
+  /** Returns when the first of the daemon's certificates expires, in Unix milliseconds, or Infinity. */
+  certificateExpires(): number;
   /** Applies the daemon's socket options to the connections of a listening port. */
   tunePort(port: number): void;
   /** Starts shutting the daemon down, at an administrator's request. */
@@ -127,12 +135,15 @@ export interface StoreParts {
 export interface OpenedStore {
   readonly store: TableStore;
   readonly jobRecords: JobStore;
+  /** Absent on a standby. */
+  readonly contents?: ContentStore;
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** In a cluster, the journal that confirms all output. */
   readonly replication?: { wake(): void; readonly outage: string | undefined };
   /** Set on the active daemon of a cluster. */
   readonly callStandbys?: CallStandbys;
+  readonly cluster?: ClusterView;
   /** Returns the number of connections that this daemon forwards. */
   readonly forwardedCount?: () => number;
 }
@@ -148,6 +159,7 @@ export class Service {
   readonly #operations = new StoreCounters();
   readonly #gate: OutputGate | undefined;
   readonly #jobs: Jobs;
+  readonly #health: HealthMonitor;
   readonly #leases: Leases;
   readonly #administration: Administration;
   readonly #protocols: Protocols;
@@ -212,17 +224,13 @@ export class Service {
       outputGate: this.#gate,
       onBroken,
     });
-    this.#jobs = this.#createJobs();
+    const jobs = this.#jobs = this.#createJobs();
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
+    this.#health = this.#createHealthMonitor();
     const administration = this.#administration = this.#createAdministration();
     const history = this.#history = this.#startHistory();
-    this.#protocols = createProtocols(context, {
-      sessions,
-      administration,
-      jobs: this.#jobs,
-      leases,
-      history,
-    });
+    const backups = this.#createBackups();
+    this.#protocols = createProtocols(context, { sessions, administration, jobs, leases, history, backups });
   }
 
   /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
@@ -239,6 +247,7 @@ export class Service {
       service.#batch(() => service.#sessions.restore(restored));
       service.#leases.restore();
       service.#jobs.scheduleWatch();
+      service.#health.schedule();
       service.#startHttp();
       void service.#recorder?.flush();
       return service;
@@ -274,6 +283,21 @@ export class Service {
   /** See `JournalHost`. */
   record(outcome: "ok" | "failed", seconds: number): void {
     this.#operations.record({ operation: "transaction", outcome, seconds });
+  }
+
+  /** Describes this daemon for the health report. */
+  describeServer(): ServerHealth {
+    const { serverName: name, certificateExpires } = this.#context;
+    const { store, cluster } = this.#opened;
+    const expires = certificateExpires();
+    const trouble = store.trouble ?? (store.available ? undefined : "its store is unavailable.");
+    return {
+      name,
+      role: cluster?.role ?? "active",
+      version: SOFTWARE_VERSION,
+      certificateExpires: Number.isFinite(expires) ? expires : undefined,
+      error: this.#sessions.draining ? "it is shutting down." : trouble,
+    };
   }
 
   /** Serves a client until its connection is closed. Never rejects. */
@@ -347,6 +371,7 @@ export class Service {
   /** Disconnects the clients, and waits a limited time for them to receive their last responses. */
   finish(): Promise<void> {
     if (this.#finished) return this.#finished;
+    this.#health.stop();
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
@@ -359,6 +384,7 @@ export class Service {
   /** Closes all connections and the store. */
   async close(): Promise<void> {
     this.#isClosing = true;
+    this.#health.stop();
     this.#gate?.close();
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
@@ -491,7 +517,7 @@ export class Service {
     const { connections } = this;
     const sessions = this.#sessions;
     const readiness = () => readinessChecks({ store, sessions, refusal: () => connections.refusal });
-    const sources: Omit<MetricSources, "jobs"> = {
+    const sources: Omit<MetricSources, "jobs" | "health"> = {
       jobRuns: this.#jobs.counts,
       build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
       limits,
@@ -509,12 +535,17 @@ export class Service {
     };
     return {
       readiness,
-      metrics: async (scraper) => renderMetrics({ ...sources, jobs: await this.#jobs.forMetrics(scraper) }),
+      metrics: async (scraper) =>
+        renderMetrics({
+          ...sources,
+          health: await this.#health.forMetrics(),
+          jobs: await this.#jobs.forMetrics(scraper),
+        }),
     };
   }
 
   #createJobs(): Jobs {
-    const { limits, log, notifier, jobWatchIntervalMs } = this.#context;
+    const { log, limits, notifier, jobWatchIntervalMs } = this.#context;
     return new Jobs({
       records: this.#opened.jobRecords,
       sessions: this.#sessions,
@@ -527,6 +558,25 @@ export class Service {
     });
   }
 
+  #createHealthMonitor(): HealthMonitor {
+    const { store, cluster } = this.#opened;
+    return new HealthMonitor({
+      ...this.#context,
+      self: () => this.describeServer(),
+      cluster,
+      saved: store.table("health"),
+      timers: this.#timers,
+      batch: this.#batch,
+    });
+  }
+
+  #createBackups(): Backups | undefined {
+    const { serverName, log } = this.#context;
+    const { contents, jobRecords: records } = this.#opened;
+    if (!contents) return undefined;
+    return new Backups({ sessions: this.#sessions, batch: this.#batch, contents, records, serverName, log });
+  }
+
   #createAdministration(): Administration {
     const { config, storeKind: store, serverName: server, limits, clock, requestDrain } = this.#context;
     const where = store !== "etcd" ? { directory: Deno.realPathSync(config.directory) } : {};
@@ -534,6 +584,7 @@ export class Service {
       sessions: this.#sessions,
       clock,
       daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
+      health: this.#health,
       connectionCount: () => this.connections.size,
       // Draining runs its own batch, so it must start after the request's batch.
       drain: () => queueMicrotask(requestDrain),
@@ -561,7 +612,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "history">,
+  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "history" | "backups">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;

@@ -469,6 +469,33 @@ export const OPERATIONS = {
       limits: "numbers",
     },
   },
+  /** Checks every daemon and etcd member. */
+  health: {
+    fields: {},
+    right: "admin",
+    answer: {
+      state: "healthState",
+      problems: "text[]",
+      warnings: "text[]",
+      failuresTolerated: "count?",
+      servers: "serverHealth[]",
+      etcdMembers: "etcdMemberHealth[]",
+    },
+  },
+  /** Stops expecting a daemon that is down. */
+  forget: { fields: { server: "text" }, right: "admin", answer: { found: "flag" } },
+  /** Returns a chunk of a backup file. Offset 0 takes the backup, and the last chunk has the summary. */
+  backup: {
+    fields: { offset: "count" },
+    right: "admin",
+    answer: { data: "text", summary: "backupSummary?" },
+  },
+  /** Sends a chunk of a backup file. The last one, without `more`, restores the backup. */
+  restore: {
+    fields: { offset: "count", data: "base64", more: "flag?", force: "flag?" },
+    right: "admin",
+    answer: { summary: "backupSummary?" },
+  },
   /** Starts a graceful shutdown of the daemon. */
   drain: {
     fields: {},
@@ -639,6 +666,29 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     expires: "time?",
     locks: "count",
     waits: "count",
+  },
+  backupSummary: {
+    server: "text",
+    created: "time",
+    values: "count",
+    jobs: "count",
+    held: "text[]",
+    heldCount: "count",
+  },
+  serverHealth: {
+    name: "text",
+    role: "serverRole",
+    version: "text?",
+    certificateExpires: "time?",
+    error: "text?",
+  },
+  etcdMemberHealth: {
+    name: "text",
+    role: "etcdRole",
+    version: "text?",
+    dbBytes: "count?",
+    quotaBytes: "count?",
+    error: "text?",
   },
   counts: { connections: "count", sessions: "count", detached: "count", locks: "count", waiters: "count" },
 };

@@ -36,6 +36,7 @@ type ProtocolCommand = Exclude<
   CheckedRequest,
   | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
   | { readonly op: JobOperation | "history" | "top" }
+  | { readonly op: "health" | "forget" | "backup" | "restore" }
   | { readonly op: "renew" | "lease" | "getLease" | "renewLease" | "releaseLease" }
 >;
 

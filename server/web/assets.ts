@@ -13,6 +13,7 @@ import dialogs from "./dialogs.js" with { type: "text" };
 import element from "./element.js" with { type: "text" };
 import follower from "./follower.js" with { type: "text" };
 import feed from "./feed.js" with { type: "text" };
+import health from "./health.js" with { type: "text" };
 import history from "./history.js" with { type: "text" };
 import historyText from "./history_text.js" with { type: "text" };
 import route from "./route.js" with { type: "text" };
@@ -54,6 +55,7 @@ export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/web/element.js", element),
   asset("/web/feed.js", feed),
   asset("/web/follower.js", follower),
+  asset("/web/health.js", health),
   asset("/web/history.js", history),
   asset("/web/history_text.js", historyText),
   asset("/web/route.js", route),
