@@ -227,7 +227,7 @@ const SECTIONS = [
   {
     name: "go",
     run: measureGo,
-    missing: REDIS_SERVER && hasGo() ? undefined : "Redis or Go is not installed",
+    missing: REDIS_SERVER && hasGo(26) ? undefined : "Redis or Go 1.26 is not installed",
   },
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
   { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL },

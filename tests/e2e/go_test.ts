@@ -9,6 +9,8 @@ import { runProgram } from "./runtimes/toolbox.ts";
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const STATICCHECK = "honnef.co/go/tools/cmd/staticcheck@v0.7.0";
 const STATICCHECK_GO_MINOR = 25;
+/** The race detector needs cgo, which the Go from conda-forge disables by default. */
+const WITH_CGO = { CGO_ENABLED: "1", CC: "gcc" };
 const ignore = !hasGo();
 
 for (const module of ["client/go", "client/go/gocronlock"]) {
@@ -17,7 +19,7 @@ for (const module of ["client/go", "client/go/gocronlock"]) {
   Deno.test(`${module} passes its tests under the race detector`, { ignore }, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
-    const env = { DISTRILOCK_TEST_SERVER: `distrilock://127.0.0.1:${daemon.tcpPort}`, CGO_ENABLED: "1" };
+    const env = { DISTRILOCK_TEST_SERVER: `distrilock://127.0.0.1:${daemon.tcpPort}`, ...WITH_CGO };
     await runProgram("go", ["test", "-race", "-count=1", "-parallel=8"], { cwd, env });
   });
 
