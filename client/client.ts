@@ -4,7 +4,7 @@
  * @module
  */
 import { keepingAlive, STEADY_CLOCK } from "./clock.ts";
-import { PLACE_LOST } from "./connection.ts";
+import { QUEUE_POSITION_LOST } from "./connection.ts";
 import {
   ConnectionError,
   invalidRequest,
@@ -320,7 +320,7 @@ export class Requester {
         }
         const isInterrupted = ["NOT_HELD", "DRAINING", "SESSION_GONE"].includes(error.code);
         if (terms.supersede && isInterrupted && !(error instanceof LockLostError)) {
-          throw new ConnectionError(PLACE_LOST, { code: "UNREACHABLE", cause: error });
+          throw new ConnectionError(QUEUE_POSITION_LOST, { code: "UNREACHABLE", cause: error });
         }
         // Retry if an outage ([P-25]) or `releaseAll` ended the request before the caller saw a grant.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
@@ -705,7 +705,7 @@ export class Client extends Requester implements AsyncDisposable {
 
   /**
    * Returns the holders and waiters of a name. With the directory store, `held` and `waiting` cover only this
-   * daemon, and `outside` reports locks held by other processes.
+   * daemon, and `external` reports locks held by other processes.
    *
    * ```ts ignore
    * const { held, waitingCount } = await client.who("invoice/42");

@@ -33,7 +33,7 @@ import type { OpenTransport, Renewer, Transport, TransportEvents } from "./trans
 export const CONNECTION_LOST = "Connection lost";
 
 /** Why a request with `supersede` is not retried. */
-export const PLACE_LOST =
+export const QUEUE_POSITION_LOST =
   "The request lost its place in the queue during an outage. It was not repeated, because it could supersede a newer one.";
 
 /** Connection callbacks. They must not throw. */
@@ -411,7 +411,7 @@ export class Requests {
       pending.position = waiting.has(id) ? this.#readCount : undefined;
       if (frame === undefined || waiting.has(id)) continue;
       if (op === "lease" && pending.wasWritten && JSON.parse(frame).supersede) {
-        this.fail(id, new ConnectionError(PLACE_LOST, { code: "UNREACHABLE" }));
+        this.fail(id, new ConnectionError(QUEUE_POSITION_LOST, { code: "UNREACHABLE" }));
         continue;
       }
       // A later convert also supersedes a set, because another client may have written between two

@@ -523,7 +523,7 @@ export class Failover implements SessionEvents {
       events: this,
     };
     const session = await Session.open(openTransport, options, signal);
-    if (signal.aborted || (needsStore && session.hello.storeAway)) {
+    if (signal.aborted || (needsStore && session.hello.storeUnavailable)) {
       this.#run(session.close(FOUND));
       signal.throwIfAborted();
       throw new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });

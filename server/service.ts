@@ -290,13 +290,13 @@ export class Service {
     const { serverName: name, certificateExpires } = this.#context;
     const { store, cluster } = this.#opened;
     const expires = certificateExpires();
-    const trouble = store.trouble ?? (store.available ? undefined : "its store is unavailable.");
+    const problem = store.problem ?? (store.available ? undefined : "its store is unavailable.");
     return {
       name,
       role: cluster?.role ?? "active",
       version: SOFTWARE_VERSION,
       certificateExpires: Number.isFinite(expires) ? expires : undefined,
-      error: this.#sessions.draining ? "it is shutting down." : trouble,
+      error: this.#sessions.draining ? "it is shutting down." : problem,
     };
   }
 

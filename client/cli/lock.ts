@@ -323,8 +323,8 @@ function warnOfOtherStores({ lock, servers }: HeldRun): void {
  * independent stores can issue the same token.
  */
 async function isKnownAt(client: ConnectedClient, name: string, session: string): Promise<boolean> {
-  const { held, heldCount, outside } = await client.who(name);
-  return outside !== null || heldCount > held.length || held.some((party) => party.session === session);
+  const { held, heldCount, external } = await client.who(name);
+  return external !== null || heldCount > held.length || held.some((party) => party.session === session);
 }
 
 /** A signal arrived before the lock was granted. */
@@ -433,8 +433,8 @@ async function reportHolder(client: ConnectedClient, names: readonly string[]): 
     const reports = await Promise.all(names.map((name) => client.who(name)));
     // After an outage, the response can arrive when the lock has already been granted.
     if (reports.some(({ held }) => held.some(({ session }) => session === client.session))) return;
-    const report = reports.find(({ heldCount, outside, paths }) =>
-      heldCount > 0 || outside !== null || paths
+    const report = reports.find(({ heldCount, external, paths }) =>
+      heldCount > 0 || external !== null || paths
     ) ?? reports.find(({ waiting: [first] }) => first && first.session !== client.session);
     const what = report === undefined
       ? quoteNames(names)

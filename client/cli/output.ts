@@ -175,14 +175,14 @@ export function partyTable(states: readonly (NameState | NameReport)[], options:
     count > 0 ? [{ NAME, STATE, CLIENT: `and ${count} more` }] : [];
   const rows = states.flatMap((state) => {
     const { name, held, waiting, heldCount, waitingCount } = state;
-    const { outside = null, outsideHolder, paths = [] } = "outside" in state ? state : {};
+    const { external = null, externalHolder, paths = [] } = "external" in state ? state : {};
     return [
       ...held.map((party) => partyRow(name, "held", party)),
       ...moreRow(name, "held", heldCount - held.length),
-      ...(outsideHolder !== undefined
-        ? [partyRow(name, "held", outsideHolder)]
-        : outside !== null
-        ? [{ NAME: name, STATE: "held", MODE: outside, CLIENT: "another process" }]
+      ...(externalHolder !== undefined
+        ? [partyRow(name, "held", externalHolder)]
+        : external !== null
+        ? [{ NAME: name, STATE: "held", MODE: external, CLIENT: "another process" }]
         : []),
       ...paths.map((party) => partyRow(party.path ?? name, "held", party)),
       ...waiting.map((party) => partyRow(name, "waiting", party)),
@@ -255,9 +255,9 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
     const blockers = refs.map((ref) => clients.get(keyOf(ref)) ?? `session ${ref.session}`);
     return refs.length === 0 ? "" : ` ← ${[...new Set(blockers)].join(", ")}`;
   };
-  const paths = names.flatMap(({ held, outsideHolder }) => [...held, outsideHolder])
+  const paths = names.flatMap(({ held, externalHolder }) => [...held, externalHolder])
     .flatMap((holder) => holder?.path ?? []);
-  return names.map(({ name, subtree, held, waiting, heldCount, waitingCount, outside, outsideHolder }) => {
+  return names.map(({ name, subtree, held, waiting, heldCount, waitingCount, external, externalHolder }) => {
     // A path lock is also listed under its ancestors, so show which path it is on.
     const modeText = ({ mode, path = name }: Party) =>
       path === name && !subtree ? mode : `${mode} on ${path}`;
@@ -275,15 +275,15 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
         return heldRow(party, conversion);
       }),
       ...moreRow(heldCount - held.length),
-      ...(outside === null ? [] : [
-        outsideHolder
-          ? heldRow(outsideHolder, outsideHolder.daemon && `at ${outsideHolder.daemon}`)
-          : ["held", outside, "another process"],
+      ...(external === null ? [] : [
+        externalHolder
+          ? heldRow(externalHolder, externalHolder.daemon && `at ${externalHolder.daemon}`)
+          : ["held", external, "another process"],
       ]),
       ...waiting.map((party) => {
-        const isOutside = party.blockedBy.length === 0 && outside !== null;
+        const isExternal = party.blockedBy.length === 0 && external !== null;
         const wait = `for ${age(nowMs - party.since)}`;
-        const blockers = isOutside ? " ← another process" : refsText(party.blockedBy);
+        const blockers = isExternal ? " ← another process" : refsText(party.blockedBy);
         const text = joined(wait + blockers, party.reason);
         return [ordinal(party.position), modeText(party), ownerText(party), text];
       }),
@@ -341,9 +341,9 @@ function ordinal(position: number): string {
  * (rebill)`. Falls back to the first waiter if there is no holder. `nowMs` is the daemon's current Unix time.
  */
 export function holderText(report: NameReport, nowMs: number = Date.now()): string {
-  const { held, heldCount, waiting, outside, outsideHolder, paths } = report;
-  const [holder = outsideHolder ?? paths?.[0]] = held;
-  if (holder === undefined && outside !== null) return "held by another process";
+  const { held, heldCount, waiting, external, externalHolder, paths } = report;
+  const [holder = externalHolder ?? paths?.[0]] = held;
+  if (holder === undefined && external !== null) return "held by another process";
   const party = holder ?? waiting[0];
   if (party === undefined) return "free";
   const { client, session, since, reason } = party;

@@ -54,7 +54,7 @@ export async function explain(args: ParsedArgs): Promise<void> {
   await withClient(args, async (client) => {
     const names = await client.explain(name);
     const [own] = names;
-    const isFree = own?.heldCount === 0 && own.outside === null && names.length === 1;
+    const isFree = own?.heldCount === 0 && own.external === null && names.length === 1;
     const last = isFree ? await lastHolder(client, name) : undefined;
     const text = ({ nowMs }: TableOptions) =>
       explanationText(names, nowMs) + (last ? lastHolderText(last, nowMs) : "");
@@ -65,8 +65,8 @@ export async function explain(args: ParsedArgs): Promise<void> {
 }
 
 /** If the lock is free, reports that. */
-function reportIfFree({ name, heldCount, waitingCount, outside, paths }: NameReport): void {
-  if (heldCount + waitingCount > 0 || outside !== null || paths) return;
+function reportIfFree({ name, heldCount, waitingCount, external, paths }: NameReport): void {
+  if (heldCount + waitingCount > 0 || external !== null || paths) return;
   printMessage(`Lock "${name}" has no holders or waiters.`);
 }
 
@@ -247,10 +247,10 @@ async function isHeld(
     party?.token === token && (session ?? party.session) === party.session &&
     (slot === undefined || slot === (party.slot ?? 0));
   for (let polls = 1;; polls++) {
-    const { held, heldCount, outside, outsideHolder } = await client.who(name);
+    const { held, heldCount, external, externalHolder } = await client.who(name);
     // Trust another daemon's holder note only in single-holder modes. In shared modes it can be stale.
-    const isSole = outsideHolder?.mode === outside && (outside === "EX" || outside === "PW");
-    if (held.some(matches) || (isSole && matches(outsideHolder))) return true;
+    const isSole = externalHolder?.mode === external && (external === "EX" || external === "PW");
+    if (held.some(matches) || (isSole && matches(externalHolder))) return true;
     // Locks not yet resumed after a restart appear only in `list`, which may truncate them.
     const { value: listed } = await client.list({ prefix: name }).next();
     const all = listed?.name === name ? listed : { held, heldCount };

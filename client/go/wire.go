@@ -178,7 +178,7 @@ type helloResponse struct {
 	Heartbeat millis    `json:"heartbeatMs"`
 	Grace     millis    `json:"grace"`
 	ValidFor  *millis   `json:"validFor"`
-	StoreAway bool      `json:"storeAway"`
+	StoreAway bool      `json:"storeUnavailable"`
 	Locks     []message `json:"locks"`
 	Waiting   []int64   `json:"waiting"`
 	Lost      []message `json:"lost"`

@@ -558,9 +558,9 @@ function readError({ id, error }: Fields): ErrorResponse | undefined {
 /** Whether a response is a well-formed success response to `operation`. Extra fields are allowed. */
 export function isResponseTo<O extends Operation>(
   operation: O,
-  answer: ServerResponse,
-): answer is ResponseByOperation[O] {
-  return answer.ok && RESPONSE_SHAPES.get(operation)!(answer);
+  response: ServerResponse,
+): response is ResponseByOperation[O] {
+  return response.ok && RESPONSE_SHAPES.get(operation)!(response);
 }
 
 /** A type check for one response field. */
@@ -610,7 +610,7 @@ function shapeOfFields(fields: FieldSchema): Shape {
   return (value) => isFields(value) && shapes.every(([name, is]) => is(value[name]));
 }
 
-const RESPONSE_SHAPES = new Map(ROWS.map(([op, { answer }]) => [op, shapeOfFields(answer)]));
+const RESPONSE_SHAPES = new Map(ROWS.map(([op, { response }]) => [op, shapeOfFields(response)]));
 
 /** Type checks for {@link PUSHES}, keyed by push type. */
 const PUSH_SHAPES: ReadonlyMap<unknown, Shape> = new Map(

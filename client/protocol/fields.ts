@@ -198,9 +198,9 @@ export interface NameReport extends NameState {
    * The strongest mode that other processes appear to hold, or null: `EX` if they block everyone, `PR` if
    * readers are still allowed. This comes from the kernel, which reports neither the holder nor the time.
    */
-  readonly outside: Mode | null;
+  readonly external: Mode | null;
   /** A holder on another daemon, once that daemon has published it. Never set for third-party programs. */
-  readonly outsideHolder?: Party;
+  readonly externalHolder?: Party;
   /** Holders of tree locks on ancestors or descendants of the name, if any. */
   readonly paths?: readonly Party[];
 }

@@ -37,7 +37,7 @@ export type Request = {
 export type ResponseByOperation = {
   readonly [O in Operation]:
     & { readonly id: number; readonly ok: true }
-    & Shaped<typeof OPERATIONS[O]["answer"]>;
+    & Shaped<typeof OPERATIONS[O]["response"]>;
 };
 
 /** A success or error response. */

@@ -28,9 +28,9 @@ export interface OperationSchema {
   /** Values for absent fields. */
   readonly defaults?: Readonly<Record<string, unknown>>;
   /** The required permission. Omitted for operations that affect only the caller's own session. */
-  readonly right?: "read" | "acquire" | "break" | "admin";
+  readonly permission?: "read" | "acquire" | "break" | "admin";
   /** The fields of the response, besides `id` and `ok`. */
-  readonly answer: FieldSchema;
+  readonly response: FieldSchema;
 }
 
 const NAME_STATE = {
@@ -43,8 +43,8 @@ const NAME_STATE = {
 } as const satisfies FieldSchema;
 const NAME_REPORT = {
   ...NAME_STATE,
-  outside: "mode|null",
-  outsideHolder: "party?",
+  external: "mode|null",
+  externalHolder: "party?",
   paths: "party[]?",
 } as const satisfies FieldSchema;
 
@@ -160,7 +160,7 @@ export const OPERATIONS = {
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
       visit: "flag?",
     },
-    answer: {
+    response: {
       version: "count",
       /** The public session id. It is not a credential. */
       session: "text",
@@ -177,7 +177,7 @@ export const OPERATIONS = {
        */
       validFor: "ms?",
       /** Set while the daemon's store is unavailable ([P-106]). */
-      storeAway: "true?",
+      storeUnavailable: "true?",
       /** The granted grace period in ms, which may be less than requested. Absent if there is none. */
       grace: "ms?",
       /** The credential for resuming. Sent only for a new session with a grace period. */
@@ -195,14 +195,14 @@ export const OPERATIONS = {
   /** A heartbeat. */
   ping: {
     fields: {},
-    answer: {
+    response: {
       /** Updated values of the same fields in the hello response. */
       now: "time?",
       validFor: "ms?",
     },
   },
   /** Ends the session immediately, skipping the grace period. */
-  bye: { fields: {}, answer: {} },
+  bye: { fields: {}, response: {} },
   /** Acquires one name, or several atomically. The request `id` also identifies the resulting lock. */
   acquire: {
     fields: {
@@ -211,8 +211,8 @@ export const OPERATIONS = {
       yield: "flag?",
     },
     defaults: { names: [], mode: "EX" },
-    right: "acquire",
-    answer: {
+    permission: "acquire",
+    response: {
       /** The lock id for later requests. Equal to the request `id`. */
       lock: "id",
       /** The lock name; for several names, the first in their order. */
@@ -237,12 +237,12 @@ export const OPERATIONS = {
       /** In all operations, `lock` is the id of the acquire request. */
       lock: "id",
     },
-    answer: { lock: "id" },
+    response: { lock: "id" },
   },
   /** Releases all locks of the session. Waiting requests keep waiting. */
   releaseAll: {
     fields: {},
-    answer: {
+    response: {
       /** The number of locks released. A multi-name lock counts once. */
       released: "count",
     },
@@ -250,7 +250,7 @@ export const OPERATIONS = {
   /** Converts a held lock to another mode. When `wait` expires, the old mode is still held. */
   convert: {
     fields: { lock: "id", mode: "mode", wait: "wait?" },
-    answer: {
+    response: {
       lock: "id",
       mode: "mode",
       /** An upgrade issues a new token. */
@@ -262,7 +262,7 @@ export const OPERATIONS = {
   /** Renews a lock. */
   renew: {
     fields: { lock: "id", ...RENEWAL_FIELDS },
-    answer: {
+    response: {
       lock: "id",
       /** The new expiry time. Absent if the lock does not expire. */
       expires: "time?",
@@ -273,7 +273,7 @@ export const OPERATIONS = {
   /** Verifies with the store that a lock is still held. */
   verify: {
     fields: { lock: "id" },
-    answer: { lock: "id", token: "token" },
+    response: { lock: "id", token: "token" },
   },
   /** Stores a value for later holders. */
   set: {
@@ -282,7 +282,7 @@ export const OPERATIONS = {
       lock: "id",
       value: "value",
     },
-    answer: { lock: "id" },
+    response: { lock: "id" },
   },
   /** Acquires a lock that belongs to a secret key, or returns the one that the key already has. */
   lease: {
@@ -294,23 +294,23 @@ export const OPERATIONS = {
       idempotencyKey: "key?",
     },
     defaults: { names: [], mode: "EX" },
-    right: "acquire",
-    answer: {
+    permission: "acquire",
+    response: {
       ...LEASE_STATE,
       /** False if the key already had this lease. */
       new: "flag",
     },
   },
   /** Returns the state of a lease. */
-  getLease: { fields: LEASE_REFERENCE, answer: LEASE_STATE },
+  getLease: { fields: LEASE_REFERENCE, response: LEASE_STATE },
   /** Renews a lease. */
-  renewLease: { fields: { ...LEASE_REFERENCE, ...RENEWAL_FIELDS }, answer: LEASE_STATE },
+  renewLease: { fields: { ...LEASE_REFERENCE, ...RENEWAL_FIELDS }, response: LEASE_STATE },
   /** Releases a lease. */
-  releaseLease: { fields: LEASE_REFERENCE, answer: {} },
+  releaseLease: { fields: LEASE_REFERENCE, response: {} },
   /** Validates a schedule, and returns the period in which the client was invoked. */
   jobPeriod: {
     fields: PERIOD_FIELDS,
-    answer: {
+    response: {
       due: "time",
       next: "time",
       /** How long to wait for the job's lock: until the period ends, and at most the longest valid `wait`. */
@@ -330,7 +330,7 @@ export const OPERATIONS = {
       /** Runs the job even if it would be skipped. */
       force: "flag?",
     },
-    answer: {
+    response: {
       run: "flag",
       due: "time",
       next: "time",
@@ -343,23 +343,23 @@ export const OPERATIONS = {
   /** Durably records the outcome of the run that the lock started. */
   finishJob: {
     fields: { lock: "id", outcome: "outcome", exitCode: "count?", error: "output?" },
-    answer: { lock: "id" },
+    response: { lock: "id" },
   },
   /** Lists jobs by name. Paginated like `list`. */
   jobs: {
     fields: { prefix: "prefix", after: "prefix?" },
     defaults: { prefix: "" },
-    right: "read",
-    answer: { jobs: "job[]", next: "text|null" },
+    permission: "read",
+    response: { jobs: "job[]", next: "text|null" },
   },
   /** Makes `startJob` skip a job until it is resumed. */
-  pauseJob: { fields: { name: "name" }, right: "break", answer: { found: "flag" } },
+  pauseJob: { fields: { name: "name" }, permission: "break", response: { found: "flag" } },
   /** Ends a job's pause. */
-  resumeJob: { fields: { name: "name" }, right: "break", answer: { found: "flag" } },
+  resumeJob: { fields: { name: "name" }, permission: "break", response: { found: "flag" } },
   /** Deletes a job's record. */
-  removeJob: { fields: { name: "name" }, right: "break", answer: { removed: "flag" } },
+  removeJob: { fields: { name: "name" }, permission: "break", response: { removed: "flag" } },
   /** Cancels an acquire, lease, convert or watch. An acquire that was already granted is released. */
-  cancel: { fields: { request: "id" }, answer: { request: "id", was: "cancelledState" } },
+  cancel: { fields: { request: "id" }, response: { request: "id", was: "cancelledState" } },
   /** Breaks the locks of a name that have this token, in all sessions. */
   break: {
     fields: {
@@ -370,8 +370,8 @@ export const OPERATIONS = {
       /** The reason for the holder and the audit log. */
       reason: "reason",
     },
-    right: "break",
-    answer: {
+    permission: "break",
+    response: {
       /** The holders whose locks were broken. */
       broken: "party[]",
     },
@@ -379,14 +379,14 @@ export const OPERATIONS = {
   /** Returns the holders and waiters of one name. */
   who: {
     fields: { name: "name" },
-    right: "read",
-    answer: NAME_REPORT,
+    permission: "read",
+    response: NAME_REPORT,
   },
   /** Returns the wait chain that starts at a name. */
   explain: {
     fields: { name: "name" },
-    right: "read",
-    answer: {
+    permission: "read",
+    response: {
       /** The requested name, then the names that its holders wait for, and so on. */
       names: "explainedName[]",
     },
@@ -402,8 +402,8 @@ export const OPERATIONS = {
       limit: "limit",
     },
     defaults: { prefix: "", limit: LIST_NAMES_DEFAULT },
-    right: "read",
-    answer: {
+    permission: "read",
+    response: {
       names: "nameState[]",
       /** The value of `after` for the next page, or null when this was the last one. */
       next: "text|null",
@@ -422,41 +422,41 @@ export const OPERATIONS = {
       notable: "flag?",
     },
     defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
-    right: "read",
-    answer: { entries: "historyEntry[]", ...HISTORY_COVERAGE },
+    permission: "read",
+    response: { entries: "historyEntry[]", ...HISTORY_COVERAGE },
   },
   /** Ranks names by the time spent waiting for them. They are grouped if `name` is `*`. */
   top: {
     fields: HISTORY_FIELDS,
     defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
-    right: "read",
-    answer: { names: "nameRanking[]", ...HISTORY_COVERAGE },
+    permission: "read",
+    response: { names: "nameRanking[]", ...HISTORY_COVERAGE },
   },
   /** Subscribes to lock events for a name prefix, until the request is cancelled. */
   watch: {
     fields: { prefix: "prefix" },
     defaults: { prefix: "" },
-    right: "read",
-    answer: {},
+    permission: "read",
+    response: {},
   },
   /** Lists the daemon's sessions by id. Paginated like `list`. */
   sessions: {
     fields: { after: "session?", limit: "limit" },
     defaults: { limit: LIST_NAMES_DEFAULT },
-    right: "admin",
-    answer: { sessions: "sessionState[]", next: "text|null" },
+    permission: "admin",
+    response: { sessions: "sessionState[]", next: "text|null" },
   },
   /** Terminates a session and sends the reason to its client. */
   kick: {
     fields: { session: "session", reason: "reason" },
-    right: "admin",
-    answer: {},
+    permission: "admin",
+    response: {},
   },
   /** Returns the status of the daemon. */
   status: {
     fields: {},
-    right: "admin",
-    answer: {
+    permission: "admin",
+    response: {
       version: "text",
       server: "text",
       via: "text?",
@@ -472,8 +472,8 @@ export const OPERATIONS = {
   /** Checks every daemon and etcd member. */
   health: {
     fields: {},
-    right: "admin",
-    answer: {
+    permission: "admin",
+    response: {
       state: "healthState",
       problems: "text[]",
       warnings: "text[]",
@@ -483,24 +483,24 @@ export const OPERATIONS = {
     },
   },
   /** Stops expecting a daemon that is down. */
-  forget: { fields: { server: "text" }, right: "admin", answer: { found: "flag" } },
+  forget: { fields: { server: "text" }, permission: "admin", response: { found: "flag" } },
   /** Returns a chunk of a backup file. Offset 0 takes the backup, and the last chunk has the summary. */
   backup: {
     fields: { offset: "count" },
-    right: "admin",
-    answer: { data: "text", summary: "backupSummary?" },
+    permission: "admin",
+    response: { data: "text", summary: "backupSummary?" },
   },
   /** Sends a chunk of a backup file. The last one, without `more`, restores the backup. */
   restore: {
     fields: { offset: "count", data: "base64", more: "flag?", force: "flag?" },
-    right: "admin",
-    answer: { summary: "backupSummary?" },
+    permission: "admin",
+    response: { summary: "backupSummary?" },
   },
   /** Starts a graceful shutdown of the daemon. */
   drain: {
     fields: {},
-    right: "admin",
-    answer: {
+    permission: "admin",
+    response: {
       /** The longest time that holders have left, in ms. */
       closesIn: "ms",
     },

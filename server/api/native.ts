@@ -300,7 +300,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       now: this.#wallMs,
       grace: graceMs || undefined,
       validFor: validForMs,
-      storeAway: sessions.store.available ? undefined : true,
+      storeUnavailable: sessions.store.available ? undefined : true,
       ...more,
     });
     this.#channel.send(frame, {
@@ -497,8 +497,8 @@ export function messageOf(
       return { push: "lost", lock, name, token, reason, why };
     }
     case "described": {
-      const { request: id, state, outside, outsideHolder, paths } = effect;
-      return { id, ok: true, ...state, outside, outsideHolder, paths };
+      const { request: id, state, external, externalHolder, paths } = effect;
+      return { id, ok: true, ...state, external, externalHolder, paths };
     }
     case "explained":
       return { id: effect.request, ok: true, names: effect.names.map(publicExplanation) };

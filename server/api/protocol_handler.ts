@@ -9,7 +9,7 @@ import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import type { Access } from "../session/access.ts";
 import type { Forwarding } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
-import type { Happening } from "../store/store.ts";
+import type { LockEvent } from "../store/store.ts";
 
 /** Longer than a commit takes on a busy etcd. */
 const GRANT_TIMEOUT_MS_MIN = 250;
@@ -136,13 +136,13 @@ export interface Protocols {
   readonly legacy: (wire: Channel, access?: Access) => ProtocolHandler;
 }
 
-const jsonCache = new WeakMap<Happening, string>();
+const jsonCache = new WeakMap<LockEvent, string>();
 
 /**
  * Serializes a lock event as JSON for native watches and event streams. The result is cached, so each event
  * is serialized once however many watchers receive it.
  */
-export function lockEventJson(lockEvent: Happening): string {
+export function lockEventJson(lockEvent: LockEvent): string {
   let text = jsonCache.get(lockEvent);
   if (text === undefined) {
     const { what: event, name, party, reason } = lockEvent;

@@ -534,7 +534,7 @@ class StandbyStore extends MemoryStore {
     return this.#outage() === undefined;
   }
 
-  override get trouble(): string | undefined {
+  override get problem(): string | undefined {
     return this.#outage();
   }
 }

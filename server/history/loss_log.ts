@@ -21,7 +21,7 @@ export class LossLog implements TableObserver, Disposable {
 
   onEnd(waiter: Waiter, ending: Ending): void {
     if (ending === RELEASED || waiter.state !== "held" || !LOSS_OUTCOMES.includes(ending.outcome)) return;
-    const { session, place: { resource, token } } = requestOf(waiter);
+    const { session, entry: { resource, token } } = requestOf(waiter);
     const name = withoutSlot(resource.name);
     this.#throttle.write("lock.lost", name, (repeated) => {
       const client = clientText(session.client, `session ${session.id}`);

@@ -175,7 +175,7 @@ function refuseRequest(
 /** See {@link Query.rules}. */
 function rulesOf(access: Access): Query["rules"] {
   if (access.allows === OPEN_ACCESS.allows) return null;
-  const rules = access.rules?.filter(({ right }) => right === "read") ?? [];
+  const rules = access.rules?.filter(({ permission }) => permission === "read") ?? [];
   const readsAll = rules.every(({ allows }) => allows) && rules.some(({ pattern }) => pattern === "");
   return readsAll ? null : rules;
 }

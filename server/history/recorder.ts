@@ -237,29 +237,29 @@ export class HistoryRecorder implements TableObserver {
     ending: Ending,
     endedMs: number | undefined,
   ): RecordedEntry[] {
-    const { session, id, wanted, places, isKept } = requestOf(waiter);
+    const { session, id, command, entries, isKept } = requestOf(waiter);
     const { requestedMs, grantedMs, restoredMs, behind } = progress;
     const isGranted = grantedMs !== undefined;
     const optionalTime = (ms: number | undefined) => ms === undefined ? undefined : this.#wallMs(ms);
-    const entries: RecordedEntry[] = [];
-    for (const place of places) {
-      const mode = waiter instanceof Conversion ? waiter.mode : place.mode;
-      if (mode === "NL" || isSubtreeName(place.resource.name)) continue;
-      entries.push({
-        name: withoutSlot(place.resource.name),
+    const recorded: RecordedEntry[] = [];
+    for (const entry of entries) {
+      const mode = waiter instanceof Conversion ? waiter.mode : entry.mode;
+      if (mode === "NL" || isSubtreeName(entry.resource.name)) continue;
+      recorded.push({
+        name: withoutSlot(entry.resource.name),
         mode,
-        token: isGranted ? place.token : undefined,
-        slot: isGranted && wanted.slots !== undefined ? place.resource.slot : undefined,
+        token: isGranted ? entry.token : undefined,
+        slot: isGranted && command.slots !== undefined ? entry.resource.slot : undefined,
         session: publicSessionId(session.id),
         request: id,
         client: session.client,
-        reason: wanted.reason,
-        labels: wanted.labels,
+        reason: command.reason,
+        labels: command.labels,
         requested: this.#wallMs(requestedMs),
         granted: optionalTime(grantedMs),
         restored: optionalTime(restoredMs),
         ended: optionalTime(endedMs),
-        tree: wanted.paths && true,
+        tree: command.paths && true,
         kept: isKept || undefined,
         behind,
         outcome: ending.outcome,
@@ -267,7 +267,7 @@ export class HistoryRecorder implements TableObserver {
         why: ending.why,
       });
     }
-    return entries;
+    return recorded;
   }
 
   #wallMs(monotonicMs: number): number {

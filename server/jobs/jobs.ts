@@ -209,16 +209,16 @@ export class Jobs {
     access: Access,
     { prefix, after = "" }: Pick<Checked<"jobs">, "prefix" | "after">,
   ): Promise<AsyncIterable<Job>> {
-    const { right } = OPERATIONS.jobs;
-    if (!access.allowsUnderPrefix(right, prefix)) {
-      const why = access.ended ?? `${access.subject} lacks the ${right} permission for this prefix`;
+    const { permission } = OPERATIONS.jobs;
+    if (!access.allowsUnderPrefix(permission, prefix)) {
+      const why = access.ended ?? `${access.subject} lacks the ${permission} permission for this prefix`;
       throw new JobError("DENIED", `Cannot list jobs "${prefix}*": ${why}.`);
     }
     // A damaged record has lost its name, but the name's hash shows whether the prefix is that name.
     const placeholder = damagedJobName(jobKey(prefix));
     const found = (await this.#readAll())
       .map((job) => "damage" in job && job.name === placeholder ? { ...job, name: prefix } : job)
-      .filter(({ name }) => name > after && name.startsWith(prefix) && access.allows(right, name))
+      .filter(({ name }) => name > after && name.startsWith(prefix) && access.allows(permission, name))
       .sort((a, b) => a.name < b.name ? -1 : 1);
     return this.#describeAll(found);
   }
@@ -268,7 +268,7 @@ export class Jobs {
   #authorize({ access, id: session, client }: AdminCaller, op: keyof typeof VERBS, name: string): void {
     const verb = VERBS[op];
     const denied = checkPermission(access, {
-      right: OPERATIONS[op].right,
+      permission: OPERATIONS[op].permission,
       name,
       cannot: `Cannot ${verb} job`,
     });
@@ -329,9 +329,9 @@ export class Jobs {
         onEffect(effect) {
           if (effect.type === "refused") reject(new JobError(effect.code, effect.message));
           if (effect.type !== "described") return;
-          const { outside, state: { held } } = effect;
+          const { external, state: { held } } = effect;
           resolve(
-            outside !== null || held.some(({ session, request }) => `${session}.${request}` === holder),
+            external !== null || held.some(({ session, request }) => `${session}.${request}` === holder),
           );
         },
         disconnect: () =>

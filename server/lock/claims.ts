@@ -19,10 +19,10 @@ export type Candidate = QueueEntry | Conversion;
 export type Prospect = Pick<Candidate, "mode" | "request"> & { readonly resource: { readonly name: string } };
 
 /**
- * The result of {@link Claims.admit}: a fencing token on success, `"outside"` if another process holds the
+ * The result of {@link Claims.admit}: a fencing token on success, `"external"` if another process holds the
  * name, `"later"` if the result will be passed to `LockTable.admitted`, or an error.
  */
-export type Admission = number | "outside" | "later" | Fault;
+export type Admission = number | "external" | "later" | Fault;
 
 /** Manages this daemon's claims. */
 export interface Claims {
@@ -44,7 +44,7 @@ export interface Claims {
    * Protects the lock for its current grace period, which a renewal may have extended. Absent if every lock
    * is protected for the maximum grace period from the start.
    */
-  extend?(place: QueueEntry): Fault | undefined;
+  extend?(entry: QueueEntry): Fault | undefined;
 
   /**
    * Downgrades the claim on a name to exactly `union`, where NL releases it. Never fails. `isBulk` means that
@@ -65,7 +65,7 @@ export interface Claims {
   closeValue(name: string, how: "released" | "died"): void;
 
   /** Returns a holder at another daemon, if that daemon has published one. For diagnostics only. */
-  outsideHolder(name: string): Party | undefined;
+  externalHolder(name: string): Party | undefined;
 
   /**
    * False while the file server is not responding. A stalled request then fails with STORE_UNAVAILABLE
@@ -89,7 +89,7 @@ export interface Claims {
    * Registers a wait for a name held by another process. The implementation calls `LockTable.retry` when the
    * name may have become available.
    */
-  awaitOutside(name: string, mode: Mode, now: number): void;
+  awaitExternal(name: string, mode: Mode, now: number): void;
 }
 
 /** How long a try-lock (`wait: 0`) waits for an asynchronous claim. */

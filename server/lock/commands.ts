@@ -33,7 +33,7 @@ export interface SessionParams {
    * Whether the client tracks each lock's TTL itself, as lease holders do. If the daemon dies, such a lock is
    * protected for its TTL or the grace period, whichever is shorter.
    */
-  readonly countsTtl?: boolean | undefined;
+  readonly isConnectionless?: boolean | undefined;
 }
 
 /** Requests a lock. */
@@ -261,9 +261,9 @@ export interface Lost {
 export interface Described extends Command {
   readonly type: "described";
   readonly state: NameState;
-  readonly outside: Mode | null;
+  readonly external: Mode | null;
   /** A holder at another daemon, if that daemon has published one. */
-  readonly outsideHolder?: Party;
+  readonly externalHolder?: Party;
   /** See `NameReport`. */
   readonly paths?: readonly Party[];
 }

@@ -11,7 +11,7 @@ const WARNING_FRACTION = 1 / 3;
 
 /** A held lock. Times are monotonic, or Infinity. `dueMs` is the time of the warning, then of the expiry. */
 export interface ExpiringLock extends Timed {
-  readonly wanted: Acquire;
+  readonly command: Acquire;
   /** When the lock was granted. */
   readonly sinceMs: number;
   readonly ttlMs: number;
@@ -48,7 +48,7 @@ export class Expiry<T extends ExpiringLock> {
 
   /** Expires a lock, or warns the holder that it is about to expire. */
   onDue(lock: T, now: number): void {
-    const { endsMs, wanted: { session, request: id } } = lock;
+    const { endsMs, command: { session, request: id } } = lock;
     if (lock.dueMs < endsMs) {
       // Reschedule even if the lock is already overdue, so that deadlines are handled in order.
       lock.dueMs = endsMs;
@@ -62,7 +62,7 @@ export class Expiry<T extends ExpiringLock> {
     this.#host.deadlines.remove(lock);
     lock.dueMs = lock.endsMs = endsMs;
     if (endsMs === Infinity) return;
-    const { ttlMs, wanted: { maxHoldMs = Infinity } } = lock;
+    const { ttlMs, command: { maxHoldMs = Infinity } } = lock;
     lock.dueMs = Math.max(now, endsMs - Math.min(ttlMs, maxHoldMs) * WARNING_FRACTION);
     this.#host.deadlines.add(lock);
   }
@@ -70,9 +70,9 @@ export class Expiry<T extends ExpiringLock> {
 
 /** Returns when a lock reaches its maximum hold, or Infinity. */
 export function maxHoldEndMs(
-  { sinceMs, wanted: { maxHoldMs = Infinity } }: {
+  { sinceMs, command: { maxHoldMs = Infinity } }: {
     readonly sinceMs: number;
-    readonly wanted: Pick<Acquire, "maxHoldMs">;
+    readonly command: Pick<Acquire, "maxHoldMs">;
   },
 ): number {
   return sinceMs + maxHoldMs;

@@ -9,9 +9,9 @@ import type { Acquire, SessionId } from "./commands.ts";
 
 /** Returns when a lock's minimum hold ends, on the clock of `sinceMs`, which is the time of the grant. */
 export function minimumHoldEndMs(
-  { sinceMs, wanted: { atLeastMs, atLeastFromMs = 0 } }: {
+  { sinceMs, command: { atLeastMs, atLeastFromMs = 0 } }: {
     readonly sinceMs: number;
-    readonly wanted: Pick<Acquire, "atLeastMs" | "atLeastFromMs">;
+    readonly command: Pick<Acquire, "atLeastMs" | "atLeastFromMs">;
   },
 ): number {
   return atLeastMs ? sinceMs + atLeastFromMs + atLeastMs : -Infinity;

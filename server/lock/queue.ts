@@ -26,8 +26,8 @@ export interface Queueable<P> {
   next: P | undefined;
   readonly mode: Mode;
   readonly request: Rank & {
-    readonly places: readonly unknown[];
-    readonly wanted: { readonly slots?: number | undefined };
+    readonly entries: readonly unknown[];
+    readonly command: { readonly slots?: number | undefined };
     readonly session: { readonly account: string };
   };
 }
@@ -224,7 +224,7 @@ export class WaitQueue<P extends Queueable<P>> {
     else this.#accounts.delete(account);
   }
 
-  #countSize({ request: { wanted: { slots } } }: P, change: 1 | -1): void {
+  #countSize({ request: { command: { slots } } }: P, change: 1 | -1): void {
     if (slots === undefined) return;
     const sizes = this.#sizes ??= new Map<number, number>();
     const count = (sizes.get(slots) ?? 0) + change;
@@ -239,8 +239,8 @@ export class WaitQueue<P extends Queueable<P>> {
 }
 
 /** Whether a waiter's grant also depends on other names or slots. */
-function dependsOnOthers({ request: { places, wanted } }: Queueable<unknown>): boolean {
-  return places.length > 1 || wanted.slots !== undefined;
+function dependsOnOthers({ request: { entries, command } }: Queueable<unknown>): boolean {
+  return entries.length > 1 || command.slots !== undefined;
 }
 
 function listsByMode<P extends Queueable<P>>(): Readonly<Record<Mode, EntryList<P>>> {

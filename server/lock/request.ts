@@ -69,7 +69,7 @@ export class QueueEntry {
 
   /** Whether the request fails immediately instead of waiting. */
   get isTry(): boolean {
-    return this.request.wanted.waitMs === 0;
+    return this.request.command.waitMs === 0;
   }
 
   /** Whether the claim is granted or pending, which puts the entry in the holder list. */
@@ -90,7 +90,7 @@ export class LockRequest implements Timed {
   /** A search hint: the index of the entry that was blocked at the last check. */
   blockedAt = 0;
   /** One entry per name, sorted. A semaphore request has one while it waits, and then one per slot taken. */
-  places: readonly QueueEntry[] = NO_ENTRIES;
+  entries: readonly QueueEntry[] = NO_ENTRIES;
   /** When the wait began or, once held, when the lock was granted: monotonic milliseconds. */
   sinceMs: number;
   /** The next monotonic deadline, or Infinity: the wait timeout or, once held, the warning or the expiry. */
@@ -111,21 +111,21 @@ export class LockRequest implements Timed {
   constructor(
     readonly session: SessionLocks,
     /** Replaced only by a renewal that changes the minimum hold. */
-    public wanted: Acquire,
+    public command: Acquire,
     /** A sequence number that orders all requests and conversions in the table. */
     readonly arrival: number,
     now: number,
   ) {
     this.sinceMs = now;
-    this.dueMs = now + wanted.waitMs;
-    this.ttlMs = wanted.ttlMs ?? Infinity;
-    this.id = wanted.request;
-    this.priority = wanted.priority ?? 0;
+    this.dueMs = now + command.waitMs;
+    this.ttlMs = command.ttlMs ?? Infinity;
+    this.id = command.request;
+    this.priority = command.priority ?? 0;
   }
 
   /** How long other daemons respect the lock after this daemon has died, in milliseconds. */
   get graceMs(): number {
-    return graceMsOf(this.session, this.ttlMs, this.wanted.atLeastMs);
+    return graceMsOf(this.session, this.ttlMs, this.command.atLeastMs);
   }
 
   /** Whether the holder is gone, and the lock only remains for its minimum hold. */
@@ -135,17 +135,17 @@ export class LockRequest implements Timed {
 
   /** The owner for deadlock detection. */
   get owner(): string | undefined {
-    return this.wanted.owner;
+    return this.command.owner;
   }
 
   /** How many of the entries must be granted. */
   get requiredCount(): number {
-    return this.wanted.take ?? this.places.length;
+    return this.command.take ?? this.entries.length;
   }
 
   /** The first entry. Most requests have no other. */
-  get place(): QueueEntry {
-    return this.places[0] as QueueEntry;
+  get entry(): QueueEntry {
+    return this.entries[0] as QueueEntry;
   }
 }
 
@@ -170,7 +170,7 @@ export class Conversion implements Timed {
 
   constructor(
     /** The held entry to convert. */
-    readonly place: QueueEntry,
+    readonly entry: QueueEntry,
     /** The id of the convert, unique within its session. */
     readonly id: number,
     /** The new mode. */
@@ -179,22 +179,22 @@ export class Conversion implements Timed {
     readonly arrival: number,
     readonly sinceMs: number,
   ) {
-    this.request = place.request;
+    this.request = entry.request;
     this.dueMs = sinceMs + waitMs;
   }
 
   get resource(): Resource {
-    return this.place.resource;
+    return this.entry.resource;
   }
 
   /** The old mode, which stays held until the conversion succeeds. */
   get from(): Mode {
-    return this.place.mode;
+    return this.entry.mode;
   }
 
   /** See {@link LockRequest.graceMs}. */
   get graceMs(): number {
-    return this.place.graceMs;
+    return this.entry.graceMs;
   }
 
   /** Whether the conversion fails immediately instead of waiting. */
@@ -205,11 +205,14 @@ export class Conversion implements Timed {
 
 /** Computes {@link LockRequest.graceMs} from a lock's session, TTL and minimum hold. */
 export function graceMsOf(
-  { graceMs, countsTtl }: { readonly graceMs: number; readonly countsTtl?: boolean | undefined },
+  { graceMs, isConnectionless }: {
+    readonly graceMs: number;
+    readonly isConnectionless?: boolean | undefined;
+  },
   ttlMs: number,
   atLeastMs = 0,
 ): number {
-  return Math.max(countsTtl ? Math.min(graceMs, ttlMs) : graceMs, atLeastMs);
+  return Math.max(isConnectionless ? Math.min(graceMs, ttlMs) : graceMs, atLeastMs);
 }
 
 /** A request or a conversion: both can wait. */
@@ -222,7 +225,7 @@ export function requestOf(waiter: Waiter): LockRequest {
 
 /** Returns the entries that a waiter is waiting on. */
 export function waitEntriesOf(waiter: Waiter): readonly QueueEntry[] {
-  return waiter instanceof Conversion ? [waiter.place] : waiter.places;
+  return waiter instanceof Conversion ? [waiter.entry] : waiter.entries;
 }
 
 /** A lock or wait restored from another daemon, as reported to observers. */
@@ -262,26 +265,26 @@ export class SessionLocks {
   readonly graceMs: number;
   readonly subject: string;
   readonly account: string;
-  readonly countsTtl: boolean;
+  readonly isConnectionless: boolean;
 
   constructor(
     readonly id: SessionId,
     readonly client: ClientProfile | undefined,
-    { graceMs = 0, subject = "", account = "", countsTtl = false }: Partial<SessionParams> = {},
+    { graceMs = 0, subject = "", account = "", isConnectionless = false }: Partial<SessionParams> = {},
     /** Counts {@link names} for all sessions. */
     readonly used?: Quotas,
   ) {
     this.graceMs = graceMs;
     this.subject = subject;
     this.account = account;
-    this.countsTtl = countsTtl;
+    this.isConnectionless = isConnectionless;
   }
 
   /** Requests, by owner, without empty sets. Only deadlock detection needs it, so it is built on demand. */
   get requestsOfOwner(): ReadonlyMap<string, ReadonlySet<LockRequest>> {
     if (this.#requestsOfOwner) return this.#requestsOfOwner;
     const index = this.#requestsOfOwner = new Map();
-    for (const request of this.requests.values()) addTo(index, request.wanted.owner, request);
+    for (const request of this.requests.values()) addTo(index, request.command.owner, request);
     return index;
   }
 
@@ -291,8 +294,8 @@ export class SessionLocks {
     );
     return waiters.map((waiter) => ({
       request: waiter.id,
-      names: requestOf(waiter).wanted.names,
-      mode: waiter instanceof Conversion ? waiter.mode : waiter.place.mode,
+      names: requestOf(waiter).command.names,
+      mode: waiter instanceof Conversion ? waiter.mode : waiter.entry.mode,
       isHeld: waiter.state === "held",
       isConvert: waiter instanceof Conversion,
       ttlMs: requestOf(waiter).ttlMs,
@@ -304,32 +307,32 @@ export class SessionLocks {
   add(request: LockRequest): void {
     if (this.requests.has(request.id)) return;
     this.requests.set(request.id, request);
-    this.names += request.wanted.names.length;
+    this.names += request.command.names.length;
     // New requests were already checked, so only requests restored after a restart can exceed the quota.
-    this.used?.forceAdd(this.account, request.wanted.names.length);
-    if (this.#requestsOfOwner) addTo(this.#requestsOfOwner, request.wanted.owner, request);
+    this.used?.forceAdd(this.account, request.command.names.length);
+    if (this.#requestsOfOwner) addTo(this.#requestsOfOwner, request.command.owner, request);
   }
 
   /** Removes a request that has ended. */
   remove(request: LockRequest): void {
     this.requests.delete(request.id);
-    this.names -= request.wanted.names.length;
-    this.used?.add(this.account, -request.wanted.names.length);
-    if (this.#requestsOfOwner) removeFrom(this.#requestsOfOwner, request.wanted.owner, request);
+    this.names -= request.command.names.length;
+    this.used?.add(this.account, -request.command.names.length);
+    if (this.#requestsOfOwner) removeFrom(this.#requestsOfOwner, request.command.owner, request);
   }
 
   /** Records that a request or conversion begins to wait. */
   addWait(waiter: Waiter): void {
     this.waiterCount++;
     this.waiting += namesOf(waiter);
-    addTo(this.waitsOfOwner, requestOf(waiter).wanted.owner, waiter);
+    addTo(this.waitsOfOwner, requestOf(waiter).command.owner, waiter);
   }
 
   /** Records that a wait is over. */
   removeWait(waiter: Waiter): void {
     this.waiterCount--;
     this.waiting -= namesOf(waiter);
-    removeFrom(this.waitsOfOwner, requestOf(waiter).wanted.owner, waiter);
+    removeFrom(this.waitsOfOwner, requestOf(waiter).command.owner, waiter);
   }
 }
 
@@ -347,7 +350,7 @@ export function removeFrom<K, T>(sets: Map<K, Set<T>>, key: K | undefined, remov
 }
 
 function namesOf(waiter: Waiter): number {
-  return waiter instanceof Conversion ? 1 : waiter.wanted.names.length;
+  return waiter instanceof Conversion ? 1 : waiter.command.names.length;
 }
 
 const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();
@@ -432,8 +435,8 @@ export class Resource {
   }
 
   /** Whether a new conversion conflicts with no other holder and no earlier conversion. */
-  canConvert({ place, mode }: Conversion): boolean {
-    return (CONFLICTS[mode] & (this.heldModesWithout(place) | this.convertingModes)) === 0;
+  canConvert({ entry, mode }: Conversion): boolean {
+    return (CONFLICTS[mode] & (this.heldModesWithout(entry) | this.convertingModes)) === 0;
   }
 
   /**
@@ -451,9 +454,9 @@ export class Resource {
         found.push(this.holdersIn(MODE_BIT[mode]).next().value!.request.conversion!);
       }
     }
-    const isFree = ({ state, mode, place, arrival }: Conversion) =>
-      place.resource === this && state === "waiting" && (skipped & MODE_BIT[mode]) === 0 &&
-      (CONFLICTS[mode] & this.heldModesWithout(place)) === 0 &&
+    const isFree = ({ state, mode, entry, arrival }: Conversion) =>
+      entry.resource === this && state === "waiting" && (skipped & MODE_BIT[mode]) === 0 &&
+      (CONFLICTS[mode] & this.heldModesWithout(entry)) === 0 &&
       this.conversionsIn(CONFLICTS[mode], arrival).next().done;
     return found.filter((one) => one !== undefined).sort((a, b) => a.arrival - b.arrival).find(isFree);
   }
@@ -479,14 +482,14 @@ export class Resource {
    */
   *holdersIn(modes: number): Generator<QueueEntry, undefined> {
     if (this.held.size <= LINEAR_SCAN_MAX || (this.heldModes & ~modes) === 0) {
-      for (const place of this.held) if (MODE_BIT[place.mode] & modes) yield place;
+      for (const entry of this.held) if (MODE_BIT[entry.mode] & modes) yield entry;
       return;
     }
     if (!this.#heldByMode) {
       this.#heldByMode = emptyModeSets();
-      for (const place of this.held) this.#heldByMode[place.mode].add(place);
+      for (const entry of this.held) this.#heldByMode[entry.mode].add(entry);
     }
-    for (const places of setsIn(this.#heldByMode, modes)) yield* places;
+    for (const entries of setsIn(this.#heldByMode, modes)) yield* entries;
   }
 
   /** Yields the conversions to a set of modes that arrived before `arrival`, in their order. */
@@ -507,24 +510,24 @@ export class Resource {
   }
 
   /** Adds an entry to the holder list, reserving its mode. */
-  hold(place: QueueEntry): void {
-    this.held.push(place);
-    if (place.request.wanted.yieldNotice) (this.yielding ??= new Set()).add(place);
-    this.#count(place);
+  hold(entry: QueueEntry): void {
+    this.held.push(entry);
+    if (entry.request.command.yieldNotice) (this.yielding ??= new Set()).add(entry);
+    this.#count(entry);
   }
 
   /** Removes an entry from the holder list. */
-  drop(place: QueueEntry): void {
-    this.held.remove(place);
-    this.yielding?.delete(place);
-    this.#uncount(place);
+  drop(entry: QueueEntry): void {
+    this.held.remove(entry);
+    this.yielding?.delete(entry);
+    this.#uncount(entry);
   }
 
   /** Changes the mode of a held entry. */
-  change(place: QueueEntry, mode: Mode): void {
-    this.#uncount(place);
-    place.mode = mode;
-    this.#count(place);
+  change(entry: QueueEntry, mode: Mode): void {
+    this.#uncount(entry);
+    entry.mode = mode;
+    this.#count(entry);
   }
 
   /**
@@ -538,8 +541,8 @@ export class Resource {
   }
 
   /** Queues an entry by priority and arrival. */
-  enqueue(place: QueueEntry): void {
-    (this.queue ??= new WaitQueue<QueueEntry>()).add(place);
+  enqueue(entry: QueueEntry): void {
+    (this.queue ??= new WaitQueue<QueueEntry>()).add(entry);
   }
 
   /** Adds a conversion that has to wait. */
@@ -571,8 +574,8 @@ export class Resource {
   ungrantedReservations(): QueueEntry[] {
     const found = [];
     // The iterator is ten times slower, and there may be hundreds of thousands of holders.
-    for (let place = this.held.first; place; place = place.next) {
-      if (place.orphan || place.request.state === "admitting") found.push(place);
+    for (let entry = this.held.first; entry; entry = entry.next) {
+      if (entry.orphan || entry.request.state === "admitting") found.push(entry);
     }
     return found;
   }
@@ -585,20 +588,20 @@ export class Resource {
     else yield* [...admitting, ...waiting].sort((a, b) => isAhead(a.request, b.request) ? -1 : 1);
   }
 
-  #count(place: QueueEntry): void {
-    this.#heldByMode?.[place.mode].add(place);
+  #count(entry: QueueEntry): void {
+    this.#heldByMode?.[entry.mode].add(entry);
     if (this.heldModes !== 0 && !this.#counts) {
       this.#counts = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
       this.#counts[union(this.heldModes)] = 1;
     }
-    if (this.#counts) this.#counts[place.mode]++;
-    this.heldModes |= MODE_BIT[place.mode];
+    if (this.#counts) this.#counts[entry.mode]++;
+    this.heldModes |= MODE_BIT[entry.mode];
   }
 
-  #uncount(place: QueueEntry): void {
-    this.#heldByMode?.[place.mode].delete(place);
-    this.queue?.blockerRemoved(place.mode);
-    if (!this.#counts || --this.#counts[place.mode] === 0) this.heldModes &= ~MODE_BIT[place.mode];
+  #uncount(entry: QueueEntry): void {
+    this.#heldByMode?.[entry.mode].delete(entry);
+    this.queue?.blockerRemoved(entry.mode);
+    if (!this.#counts || --this.#counts[entry.mode] === 0) this.heldModes &= ~MODE_BIT[entry.mode];
   }
 }
 

@@ -81,7 +81,7 @@ export class Responder {
   /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
   onEvent: ((event: LockEvent) => void) | undefined = undefined;
 
-  readonly #claims: Pick<Claims, "available" | "outage" | "outsideHolder">;
+  readonly #claims: Pick<Claims, "available" | "outage" | "externalHolder">;
 
   /**
    * `epochMs` returns the Unix time in milliseconds at monotonic zero. `claims` reports holders at other
@@ -91,7 +91,7 @@ export class Responder {
     emit: EffectSink,
     { epochMs, claims }: {
       epochMs: () => number;
-      claims: Pick<Claims, "available" | "outage" | "outsideHolder">;
+      claims: Pick<Claims, "available" | "outage" | "externalHolder">;
     },
   ) {
     this.#emit = emit;
@@ -101,14 +101,14 @@ export class Responder {
 
   /** Emits a grant. `isNew` is false when the client has retried an acquire that was already granted. */
   granted(request: LockRequest, isNew: boolean): void {
-    const { session, id, place, places } = request;
-    const fenced: [Fenced, ...Fenced[]] = [toFenced(place)];
-    for (let index = 1; index < places.length; index++) fenced.push(toFenced(places[index] as QueueEntry));
+    const { session, id, entry, entries } = request;
+    const fenced: [Fenced, ...Fenced[]] = [toFenced(entry)];
+    for (let index = 1; index < entries.length; index++) fenced.push(toFenced(entries[index] as QueueEntry));
     const grant: { -readonly [F in keyof Granted]: Granted[F] } = {
       type: "granted",
       session: session.id,
       request: id,
-      mode: place.mode,
+      mode: entry.mode,
       fenced,
     };
     if (request.endsMs !== Infinity) grant.expires = Math.round(this.#epochMs() + request.endsMs);
@@ -143,12 +143,12 @@ export class Responder {
     if (!isHeld) {
       const conflicting: Party[] = [];
       const sharing: Party[] = [];
-      const slots = Math.min(requestOf(waiter).wanted.slots ?? 1, BLOCKED_BY_MAX);
+      const slots = Math.min(requestOf(waiter).command.slots ?? 1, BLOCKED_BY_MAX);
       const awaited = waitEntriesOf(waiter).flatMap(({ resource, mode }) => {
         return slotNames(resource.name, resource.slot > 0 ? 1 : slots).map((name) => ({ name, mode }));
       });
       for (const { name, mode } of awaited) {
-        const holder = this.#claims.outsideHolder(name);
+        const holder = this.#claims.externalHolder(name);
         if (!holder) continue;
         // A path lock reports its mode on the path itself. On an ancestor it only holds an intention mode.
         const held = holder.path ? modeAt({ mode: holder.mode, paths: [holder.path] }, name) : holder.mode;
@@ -165,8 +165,8 @@ export class Responder {
 
   /** Describes the first holder or waiter that blocks a request, for the history. */
   firstBlocker(waiter: Waiter): HistoryBlocker | undefined {
-    for (const { request: { session, wanted }, resource, token } of blockersOf(waiter)) {
-      const name = pathAt(wanted, resource.name) ?? withoutSlot(resource.name);
+    for (const { request: { session, command }, resource, token } of blockersOf(waiter)) {
+      const name = pathAt(command, resource.name) ?? withoutSlot(resource.name);
       return {
         name,
         session: publicSessionId(session.id),
@@ -174,8 +174,8 @@ export class Responder {
         token: token || undefined,
       };
     }
-    const { name } = requestOf(waiter).place.resource;
-    const holder = this.#claims.outsideHolder(name);
+    const { name } = requestOf(waiter).entry.resource;
+    const holder = this.#claims.externalHolder(name);
     if (!holder) return undefined;
     return {
       name: holder.path ?? withoutSlot(name),
@@ -235,8 +235,8 @@ export class Responder {
   /** Notifies the holder that its lock was lost. `entry` identifies the name that caused the loss. */
   lost(entry: QueueEntry, reason: LossReason, why?: string): void {
     const { request } = entry;
-    const { session, id, wanted } = request;
-    const { resource, token } = wanted.paths ? request.place : entry;
+    const { session, id, command } = request;
+    const { resource, token } = command.paths ? request.entry : entry;
     const name = withoutSlot(resource.name);
     const loss = { type: "lost", session: session.id, lock: id, name, token, reason } as const;
     this.#emit(why === undefined ? loss : { ...loss, why });
@@ -251,34 +251,36 @@ export class Responder {
   /** Publishes a lock event for each name of the request. */
   publish(what: LockEvent["what"], request: LockRequest, reason?: string): void {
     if (!this.onEvent) return;
-    const { places, hasWaited, state, wanted: { names, mode } } = request;
+    const { entries, hasWaited, state, command: { names, mode } } = request;
     // An any-of request also stops waiting for the names that were not chosen.
     const endsWait = hasWaited && (what === "granted" || (what === "gave-up" && state !== "held"));
-    for (const name of endsWait && places.length < names.length ? names : []) {
-      if (places.some(({ resource }) => resource.name === name)) continue;
+    for (const name of endsWait && entries.length < names.length ? names : []) {
+      if (entries.some(({ resource }) => resource.name === name)) continue;
       const party = partyOf({ request, resource: { name }, mode, token: 0 }, this.#epochMs());
       this.onEvent({ what: "gave-up", name, party });
     }
     let last: string | undefined;
-    for (const place of places) {
-      const name = withoutSlot(place.resource.name);
+    for (const entry of entries) {
+      const name = withoutSlot(entry.resource.name);
       // A semaphore request has an entry per slot, but gets only one event.
       if (isSubtreeName(name) || name === last) continue;
       last = name;
-      const event = { what, name, party: partyOf(place, this.#epochMs()) };
+      const event = { what, name, party: partyOf(entry, this.#epochMs()) };
       this.onEvent(reason === undefined ? event : { ...event, reason });
     }
   }
 }
 
-function toFenced({ resource: { name }, token, value, request: { wanted } }: QueueEntry): Fenced {
-  if (wanted.slots !== undefined) return { ...publicName(name, wanted), token, ...(value ? { value } : {}) };
+function toFenced({ resource: { name }, token, value, request: { command } }: QueueEntry): Fenced {
+  if (command.slots !== undefined) {
+    return { ...publicName(name, command), token, ...(value ? { value } : {}) };
+  }
   return value === undefined ? { name, token } : { name, token, value };
 }
 
 function errorPrefix(waiter: Waiter): string {
   if (!(waiter instanceof Conversion)) return `Cannot lock ${describeRequest(waiter)}`;
-  const { place: { resource, mode: from }, mode } = waiter;
+  const { entry: { resource, mode: from }, mode } = waiter;
   return `Cannot convert "${resource.name}" from ${from} to ${mode}`;
 }
 
@@ -288,23 +290,23 @@ type ReportedEntry = Pick<QueueEntry, "mode" | "token"> & { readonly resource: P
 /** The fields of a {@link LockRequest} that {@link partyOf} reports. */
 interface ReportedRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
   readonly session: { readonly id: string } & Partial<Pick<SessionLocks, "client">>;
-  readonly wanted: Omit<Acquire, "session" | "request">;
-  readonly places: readonly ReportedEntry[];
+  readonly command: Omit<Acquire, "session" | "request">;
+  readonly entries: readonly ReportedEntry[];
   readonly conversion?: Pick<Conversion, "mode"> | undefined;
 }
 
 /** Describes a holder or waiter. `epochMs` is the Unix time in milliseconds at monotonic zero. */
 export function partyOf(
-  place: ReportedEntry & { readonly request: ReportedRequest },
+  entry: ReportedEntry & { readonly request: ReportedRequest },
   epochMs: number,
 ): Party {
-  const { request, resource } = place;
-  const { session, id, wanted: { owner, reason, labels, take, priority }, conversion } = request;
-  const path = pathAt(request.wanted, resource.name);
+  const { request, resource } = entry;
+  const { session, id, command: { owner, reason, labels, take, priority }, conversion } = request;
+  const path = pathAt(request.command, resource.name);
   // For a path lock, report the mode and token of the path itself, not those of an ancestor.
   const { mode, token } = path === undefined
-    ? place
-    : request.places.find((other) => other.resource.name === path) ?? place;
+    ? entry
+    : request.entries.find((other) => other.resource.name === path) ?? entry;
   const expires = wallTime(request.endsMs, epochMs);
   const isAtMaxHold = expires !== undefined && request.endsMs === maxHoldEndMs(request);
   const keptUntil = token > 0 ? keptUntilOf(request, epochMs) : undefined;
@@ -323,7 +325,7 @@ export function partyOf(
     ...(keptUntil === undefined ? {} : { keptUntil }),
     ...(conversion ? { convertingTo: conversion.mode } : {}),
     ...(path === undefined ? {} : { path }),
-    ...(token > 0 && request.wanted.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
+    ...(token > 0 && request.command.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
     ...(token === 0 && take !== undefined ? { take } : {}),
     ...(token === 0 && priority ? { priority } : {}),
   };
@@ -331,10 +333,10 @@ export function partyOf(
 
 /** Returns the end of a lock's minimum hold in Unix milliseconds, or undefined if it has none. */
 export function keptUntilOf(
-  lock: Pick<ReportedRequest, "sinceMs" | "wanted">,
+  lock: Pick<ReportedRequest, "sinceMs" | "command">,
   epochMs: number,
 ): number | undefined {
-  return lock.wanted.atLeastMs ? Math.round(epochMs + minimumHoldEndMs(lock)) : undefined;
+  return lock.command.atLeastMs ? Math.round(epochMs + minimumHoldEndMs(lock)) : undefined;
 }
 
 /** Builds the response to a renewal. `endsMs`, the new expiry time, and `now` are both monotonic. */
@@ -377,10 +379,10 @@ export function stateOf(
     heldCount += resource.held.size - unanswered.length;
     waitingCount += unanswered.filter(({ orphan }) => !orphan).length;
   }
-  for (const place of shownHolders(resources, limit)) held.push(partyOf(place, epochMs));
-  for (const place of pendingEntries(resources)) {
+  for (const entry of shownHolders(resources, limit)) held.push(partyOf(entry, epochMs));
+  for (const entry of pendingEntries(resources)) {
     if (waiting.length === limit) break;
-    waiting.push(partyOf(place, epochMs));
+    waiting.push(partyOf(entry, epochMs));
   }
   const slots = slotsOf(resources);
   return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
@@ -395,8 +397,8 @@ function shownHolders(found: readonly Resource[], limit: number): QueueEntry[] {
   let newest: QueueEntry | undefined;
   // Plain loops, because a generator is too slow for a name with 100,000 holders.
   for (const { held } of found) {
-    for (const place of held) {
-      if (place.token > (newest?.token ?? 0) && place.mode !== "NL" && isHolder(place)) newest = place;
+    for (const entry of held) {
+      if (entry.token > (newest?.token ?? 0) && entry.mode !== "NL" && isHolder(entry)) newest = entry;
     }
   }
   return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
@@ -418,15 +420,15 @@ export function pathHolders(
   { limit, epochMs }: { readonly limit: number; readonly epochMs: number },
 ): Party[] {
   const [found, inNl]: [QueueEntry[], QueueEntry[]] = [[], []];
-  const parties = () => [...found, ...inNl].slice(0, limit).map((place) => partyOf(place, epochMs));
+  const parties = () => [...found, ...inNl].slice(0, limit).map((entry) => partyOf(entry, epochMs));
   const seen = new Set<LockRequest>();
   for (const subtree of enclosingSubtrees(name)) {
     for (const { request, orphan } of resources.get(subtree)?.held ?? []) {
       if (request.state !== "held" || orphan || seen.has(request)) continue;
       seen.add(request);
-      const place = request.places.find(({ resource }) => isRelated(resource.name, name));
-      if (place?.mode === "NL") inNl.push(place);
-      else if (place && found.push(place) === limit) return parties();
+      const entry = request.entries.find(({ resource }) => isRelated(resource.name, name));
+      if (entry?.mode === "NL") inNl.push(entry);
+      else if (entry && found.push(entry) === limit) return parties();
     }
   }
   return parties();
@@ -442,10 +444,10 @@ export function describeCycle(cycle: readonly CycleStep[], epochMs: number): Cyc
   return cycle.map(({ waiter, blocker }) => {
     const name = withoutSubtreeSuffix(withoutSlot(blocker.resource.name));
     if (waiter instanceof Conversion) {
-      return { ...partyOf(waiter.place, epochMs), name, convertingTo: waiter.mode };
+      return { ...partyOf(waiter.entry, epochMs), name, convertingTo: waiter.mode };
     }
-    const place = waiter.places.find(({ resource }) => resource === blocker.resource) ?? waiter.place;
-    return { ...partyOf(place, epochMs), name };
+    const entry = waiter.entries.find(({ resource }) => resource === blocker.resource) ?? waiter.entry;
+    return { ...partyOf(entry, epochMs), name };
   });
 }
 
@@ -470,7 +472,7 @@ export function describeBlockers(blockedBy: readonly Party[], session: string): 
 
 /** Formats a request for a message: `"a", "b" and 3 more in EX mode`, or `2 of 5 slots of "a"`. */
 export function describeRequest(
-  { wanted: { names: all, paths: names = all, mode, slots, take } }: Pick<LockRequest, "wanted">,
+  { command: { names: all, paths: names = all, mode, slots, take } }: Pick<LockRequest, "command">,
 ): string {
   if (slots !== undefined) return `${take} of ${slots} slots of "${names[0]}"`;
   const shown = names.slice(0, 2).join('", "');
@@ -496,32 +498,32 @@ export interface LockTableLimits {
  */
 export function refuseLock(
   session: { readonly names: number; readonly account: string },
-  wanted: Acquire,
+  command: Acquire,
   { locksPerSessionMax }: LockTableLimits,
   used: Quotas,
   reserved?: ReadonlyMap<string, number>,
 ): Fault | undefined {
-  const refusal = used.refusal(session.account, wanted.names.length);
+  const refusal = used.refusal(session.account, command.names.length);
   if (refusal) {
     const left = reserved?.get(session.account);
     const hint = left ? ` Sessions from before a restart still account for ${left}.` : "";
-    const message = `Cannot lock "${wanted.names[0]}": too many locks and waits; ${refusal}.${hint}`;
+    const message = `Cannot lock "${command.names[0]}": too many locks and waits; ${refusal}.${hint}`;
     return { code: "LIMIT", message };
   }
-  if (session.names + wanted.names.length <= locksPerSessionMax) return undefined;
-  const message = `Cannot lock "${wanted.names[0]}": the session would exceed --locks-per-session-max ` +
-    `(${session.names} of ${locksPerSessionMax} names in use, ${wanted.names.length} requested).`;
+  if (session.names + command.names.length <= locksPerSessionMax) return undefined;
+  const message = `Cannot lock "${command.names[0]}": the session would exceed --locks-per-session-max ` +
+    `(${session.names} of ${locksPerSessionMax} names in use, ${command.names.length} requested).`;
   return { code: "LIMIT", message };
 }
 
 /** Checks a request that is about to be queued against the session's limit and the queue limits. */
 export function refuseWait(
-  { session, places }: LockRequest,
+  { session, entries }: LockRequest,
   limits: LockTableLimits,
 ): Fault | undefined {
-  const subject = `Cannot wait for "${places[0]?.resource.name}"`;
-  return refuseWaits(session, { subject, limits, names: places.length }) ??
-    refuseQueues(places.map(({ resource }) => resource), session.account, limits);
+  const subject = `Cannot wait for "${entries[0]?.resource.name}"`;
+  return refuseWaits(session, { subject, limits, names: entries.length }) ??
+    refuseQueues(entries.map(({ resource }) => resource), session.account, limits);
 }
 
 /** Returns an error if any of the queues is full, or if the account has reached its quota there. */
@@ -563,11 +565,11 @@ export function refuseWaits(
  * of the `existing` request. `isConversionId` is true if a conversion has the id.
  */
 export function refuseRepeat(
-  wanted: Acquire,
-  existing: Pick<LockRequest, "wanted"> | undefined,
+  command: Acquire,
+  existing: Pick<LockRequest, "command"> | undefined,
   { isConversionId }: { readonly isConversionId: boolean },
 ): Fault | undefined {
-  const subject = `Cannot lock "${wanted.names[0]}" with request id ${wanted.request}`;
+  const subject = `Cannot lock "${command.names[0]}" with request id ${command.request}`;
   if (!existing && isConversionId) {
     return { code: "BAD_REQUEST", message: `${subject}: the id is in use for a conversion.` };
   }
@@ -575,8 +577,8 @@ export function refuseRepeat(
     const fault = "the request has already finished, or the id is out of order";
     return { code: "NOT_HELD", message: `${subject}: ${fault}. Use a higher id.` };
   }
-  const { mode, slots } = existing.wanted;
-  if (mode === wanted.mode && slots === wanted.slots && hasSameNames(existing.wanted, wanted)) {
+  const { mode, slots } = existing.command;
+  if (mode === command.mode && slots === command.slots && hasSameNames(existing.command, command)) {
     return undefined;
   }
   return { code: "BAD_REQUEST", message: `${subject}: the id is in use for ${describeRequest(existing)}.` };
@@ -601,7 +603,7 @@ export function refuseConversion(
   if (!held.conversion && isUsed) {
     return { code: "BAD_REQUEST", message: `${subject}: request id ${request} is already in use.` };
   }
-  if (held.places.length > 1 || held.wanted.slots !== undefined) {
+  if (held.entries.length > 1 || held.command.slots !== undefined) {
     return { code: "BAD_REQUEST", message: `${subject}: not supported for ${describeKind(held)}.` };
   }
   const keptMs = Math.ceil(minimumHoldEndMs(held) - now);
@@ -615,7 +617,7 @@ export function refuseConversion(
 /** Returns an error unless a lock held in `mode` is allowed to set a value. */
 export function refuseValue(held: LockShape, mode: Mode): Fault | undefined {
   const subject = `Cannot set the value of ${nameOf(held)}`;
-  if (held.places.length > 1 || held.wanted.slots !== undefined) {
+  if (held.entries.length > 1 || held.command.slots !== undefined) {
     return { code: "BAD_REQUEST", message: `${subject}: not supported for ${describeKind(held)}.` };
   }
   if (mode === "PW" || mode === "EX") return undefined;
@@ -624,19 +626,19 @@ export function refuseValue(held: LockShape, mode: Mode): Fault | undefined {
 
 /** The fields that distinguish plain, multi-name, path and semaphore locks. */
 interface LockShape {
-  readonly places: { readonly length: number };
-  readonly wanted: Pick<Acquire, "names" | "paths" | "slots">;
+  readonly entries: { readonly length: number };
+  readonly command: Pick<Acquire, "names" | "paths" | "slots">;
 }
 
 /** Formats a lock's name for a message, as the client requested it. */
-function nameOf({ wanted: { names, paths = names } }: LockShape): string {
+function nameOf({ command: { names, paths = names } }: LockShape): string {
   return paths.length > 1 ? `the lock on "${paths[0]}" and others` : `"${paths[0]}"`;
 }
 
 /** Names the kind of a lock that supports neither conversions nor values. */
-function describeKind({ places, wanted: { paths, slots } }: LockShape): string {
+function describeKind({ entries, command: { paths, slots } }: LockShape): string {
   if (slots !== undefined) return "a semaphore";
-  return paths ? "a path lock" : `a lock on ${places.length} names`;
+  return paths ? "a path lock" : `a lock on ${entries.length} names`;
 }
 
 /** The input of {@link explain}. */
@@ -647,7 +649,7 @@ export interface ExplanationOptions {
   /** Maximum number of names in the result. */
   readonly namesMax: number;
   /** The mode in which other processes hold a name, and the holder, if known. */
-  readonly outside: (name: string) => { readonly mode: Mode | null; readonly holder: Party | undefined };
+  readonly external: (name: string) => { readonly mode: Mode | null; readonly holder: Party | undefined };
 }
 
 /**
@@ -655,8 +657,8 @@ export interface ExplanationOptions {
  * those holders are waiting for, and so on, breadth first.
  */
 export function explain(name: string, options: ExplanationOptions): ExplainedName[] {
-  const { resources, epochMs, namesMax, outside } = options;
-  const isUsed = (each: string) => resources.has(each) || outside(each).mode !== null;
+  const { resources, epochMs, namesMax, external } = options;
+  const isUsed = (each: string) => resources.has(each) || external(each).mode !== null;
   const names = new Set([name, ...enclosingSubtrees(name).filter(isUsed)]);
   const explained: ExplainedName[] = [];
   let parties = 0;
@@ -666,8 +668,8 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
     const found = resources.withSlots(each);
     const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
     const state = explainHolders(found, holders, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
-    const { mode, holder } = outside(each);
-    explained.push({ ...state, outside: mode, ...(holder ? { outsideHolder: holder } : {}) });
+    const { mode, holder } = external(each);
+    explained.push({ ...state, external: mode, ...(holder ? { externalHolder: holder } : {}) });
     parties += state.held.length + state.waiting.length;
     if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
     for (const next of blockingNames(found, holders, visited)) names.add(next);
@@ -679,7 +681,7 @@ function explainHolders(
   found: readonly Resource[],
   holders: readonly QueueEntry[],
   state: NameState,
-): Omit<ExplainedName, "outside"> {
+): Omit<ExplainedName, "external"> {
   const waiters = first(pendingEntries(found));
   const blockers = (waiter: QueueEntry) => {
     return isFreeHere(waiter) ? blockersOf(waiter.request) : blockersAt(waiter);
@@ -704,7 +706,7 @@ function isFreeHere(waiter: QueueEntry): boolean {
 /** Yields the entries that `nameState` counts as holders. */
 function* heldEntries(found: readonly Resource[]): Generator<QueueEntry> {
   for (const { held } of found) {
-    for (const place of held) if (isHolder(place)) yield place;
+    for (const entry of held) if (isHolder(entry)) yield entry;
   }
 }
 
@@ -712,18 +714,18 @@ function isHolder({ orphan, request }: QueueEntry): boolean {
   return !orphan && request.state !== "admitting";
 }
 
-function first(places: Iterable<QueueEntry>): QueueEntry[] {
+function first(entries: Iterable<QueueEntry>): QueueEntry[] {
   const found: QueueEntry[] = [];
-  for (const place of places) {
+  for (const entry of entries) {
     if (found.length === EXPLAIN_PARTIES_MAX) break;
-    found.push(place);
+    found.push(entry);
   }
   return found;
 }
 
-function refs(places: Iterable<QueueEntry>): PartyRef[] {
+function refs(entries: Iterable<QueueEntry>): PartyRef[] {
   const found = new Set<LockRequest>();
-  for (const { request } of places) if (found.add(request).size === BLOCKED_BY_MAX) break;
+  for (const { request } of entries) if (found.add(request).size === BLOCKED_BY_MAX) break;
   return [...found].map(({ session, id }) => ({ session: publicSessionId(session.id), request: id }));
 }
 
@@ -751,7 +753,7 @@ function* blockingNames(
   for (const { waiting, requests } of sessions) {
     if (waiting === 0) continue;
     for (const request of requests.values()) {
-      if (request.wanted.owner === undefined) {
+      if (request.command.owner === undefined) {
         for (const waiter of waitsOf(request)) yield* namesOf(waiter);
       }
     }
@@ -759,6 +761,6 @@ function* blockingNames(
 }
 
 function* namesOf(waiter: Waiter): Generator<string> {
-  if (waiter instanceof Conversion) yield waiter.place.resource.name;
-  else for (const { resource } of waiter.places) yield withoutSlot(resource.name);
+  if (waiter instanceof Conversion) yield waiter.entry.resource.name;
+  else for (const { resource } of waiter.entries) yield withoutSlot(resource.name);
 }

@@ -34,7 +34,7 @@ export function isCompound({ names, slots = names.length }: Pick<Acquire, "names
 export function slotsOf(resources: readonly Resource[]): number | undefined {
   let slots = 0;
   for (const { held, queue } of resources) {
-    slots = Math.max(slots, held.first?.request.wanted.slots ?? 0, queue?.slotsMax ?? 0);
+    slots = Math.max(slots, held.first?.request.command.slots ?? 0, queue?.slotsMax ?? 0);
   }
   return slots || undefined;
 }
@@ -48,7 +48,7 @@ export function* firstInLine({ queue }: Resource): Generator<readonly [waiter: Q
   if (!slotsMax) return;
   let from = 0;
   for (const waiter of queue.inOrder()) {
-    const { slots } = waiter.request.wanted;
+    const { slots } = waiter.request.command;
     if (slots !== undefined && slots > from) yield [waiter, from];
     from = Math.max(from, slots ?? 1);
     if (from >= slotsMax) return;
@@ -62,7 +62,7 @@ export function firstUncontestedSlot(resource: Resource | undefined, rank: Rank)
   let from = 0;
   for (const { request } of resource.queue.inOrder()) {
     if (!isAhead(request, rank) || from === slotsMax) break;
-    from = Math.max(from, request.wanted.slots ?? 1);
+    from = Math.max(from, request.command.slots ?? 1);
   }
   return from;
 }
@@ -114,8 +114,8 @@ export function refuseSlots(
     const own = resources.get(name);
     const user = own?.held.first ?? own?.queue?.inOrder().next().value;
     const isMixed = slots === undefined
-      ? user?.request.wanted.slots !== undefined || resources.otherSlots(name).length > 0
-      : user !== undefined && user.request.wanted.slots === undefined;
+      ? user?.request.command.slots !== undefined || resources.otherSlots(name).length > 0
+      : user !== undefined && user.request.command.slots === undefined;
     if (!isMixed) continue;
     const [ours, theirs] = slots === undefined ? ["without", "a semaphore"] : ["with", "an ordinary lock"];
     const message = `Cannot lock "${name}" ${ours} slots: the name is in use as ${theirs}. ` +
@@ -148,11 +148,11 @@ export function findBreakTargets(
   let other: QueueEntry | undefined;
   for (const resource of resources.withSlots(name)) {
     if (!isInSlot(resource.name, slot)) continue;
-    for (const place of resource.held) {
+    for (const entry of resource.held) {
       if (targets.size === BREAK_LOCKS_MAX) break;
-      if (place.request.state !== "held" || place.orphan || place.mode === "NL") continue;
-      if (place.token === token) targets.set(place.request, place);
-      else other ??= place;
+      if (entry.request.state !== "held" || entry.orphan || entry.mode === "NL") continue;
+      if (entry.token === token) targets.set(entry.request, entry);
+      else other ??= entry;
     }
   }
   return { targets: [...targets.values()], other };

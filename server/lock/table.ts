@@ -104,7 +104,7 @@ interface Blocked {
 /** The saved state of a lock or wait from a previous daemon. Times are monotonic, or Infinity. */
 export interface RestoredState {
   /** One element per name, in order. A token of 0 means that the request was still waiting. */
-  readonly places: readonly {
+  readonly entries: readonly {
     readonly name: string;
     readonly mode: Mode;
     readonly token: number;
@@ -172,7 +172,7 @@ export class LockTable {
       deadlines: this.#deadlines,
       emit: effects,
       lose: (lock, reason, now) =>
-        lock.isKept ? this.#endMinimumHold(lock, now) : this.#lose([lock.place], now, reason),
+        lock.isKept ? this.#endMinimumHold(lock, now) : this.#lose([lock.entry], now, reason),
     });
     this.#limits = limits;
     this.#epochMs = epochMs;
@@ -243,50 +243,50 @@ export class LockTable {
    */
   protected restore(
     session: SessionLocks,
-    wanted: Acquire,
+    command: Acquire,
     saved: RestoredState,
     now: number,
   ): boolean | Fault {
-    const { places, sinceMs, ttlMs, run } = saved;
+    const { entries, sinceMs, ttlMs, run } = saved;
     const fraction = (++this.#arrivals % TIE_BREAKERS) / TIE_BREAKERS;
     const arrival = Math.floor(saved.arrival) - saved.generations * GENERATION_OFFSET + fraction;
     this.#arrivals = Math.max(this.#arrivals, Math.ceil(arrival));
-    const request = new LockRequest(session, wanted, arrival, now);
+    const request = new LockRequest(session, command, arrival, now);
     // On NFS a worker has already copied the record, which must be removed before the request is granted.
     request.isSaved = true;
     request.sinceMs = sinceMs;
     request.ttlMs = ttlMs;
-    request.places = places.map(({ name, mode }) => {
+    request.entries = entries.map(({ name, mode }) => {
       return new QueueEntry(request, this.#resource(name, session.account), mode);
     });
     session.highestId = Math.max(session.highestId, request.id);
-    const isWait = places[0]?.token === 0;
+    const isWait = entries[0]?.token === 0;
     // Cap the deadline in case the wall clock was stepped back. Use the running clock, because the last
     // renewal may have happened after this batch started.
     const latestMs = Math.max(now, this.#timers.runningMs());
-    const endsMs = Math.min(saved.endsMs, latestMs + (isWait ? wanted.waitMs : ttlMs));
+    const endsMs = Math.min(saved.endsMs, latestMs + (isWait ? command.waitMs : ttlMs));
     if (isWait) {
       request.dueMs = endsMs;
       this.observer?.onRestore?.(request);
       this.#wait(request, undefined, now);
       return true;
     }
-    for (const [index, place] of request.places.entries()) {
-      const { resource, mode } = place;
-      place.token = places[index]?.token ?? 0;
-      place.valueOpen = places[index]?.valueOpen ?? false;
+    for (const [index, entry] of request.entries.entries()) {
+      const { resource, mode } = entry;
+      entry.token = entries[index]?.token ?? 0;
+      entry.valueOpen = entries[index]?.valueOpen ?? false;
       const modes = union(resource.claimedModes | MODE_BIT[mode]);
-      const isHeld = this.#claims.reclaim?.(place, run, modes, now) ?? false;
+      const isHeld = this.#claims.reclaim?.(entry, run, modes, now) ?? false;
       if (isHeld === true) {
         // An open value was written by this holder, so it is not the value that was read at the grant.
-        place.value = place.valueOpen ? undefined : this.#claims.value(resource.name);
-        resource.newestToken(place.token);
-        resource.hold(place);
+        entry.value = entry.valueOpen ? undefined : this.#claims.value(resource.name);
+        resource.newestToken(entry.token);
+        resource.hold(entry);
         continue;
       }
-      place.token = 0;
+      entry.token = 0;
       this.#rollBack(request, now);
-      for (const { resource } of request.places) this.#dropIfEmpty(resource);
+      for (const { resource } of request.entries) this.#dropIfEmpty(resource);
       return isHeld;
     }
     request.state = "held";
@@ -324,7 +324,7 @@ export class LockTable {
         this.#responder.deadlocked(request, cycle);
         this.#responder.gaveUp(request);
         this.#end(request, DEADLOCK);
-        for (const { resource } of request.places) this.#reevaluate(resource, now);
+        for (const { resource } of request.entries) this.#reevaluate(resource, now);
       }
       if (this.#timers.isOverBudget(now)) break;
     }
@@ -339,66 +339,66 @@ export class LockTable {
   // Commands
 
   /** Grants, queues or refuses a request. The outcome is emitted as an effect, possibly later. */
-  acquire(wanted: Acquire, now: number): void {
-    const { session: sessionId, request: id, names } = wanted;
+  acquire(command: Acquire, now: number): void {
+    const { session: sessionId, request: id, names } = command;
     const session = this.sessions.get(sessionId);
     if (!session) {
       const message = "Cannot lock: the session has ended. Open a new session.";
       return this.#responder.refused(sessionId, id, { code: "SESSION_GONE", message });
     }
-    if (id <= session.highestId || session.conversions.has(id)) return this.#handleRetry(session, wanted);
+    if (id <= session.highestId || session.conversions.has(id)) return this.#handleRetry(session, command);
     session.highestId = id;
-    const isPlain = names.length === 1 && wanted.take === undefined && wanted.slots === undefined;
-    if (isPlain && this.resources.isUnused(names[0]!)) return this.#acquireUnused(session, wanted, now);
-    const refusal = refuseLock(session, wanted, this.#limits, this.#lockQuotas, this.reserved) ??
+    const isPlain = names.length === 1 && command.take === undefined && command.slots === undefined;
+    if (isPlain && this.resources.isUnused(names[0]!)) return this.#acquireUnused(session, command, now);
+    const refusal = refuseLock(session, command, this.#limits, this.#lockQuotas, this.reserved) ??
       this.#refuseNames(session, names) ??
-      refuseSlots(this.resources, wanted);
+      refuseSlots(this.resources, command);
     if (refusal) return this.#responder.refused(sessionId, id, refusal);
-    const request = new LockRequest(session, wanted, ++this.#arrivals, now);
-    const places = request.places = this.#entriesFor(request);
+    const request = new LockRequest(session, command, ++this.#arrivals, now);
+    const entries = request.entries = this.#entriesFor(request);
     // A request that passes waiters can close a cycle even if it is granted at once.
     const cycle = !isBlockedLocally(request) && passesWaiters(request) && findCycle(request);
     if (cycle) {
       this.#responder.deadlocked(request, cycle);
       this.#observeRefusal(request, DEADLOCK);
-      for (const { resource } of places) this.#dropIfEmpty(resource);
+      for (const { resource } of entries) this.#dropIfEmpty(resource);
       return;
     }
-    this.#decide(request, places, this.#reserveNew(request, now), now);
-    if (wanted.supersedes && session.requests.has(id)) this.#supersede(request, now);
+    this.#decide(request, entries, this.#reserveNew(request, now), now);
+    if (command.supersedes && session.requests.has(id)) this.#supersede(request, now);
   }
 
   /** Tries to reserve the names of a new request. Returns undefined if this daemon's sessions block it. */
   #reserveNew(request: LockRequest, now: number): "granted" | "later" | Fault | QueueEntry | undefined {
-    if (request.wanted.slots === undefined) {
+    if (request.command.slots === undefined) {
       return isBlockedLocally(request) ? undefined : this.#reserve(request, now);
     }
-    return this.#reserveSlots(request, { from: firstUncontestedSlot(request.place.resource, request) }, now);
+    return this.#reserveSlots(request, { from: firstUncontestedSlot(request.entry.resource, request) }, now);
   }
 
   /** Refuses the waiters that a new request replaces [P-111]. */
   #supersede(newer: LockRequest, now: number): void {
-    const { wanted, session: { subject } } = newer;
-    const waiters = [...this.resources.get(wanted.names[0]!)?.queue?.inOrder() ?? []];
+    const { command, session: { subject } } = newer;
+    const waiters = [...this.resources.get(command.names[0]!)?.queue?.inOrder() ?? []];
     const replaced = waiters.map(({ request }) => request).filter((request) =>
-      request !== newer && request.wanted.supersedes && request.session.subject === subject &&
-      hasSameNames(request.wanted, wanted)
+      request !== newer && request.command.supersedes && request.session.subject === subject &&
+      hasSameNames(request.command, command)
     );
     for (const request of replaced) this.#abortWait(request, superseded(request));
     for (const resource of resourcesOfAll(replaced)) this.#reevaluate(resource, now);
   }
 
   /** The common case of {@link acquire}: one name that no session is using, so only its claim can fail. */
-  #acquireUnused(session: SessionLocks, wanted: Acquire, now: number): void {
-    const refusal = refuseLock(session, wanted, this.#limits, this.#lockQuotas, this.reserved) ??
-      this.#refuseNames(session, wanted.names);
-    if (refusal) return this.#responder.refused(session.id, wanted.request, refusal);
-    const request = new LockRequest(session, wanted, ++this.#arrivals, now);
-    const resource = this.#createResource(wanted.names[0]!, session.account);
-    const places = request.places = [new QueueEntry(request, resource, wanted.mode)];
+  #acquireUnused(session: SessionLocks, command: Acquire, now: number): void {
+    const refusal = refuseLock(session, command, this.#limits, this.#lockQuotas, this.reserved) ??
+      this.#refuseNames(session, command.names);
+    if (refusal) return this.#responder.refused(session.id, command.request, refusal);
+    const request = new LockRequest(session, command, ++this.#arrivals, now);
+    const resource = this.#createResource(command.names[0]!, session.account);
+    const entries = request.entries = [new QueueEntry(request, resource, command.mode)];
     const outcome = this.#reserve(request, now);
     if (outcome === "granted") this.#grant(request, now);
-    else this.#decide(request, places, outcome, now);
+    else this.#decide(request, entries, outcome, now);
   }
 
   /** Releases a lock, if the session holds it. */
@@ -410,10 +410,10 @@ export class LockTable {
     this.#emit({ type: "released", session, request, lock });
     if (command.isWithdrawn) this.#responder.publish("released", held);
     else this.#publishOrKeep(held, now);
-    const { resource } = held.place;
+    const { resource } = held.entry;
     // Usually there is nobody to promote.
-    if (held.places.length === 1 && resource.empty && resource.slot === 0) this.#settle(resource, now);
-    else for (const { resource } of held.places) this.#reevaluate(resource, now);
+    if (held.entries.length === 1 && resource.empty && resource.slot === 0) this.#settle(resource, now);
+    else for (const { resource } of held.entries) this.#reevaluate(resource, now);
   }
 
   /**
@@ -441,68 +441,68 @@ export class LockTable {
     const { session, request: id, mode, waitMs } = command;
     const held = this.#held(command, "convert");
     if (!held) return;
-    const { place, conversion } = held;
+    const { entry, conversion } = held;
     if (conversion?.id === id && conversion.mode === mode) return;
     const { requests, conversions } = held.session;
     const isUsed = requests.has(id) || conversions.has(id);
     const refusal = refuseConversion(held, command, { isUsed, now });
     if (refusal) return this.#responder.refused(session, id, refusal);
-    if (!covers(place.mode, mode)) {
-      return this.#convertUp(new Conversion(place, id, mode, waitMs, ++this.#arrivals, now), now);
+    if (!covers(entry.mode, mode)) {
+      return this.#convertUp(new Conversion(entry, id, mode, waitMs, ++this.#arrivals, now), now);
     }
     // Converting downward or to the same mode never blocks, and keeps the token.
-    if (place.valueOpen && !covers(mode, "PW")) this.#closeValue(place, "released");
+    if (entry.valueOpen && !covers(mode, "PW")) this.#closeValue(entry, "released");
     // This may be the retry of an upward conversion, whose response needs a value. After a restart, only the
     // value that the holder wrote is available.
-    if (place.valueOpen) place.value ??= this.#claims.value(place.resource.name);
-    const changes = place.mode !== mode;
+    if (entry.valueOpen) entry.value ??= this.#claims.value(entry.resource.name);
+    const changes = entry.mode !== mode;
     if (changes) {
       this.observer?.onConvert?.(held);
-      place.resource.change(place, mode);
+      entry.resource.change(entry, mode);
       this.changed(held);
     }
-    this.#responder.converted(id, place);
+    this.#responder.converted(id, entry);
     if (!changes) return;
     this.#responder.publish("converted", held);
     // Converting to NL releases the claim. Commit first, because a lock still journaled in its old mode could
     // not be restored without that claim.
     if (mode === "NL") this.commit();
-    this.#reevaluate(place.resource, now);
+    this.#reevaluate(entry.resource, now);
   }
 
   /** Renews a lock: at least until the end of its minimum hold, but never beyond its `maxHold`. */
-  renew(command: Renew, now: number): void {
-    const held = this.#held(command, "renew");
+  renew(renewal: Renew, now: number): void {
+    const held = this.#held(renewal, "renew");
     if (!held) return;
-    const { ttlMs, wanted } = held;
-    const { atLeastMs, limitMs = Infinity } = command;
+    const { ttlMs, command } = held;
+    const { atLeastMs, limitMs = Infinity } = renewal;
     if (atLeastMs !== undefined) {
-      held.wanted = { ...wanted, atLeastMs, atLeastFromMs: Math.ceil(now - held.sinceMs) };
+      held.command = { ...command, atLeastMs, atLeastFromMs: Math.ceil(now - held.sinceMs) };
     }
-    held.ttlMs = Math.max(command.ttlMs ?? ttlMs, Math.ceil(minimumHoldEndMs(held) - now));
-    for (const place of held.places) {
-      const refusal = this.#claims.extend?.(place);
+    held.ttlMs = Math.max(renewal.ttlMs ?? ttlMs, Math.ceil(minimumHoldEndMs(held) - now));
+    for (const entry of held.entries) {
+      const refusal = this.#claims.extend?.(entry);
       if (!refusal) continue;
       held.ttlMs = ttlMs;
-      held.wanted = wanted;
-      return this.#responder.refused(command.session, command.request, refusal);
+      held.command = command;
+      return this.#responder.refused(renewal.session, renewal.request, refusal);
     }
     this.expiry.restart(held, now, Math.max(now + limitMs, minimumHoldEndMs(held)));
     this.changed(held);
     this.observer?.onRenew?.(held);
-    this.#emit(renewed(command, held, { now, epochMs: this.#epochMs() }));
+    this.#emit(renewed(renewal, held, { now, epochMs: this.#epochMs() }));
   }
 
   /** Stores a value for later holders. */
   setValue(command: SetValue): void {
     const held = this.#held(command, "set the value of");
     if (!held) return;
-    const refusal = refuseValue(held, held.place.mode) ??
-      this.#claims.setValue(command, held.place.resource.name);
+    const refusal = refuseValue(held, held.entry.mode) ??
+      this.#claims.setValue(command, held.entry.resource.name);
     if (typeof refusal === "object") {
       return this.#responder.refused(command.session, command.request, refusal);
     }
-    held.place.valueOpen = true;
+    held.entry.valueOpen = true;
     this.changed(held);
     if (refusal !== "later") this.valueSet(command, undefined);
   }
@@ -546,7 +546,7 @@ export class LockTable {
       this.#end(request, RELEASED);
       this.#publishOrKeep(request, now);
     } else this.#abortWait(request, { code: "CANCELLED", message: "The request was cancelled." });
-    for (const { resource } of request.places) this.#reevaluate(resource, now);
+    for (const { resource } of request.entries) this.#reevaluate(resource, now);
     return was;
   }
 
@@ -563,13 +563,13 @@ export class LockTable {
       const [code, state] = !other
         ? [
           "NOT_HELD",
-          describeExternalHolder(slot > 0 ? undefined : this.#claims.outsideHolder(name)),
+          describeExternalHolder(slot > 0 ? undefined : this.#claims.externalHolder(name)),
         ] as const
         : ["STALE_TOKEN", `it is held with token ${other.token}`] as const;
       const message = `Cannot break ${describeBreak(command)}: ${state}.`;
       return this.#responder.refused(session, request, { code, message });
     }
-    const parties = targets.map((place) => partyOf(place, this.#epochMs()));
+    const parties = targets.map((entry) => partyOf(entry, this.#epochMs()));
     parties.push(...abandoned.slice(0, BREAK_LOCKS_MAX));
     this.#emit({ type: "broken", session, request, parties });
     this.#lose(targets, now, "broken", { by, why: reason });
@@ -597,9 +597,9 @@ export class LockTable {
     const held = [...resource.held];
     this.#lose(held, now, reason);
     // Requeue in arrival order rather than admission order, to preserve FIFO.
-    for (const place of held.sort((a, b) => a.request.arrival - b.request.arrival)) {
-      const isClaimed = place.request.state === "admitting" && !place.isClaimPending;
-      if (isClaimed) this.#claimFailed(place, "outside", now);
+    for (const entry of held.sort((a, b) => a.request.arrival - b.request.arrival)) {
+      const isClaimed = entry.request.state === "admitting" && !entry.isClaimPending;
+      if (isClaimed) this.#claimFailed(entry, "external", now);
     }
     this.retry(name, now);
   }
@@ -636,13 +636,13 @@ export class LockTable {
   }
 
   /** Handles a reused acquire id. A retry gets the original grant again, or shares the original's wait. */
-  #handleRetry(session: SessionLocks, wanted: Acquire): void {
-    const existing = session.requests.get(wanted.request);
-    const refusal = refuseRepeat(wanted, existing, {
-      isConversionId: session.conversions.has(wanted.request),
+  #handleRetry(session: SessionLocks, command: Acquire): void {
+    const existing = session.requests.get(command.request);
+    const refusal = refuseRepeat(command, existing, {
+      isConversionId: session.conversions.has(command.request),
     });
-    session.highestId = Math.max(session.highestId, wanted.request);
-    if (refusal) return this.#responder.refused(session.id, wanted.request, refusal);
+    session.highestId = Math.max(session.highestId, command.request);
+    if (refusal) return this.#responder.refused(session.id, command.request, refusal);
     if (existing?.state !== "held") return;
     this.#responder.granted(existing, false);
     // Resend yield notices, which the client could not act on before it knew about the grant.
@@ -652,9 +652,9 @@ export class LockTable {
   /** Returns an error if the names that are not yet in use would exceed the account's lock file quota. */
   #refuseNames({ account }: SessionLocks, names: readonly string[]): Fault | undefined {
     if (this.#fileQuotas.refusal(account, names.length) === undefined) return undefined;
-    let wanted = 0;
-    for (const name of names) if (!this.resources.has(name)) wanted++;
-    const refusal = wanted > 0 ? this.#fileQuotas.refusal(account, wanted) : undefined;
+    let newCount = 0;
+    for (const name of names) if (!this.resources.has(name)) newCount++;
+    const refusal = newCount > 0 ? this.#fileQuotas.refusal(account, newCount) : undefined;
     if (refusal === undefined) return undefined;
     return {
       code: "LIMIT",
@@ -673,9 +673,9 @@ export class LockTable {
   }
 
   #entriesFor(request: LockRequest): QueueEntry[] {
-    const { session, wanted } = request;
-    return sortNames(wanted).map((name) => {
-      return new QueueEntry(request, this.#resource(name, session.account), modeAt(wanted, name));
+    const { session, command } = request;
+    return sortNames(command).map((name) => {
+      return new QueueEntry(request, this.#resource(name, session.account), modeAt(command, name));
     });
   }
 
@@ -684,12 +684,12 @@ export class LockTable {
   }
 
   /**
-   * Grants, queues or refuses a new request that has tried to reserve `places`. Without an outcome, it is
+   * Grants, queues or refuses a new request that has tried to reserve `entries`. Without an outcome, it is
    * blocked by this daemon's sessions.
    */
   #decide(
     request: LockRequest,
-    places: readonly QueueEntry[],
+    entries: readonly QueueEntry[],
     outcome: "granted" | "later" | Fault | QueueEntry | undefined,
     now: number,
   ): void {
@@ -697,18 +697,18 @@ export class LockTable {
     if (outcome === "granted") {
       this.#grant(request, now);
       // The grant may mean that an external holder has just left, which could unblock other waiters too.
-      for (const { resource } of places) if (resource.waiting > 0) this.#reevaluate(resource, now);
+      for (const { resource } of entries) if (resource.waiting > 0) this.#reevaluate(resource, now);
     } else if (outcome === "later") this.#awaitClaims(request, now);
     else if (outcome !== undefined && !(outcome instanceof QueueEntry)) {
       this.#responder.refused(session.id, id, outcome);
       this.observer?.onEnd(request, endingOf(outcome));
     } else this.#queueOrRefuse(request, outcome, now);
-    for (const { resource } of places) this.#dropIfEmpty(resource);
+    for (const { resource } of entries) this.#dropIfEmpty(resource);
   }
 
-  /** Handles a new request that is blocked. `outside` is the entry blocked by another process, if any. */
-  #queueOrRefuse(request: LockRequest, outside: QueueEntry | undefined, now: number): void {
-    if (request.wanted.waitMs === 0) {
+  /** Handles a new request that is blocked. `external` is the entry blocked by another process, if any. */
+  #queueOrRefuse(request: LockRequest, external: QueueEntry | undefined, now: number): void {
+    if (request.command.waitMs === 0) {
       this.#responder.blocked(request, "BUSY");
       return this.#observeRefusal(request, BUSY);
     }
@@ -718,7 +718,7 @@ export class LockTable {
       return this.#observeRefusal(request, endingOf(refusal));
     }
     const cycle = findCycle(request);
-    if (!cycle) return this.#wait(request, outside, now);
+    if (!cycle) return this.#wait(request, external, now);
     this.#responder.deadlocked(request, cycle);
     this.#observeRefusal(request, DEADLOCK);
   }
@@ -738,22 +738,22 @@ export class LockTable {
    * entry for that name.
    */
   #reserve(request: LockRequest, now: number): "granted" | "later" | Fault | QueueEntry {
-    const { places, hasWaited, requiredCount } = request;
-    if (requiredCount < places.length) return this.#reserveSome(request, now);
-    const outside = (hasWaited || places.length > 1) &&
-      places.find((place) => this.#claims.isBlockedExternally(place));
-    if (outside) return outside;
+    const { entries, hasWaited, requiredCount } = request;
+    if (requiredCount < entries.length) return this.#reserveSome(request, now);
+    const external = (hasWaited || entries.length > 1) &&
+      entries.find((entry) => this.#claims.isBlockedExternally(entry));
+    if (external) return external;
     let later = false;
-    for (const place of places) {
-      const { resource, mode } = place;
-      const admission = this.#claims.admit(place, union(resource.claimedModes | MODE_BIT[mode]), now);
-      if (typeof admission === "number") place.token = admission;
-      else if (admission === "later") place.isClaimPending = later = true;
+    for (const entry of entries) {
+      const { resource, mode } = entry;
+      const admission = this.#claims.admit(entry, union(resource.claimedModes | MODE_BIT[mode]), now);
+      if (typeof admission === "number") entry.token = admission;
+      else if (admission === "later") entry.isClaimPending = later = true;
       else {
         this.#rollBack(request, now);
-        return admission === "outside" ? place : admission;
+        return admission === "external" ? entry : admission;
       }
-      resource.hold(place);
+      resource.hold(entry);
     }
     return later ? "later" : "granted";
   }
@@ -768,34 +768,34 @@ export class LockTable {
     now: number,
     chosen: QueueEntry[] = [],
   ): "granted" | "later" | Fault | QueueEntry {
-    const { requiredCount, wanted: { waitMs } } = request;
-    const places = request.places.slice(chosen.length);
-    let outside = places.find((place) => this.#claims.isBlockedExternally(place)) ?? request.place;
-    const free = places.filter((place) =>
-      place.resource.canGrant(place) && !this.#claims.isBlockedExternally(place)
+    const { requiredCount, command: { waitMs } } = request;
+    const entries = request.entries.slice(chosen.length);
+    let external = entries.find((entry) => this.#claims.isBlockedExternally(entry)) ?? request.entry;
+    const free = entries.filter((entry) =>
+      entry.resource.canGrant(entry) && !this.#claims.isBlockedExternally(entry)
     );
-    for (const [index, place] of free.entries()) {
+    for (const [index, entry] of free.entries()) {
       if (chosen.length + free.length - index < requiredCount) break;
-      const { resource, mode } = place;
-      const admission = this.#claims.admit(place, union(resource.claimedModes | MODE_BIT[mode]), now);
-      if (admission === "outside") {
-        outside = place;
-        if (waitMs > 0) this.#claims.awaitOutside(resource.name, mode, now);
+      const { resource, mode } = entry;
+      const admission = this.#claims.admit(entry, union(resource.claimedModes | MODE_BIT[mode]), now);
+      if (admission === "external") {
+        external = entry;
+        if (waitMs > 0) this.#claims.awaitExternal(resource.name, mode, now);
         continue;
       }
       if (typeof admission === "object") {
         this.#rollBack(request, now);
         return admission;
       }
-      if (typeof admission === "number") place.token = admission;
-      else place.isClaimPending = true;
-      resource.hold(place);
-      if (chosen.push(place) < requiredCount) continue;
-      request.places = chosen;
+      if (typeof admission === "number") entry.token = admission;
+      else entry.isClaimPending = true;
+      resource.hold(entry);
+      if (chosen.push(entry) < requiredCount) continue;
+      request.entries = chosen;
       return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
     }
     this.#rollBack(request, now);
-    return outside;
+    return external;
   }
 
   /**
@@ -808,65 +808,65 @@ export class LockTable {
     now: number,
     chosen: QueueEntry[] = [],
   ): "granted" | "later" | Fault | undefined {
-    const { session, wanted, wanted: { mode }, requiredCount } = request;
+    const { session, command, command: { mode }, requiredCount } = request;
     const candidates: string[] = [];
     let fault: Fault | undefined;
-    for (const name of freeSlots(this.resources, wanted, range)) {
+    for (const name of freeSlots(this.resources, command, range)) {
       if (this.#claims.isBlockedExternally({ resource: { name }, mode, request })) continue;
       // Claim nothing until there are enough candidates.
       if (chosen.length + candidates.push(name) < requiredCount) continue;
       fault = this.#refuseNames(session, candidates);
       for (const slot of candidates.splice(0)) {
-        const result: QueueEntry | "outside" | Fault = fault ?? this.#reserveSlot(request, slot, now);
+        const result: QueueEntry | "external" | Fault = fault ?? this.#reserveSlot(request, slot, now);
         if (result instanceof QueueEntry) chosen.push(result);
-        else if (result !== "outside") fault = result;
-        else if (wanted.waitMs > 0) this.#claims.awaitOutside(slot, mode, now);
+        else if (result !== "external") fault = result;
+        else if (command.waitMs > 0) this.#claims.awaitExternal(slot, mode, now);
       }
       if (fault) break;
       if (chosen.length < requiredCount) continue;
-      request.places = chosen;
+      request.entries = chosen;
       return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
     }
-    for (const place of chosen) this.#unreserve(place, now);
+    for (const entry of chosen) this.#unreserve(entry, now);
     return fault;
   }
 
   /** Claims one slot, and returns its entry if the claim is granted or pending. */
-  #reserveSlot(request: LockRequest, name: string, now: number): QueueEntry | "outside" | Fault {
+  #reserveSlot(request: LockRequest, name: string, now: number): QueueEntry | "external" | Fault {
     const resource = this.#resource(name, request.session.account);
-    const place = new QueueEntry(request, resource, request.wanted.mode);
-    const admission = this.#claims.admit(place, place.mode, now);
-    if (typeof admission === "number") place.token = admission;
-    else if (admission === "later") place.isClaimPending = true;
+    const entry = new QueueEntry(request, resource, request.command.mode);
+    const admission = this.#claims.admit(entry, entry.mode, now);
+    if (typeof admission === "number") entry.token = admission;
+    else if (admission === "later") entry.isClaimPending = true;
     else {
       // Slot 0 has the queue, which the caller still needs.
       if (resource.slot > 0) this.#dropIfEmpty(resource);
       return admission;
     }
-    resource.hold(place);
-    return place;
+    resource.hold(entry);
+    return entry;
   }
 
   /** Gives up an entry's reservation. An entry with a pending claim stays behind as an orphan. */
-  #unreserve(place: QueueEntry, now: number): void {
-    const { resource } = place;
-    if (place.isClaimPending) place.orphan = true;
-    else resource.drop(place);
+  #unreserve(entry: QueueEntry, now: number): void {
+    const { resource } = entry;
+    if (entry.isClaimPending) entry.orphan = true;
+    else resource.drop(entry);
     this.#claims.settle(resource.name, union(resource.claimedModes), now);
     if (resource.slot > 0) this.#dropIfEmpty(resource);
   }
 
   /** Rolls back a request's reservations and gives it fresh entries. */
   #rollBack(request: LockRequest, now: number): void {
-    request.places = request.places.map((place) => {
-      const { resource, reserved, mode } = place;
-      if (reserved) this.#unreserve(place, now);
+    request.entries = request.entries.map((entry) => {
+      const { resource, reserved, mode } = entry;
+      if (reserved) this.#unreserve(entry, now);
       else if (resource.slot > 0) this.#dropIfEmpty(resource);
-      return reserved ? new QueueEntry(request, resource, mode) : place;
+      return reserved ? new QueueEntry(request, resource, mode) : entry;
     });
-    const { names, slots } = request.wanted;
-    if (request.places.length < names.length || slots !== undefined) {
-      request.places = this.#entriesFor(request);
+    const { names, slots } = request.command;
+    if (request.entries.length < names.length || slots !== undefined) {
+      request.entries = this.#entriesFor(request);
     }
   }
 
@@ -874,15 +874,15 @@ export class LockTable {
   #grant(request: LockRequest, now: number): void {
     request.state = "held";
     request.sinceMs = now;
-    for (const place of request.places) {
-      const passed = place.mode === "NL" && place.resource.holdersIn(MODE_BIT.EX).next().value;
+    for (const entry of request.entries) {
+      const passed = entry.mode === "NL" && entry.resource.holdersIn(MODE_BIT.EX).next().value;
       // This NL lock is overtaking an EX request that has its token but is still claiming other names. A
       // newer token would raise the EX token to one that the next CR lock also gets, so reuse the EX token.
       if (passed && passed.request.state === "admitting" && !passed.isClaimPending) {
-        place.token = passed.token;
+        entry.token = passed.token;
       }
-      place.token = place.resource.newestToken(place.token);
-      place.value = this.#claims.value(place.resource.name);
+      entry.token = entry.resource.newestToken(entry.token);
+      entry.value = this.#claims.value(entry.resource.name);
     }
     request.session.add(request);
     this.lockCount++;
@@ -890,7 +890,7 @@ export class LockTable {
     this.changed(request);
     this.observer?.onGrant?.(request);
     this.#responder.granted(request, true);
-    if (request.wanted.yieldNotice) this.#yields.onHold([request]);
+    if (request.command.yieldNotice) this.#yields.onHold([request]);
   }
 
   /** → ADMITTING: the request keeps its reservations while its claims are pending. */
@@ -898,18 +898,18 @@ export class LockTable {
     request.state = "admitting";
     request.session.add(request);
     if (request.heapIndex !== -1) return;
-    if (request.wanted.waitMs === 0) request.dueMs = now + TRY_ADMISSION_MS;
+    if (request.command.waitMs === 0) request.dueMs = now + TRY_ADMISSION_MS;
     if (request.dueMs !== Infinity) this.#deadlines.add(request);
   }
 
-  /** → WAITING: queues a request. `outside` is the entry blocked by another process, if any. */
-  #wait(request: LockRequest, outside: QueueEntry | undefined, now: number): void {
+  /** → WAITING: queues a request. `external` is the entry blocked by another process, if any. */
+  #wait(request: LockRequest, external: QueueEntry | undefined, now: number): void {
     request.state = "waiting";
     request.session.add(request);
     request.session.addWait(request);
-    for (const place of request.places) place.resource.enqueue(place);
+    for (const entry of request.entries) entry.resource.enqueue(entry);
     if (request.dueMs !== Infinity && request.heapIndex === -1) this.#deadlines.add(request);
-    if (outside) this.#claims.awaitOutside(outside.resource.name, outside.mode, now);
+    if (external) this.#claims.awaitExternal(external.resource.name, external.mode, now);
     this.changed(request);
     if (request.hasWaited) return;
     request.hasWaited = true;
@@ -929,7 +929,7 @@ export class LockTable {
    * set stays valid only if the lock is released.
    */
   #end(request: LockRequest, ending: Ending): void {
-    const { session, places, state, conversion } = request;
+    const { session, entries, state, conversion } = request;
     assert(state !== "ended", "a request ends only once");
     if (conversion) {
       const message = `Cannot convert "${conversion.resource.name}": lock ${request.id} is no longer held.`;
@@ -938,14 +938,14 @@ export class LockTable {
     }
     this.#forget(request, ending);
     if (state === "waiting") {
-      for (const place of places) place.resource.queue?.remove(place);
+      for (const entry of entries) entry.resource.queue?.remove(entry);
       return session.removeWait(request);
     }
     if (state === "held") this.lockCount--;
-    for (const place of places) {
-      if (place.valueOpen) this.#closeValue(place, ending === RELEASED ? "released" : "died");
-      if (place.isClaimPending) place.orphan = true;
-      else place.resource.drop(place);
+    for (const entry of entries) {
+      if (entry.valueOpen) this.#closeValue(entry, ending === RELEASED ? "released" : "died");
+      if (entry.isClaimPending) entry.orphan = true;
+      else entry.resource.drop(entry);
     }
   }
 
@@ -968,25 +968,25 @@ export class LockTable {
    * place, because they are only released when a name is re-evaluated.
    */
   #keep(ended: LockRequest, now: number): void {
-    const { session: { id: former, client, account }, sinceMs, places } = ended;
+    const { session: { id: former, client, account }, sinceMs, entries } = ended;
     const arrival = ++this.#arrivals;
     const id = keptSessionId(former, arrival);
     this.openSession(id, client, now, { account });
     const session = this.sessions.get(id)!;
     // It has no owner, because it expires whatever its former owner is waiting for.
-    const wanted = {
-      ...ended.wanted,
+    const command = {
+      ...ended.command,
       session: id,
       owner: undefined,
       yieldNotice: undefined,
       ttlMs: undefined,
     };
-    const kept = new LockRequest(session, wanted, arrival, sinceMs);
+    const kept = new LockRequest(session, command, arrival, sinceMs);
     kept.state = "held";
-    kept.places = places.map(({ resource, mode, token }) => {
+    kept.entries = entries.map(({ resource, mode, token }) => {
       return Object.assign(new QueueEntry(kept, resource, mode), { token });
     });
-    for (const place of kept.places) place.resource.hold(place);
+    for (const entry of kept.entries) entry.resource.hold(entry);
     session.highestId = kept.id;
     session.add(kept);
     this.lockCount++;
@@ -1000,7 +1000,7 @@ export class LockTable {
     this.#end(kept, RELEASED);
     this.#responder.publish("released", kept);
     this.endSession(kept.session.id, now);
-    for (const { resource } of kept.places) this.#reevaluate(resource, now);
+    for (const { resource } of kept.entries) this.#reevaluate(resource, now);
   }
 
   /** Refuses a waiting request. */
@@ -1011,9 +1011,9 @@ export class LockTable {
   }
 
   /** Finalizes the value that the entry's holder has set. */
-  #closeValue(place: QueueEntry, how: "released" | "died"): void {
-    place.valueOpen = false;
-    this.#claims.closeValue(place.resource.name, how);
+  #closeValue(entry: QueueEntry, how: "released" | "died"): void {
+    entry.valueOpen = false;
+    this.#claims.closeValue(entry.resource.name, how);
   }
 
   /** Handles the deadline of a wait or of a lock. */
@@ -1024,16 +1024,16 @@ export class LockTable {
       this.#reevaluate(due.resource, now);
     } else if (due.state === "held") this.expiry.onDue(due, now);
     else {
-      this.#responder.timedOut(due, due.wanted.waitMs);
+      this.#responder.timedOut(due, due.command.waitMs);
       this.#responder.gaveUp(due);
       this.#end(due, TIMED_OUT);
-      for (const { resource } of due.places) this.#reevaluate(resource, now);
+      for (const { resource } of due.entries) this.#reevaluate(resource, now);
     }
   }
 
   /** Revokes the locks that own these entries, including their other names. */
   #lose(
-    places: readonly QueueEntry[],
+    entries: readonly QueueEntry[],
     now: number,
     reason: LossReason,
     cause?: Omit<Ending, "outcome">,
@@ -1041,11 +1041,11 @@ export class LockTable {
     const ending: Ending = reason === "store" || reason === "session"
       ? { outcome: "failed", why: "the store lost the lock" }
       : { outcome: reason, ...cause };
-    const lost = places.filter(({ request, orphan }) => request.state === "held" && !orphan);
-    for (const place of lost) {
-      this.#end(place.request, ending);
-      this.#responder.lost(place, reason, cause?.why);
-      if (place.request.isKept) this.endSession(place.request.session.id, now);
+    const lost = entries.filter(({ request, orphan }) => request.state === "held" && !orphan);
+    for (const entry of lost) {
+      this.#end(entry.request, ending);
+      this.#responder.lost(entry, reason, cause?.why);
+      if (entry.request.isKept) this.endSession(entry.request.session.id, now);
     }
     for (const resource of resourcesOfAll(lost.map(({ request }) => request))) {
       this.#reevaluate(resource, now);
@@ -1100,38 +1100,38 @@ export class LockTable {
   ): void {
     let { modes } = passed;
     const tried = new Set([passed.request]);
-    const isBlockedExternally = (place: QueueEntry) =>
-      place.request.places.length > 1 && this.#claims.isBlockedExternally(place);
-    const isFree = (place: QueueEntry) =>
-      (place.resource === resource || place.resource.canGrant(place)) && !isBlockedExternally(place);
+    const isBlockedExternally = (entry: QueueEntry) =>
+      entry.request.entries.length > 1 && this.#claims.isBlockedExternally(entry);
+    const isFree = (entry: QueueEntry) =>
+      (entry.resource === resource || entry.resource.canGrant(entry)) && !isBlockedExternally(entry);
     // An any-of request that is externally blocked here is still found through its other names' queues.
-    const ready = (place: QueueEntry) =>
-      place.request.wanted.slots === undefined && !tried.has(place.request) && isFree(place) &&
-      hasEnough(place.request, isFree);
-    const touchOthers = (places: readonly QueueEntry[]) => {
+    const ready = (entry: QueueEntry) =>
+      entry.request.command.slots === undefined && !tried.has(entry.request) && isFree(entry) &&
+      hasEnough(entry.request, isFree);
+    const touchOthers = (entries: readonly QueueEntry[]) => {
       // Deleting and re-adding moves each resource to the end of the work list.
-      for (const { resource: other } of places) {
+      for (const { resource: other } of entries) {
         touched.delete(other);
         if (other !== resource) touched.add(other);
       }
     };
     const promote = (head: QueueEntry) => {
       const { request } = head;
-      const { places } = request;
-      for (const place of places) place.resource.queue?.remove(place);
+      const { entries } = request;
+      for (const entry of entries) entry.resource.queue?.remove(entry);
       const outcome = this.#reserve(request, now);
       if (outcome instanceof QueueEntry) {
-        for (const place of request.places) place.resource.enqueue(place);
+        for (const entry of request.entries) entry.resource.enqueue(entry);
         tried.add(request);
-        this.#claims.awaitOutside(outcome.resource.name, outcome.mode, now);
-        const needsAll = request.requiredCount === places.length;
+        this.#claims.awaitExternal(outcome.resource.name, outcome.mode, now);
+        const needsAll = request.requiredCount === entries.length;
         const isRefusedHere = outcome.resource === resource && needsAll && isBlockedExternally(outcome);
-        if (request.places.length === 1 || isRefusedHere) modes |= MODE_BIT[head.mode];
+        if (request.entries.length === 1 || isRefusedHere) modes |= MODE_BIT[head.mode];
         return;
       }
       this.#endWait(request, outcome, now);
       // Leaving the queues of names that it did not take may have unblocked the waiters behind this request.
-      if (request.state === "ended" || request.places.length < places.length) touchOthers(places);
+      if (request.state === "ended" || request.entries.length < entries.length) touchOthers(entries);
     };
     resource.queue!.isSearched = false;
     let found: number;
@@ -1176,19 +1176,19 @@ export class LockTable {
   }
 
   /** Handles the result of an entry's asynchronous claim. */
-  #entryAdmitted(place: QueueEntry, result: Exclude<Admission, "later">, now: number): void {
-    assert(place.isClaimPending, "an admitted entry has a pending claim");
-    const { request, resource } = place;
-    place.isClaimPending = false;
-    if (place.orphan) resource.drop(place);
+  #entryAdmitted(entry: QueueEntry, result: Exclude<Admission, "later">, now: number): void {
+    assert(entry.isClaimPending, "an admitted entry has a pending claim");
+    const { request, resource } = entry;
+    entry.isClaimPending = false;
+    if (entry.orphan) resource.drop(entry);
     else if (typeof result !== "number") {
-      resource.drop(place);
-      if (request.wanted.slots !== undefined) return this.#slotFailed(place, result, now);
-      const mayChoose = result === "outside" && request.wanted.take !== undefined;
-      return mayChoose ? this.#chooseAnother(place, now) : this.#claimFailed(place, result, now);
+      resource.drop(entry);
+      if (request.command.slots !== undefined) return this.#slotFailed(entry, result, now);
+      const mayChoose = result === "external" && request.command.take !== undefined;
+      return mayChoose ? this.#chooseAnother(entry, now) : this.#claimFailed(entry, result, now);
     } else {
-      place.token = result;
-      if (!request.places.some(({ isClaimPending }) => isClaimPending)) this.#grant(request, now);
+      entry.token = result;
+      if (!request.entries.some(({ isClaimPending }) => isClaimPending)) this.#grant(request, now);
     }
     this.#reevaluate(resource, now);
   }
@@ -1200,67 +1200,67 @@ export class LockTable {
   #chooseAnother(blocked: QueueEntry, now: number): void {
     const { request, resource, mode } = blocked;
     const all = this.#entriesFor(request);
-    const rest = all.slice(all.findIndex((place) => place.resource === request.places.at(-1)?.resource) + 1);
-    const chosen = request.places.filter((place) => place !== blocked);
-    request.places = [...chosen, ...rest];
+    const rest = all.slice(all.findIndex((entry) => entry.resource === request.entries.at(-1)?.resource) + 1);
+    const chosen = request.entries.filter((entry) => entry !== blocked);
+    request.entries = [...chosen, ...rest];
     const outcome = rest.length > 0 ? this.#reserveSome(request, now, chosen) : blocked;
     if (typeof outcome === "object") {
-      return this.#claimFailed(blocked, outcome instanceof QueueEntry ? "outside" : outcome, now);
+      return this.#claimFailed(blocked, outcome instanceof QueueEntry ? "external" : outcome, now);
     }
     if (outcome === "granted") this.#grant(request, now);
-    const waits = request.wanted.waitMs > 0;
-    if (waits) this.#claims.awaitOutside(resource.name, mode, now);
+    const waits = request.command.waitMs > 0;
+    if (waits) this.#claims.awaitExternal(resource.name, mode, now);
     if (resource.queue) resource.queue.isSearched = false;
     this.#reevaluate(resource, now, { modes: waits ? MODE_BIT[mode] : 0 });
-    for (const place of all) this.#dropIfEmpty(place.resource);
+    for (const entry of all) this.#dropIfEmpty(entry.resource);
   }
 
   /** Handles a slot whose claim failed. If another process holds the slot, tries the higher slots. */
-  #slotFailed(failed: QueueEntry, result: "outside" | Fault, now: number): void {
+  #slotFailed(failed: QueueEntry, result: "external" | Fault, now: number): void {
     const { request, resource, mode } = failed;
-    const { places, wanted: { waitMs } } = request;
-    if (result !== "outside") return this.#claimFailed(failed, result, now);
+    const { entries, command: { waitMs } } = request;
+    if (result !== "external") return this.#claimFailed(failed, result, now);
     const uncontested = firstUncontestedSlot(this.resources.get(withoutSlot(resource.name)), request);
-    const from = Math.max(uncontested, places.at(-1)!.resource.slot + 1);
-    const outcome = this.#reserveSlots(request, { from }, now, places.filter((place) => place !== failed));
+    const from = Math.max(uncontested, entries.at(-1)!.resource.slot + 1);
+    const outcome = this.#reserveSlots(request, { from }, now, entries.filter((entry) => entry !== failed));
     if (typeof outcome !== "string") {
       // The other slots have been rolled back already.
-      request.places = [failed];
-      return this.#claimFailed(failed, outcome ?? "outside", now);
+      request.entries = [failed];
+      return this.#claimFailed(failed, outcome ?? "external", now);
     }
     if (outcome === "granted") this.#grant(request, now);
-    if (waitMs > 0) this.#claims.awaitOutside(resource.name, mode, now);
+    if (waitMs > 0) this.#claims.awaitExternal(resource.name, mode, now);
     this.#reevaluate(resource, now, { modes: 0, exceptSlot: resource.slot });
   }
 
   /** Rolls back an ADMITTING request after one of its claims failed, then requeues or refuses it. */
-  #claimFailed(place: QueueEntry, result: "outside" | Fault, now: number): void {
-    const { request } = place;
-    const waits = result === "outside" && request.wanted.waitMs > 0;
+  #claimFailed(entry: QueueEntry, result: "external" | Fault, now: number): void {
+    const { request } = entry;
+    const waits = result === "external" && request.command.waitMs > 0;
     this.#rollBack(request, now);
     // An any-of request is not marked as tried, so that it can try its other names immediately.
-    const tried = request.requiredCount === request.places.length ? request : undefined;
+    const tried = request.requiredCount === request.entries.length ? request : undefined;
     request.state = "waiting";
     if (waits) {
-      this.#wait(request, place, now);
+      this.#wait(request, entry, now);
       // Conversions that were waiting for this request are now ahead of it, which may create a cycle.
-      for (const { resource, mode } of request.places) {
+      for (const { resource, mode } of request.entries) {
         for (const conversion of [...resource.conversionsIn(CONFLICTS[mode])]) {
           this.#refuseIfDeadlocked(conversion);
         }
       }
     } else {
-      if (result === "outside") this.#responder.blocked(request, "BUSY");
+      if (result === "external") this.#responder.blocked(request, "BUSY");
       else this.#responder.refused(request.session.id, request.id, result);
       this.#responder.gaveUp(request);
-      this.#forget(request, result === "outside" ? BUSY : endingOf(result));
+      this.#forget(request, result === "external" ? BUSY : endingOf(result));
     }
-    for (const { resource } of request.places) {
-      const modes = waits && resource === place.resource ? MODE_BIT[place.mode] : 0;
+    for (const { resource } of request.entries) {
+      const modes = waits && resource === entry.resource ? MODE_BIT[entry.mode] : 0;
       if (resource.queue) resource.queue.isSearched = false;
       this.#reevaluate(resource, now, { modes, request: tried });
     }
-    if (place.resource.slot > 0) this.#reevaluate(place.resource, now);
+    if (entry.resource.slot > 0) this.#reevaluate(entry.resource, now);
   }
 
   // Conversions
@@ -1289,7 +1289,7 @@ export class LockTable {
       return this.#yields.onWait(conversion);
     }
     const admission = this.#admit(conversion, now);
-    const mayWait = admission !== "outside" || waitMs === 0 || !refusal;
+    const mayWait = admission !== "external" || waitMs === 0 || !refusal;
     this.#decideConversion(conversion, mayWait ? admission : refusal, now);
     if (conversion.state === "ended") this.#reevaluate(resource, now);
   }
@@ -1302,11 +1302,11 @@ export class LockTable {
 
   /** Decides a WAITING conversion that no other session blocks. */
   #decideConversion(conversion: Conversion, admission: Admission, now: number): void {
-    const { resource, place, request, id, mode, waitMs } = conversion;
-    if (admission === "later" || (admission === "outside" && waitMs > 0)) {
-      if (admission === "outside") {
+    const { resource, entry, request, id, mode, waitMs } = conversion;
+    if (admission === "later" || (admission === "external" && waitMs > 0)) {
+      if (admission === "external") {
         this.#conversionWaits(conversion);
-        this.#claims.awaitOutside(resource.name, mode, now);
+        this.#claims.awaitExternal(resource.name, mode, now);
       } else {
         resource.setState(conversion, "admitting");
         request.session.removeWait(conversion);
@@ -1316,17 +1316,17 @@ export class LockTable {
       return;
     }
     if (typeof admission === "number") this.#endConversion(conversion);
-    else this.#abortConversion(conversion, admission === "outside" ? BUSY : endingOf(admission));
-    if (admission === "outside") return this.#responder.blocked(conversion, "BUSY");
+    else this.#abortConversion(conversion, admission === "external" ? BUSY : endingOf(admission));
+    if (admission === "external") return this.#responder.blocked(conversion, "BUSY");
     if (typeof admission === "object") return this.#responder.refused(request.session.id, id, admission);
     this.observer?.onConvert?.(request, conversion);
-    resource.change(place, mode);
-    place.token = resource.newestToken(admission);
-    place.value = this.#claims.value(resource.name);
+    resource.change(entry, mode);
+    entry.token = resource.newestToken(admission);
+    entry.value = this.#claims.value(resource.name);
     this.changed(request);
-    this.#responder.converted(id, place);
+    this.#responder.converted(id, entry);
     this.#responder.publish("converted", request);
-    if (request.wanted.yieldNotice) this.#yields.onHold([request]);
+    if (request.command.yieldNotice) this.#yields.onHold([request]);
   }
 
   /** Grants the conversions that are no longer blocked, skipping those to the `blocked` modes. */
@@ -1336,7 +1336,7 @@ export class LockTable {
       const conversion = resource.nextConversion(passed);
       if (!conversion) return;
       const admission = this.#admit(conversion, now);
-      if (admission === "outside") passed |= MODE_BIT[conversion.mode];
+      if (admission === "external") passed |= MODE_BIT[conversion.mode];
       this.#decideConversion(conversion, admission, now);
     }
   }
@@ -1406,7 +1406,7 @@ function describeExternalHolder(holder: Party | undefined): string {
 }
 
 function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
-  return new Set(requests.flatMap(({ places }) => places.map(({ resource }) => resource)));
+  return new Set(requests.flatMap(({ entries }) => entries.map(({ resource }) => resource)));
 }
 
 /**
@@ -1418,18 +1418,18 @@ function canSkipSearch({ queue, conversions }: Resource): boolean {
 }
 
 /** Whether this daemon's holders and waiters leave a new request too few of its names. */
-function isBlockedLocally({ places, requiredCount }: LockRequest): boolean {
-  return requiredCount === places.length
-    ? places.some((place) => !place.resource.canGrant(place))
-    : places.filter((place) => place.resource.canGrant(place)).length < requiredCount;
+function isBlockedLocally({ entries, requiredCount }: LockRequest): boolean {
+  return requiredCount === entries.length
+    ? entries.some((entry) => !entry.resource.canGrant(entry))
+    : entries.filter((entry) => entry.resource.canGrant(entry)).length < requiredCount;
 }
 
 /** Whether enough of a request's entries are free to grant it. */
-function hasEnough(request: LockRequest, isFree: (place: QueueEntry) => boolean): boolean {
-  const { places, requiredCount } = request;
-  if (requiredCount < places.length) return places.filter(isFree).length >= requiredCount;
+function hasEnough(request: LockRequest, isFree: (entry: QueueEntry) => boolean): boolean {
+  const { entries, requiredCount } = request;
+  if (requiredCount < entries.length) return entries.filter(isFree).length >= requiredCount;
   // Fast path: the entry that was blocked last time usually still is.
-  const last = places[request.blockedAt];
+  const last = entries[request.blockedAt];
   if (last && !isFree(last)) return false;
-  return (request.blockedAt = places.findIndex((place) => !isFree(place))) < 0;
+  return (request.blockedAt = entries.findIndex((entry) => !isFree(entry))) < 0;
 }

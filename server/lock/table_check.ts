@@ -20,13 +20,13 @@ export function checkInvariants(
   table: LockTable,
   isHeldExternally: (name: string) => boolean = () => false,
 ): void {
-  let places = 0;
+  let entries = 0;
   let deadlines = 0;
   let locks = 0;
   for (const session of table.sessions.values()) {
     checkSession(session, isHeldExternally);
     for (const request of session.requests.values()) {
-      places += request.places.length;
+      entries += request.entries.length;
       if (request.state === "held") locks++;
     }
     const waiters = [...session.requests.values(), ...session.conversions.values()];
@@ -35,10 +35,10 @@ export function checkInvariants(
   for (const [name, resource] of table.resources) {
     assert(resource.name === name, "resources are keyed by name");
     assert(!resource.empty, `resource ${name} has a holder or waiter`);
-    places -= checkHeld(resource) + checkQueue(resource);
+    entries -= checkHeld(resource) + checkQueue(resource);
   }
   assert(
-    places === 0,
+    entries === 0,
     "resources and sessions have the same number of entries",
   );
   assert(table.deadlineCount === deadlines, "every deadline belongs to an active request or conversion");
@@ -51,31 +51,31 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
     assert(request.id === id && request.session === session, "requests are keyed by session and id");
     assert(id <= session.highestId, "no request has an id above the highest one");
     assert(request.state !== "ended", "ended requests are removed from their session");
-    names += request.wanted.names.length;
+    names += request.command.names.length;
     if (request.state === "held") {
-      assert(request.places.every(({ token }) => token > 0), "every entry of a held lock has a token");
+      assert(request.entries.every(({ token }) => token > 0), "every entry of a held lock has a token");
       assert(
         (request.endsMs === Infinity) === (request.heapIndex === -1),
         "a lock is in the deadline heap if and only if it expires",
       );
     } else checkDeadline(request);
     if (request.state !== "waiting") continue;
-    waiting += request.wanted.names.length;
-    if (request.wanted.slots === undefined) checkBlocked(request, request.places, isHeldExternally);
+    waiting += request.command.names.length;
+    if (request.command.slots === undefined) checkBlocked(request, request.entries, isHeldExternally);
     else checkSlotsBlocked(request, isHeldExternally);
   }
   for (const [id, conversion] of session.conversions) {
-    const { request, place, state } = conversion;
+    const { request, entry, state } = conversion;
     assert(
       conversion.id === id && request.conversion === conversion,
       "a conversion is keyed by id and linked from its lock",
     );
     assert(request.state === "held" && state !== "ended", "a listed conversion is pending on a held lock");
-    assert(place.resource.conversions.has(conversion), "a conversion is listed on its resource");
+    assert(entry.resource.conversions.has(conversion), "a conversion is listed on its resource");
     checkDeadline(conversion);
     if (state !== "waiting") continue;
     waiting++;
-    checkBlocked(conversion, [place], isHeldExternally);
+    checkBlocked(conversion, [entry], isHeldExternally);
   }
   assert(names === session.names, "the session's name count matches its requests");
   checkOwners(session);
@@ -85,7 +85,7 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
 function checkOwners({ requests, requestsOfOwner, waitsOfOwner }: SessionLocks): void {
   let owned = 0;
   for (const request of requests.values()) {
-    const { wanted: { owner } } = request;
+    const { command: { owner } } = request;
     if (owner === undefined) continue;
     owned++;
     assert(requestsOfOwner.get(owner)?.has(request), "a request with an owner is in requestsOfOwner");
@@ -105,23 +105,23 @@ function checkDeadline({ dueMs, heapIndex }: Waiter): void {
 /** Checks that no wake-up was lost: every waiter is blocked by others. */
 function checkBlocked(
   waiter: Waiter,
-  places: readonly QueueEntry[],
+  entries: readonly QueueEntry[],
   isHeldExternally: (name: string) => boolean,
 ): void {
-  const resources = places.map(({ resource }) => resource);
+  const resources = entries.map(({ resource }) => resource);
   if (resources.some(({ name }) => isHeldExternally(name))) return;
   const orphans = resources.some(({ held }) => [...held].some(({ orphan }) => orphan));
   const enough = waiter instanceof LockRequest ? waiter.requiredCount : 1;
   const blocked = orphans ||
-    (enough === places.length
+    (enough === entries.length
       ? !blockersOf(waiter).next().done
-      : places.filter((place) => blockersAt(place).next().done).length < enough);
+      : entries.filter((entry) => blockersAt(entry).next().done).length < enough);
   assert(blocked, `request ${waiter.id}, which waits for ${resources[0]?.name}, has a blocker`);
 }
 
 function checkSlotsBlocked(request: LockRequest, isHeldExternally: (name: string) => boolean): void {
-  const { id, wanted, requiredCount, place: { resource } } = request;
-  const free = [...freeSlots(resource.all, wanted, { from: firstUncontestedSlot(resource, request) })];
+  const { id, command, requiredCount, entry: { resource } } = request;
+  const free = [...freeSlots(resource.all, command, { from: firstUncontestedSlot(resource, request) })];
   const isBlocked = free.length < requiredCount || free.some(isHeldExternally);
   assert(isBlocked, `request ${id}, which waits for ${resource.name}, has too few free slots`);
 }

@@ -62,7 +62,7 @@ export function findCycle(
   newcomer: Waiter,
   { stepsMax = SEARCH_STEPS_MAX, isEnding }: Search = {},
 ): Cycle | undefined {
-  const { session, wanted: { owner = "" } } = requestOf(newcomer);
+  const { session, command: { owner = "" } } = requestOf(newcomer);
   if (isAnyOf(newcomer)) return undefined;
   if (stepsMax < SEARCH_STEPS_MAX && (session.requestsOfOwner.get(owner)?.size ?? 0) > stepsMax) {
     return "too long";
@@ -78,14 +78,14 @@ export function findCycle(
 
 /** Whether a new request's priority puts it ahead of a waiter that it conflicts with. */
 export function passesWaiters(request: LockRequest): boolean {
-  return request.places.some(({ resource, mode }) => resource.queue?.conflictsBehind(mode, request));
+  return request.entries.some(({ resource, mode }) => resource.queue?.conflictsBehind(mode, request));
 }
 
 /** Returns the entry with which a new request is going to block `waiter`, if any. */
 function entryPassing(request: LockRequest, waiter: Waiter): QueueEntry | undefined {
   if (waiter instanceof Conversion || !isAhead(request, waiter)) return undefined;
-  return request.places.find(({ resource, mode }) =>
-    waiter.places.some((other) => other.resource === resource && conflict(mode, other.mode))
+  return request.entries.find(({ resource, mode }) =>
+    waiter.entries.some((other) => other.resource === resource && conflict(mode, other.mode))
   );
 }
 
@@ -94,13 +94,13 @@ function entryPassing(request: LockRequest, waiter: Waiter): QueueEntry | undefi
  * regains its queue position and may have waiters behind it.
  */
 export function findCycleThrough(request: LockRequest): Cycle | undefined {
-  const { places, wanted: { owner } } = request;
+  const { entries, command: { owner } } = request;
   // A single-name wait adds no dependency for later waiters in the same mode, who share all its blockers.
-  const blocksOthers = (place: QueueEntry) =>
-    isContended(place) && (places.length > 1 || place.resource.queue?.modes !== MODE_BIT[place.mode]);
+  const blocksOthers = (entry: QueueEntry) =>
+    isContended(entry) && (entries.length > 1 || entry.resource.queue?.modes !== MODE_BIT[entry.mode]);
   if (owner === undefined || isAnyOf(request)) return undefined;
   if (canBeWaitedFor(request)) return searchFrom([request], actorOf(request));
-  if (!places.some(blocksOthers)) return undefined;
+  if (!entries.some(blocksOthers)) return undefined;
   const cycle = searchFrom([request], actorOf(request), { stepsMax: RESTORED_SEARCH_STEPS_MAX });
   return cycle === "too long" ? undefined : cycle;
 }
@@ -137,7 +137,7 @@ function searchFrom(
 /** Whether this is an any-of or semaphore request. A cycle through one name need not be a deadlock. */
 function isAnyOf(waiter: Waiter): boolean {
   if (waiter instanceof Conversion) return false;
-  return waiter.requiredCount < waiter.places.length || (waiter.wanted.slots ?? 1) > 1;
+  return waiter.requiredCount < waiter.entries.length || (waiter.command.slots ?? 1) > 1;
 }
 
 /**
@@ -146,25 +146,25 @@ function isAnyOf(waiter: Waiter): boolean {
  * waits skip the search.
  */
 function canBeWaitedFor(newcomer: Waiter): boolean {
-  const { session, wanted: { owner } } = requestOf(newcomer);
+  const { session, command: { owner } } = requestOf(newcomer);
   const requested = waitEntriesOf(newcomer);
   if (newcomer instanceof Conversion && isConversionContended(newcomer)) return true;
-  for (const { places } of (owner === undefined ? undefined : session.requestsOfOwner.get(owner)) ?? []) {
-    for (const place of places) {
-      if (place.request === newcomer || (newcomer instanceof Conversion && place === newcomer.place)) {
+  for (const { entries } of (owner === undefined ? undefined : session.requestsOfOwner.get(owner)) ?? []) {
+    for (const entry of entries) {
+      if (entry.request === newcomer || (newcomer instanceof Conversion && entry === newcomer.entry)) {
         continue;
       }
-      if (isContended(place) || requested.some(({ resource }) => resource === place.resource)) return true;
+      if (isContended(entry) || requested.some(({ resource }) => resource === entry.resource)) return true;
     }
   }
   return false;
 }
 
 /** Whether any waiter is blocked by the old or new mode of this conversion, the newest on its resource. */
-function isConversionContended({ resource, place, mode }: Conversion): boolean {
+function isConversionContended({ resource, entry, mode }: Conversion): boolean {
   const waiting = resource.queue?.modes ?? 0;
-  if (anyConflict(MODE_BIT[place.mode] | MODE_BIT[mode], waiting)) return true;
-  return resource.conversions.size > 1 && anyConflict(MODE_BIT[place.mode], resource.convertingModes);
+  if (anyConflict(MODE_BIT[entry.mode] | MODE_BIT[mode], waiting)) return true;
+  return resource.conversions.size > 1 && anyConflict(MODE_BIT[entry.mode], resource.convertingModes);
 }
 
 function isContended({ resource, mode, request: { conversion, state } }: QueueEntry): boolean {
@@ -206,11 +206,11 @@ function trace(
 export function* blockersOf(waiter: Waiter): Generator<QueueEntry> {
   if (waiter instanceof Conversion) return yield* blockersOfConversion(waiter);
   const others: Iterable<QueueEntry>[] = [];
-  for (const place of waiter.places) {
+  for (const entry of waiter.entries) {
     let holders = 0;
-    for (const blocker of blockersAt(place)) {
+    for (const blocker of blockersAt(entry)) {
       if (blocker.request.state !== "held") {
-        others.push(drop(blockersAt(place), holders));
+        others.push(drop(blockersAt(entry), holders));
         break;
       }
       holders++;
@@ -223,11 +223,11 @@ export function* blockersOf(waiter: Waiter): Generator<QueueEntry> {
 /** Yields the entries that block a request on one name, including a semaphore's slots. */
 export function* blockersAt({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
   yield* conflictingHolders(resource, mode, request);
-  const { slots } = request.wanted;
+  const { slots } = request.command;
   for (const slot of slots === undefined ? [] : resource.all.otherSlots(resource.name).slice(0, slots)) {
     if (slot) yield* conflictingHolders(slot, mode, request);
   }
-  for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
+  for (const { entry } of resource.conversionsIn(CONFLICTS[mode])) yield entry;
   if (!resource.queue || !anyConflict(MODE_BIT[mode], resource.queue.modes)) return;
   for (const waiter of resource.queue.inOrder(CONFLICTS[mode])) {
     if (!isAhead(waiter.request, request)) return;
@@ -235,9 +235,9 @@ export function* blockersAt({ resource, mode, request }: QueueEntry): Generator<
   }
 }
 
-function* blockersOfConversion({ place, mode, arrival }: Conversion): Generator<QueueEntry> {
-  yield* conflictingHolders(place.resource, mode, place.request);
-  for (const earlier of place.resource.conversionsIn(CONFLICTS[mode], arrival)) yield earlier.place;
+function* blockersOfConversion({ entry, mode, arrival }: Conversion): Generator<QueueEntry> {
+  yield* conflictingHolders(entry.resource, mode, entry.request);
+  for (const earlier of entry.resource.conversionsIn(CONFLICTS[mode], arrival)) yield earlier.entry;
 }
 
 /** Yields the holders that conflict with `mode`, granted entries before ADMITTING ones. Skips orphans. */
@@ -248,10 +248,10 @@ function* conflictingHolders(
 ): Generator<QueueEntry> {
   if ((CONFLICTS[mode] & resource.heldModes) === 0) return;
   const admitting: QueueEntry[] = [];
-  for (const place of resource.holdersIn(CONFLICTS[mode])) {
-    if (place.orphan || place.request === excluded) continue;
-    if (place.request.state === "held") yield place;
-    else admitting.push(place);
+  for (const entry of resource.holdersIn(CONFLICTS[mode])) {
+    if (entry.orphan || entry.request === excluded) continue;
+    if (entry.request.state === "held") yield entry;
+    else admitting.push(entry);
   }
   yield* admitting;
 }
@@ -279,7 +279,7 @@ class BlockerWalk {
   /** Yields a waiter's blockers, except those already yielded for the same name and mode. */
   *of(waiter: Waiter): Generator<QueueEntry> {
     if (waiter instanceof Conversion) yield* this.#ofConversion(waiter);
-    else for (const place of waiter.places) yield* this.#ofPlace(place);
+    else for (const entry of waiter.entries) yield* this.#ofPlace(entry);
   }
 
   *#ofPlace({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
@@ -290,20 +290,20 @@ class BlockerWalk {
     if (isFirst) {
       this.count += resource.countIn(CONFLICTS[mode]);
       yield* conflictingHolders(resource, mode);
-      for (const { place } of resource.conversionsIn(CONFLICTS[mode])) yield place;
+      for (const { entry } of resource.conversionsIn(CONFLICTS[mode])) yield entry;
     }
     yield* this.#before(walk, (next) => isAhead(next.request, request));
   }
 
-  *#ofConversion({ resource, mode, place, arrival }: Conversion): Generator<QueueEntry> {
+  *#ofConversion({ resource, mode, entry, arrival }: Conversion): Generator<QueueEntry> {
     const walks = getOrCreate(this.#conversions, resource, () => new Map());
     const isFirst = !walks.has(mode);
     const walk = getOrCreate(walks, mode, () => begin(resource.conversionsIn(CONFLICTS[mode])));
     if (isFirst) {
-      walk.own = place;
+      walk.own = entry;
       this.count += resource.countIn(CONFLICTS[mode]);
-      yield* conflictingHolders(resource, mode, place.request);
-    } else if (walk.own && walk.own !== place) {
+      yield* conflictingHolders(resource, mode, entry.request);
+    } else if (walk.own && walk.own !== entry) {
       if (conflict(mode, walk.own.mode)) yield walk.own;
       walk.own = undefined;
     }
@@ -320,7 +320,7 @@ class BlockerWalk {
       if (!next || !isBefore(next)) return;
       this.count++;
       walk.next = walk.rest.next().value;
-      yield next instanceof Conversion ? next.place : next;
+      yield next instanceof Conversion ? next.entry : next;
     }
   }
 }

@@ -37,9 +37,9 @@ export class YieldNotices {
 
   /** Notifies the holders that block a new waiter. */
   onWait(waiter: Waiter): void {
-    for (const place of waitEntriesOf(waiter)) {
-      const { mode } = waiter instanceof Conversion ? waiter : place;
-      for (const holder of holdersToYield(place.resource, mode, place)) this.#notify(holder, place);
+    for (const entry of waitEntriesOf(waiter)) {
+      const { mode } = waiter instanceof Conversion ? waiter : entry;
+      for (const holder of holdersToYield(entry.resource, mode, entry)) this.#notify(holder, entry);
     }
   }
 
@@ -59,28 +59,28 @@ export class YieldNotices {
     if (this.#isLocal(holder.request)) this.#send(holder, partyOf(waiter, this.#epochMs()));
   }
 
-  #send({ request: { session, id, wanted }, resource }: QueueEntry, by: Party): void {
-    const name = pathAt(wanted, resource.name) ?? withoutSlot(resource.name);
+  #send({ request: { session, id, command }, resource }: QueueEntry, by: Party): void {
+    const name = pathAt(command, resource.name) ?? withoutSlot(resource.name);
     this.#emit({ type: "yield", session: session.id, lock: id, name, by });
   }
 }
 
 /** Whether `holder` has opted in to yield notices and blocks `waiter`, which requests `mode`. */
 function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry | undefined, mode: Mode): boolean {
-  const { state, wanted } = holder.request;
-  if (!wanted.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
+  const { state, command } = holder.request;
+  if (!command.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
   if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
   // Two locks on the same path conflict on both the path and its subtree, so skip the subtree to avoid a
   // duplicate notice. CR and PW are the exception: they conflict only on the subtree.
   const { name } = holder.resource;
   if (!isSubtreeName(name) || !waiter) return true;
-  const other = waiter.request.wanted;
-  return compatible(wanted.mode, other.mode) || pathAt(wanted, name) !== pathAt(other, name);
+  const other = waiter.request.command;
+  return compatible(command.mode, other.mode) || pathAt(command, name) !== pathAt(other, name);
 }
 
 /** Returns the holders to notify of a new wait in `mode`. `waiter` is absent if it is at another daemon. */
 function holdersToYield(resource: Resource, mode: Mode, waiter?: QueueEntry): QueueEntry[] {
-  const slots = waiter?.request.wanted.slots;
+  const slots = waiter?.request.command.slots;
   const holders: QueueEntry[] = [];
   for (const { yielding, heldModes } of slots ? resource.all.withSlots(resource.name, slots) : [resource]) {
     if (!yielding || (CONFLICTS[mode] & heldModes) === 0) continue;
@@ -96,13 +96,13 @@ function* locksToYield(
   // A search may scan thousands of waiters, so equivalent locks share the result. Two waiters are cached
   // because the first may be the holder's own conversion.
   const firstTwo = new Map<string, QueueEntry[]>();
-  for (const { wanted, places, state } of locks) {
-    if (!wanted.yieldNotice || state !== "held") continue;
-    for (const holder of places) {
+  for (const { command, entries, state } of locks) {
+    if (!command.yieldNotice || state !== "held") continue;
+    for (const holder of entries) {
       const { name } = holder.resource;
-      const key = `${holder.mode} ${name}\0${pathAt(wanted, name)}`;
+      const key = `${holder.mode} ${name}\0${pathAt(command, name)}`;
       const waiters = getOrCreate(firstTwo, key, () => take(waitersFor(holder), 2));
-      const waiter = waiters.find((place) => place !== holder);
+      const waiter = waiters.find((entry) => entry !== holder);
       if (!waiter) continue;
       yield [holder, waiter];
       break;
@@ -116,9 +116,9 @@ function* waitersFor(holder: QueueEntry): Generator<QueueEntry> {
   const queue = slot === 0 ? holder.resource.queue : all.get(withoutSlot(name))?.queue;
   const conflicting = CONFLICTS[holder.mode];
   if (conflicting & convertingModes) {
-    for (const { place, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield place;
+    for (const { entry, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield entry;
   }
-  for (const place of queue?.inOrder(conflicting) ?? []) {
-    if (slot < (place.request.wanted.slots ?? 1) && needsYieldNotice(holder, place, place.mode)) yield place;
+  for (const entry of queue?.inOrder(conflicting) ?? []) {
+    if (slot < (entry.request.command.slots ?? 1) && needsYieldNotice(holder, entry, entry.mode)) yield entry;
   }
 }

@@ -16,7 +16,7 @@ export interface Check {
 
 /** The sources of the readiness checks. */
 export interface HealthSources {
-  readonly store: { readonly available: boolean; readonly trouble?: string | undefined };
+  readonly store: { readonly available: boolean; readonly problem?: string | undefined };
   readonly sessions: { readonly draining: boolean };
   /** Returns the error that a new connection would get, if any. */
   readonly refusal: () => { readonly message: string } | undefined;
@@ -30,7 +30,7 @@ export function readinessChecks({ store, sessions, refusal }: HealthSources): re
     {
       name: "store",
       fault: store.available ? undefined : "the store is unavailable",
-      warning: store.trouble,
+      warning: store.problem,
     },
   ];
 }

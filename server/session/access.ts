@@ -20,7 +20,7 @@ export const WHOLE_DAEMON = "";
 
 /** One permission in an access keys file. See `parseRule`. */
 export interface Rule {
-  readonly right: Permission;
+  readonly permission: Permission;
   readonly allows: boolean;
   /** A lock name or a prefix. */
   readonly pattern: string;
@@ -43,9 +43,9 @@ export interface Access {
   /** The rules behind {@link allows}, for checks in another thread or daemon. */
   readonly rules?: readonly Rule[] | undefined;
   /** Whether the client currently has the permission for `name`. */
-  allows(right: Permission, name: string): boolean;
+  allows(permission: Permission, name: string): boolean;
   /** Whether the client currently has the permission for at least one name that starts with `prefix`. */
-  allowsUnderPrefix(right: Permission, prefix: string): boolean;
+  allowsUnderPrefix(permission: Permission, prefix: string): boolean;
 }
 
 /** Why a request is not allowed. */
@@ -121,11 +121,15 @@ export function isAccess(who: Access | Unauthenticated): who is Access {
  */
 export function checkPermission(
   access: Access,
-  { right, name, cannot }: { readonly right: Permission; readonly name: string; readonly cannot: string },
+  { permission, name, cannot }: {
+    readonly permission: Permission;
+    readonly name: string;
+    readonly cannot: string;
+  },
 ): Denial | undefined {
-  if (access.allows(right, name)) return undefined;
+  if (access.allows(permission, name)) return undefined;
   const [what, scope] = name === WHOLE_DAEMON ? ["", ""] : [` "${displayName(name)}"`, " for this name"];
-  const state = access.ended ?? `${access.subject} lacks the ${right} permission${scope}`;
+  const state = access.ended ?? `${access.subject} lacks the ${permission} permission${scope}`;
   return { code: "DENIED", message: `${cannot}${what}: ${state}.` };
 }
 

@@ -127,8 +127,8 @@ export class AccessKeyGate implements Gate {
       get isReplaced() {
         return !rules() && hasKey();
       },
-      allows: (right, name) => allows(rules() ?? [], right, name),
-      allowsUnderPrefix: (right, prefix) => allowsUnderPrefix(rules() ?? [], right, prefix),
+      allows: (permission, name) => allows(rules() ?? [], permission, name),
+      allowsUnderPrefix: (permission, prefix) => allowsUnderPrefix(rules() ?? [], permission, prefix),
     };
   }
 
@@ -360,7 +360,7 @@ export interface RuleFault {
  * ```
  */
 export function parseRule(text: string): readonly Rule[] | RuleFault {
-  const [, not = "", rights = "", shape = ""] = /^(!?)([^:]*):(.*)$/s.exec(text) ?? [];
+  const [, not = "", permissions = "", shape = ""] = /^(!?)([^:]*):(.*)$/s.exec(text) ?? [];
   if (shape === "") return { fault: 'expected PERMISSIONS:PATTERN, such as "read,acquire:invoice/*"' };
   const [, literal, wildcard] = PATTERN.exec(shape) ?? [];
   if (literal === undefined) {
@@ -374,15 +374,15 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
     return { fault: `the pattern must be a lock name, or a prefix followed by * (${fault})` };
   }
   const rules: Rule[] = [];
-  for (const word of rights.split(",")) {
-    const right = PERMISSIONS.find((known) => known === word);
-    if (!right) {
+  for (const word of permissions.split(",")) {
+    const permission = PERMISSIONS.find((known) => known === word);
+    if (!permission) {
       return { fault: `unknown permission ${JSON.stringify(word)} (expected ${PERMISSIONS.join(", ")})` };
     }
-    if (right === "admin" && shape !== "*") {
+    if (permission === "admin" && shape !== "*") {
       return { fault: 'admin applies to the whole server, so its pattern must be "*"' };
     }
-    rules.push({ right, allows: not === "", pattern, whole });
+    rules.push({ permission, allows: not === "", pattern, whole });
   }
   return rules;
 }
@@ -401,24 +401,26 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
  * equal(allows(rules, "read", "invoice/42"), false);
  * ```
  */
-export function allows(rules: readonly Rule[], right: Permission, name: string): boolean {
+export function allows(rules: readonly Rule[], permission: Permission, name: string): boolean {
   const directory = isSubtreeName(name) ? name.slice(0, -1) : undefined;
-  return evaluate(rules, right, ({ allows, pattern, whole }) => {
+  return evaluate(rules, permission, ({ allows, pattern, whole }) => {
     if (!allows && directory !== undefined && pattern.startsWith(directory)) return true;
     return whole ? pattern === name : name.startsWith(pattern);
   });
 }
 
 /** Whether the rules could grant the permission for some name that starts with `prefix`. */
-export function allowsUnderPrefix(rules: readonly Rule[], right: Permission, prefix: string): boolean {
-  const below = rules.some((rule) => rule.right === right && rule.allows && rule.pattern.startsWith(prefix));
-  return below || evaluate(rules, right, ({ pattern, whole }) => !whole && prefix.startsWith(pattern));
+export function allowsUnderPrefix(rules: readonly Rule[], permission: Permission, prefix: string): boolean {
+  const below = rules.some((rule) =>
+    rule.permission === permission && rule.allows && rule.pattern.startsWith(prefix)
+  );
+  return below || evaluate(rules, permission, ({ pattern, whole }) => !whole && prefix.startsWith(pattern));
 }
 
-function evaluate(rules: readonly Rule[], right: Permission, matches: (rule: Rule) => boolean): boolean {
+function evaluate(rules: readonly Rule[], permission: Permission, matches: (rule: Rule) => boolean): boolean {
   let [best, allowed] = [-1, false];
   for (const rule of rules) {
-    if (rule.right !== right || !matches(rule)) continue;
+    if (rule.permission !== permission || !matches(rule)) continue;
     const rank = 2 * rule.pattern.length + Number(rule.whole);
     if (rank < best) continue;
     allowed = rule.allows && (rank > best || allowed);

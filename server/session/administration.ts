@@ -65,7 +65,7 @@ export class Administration {
   authorize(caller: AdminCaller, verb: AdministrationVerb): Administrator | Denial {
     const { access, id, client } = caller;
     const denied = checkPermission(access, {
-      right: "admin",
+      permission: "admin",
       name: WHOLE_DAEMON,
       cannot: `Cannot run "${verb}"`,
     });

@@ -355,7 +355,11 @@ export class Leases {
       const own = namesOf(lease);
       const shared = names.filter((name) => own.includes(name));
       if (shared.length === 0 || lease.releases > 0) continue;
-      const denial = checkPermission(access, { right: "acquire", name: shared[0]!, cannot: "Cannot lock" });
+      const denial = checkPermission(access, {
+        permission: "acquire",
+        name: shared[0]!,
+        cannot: "Cannot lock",
+      });
       if (denial) throw new Refusal(denial);
       const heldMode = lease.session.holding(lease.request)?.mode ?? lease.mode;
       const isSameKind = lease.isTree === tree && lease.slotCount === slotCountOf(command);

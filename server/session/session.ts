@@ -193,21 +193,23 @@ export class Session implements Timed {
   #checkPermission(command: Command): Denial | undefined {
     const access = this.accessOf(command.id);
     if (access.allows === OPEN_ACCESS.allows && command.op !== "break") return undefined;
-    const { right }: OperationSchema = OPERATIONS[command.op];
-    if (right === undefined) return undefined;
+    const { permission }: OperationSchema = OPERATIONS[command.op];
+    if (permission === undefined) return undefined;
     const cannot = `Cannot ${VERBS[command.op] ?? command.op}`;
     if ("prefix" in command) {
-      if (access.allowsUnderPrefix(right, command.prefix)) return undefined;
-      const why = access.ended ?? `${access.subject} lacks the ${right} permission for this prefix`;
+      if (access.allowsUnderPrefix(permission, command.prefix)) return undefined;
+      const why = access.ended ?? `${access.subject} lacks the ${permission} permission for this prefix`;
       return { code: "DENIED", message: `${cannot} "${command.prefix}*": ${why}.` };
     }
     let denied: Denial | undefined;
     if ("names" in command) {
       const { names, tree } = command;
       for (const name of tree ? [...names, ...names.map(subtreeName)] : names) {
-        denied ??= checkPermission(access, { right, name, cannot });
+        denied ??= checkPermission(access, { permission, name, cannot });
       }
-    } else if ("name" in command) denied = checkPermission(access, { right, name: command.name, cannot });
+    } else if ("name" in command) {
+      denied = checkPermission(access, { permission, name: command.name, cannot });
+    }
     if (command.op === "break") {
       const { id: request, name, token, slot, reason } = command;
       const caller = { session: this.id, request, subject: access.subject, client: this.client };

@@ -48,7 +48,7 @@ import {
   type Adopted,
   type Convert,
   type Effect,
-  type Happening,
+  type LockEvent,
   type Refused,
   refuseStaleResume,
   type RestoredSession,
@@ -286,7 +286,7 @@ export class Sessions {
       digest: session.secret?.digest,
       subject: access.subject,
       account: access.account,
-      countsTtl: isConnectionless(transport),
+      isConnectionless: isConnectionless(transport),
     };
     this.store.openSession(session.id, client, this.clock.now(), terms);
     return session;
@@ -356,7 +356,7 @@ export class Sessions {
   restore(restored: readonly RestoredSession[]): void {
     const now = this.clock.now();
     for (const state of restored) {
-      const { id, graceMs, digest, subject = "", account = "", countsTtl } = state;
+      const { id, graceMs, digest, subject = "", account = "", isConnectionless } = state;
       const { dueMs = Infinity, validForMs = 0 } = state;
       const session = new Session({
         lastAttempt: 0,
@@ -364,11 +364,11 @@ export class Sessions {
         secret: digest === undefined ? undefined : new Secret({ digest }),
         access: accessOfRestored(this.gate, subject, account),
         listener: NO_LISTENER,
-        transport: countsTtl ? "lease" : "tcp",
+        transport: isConnectionless ? "lease" : "tcp",
       }, this);
       this.#sessions.set(id, session);
       this.#trackRestored(session);
-      if (!countsTtl) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
+      if (!isConnectionless) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
     }
     // Only a client that can resume still expects its waits. This also grants the waiters that are free.
     const canResume = (session?: Session) => session?.stage === "detached" && session.graceMs > 0;
@@ -655,7 +655,7 @@ export class Sessions {
     this.#options.timers.set(this.#keyExpiry, dueMs);
   }
 
-  readonly #onEvent = (event: Happening): void => {
+  readonly #onEvent = (event: LockEvent): void => {
     this.watches.publish(event, this.clock.now());
   };
 
@@ -851,14 +851,14 @@ function redactExplained(
   mayRead: (name: string) => boolean,
 ): ExplainedName[] {
   const isShown = ({ path }: Party) => path === undefined || mayRead(path);
-  const names = explained.filter(({ name }) => mayRead(name)).map(({ outsideHolder, ...state }) => ({
+  const names = explained.filter(({ name }) => mayRead(name)).map(({ externalHolder, ...state }) => ({
     ...state,
-    ...(outsideHolder && isShown(outsideHolder) ? { outsideHolder } : {}),
+    ...(externalHolder && isShown(externalHolder) ? { externalHolder } : {}),
     held: state.held.filter(isShown),
     waiting: state.waiting.filter(isShown),
-  })).filter(({ name, held, waiting, outsideHolder }) => {
+  })).filter(({ name, held, waiting, externalHolder }) => {
     // A subtree name would reveal its path.
-    return held.length + waiting.length > 0 || outsideHolder || mayRead(withoutSubtreeSuffix(name));
+    return held.length + waiting.length > 0 || externalHolder || mayRead(withoutSubtreeSuffix(name));
   });
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
   const shown = new Set(names.flatMap(({ held, waiting }) => [...held, ...waiting].map(keyOf)));
@@ -908,7 +908,7 @@ function anonymize({ mode, since }: Party): Party {
  */
 export interface Observer {
   /** Called for each acquire, including retries, which repeat an active id. The result is an effect. */
-  onAcquire(wanted: Acquire, now: number): void;
+  onAcquire(command: Acquire, now: number): void;
   /** Called for each convert. The result is an effect. */
   onConvert(command: Convert, now: number): void;
   /** Called for each effect, whether or not the session is connected. */

@@ -25,7 +25,7 @@ import type { Task, Timers } from "../runtime/deadlines.ts";
 import { getOrCreate } from "../runtime/portable.ts";
 import type { YieldNotice } from "../lock/commands.ts";
 import { addTo, removeFrom } from "../lock/request.ts";
-import type { Happening, Refused, SessionId, Store } from "../store/store.ts";
+import type { LockEvent, Refused, SessionId, Store } from "../store/store.ts";
 import type { Access } from "./access.ts";
 
 export interface WatchEvent {
@@ -34,7 +34,7 @@ export interface WatchEvent {
   readonly watch: number;
   readonly seq: number;
   /** Shared by all watches that receive the event. */
-  readonly event: Happening;
+  readonly event: LockEvent;
 }
 
 /** Tells a watch that it missed events. */
@@ -162,7 +162,7 @@ export class Watches {
   }
 
   /** Sends an event to every watch that matches its name and has permission to read it. */
-  publish(event: Happening, now: number): void {
+  publish(event: LockEvent, now: number): void {
     const { name } = event;
     for (let length = 0; length <= name.length && length < this.#following.length; length++) {
       const watches = this.#following[length]?.get(name.slice(0, length));
@@ -210,7 +210,7 @@ export class Watches {
     return watch;
   }
 
-  #send(watch: Watch, event: Happening, now: number): void {
+  #send(watch: Watch, event: LockEvent, now: number): void {
     const { session, id } = watch;
     // Check the permission first: a resync would reveal that something happened to a hidden name.
     if (!this.#options.accessOf(session)?.allows("read", event.name)) return;

@@ -74,8 +74,8 @@ export interface ArbiterHost {
 export interface Arbiter extends Claims {
   /** What enforces exclusion. */
   readonly guarantee: Guarantee;
-  /** See {@link Store.trouble}. */
-  readonly trouble?: string | undefined;
+  /** See {@link Store.problem}. */
+  readonly problem?: string | undefined;
   /** Checks that the daemon still holds the lock, with its mode and token. */
   verify(name: string, lock: QueueEntry, now: number, answer: (verdict: Verdict, now: number) => void): void;
   /**
@@ -89,7 +89,7 @@ export interface Arbiter extends Claims {
   inspect(
     names: readonly string[],
     now: number,
-    done: (outside: ExternalLookup) => void,
+    done: (external: ExternalLookup) => void,
     session: SessionId,
   ): void;
   /** See {@link Store.backlogOf}. */

@@ -137,7 +137,7 @@ export class MemoryStore extends TableStore {
   }
 
   #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {
-    for (const { name, mode, token } of saved.places) {
+    for (const { name, mode, token } of saved.entries) {
       const heldModes = token > 0 ? this.resources.get(name)?.heldModes ?? 0 : 0;
       assert((heldModes & CONFLICTS[mode]) === 0, "the locks in a journal are compatible");
     }
@@ -166,8 +166,8 @@ export class MemoryStore extends TableStore {
 
   override validForMs(session: SessionId): number {
     // A takeover gives other sessions a full grace period, and HTTP locks their remaining TTL.
-    const { graceMs, countsTtl } = this.sessions.get(session) ?? {};
-    return graceMs === 0 && !countsTtl ? this.#persistence?.validForMs ?? Infinity : Infinity;
+    const { graceMs, isConnectionless } = this.sessions.get(session) ?? {};
+    return graceMs === 0 && !isConnectionless ? this.#persistence?.validForMs ?? Infinity : Infinity;
   }
 
   override commit(): void {
@@ -200,10 +200,10 @@ class MemoryArbiter implements Arbiter {
   }
 
   get available(): boolean {
-    return this.trouble === undefined;
+    return this.problem === undefined;
   }
 
-  get trouble(): string | undefined {
+  get problem(): string | undefined {
     return this.outage;
   }
 
@@ -213,7 +213,7 @@ class MemoryArbiter implements Arbiter {
 
   admit({ resource, mode }: Candidate): Admission {
     if (!this.#persistence) return ++this.#token;
-    return this.#persistence.blocks?.(resource.name, mode) ? "outside" : this.#persistence.nextToken();
+    return this.#persistence.blocks?.(resource.name, mode) ? "external" : this.#persistence.nextToken();
   }
 
   /** Always succeeds, because nothing was granted between the journal's last record and the restore. */
@@ -225,7 +225,7 @@ class MemoryArbiter implements Arbiter {
   settle(): void {}
 
   /** Needs no polling, because the persistence retries the waiters of a name that it stops blocking. */
-  awaitOutside(): void {}
+  awaitExternal(): void {}
 
   isBlockedExternally(): boolean {
     return false;
@@ -256,9 +256,9 @@ class MemoryArbiter implements Arbiter {
     this.#values.put(name, value.text === "" ? undefined : { text: value.text, isReleased: true });
   }
 
-  outsideHolder(): undefined {}
+  externalHolder(): undefined {}
 
-  inspect(_names: readonly string[], _now: number, done: (outside: ExternalLookup) => void): void {
+  inspect(_names: readonly string[], _now: number, done: (external: ExternalLookup) => void): void {
     done((name) => this.#persistence?.locksOn?.(name) ?? NO_EXTERNAL_LOCKS);
   }
 

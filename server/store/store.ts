@@ -39,14 +39,7 @@ import type { Resources, RestoredRequest } from "../lock/request.ts";
 import { withoutSlot } from "../lock/slots.ts";
 
 export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";
-export type {
-  Effect,
-  EffectSink,
-  LockEvent as Happening,
-  Refused,
-  SessionId,
-  SessionParams as SessionTerms,
-} from "../lock/commands.ts";
+export type { Effect, EffectSink, LockEvent, Refused, SessionId, SessionParams } from "../lock/commands.ts";
 
 /** How often a delayed read checks {@link Store.isCongested} again, in milliseconds. */
 export const CONGESTION_POLL_MS = 10;
@@ -113,7 +106,7 @@ export interface Store {
    * A human-readable description of a current problem, which may be set even while the store is available.
    * Never contains lock names. Too slow for the hot path.
    */
-  readonly trouble: string | undefined;
+  readonly problem: string | undefined;
   /** When {@link tick} has something to do, or Infinity. */
   readonly nextDueMs: number;
   /** The number of locks held by this daemon's sessions. */
@@ -194,7 +187,7 @@ export interface Store {
   /** Removes a session with its locks and waits, except for minimum holds. Emits no response. */
   endSession(session: SessionId, now: number, how?: { readonly ending: Ending }): void;
   /** Effect: `granted` or `refused`. */
-  acquire(wanted: Acquire, now: number): void;
+  acquire(command: Acquire, now: number): void;
   /** Effect: `released`, or `refused` with NOT_HELD. */
   release(command: Release, now: number): void;
   /** Effect: `released-all`. Releases the locks with ids below `request`. Waiting requests stay queued. */

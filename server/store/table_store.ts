@@ -195,7 +195,7 @@ export class TableStore extends LockTable implements Store {
   protected restoreSaved(
     session: SessionId,
     request: number,
-    { wanted, places, arrival, sinceMs, endsMs, ttlMs }: SavedRequest,
+    { command, entries, arrival, sinceMs, endsMs, ttlMs }: SavedRequest,
     { epochMs, run, generations }: { readonly epochMs: number } & Pick<RestoredState, "run" | "generations">,
     now: number,
   ): boolean | Fault {
@@ -205,11 +205,11 @@ export class TableStore extends LockTable implements Store {
       ttlMs: ttlMs ?? Infinity,
     };
     // JSON has turned an unlimited wait into null.
-    const acquire = { ...wanted, waitMs: wanted.waitMs ?? Infinity, session, request };
+    const acquire = { ...command, waitMs: command.waitMs ?? Infinity, session, request };
     return this.restore(
       this.sessions.get(session)!,
       acquire,
-      { places, arrival, ...times, run, generations },
+      { entries, arrival, ...times, run, generations },
       now,
     );
   }
@@ -237,8 +237,8 @@ export class TableStore extends LockTable implements Store {
     return this.arbiter.available;
   }
 
-  get trouble(): string | undefined {
-    return this.arbiter.trouble ?? this.recorder?.trouble;
+  get problem(): string | undefined {
+    return this.arbiter.problem ?? this.recorder?.problem;
   }
 
   get nextDueMs(): number {
@@ -282,8 +282,8 @@ export class TableStore extends LockTable implements Store {
   restoredRequestsOf(session: SessionId): RestoredRequest[] {
     const restored = this.sessions.get(session)?.restoredRequests() ?? [];
     return restored.map((each) => {
-      const place = this.lockOf({ session, lock: each.request })?.place;
-      return { ...each, value: place?.valueOpen ? this.arbiter.value(place.resource.name) : place?.value };
+      const entry = this.lockOf({ session, lock: each.request })?.entry;
+      return { ...each, value: entry?.valueOpen ? this.arbiter.value(entry.resource.name) : entry?.value };
     });
   }
 
@@ -302,8 +302,8 @@ export class TableStore extends LockTable implements Store {
   validForMs(session: SessionId, now: number): number {
     if (this.guarantee !== "nfs") return Infinity;
     const names = new Set<string>();
-    for (const { state, places } of this.sessions.get(session)?.requests.values() ?? []) {
-      if (state === "held") { for (const { resource } of places) names.add(resource.name); }
+    for (const { state, entries } of this.sessions.get(session)?.requests.values() ?? []) {
+      if (state === "held") { for (const { resource } of entries) names.add(resource.name); }
     }
     return this.arbiter.validForMs(names, now);
   }
@@ -316,11 +316,11 @@ export class TableStore extends LockTable implements Store {
   verify(command: LockCommand, now: number): void {
     const held = this.lockOf(command);
     if (!held) return this.#notVerified(command, "this session does not hold it");
-    let open = held.places.length;
+    let open = held.entries.length;
     let refusal: Fault | undefined;
-    for (const place of held.places) {
-      const { resource: { name } } = place;
-      this.arbiter.verify(name, place, now, (verdict, then) => {
+    for (const entry of held.entries) {
+      const { resource: { name } } = entry;
+      this.arbiter.verify(name, entry, now, (verdict, then) => {
         if (verdict === false) this.lose(name, "store", then);
         else if (verdict !== true) refusal = verdict;
         if (--open > 0) return;
@@ -329,7 +329,7 @@ export class TableStore extends LockTable implements Store {
         }
         const { session, request, lock } = command;
         if (refusal) this.#emit({ type: "refused", session, request, ...refusal });
-        else this.#emit({ type: "verified", session, request, lock, token: held.place.token });
+        else this.#emit({ type: "verified", session, request, lock, token: held.entry.token });
       });
     }
   }
@@ -341,20 +341,20 @@ export class TableStore extends LockTable implements Store {
       const [own, atMeetings] = [externalOf(name), meetings.map(externalOf)];
       const fault = state.heldCount === 0 ? lookupFault([own, ...atMeetings]) : undefined;
       if (fault) return this.#emit({ type: "refused", session, request, ...fault });
-      const { mode: outside, holder } = own;
-      const outsidePaths = atMeetings.flatMap(({ holder }) => holder ?? [])
+      const { mode: external, holder } = own;
+      const externalPaths = atMeetings.flatMap(({ holder }) => holder ?? [])
         .filter(({ path }) => path !== undefined && isRelated(path, name));
       const paths = distinct([
         ...pathHolders(this.resources, name, { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
-        ...outsidePaths,
+        ...externalPaths,
       ]);
       this.#emit({
         type: "described",
         session,
         request,
         state,
-        outside,
-        ...(holder ? { outsideHolder: holder } : {}),
+        external,
+        ...(holder ? { externalHolder: holder } : {}),
         ...(paths.length > 0 ? { paths } : {}),
       });
     });
@@ -382,13 +382,13 @@ export class TableStore extends LockTable implements Store {
   ): void {
     const slots = slotsElsewhere(this.resources, name);
     const withSlots = (externalOf: ExternalLookup) => (each: string) => {
-      const outside = externalOf(each);
-      if (each !== name || outside.mode || outside.fault) return outside;
+      const external = externalOf(each);
+      if (each !== name || external.mode || external.fault) return external;
       for (const slot of slots) {
         const found = externalOf(slot);
         if (found.mode || found.fault) return found;
       }
-      return outside;
+      return external;
     };
     const names = [...new Set([name, ...others, ...slots])];
     this.arbiter.inspect(names, now, (externalOf) => done(withSlots(externalOf)), session);
@@ -425,9 +425,9 @@ export class TableStore extends LockTable implements Store {
 
   override resendYieldNotices(id: SessionId): void {
     super.resendYieldNotices(id);
-    for (const { wanted, places } of this.sessions.get(id)?.requests.values() ?? []) {
-      if (wanted.yieldNotice) {
-        for (const { resource: { name } } of places) this.arbiter.resendYieldNotice?.(name);
+    for (const { command, entries } of this.sessions.get(id)?.requests.values() ?? []) {
+      if (command.yieldNotice) {
+        for (const { resource: { name } } of entries) this.arbiter.resendYieldNotice?.(name);
       }
     }
   }
@@ -478,16 +478,16 @@ export class TableStore extends LockTable implements Store {
     return epochMsOf(this.#clock);
   }
 
-  #explain(name: string, outside: (name: string) => ExternalLocks): ExplainedName[] {
+  #explain(name: string, external: (name: string) => ExternalLocks): ExplainedName[] {
     const { resources } = this;
-    return explain(name, { resources, epochMs: this.#epochMs, namesMax: EXPLAIN_NAMES_MAX, outside });
+    return explain(name, { resources, epochMs: this.#epochMs, namesMax: EXPLAIN_NAMES_MAX, external });
   }
 
   #holderOf(name: string): HolderNote | undefined {
-    for (const place of this.resources.get(name)?.held ?? []) {
-      if (place.request.state !== "held" || place.mode === "NL") continue;
-      const party = { ...partyOf(place, this.#epochMs), daemon: this.#daemon };
-      return party.token === place.token ? party : { ...party, fileToken: place.token };
+    for (const entry of this.resources.get(name)?.held ?? []) {
+      if (entry.request.state !== "held" || entry.mode === "NL") continue;
+      const party = { ...partyOf(entry, this.#epochMs), daemon: this.#daemon };
+      return party.token === entry.token ? party : { ...party, fileToken: entry.token };
     }
     return undefined;
   }
@@ -507,17 +507,17 @@ const NO_LOCKS: Pick<SessionLocks, "requests" | "conversions"> = {
 };
 
 function heldLock(lock: LockRequest, epochMs: number): HeldLock {
-  const { id, place, places, endsMs, wanted } = lock;
+  const { id, entry, entries, endsMs, command } = lock;
   const keptUntil = keptUntilOf(lock, epochMs);
   const expires = wallTime(endsMs, epochMs);
   const all = publicGrants(
-    places.map(({ resource: { name }, token }) => ({ ...publicName(name, wanted), token })),
+    entries.map(({ resource: { name }, token }) => ({ ...publicName(name, command), token })),
   );
   return {
     lock: id,
-    ...publicName(place.resource.name, wanted),
-    mode: place.mode,
-    token: place.token,
+    ...publicName(entry.resource.name, command),
+    mode: entry.mode,
+    token: entry.token,
     ...(expires === undefined ? {} : { expires }),
     ...(all ? { all } : {}),
     ...(keptUntil === undefined ? {} : { keptUntil }),

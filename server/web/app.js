@@ -18,8 +18,8 @@ import { LockTable, SessionTable } from "./tables.js";
 import { NamePanel } from "./name_panel.js";
 import { Numbers } from "./numbers.js";
 import { currentRoute, fragmentOf } from "./route.js";
-import { BlockerSummary } from "./trouble.js";
-import { clockTime, duration, plural, sentence } from "./words.js";
+import { BlockerSummary } from "./summary.js";
+import { clockTime, duration, plural, sentence } from "./format.js";
 
 const VIEWS = ["locks", "history", "jobs", "server"];
 const RECENT_INTERVAL_MS = 60_000;
@@ -290,8 +290,8 @@ class Page {
     const stuckCount = this.#summary.show({
       now,
       isLoaded: isLoaded && prefix === "",
-      hasJobTrouble: this.#health.show() || jobCount > 0,
-      isStoreAway: this.#isStoreDown,
+      hasJobAlerts: this.#health.show() || jobCount > 0,
+      isStoreDown: this.#isStoreDown,
     });
     this.#locks.show({ search, now, isLoaded, isTruncated, isPart: prefix !== "" });
     if (this.#follower.phase === "live") this.#feed.seed(this.#board, this.#api);

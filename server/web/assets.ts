@@ -22,8 +22,8 @@ import jobs from "./jobs.js" with { type: "text" };
 import tables from "./tables.js" with { type: "text" };
 import namePanel from "./name_panel.js" with { type: "text" };
 import numbers from "./numbers.js" with { type: "text" };
-import trouble from "./trouble.js" with { type: "text" };
-import words from "./words.js" with { type: "text" };
+import summary from "./summary.js" with { type: "text" };
+import format from "./format.js" with { type: "text" };
 import icon from "./icon.svg" with { type: "text" };
 import pageStyle from "./page.css" with { type: "text" };
 import page from "./page.html" with { type: "text" };
@@ -64,8 +64,8 @@ export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/web/tables.js", tables),
   asset("/web/name_panel.js", namePanel),
   asset("/web/numbers.js", numbers),
-  asset("/web/trouble.js", trouble),
-  asset("/web/words.js", words),
+  asset("/web/summary.js", summary),
+  asset("/web/format.js", format),
 ]);
 
 function asset(path: string, text: string): [string, Asset] {

@@ -19,8 +19,8 @@
  * @property {number} heldCount
  * @property {number} waitingCount
  * @property {number | undefined} [slots] The number of slots, if the name is a semaphore.
- * @property {NameReport["outside"]} [outside] See {@link NameReport}. Not included in list responses.
- * @property {Party | undefined} [outsideHolder]
+ * @property {NameReport["external"]} [external] See {@link NameReport}. Not included in list responses.
+ * @property {Party | undefined} [externalHolder]
  * @property {NameReport["paths"]} [paths]
  */
 /**
@@ -108,19 +108,19 @@ export class Board {
    *
    * @param {NameState & Partial<NameReport>} state
    */
-  put({ name, held, waiting, heldCount, waitingCount, slots, outside, outsideHolder, paths }) {
+  put({ name, held, waiting, heldCount, waitingCount, slots, external, externalHolder, paths }) {
     const entry = this.#entry(name);
     this.#count(entry, -1);
     // Count a lock left by an exited daemon as a holder, for consistency with list responses.
-    const left = outsideHolder?.keptUntil === undefined
+    const left = externalHolder?.keptUntil === undefined
       ? []
-      : [{ ...outsideHolder, detachedUntil: outsideHolder.keptUntil }];
+      : [{ ...externalHolder, detachedUntil: externalHolder.keptUntil }];
     entry.held = [...held, ...left];
     entry.waiting = [...waiting];
     entry.heldCount = heldCount + left.length;
     entry.waitingCount = waitingCount;
     entry.slots = slots;
-    if (outside !== undefined) Object.assign(entry, { outside, outsideHolder, paths });
+    if (external !== undefined) Object.assign(entry, { external, externalHolder, paths });
     this.#count(entry, 1);
     this.#stale.delete(name);
     this.#settle(entry);
@@ -472,7 +472,7 @@ function waitGraph(board, stuck) {
         RULES[mode].conflicts.flatMap((other) => takers.get(`${name} ${other}`) ?? [])
       )
       .filter((other) => other.party && !sameAs(party)(other.party));
-    if (found.every(({ isQueued }) => isQueued)) found.push(...holdersOutside(entry, party));
+    if (found.every(({ isQueued }) => isQueued)) found.push(...externalHolders(entry, party));
     for (const { to, ...other } of found) {
       wait.edges.push({ ...other, from: wait, wanted: entry, to: to === wait ? undefined : to });
     }
@@ -505,9 +505,9 @@ function namesTaken(name, { path }, mode) {
  * @param {Readonly<Entry>} entry
  * @param {Party} waiter
  */
-function holdersOutside({ name, outside, outsideHolder, paths = [] }, { mode, convertingTo, path }) {
+function externalHolders({ name, external, externalHolder, paths = [] }, { mode, convertingTo, path }) {
   const { conflicts } = RULES[convertingTo ?? mode];
-  if (outside && conflicts.includes(outside)) return [{ name, party: outsideHolder }];
+  if (external && conflicts.includes(external)) return [{ name, party: externalHolder }];
   const party = path && paths.find((holder) => conflicts.includes(holder.mode));
   return party ? [{ name: party.path ?? name, party }] : [];
 }

@@ -8,7 +8,7 @@
 import { ApiError } from "./api.js";
 import { byId, element, setText } from "./element.js";
 import { bindCloseButtons } from "./name_panel.js";
-import { locationOf, nameAndHostOf, nameOf, plural, sentence } from "./words.js";
+import { locationOf, nameAndHostOf, nameOf, plural, sentence } from "./format.js";
 
 const KEY = "distrilock access-key";
 /** An access key must be valid in an HTTP header. */

@@ -9,7 +9,7 @@
 /** @import { Board, BoardEvent } from "./board.js" */
 import { byId, element, nameButton, setText } from "./element.js";
 import { isFailure, outcomeText } from "./history_text.js";
-import { clockTime, matchesSearch, nameOf } from "./words.js";
+import { clockTime, matchesSearch, nameOf } from "./format.js";
 
 /** The maximum number of lines kept, and added per render. Excess events are only counted. */
 const LINES_MAX = 100;

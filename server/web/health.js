@@ -7,7 +7,7 @@
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
 import { byId, element, replaceAll } from "./element.js";
-import { formatCount, plural } from "./words.js";
+import { formatCount, plural } from "./format.js";
 
 export class HealthPanel {
   #api;

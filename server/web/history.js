@@ -13,7 +13,7 @@ import { bindCopyButton, byId, element, setText } from "./element.js";
 import { dateAndTime, elapsed, isFailure, outcomeText, waitText } from "./history_text.js";
 import { currentRoute, fragmentOf } from "./route.js";
 import { Timeline } from "./timeline.js";
-import { clockTime, formatCount, locationOf, nameOf, plural } from "./words.js";
+import { clockTime, formatCount, locationOf, nameOf, plural } from "./format.js";
 
 /** @type {Readonly<Record<string, number>>} */
 const RANGES_MS = { "5m": 300_000, "1h": 3_600_000, "6h": 21_600_000, "24h": 86_400_000, "7d": 604_800_000 };

@@ -5,7 +5,7 @@
  */
 /** @import { HISTORY_OUTCOMES } from "../../client/protocol/history.ts" */
 /** @import { HistoryEntry } from "../../client/protocol/messages.ts" */
-import { clockTime, duration, nameAndHostOf } from "./words.js";
+import { clockTime, duration, nameAndHostOf } from "./format.js";
 
 /** The type keeps these texts equal to the CLI's. @type {typeof HISTORY_OUTCOMES} */
 const OUTCOMES = {

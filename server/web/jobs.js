@@ -8,7 +8,7 @@
 import { ApiError } from "./api.js";
 import { byId, element, replaceAll, setText } from "./element.js";
 import { linkTo } from "./route.js";
-import { duration, formatCount, plural, shortDuration } from "./words.js";
+import { duration, formatCount, plural, shortDuration } from "./format.js";
 
 const STATUS_ORDER = ["failed", "damaged", "overdue", "running", "paused", "ok"];
 /**
@@ -16,7 +16,7 @@ const STATUS_ORDER = ["failed", "damaged", "overdue", "running", "paused", "ok"]
  *
  * @type {Partial<Record<Job["status"], string>>}
  */
-const TROUBLE = { failed: "failed", damaged: "is damaged", overdue: "is overdue" };
+const ALERT_TEXTS = { failed: "failed", damaged: "is damaged", overdue: "is overdue" };
 const DAMAGE_TEXT = "The record cannot be read. Restore its file, or remove the job.";
 const HEADLINE_JOBS_MAX = 3;
 /** Outcomes differ in shape as well as in color. */
@@ -31,7 +31,7 @@ export class JobPanel {
   /** The names of the jobs whose runs are listed. @type {Set<string>} */
   #expanded = new Set();
   #section = byId("jobs", HTMLElement);
-  #headline = byId("job-trouble", HTMLElement);
+  #headline = byId("job-alerts", HTMLElement);
 
   /** @param {Api} api */
   constructor(api) {
@@ -70,7 +70,7 @@ export class JobPanel {
    * @returns {number} how many jobs need attention
    */
   show(now) {
-    const unhealthy = this.#jobs.filter(({ status }) => status in TROUBLE);
+    const unhealthy = this.#jobs.filter(({ status }) => status in ALERT_TEXTS);
     byId("job-table", HTMLElement).hidden = this.#jobs.length === 0;
     byId("jobs-empty", HTMLElement).hidden = this.#jobs.length > 0;
     this.#headline.hidden = unhealthy.length === 0;
@@ -147,13 +147,13 @@ function headlineOf(jobs) {
   if (!first) return [];
   const title = jobs.length > 1
     ? `${plural(jobs.length, "job")} need attention`
-    : `Job ${first.name} ${TROUBLE[first.status]}`;
+    : `Job ${first.name} ${ALERT_TEXTS[first.status]}`;
   const lines = jobs.slice(0, HEADLINE_JOBS_MAX).map((job) =>
     element(
       "li",
       {},
       element("a", { class: "who", href: linkTo("jobs", { job: job.name }) }, job.name),
-      ...troubleOf(job),
+      ...alertOf(job),
     )
   );
   const more = jobs.length - lines.length;
@@ -162,7 +162,7 @@ function headlineOf(jobs) {
 }
 
 /** @param {Job} job */
-function troubleOf({ status, nextDue = 0, runs: [run] }) {
+function alertOf({ status, nextDue = 0, runs: [run] }) {
   if (status === "damaged") return [`: ${DAMAGE_TEXT}`];
   if (status === "failed" && run) {
     const cause = run.error === undefined ? [] : [element("bdi", { class: "cause mono" }, causeLine(run))];

@@ -20,7 +20,7 @@ import {
   modeOf,
   nameOf,
   plural,
-} from "./words.js";
+} from "./format.js";
 
 /** The maximum number of holders or waiters to list. */
 const PARTIES_MAX = 100;
@@ -130,25 +130,25 @@ export class NamePanel {
   }
 
   /** @param {NameReport} state */
-  #sections({ name, held, waiting, heldCount, waitingCount, slots, outside, outsideHolder, paths = [] }) {
+  #sections({ name, held, waiting, heldCount, waitingCount, slots, external, externalHolder, paths = [] }) {
     const groups = [...Map.groupBy(held, ({ slot, token }) => slot ?? token).values()];
     const cards = groups.map((holders) => this.#heldCard({ name, token: holders[0]?.token ?? 0, holders }));
-    const other = outsideHolder
-      ? [nameOf(outsideHolder), locationOf(outsideHolder)].filter(Boolean).join(", ")
+    const other = externalHolder
+      ? [nameOf(externalHolder), locationOf(externalHolder)].filter(Boolean).join(", ")
       : "another process";
-    const holders = heldCount === 0 && outside === null
+    const holders = heldCount === 0 && external === null
       ? [element("p", { class: "empty" }, "No holders.")]
       : cards;
-    if (outsideHolder?.keptUntil !== undefined && outsideHolder.token !== undefined) {
+    if (externalHolder?.keptUntil !== undefined && externalHolder.token !== undefined) {
       // The holder's daemon has exited, so this daemon can break the lock.
-      holders.push(this.#heldCard({ name, token: outsideHolder.token, holders: [outsideHolder] }));
-    } else if (outside !== null) {
+      holders.push(this.#heldCard({ name, token: externalHolder.token, holders: [externalHolder] }));
+    } else if (external !== null) {
       holders.push(
         element(
           "p",
           { class: "note" },
           "Held outside this server in ",
-          element("b", {}, outside),
+          element("b", {}, external),
           " by ",
           element("bdi", {}, other),
           ".",

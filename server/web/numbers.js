@@ -5,7 +5,7 @@
  */
 /** @import { DaemonStatistics } from "./api.js" */
 import { byId, element, setText, svgElement } from "./element.js";
-import { formatCount, shortDuration } from "./words.js";
+import { formatCount, shortDuration } from "./format.js";
 
 const WIDTH = 120;
 const HEIGHT = 28;

@@ -19,7 +19,7 @@ import {
   nameOf,
   sentence,
   shortDuration,
-} from "./words.js";
+} from "./format.js";
 
 /** Comparators by column. Ties stay in name order. */
 const ORDERS = Object.freeze({

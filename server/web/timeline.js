@@ -7,7 +7,7 @@
 /** @import { HistoryEntry, ServerPeriod } from "../../client/protocol/messages.ts" */
 import { byId, element, setText } from "./element.js";
 import { dateAndTime, entryText, isFailure } from "./history_text.js";
-import { nameAndHostOf, plural } from "./words.js";
+import { nameAndHostOf, plural } from "./format.js";
 
 /** @typedef {{ readonly from: number, readonly to: number }} TimeRange Unix milliseconds. */
 

@@ -135,7 +135,7 @@ Deno.test("[L-7] a lock granted by another daemon is reported as held by a diffe
   await using watcher = await connectRaw(two, "tcp");
   await eventually("the holder is known", async () => {
     const answer = await watcher.request({ id: 2, op: "who", name: "a" });
-    return answer.outsideHolder;
+    return answer.externalHolder;
   });
   deepEqual(await ask(peer, COMMAND.acquire, "a"), refused);
   deepEqual(await ask(peer, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });

@@ -79,7 +79,7 @@ Deno.test("[P-20] daemons on one directory agree on names, and show the holder o
   }
   const path = "\\".repeat(1_024);
   await one.acquire(path, { tree: true });
-  await eventually("the holder note", async () => (await other.who(path)).outsideHolder?.path === path);
+  await eventually("the holder note", async () => (await other.who(path)).externalHolder?.path === path);
 });
 
 Deno.test("a client's prefix is added to the names it sends and removed from those it receives", async () => {

@@ -136,7 +136,7 @@ rule("[P-40] who lists holders and waiters in order, with totals", async ({ conn
   for (let id = 2; id < 1_027; id++) await second.send({ id, op: "acquire", name: "a", mode: "EX" });
   await second.request({ id: 2_000, op: "who", name: "b" });
   const { held, waiting, ...rest } = await first.request({ id: 2_000, op: "who", name: "a" });
-  deepEqual(rest, { id: 2_000, ok: true, name: "a", heldCount: 1_101, waitingCount: 1_025, outside: null });
+  deepEqual(rest, { id: 2_000, ok: true, name: "a", heldCount: 1_101, waitingCount: 1_025, external: null });
   const { since, session, ...holder } = held[0];
   deepEqual(holder, {
     request: 2,

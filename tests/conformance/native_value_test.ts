@@ -95,12 +95,12 @@ rule("[P-40] who and BUSY name a holder at another daemon once its note is writt
   await using holder = await connectRaw(other, stage.transport, { name: "elsewhere" });
   const { token } = await holder.request({ id: 2, op: "acquire", name: "a", reason: "rebill" });
   let id = 1;
-  const { outside, outsideHolder } = await eventually("the note", async () => {
+  const { external, externalHolder } = await eventually("the note", async () => {
     const response = await peer.request({ id: ++id, op: "who", name: "a" });
-    return response.outsideHolder ? response : undefined;
+    return response.externalHolder ? response : undefined;
   });
-  const { client, reason, token: told, daemon } = outsideHolder;
-  deepEqual([outside, client, reason, told], [
+  const { client, reason, token: told, daemon } = externalHolder;
+  deepEqual([external, client, reason, told], [
     "EX",
     { host: "127.0.0.1", name: "elsewhere" },
     "rebill",
@@ -111,7 +111,7 @@ rule("[P-40] who and BUSY name a holder at another daemon once its note is writt
   match(error.message, /held in EX by elsewhere/);
   equal(error.blockedBy[0].token, token);
   await holder.request({ id: 3, op: "release", lock: 2 });
-  equal((await peer.request({ id: ++id, op: "who", name: "a" })).outsideHolder, undefined);
+  equal((await peer.request({ id: ++id, op: "who", name: "a" })).externalHolder, undefined);
 }, [ON_DIRECTORY]);
 
 rule(
@@ -122,17 +122,17 @@ rule(
     await using holder = await connectRaw(other, stage.transport, { name: "holder" });
     await peer.request({ id: 2, op: "acquire", name: "a", reason: "gone" });
     await eventually("the note", async () => {
-      return (await holder.request({ id: 2, op: "who", name: "a" })).outsideHolder;
+      return (await holder.request({ id: 2, op: "who", name: "a" })).externalHolder;
     });
     await peer.request({ id: 3, op: "release", lock: 2 });
     await holder.request({ id: 3, op: "acquire", name: "a", mode: "PR", reason: "here" });
     // A lock file holds one note, and the last writer wins.
     await eventually("the note of the second lock", async () => {
-      return (await peer.request({ id: 4, op: "who", name: "a" })).outsideHolder;
+      return (await peer.request({ id: 4, op: "who", name: "a" })).externalHolder;
     });
     await peer.request({ id: 5, op: "acquire", name: "a", mode: "PR", reason: "gone" });
     await eventually("the note of the third lock", async () => {
-      return (await holder.request({ id: 4, op: "who", name: "a" })).outsideHolder;
+      return (await holder.request({ id: 4, op: "who", name: "a" })).externalHolder;
     });
     await peer.request({ id: 6, op: "release", lock: 5 });
     const { error } = await peer.request({ id: 7, op: "acquire", name: "a", wait: 0 });

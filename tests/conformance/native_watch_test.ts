@@ -150,7 +150,7 @@ rule("[P-57] explain reports who waits for whom at each name", async ({ connect 
   const { names, ...rest } = await c.request({ id: 4, op: "explain", name: "x" });
   deepEqual(rest, { id: 4, ok: true });
   const [session, other] = [names[0].held[0].session, names[1].held[0].session];
-  deepEqual(names.map(({ name, outside }: RawMessage) => [name, outside]), [["x", null], ["y", null]]);
+  deepEqual(names.map(({ name, external }: RawMessage) => [name, external]), [["x", null], ["y", null]]);
   const shape = (
     { client, mode, position, blockedBy }: RawMessage,
   ) => [client.name, mode, position, blockedBy];
@@ -168,7 +168,7 @@ rule("[P-57] explain reports who waits for whom at each name", async ({ connect 
     waiting: [],
     heldCount: 0,
     waitingCount: 0,
-    outside: null,
+    external: null,
   }]);
   equal((await c.request({ id: 6, op: "explain", name: "a\tb" })).error.code, "BAD_REQUEST");
 });

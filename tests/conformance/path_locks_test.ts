@@ -129,7 +129,7 @@ for (const [kind, makeStage] of Object.entries(STAGES)) {
     stage.home("b").explain("b" as SessionId, 1, "src/db", stage.nowMs);
     await stage.settle();
     const names = stage.effects.flatMap((effect) => effect.type === "explained" ? effect.names : []);
-    const modes = names.map(({ name, held, outside }) => [name, held[0]?.mode ?? outside]);
+    const modes = names.map(({ name, held, external }) => [name, held[0]?.mode ?? external]);
     deepEqual(modes, [["src/db", null], [subtreeName("src"), "EX"]]);
   });
 }

@@ -238,7 +238,7 @@ testRest("[H-12] a name held at another daemon on the directory is not free", as
   ]);
   const grant = await new RestPeer(other).acquire({ name: "a" });
   const { body } = await peer.request("GET /v1/names/a");
-  deepEqual([body.free, body.outside, body.heldCount], [false, "EX", 0]);
+  deepEqual([body.free, body.external, body.heldCount], [false, "EX", 0]);
   await new RestPeer(other).release(grant);
   equal((await peer.request("GET /v1/names/a")).body.free, true);
   ok(daemon);

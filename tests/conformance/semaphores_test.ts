@@ -237,7 +237,7 @@ async function runHistory(open: () => StoreStage | Promise<StoreStage>, seed: nu
   const random = randomFrom(seed);
   const askers = new Requesters(stage);
   const waiting = new Map<string, LockSpec>();
-  const held = new Map<string, { readonly mode: Mode; readonly places: readonly string[] }>();
+  const held = new Map<string, { readonly mode: Mode; readonly entries: readonly string[] }>();
   const tokens = new Map<string, number>();
   const follow = (effects: readonly Effect[]) => {
     for (const effect of effects) {
@@ -245,20 +245,20 @@ async function runHistory(open: () => StoreStage | Promise<StoreStage>, seed: nu
       const id = idOf(effect);
       const { take, names, mode, slots = 1 } = waiting.get(id)!;
       ok(effect.fenced.every(({ slot = 0 }) => slot < slots), JSON.stringify({ seed, id }));
-      const places = effect.fenced.map(({ name, slot }) => slot === undefined ? name : `${name} ${slot}`);
-      equal(new Set(places).size, take ?? names.length, JSON.stringify({ seed, id, places }));
+      const entries = effect.fenced.map(({ name, slot }) => slot === undefined ? name : `${name} ${slot}`);
+      equal(new Set(entries).size, take ?? names.length, JSON.stringify({ seed, id, entries }));
       for (const [other, beside] of held) {
-        const isShared = beside.places.some((place) => places.includes(place));
+        const isShared = beside.entries.some((entry) => entries.includes(entry));
         const fits = !isShared || COMPATIBLE_MODES[mode].includes(beside.mode);
-        ok(fits, JSON.stringify({ seed, id, places, other, beside }));
+        ok(fits, JSON.stringify({ seed, id, entries, other, beside }));
       }
       for (const [index, { token }] of effect.fenced.entries()) {
-        const place = places[index]!;
-        if (mode === "EX") ok(token > (tokens.get(place) ?? 0), JSON.stringify({ seed, id, place, token }));
-        tokens.set(place, Math.max(token, tokens.get(place) ?? 0));
+        const entry = entries[index]!;
+        if (mode === "EX") ok(token > (tokens.get(entry) ?? 0), JSON.stringify({ seed, id, entry, token }));
+        tokens.set(entry, Math.max(token, tokens.get(entry) ?? 0));
       }
       waiting.delete(id);
-      held.set(id, { mode, places });
+      held.set(id, { mode, entries });
     }
   };
   const releaseOne = async () => {

@@ -293,7 +293,7 @@ Deno.test("a commit in a sandbox warns only about claimed files", { ignore: !HAS
 });
 
 test("a path's own repository is used, wherever the agent starts", async (project, a) => {
-  const outside = await project.mcp("outside", "..", project.path);
+  const outside = await project.mcp("external", "..", project.path);
   await a.edit(FILE);
   for (const path of [FILE, `${project.path}/${FILE}`]) {
     match(await outside.call("claim", { paths: [path], reason: "work" }), REFUSED);

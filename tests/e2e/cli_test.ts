@@ -379,15 +379,15 @@ testWithFixture(
   },
 );
 
-for (const trouble of ["after a HUP for all processes", "with a PATH that has no tools"]) {
-  testWithFixture(`[I-13] the guard terminates the command of a stopped CLI, ${trouble}`, async ({ a }) => {
+for (const problem of ["after a HUP for all processes", "with a PATH that has no tools"]) {
+  testWithFixture(`[I-13] the guard terminates the command of a stopped CLI, ${problem}`, async ({ a }) => {
     const script = "trap '' HUP; trap 'echo asked; exit' TERM; echo ready; read line";
-    const environment = trouble.includes("PATH") ? { PATH: "/nowhere" } : {};
+    const environment = problem.includes("PATH") ? { PATH: "/nowhere" } : {};
     const words = ["lock", "job", "--grace", "4", "--", "/bin/sh", "-c", script];
     await using command = startCommand(a.url, words, { environment });
     await printed(command, "ready");
     await eventually("the guard waits", () => unitOf(command).some(({ program }) => program === "timeout"));
-    if (trouble.includes("HUP")) signalUnit(command, "SIGHUP");
+    if (problem.includes("HUP")) signalUnit(command, "SIGHUP");
     command.kill("SIGSTOP");
     await printed(command, "asked");
   });

@@ -73,7 +73,7 @@ Deno.test("[I-1] openDirectory and a daemon on the same directory exclude each o
   const theirs = await within("the daemon's grant", waiting);
   ok(theirs.token > mine.token);
   equal(await locks.tryAcquire("a"), null);
-  const holder = async () => (await locks.who("a")).outsideHolder?.client?.name;
+  const holder = async () => (await locks.who("a")).externalHolder?.client?.name;
   await eventually("the holder is known", async () => await holder() === "at the daemon");
   await theirs.release();
   await (await locks.acquire("a", { wait: 5_000 })).release();
@@ -85,7 +85,7 @@ Deno.test("[P-26] a refusal does not name another process's lock on a sibling pa
   await using other = await openDirectory(directory.path);
   for (const path of ["repo/README.md", "repo/src"]) {
     await one.acquire(path, { tree: true });
-    await eventually("the holder is known", async () => (await other.who(path)).outsideHolder !== undefined);
+    await eventually("the holder is known", async () => (await other.who(path)).externalHolder !== undefined);
   }
   await rejects(other.acquire("repo/src/a.ts", { tree: true, wait: 0 }), ({ blockedBy }: LockError) => {
     deepEqual(blockedBy.map(({ path }) => path), ["repo/src"]);

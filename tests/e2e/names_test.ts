@@ -50,13 +50,13 @@ function below(folder: string): string[] {
 }
 
 Deno.test("no lock name creates or modifies a file outside the directory, in any protocol", async () => {
-  using outside = temporaryDirectory();
-  const directory = `${outside.path}/a/b/locks`;
+  using external = temporaryDirectory();
+  const directory = `${external.path}/a/b/locks`;
   Deno.mkdirSync(directory, { recursive: true });
   await using daemon = await startDaemon(directory);
   const ledger = () => Deno.statSync(`${directory}/.distrilock/ledger`).ino;
   const before = {
-    paths: below(outside.path).filter((path) => !path.startsWith(directory)),
+    paths: below(external.path).filter((path) => !path.startsWith(directory)),
     ledger: ledger(),
   };
   await using peer = await connectRaw(daemon, "tcp");
@@ -83,7 +83,7 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
       ok(status >= 200 && status < 500, `${status} ${path}`);
     }
   }
-  deepEqual(below(outside.path).filter((path) => !path.startsWith(directory)), before.paths);
+  deepEqual(below(external.path).filter((path) => !path.startsWith(directory)), before.paths);
   equal(ledger(), before.ledger);
   deepEqual(
     [...Deno.readDirSync(directory)].filter(({ name, isFile }) =>

@@ -207,7 +207,7 @@ Deno.test("[P-36] another daemon on the directory reports no expiry time, since 
   await using holder = await connect(one.url);
   await using other = await connect(two.url);
   const { token } = await holder.acquire("a", { ttl: 60_000 });
-  const seen = await eventually("the holder is known", async () => (await other.who("a")).outsideHolder);
+  const seen = await eventually("the holder is known", async () => (await other.who("a")).externalHolder);
   deepEqual([seen.token, seen.expires], [token, undefined]);
 });
 

@@ -22,7 +22,7 @@ import { checkHistory, type History } from "../support/history.ts";
 import { oneOf, type Random, randomFrom } from "../support/random.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { type RestGrant, RestPeer } from "../support/rest_peer.ts";
-import { LIBC } from "../support/store_bench.ts";
+import { LIBC } from "../support/store_fixture.ts";
 import { withLimit } from "../support/limits.ts";
 
 /** Number of restarts. RESTARTS=3000 takes an hour. */
@@ -513,10 +513,10 @@ for (const flags of [[], ["--standalone"]]) {
     daemon = await restart(daemon, directory.path, "SIGKILL", flags);
     await using other = await connect(daemon.url);
     // A standalone server has restored the lock into its table.
-    const { outsideHolder, held } = await other.who("broken");
-    const token = (outsideHolder ?? held[0])!.token!;
+    const { externalHolder, held } = await other.who("broken");
+    const token = (externalHolder ?? held[0])!.token!;
     const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });
-    await rejects(breakIt(token - 1), { code: outsideHolder ? "NOT_HELD" : "STALE_TOKEN" });
+    await rejects(breakIt(token - 1), { code: externalHolder ? "NOT_HELD" : "STALE_TOKEN" });
     const waiting = other.acquire("broken");
     await eventually("it waits", async () => (await other.who("broken")).waitingCount === 1);
     deepEqual((await breakIt(token)).map((party) => party.session), [session]);
@@ -834,7 +834,7 @@ for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
         return (await verify.status).code;
       }));
     await using watcher = await connect(first.url);
-    await eventually("one is noted", async () => (await watcher.who("job")).outsideHolder);
+    await eventually("one is noted", async () => (await watcher.who("job")).externalHolder);
     deepEqual(await codes(`${first.url},${home.url}`), [0, 0, 0]);
     await holders[0]!.request({ id: 3, op: "release", lock: 2 });
     deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
@@ -858,7 +858,7 @@ Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer 
   await using next = await restart(first, directory.path, "SIGKILL");
   const minutes = async (state: string) => {
     const { body } = await new RestPeer(next).request(`GET /v1/names/terraform/${state}`);
-    return Math.round((body.outsideHolder.keptUntil - Date.now()) / 60_000);
+    return Math.round((body.externalHolder.keptUntil - Date.now()) / 60_000);
   };
   deepEqual([await minutes("short"), await minutes("long")], [10, 20]);
 });

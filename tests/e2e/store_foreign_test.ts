@@ -9,7 +9,7 @@ import { MODES } from "../../client/protocol/modes.ts";
 import { CLEANUP_INTERVAL_MS, IDLE_FILE_MS } from "../../server/store/directory/local_arbiter.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { GRACED } from "../support/mark_scenario.ts";
-import { type BenchDaemon, StoreBench } from "../support/store_bench.ts";
+import { type FixtureDaemon, StoreFixture } from "../support/store_fixture.ts";
 
 const python = hasPython();
 if (!python) {
@@ -17,7 +17,7 @@ if (!python) {
 }
 
 /** Returns the modes that the daemon can currently acquire. */
-function grantableModes(daemon: BenchDaemon, firstId: number): string[] {
+function grantableModes(daemon: FixtureDaemon, firstId: number): string[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
     if (granted) daemon.release(firstId + index);
@@ -25,44 +25,47 @@ function grantableModes(daemon: BenchDaemon, firstId: number): string[] {
   });
 }
 
-function foreignTest(name: string, body: (bench: StoreBench, foreign: ForeignLocker) => Promise<void>): void {
+function foreignTest(
+  name: string,
+  body: (fixture: StoreFixture, foreign: ForeignLocker) => Promise<void>,
+): void {
   Deno.test({
     name,
     ignore: !python,
     fn: async () => {
-      using bench = new StoreBench();
-      await using foreign = await ForeignLocker.open(bench.path("x.lck"));
-      await body(bench, foreign);
+      using fixture = new StoreFixture();
+      await using foreign = await ForeignLocker.open(fixture.path("x.lck"));
+      await body(fixture, foreign);
     },
   });
 }
 
 foreignTest(
   "a foreign exclusive lock blocks all modes but NL, and a shared one admits readers",
-  async (bench, foreign) => {
-    const daemon = bench.daemon();
+  async (fixture, foreign) => {
+    const daemon = fixture.daemon();
     deepEqual(grantableModes(daemon, 1), MODES);
     equal(await foreign.lock("exclusive"), "locked");
     deepEqual(grantableModes(daemon, 11), ["NL"]);
-    equal(daemon.outside(), "EX");
+    equal(daemon.external(), "EX");
     equal(await foreign.lock("shared"), "locked");
     deepEqual(grantableModes(daemon, 21), ["NL", "CR", "PR"]);
-    equal(daemon.outside(), "PR");
+    equal(daemon.external(), "PR");
     equal(await foreign.lock("none"), "locked");
     deepEqual(grantableModes(daemon, 31), MODES);
-    equal(daemon.outside(), null);
+    equal(daemon.external(), null);
   },
 );
 
 foreignTest(
   "after a restart, only the lock whose file a foreign program took is lost",
-  async (bench, foreign) => {
-    const one = bench.daemon({ saves: true });
+  async (fixture, foreign) => {
+    const one = fixture.daemon({ saves: true });
     const token = one.grant(1, "EX", GRACED);
     one.grant(2, "EX", { ...GRACED, name: "y" });
     one.kill();
     equal(await foreign.lock("shared"), "locked");
-    const next = bench.daemon({ saves: true });
+    const next = fixture.daemon({ saves: true });
     deepEqual(next.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "store" }]);
     ok(next.holds(2, "g"));
   },
@@ -70,25 +73,25 @@ foreignTest(
 
 foreignTest(
   "each resume waits briefly for a foreign lock, even after an earlier resume timed out",
-  async (bench, foreign) => {
-    const one = bench.daemon({ saves: true });
+  async (fixture, foreign) => {
+    const one = fixture.daemon({ saves: true });
     for (const session of ["first", "second"]) one.grant(1, "PR", { ...GRACED, session });
     one.kill();
     equal(await foreign.lock("exclusive"), "locked");
-    const next = bench.daemon({ saves: true });
+    const next = fixture.daemon({ saves: true });
     const { wait } = Atomics;
     using _ = { [Symbol.dispose]: () => void (Atomics.wait = wait) };
     for (const session of ["first", "second"]) {
       let hasWaited = false;
       Atomics.wait = () => (hasWaited = true, "timed-out");
-      bench.nowMs++;
+      fixture.nowMs++;
       deepEqual([next.adopt(session)?.lost.length, hasWaited], [1, true]);
     }
   },
 );
 
-foreignTest("our modes block foreign locks as they would block EX and PR", async (bench, foreign) => {
-  const daemon = bench.daemon();
+foreignTest("our modes block foreign locks as they would block EX and PR", async (fixture, foreign) => {
+  const daemon = fixture.daemon();
   const expected = {
     NL: ["locked", "locked"],
     CR: ["locked", "busy"],
@@ -111,8 +114,8 @@ foreignTest("our modes block foreign locks as they would block EX and PR", async
   }
 });
 
-foreignTest("a foreign program that waits gets the lock when we release it", async (bench, foreign) => {
-  const daemon = bench.daemon();
+foreignTest("a foreign program that waits gets the lock when we release it", async (fixture, foreign) => {
+  const daemon = fixture.daemon();
   daemon.grant(1, "EX");
   const { locked } = await foreign.wait("exclusive");
   daemon.release(1);
@@ -120,27 +123,27 @@ foreignTest("a foreign program that waits gets the lock when we release it", asy
   equal(daemon.refusal(2, "PR"), "BUSY");
 });
 
-foreignTest("we get the lock when the foreign program that holds it is killed", async (bench, foreign) => {
-  const daemon = bench.daemon();
+foreignTest("we get the lock when the foreign program that holds it is killed", async (fixture, foreign) => {
+  const daemon = fixture.daemon();
   const before = daemon.grant(1, "EX");
   daemon.release(1);
   equal(await foreign.lock("exclusive"), "locked");
   daemon.wait(2, "EX");
-  bench.pass(100);
+  fixture.pass(100);
   ok(!daemon.holds(2));
   await foreign.kill();
-  bench.until(() => daemon.holds(2), 100);
+  fixture.until(() => daemon.holds(2), 100);
   ok((daemon.grants().at(-1)?.token ?? 0) > before);
 });
 
-foreignTest("a file created by a foreign program is not removed while in use", async (bench, foreign) => {
-  const daemon = bench.daemon();
+foreignTest("a file created by a foreign program is not removed while in use", async (fixture, foreign) => {
+  const daemon = fixture.daemon();
   daemon.grant(1, "EX");
   daemon.release(1);
-  bench.nowMs += IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
-  bench.pass(1);
+  fixture.nowMs += IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
+  fixture.pass(1);
   daemon.close();
-  deepEqual(bench.lockFiles(), ["x.lck"]);
+  deepEqual(fixture.lockFiles(), ["x.lck"]);
   equal(await foreign.lock("exclusive"), "locked");
-  equal(bench.daemon().refusal(1, "EX"), "BUSY", "both still mean the same file");
+  equal(fixture.daemon().refusal(1, "EX"), "BUSY", "both still mean the same file");
 });

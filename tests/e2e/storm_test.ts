@@ -26,7 +26,7 @@ async function kill(daemons: StormDaemons, history: History): Promise<void> {
 /** Checks that every name is free by acquiring it at each daemon in turn. */
 async function assertAllFree(daemons: StormDaemons, history: History): Promise<void> {
   const names = new Set(history.holds.map(({ name }) => name));
-  for (const { daemon } of daemons.places) {
+  for (const { daemon } of daemons.entries) {
     await using client = await connect(daemon.url);
     await eventually("the daemon has nothing left", async () => {
       return (await Array.fromAsync(client.list())).length === 0;
@@ -64,7 +64,7 @@ Deno.test("[I-1] [I-2] [P-22] [P-24] random requests, disconnects and kills caus
 
   await assertAllFree(daemons, history);
   deepEqual(lockedFiles(directory.path), []);
-  const [{ daemon } = daemons.places[0]!] = daemons.places;
+  const [{ daemon } = daemons.entries[0]!] = daemons.entries;
   await using client = await connect(daemon.url);
   await using _lock = await client.acquire("seen");
   deepEqual(lockedFiles(directory.path), ["seen.lck"]);

@@ -34,14 +34,14 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const { cert, key } = makeCertificates(files.path, "right");
+    const { cert, key } = makeCertificates(files.path, "permission");
     await using daemon = await startDaemon(directory.path, ["--tls-cert", cert, "--tls-key", key]);
-    const place = `localhost:${daemon.tcpPort}`;
+    const entry = `localhost:${daemon.tcpPort}`;
     await rejects(
-      connect(`distrilocks://${place}`),
+      connect(`distrilocks://${entry}`),
       /provide the CA certificate \(--ca-file, ca\)\.$/,
     );
-    await rejects(connect(`distrilock://${place}`), /requires TLS. Connect with distrilocks:\/\/\.$/);
+    await rejects(connect(`distrilock://${entry}`), /requires TLS. Connect with distrilocks:\/\/\.$/);
     await using plain = await startDaemon(`${directory.path}/plain`);
     const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
     const hint = /check that this is the server's HTTP port, and check the scheme \(ws or wss\)/;
@@ -61,7 +61,7 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const { cert, key } = makeCertificates(files.path, "right");
+    const { cert, key } = makeCertificates(files.path, "permission");
     const logged: unknown[] = [];
     const warn = (event: string, fields?: LogFields) => void logged.push([event, fields?.["speaks"]]);
     const log = { ...SILENT_LOG, warn };
@@ -132,17 +132,17 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    const right = makeCertificates(files.path, "right");
-    const [ca, key] = [Deno.readTextFileSync(right.ca), Deno.readTextFileSync(right.key)];
-    for (const cert of forgeCertificates(files.path, "right", right)) {
+    const permission = makeCertificates(files.path, "permission");
+    const [ca, key] = [Deno.readTextFileSync(permission.ca), Deno.readTextFileSync(permission.key)];
+    for (const cert of forgeCertificates(files.path, "permission", permission)) {
       let heard = "";
       await using server = createServer({ cert, key, ALPNProtocols: ["h2"] }, (socket) => {
         socket.on("error", () => {}).on("data", (bytes) => (heard += bytes, socket.destroy()));
       });
       await once(server.listen(0, "127.0.0.1"), "listening");
-      const place = `localhost:${(server.address() as AddressInfo).port}`;
-      await rejects(connect(`distrilocks://${place}`, { ca }), /invalid peer certificate/);
-      const calls = new GrpcCalls({ endpoints: [`https://${place}`], callMs: 5_000, tls: () => ({ ca }) });
+      const entry = `localhost:${(server.address() as AddressInfo).port}`;
+      await rejects(connect(`distrilocks://${entry}`, { ca }), /invalid peer certificate/);
+      const calls = new GrpcCalls({ endpoints: [`https://${entry}`], callMs: 5_000, tls: () => ({ ca }) });
       await rejects(calls.list({ key: "a", end: "b", limit: 1 }), /invalid peer certificate/);
       calls.close();
       equal(heard, "");
@@ -155,7 +155,7 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    const made = makeCertificates(files.path, "right");
+    const made = makeCertificates(files.path, "permission");
     const cert = selfSigned(files.path, made);
     await using daemon = await startDaemon(`${files.path}/locks`, [
       "--tls-cert",
@@ -193,7 +193,7 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(files.path, "right");
+    const { ca, cert, key } = makeCertificates(files.path, "permission");
     const start = async (...flags: string[]) => {
       await using _daemon = await startDaemon(`${files.path}/locks`, flags);
     };
@@ -264,15 +264,18 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const [right, wrong] = [makeCertificates(files.path, "right"), makeCertificates(files.path, "wrong")];
+    const [permission, wrong] = [
+      makeCertificates(files.path, "permission"),
+      makeCertificates(files.path, "wrong"),
+    ];
     await using daemon = await startDaemon(directory.path, [
       "--tls-cert",
-      right.cert,
+      permission.cert,
       "--tls-key",
-      right.key,
+      permission.key,
     ]);
     for (const host of ["localhost", "127.0.0.1"]) {
-      await using channel = await open(daemon.tcpPort, right.ca, host);
+      await using channel = await open(daemon.tcpPort, permission.ca, host);
       equal((await channel.ask(HELLO)).ok, true);
       equal((await channel.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
       equal((await channel.ask({ id: 3, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
@@ -288,18 +291,21 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const [right, wrong] = [makeCertificates(files.path, "right"), makeCertificates(files.path, "wrong")];
+    const [permission, wrong] = [
+      makeCertificates(files.path, "permission"),
+      makeCertificates(files.path, "wrong"),
+    ];
     await using daemon = await startDaemon(directory.path, [
       "--tls-cert",
-      right.cert,
+      permission.cert,
       "--tls-key",
-      right.key,
+      permission.key,
     ]);
     const url = `distrilocks://localhost:${daemon.tcpPort}`;
     for (const liveness of ["event-loop", "process"] as const) {
       // Allow time for Deno to type-check the worker script at startup.
       const options = { liveness, connectTimeoutMs: 60_000 };
-      await using client = await connect(url, { ...options, ca: Deno.readTextFileSync(right.ca) });
+      await using client = await connect(url, { ...options, ca: Deno.readTextFileSync(permission.ca) });
       ok((await client.acquire(liveness)).held);
       const untrusted = { name: "ConnectionError", code: "UNSUPPORTED" };
       await rejects(connect(url, { ...options, ca: Deno.readTextFileSync(wrong.ca) }), untrusted);
@@ -486,8 +492,8 @@ Deno.test({
       ]);
     }
     equal(await lock.verify(), true);
-    const place = { hostname: "localhost", port: daemon.httpPort, caCerts: [daemon.ca] };
-    const old = await Deno.connectTls({ ...place, alpnProtocols: ["http/1.0"] });
+    const entry = { hostname: "localhost", port: daemon.httpPort, caCerts: [daemon.ca] };
+    const old = await Deno.connectTls({ ...entry, alpnProtocols: ["http/1.0"] });
     await old.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
     match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.0 200 /);
   },

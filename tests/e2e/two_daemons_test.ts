@@ -58,10 +58,10 @@ testWithFixture(
 testWithFixture("[P-40] who reports other processes as outside holders", async ({ clientOfA, clientOfB }) => {
   for (const mode of MODES) {
     await using _lock = await clientOfA.acquire(`outside/${mode}`, { mode });
-    const { held, outside } = await clientOfB.who(`outside/${mode}`);
+    const { held, external } = await clientOfB.who(`outside/${mode}`);
     deepEqual(held, []);
-    equal(outside, mode === "NL" ? null : mode);
-    equal((await clientOfA.who(`outside/${mode}`)).outside, null);
+    equal(external, mode === "NL" ? null : mode);
+    equal((await clientOfA.who(`outside/${mode}`)).external, null);
   }
 });
 

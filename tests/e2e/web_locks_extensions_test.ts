@@ -123,7 +123,7 @@ Deno.test("WebLocks.request with steal waits for a holder at another daemon, the
   await using far = await connect(there.url, { name: "far" });
   await using near = await connect(here.url, { name: "near" });
   const holder = await far.acquire("a", { reason: "a long job" });
-  await eventually("the other daemon says who holds it", async () => (await near.who("a")).outsideHolder);
+  await eventually("the other daemon says who holds it", async () => (await near.who("a")).externalHolder);
   const error = await errorOf(new WebLocks(near, { stealMs: 200 }).request("a", { steal: true }, () => {}));
   ok(error instanceof LockBusyError);
   equal(error.blockedBy[0]?.client?.name, "far");

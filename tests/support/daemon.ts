@@ -117,7 +117,7 @@ async function startOne(
   return {
     daemon,
     statistics: { sample: () => remembered.forEach((statistics) => statistics.sample()) },
-    ...place(tcp?.port ?? 0, http?.port ?? 0),
+    ...entry(tcp?.port ?? 0, http?.port ?? 0),
     [Symbol.asyncDispose]: () => daemon.stop().finally(clock?.[Symbol.dispose]),
   };
 }
@@ -231,7 +231,7 @@ export async function startDaemonProcess(
     pid: child.pid,
     status: child.status,
     log,
-    ...place(portOf(tcp), portOf(http)),
+    ...entry(portOf(tcp), portOf(http)),
     kill: (signal) => child.kill(signal),
     [Symbol.asyncDispose]: async () => {
       try {
@@ -268,7 +268,7 @@ function portOf(address: string): number {
   return Number(address.slice(address.lastIndexOf(":") + 1));
 }
 
-function place(tcpPort: number, httpPort: number): DaemonAddress {
+function entry(tcpPort: number, httpPort: number): DaemonAddress {
   const url = `distrilock://127.0.0.1:${tcpPort}`;
   return { url, webSocketUrl: `ws://127.0.0.1:${httpPort}/v1/ws`, tcpPort, httpPort };
 }

@@ -192,7 +192,7 @@ export class LockModel extends ModelTransitions {
   answerConversion(conversion: ModelConversion, answer: Answer): void {
     conversion.state = "waiting";
     this.decideConversion(conversion, answer);
-    const waits = answer === "outside" && conversion.wait > 0;
+    const waits = answer === "external" && conversion.wait > 0;
     this.settle(conversion.request.names[0] ?? "", { modes: waits ? [conversion.mode] : [] });
   }
 
@@ -207,7 +207,7 @@ export class LockModel extends ModelTransitions {
     const given = this.requests.filter((one) => one.given.includes(name));
     const admitting = given.filter((one) => one.state === "admitting");
     this.loseAll(given.filter((one) => one.state === "held"), "");
-    for (const one of admitting) this.setBack(one, name, "outside");
+    for (const one of admitting) this.setBack(one, name, "external");
     this.settle(name);
   }
 
@@ -253,7 +253,7 @@ export class LockModel extends ModelTransitions {
     if (this.refuseCycle(conversion)) return;
     if (blocked) return this.notify(held, name, mode);
     const answer = this.claimConversion(conversion);
-    if (answer === "outside" && full && wait > 0) this.endConversion(conversion, "LIMIT");
+    if (answer === "external" && full && wait > 0) this.endConversion(conversion, "LIMIT");
     else this.decideConversion(conversion, answer);
     if (held.conversion !== conversion) this.settle(name);
   }

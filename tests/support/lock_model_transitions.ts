@@ -9,7 +9,7 @@ import { areCompatible, type ModelConversion, ModelRequest, ModelState } from ".
 /** The simulated state outside the daemon, which determines claim results. */
 export interface World {
   /** The mode that other processes hold on each name. NL or absent means none. */
-  readonly outside: Map<string, Mode>;
+  readonly external: Map<string, Mode>;
   /** Names whose admissions are deferred. */
   readonly delayed: Set<string>;
   /** Names whose admissions fail. */
@@ -24,7 +24,7 @@ export interface ModelLimits {
 }
 
 /** The result of a claim. */
-export type Answer = "yes" | "outside" | "broken";
+export type Answer = "yes" | "external" | "broken";
 
 /** Claims refused during the current step. */
 interface Refused {
@@ -74,7 +74,7 @@ export class ModelTransitions extends ModelState {
   /** Claims all names or none. On an immediate refusal, returns the refused name. */
   protected claimAll(
     request: ModelRequest,
-  ): "yes" | "later" | { name: string; answer: "outside" | "broken" } {
+  ): "yes" | "later" | { name: string; answer: "external" | "broken" } {
     for (const name of request.names) {
       const answer = this.#ask(name, request.mode);
       if (answer === "later") request.asked.push(name);
@@ -165,9 +165,9 @@ export class ModelTransitions extends ModelState {
   }
 
   /** Requeues or fails a request after one of its claims was refused. */
-  protected setBack(request: ModelRequest, refusing: string, answer: "outside" | "broken"): void {
+  protected setBack(request: ModelRequest, refusing: string, answer: "external" | "broken"): void {
     const { id, wait } = request.wish;
-    const waits = answer === "outside" && wait > 0;
+    const waits = answer === "external" && wait > 0;
     this.#releaseClaims(request);
     request.state = "waiting";
     if (waits) {
@@ -201,7 +201,7 @@ export class ModelTransitions extends ModelState {
       const answer = this.claimAll(next);
       if (answer === "later") this.admitting(next);
       else if (answer === "yes") this.grant(next);
-      else if (answer.answer === "outside") {
+      else if (answer.answer === "external") {
         tried.push(next);
         if (next.names.length === 1) modes.push(next.mode);
       } else {
@@ -256,7 +256,7 @@ export class ModelTransitions extends ModelState {
       );
       if (!next) return;
       const answer = this.claimConversion(next);
-      if (answer === "outside") modes.push(next.mode);
+      if (answer === "external") modes.push(next.mode);
       this.decideConversion(next, answer);
     }
   }
@@ -264,7 +264,7 @@ export class ModelTransitions extends ModelState {
   #ask(name: string, mode: Mode): Answer | "later" {
     if (this.#world.delayed.has(name)) return "later";
     if (this.#world.broken.has(name)) return "broken";
-    return areCompatible(this.#world.outside.get(name) ?? "NL", mode) ? "yes" : "outside";
+    return areCompatible(this.#world.external.get(name) ?? "NL", mode) ? "yes" : "external";
   }
 
   #live(request: ModelRequest): void {

@@ -11,7 +11,7 @@ import { Conversion } from "../../server/lock/request.ts";
 import { nameState } from "../../server/lock/responses.ts";
 import type { Effect } from "../../server/lock/commands.ts";
 import { TRY_ADMISSION_MS } from "../../server/lock/claims.ts";
-import { LockBench } from "./lock_bench.ts";
+import { LockFixture } from "./lock_fixture.ts";
 import { LockModel } from "./lock_model.ts";
 import { formatBlockers, type ModelLimits, type World } from "./lock_model_transitions.ts";
 import {
@@ -26,8 +26,8 @@ const BLOCKERS_MAX = 8;
 
 /** The table and the model, with checks on tokens and responses. */
 export class LockPair {
-  readonly world: World = { outside: new Map(), delayed: new Set(), broken: new Set() };
-  readonly bench: LockBench;
+  readonly world: World = { external: new Map(), delayed: new Set(), broken: new Set() };
+  readonly fixture: LockFixture;
   readonly model: LockModel;
   /** Counts of request and conversion outcomes. */
   readonly said: Record<string, number> = {};
@@ -41,18 +41,18 @@ export class LockPair {
   readonly #trace: string[] = [];
 
   constructor(limits: ModelLimits) {
-    this.bench = new LockBench(limits);
+    this.fixture = new LockFixture(limits);
     this.model = new LockModel(this.world, limits, TRY_ADMISSION_MS);
-    const { delayed, broken, outside } = this.world;
-    this.bench.claims.answer = ({ resource: { name }, mode }) => {
+    const { delayed, broken, external } = this.world;
+    this.fixture.claims.answer = ({ resource: { name }, mode }) => {
       if (delayed.has(name)) return "later";
       if (broken.has(name)) return "STORE_UNAVAILABLE";
-      return areCompatible(outside.get(name) ?? "NL", mode) ? "yes" : "outside";
+      return areCompatible(external.get(name) ?? "NL", mode) ? "yes" : "external";
     };
   }
 
   /** Applies a command to both, then compares effects and state. */
-  step(what: string, act: (bench: LockBench, model: LockModel) => void): void {
+  step(what: string, act: (fixture: LockFixture, model: LockModel) => void): void {
     this.#trace.push(what);
     try {
       this.#step(act);
@@ -67,15 +67,15 @@ export class LockPair {
       for (const key of keys) if (key.startsWith(session)) keys.delete(key);
     }
     for (const key of this.#tokens.keys()) if (key.startsWith(session)) this.#tokens.delete(key);
-    this.bench.open(session);
+    this.fixture.open(session);
     this.model.open(session);
   }
 
   acquire(wish: ModelAcquire): void {
     const { session, id, names, mode, wait, owner, ttl, maxHold, yields } = wish;
-    this.step(`acquire ${session}${id} ${names} ${mode} wait ${wait} owner ${owner}`, (bench, model) => {
+    this.step(`acquire ${session}${id} ${names} ${mode} wait ${wait} owner ${owner}`, (fixture, model) => {
       const life = { ttlMs: ttl, maxHoldMs: maxHold, yieldNotice: yields };
-      bench.acquire(session, id, mode, { names, waitMs: wait, owner, ...life });
+      fixture.acquire(session, id, mode, { names, waitMs: wait, owner, ...life });
       model.acquire(wish);
     });
   }
@@ -83,29 +83,29 @@ export class LockPair {
   convert(session: string, wish: { id: number; lock: number; mode: Mode; wait: number }): void {
     const { id, lock, mode, wait } = wish;
     this.#converts.add(`${session}${id}`);
-    this.step(`convert ${session}${lock} to ${mode} as ${id}`, (bench, model) => {
-      bench.convert(session, lock, mode, { request: id, waitMs: wait });
+    this.step(`convert ${session}${lock} to ${mode} as ${id}`, (fixture, model) => {
+      fixture.convert(session, lock, mode, { request: id, waitMs: wait });
       model.convert(session, wish);
     });
   }
 
   release(session: string, lock: number, request: number): void {
-    this.step(`release ${session}${lock}`, (bench, model) => {
-      bench.release(session, lock, request);
+    this.step(`release ${session}${lock}`, (fixture, model) => {
+      fixture.release(session, lock, request);
       model.release(session, request, lock);
     });
   }
 
   cancel(session: string, target: number): void {
-    this.step(`cancel ${session}${target}`, (bench, model) => {
-      equal(bench.cancel(session, target), model.cancel(session, target));
+    this.step(`cancel ${session}${target}`, (fixture, model) => {
+      equal(fixture.cancel(session, target), model.cancel(session, target));
       if (!this.#converts.has(`${session}${target}`)) this.#ended.add(`${session}${target}`);
     });
   }
 
   expire(now: number): void {
-    this.step(`expire ${now}`, (bench, model) => {
-      bench.timers.run(bench.now = now);
+    this.step(`expire ${now}`, (fixture, model) => {
+      fixture.timers.run(fixture.now = now);
       model.expire(now);
     });
   }
@@ -116,15 +116,15 @@ export class LockPair {
   }
 
   /** Delivers a candidate's deferred claim result. */
-  answerLate(index: number, answer: "yes" | "outside" | "broken"): void {
-    const candidate = this.bench.claims.pending[index];
+  answerLate(index: number, answer: "yes" | "external" | "broken"): void {
+    const candidate = this.fixture.claims.pending[index];
     if (!candidate) return;
     const { resource: { name }, request: { session } } = candidate;
     const { id } = candidate instanceof Conversion ? candidate : candidate.request;
     const wanted = candidate instanceof Conversion ? candidate.state !== "ended" : !candidate.orphan;
     const key = `${session.id}${id}`;
-    this.step(`late ${key} ${name} ${answer}${wanted ? "" : ", unwanted"}`, (bench, model) => {
-      bench.admitted(candidate, answer === "broken" ? "STORE_UNAVAILABLE" : answer);
+    this.step(`late ${key} ${name} ${answer}${wanted ? "" : ", unwanted"}`, (fixture, model) => {
+      fixture.admitted(candidate, answer === "broken" ? "STORE_UNAVAILABLE" : answer);
       if (!wanted) {
         return model.answerOrphan({
           key: candidate instanceof Conversion ? "" : key,
@@ -140,30 +140,30 @@ export class LockPair {
     });
   }
 
-  #step(act: (bench: LockBench, model: LockModel) => void): void {
-    const { bench, model } = this;
+  #step(act: (fixture: LockFixture, model: LockModel) => void): void {
+    const { fixture, model } = this;
     // Keep deadlines distinct, because the order of ties is unspecified.
-    bench.now += 0.001;
-    model.at(bench.now);
-    act(bench, model);
-    const { effects } = bench;
+    fixture.now += 0.001;
+    model.at(fixture.now);
+    act(fixture, model);
+    const { effects } = fixture;
     const words = effects.map(formatModelEffect).sort();
     this.#trace.push(`  -> ${words.join(", ")}`);
     deepEqual(words, model.takeEffects());
     for (const effect of effects) this.#checkEffect(effect);
-    bench.effects = [];
-    bench.check();
+    fixture.effects = [];
+    fixture.check();
     this.#compareNames();
     deepEqual(model.deadlockedActors(), [], "[P-33] nobody waits for itself");
   }
 
   /** Checks that holders and waiters match, and that multi-name locks are all-or-nothing. */
   #compareNames(): void {
-    const { model, bench } = this;
+    const { model, fixture } = this;
     const inWords = ({ session, request, mode }: Party) => `${session}${request} ${mode}`;
     const places = new Map<string, number>();
-    for (const name of bench.table.resources.keys()) {
-      const { held, waiting } = nameState(bench.table.resources, name, Infinity, 0);
+    for (const name of fixture.table.resources.keys()) {
+      const { held, waiting } = nameState(fixture.table.resources, name, Infinity, 0);
       const known = model.requests.filter((one) => one.names.includes(name));
       const words = (list: ModelRequest[]) =>
         list.map(({ wish, mode }) => `${wish.session}${wish.id} ${mode}`);

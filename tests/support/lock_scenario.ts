@@ -28,40 +28,40 @@ import type { CycleParty } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Effect, LockEvent, SessionId } from "../../server/lock/commands.ts";
 import type { LockTableLimits } from "../../server/lock/responses.ts";
-import { LockBench, type ScriptedAnswer } from "./lock_bench.ts";
+import { LockFixture, type ScriptedAnswer } from "./lock_fixture.ts";
 
 /** Runs a scenario on a new table. */
-export function play(scenario: string, limits: Partial<LockTableLimits> = {}): LockBench {
-  const bench = new LockBench(limits);
-  playOn(bench, scenario);
-  return bench;
+export function play(scenario: string, limits: Partial<LockTableLimits> = {}): LockFixture {
+  const fixture = new LockFixture(limits);
+  playOn(fixture, scenario);
+  return fixture;
 }
 
 /** Runs a scenario on an existing table. */
-export function playOn(bench: LockBench, scenario: string): void {
+export function playOn(fixture: LockFixture, scenario: string): void {
   const lines = scenario.split("\n").map((line) => line.replace(/#.*/, "").trim()).filter(Boolean);
   for (const line of lines) {
     const [command = "", expected = ""] = line.split("->").map((part) => part.trim());
-    const said = run(bench, command.split(/\s+/));
-    const words = [...takeFormattedEffects(bench), ...said].join(", ");
+    const said = run(fixture, command.split(/\s+/));
+    const words = [...takeFormattedEffects(fixture), ...said].join(", ");
     deepEqual(words, expected, line);
-    bench.check();
+    fixture.check();
   }
 }
 
 /** Returns and clears the recorded effects, in scenario notation. */
-export function takeFormattedEffects(bench: LockBench): string[] {
-  const words = bench.effects.map(formatEffect);
-  bench.effects = [];
+export function takeFormattedEffects(fixture: LockFixture): string[] {
+  const words = fixture.effects.map(formatEffect);
+  fixture.effects = [];
   return words;
 }
 
 /** Returns and clears the recorded lock events, such as `granted a1 x`. */
-export function takeLockEvents(bench: LockBench): string[] {
-  const words = bench.lockEvents.map(({ what, name, party, reason }: LockEvent) =>
+export function takeLockEvents(fixture: LockFixture): string[] {
+  const words = fixture.lockEvents.map(({ what, name, party, reason }: LockEvent) =>
     `${what} ${party.session}${party.request} ${name}${reason === undefined ? "" : ` ${reason}`}`
   );
-  bench.lockEvents = [];
+  fixture.lockEvents = [];
   return words;
 }
 
@@ -70,38 +70,38 @@ export function formatCycle(cycle: readonly CycleParty[]): string {
   return cycle.map(({ session, request, name }) => `${session}${request} ${name}`).join(" ");
 }
 
-function run(bench: LockBench, [who = "", verb = "", ...rest]: string[]): string[] {
-  const { table, claims } = bench;
-  if (who === "at") bench.timers.run(bench.now = Number(verb));
+function run(fixture: LockFixture, [who = "", verb = "", ...rest]: string[]): string[] {
+  const { table, claims } = fixture;
+  if (who === "at") fixture.timers.run(fixture.now = Number(verb));
   else if (who === "world") {
-    tell(bench, rest.length > 0 ? verb : undefined, (rest[0] ?? verb) as ScriptedAnswer);
-  } else if (who === "retry") claims.awaited.delete(verb || "x"), table.retry(verb || "x", bench.now);
-  else if (who === "lose") table.lose(verb || "x", "store", bench.now);
-  else if (who === "drain") table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, bench.now);
+    tell(fixture, rest.length > 0 ? verb : undefined, (rest[0] ?? verb) as ScriptedAnswer);
+  } else if (who === "retry") claims.awaited.delete(verb || "x"), table.retry(verb || "x", fixture.now);
+  else if (who === "lose") table.lose(verb || "x", "store", fixture.now);
+  else if (who === "drain") table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, fixture.now);
   else if (who === "late") {
-    const candidate = bench.pendingOf(verb, Number(rest[0]), rest[2]);
+    const candidate = fixture.pendingOf(verb, Number(rest[0]), rest[2]);
     ok(candidate, "somebody waits for that answer");
-    bench.admitted(candidate, rest[1] as Exclude<ScriptedAnswer, "later">);
-  } else return runFor(bench, who as SessionId, [verb, ...rest]);
+    fixture.admitted(candidate, rest[1] as Exclude<ScriptedAnswer, "later">);
+  } else return runFor(fixture, who as SessionId, [verb, ...rest]);
   return [];
 }
 
-function tell(bench: LockBench, name: string | undefined, answer: ScriptedAnswer): void {
-  const before = bench.claims.answer;
-  bench.claims.answer = (candidate) =>
+function tell(fixture: LockFixture, name: string | undefined, answer: ScriptedAnswer): void {
+  const before = fixture.claims.answer;
+  fixture.claims.answer = (candidate) =>
     name === undefined || candidate.resource.name === name ? answer : before(candidate);
 }
 
-function runFor(bench: LockBench, session: SessionId, words: string[]): string[] {
-  const { table, now } = bench;
+function runFor(fixture: LockFixture, session: SessionId, words: string[]): string[] {
+  const { table, now } = fixture;
   const [verb = "", ...rest] = words;
   const lock = Number(rest[0]);
   if (verb === "end") table.endSession(session, now);
-  else if (verb === "off") bench.release(session, lock, Number(rest[1] ?? lock));
-  else if (verb === "cancel") return [`was ${bench.cancel(session, lock)}`];
+  else if (verb === "off") fixture.release(session, lock, Number(rest[1] ?? lock));
+  else if (verb === "cancel") return [`was ${fixture.cancel(session, lock)}`];
   else if (verb === "conv") {
     const request = Number(option(rest, "as") ?? lock);
-    bench.convert(session, lock, rest[1] as Mode, {
+    fixture.convert(session, lock, rest[1] as Mode, {
       request,
       waitMs: Number(option(rest, "wait") ?? Infinity),
     });
@@ -112,8 +112,8 @@ function runFor(bench: LockBench, session: SessionId, words: string[]): string[]
     const [name = "", token, reason = ""] = rest;
     table.break({ session, request: 0, name, token: Number(token), reason }, now);
   } else {
-    if (!table.sessions.has(session) && Number(verb) === 1) bench.open(session);
-    bench.acquire(session, Number(verb), rest[0] as Mode, parseAcquire(rest.slice(1)));
+    if (!table.sessions.has(session) && Number(verb) === 1) fixture.open(session);
+    fixture.acquire(session, Number(verb), rest[0] as Mode, parseAcquire(rest.slice(1)));
   }
   return [];
 }

@@ -8,30 +8,30 @@ import type { SessionId } from "../../server/lock/commands.ts";
 import { graceOf, type Mark, readMark } from "../../server/store/directory/grace_marks.ts";
 import { HEAD_BYTES, MARK_SLOTS } from "../../server/store/directory/record.ts";
 import { RETRY_MS_MAX } from "../../server/store/directory/local_arbiter.ts";
-import type { BenchDaemon, StoreBench } from "./store_bench.ts";
+import type { FixtureDaemon, StoreFixture } from "./store_fixture.ts";
 
 export const GRACE_MS = 5_000;
 /** Acquire options for a session with a grace period. */
 export const GRACED = { session: "g", graceMs: GRACE_MS } as const;
 
 /** Reads the grace marks in a lock file. */
-export function marks(bench: StoreBench, file = "x.lck"): Mark[] {
+export function marks(fixture: StoreFixture, file = "x.lck"): Mark[] {
   const head = new Uint8Array(HEAD_BYTES);
-  head.set(Deno.readFileSync(bench.path(file)).subarray(0, HEAD_BYTES));
+  head.set(Deno.readFileSync(fixture.path(file)).subarray(0, HEAD_BYTES));
   return [...Array(MARK_SLOTS).keys()].map((slot) => readMark(head, slot)).filter((mark) =>
     mark !== undefined
   );
 }
 
 /** Summarizes the marks as tuples for assertions. */
-export function markSummaries(bench: StoreBench, file?: string): [Mode, number][] {
-  return marks(bench, file).map((mark) => [mark.mode, graceOf(mark)]);
+export function markSummaries(fixture: StoreFixture, file?: string): [Mode, number][] {
+  return marks(fixture, file).map((mark) => [mark.mode, graceOf(mark)]);
 }
 
 /** Acquires a lock and returns the wait time in milliseconds. */
-export function waited(bench: StoreBench, daemon: BenchDaemon, id: number, mode: Mode): number {
+export function waited(fixture: StoreFixture, daemon: FixtureDaemon, id: number, mode: Mode): number {
   if (daemon.acquire(id, mode, { waitMs: Infinity })?.type === "granted") return 0;
-  return bench.until(() => daemon.holds(id), 3 * GRACE_MS);
+  return fixture.until(() => daemon.holds(id), 3 * GRACE_MS);
 }
 
 /** Whether a wait lasted one grace period, allowing for the retry interval. */
@@ -40,7 +40,7 @@ export function waitedOut(ms: number, retryMs = RETRY_MS_MAX): boolean {
 }
 
 /** Converts a lock held by the session with the grace period. */
-export function convert(bench: StoreBench, daemon: BenchDaemon, lock: number, mode: Mode): void {
+export function convert(fixture: StoreFixture, daemon: FixtureDaemon, lock: number, mode: Mode): void {
   const session = GRACED.session as string as SessionId;
-  daemon.store.convert({ session, request: 4_000_000 + lock, lock, mode, waitMs: Infinity }, bench.nowMs);
+  daemon.store.convert({ session, request: 4_000_000 + lock, lock, mode, waitMs: Infinity }, fixture.nowMs);
 }

@@ -24,9 +24,10 @@ export class PartialAccess implements Access {
     this.#rules = parse(rules);
   }
 
-  readonly allows: Access["allows"] = (right, name) => !this.ended && allows(this.#rules, right, name);
-  readonly allowsUnderPrefix: Access["allowsUnderPrefix"] = (right, prefix) =>
-    !this.ended && allowsUnderPrefix(this.#rules, right, prefix);
+  readonly allows: Access["allows"] = (permission, name) =>
+    !this.ended && allows(this.#rules, permission, name);
+  readonly allowsUnderPrefix: Access["allowsUnderPrefix"] = (permission, prefix) =>
+    !this.ended && allowsUnderPrefix(this.#rules, permission, prefix);
 }
 
 function parse(rules: readonly string[]): Rule[] {

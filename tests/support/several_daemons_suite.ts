@@ -8,35 +8,35 @@ import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/local_arbiter.ts";
 import { leaseValidityOf } from "../../server/store/directory/nfs/lease_validity.ts";
 import { areCompatible } from "./lock_model_state.ts";
-import { BENCH_LEASE_MS, type BenchDaemon, type BenchOptions, StoreBench } from "./store_bench.ts";
+import { FIXTURE_LEASE_MS, type FixtureDaemon, type FixtureOptions, StoreFixture } from "./store_fixture.ts";
 import { runsOf } from "./short_run.ts";
 
 /** The kind of store that the suite runs over. */
 export interface StoreKind {
   /** The prefix for test titles. */
   readonly title: string;
-  readonly options: BenchOptions;
+  readonly options: FixtureOptions;
   /** Each host's NFS mount point. Absent for a local directory. */
   readonly mounts?: readonly [string, string];
   /** Maximum time for a daemon to acquire a lock that another daemon released. */
   readonly handOverMs: number;
 }
 
-type Case = (bench: StoreBench, daemon: () => BenchDaemon, kind: StoreKind) => void;
+type Case = (fixture: StoreFixture, daemon: () => FixtureDaemon, kind: StoreKind) => void;
 
 /** Registers the suite. */
 export function severalDaemonsSuite(kind: StoreKind): void {
   for (const [what, run] of Object.entries(CASES)) {
     Deno.test(`${what}, ${kind.title}`, () => {
-      using bench = new StoreBench(kind.mounts);
-      run(bench, () => bench.daemon(kind.options), kind);
-      for (const daemon of bench.daemons) daemon.check();
+      using fixture = new StoreFixture(kind.mounts);
+      run(fixture, () => fixture.daemon(kind.options), kind);
+      for (const daemon of fixture.daemons) daemon.check();
     });
   }
 }
 
 /** Returns the modes that the daemon can currently acquire. */
-function possible(daemon: BenchDaemon, firstId: number): Mode[] {
+function possible(daemon: FixtureDaemon, firstId: number): Mode[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
     if (granted) daemon.release(firstId + index);
@@ -48,12 +48,12 @@ function possible(daemon: BenchDaemon, firstId: number): Mode[] {
 function noticeMs({ options }: StoreKind): number {
   return 1 +
     (options.over === "nfs"
-      ? 1.2 * leaseValidityOf(BENCH_LEASE_MS).heartbeatIntervalMs
+      ? 1.2 * leaseValidityOf(FIXTURE_LEASE_MS).heartbeatIntervalMs
       : CLEANUP_INTERVAL_MS);
 }
 
 const CASES: Readonly<Record<string, Case>> = {
-  "[P-22] two daemons follow the compatibility matrix for all 36 mode pairs": (_bench, daemon) => {
+  "[P-22] two daemons follow the compatibility matrix for all 36 mode pairs": (_fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const held of MODES) {
@@ -70,7 +70,7 @@ const CASES: Readonly<Record<string, Case>> = {
     equal(id, 36);
   },
 
-  "[P-22] after any mode change, a claim excludes exactly the conflicting modes": (_bench, daemon) => {
+  "[P-22] after any mode change, a claim excludes exactly the conflicting modes": (_fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const first of MODES) {
@@ -100,12 +100,12 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "[P-24] tokens increase with every conflicting grant across daemons": (_bench, daemon) => {
+  "[P-24] tokens increase with every conflicting grant across daemons": (_fixture, daemon) => {
     const daemons = [daemon(), daemon()];
     let last: { token: number; mode: Mode } = { token: 0, mode: "EX" };
     for (let id = 1; id <= 120; id++) {
       const mode = MODES[1 + (id * 7) % 5] as Mode;
-      const one = daemons[id % 2] as BenchDaemon;
+      const one = daemons[id % 2] as FixtureDaemon;
       const token = one.grant(id, mode);
       ok(
         areCompatible(last.mode, mode) ? token >= last.token : token > last.token,
@@ -117,7 +117,7 @@ const CASES: Readonly<Record<string, Case>> = {
   },
 
   "[I-15] a waiter is granted soon after another daemon releases the lock": (
-    bench,
+    fixture,
     daemon,
     { handOverMs },
   ) => {
@@ -127,70 +127,70 @@ const CASES: Readonly<Record<string, Case>> = {
       for (const wanted of MODES.filter((mode) => !areCompatible(held, mode))) {
         const token = one.grant(++id, held);
         other.wait(id, wanted);
-        bench.pass(60);
+        fixture.pass(60);
         ok(!other.holds(id));
         one.release(id);
-        bench.until(() => other.holds(id), handOverMs);
+        fixture.until(() => other.holds(id), handOverMs);
         ok((other.grants().at(-1)?.token ?? 0) > token, `${wanted} after ${held}`);
         other.release(id);
         // Let the wait note and its bookkeeping expire.
-        bench.pass(2_000);
+        fixture.pass(2_000);
       }
     }
   },
 
-  "[I-14] a session gets the lock of a daemon that was killed": (bench, daemon, { handOverMs }) => {
+  "[I-14] a session gets the lock of a daemon that was killed": (fixture, daemon, { handOverMs }) => {
     const [one, other] = [daemon(), daemon()];
     const token = one.grant(1, "EX");
     other.wait(1, "PR");
-    bench.pass(50);
+    fixture.pass(50);
     one.kill();
-    bench.until(() => other.holds(1), handOverMs);
+    fixture.until(() => other.holds(1), handOverMs);
     ok((other.grants()[0]?.token ?? 0) > token);
   },
 
   "[P-23] [P-27] a wait for another daemon times out, reports the holder, and leaks nothing": (
-    bench,
+    fixture,
     daemon,
   ) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
-    bench.pass(600);
+    fixture.pass(600);
     equal(other.acquire(1, "EX", { waitMs: 700 }), undefined);
-    bench.pass(700);
+    fixture.pass(700);
     const answer = other.answer(1);
     ok(answer?.type === "refused" && answer.code === "TIMEOUT");
     deepEqual(answer.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
     one.release(1);
-    bench.pass(2_000);
+    fixture.pass(2_000);
     deepEqual(other.grants(), []);
     one.grant(2, "EX");
   },
 
-  "[P-26] a refusal lists a remote holder before local waiters": (bench, daemon) => {
+  "[P-26] a refusal lists a remote holder before local waiters": (fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
-    bench.pass(600);
+    fixture.pass(600);
     equal(other.acquire(1, "PR", { waitMs: 5_000 }), undefined);
-    bench.pass(700);
+    fixture.pass(700);
     const answer = other.acquire(2, "EX", { waitMs: 0 });
     ok(answer?.type === "refused" && answer.code === "BUSY");
     deepEqual(answer.blockedBy?.map(({ mode }) => mode), ["EX", "PR"]);
   },
 
-  "[P-40] who reports the strongest mode held by other daemons": (_bench, daemon) => {
+  "[P-40] who reports the strongest mode held by other daemons": (_fixture, daemon) => {
     const [one, observer] = [daemon(), daemon()];
-    equal(observer.outside(), null);
+    equal(observer.external(), null);
     MODES.forEach((mode, index) => {
       one.grant(index + 1, mode);
-      equal(observer.outside(), mode === "NL" ? null : mode);
-      equal(one.outside(), null, "a daemon's own locks are not outside of it");
+      equal(observer.external(), mode === "NL" ? null : mode);
+      equal(one.external(), null, "a daemon's own locks are not outside of it");
       one.release(index + 1);
-      equal(observer.outside(), null);
+      equal(observer.external(), null);
     });
   },
 
-  "two daemons with endless waiters both keep getting the lock": (bench, daemon) => {
+  "two daemons with endless waiters both keep getting the lock": (fixture, daemon) => {
     const daemons = [daemon(), daemon()];
     const counts = [0, 0];
     let id = 0;
@@ -206,12 +206,12 @@ const CASES: Readonly<Record<string, Case>> = {
           }
         });
       });
-      bench.pass(1);
+      fixture.pass(1);
     }
     ok(Math.min(...counts) > Math.max(...counts) / 2, `${counts}`);
   },
 
-  "[P-59] a value passes between daemons, and is invalid if its writer died": (_bench, daemon) => {
+  "[P-59] a value passes between daemons, and is invalid if its writer died": (_fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
     one.setValue(1, "page 7");
@@ -230,7 +230,7 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "[P-58] verify confirms a held lock": (_bench, daemon) => {
+  "[P-58] verify confirms a held lock": (_fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     for (const [index, mode] of MODES.entries()) {
       const id = index + 1;
@@ -242,7 +242,7 @@ const CASES: Readonly<Record<string, Case>> = {
   },
 
   "[P-32] a multi-name acquire is all-or-nothing across daemons": (
-    bench,
+    fixture,
     daemon,
     { handOverMs },
   ) => {
@@ -251,14 +251,14 @@ const CASES: Readonly<Record<string, Case>> = {
     equal(other.acquireAll(1, ["x", "y", "z"], 0)?.type, "refused");
     deepEqual(possible(one, 10), MODES);
     equal(other.acquireAll(2, ["x", "y", "z"], Infinity), undefined);
-    bench.pass(100);
+    fixture.pass(100);
     one.release(1);
-    bench.until(() => other.holds(2), handOverMs);
+    fixture.until(() => other.holds(2), handOverMs);
     for (const name of ["x", "y", "z"]) equal(one.refusal(20 + name.charCodeAt(0), "EX", { name }), "BUSY");
   },
 
   "[P-23] [P-105] trying a subset of names takes the first ones that no other daemon holds": (
-    _bench,
+    _fixture,
     daemon,
   ) => {
     const [one, other] = [daemon(), daemon()];
@@ -276,11 +276,11 @@ const CASES: Readonly<Record<string, Case>> = {
   },
 
   "[I-1] [I-2] an idle lock file is recreated after any host deletes it": (
-    bench,
+    fixture,
     daemon,
   ) => {
     const [one, other] = [daemon(), daemon()];
-    for (const [index, directory] of bench.directories.entries()) {
+    for (const [index, directory] of fixture.directories.entries()) {
       const [name, id] = [`x${index}`, 10 * index];
       const token = one.grant(id + 1, "EX", { name });
       one.release(id + 1);
@@ -297,20 +297,20 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "a lock file that was deleted while a daemon waits for it costs nobody the lock": (bench, daemon) => {
+  "a lock file that was deleted while a daemon waits for it costs nobody the lock": (fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     const token = one.grant(1, "EX");
     other.wait(1, "EX");
-    bench.pass(30);
+    fixture.pass(30);
     one.release(1);
-    Deno.removeSync(bench.path("x.lck"));
-    bench.until(() => other.holds(1), 100);
+    Deno.removeSync(fixture.path("x.lck"));
+    fixture.until(() => other.holds(1), 100);
     ok((other.grants()[0]?.token ?? 0) > token);
     equal(one.refusal(2, "EX"), "BUSY");
   },
 
   "[P-50] deleting a held lock's file notifies the holders and grants waiters the new file": (
-    bench,
+    fixture,
     daemon,
     kind,
   ) => {
@@ -318,54 +318,54 @@ const CASES: Readonly<Record<string, Case>> = {
     const token = one.grant(1, "EX");
     one.wait(2, "PR", { session: "t" });
     one.wait(3, "PR", { session: "t" });
-    Deno.removeSync(bench.path("x.lck"));
-    bench.pass(noticeMs(kind));
+    Deno.removeSync(fixture.path("x.lck"));
+    fixture.pass(noticeMs(kind));
     const lost = one.effects.filter((effect) => effect.type === "lost");
     deepEqual(lost, [{ type: "lost", session: "s", lock: 1, name: "x", token, reason: "store" }]);
     ok(one.holds(2, "t") && one.holds(3, "t"));
     ok(one.grants().slice(1).every((grant) => grant.token > token));
-    deepEqual(bench.lockFiles(), ["x.lck"]);
+    deepEqual(fixture.lockFiles(), ["x.lck"]);
     equal(other.refusal(1, "EX"), "BUSY", "other daemons see the claim of those who waited");
     one.release(2, "t");
     one.release(3, "t");
     other.grant(2, "EX");
-    bench.pass(noticeMs(kind));
+    fixture.pass(noticeMs(kind));
     equal(one.effects.filter((effect) => effect.type === "lost").length, 1);
   },
 
   "[P-50] waiters keep waiting if another process locks the recreated file": (
-    bench,
+    fixture,
     daemon,
     kind,
   ) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
     one.wait(2, "EX");
-    Deno.removeSync(`${bench.directories.at(-1)}/x.lck`);
+    Deno.removeSync(`${fixture.directories.at(-1)}/x.lck`);
     const token = other.grant(1, "EX");
-    bench.pass(noticeMs(kind));
+    fixture.pass(noticeMs(kind));
     ok(!one.holds(1) && !one.holds(2));
     other.release(1);
-    bench.until(() => one.holds(2), 100);
+    fixture.until(() => one.holds(2), 100);
     ok((one.grants()[1]?.token ?? 0) > token);
   },
 
-  "[I-1] a lock is not handed over locally a second after its file was deleted": (bench, daemon) => {
+  "[I-1] a lock is not handed over locally a second after its file was deleted": (fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     one.grant(1, "EX");
     one.wait(2, "EX");
-    Deno.removeSync(bench.path("x.lck"));
+    Deno.removeSync(fixture.path("x.lck"));
     other.grant(1, "EX");
-    bench.pass(CLEANUP_INTERVAL_MS + 1);
+    fixture.pass(CLEANUP_INTERVAL_MS + 1);
     if (one.holds(1)) one.release(1);
     ok(!one.holds(2));
     other.release(1);
-    bench.until(() => one.holds(2), 100);
+    fixture.until(() => one.holds(2), 100);
   },
 
-  "[P-58] verify immediately detects a deleted or moved lock file": (bench, daemon) => {
+  "[P-58] verify immediately detects a deleted or moved lock file": (fixture, daemon) => {
     const one = daemon();
-    const directory = bench.directories.at(-1);
+    const directory = fixture.directories.at(-1);
     one.grant(1, "EX");
     one.grant(2, "PR", { name: "y" });
     Deno.removeSync(`${directory}/x.lck`);

@@ -14,7 +14,7 @@ import type { TableStore } from "../../server/store/table_store.ts";
 import { MemoryStore } from "../../server/store/memory_store.ts";
 import type { Effect, SessionId, Store } from "../../server/store/store.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
-import { BENCH_START_MS, StoreBench } from "./store_bench.ts";
+import { FIXTURE_START_MS, StoreFixture } from "./store_fixture.ts";
 
 const LIMITS = {
   locksPerSessionMax: 1_000,
@@ -28,7 +28,7 @@ export abstract class StoreStage implements AsyncDisposable {
   abstract readonly stores: readonly Store[];
   nowMs = 0;
   effects: Effect[] = [];
-  readonly clock = { now: () => this.nowMs, wallMs: () => BENCH_START_MS + this.nowMs };
+  readonly clock = { now: () => this.nowMs, wallMs: () => FIXTURE_START_MS + this.nowMs };
   readonly timers = new Timers();
   protected readonly sessionParams = { graceMs: 0 };
   /** The index of each session's store. */
@@ -85,11 +85,11 @@ const POLL_INTERVAL_MS = 25;
 /** One store on a directory, or several. */
 export class DirectoryStage extends StoreStage {
   readonly stores: readonly [TableStore, ...TableStore[]];
-  readonly #bench: StoreBench;
+  readonly #fixture: StoreFixture;
 
   constructor({ mount, over = "local", daemons = 1, limits, deliver }: DirectoryStageOptions = {}) {
     super();
-    this.#bench = new StoreBench(mount ? [mount] : undefined);
+    this.#fixture = new StoreFixture(mount ? [mount] : undefined);
     const wiring = {
       effects: (effect: Effect) => {
         this.effects.push(effect);
@@ -100,12 +100,12 @@ export class DirectoryStage extends StoreStage {
       limits: { ...LIMITS, lockFilesMax: 100, idleFilesMax: 10, ...limits },
       daemon: "daemon-0",
     };
-    const open = () => this.#bench.daemon({ over, wiring }).store;
+    const open = () => this.#fixture.daemon({ over, wiring }).store;
     this.stores = [open(), ...Array.from({ length: daemons - 1 }, open)];
   }
 
   settle(): Promise<void> {
-    while (this.#bench.daemons.some(({ pool }) => pool?.work())) this.tick();
+    while (this.#fixture.daemons.some(({ pool }) => pool?.work())) this.tick();
     const endMs = this.nowMs + (this.stores.length > 1 ? HAND_OVER_MS : 0);
     while (this.nowMs < endMs) {
       this.nowMs += POLL_INTERVAL_MS;
@@ -116,7 +116,7 @@ export class DirectoryStage extends StoreStage {
 
   async [Symbol.asyncDispose](): Promise<void> {
     for (const store of this.stores) await store.close();
-    this.#bench[Symbol.dispose]();
+    this.#fixture[Symbol.dispose]();
   }
 }
 
@@ -215,7 +215,7 @@ export class EtcdStage extends StoreStage {
     // Clients resend pending conversions and cancels, and tolerate repeated notices, so none are journaled.
     const hasUnsavedState = this.stores[0]!.resources.values().some(({ convertingModes, held }) =>
       convertingModes !== 0 ||
-      [...held].some(({ request, valueOpen }) => request.wanted.yieldNotice || valueOpen)
+      [...held].some(({ request, valueOpen }) => request.command.yieldNotice || valueOpen)
     );
     const hasNotice = this.effects.some(({ type }) => type === "expiring" || type === "cancelled");
     if (!this.#options.failsOver || hasUnsavedState || hasNotice) return;

@@ -25,7 +25,7 @@ const IMPORTS: readonly [importer: string, specifier: string, isAllowed: boolean
   ["server/session/sessions.ts", "../../ffi/libc.ts", false],
   ["server/api/native.ts", "../session/sessions.ts", true],
   ["server/api/native.ts", "../transport/tcp.ts", false],
-  ["server/web/board.js", "./words.js", true],
+  ["server/web/board.js", "./format.js", true],
   ["server/web/app.js", "../http/app.ts", false],
   ["server/net/tcp.ts", "../api/native.ts", true],
   ["server/net/tcp.ts", "../daemon.ts", false],

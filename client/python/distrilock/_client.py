@@ -25,7 +25,7 @@ from ._errors import (
 from ._lock import BaseLock, release_quietly
 from ._nesting import check_self_deadlock, enter_block, find_reusable
 from ._options import Duration, Names, to_fields, to_names, to_seconds
-from ._session import PLACE_LOST, Session
+from ._session import QUEUE_POSITION_LOST, Session
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
 GRACE_SECONDS = 10.0
@@ -223,7 +223,7 @@ class BaseClient(Generic[LockT]):
 
     def _leader(self, name: str) -> Steps[Optional[Message]]:
         report = yield from self._ask("who", {"name": name})
-        for party in (*report["held"], report.get("outsideHolder")):
+        for party in (*report["held"], report.get("externalHolder")):
             if party and party["mode"] == "EX":
                 leader = {key: party.get(key) for key in ("token", "since", "client")}
                 return {**leader, "value": party.get("reason")}
@@ -307,7 +307,7 @@ class BaseClient(Generic[LockT]):
                 if self._is_closed or not (session.is_draining or is_over or is_unknown):
                     raise
                 if options.get("supersede"):
-                    raise ConnectionError(PLACE_LOST, "UNREACHABLE") from error
+                    raise ConnectionError(QUEUE_POSITION_LOST, "UNREACHABLE") from error
                 if is_over and not has_failed_over and clock.now() > until + clock.RESPONSE_SECONDS:
                     # The process stalled, so allow one final attempt.
                     deadline = clock.now() + clock.RESPONSE_SECONDS

@@ -13,7 +13,7 @@ from ._errors import (
     ConnectionError, LockBusyError, LockError, LockLostError, Message, NoSessionError, is_interrupt,
 )
 from ._options import Duration, Names, to_fields, to_names, to_seconds
-from ._session import PLACE_LOST, Session
+from ._session import QUEUE_POSITION_LOST, Session
 from ._waiting import Steps, sleep
 
 LATE_GRANTS_MAX = 3  # how many grants in a row may expire on their way; the TTL may be below the round trip
@@ -151,6 +151,6 @@ def acquire_lease(
             elif error.code != "DRAINING" and not (isinstance(error, NoSessionError) and session.end):
                 raise
             if options.get("supersede") or clock.now() >= deadline:
-                text = PLACE_LOST if options.get("supersede") else str(error)
+                text = QUEUE_POSITION_LOST if options.get("supersede") else str(error)
                 raise ConnectionError(text, "UNREACHABLE") from error
         yield from sleep(clock.backoff(0))

@@ -35,7 +35,7 @@ from ._waiting import Latch, Steps, io_threads, may_wait, start_threads
 
 MISSED_BEATS_MAX = 3  # missed heartbeats after which the connection counts as dead [P-17]
 
-PLACE_LOST = (
+QUEUE_POSITION_LOST = (
     "The request lost its place in the queue during an outage. It was not repeated, because it could supersede "
     "a newer one."
 )
@@ -697,7 +697,7 @@ class Session:
             raise refusal
         # Prefer a server whose store is available [P-106]. From the second round on, accept any server.
         needs_store = not self.hello and len(self._client._servers) > 1 and attempt.address not in self.failures
-        if needs_store and response.get("storeAway"):
+        if needs_store and response.get("storeUnavailable"):
             connection.sendall(b'{"id": 1, "op": "bye"}\n')
             raise ConnectionError("the server's store is unavailable", "STORE_UNAVAILABLE")
         self._socket, self._address = connection, attempt.address
@@ -750,7 +750,7 @@ class Session:
         for one in list(self._requests.values()):
             if one.op == "lease" and one.was_written and one.fields.get("supersede"):
                 del self._requests[one.id]
-                one.settle({}, ConnectionError(PLACE_LOST, "UNREACHABLE"))
+                one.settle({}, ConnectionError(QUEUE_POSITION_LOST, "UNREACHABLE"))
             one.was_written = True
             # Do not resend a cancelled acquire: it could be granted, and a minimum hold would outlast the
             # cancel.

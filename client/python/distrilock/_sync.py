@@ -338,7 +338,7 @@ class Client(BaseClient[Lock]):
     def who(self, name: str) -> Message:
         """
         Returns a dict with the lists `held` and `waiting` for a name. For locks held through another daemon
-        on the same directory, `outside` gives the mode (or None) and `outsideHolder` the holder.
+        on the same directory, `external` gives the mode (or None) and `externalHolder` the holder.
         """
         return self.ask("who", name=name)
 

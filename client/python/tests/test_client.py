@@ -1013,11 +1013,11 @@ class ClockTest(unittest.TestCase):
             self.assertEqual(heard, ["hello", "acquire", "release", "release"])
 
     def test_server_with_unavailable_store_is_skipped(self) -> None:
-        with FakeServer({"storeAway": True}) as cut_off, FakeServer({}) as other:
+        with FakeServer({"storeUnavailable": True}) as cut_off, FakeServer({}) as other:
             with distrilock.connect([cut_off.url, other.url]) as client:
                 self.assertTrue(client.acquire("a", wait=0).held)
             self.assertEqual([other.heard.get() for _ in range(2)], ["hello", "acquire"])
-        with FakeServer({"storeAway": True}) as only, distrilock.connect(only.url) as client:
+        with FakeServer({"storeUnavailable": True}) as only, distrilock.connect(only.url) as client:
             self.assertTrue(client.ask("status")["ok"])
 
     def test_wait_continues_through_a_store_outage_after_failover(self) -> None:

@@ -236,9 +236,9 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
       case "refused":
         return this.#complete(effect.request, refusalOutcome(effect));
       case "described": {
-        const { request, state, outside } = effect;
+        const { request, state, external } = effect;
         const isPeek = this.#pending.get(request)?.Command === COMMAND.peek;
-        return this.#complete(request, isPeek ? peekOutcome(state, outside) : notHeldOutcome(state));
+        return this.#complete(request, isPeek ? peekOutcome(state, external) : notHeldOutcome(state));
       }
       case "lost":
         if (this.#held.get(effect.name) === effect.lock) this.#held.delete(effect.name);
@@ -330,8 +330,8 @@ function refusalOutcome(refused: Effect & { readonly type: "refused" }): LegacyO
   }
 }
 
-function peekOutcome(state: NameState, outside: Mode | null): LegacyOutcome {
-  return outside !== null || isHeld(state) ? OUTCOME.done : OUTCOME.free;
+function peekOutcome(state: NameState, external: Mode | null): LegacyOutcome {
+  return external !== null || isHeld(state) ? OUTCOME.done : OUTCOME.free;
 }
 
 /** Returns the outcome of releasing or verifying a lock that this connection does not hold. */

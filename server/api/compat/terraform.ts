@@ -87,9 +87,9 @@ async function forceUnlock(
   if (!caller.allows("read", name)) {
     parts.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
   }
-  const { state, outsideHolder } = await executeOnce(parts, client, "described", { op: "who", name });
+  const { state, externalHolder } = await executeOnce(parts, client, "described", { op: "who", name });
   // The external holder may belong to a daemon that has exited, in which case it can be broken here.
-  const holders = outsideHolder ? [...state.held, outsideHolder] : state.held;
+  const holders = externalHolder ? [...state.held, externalHolder] : state.held;
   const holder = holders.find((party) =>
     id === undefined ? party.mode !== "NL" : lockInfoOf(party).ID === id
   );

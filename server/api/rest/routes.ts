@@ -162,9 +162,9 @@ function unmatchedResponse({ method, path }: HttpRequest, methods: readonly stri
 function nameRoutes(context: HttpContext): Routes {
   const who = ({ client }: HttpRequest, fields: Fields) =>
     executeOnce(context, client, "described", readRest("who", fields), (described) => {
-      const { state, outside, outsideHolder, paths } = described;
-      const free = outside === null && state.held.every(({ mode }) => mode === "NL");
-      return json({ ...state, free, outside, outsideHolder, paths });
+      const { state, external, externalHolder, paths } = described;
+      const free = external === null && state.held.every(({ mode }) => mode === "NL");
+      return json({ ...state, free, external, externalHolder, paths });
     });
   const explain = ({ client }: HttpRequest, fields: Fields) =>
     executeOnce(context, client, "explained", readRest("explain", fields), ({ names }) => {

@@ -89,7 +89,7 @@ export abstract class FileClaims {
   }
 
   /**
-   * Claims a file for a lock whose grace mark is intact. Returns "outside" if another daemon may have the
+   * Claims a file for a lock whose grace mark is intact. Returns "external" if another daemon may have the
    * file locked, and "foreign" if another program has.
    */
   protected abstract claimToRestore(
@@ -109,7 +109,7 @@ export abstract class FileClaims {
     const before = file.claim;
     const covered = before !== "NL" && covers(before, union);
     if (!covered) {
-      if (this.notes.isDeferring(file, { from, union }, now)) return "outside";
+      if (this.notes.isDeferring(file, { from, union }, now)) return "external";
       const refused = this.claim(file, union, now);
       if (refused) return refused;
     }
@@ -119,7 +119,7 @@ export abstract class FileClaims {
         this.notes.mustDefer(file, this.head, { from, mode, before, covered, competes, now });
       if (waits) {
         if (!covered) file.convert(before);
-        return "outside";
+        return "external";
       }
       const canStage = this.combinesWrites && graceMs > 0 && mode === "EX" && before === "NL";
       const staged = canStage ? this.marks.stage(file, this.head, graceMs) : undefined;
@@ -138,7 +138,7 @@ export abstract class FileClaims {
         if (!covered) file.convert(before);
         return claimRequest.isTry && error.isStalled
           ? { code: "STORE_UNAVAILABLE", message: error.message }
-          : "outside";
+          : "external";
       }
       if (error instanceof LockFileError || error instanceof LedgerError) {
         return this.#fail(file, before, error.message);
@@ -163,10 +163,10 @@ export abstract class FileClaims {
   }
 
   /** Restores a lock of the dead run `run`. Returns false if the lock is lost. */
-  reclaimFile(file: LockFile, place: ClaimedLock, run: number, union: Mode, now: number): boolean | Fault {
+  reclaimFile(file: LockFile, entry: ClaimedLock, run: number, union: Mode, now: number): boolean | Fault {
     const before = file.claim;
     try {
-      if (!this.#isIntact(file, place, run)) return false;
+      if (!this.#isIntact(file, entry, run)) return false;
       // An earlier request may have started a backoff because of this lock's own grace mark.
       file.deferUntilMs = 0;
       const refused = union === "NL" || covers(before, union)
@@ -177,20 +177,20 @@ export abstract class FileClaims {
         // Other daemons respect the mark, so let the client retry. Dropping the lock would free the name
         // while its holder is still working.
         const busy = `Cannot lock ${file.path}: another process has it locked. Retry later.`;
-        return { code: "STORE_UNAVAILABLE", message: refused === "outside" ? busy : refused.message };
+        return { code: "STORE_UNAVAILABLE", message: refused === "external" ? busy : refused.message };
       }
-      if (!this.#isIntact(file, place, run)) {
+      if (!this.#isIntact(file, entry, run)) {
         if (this.marks.weaken(file, before) && file.claim !== before) file.convert(before);
         return false;
       }
-      file.value = this.#valueFor(file, place);
+      file.value = this.#valueFor(file, entry);
       // This comes last because it may clear the old mark, which a retry after a failure would need.
-      this.marks.takeOver(file, this.head, run, place);
+      this.marks.takeOver(file, this.head, run, entry);
     } catch (error) {
       if (!(error instanceof LockFileError)) throw error;
       return this.#fail(file, before, error.message);
     }
-    if (place.valueOpen) this.#values.restoreWriter(file);
+    if (entry.valueOpen) this.#values.restoreWriter(file);
     return true;
   }
 
@@ -198,9 +198,9 @@ export abstract class FileClaims {
    * Whether a dead daemon's token and grace mark are intact, which proves that no conflicting lock has been
    * granted since.
    */
-  #isIntact(file: LockFile, place: ClaimedLock, run: number): boolean {
+  #isIntact(file: LockFile, entry: ClaimedLock, run: number): boolean {
     const head = this.readHead(file);
-    return this.marks.covers(head, run, place.mode) && hasToken(head, place);
+    return this.marks.covers(head, run, entry.mode) && hasToken(head, entry);
   }
 
   /** Reads the head of a file. Throws a LockFileError. */
@@ -346,7 +346,7 @@ export abstract class FileClaims {
       const fresh = file.claim === "NL";
       const result = file.convert(union);
       if (result < 0) {
-        if (lockRefused(-result)) return "outside";
+        if (lockRefused(-result)) return "external";
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}.` };
       }
       if (!fresh) return undefined;
@@ -372,7 +372,7 @@ export abstract class FileClaims {
 }
 
 /** Why a claim was not granted: another process has a conflicting lock, or a system call failed. */
-export type ClaimRefusal = "outside" | Fault;
+export type ClaimRefusal = "external" | Fault;
 
 /** A lock as known to its holder. */
 export interface KnownLock {

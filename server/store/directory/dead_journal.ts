@@ -17,8 +17,8 @@ import { tryFor } from "./ledger.ts";
 import {
   type Entry,
   isEntry,
+  type SavedEntry,
   type SavedLock,
-  type SavedPlace,
   type SavedRequest,
   shiftTimes,
 } from "../journal/records.ts";
@@ -44,7 +44,7 @@ export interface DeadSession extends ReplayedSession {
 
 /** The locks on a name and its slots. */
 interface IndexedName {
-  readonly locks: Map<SavedPlace, SavedLock>;
+  readonly locks: Map<SavedEntry, SavedLock>;
   /** A cached summary per semaphore slot. Undefined when stale. */
   held: Map<string, HeldName> | undefined;
 }
@@ -129,8 +129,8 @@ export class DeadJournal {
   /** Yields the sessions' locks that have an unexpired TTL. */
   unexpiredLocks(sessions: Iterable<DeadSession> = this.sessions.values()): IteratorObject<SavedRequest> {
     const wallMs = this.#clock.wallMs();
-    const lives = ({ endsMs, places }: SavedRequest) =>
-      places[0]?.token !== 0 && endsMs !== null && endsMs > wallMs;
+    const lives = ({ endsMs, entries }: SavedRequest) =>
+      entries[0]?.token !== 0 && endsMs !== null && endsMs > wallMs;
     return Iterator.from(sessions).flatMap(({ requests }) => requests.values()).filter(lives);
   }
 
@@ -162,13 +162,13 @@ export class DeadJournal {
   }
 
   /** Returns the locks on a name or its slots. */
-  locksOn(name: string): IteratorObject<[SavedPlace, SavedLock]> {
+  locksOn(name: string): IteratorObject<[SavedEntry, SavedLock]> {
     return this.#indexed().get(name)?.locks.entries() ?? [].values();
   }
 
   /** Removes one name of a lock from the index. */
-  forgetPlace(place: SavedPlace): void {
-    removeFromIndex(this.#indexed(), { places: [place] });
+  forgetEntry(entry: SavedEntry): void {
+    removeFromIndex(this.#indexed(), { entries: [entry] });
   }
 
   /** Removes sessions from memory, without changing the file. */
@@ -292,13 +292,13 @@ export class DeadJournal {
     if (!value) return this.#replay.apply([id, lock]);
     const shifted = shiftTimes(value, this.clockShiftMs);
     this.#replay.apply([id, lock, shifted]);
-    if (!("wanted" in shifted)) {
-      if (!shifted.countsTtl) this.graceMs = Math.max(this.graceMs, shifted.graceMs);
+    if (!("command" in shifted)) {
+      if (!shifted.isConnectionless) this.graceMs = Math.max(this.graceMs, shifted.graceMs);
       return;
     }
     if (saved && this.#index) addToIndex(this.#index, { id, lock: lock!, saved: shifted, session: saved });
-    const ttlMs = saved?.countsTtl ? Math.min(shifted.ttlMs ?? 0, saved.graceMs) : 0;
-    this.graceMs = Math.max(this.graceMs, ttlMs, shifted.wanted.atLeastMs ?? 0);
+    const ttlMs = saved?.isConnectionless ? Math.min(shifted.ttlMs ?? 0, saved.graceMs) : 0;
+    this.graceMs = Math.max(this.graceMs, ttlMs, shifted.command.atLeastMs ?? 0);
   }
 
   /** Returns the index. It is updated incrementally, since rebuilding it for each line would be too slow. */
@@ -320,20 +320,20 @@ function msBetweenBoots(one: Run, other: Run): number | undefined {
 /** Adds a request to an index, unless it waits or is broken. */
 function addToIndex(index: Map<string, IndexedName>, found: SavedLock): void {
   if (found.saved.brokenWhy !== undefined) return;
-  for (const place of found.saved.places) {
-    if (place.token === 0) continue;
-    const name = withoutSlot(place.name);
+  for (const entry of found.saved.entries) {
+    if (entry.token === 0) continue;
+    const name = withoutSlot(entry.name);
     const indexed = index.getOrInsertComputed(name, () => ({ locks: new Map(), held: undefined }));
-    indexed.locks.set(place, found);
+    indexed.locks.set(entry, found);
     indexed.held = undefined;
   }
 }
 
-function removeFromIndex(index: Map<string, IndexedName>, { places }: Pick<SavedRequest, "places">): void {
-  for (const place of places) {
-    const name = withoutSlot(place.name);
+function removeFromIndex(index: Map<string, IndexedName>, { entries }: Pick<SavedRequest, "entries">): void {
+  for (const entry of entries) {
+    const name = withoutSlot(entry.name);
     const indexed = index.get(name);
-    if (!indexed?.locks.delete(place)) continue;
+    if (!indexed?.locks.delete(entry)) continue;
     indexed.held = undefined;
     if (indexed.locks.size === 0) index.delete(name);
   }
@@ -341,17 +341,17 @@ function removeFromIndex(index: Map<string, IndexedName>, { places }: Pick<Saved
 
 function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   const held = new Map<string, HeldName>();
-  for (const [{ name, mode }, { saved, session: { graceMs, countsTtl } }] of locks) {
+  for (const [{ name, mode }, { saved, session: { graceMs, isConnectionless } }] of locks) {
     const { endsMs, ttlMs } = saved;
     // A session without a grace period cannot be resumed. It is journaled only for its minimum holds.
-    const lifeMs = graceMs === 0 ? 0 : countsTtl ? endsMs ?? Infinity : Infinity;
+    const lifeMs = graceMs === 0 ? 0 : isConnectionless ? endsMs ?? Infinity : Infinity;
     const known = held.getOrInsertComputed(
       name,
       () => ({ modes: new Map(), minHoldUntilMs: 0, resumableMs: 0 }),
     );
     known.resumableMs = Math.max(
       known.resumableMs,
-      countsTtl ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs,
+      isConnectionless ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs,
     );
     known.modes.set(mode, Math.max(minimumHoldEndMs(saved), lifeMs, known.modes.get(mode) ?? 0));
     known.minHoldUntilMs = Math.max(known.minHoldUntilMs, minimumHoldEndMs(saved));

@@ -230,27 +230,27 @@ export class DirectoryStore extends TableStore {
     for (
       const [request, saved] of [...requests].sort(([, one], [, other]) => compareForRestore(one, other))
     ) {
-      const { name, token } = saved.places[0]!;
+      const { name, token } = saved.entries[0]!;
       const loss = token > 0 ? lossOf(saved, epochMs + now) : undefined;
       const result = !loss && this.restoreSaved(id, request, saved, { epochMs, run, generations }, now);
       if (typeof result === "object") {
         // The rollback must not invalidate value blocks: their writer is alive and may still release cleanly.
-        for (const { place } of session.requests.values()) place.valueOpen = false;
+        for (const { entry } of session.requests.values()) entry.valueOpen = false;
         this.endSession(id, now, { mayResume: true, ending: { outcome: "server-stopped" } });
         done(report?.(result) ?? result);
         return false;
       }
       if (!result) lost.push({ lock: request, name: withoutSlot(name), token, reason: "store", ...loss });
-      for (const name of token === 0 ? saved.wanted.names : []) waited.add(name);
+      for (const name of token === 0 ? saved.command.names : []) waited.add(name);
     }
     this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
     // Over HTTP the daemon assigns request ids, so there are no retransmissions to detect.
-    if (!terms.countsTtl && !session.requests.has(highestId)) {
+    if (!terms.isConnectionless && !session.requests.has(highestId)) {
       session.highestId = highestId;
       this.recorder?.recordFinishedId(id, highestId);
     }
-    for (const { state, places } of session.requests.values()) {
-      for (const { mode, resource } of state === "held" ? places : []) {
+    for (const { state, entries } of session.requests.values()) {
+      for (const { mode, resource } of state === "held" ? entries : []) {
         if (mode === "EX") this.arbiter.clearPredecessorMarks?.(resource.name);
       }
     }
@@ -275,7 +275,7 @@ export class DirectoryStore extends TableStore {
 
 /** Returns why a journaled lock has ended by the Unix time `wallMs`, if it has. */
 function lossOf(
-  { brokenWhy: why, endsMs, sinceMs, wanted: { maxHoldMs = Infinity } }: SavedRequest,
+  { brokenWhy: why, endsMs, sinceMs, command: { maxHoldMs = Infinity } }: SavedRequest,
   wallMs: number,
 ): Pick<LostLock, "reason" | "why"> | undefined {
   if (why !== undefined) return { reason: "broken", why };

@@ -130,7 +130,7 @@ export interface Runs {
   /** Breaks dead daemons' locks and returns their holders. See `Recovery.break`. */
   break?(
     breaking: BreakRequest,
-    free: (place: { readonly name: string }) => boolean | Fault,
+    free: (entry: { readonly name: string }) => boolean | Fault,
   ): readonly Party[] | Fault;
 }
 

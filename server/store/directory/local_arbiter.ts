@@ -128,7 +128,7 @@ export interface LocalArbiterOptions {
 /** The name of a request, and whether its holder wants yield notices. */
 interface Named {
   readonly resource: { readonly name: string };
-  readonly request?: { readonly wanted: { readonly yieldNotice?: boolean | undefined } };
+  readonly request?: { readonly command: { readonly yieldNotice?: boolean | undefined } };
 }
 
 /** The arbiter for a local directory, where every system call completes immediately. */
@@ -206,7 +206,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     return this.#ledger.slot;
   }
 
-  get trouble(): string | undefined {
+  get problem(): string | undefined {
     const count = this.files.countForbidden();
     if (count > 0) {
       return `Permission denied for ${count} lock file(s). Run "distrilock doctor" to see what to chown or chmod.`;
@@ -220,7 +220,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     answer(this.verdict(name, lock), now);
   }
 
-  inspect(_names: readonly string[], _now: number, done: (outside: ExternalLookup) => void): void {
+  inspect(_names: readonly string[], _now: number, done: (external: ExternalLookup) => void): void {
     done((name) => this.externalLocks(name));
   }
 
@@ -237,20 +237,20 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     return admission;
   }
 
-  reclaim(place: ClaimedLock & Named, run: number, union: Mode, now: number): boolean | Fault {
-    const file = this.files.open(place.resource.name, now);
+  reclaim(entry: ClaimedLock & Named, run: number, union: Mode, now: number): boolean | Fault {
+    const file = this.files.open(entry.resource.name, now);
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
     if (file.isReleasePending) this.#settle(file, "NL", now);
     const openFault = this.files.reopenIfDeleted(file);
     if (openFault) return { code: "STORE_UNAVAILABLE", message: openFault.message };
-    const result = this.reclaimFile(file, place, run, union, now);
-    if (result === true) this.#onGranted(file, place, now);
+    const result = this.reclaimFile(file, entry, run, union, now);
+    if (result === true) this.#onGranted(file, entry, now);
     return result;
   }
 
   #onGranted(file: LockFile, { mode, request }: ClaimRequest & Named, now: number): void {
     this.#scheduleHolderNote(file, now);
-    if (request?.wanted.yieldNotice) this.#watchForWaiters(file, mode, now);
+    if (request?.command.yieldNotice) this.#watchForWaiters(file, mode, now);
   }
 
   /**
@@ -302,14 +302,14 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     const { type, start, length } = claimRange(union, FIELD);
     for (let tries = 0;; tries++) {
       const refused = this.claim(file, union, now);
-      if (refused !== "outside") return refused;
+      if (refused !== "external") return refused;
       if (tries < RECLAIM_SPINS) continue;
       const isForeign = this.#options.libc.hasProcessLock(file.fd, type, start, length);
-      if (!isForeign && now < this.#waitsFromMs) return "outside";
+      if (!isForeign && now < this.#waitsFromMs) return "external";
       if (++reclaimed.waitedMs > RECLAIM_MS_MAX) {
         if (isForeign) return "foreign";
         this.#waitsFromMs = now + RECLAIM_PAUSE_MS;
-        return "outside";
+        return "external";
       }
       Atomics.wait(SLEEPER, 0, 0, 1);
     }
@@ -411,8 +411,8 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     // Most requests simply try the kernel lock. Waiters for several names use the cached refusal, because
     // thousands of them would each take and release many claims. So do new semaphore requests that can wait,
     // which would each try hundreds of slots.
-    if (!request || !isCompound(request.wanted)) return false;
-    if (!request.hasWaited && !(request.wanted.slots && request.wanted.waitMs > 0)) return false;
+    if (!request || !isCompound(request.command)) return false;
+    if (!request.hasWaited && !(request.command.slots && request.command.waitMs > 0)) return false;
     const file = this.files.get(name);
     return file !== undefined && file.heapIndex !== -1 && coversAny(mode, file.refusedModes);
   }
@@ -421,7 +421,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     return this.files.get(name)?.value;
   }
 
-  outsideHolder(name: string): Party | undefined {
+  externalHolder(name: string): Party | undefined {
     return this.externalLocks(name).holder;
   }
 
@@ -458,7 +458,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     this.#timers.set(this.#notesTask, hasMore ? now + NOTE_INTERVAL_MS : Infinity);
   }
 
-  awaitOutside(name: string, mode: Mode, now: number): void {
+  awaitExternal(name: string, mode: Mode, now: number): void {
     const file = this.files.get(name);
     if (!file) return;
     if (!file.awaiting) file.backoffMs = RETRY_MS_MIN;

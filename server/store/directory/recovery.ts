@@ -21,8 +21,8 @@ import { MARK_SLOTS } from "./record.ts";
 import {
   type Entry,
   holderAt,
+  type SavedEntry,
   type SavedLock,
-  type SavedPlace,
   type SavedRequest,
   type SavedSession,
   shiftTimes,
@@ -55,7 +55,7 @@ type Proceed = (taken: ReadonlyMap<string, TakenSession>) => boolean;
  */
 function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | undefined {
   const all = ({ sessions }: DeadJournal) => [...sessions.get(id)?.requests.values() ?? []];
-  const held = (journal: DeadJournal) => all(journal).filter(({ places }) => places[0]?.token !== 0);
+  const held = (journal: DeadJournal) => all(journal).filter(({ entries }) => entries[0]?.token !== 0);
   return journals.filter(({ sessions }) => sessions.has(id))
     .sort((one, other) => all(other).length - all(one).length || held(other).length - held(one).length)[0];
 }
@@ -67,9 +67,9 @@ function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | u
 function isCopy({ sessions }: DeadJournal, id: string, taken: SavedSession): boolean {
   const other = sessions.get(id);
   if (!other) return false;
-  const holdsLocks = other.requests.values().some(({ places }) => places[0]!.token > 0);
+  const holdsLocks = other.requests.values().some(({ entries }) => entries[0]!.token > 0);
   // A clock step may have shifted the times of either journal, with some rounding.
-  return !other.saved.countsTtl || !holdsLocks || Math.abs(other.saved.sinceMs - taken.sinceMs) <= 2;
+  return !other.saved.isConnectionless || !holdsLocks || Math.abs(other.saved.sinceMs - taken.sinceMs) <= 2;
 }
 
 /** Options of {@link Recovery}. */
@@ -285,7 +285,7 @@ export class Recovery {
       journal.run?.run === run && journal.abandonedOn(name).mode !== "NL";
     const journal = this.#dead.values().find(matchesRun);
     const found = journal &&
-      journal.locksOn(withoutSlot(name)).find(([place]) => place.name === name && place.mode !== "NL");
+      journal.locksOn(withoutSlot(name)).find(([entry]) => entry.name === name && entry.mode !== "NL");
     return found && holderAt(...found);
   }
 
@@ -298,7 +298,7 @@ export class Recovery {
    */
   break(
     { name, token, slot, why }: BreakRequest,
-    free: (place: SavedPlace, lock: SavedRequest, run: number | undefined) => boolean | Fault,
+    free: (entry: SavedEntry, lock: SavedRequest, run: number | undefined) => boolean | Fault,
   ): Party[] | Fault {
     const refusal = (state: string): Fault => {
       return { code: "STORE_UNAVAILABLE", message: `Cannot break lock "${name}": ${state}. Retry later.` };
@@ -309,16 +309,16 @@ export class Recovery {
     let fault: Fault | undefined;
     for (const journal of journals) {
       const isRead = this.#withTakeoverLock(journal, () => {
-        for (const [place, found] of journal.locksOn(name)) {
-          if (fault || place.token !== token || place.mode === "NL" || !isInSlot(place.name, slot)) continue;
-          const freed = free(place, found.saved, journal.run?.run);
+        for (const [entry, found] of journal.locksOn(name)) {
+          if (fault || entry.token !== token || entry.mode === "NL" || !isInSlot(entry.name, slot)) continue;
+          const freed = free(entry, found.saved, journal.run?.run);
           if (typeof freed === "object") fault = freed;
           if (freed !== true) continue;
-          const entry = shiftTimes({ ...found.saved, brokenWhy: why }, -journal.clockShiftMs);
-          if (!journal.append([[found.id, found.lock, entry]])) {
+          const savedLock = shiftTimes({ ...found.saved, brokenWhy: why }, -journal.clockShiftMs);
+          if (!journal.append([[found.id, found.lock, savedLock]])) {
             fault = refusal("there is no disk space for the session journal");
           }
-          broken.push(holderAt(place, found));
+          broken.push(holderAt(entry, found));
         }
       });
       if (!isRead) fault ??= refusal("a session journal is unreadable or locked by another server");
@@ -388,10 +388,10 @@ export class Recovery {
     const { mayHaveMark = () => true } = this.#options;
     const marked = [];
     for (const awaited of locks) {
-      const { journal, place } = awaited;
+      const { journal, entry } = awaited;
       const isShown = marked.length < LIST_PARTIES_MAX;
-      if (!isShown || mayHaveMark(place.name, journal.run?.run ?? -1)) marked.push(awaited);
-      else journal.forgetPlace(place);
+      if (!isShown || mayHaveMark(entry.name, journal.run?.run ?? -1)) marked.push(awaited);
+      else journal.forgetEntry(entry);
     }
     return marked;
   }
@@ -402,13 +402,16 @@ export class Recovery {
     for (const journal of journals) {
       const left = new Map<string, boolean>();
       const isLeft = (slot: string) => journal.abandonedOn(slot).mode !== "NL";
-      for (const [place, found] of journal.locksOn(name)) {
-        if (!left.getOrInsertComputed(place.name, isLeft)) continue;
-        const { saved: { endsMs }, session: { graceMs, countsTtl } } = found;
-        const graceEndsMs = Math.min(epochMs + journal.deadMs + graceMs, countsTtl && endsMs || Infinity);
+      for (const [entry, found] of journal.locksOn(name)) {
+        if (!left.getOrInsertComputed(entry.name, isLeft)) continue;
+        const { saved: { endsMs }, session: { graceMs, isConnectionless } } = found;
+        const graceEndsMs = Math.min(
+          epochMs + journal.deadMs + graceMs,
+          isConnectionless && endsMs || Infinity,
+        );
         const detachedUntil = graceMs > 0 ? Math.round(graceEndsMs) : undefined;
         const untilMs = Math.max(detachedUntil ?? 0, minimumHoldEndMs(found.saved));
-        if (untilMs >= wallMs) yield { journal, place, found, detachedUntil };
+        if (untilMs >= wallMs) yield { journal, entry, found, detachedUntil };
       }
     }
   }
@@ -483,8 +486,8 @@ export class Recovery {
 function renewedAt(requests: TakenSession["requests"], wallMs: number): TakenSession["requests"] {
   return new Map(
     requests.entries().map(([lock, saved]) => {
-      const { ttlMs, sinceMs, places, wanted: { maxHoldMs } } = saved;
-      if (ttlMs === null || places[0]?.token === 0) return [lock, saved];
+      const { ttlMs, sinceMs, entries, command: { maxHoldMs } } = saved;
+      if (ttlMs === null || entries[0]?.token === 0) return [lock, saved];
       return [lock, { ...saved, endsMs: Math.min(wallMs + ttlMs, sinceMs + (maxHoldMs ?? Infinity)) }];
     }),
   );
@@ -493,14 +496,14 @@ function renewedAt(requests: TakenSession["requests"], wallMs: number): TakenSes
 /** One name of an abandoned lock, and the deadline for its client to resume, if any. */
 interface ResumableLock {
   readonly journal: DeadJournal;
-  readonly place: SavedPlace;
+  readonly entry: SavedEntry;
   readonly found: SavedLock;
   readonly detachedUntil: number | undefined;
 }
 
 function describeAbandoned(locks: readonly ResumableLock[]): AbandonedName | undefined {
-  const held = locks.slice(0, LIST_PARTIES_MAX).map(({ place, found, detachedUntil }) => {
-    return { ...holderAt(place, found), ...detachedUntil === undefined ? {} : { detachedUntil } };
+  const held = locks.slice(0, LIST_PARTIES_MAX).map(({ entry, found, detachedUntil }) => {
+    return { ...holderAt(entry, found), ...detachedUntil === undefined ? {} : { detachedUntil } };
   });
-  return locks[0] && { held, heldCount: locks.length, slots: locks[0].found.saved.wanted.slots };
+  return locks[0] && { held, heldCount: locks.length, slots: locks[0].found.saved.command.slots };
 }

@@ -79,7 +79,7 @@ export function entriesOf(id: string, { saved, requests, highestId }: TakenSessi
 export function weightOf({ requests }: Pick<TakenSession, "requests">): number {
   let weight = 0;
   for (const request of requests.values()) {
-    const names = request.wanted.names.length;
+    const names = request.command.names.length;
     const bytes = names * NAME_BYTES + JSON.stringify(request).length * CHARACTER_BYTES;
     weight += Math.min(names, bytes / LOCK_BYTES);
   }

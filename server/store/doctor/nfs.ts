@@ -43,10 +43,10 @@ function assessVersion({ mount }: NfsFacts): Finding {
   const { ok, fail } = findings("NFS version");
   const version = optionOf(mount, "vers") ?? "unknown";
   if (version === "4.1" || version === "4.2") return ok(version);
-  const trouble = version.startsWith("4")
+  const problem = version.startsWith("4")
     ? "has no sessions: a request sent before a network partition may still be executed after it"
     : "has no leases: a crashed host's locks are never released, and locks may be local to each host";
-  return fail(`${version} ${trouble}`, REMOUNT);
+  return fail(`${version} ${problem}`, REMOUNT);
 }
 
 function assessOptions({ mount }: NfsFacts): Finding {
@@ -162,9 +162,9 @@ interface RosterEntry {
 export function probeNfs(options: NfsProbeOptions): Finding[] {
   const roster = new Roster(new DirectFiles(options.calls), options.rosterPath);
   try {
-    const entries = [...roster.read()].flatMap(([place, text]) => {
+    const entries = [...roster.read()].flatMap(([entry, text]) => {
       const peer = parseRosterEntry(text);
-      return peer ? [{ text, peer, lives: roster.isAlive(place) }] : [];
+      return peer ? [{ text, peer, lives: roster.isAlive(entry) }] : [];
     });
     const twin = findDuplicateHost(roster, entries, options);
     const found = assessDuplicateHost(options.facts.host, twin);

@@ -98,8 +98,8 @@ class Repair {
     const chunks = await this.#readChunks(undefined);
     const replay = replayIntactLines(chunks);
     let [token, atMs] = [0, 0];
-    for (const { saved: { places, sinceMs } } of replay.requests()) {
-      token = Math.max(token, ...places.map((place) => place.token));
+    for (const { saved: { entries, sinceMs } } of replay.requests()) {
+      token = Math.max(token, ...entries.map((entry) => entry.token));
       atMs = Math.max(atMs, sinceMs);
     }
     const last = chunks.at(-1);

@@ -34,8 +34,8 @@ export class JournalDamagedError extends Error {
 type PackedRequest = [
   session: string,
   lock: number,
-  wanted: SavedRequest["wanted"],
-  places: SavedRequest["places"] | number,
+  command: SavedRequest["command"],
+  entries: SavedRequest["entries"] | number,
   arrival: number,
   sinceMs: number,
   endsMs?: number | null,
@@ -98,15 +98,15 @@ function checksumOf(line: Buffer): string {
 
 function pack(record: object): object {
   if (!isEntry(record) || record[1] === null || !record[2]) return record;
-  const { wanted, places, arrival, sinceMs, endsMs, ttlMs, brokenWhy } = record[2] as SavedRequest;
-  const first = places[0]!;
-  const isUsual = places.length === 1 && first.name === wanted.names[0] && first.mode === wanted.mode &&
+  const { command, entries, arrival, sinceMs, endsMs, ttlMs, brokenWhy } = record[2] as SavedRequest;
+  const first = entries[0]!;
+  const isUsual = entries.length === 1 && first.name === command.names[0] && first.mode === command.mode &&
     !first.valueOpen;
   const packed: PackedRequest = [
     record[0],
     record[1],
-    wanted,
-    isUsual ? first.token : places,
+    command,
+    isUsual ? first.token : entries,
     arrival,
     sinceMs,
   ];
@@ -117,11 +117,11 @@ function pack(record: object): object {
 
 function unpack(record: object): object {
   if (!Array.isArray(record) || record.length <= 3) return record;
-  const [session, lock, wanted, packed, arrival, sinceMs, endsMs = null, ttlMs = null, brokenWhy] =
+  const [session, lock, command, packed, arrival, sinceMs, endsMs = null, ttlMs = null, brokenWhy] =
     record as PackedRequest;
-  const places = typeof packed === "number"
-    ? [{ name: wanted.names[0]!, mode: wanted.mode, token: packed, valueOpen: false }]
+  const entries = typeof packed === "number"
+    ? [{ name: command.names[0]!, mode: command.mode, token: packed, valueOpen: false }]
     : packed;
-  const saved: SavedRequest = { wanted, places, arrival, sinceMs, endsMs, ttlMs };
+  const saved: SavedRequest = { command, entries, arrival, sinceMs, endsMs, ttlMs };
   return [session, lock, brokenWhy === undefined ? saved : { ...saved, brokenWhy }] satisfies Entry;
 }

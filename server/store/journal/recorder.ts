@@ -131,7 +131,7 @@ export class Recorder {
   }
 
   /** A health warning while the journal cannot be written. */
-  get trouble(): string | undefined {
+  get problem(): string | undefined {
     if (this.#repair.dueMs === Infinity) return undefined;
     return "The journal cannot be written, so locks would not survive a restart. See store.journal_write_failed in the log.";
   }
@@ -139,7 +139,7 @@ export class Recorder {
   /** Tracks a session that was opened at the monotonic time `now`, if it needs recording. */
   open(id: SessionId, client: ClientProfile | undefined, terms: Partial<SessionParams>, now: number): void {
     const { recordsAll, validForMs, epochMs } = this.#options;
-    const { graceMs = 0, digest, subject, account, countsTtl } = terms;
+    const { graceMs = 0, digest, subject, account, isConnectionless } = terms;
     if (graceMs === 0 && !recordsAll) return;
     const saved: SavedSession = {
       client,
@@ -147,7 +147,7 @@ export class Recorder {
       digest,
       subject,
       account,
-      countsTtl,
+      isConnectionless,
       sinceMs: Math.round(epochMs() + now),
       validForMs: graceMs === 0 ? validForMs : undefined,
     };
@@ -182,7 +182,7 @@ export class Recorder {
   end(id: SessionId): void {
     // Despite `isSaved`, the session may be in the file after a failed replace, or if an NFS worker put it
     // there.
-    const mayBeThere = this.#sessions.get(id)?.isSaved || this.trouble || this.#options.journal.afterWrites;
+    const mayBeThere = this.#sessions.get(id)?.isSaved || this.problem || this.#options.journal.afterWrites;
     if (this.#sessions.delete(id) && mayBeThere) this.#records.push([id, null]);
   }
 
@@ -380,14 +380,14 @@ export class Recorder {
 }
 
 function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
-  const { state, places } = request;
+  const { state, entries } = request;
   // The entry has both ids already. Overwriting them is many times faster than a rest pattern.
-  const wanted = { ...request.wanted, session: undefined, request: undefined };
+  const command = { ...request.command, session: undefined, request: undefined };
   const journalMs = (ms: number) => ms === Infinity ? null : Math.round(epochMs + ms);
   const isHeld = state === "held";
   return {
-    wanted,
-    places: places.map(({ resource: { name }, mode, token, valueOpen }) => {
+    command,
+    entries: entries.map(({ resource: { name }, mode, token, valueOpen }) => {
       return { name, mode, token: isHeld ? token : 0, valueOpen };
     }),
     arrival: request.arrival,

@@ -19,7 +19,7 @@ export interface SavedSession {
   readonly digest?: string | undefined;
   readonly subject?: string | undefined;
   readonly account?: string | undefined;
-  readonly countsTtl?: boolean | undefined;
+  readonly isConnectionless?: boolean | undefined;
   /**
    * On NFS, during a takeover: the runs that owned the session before, whose grace marks still protect its
    * locks.
@@ -39,9 +39,9 @@ export interface SavedSession {
 
 /** The journal record of a lock or wait. A time of null means never. */
 export interface SavedRequest {
-  readonly wanted: Omit<Acquire, "session" | "request">;
+  readonly command: Omit<Acquire, "session" | "request">;
   /** One entry per name, in order. A token of 0 means that the request is waiting. */
-  readonly places: RestoredState["places"];
+  readonly entries: RestoredState["entries"];
   readonly arrival: number;
   readonly sinceMs: number;
   /** When the wait times out or the lock expires. */
@@ -99,7 +99,7 @@ export interface JournalSink {
 }
 
 /** One name of a saved request. */
-export type SavedPlace = SavedRequest["places"][number];
+export type SavedEntry = SavedRequest["entries"][number];
 
 /** A lock in a journal. `id` is the session id, and `lock` the request id. */
 export interface SavedLock {
@@ -110,11 +110,11 @@ export interface SavedLock {
 }
 
 /** Describes the holder of one of a lock's names. */
-export function holderAt(place: SavedPlace, { id, lock, saved, session }: SavedLock): Party {
-  const places = saved.places.map((each) => ({ ...each, resource: each }));
+export function holderAt(entry: SavedEntry, { id, lock, saved, session }: SavedLock): Party {
+  const entries = saved.entries.map((each) => ({ ...each, resource: each }));
   const endsMs = saved.endsMs ?? Infinity;
-  const request = { ...saved, id: lock, session: { id, client: session.client }, places, endsMs };
-  return partyOf({ ...place, resource: place, request }, 0);
+  const request = { ...saved, id: lock, session: { id, client: session.client }, entries, endsMs };
+  return partyOf({ ...entry, resource: entry, request }, 0);
 }
 
 /** Returns a session or request with its times moved by `ms`. */
@@ -128,7 +128,7 @@ export function compareForRestore(one: SavedRequest, other: SavedRequest): numbe
   return strengthOf(other) - strengthOf(one) || one.arrival - other.arrival;
 }
 
-function strengthOf({ places }: SavedRequest): number {
-  const { token, mode } = places[0]!;
+function strengthOf({ entries }: SavedRequest): number {
+  const { token, mode } = entries[0]!;
   return token === 0 ? -1 : MODES.indexOf(mode);
 }

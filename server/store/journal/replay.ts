@@ -8,8 +8,8 @@ import { getOrCreate } from "../../runtime/portable.ts";
 import {
   isEntry,
   type JournalRecord,
+  type SavedEntry,
   type SavedLock,
-  type SavedPlace,
   type SavedRequest,
   type SavedSession,
   VALUES_TABLE,
@@ -73,14 +73,14 @@ export class Replay {
   reconcile(): void {
     const values = this.tables.get(VALUES_TABLE) ?? new Map();
     for (const [name, value] of values) values.set(name, { ...value, isReleased: false });
-    const newestFirst = [...this.requests()].filter(({ saved }) => saved.places[0]!.token > 0)
-      .sort((one, other) => other.saved.places[0]!.token - one.saved.places[0]!.token);
-    const held = new Map<string, Set<SavedPlace["mode"]>>();
-    const conflicts = ({ name, mode }: SavedPlace) =>
+    const newestFirst = [...this.requests()].filter(({ saved }) => saved.entries[0]!.token > 0)
+      .sort((one, other) => other.saved.entries[0]!.token - one.saved.entries[0]!.token);
+    const held = new Map<string, Set<SavedEntry["mode"]>>();
+    const conflicts = ({ name, mode }: SavedEntry) =>
       [...held.get(name) ?? []].some((other) => !compatible(mode, other));
-    for (const { id, lock, saved: { places } } of newestFirst) {
-      if (places.some(conflicts)) this.apply([id, lock]);
-      else for (const { name, mode } of places) getOrCreate(held, name, () => new Set()).add(mode);
+    for (const { id, lock, saved: { entries } } of newestFirst) {
+      if (entries.some(conflicts)) this.apply([id, lock]);
+      else for (const { name, mode } of entries) getOrCreate(held, name, () => new Set()).add(mode);
     }
   }
 }

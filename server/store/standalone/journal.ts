@@ -244,5 +244,5 @@ function downtimeSince(last: Timestamp, boot: Boot, clock: Clock): number | unde
 
 /** Returns how long a lock's holder may rely on it without a server. */
 export function graceMsOfSaved({ session, saved }: SavedLock): number {
-  return graceMsOf(session, saved.ttlMs ?? Infinity, saved.wanted.atLeastMs);
+  return graceMsOf(session, saved.ttlMs ?? Infinity, saved.command.atLeastMs);
 }

@@ -124,7 +124,7 @@ export function exportLockFiles(
   const reserved = new Map<string, Reservation>();
   for (const lock of recovered.requests()) {
     const graceMs = remainingMs(lock, epochMs + options.clock.now());
-    for (const { name, mode, token } of lock.saved.places) {
+    for (const { name, mode, token } of lock.saved.entries) {
       if (token > 0 && mode !== "NL" && graceMs > 0) reserve(reserved, lockFileName(name), { mode, graceMs });
     }
   }

@@ -91,7 +91,7 @@ Deno.test({
     next.catch(() => {});
     await pause(300);
     const fromMs = performance.now();
-    for (const wire of storm.places[0]!.wires) wire.partition();
+    for (const wire of storm.entries[0]!.wires) wire.partition();
     const lostMs = await within("the holder is notified", reported, LONG_MS);
     const { lock, ms } = await within("the next one gets it", next, LONG_MS);
     ok(ms > lostMs, "nobody has it before its holder was notified");
@@ -99,7 +99,7 @@ Deno.test({
     // The session has moved to another daemon, or is about to.
     await within("the other session goes on elsewhere", kept.release(), LONG_MS);
     equal(kept.signal.reason?.reason, undefined);
-    for (const wire of storm.places[0]!.wires) wire.heal();
+    for (const wire of storm.entries[0]!.wires) wire.heal();
     await using back = await connect(first!, { name: "back" });
     await within("the daemon serves again", eventuallyAcquire(() => back.acquire("again")), LONG_MS);
     console.log(
@@ -124,8 +124,8 @@ Deno.test({
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await eventually("it waits", async () => (await waiter.who("x")).waitingCount === 1);
-    for (const wire of storm.places[0]!.wires) wire.partition();
-    const health = `http://127.0.0.1:${storm.places[0]!.daemon.httpPort}/readyz`;
+    for (const wire of storm.entries[0]!.wires) wire.partition();
+    const health = `http://127.0.0.1:${storm.entries[0]!.daemon.httpPort}/readyz`;
     await eventually("it knows", async () => (await fetch(health, { method: "HEAD" })).status === 503);
     await using fresh = await connect(servers);
     const job = runCommand(servers.join(","), ["lock", "job", "-w", "3s", "--", "echo", "ran"]);

@@ -109,7 +109,7 @@ Deno.test({
     for (const [what, fault] of Object.entries(SURVIVED)) {
       const fromMs = performance.now();
       const before = history.holds.length;
-      await players.trouble(async () => {
+      await players.problem(async () => {
         await within(what, fault(storm), TIMEOUT_MS);
         await pause(RECOVERY_MS);
         // On a busy machine, recovery may take longer than scheduled.

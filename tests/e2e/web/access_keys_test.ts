@@ -73,7 +73,7 @@ Deno.test({
     await seen.page.click("#access-key-forget");
     await seen.shows("#state", "No access");
     equal(await seen.count("#lock-rows > tr"), 0);
-    for (const place of ["#trouble-list", "#feed-rows", "#session-rows", "#name-body"]) {
+    for (const place of ["#summary-list", "#feed-rows", "#session-rows", "#name-body"]) {
       equal(await seen.page.locator(place).textContent(), "", place);
     }
     await seen.check();

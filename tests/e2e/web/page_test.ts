@@ -65,7 +65,7 @@ function test(name: string, fn: (stage: Fixture) => Promise<void>): void {
 test("[smoke:web] the empty state suggests a command, whose lock appears and disappears without a reload", async ({ client, visit }) => {
   const seen = await visit();
   await seen.live();
-  await seen.shows("#trouble", "Nothing is locked");
+  await seen.shows("#summary", "Nothing is locked");
   equal(await seen.count(ROWS), 0);
   await seen.page.click("#first-copy");
   await seen.shows("#first-copy", "Copied");
@@ -78,7 +78,7 @@ test("[smoke:web] the empty state suggests a command, whose lock appears and dis
     .output();
   ok(success, command);
   await seen.shows(ROWS, /^my-first-lock .*trying it out \d+ s$/);
-  await seen.shows("#trouble", "No stuck requests 1 lock held, no waiters.");
+  await seen.shows("#summary", "No stuck requests 1 lock held, no waiters.");
   const lock = await client.acquire("invoice/42", { reason: "rebill", labels: { team: "billing" } });
   await seen.shows(ROWS, /^invoice\/42 billing-1 app3, pid 4711 rebill \d+ s$/);
   await seen.shows("#feed-rows", "app3 billing-1 acquired invoice/42");
@@ -100,13 +100,13 @@ test("shows a wait chain's root blocker at the top, with its age, reason and hos
   report.acquire("web").catch(ignoreOutcome);
   await eventually("the second waits", async () => (await client.who("web")).waiting.length === 1);
   const seen = await visit({ width: 1_440 });
-  await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
+  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
   await seen.shows(
-    "#trouble-list dl",
+    "#summary-list dl",
     /^holds database since [\d:]+, \d+ s ago reason new index host app3, pid 4711 contact anna$/,
   );
   await seen.shows(
-    "#trouble-list ol",
+    "#summary-list ol",
     /^\d+ s deploy at ci1 waits for database \d+ s report-7 at app1 behind deploy at ci1 waits for web$/,
   );
   equal(await seen.page.title(), `2 stuck · ${await seen.text("#daemon")}`);
@@ -115,7 +115,7 @@ test("shows a wait chain's root blocker at the top, with its age, reason and hos
   await seen.shows(`${ROWS}:nth-child(2)`, /^web deploy shared .* 1 for \d+ s$/);
   await a.release();
   await wait;
-  await seen.shows("#trouble-list h2", /^deploy at ci1 blocks 1 request$/);
+  await seen.shows("#summary-list h2", /^deploy at ci1 blocks 1 request$/);
   await seen.check();
 });
 
@@ -129,7 +129,7 @@ test("labels cannot override a blocker's details", async ({ daemon, client, visi
   other.acquire("a").catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows(
-    "#trouble-list dl",
+    "#summary-list dl",
     /until at least .* reason real host app3, pid 4711 until x host y reason z$/,
   );
 });
@@ -142,13 +142,13 @@ test("shows a waiter for a free name as blocked by a multi-name request", async 
   await eventually("the first waits", async () => (await client.who("report")).waiting.length === 1);
   last.acquire("report").catch(ignoreOutcome);
   const seen = await visit();
-  await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
-  await seen.shows("#trouble-list dl", /^holds nightly since/);
+  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
+  await seen.shows("#summary-list dl", /^holds nightly since/);
   await seen.shows(
-    "#trouble-list ol",
+    "#summary-list ol",
     /^\d+ s both at app1 waits for nightly \d+ s last at app1 behind both at app1 waits for report$/,
   );
-  equal(await seen.count("#trouble-list h2"), 1);
+  equal(await seen.count("#summary-list h2"), 1);
 });
 
 test("shows when a disconnected holder's lock expires", async ({ daemon, client, visit }) => {
@@ -159,7 +159,7 @@ test("shows when a disconnected holder's lock expires", async ({ daemon, client,
   await seen.shows("#name-body", "Expires when the session closes");
   peer.end();
   await seen.shows("#name-body", /Expires in 9 min \d+ s, because the client is disconnected/);
-  await seen.shows("#trouble-list dl", /expires in 9 min, because the client is disconnected/);
+  await seen.shows("#summary-list dl", /expires in 9 min, because the client is disconnected/);
   await seen.page.keyboard.press("Escape");
   await seen.page.click("#views >> text=Server");
   await seen.shows("#session-rows", /detached, expires in 9 min/);
@@ -176,7 +176,7 @@ test("shows mutual waits as a cycle", async ({ daemon, client, visit }) => {
   for (const wait of [client.acquire("b"), other.acquire("a")]) wait.catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows(
-    "#trouble-list",
+    "#summary-list",
     /^(billing-1 at app3 and report-7 at app1|report-7 at app1 and billing-1 at app3) are deadlocked Each holds/,
   );
 });
@@ -189,8 +189,8 @@ test("shows that a semaphore has too few free slots", async ({ daemon, client, v
   await using third = await connect(daemon.url);
   third.acquire("a").catch(ignoreOutcome);
   const seen = await visit();
-  await seen.shows("#trouble-list", /waits for a/);
-  await seen.shows("#trouble-list h2", /^build has 2 slots, with 1 request waiting$/);
+  await seen.shows("#summary-list", /waits for a/);
+  await seen.shows("#summary-list h2", /^build has 2 slots, with 1 request waiting$/);
 });
 
 test("names the blocker of a path lock or conversion", async ({ daemon, directory, client, visit }) => {
@@ -202,12 +202,12 @@ test("names the blocker of a path lock or conversion", async ({ daemon, director
   await near.acquire("x", { mode: "PR" });
   const lock = await client.acquire("x", { mode: "PR" });
   const seen = await visit();
-  await seen.shows("#trouble-title", /^No stuck requests$/);
+  await seen.shows("#summary-title", /^No stuck requests$/);
   for (const path of ["docs/a", "site"]) client.acquire(path, { tree: true }).catch(ignoreOutcome);
   lock.convert("EX").catch(ignoreOutcome);
   await seen.shows("body", /is waiting for a conversion of x/);
   await seen.shows(
-    "#trouble-list",
+    "#summary-list",
     /^near .* blocks 2 requests holds x ?site\/a .*far-away .* holds docs since/,
   );
 });
@@ -217,7 +217,7 @@ test("finds a conversion even if lists omit its holder", async ({ daemon, client
   for (let count = 0; count < 5; count++) await client.acquire("x", { mode: "PR" });
   (await other.acquire("x", { mode: "PR" })).convert("EX").catch(ignoreOutcome);
   const seen = await visit();
-  await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 1 request$/);
+  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 1 request$/);
 });
 
 test("a wait for any of several names is not a deadlock while one holder can proceed", async ({ daemon, client, visit }) => {
@@ -227,7 +227,7 @@ test("a wait for any of several names is not a deadlock while one holder can pro
   b.acquire(["p1", "p2"], { any: 1 }).catch(ignoreOutcome);
   a.acquire("job").catch(ignoreOutcome);
   const seen = await visit();
-  await seen.shows("#trouble-list h2", /^billing-1 at app3 blocks 2 requests$/);
+  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
 });
 
 test("names a holder at another daemon", async ({ client, directory, visit }) => {
@@ -236,8 +236,8 @@ test("names a holder at another daemon", async ({ client, directory, visit }) =>
   await far.acquire("a", { reason: "elsewhere" });
   client.acquire(["a", "free"]).catch(ignoreOutcome);
   const seen = await visit();
-  await seen.shows("#trouble-list", /^far-away at db2 blocks 1 request .*elsewhere/);
-  await eventually("nobody else is blamed", async () => await seen.count("#trouble-list h2") === 1);
+  await seen.shows("#summary-list", /^far-away at db2 blocks 1 request .*elsewhere/);
+  await eventually("nobody else is blamed", async () => await seen.count("#summary-list h2") === 1);
 });
 
 test("columns sort by mouse and keyboard", async ({ daemon, client, visit }) => {
@@ -381,7 +381,7 @@ test("breaks a lock by keyboard after its name and a reason are entered", async 
   await keyboard.press("Enter");
   await seen.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-1");
   await eventually("the holder knows", () => lock.signal.aborted);
-  await seen.shows("#trouble", "Nothing is locked");
+  await seen.shows("#summary", "Nothing is locked");
   await keyboard.press("Escape");
   await eventually("the focus is back", async () => {
     return await seen.page.evaluate("document.activeElement.id") === "locks";
@@ -397,7 +397,7 @@ test("focus moves from a panel to the table when its row disappears", async ({ c
     const lock = await client.acquire("invoice/42");
     await seen.page.click(`${ROWS} button`);
     await lock.release();
-    await seen.shows("#trouble", "Nothing is locked");
+    await seen.shows("#summary", "Nothing is locked");
     await seen.page.focus("#name-link");
     await seen.page.keyboard.press("Escape");
     await eventually("the focus is back", async () => {
@@ -476,7 +476,7 @@ test("a lock whose daemon has exited disappears when released at a third daemon"
 test("does not show a healthy status while the store is unavailable", async ({ client, directory, visit }) => {
   await client.acquire("job");
   const seen = await visit();
-  await seen.shows("#trouble", "No stuck requests");
+  await seen.shows("#summary", "No stuck requests");
   const ledger = `${directory}/.distrilock/ledger`;
   Deno.renameSync(ledger, `${ledger}-away`);
   await seen.shows("#state", "Store down");
@@ -496,8 +496,8 @@ test("renders client input as text", async ({ daemon, visit }) => {
   waiter.acquire("a", lockRequest).catch(ignoreOutcome);
   const seen = await visit();
   await seen.shows(ROWS, HOSTILE);
-  await seen.shows("#trouble-list", HOSTILE);
-  await seen.shows("#trouble-list", "<b> <script>");
+  await seen.shows("#summary-list", HOSTILE);
+  await seen.shows("#summary-list", "<b> <script>");
   await seen.page.click(`${ROWS} button`);
   await seen.shows("#name-body", "<b>=<script>");
   await seen.page.click("#name-body button");
@@ -516,9 +516,9 @@ test("lock details follow renewals, and ages use the daemon's clock", async ({ c
   const seen = await visit({ before: "{ const now = Date.now; Date.now = () => now() + 3_600_000; }" });
   await seen.shows(ROWS, /^a billing-1 app3, pid 4711 \d+ s$/);
   client.acquire("a").catch(ignoreOutcome);
-  await seen.shows("#trouble-list dl", /expires in (\d\d s|1 min), unless renewed/);
+  await seen.shows("#summary-list dl", /expires in (\d\d s|1 min), unless renewed/);
   await lock.renew(600_000);
-  await seen.shows("#trouble-list dl", /expires in (9|10) min, unless renewed/);
+  await seen.shows("#summary-list dl", /expires in (9|10) min, unless renewed/);
   await seen.page.click(`${ROWS} button`);
   await seen.shows("#name-body", /Expires in (9 min \d+ s|10 min), unless renewed/);
   await seen.check();
@@ -530,7 +530,7 @@ for (const colorScheme of ["light", "dark"] as const) {
     await client.acquire("invoice/42", { reason: "rebill", ttl: 300_000 });
     other.acquire("invoice/42", { mode: "PR" }).catch(ignoreOutcome);
     const seen = await visit({ colorScheme });
-    await seen.shows("#trouble-list", "invoice/42");
+    await seen.shows("#summary-list", "invoice/42");
     await seen.live();
     await seen.checkAccessibility();
     await seen.page.click(`${ROWS} button`);
@@ -548,7 +548,7 @@ test("fits a phone screen", async ({ daemon, client, visit }) => {
   await client.acquire("a".repeat(200), { reason: "w".repeat(250), ttl: 300_000 });
   other.acquire("a".repeat(200)).catch(ignoreOutcome);
   const seen = await visit({ width: 360, height: 640 });
-  await seen.shows("#trouble-list", "aaaa");
+  await seen.shows("#summary-list", "aaaa");
   const row = await seen.page.locator(ROWS).boundingBox();
   ok(row && row.height < 40, "a lock is a line");
   const width = () => seen.page.evaluate<number>("document.documentElement.scrollWidth");
@@ -601,17 +601,17 @@ Deno.test("on load, the web UI shows earlier grants and session states, and no e
 test("a failed job replaces the green headline until it succeeds", async ({ client, visit }) => {
   await client.once(HOSTILE, { schedule: "@yearly" }, () => fail(`disk full\n${HOSTILE}`)).catch(() => {});
   const tab = await visit({ width: 375, colorScheme: "dark" });
-  await tab.shows("#trouble", `Job ${HOSTILE} failed`);
+  await tab.shows("#summary", `Job ${HOSTILE} failed`);
   ok(await tab.page.locator("#well").isHidden());
-  await tab.shows("#trouble .cause", /^AssertionError: disk full$/);
-  await tab.page.click("#trouble a");
+  await tab.shows("#summary .cause", /^AssertionError: disk full$/);
+  await tab.page.click("#summary a");
   await tab.shows("#job-rows .details:visible", "failed on app3");
   await tab.shows("#job-rows .cause", HOSTILE);
   equal(await tab.page.evaluate("document.documentElement.scrollWidth"), 375);
   await tab.checkAccessibility();
   await client.once(HOSTILE, { schedule: "@yearly" }, () => {});
   await tab.shows("#job-rows .runs", "×✓");
-  await tab.shows("#trouble", "Nothing is locked");
+  await tab.shows("#summary", "Nothing is locked");
   await tab.check();
 });
 
@@ -620,7 +620,7 @@ test("a paused job needs no attention", async ({ client, visit }) => {
   await client.pauseJob("nightly");
   const tab = await visit();
   await tab.shows("#job-rows .status", "paused");
-  await tab.shows("#trouble", "Nothing is locked");
+  await tab.shows("#summary", "Nothing is locked");
   await tab.page.click("#views >> text=Jobs");
   await tab.page.locator("#job-rows button").click();
   await tab.shows("#job-rows .details", /Paused .* ago by billing-1@app3/);

@@ -204,7 +204,7 @@ Deno.test("[P-106] connect prefers a server with an available store, but falls b
       await settle();
       await clock.advance(100);
       await settle();
-      network.server.welcome(index < away ? { storeAway: true } : {});
+      network.server.welcome(index < away ? { storeUnavailable: true } : {});
     }
     await opening;
     deepEqual(network.tried, tried);
@@ -737,7 +737,7 @@ Deno.test("Client retries only read-only requests on another server", async () =
   const { server } = opened.network;
   const { id } = server.take("who");
   equal(server.received.length, 0);
-  const state = { name: "a", held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
+  const state = { name: "a", held: [], waiting: [], heldCount: 0, waitingCount: 0, external: null };
   server.say({ id, ok: true, ...state });
   deepEqual(await asking, state);
   await opened.client.close();
@@ -824,7 +824,7 @@ Deno.test("Client.query returns all holders and waiters of a contended name", as
   await settle();
   const { id, name } = server.take("who");
   equal(name, "a2");
-  server.say({ id, ok: true, ...crowded, held: [party(2), party(4)], outside: null });
+  server.say({ id, ok: true, ...crowded, held: [party(2), party(4)], external: null });
   const { held, pending } = await querying;
   deepEqual(held.map(({ name, request }) => [name, request]), [["a1", 1], ["a2", 2], ["a2", 4]]);
   deepEqual(pending.map(({ name, request }) => [name, request]), [["a2", 3]]);

@@ -32,16 +32,20 @@ Deno.test("Web Locks escaping leaves plain lock names unchanged", () => {
 
 Deno.test("docs/internals/protocol.md lists every operation with its fields and permission", () => {
   const page = readFileSync(new URL("../../../docs/internals/protocol.md", import.meta.url), "utf8");
-  for (const [op, { fields, defaults = {}, answer, right }] of Object.entries<OperationSchema>(OPERATIONS)) {
+  for (
+    const [op, { fields, defaults = {}, response, permission }] of Object.entries<OperationSchema>(OPERATIONS)
+  ) {
     const asked = Object.entries(fields).map(([name, word]) => {
       return word.endsWith("?") || name in defaults ? ` ${name}?` : ` ${name}`;
     });
-    const told = Object.entries(answer).map(([name, word]) => word.endsWith("?") ? ` ${name}?` : ` ${name}`);
+    const told = Object.entries(response).map(([name, word]) =>
+      word.endsWith("?") ? ` ${name}?` : ` ${name}`
+    );
     const lines = `\n→ ${op}${asked.join("")}\n←${told.join("")}\n`;
     ok(page.includes(lines), `docs/internals/protocol.md lacks${lines}`);
     const [, documented] = new RegExp(`^ *\\| (?:\\w+, )*${op}(?:, \\w+)* +\\| \`(\\w+)\``, "m").exec(page) ??
       [];
-    equal(documented, right, `the right of ${op} in docs/internals/protocol.md`);
+    equal(documented, permission, `the right of ${op} in docs/internals/protocol.md`);
   }
 });
 

@@ -133,7 +133,7 @@ Deno.test("Client.leader pauses during a store outage and then continues", async
   const { id } = await eventually("it looks again", () => {
     return server.received.length > 0 ? server.take("who") : undefined;
   });
-  const none = { name: "c", held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
+  const none = { name: "c", held: [], waiting: [], heldCount: 0, waitingCount: 0, external: null };
   server.say({ id, ok: true, ...none });
   deepEqual(await next, { value: null, done: false });
   await client.close();
@@ -191,7 +191,7 @@ Deno.test("Client.explain returns the names from the server", async () => {
     waiting: [{ session: "s3", request: 1, mode: "EX", since: 2, position: 1, blockedBy }],
     heldCount: 1,
     waitingCount: 1,
-    outside: null,
+    external: null,
   }] as const;
   server.say({ id: request.id, ok: true, names });
   deepEqual(await explaining, names);

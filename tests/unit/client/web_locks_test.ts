@@ -66,7 +66,7 @@ for (const unanswered of ["acquire", "who", "break"]) {
       answer();
       await settle();
       server.take("convert");
-      const report = { name: "a", held, waiting: [], heldCount: 2, waitingCount: 0, outside: null };
+      const report = { name: "a", held, waiting: [], heldCount: 2, waitingCount: 0, external: null };
       answer = () => server.say({ id: server.take("who").id, ok: true, ...report });
     }
     if (unanswered === "break") {

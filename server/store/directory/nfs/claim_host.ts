@@ -132,7 +132,7 @@ export class ClaimHost {
       case "look": {
         const { fault, mode, holder } = this.#claims.externalLocks(operation.name);
         if (fault) return { type: "refused", refusal: fault };
-        return { type: "outside", mode, holder };
+        return { type: "external", mode, holder };
       }
       case "break":
         return { type: "broken", left: this.#break(operation, now) };
@@ -250,8 +250,8 @@ export class ClaimHost {
       return { type: "granted", descriptor: file.fd, token: admission, value: file.value, provenMs };
     }
     if (typeof admission === "object") return { type: "refused", refusal: admission };
-    if (!reportsHolder || !file) return { type: "outside" };
-    return { type: "outside", holder: readHolderNote(this.#calls, file.fd) };
+    if (!reportsHolder || !file) return { type: "external" };
+    return { type: "external", holder: readHolderNote(this.#calls, file.fd) };
   }
 
   #reclaim({ name, runs, ...lock }: Extract<Operation, { op: "reclaim" }>, now: number): Admission {
@@ -267,7 +267,7 @@ export class ClaimHost {
     const lastMode = readMode(this.#line, 0);
     const lastToken = readNumber(this.#line, 0, "T") - (lastMode === "EX" ? 1 : 0);
     const hasSuccessor = lastToken > lock.token && !compatible(lastMode, lock.mode);
-    if (hasSuccessor && (runs.length > 1 || lock.mode === "EX")) return "outside";
+    if (hasSuccessor && (runs.length > 1 || lock.mode === "EX")) return "external";
     // Only the worker knows the actual claim. The main thread's view includes refused requests.
     const claim = unionOf(MODE_BIT[file.claim] | MODE_BIT[lock.mode]);
     try {
@@ -279,16 +279,16 @@ export class ClaimHost {
       if (!(error instanceof LedgerError || error instanceof LedgerBusyError)) throw error;
       return { code: "STORE_UNAVAILABLE", message: error.message };
     }
-    return "outside";
+    return "external";
   }
 
   #break(breaking: BreakRequest, now: number): readonly Party[] | Fault {
     const { name, token, slot = 0 } = breaking;
-    const broken = this.#recovery.break(breaking, (target, { places }, run) => {
+    const broken = this.#recovery.break(breaking, (target, { entries }, run) => {
       if (target.mode !== "EX") return false;
       let isFreed = false;
-      for (const place of places) {
-        const wiped = place.mode === "EX" && this.#claims.clearMarksOf(place, run, now);
+      for (const entry of entries) {
+        const wiped = entry.mode === "EX" && this.#claims.clearMarksOf(entry, run, now);
         if (typeof wiped === "object") return wiped;
         isFreed ||= wiped;
       }

@@ -175,7 +175,7 @@ export class NfsClaims implements Arbiter {
     return !this.#dispatcher.stalled;
   }
 
-  get trouble(): string | undefined {
+  get problem(): string | undefined {
     if (this.#options.clock.now() >= this.#failedMs + WARNING_MS) return undefined;
     return 'A lock was refused in the last minute because its file could not be accessed. Run "distrilock doctor".';
   }
@@ -204,7 +204,7 @@ export class NfsClaims implements Arbiter {
 
   admit(candidate: Candidate, union: Mode, now: number): Admission {
     const { resource: { name }, mode, request, isTry } = candidate;
-    const { session, wanted } = request;
+    const { session, command } = request;
     // Renewals do not rewrite the mark, so it needs the longest possible grace period from the start.
     const graceMs = Math.max(candidate.graceMs, session.graceMs);
     const claim = this.#claim(name);
@@ -213,7 +213,7 @@ export class NfsClaims implements Arbiter {
       return SERVER_UNRESPONSIVE;
     }
     // A dead daemon's lock on this name may be about to be restored.
-    if (claim.restoring > 0) return "outside";
+    if (claim.restoring > 0) return "external";
     // A stronger claim is kept until it is weakened explicitly.
     if (!covers(claim.requestedMode, union)) claim.requestedMode = union;
     claim.admissions++;
@@ -221,7 +221,7 @@ export class NfsClaims implements Arbiter {
     if (reportsHolder) claim.holderReadMs = now;
     const admission: PendingAdmission = { candidate, claim, epoch: claim.epoch };
     this.#pendingAdmissions.add(admission);
-    const attempt = !isCompound(wanted)
+    const attempt = !isCompound(command)
       ? undefined
       : this.#attempts.getOrInsertComputed(request, () => this.#beginAttempt(request, now));
     if (attempt) attempt.pending++;
@@ -232,7 +232,7 @@ export class NfsClaims implements Arbiter {
       const then = this.#options.clock.now();
       claim.admissions--;
       if (answer.type === "refused") this.#failedMs = then;
-      if (answer.type === "outside") attempt?.refused.push(claim);
+      if (answer.type === "external") attempt?.refused.push(claim);
       if (this.#pendingAdmissions.delete(admission)) {
         this.#host.admitted(candidate, this.#toAdmission(admission, answer), then);
       }
@@ -252,7 +252,7 @@ export class NfsClaims implements Arbiter {
       // Record the grant before waiting for the journal. By then the claim may be lost or have a newer value.
       if (isGranted && answer.type === "granted") this.#recordGrant(claim, answer, session.account);
       const isLast = !(candidate instanceof QueueEntry) ||
-        (!candidate.orphan && request.places.every((place) => place === candidate || !place.isClaimPending));
+        (!candidate.orphan && request.entries.every((entry) => entry === candidate || !entry.isClaimPending));
       if (isGranted && isLast) this.#host.beforeResponding(request, () => finish(answer));
       else finish(answer);
     }, {
@@ -266,7 +266,7 @@ export class NfsClaims implements Arbiter {
   }
 
   #beginAttempt(request: LockRequest, now: number): Attempt {
-    const { hasWaited, wanted: { take, names, mode } } = request;
+    const { hasWaited, command: { take, names, mode } } = request;
     const claims = names.map((name) => this.#claim(name));
     const reservedMode = hasWaited && take !== undefined ? mode : "NL";
     for (const claim of claims) claim.countAttempt(reservedMode, 1);
@@ -285,7 +285,7 @@ export class NfsClaims implements Arbiter {
         this.#retrySoon(claim, now + pauseMs);
       }
     }
-    const free = claims.filter(({ heapIndex }) => heapIndex === -1 || request.wanted.slots !== undefined);
+    const free = claims.filter(({ heapIndex }) => heapIndex === -1 || request.command.slots !== undefined);
     for (const claim of claims) this.#forgetIfIdle(claim);
     if (!waits && reservedMode === "NL") return;
     for (const { name } of free) this.#host.retry(name, now);
@@ -296,13 +296,13 @@ export class NfsClaims implements Arbiter {
     answer: OperationResult,
   ): Exclude<Admission, "later"> {
     if (answer.type === "refused") return answer.refusal;
-    if (answer.type === "outside" && "holder" in answer) {
-      claim.outside = { mode: null, holder: answer.holder };
+    if (answer.type === "external" && "holder" in answer) {
+      claim.external = { mode: null, holder: answer.holder };
     }
-    if (answer.type !== "granted" || claim.epoch !== epoch) return "outside";
+    if (answer.type !== "granted" || claim.epoch !== epoch) return "external";
     if (this.#isProofFresh(candidate, answer.provenMs)) return answer.token;
     // The proof is too old, but the server is responding again, so a request that can wait retries.
-    return candidate.isTry ? SERVER_UNRESPONSIVE : "outside";
+    return candidate.isTry ? SERVER_UNRESPONSIVE : "external";
   }
 
   #recordGrant(
@@ -316,7 +316,7 @@ export class NfsClaims implements Arbiter {
     // NL claims nothing, and the request may have been cancelled while the worker was busy.
     claim.isGranted = claim.requestedMode !== "NL";
     claim.value = answer.value;
-    claim.outside = NO_EXTERNAL_LOCKS;
+    claim.external = NO_EXTERNAL_LOCKS;
     this.#scheduleHolderNote(claim);
   }
 
@@ -330,7 +330,7 @@ export class NfsClaims implements Arbiter {
     const proven = new Map<string, number>();
     // Retry, since the previous daemon may still be closing its files, but not for long: no lock is renewed
     // meanwhile.
-    const held = requests.values().filter(({ places }) => places[0]?.token !== 0);
+    const held = requests.values().filter(({ entries }) => entries[0]?.token !== 0);
     const timeoutMs = held.reduce(
       (ms, { ttlMs }) => Math.min(ms, (ttlMs ?? Infinity) / 4),
       saved.graceMs / 2,
@@ -349,8 +349,8 @@ export class NfsClaims implements Arbiter {
         this.#forgetIfIdle(claim);
       }
     };
-    for (const [lock, { places, wanted: { atLeastMs = 0 } }] of requests) {
-      for (const { name, mode, token, valueOpen } of places) {
+    for (const [lock, { entries, command: { atLeastMs = 0 } }] of requests) {
+      for (const { name, mode, token, valueOpen } of entries) {
         if (token === 0) continue;
         const claim = this.#claim(name);
         claims.push(claim);
@@ -384,11 +384,11 @@ export class NfsClaims implements Arbiter {
     finish();
   }
 
-  reclaim(place: QueueEntry): boolean {
-    const claim = this.#known.get(place.resource.name);
+  reclaim(entry: QueueEntry): boolean {
+    const claim = this.#known.get(entry.resource.name);
     // Any unexpired proof is enough, because it outlasts whatever the previous daemon promised the client.
-    return claim !== undefined && (claim.isGranted || place.mode === "NL") &&
-      this.#proven?.get(`${place.request.id} ${claim.name}`) === claim.epoch &&
+    return claim !== undefined && (claim.isGranted || entry.mode === "NL") &&
+      this.#proven?.get(`${entry.request.id} ${claim.name}`) === claim.epoch &&
       this.expiryOf(claim) > this.#options.bootMs();
   }
 
@@ -399,8 +399,8 @@ export class NfsClaims implements Arbiter {
   #isProofFresh(candidate: Candidate, provenMs: number): boolean {
     const { validity, bootMs } = this.#options;
     const sinceMs = bootMs() + idleTimeoutMs(validity) - validity.validMs;
-    const places = candidate instanceof QueueEntry ? candidate.request.places : [];
-    const others = places.map((one) => one === candidate ? undefined : this.#known.get(one.resource.name));
+    const entries = candidate instanceof QueueEntry ? candidate.request.entries : [];
+    const others = entries.map((one) => one === candidate ? undefined : this.#known.get(one.resource.name));
     return provenMs >= sinceMs && others.every((claim) => !claim?.isGranted || claim.provenMs >= sinceMs);
   }
 
@@ -509,7 +509,7 @@ export class NfsClaims implements Arbiter {
     const claim = this.#known.get(name);
     if (claim && claim.heapIndex !== -1 && coversAny(mode, claim.refusedModes)) return true;
     // For a single-name waiter, true would make the table poll as if another host held the name.
-    if (!isCompound(request.wanted)) return false;
+    if (!isCompound(request.command)) return false;
     if (this.#attempts.has(request)) return request.state === "waiting";
     return this.#attemptsOn(name)?.keys().some((kept) => !compatible(kept, mode)) ?? false;
   }
@@ -520,7 +520,7 @@ export class NfsClaims implements Arbiter {
   }
 
   /** Schedules a retry with exponential backoff, and renews the wait note when it is due. */
-  awaitOutside(name: string, mode: Mode, now: number): void {
+  awaitExternal(name: string, mode: Mode, now: number): void {
     const claim = this.#claim(name);
     if (!claim.awaiting) claim.backoffMs = NFS_RETRY_MS_MIN;
     claim.awaiting = true;
@@ -594,24 +594,24 @@ export class NfsClaims implements Arbiter {
   inspect(
     names: readonly string[],
     now: number,
-    done: (outside: ExternalLookup) => void,
+    done: (external: ExternalLookup) => void,
     session: SessionId,
   ): void {
     const queueing = this.#dropOnTimeout(session, now);
     const found = new Map<string, ExternalLocks>();
-    const outsideOf = (name: string) =>
+    const externalOf = (name: string) =>
       found.get(name) ?? unknownExternalLocks(name, "the NFS server is not responding");
-    const finish = this.#withQueryTimeout(now, () => done(outsideOf), undefined);
+    const finish = this.#withQueryTimeout(now, () => done(externalOf), undefined);
     let pending = names.length;
     for (const name of names) {
       const claim = this.#claim(name);
       // Fall back to the last known holder if the read times out.
-      if (claim.outside.mode !== null) found.set(name, claim.outside);
+      if (claim.external.mode !== null) found.set(name, claim.external);
       this.#send(claim, { op: "look", name }, (answer) => {
         if (answer.type === "refused") found.set(name, { ...NO_EXTERNAL_LOCKS, fault: answer.refusal });
-        if (answer.type === "outside") {
-          claim.outside = { mode: answer.mode ?? null, holder: answer.holder };
-          found.set(name, claim.outside);
+        if (answer.type === "external") {
+          claim.external = { mode: answer.mode ?? null, holder: answer.holder };
+          found.set(name, claim.external);
         }
         if (--pending === 0) finish(undefined, now);
       }, queueing);
@@ -636,8 +636,8 @@ export class NfsClaims implements Arbiter {
     return this.#dispatcher.backlogOf(session);
   }
 
-  outsideHolder(name: string): Party | undefined {
-    return this.#known.get(name)?.outside.holder;
+  externalHolder(name: string): Party | undefined {
+    return this.#known.get(name)?.external.holder;
   }
 
   /**
@@ -987,7 +987,7 @@ export class RemoteClaim implements Timed {
   /** The value block at the last grant. */
   value: ValueBlock | undefined = undefined;
   /** Other processes' locks as last read. */
-  outside: ExternalLocks = NO_EXTERNAL_LOCKS;
+  external: ExternalLocks = NO_EXTERNAL_LOCKS;
   /** Whether a lock was granted or weakened since the last holder note. */
   needsHolderNote = false;
   /** Whether a local request is waiting for another process's lock. */

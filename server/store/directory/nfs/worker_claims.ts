@@ -82,7 +82,7 @@ export class WorkerClaims extends FileClaims {
     if (file.claim !== "NL") return false;
     file.deferUntilMs = 0;
     let refused = this.claim(file, "EX", now);
-    for (let tries = 1; refused === "outside" && tries < BREAK_TRIES; tries++) {
+    for (let tries = 1; refused === "external" && tries < BREAK_TRIES; tries++) {
       refused = this.claim(file, "EX", now);
     }
     if (typeof refused === "object") return refused;

@@ -109,7 +109,7 @@ export type OperationResult =
     readonly provenMs: number;
   }
   | {
-    readonly type: "outside";
+    readonly type: "external";
     readonly mode?: Mode | null;
     readonly holder?: Party | undefined;
   }

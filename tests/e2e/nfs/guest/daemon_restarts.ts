@@ -136,7 +136,7 @@ Deno.test("[I-18] the lease limits neither a minimum hold nor how long a Terrafo
   await using client = await connect(next.url, { grace: 600_000 });
   equal(client.grace, 57_500);
   const minutesUntil = (wallMs = 0) => Math.round((wallMs - Date.now()) / 60_000);
-  equal(minutesUntil((await client.who("terraform/prod")).outsideHolder?.keptUntil), 30);
+  equal(minutesUntil((await client.who("terraform/prod")).externalHolder?.keptUntil), 30);
   await terraform("UNLOCK");
   await client.acquire("terraform/prod", { atLeast: 600_000, wait: 20_000 });
   equal(minutesUntil((await client.who("terraform/prod")).held[0]?.keptUntil), 10);

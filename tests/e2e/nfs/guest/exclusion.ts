@@ -33,18 +33,18 @@ Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder on the 
     deepEqual([party?.client?.name, party?.reason, party?.mode], ["a", "the books of May", "EX"]);
     equal(party?.daemon, `host-a[${one.pid}]`);
   };
-  const { outside, outsideHolder } = await eventually("the note of the holder", async () => {
+  const { external, externalHolder } = await eventually("the note of the holder", async () => {
     const report = await b.who("report");
-    return report.outsideHolder ? report : undefined;
+    return report.externalHolder ? report : undefined;
   });
-  equal(outside, "EX");
-  isHe(outsideHolder);
+  equal(external, "EX");
+  isHe(externalHolder);
   const waiting = b.acquire("report", { wait: 3_000 });
   const refusal = waiting.then(() => undefined, (error) => error);
   await eventually("the wait", async () => (await b.who("report")).waitingCount === 1);
   const [explained] = await b.explain("report");
-  equal(explained?.outside, "EX");
-  isHe(explained?.outsideHolder);
+  equal(explained?.external, "EX");
+  isHe(explained?.externalHolder);
   equal(explained?.waiting[0]?.client?.name, "b");
   const error = await refusal;
   ok(error instanceof LockBusyError, `${error}`);
@@ -62,10 +62,10 @@ Deno.test("[I-1] [I-2] the documented NFS cleanup removes only old files of free
   const free = await a.acquire("free");
   await free.release();
   await a.request("recent", () => {});
-  await eventually("the release at the server", async () => (await b.who("free")).outside === null);
+  await eventually("the release at the server", async () => (await b.who("free")).external === null);
   // A later holder note would update the files' modification times.
   for (const name of ["held", "shared"]) {
-    await eventually("the note of the holder", async () => (await b.who(name)).outsideHolder);
+    await eventually("the note of the holder", async () => (await b.who(name)).externalHolder);
   }
   const path = mountOf("b") + directory;
   for (const name of ["held", "shared", "free"]) Deno.utimeSync(`${path}/${name}.lck`, 0, 0);

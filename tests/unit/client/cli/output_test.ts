@@ -22,7 +22,7 @@ Deno.test("partyTable shows holders, other processes, waiters and omitted counts
   const client = { name: "b", host: "h", pid: 3 };
   const held = [{ session: "s1", request: 2, mode: "CR", since: NOW - 125_000, token: 7, client }] as const;
   const waiting = [{ session: "s2", request: 3, mode: "EX", since: NOW - 9_000, reason: "why" }] as const;
-  const a = { name: "a", held, waiting, heldCount: 1, waitingCount: 3, outside: "PR" } as const;
+  const a = { name: "a", held, waiting, heldCount: 1, waitingCount: 3, external: "PR" } as const;
   equal(
     partyTable([a], LOOK),
     [
@@ -82,7 +82,7 @@ Deno.test("a disconnected holder is shown with its lock's expiry", () => {
     detachedUntil: NOW + 595_000,
     expires: NOW + 999_000,
   }] as const;
-  const state = { name: "x", held, waiting: [], heldCount: 1, waitingCount: 0, outside: null } as const;
+  const state = { name: "x", held, waiting: [], heldCount: 1, waitingCount: 0, external: null } as const;
   equal(
     partyTable([state], LOOK),
     "NAME  STATE  MODE  FOR  ENDS                     CLIENT\n" +
@@ -97,7 +97,7 @@ Deno.test("a disconnected holder is shown with its lock's expiry", () => {
 
 Deno.test("partyTable is empty without locks", () => {
   equal(partyTable([], LOOK), "");
-  const free = { name: "a", held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
+  const free = { name: "a", held: [], waiting: [], heldCount: 0, waitingCount: 0, external: null };
   equal(partyTable([free], LOOK), "");
 });
 
@@ -133,14 +133,14 @@ Deno.test("explanationText shows holders, blockers, queue positions, ages and re
     ],
     heldCount: 1,
     waitingCount: 5,
-    outside: null,
+    external: null,
   }, {
     name: "free",
     held: [],
     waiting: [],
     heldCount: 0,
     waitingCount: 0,
-    outside: null,
+    external: null,
   }] as const;
   equal(
     explanationText(names, NOW),
@@ -170,7 +170,7 @@ Deno.test("explanationText shows external holders and pending conversions", () =
     reason: "far",
   } as const;
   equal(
-    explanationText([{ name: "x", held: [], waiting, ...counts, outside: "EX" }], NOW),
+    explanationText([{ name: "x", held: [], waiting, ...counts, external: "EX" }], NOW),
     "x\n  held  EX  another process\n  11th  EX  billing@app3[7]  for 0s ← another process\n",
   );
   equal(
@@ -180,8 +180,8 @@ Deno.test("explanationText shows external holders and pending conversions", () =
       waiting: [],
       heldCount: 0,
       waitingCount: 0,
-      outside: "PW",
-      outsideHolder: holder,
+      external: "PW",
+      externalHolder: holder,
     }], NOW),
     "x\n  held  PW  session so  since 1m, token 7, kept for 5s  at app4[9]  far\n",
   );
@@ -190,7 +190,7 @@ Deno.test("explanationText shows external holders and pending conversions", () =
     { ...b, mode: "PR", since: NOW },
   ] as const;
   equal(
-    explanationText([{ name: "x", held, waiting: [], heldCount: 2, waitingCount: 0, outside: null }], NOW),
+    explanationText([{ name: "x", held, waiting: [], heldCount: 2, waitingCount: 0, external: null }], NOW),
     "x\n  held  PR  billing@app3[7]  since 0s  wants EX ← session sb/job\n  held  PR  session sb/job   since 0s\n",
   );
 });
@@ -229,7 +229,7 @@ Deno.test("resultText supports json and jsonl, and unknown formats are rejected"
 });
 
 Deno.test("explanationText does not show a name as free when an ancestor or descendant is locked", () => {
-  const none = { held: [], waiting: [], heldCount: 0, waitingCount: 0, outside: null };
+  const none = { held: [], waiting: [], heldCount: 0, waitingCount: 0, external: null };
   const holder = { session: "s", request: 1, mode: "EX", since: NOW, path: "site/a" } as const;
   const below = { ...none, name: "site", subtree: true as const, held: [holder], heldCount: 1 };
   const covered = "not held itself, but a path above or below it is";

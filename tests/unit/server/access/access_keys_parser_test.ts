@@ -11,7 +11,7 @@ Deno.test("parseAccessKeys handles comments, whitespace, CRLF and expiry dates",
   deepEqual(entries.map(({ subject }) => subject), ["billing", "ops", "strangers"]);
   deepEqual(entries.map(({ digest }) => digest?.toString("hex")), [A, B.toLowerCase(), undefined]);
   deepEqual(entries.map(({ expiresWallMs }) => expiresWallMs), [Date.UTC(2027, 6, 1), Infinity, Infinity]);
-  deepEqual(entries[0]?.rules.map(({ right, pattern, whole }) => [right, pattern, whole]), [
+  deepEqual(entries[0]?.rules.map(({ permission, pattern, whole }) => [permission, pattern, whole]), [
     ["read", "x", false],
     ["acquire", "y", true],
   ]);

@@ -44,9 +44,9 @@ Deno.test("on a tie, deny beats allow and an exact name beats a prefix", () => {
 });
 
 Deno.test("permissions are denied by default", () => {
-  for (const right of PERMISSIONS) equal(allows([], right, "a"), false);
+  for (const permission of PERMISSIONS) equal(allows([], permission, "a"), false);
   const list = rules("read,acquire:a*");
-  deepEqual(PERMISSIONS.filter((right) => allows(list, right, "a")), ["read", "acquire"]);
+  deepEqual(PERMISSIONS.filter((permission) => allows(list, permission, "a")), ["read", "acquire"]);
   equal(allows(list, "read", "b"), false);
   equal(allows(list, "read", "A"), false);
 });
@@ -79,7 +79,7 @@ Deno.test("parseRule rejects malformed and ambiguous rules", () => {
 
 const PATTERN = fc.stringMatching(/^[ab]{0,3}$/);
 const RULE: fc.Arbitrary<Rule> = fc.record({
-  right: fc.constantFrom<Permission>("read", "acquire"),
+  permission: fc.constantFrom<Permission>("read", "acquire"),
   allows: fc.boolean(),
   pattern: PATTERN,
   whole: fc.boolean(),
@@ -87,8 +87,8 @@ const RULE: fc.Arbitrary<Rule> = fc.record({
 
 Deno.test("allows matches a naive reference implementation", () => {
   fc.assert(fc.property(fc.array(RULE, { maxLength: 6 }), PATTERN, (list, name) => {
-    const fitting = list.filter(({ right, pattern, whole }) =>
-      right === "read" && (whole ? pattern === name : name.startsWith(pattern))
+    const fitting = list.filter(({ permission, pattern, whole }) =>
+      permission === "read" && (whole ? pattern === name : name.startsWith(pattern))
     );
     const ranks = fitting.map(({ pattern, whole }) => pattern.length + (whole ? 0.5 : 0));
     const best = fitting.filter((_, index) => ranks[index] === Math.max(...ranks));

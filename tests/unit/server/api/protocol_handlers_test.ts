@@ -10,7 +10,7 @@ import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/com
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { startOnEtcd } from "../../../support/daemon.ts";
 import { connectRaw, TRANSPORTS } from "../../../support/raw_peer.ts";
-import { SessionBench } from "../../../support/session_bench.ts";
+import { SessionFixture } from "../../../support/session_fixture.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
 import { ANY_TEXT } from "../../../support/any_text.ts";
 
@@ -245,7 +245,7 @@ Deno.test("[L-11] LegacyHandler reports DRAINING and closes the connection", () 
 });
 
 /** Connects a native handler to the bench, and records the ids of its responses per batch. */
-function connectNative(bench: SessionBench) {
+function connectNative(fixture: SessionFixture) {
   let last = "null";
   const wire: Channel = {
     transport: "tcp",
@@ -258,7 +258,7 @@ function connectNative(bench: SessionBench) {
     closeLater() {},
   };
   const options: Omit<NativeOptions, "administration" | "jobs" | "leases" | "history"> = {
-    sessions: bench.sessions,
+    sessions: fixture.sessions,
     server: { name: "bench", version: "0" },
     limits: { frameBytesMax: 1_000, locksPerSessionMax: 1, waitersPerSessionMax: 1 },
     heartbeatMs: 0,
@@ -272,8 +272,8 @@ function connectNative(bench: SessionBench) {
 }
 
 /** Returns a function that sends a request and returns the latest response. */
-function nativeClient(bench: SessionBench): (request: object) => HelloResponse & PingResponse {
-  return connectNative(bench).ask;
+function nativeClient(fixture: SessionFixture): (request: object) => HelloResponse & PingResponse {
+  return connectNative(fixture).ask;
 }
 
 for (const transport of TRANSPORTS) {
@@ -295,10 +295,10 @@ for (const transport of TRANSPORTS) {
 }
 
 Deno.test("[P-18] NativeHandler reports the lease validity in hello and ping responses", () => {
-  using bench = new SessionBench();
+  using fixture = new SessionFixture();
   let validForMs = 57_500;
-  bench.store.validForMs = () => validForMs;
-  const ask = nativeClient(bench);
+  fixture.store.validForMs = () => validForMs;
+  const ask = nativeClient(fixture);
   const { secret, session, validFor } = ask({ op: "hello", version: 1, grace: 1_000 });
   equal(validFor, 57_500);
   validForMs = 1_234.9;
@@ -306,12 +306,12 @@ Deno.test("[P-18] NativeHandler reports the lease validity in hello and ping res
   validForMs = -5;
   equal(ask({ op: "ping" }).validFor, 0);
   validForMs = 7;
-  equal(nativeClient(bench)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
+  equal(nativeClient(fixture)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
 });
 
 Deno.test("[P-18] NativeHandler omits the lease validity on a store without leases", () => {
-  using bench = new SessionBench();
-  const ask = nativeClient(bench);
+  using fixture = new SessionFixture();
+  const ask = nativeClient(fixture);
   equal("validFor" in ask({ op: "hello", version: 1 }), false);
   equal("validFor" in ask({ op: "ping" }), false);
 });

@@ -6,14 +6,14 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/claims.ts";
-import { LockBench } from "../../../support/lock_bench.ts";
+import { LockFixture } from "../../../support/lock_fixture.ts";
 import { isNoStronger } from "../../../support/lock_model_state.ts";
 import { LockPair } from "../../../support/lock_pair.ts";
 import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 import { sampleOf, slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-38] a downward conversion is immediate, keeps the token and unblocks waiters", () => {
-  const bench = play(`
+  const fixture = play(`
     a 1 EX         -> +a1
     b 1 PR         ->
     c 1 PR         ->
@@ -24,31 +24,31 @@ Deno.test("[P-38] a downward conversion is immediate, keeps the token and unbloc
     b off 1        -> =b1
     c off 1        -> =c1, +d1
     a off 1        -> =a1`);
-  const tokens = new LockBench();
+  const tokens = new LockFixture();
   tokens.open("a");
   tokens.acquire("a", 1, "EX");
   tokens.convert("a", 1, "CR", { request: 2 });
   const [granted, converted] = tokens.effects;
   ok(granted?.type === "granted" && converted?.type === "converted");
   equal(converted.token, granted.fenced[0].token);
-  equal(bench.table.resources.get("x")?.held.size, 1);
+  equal(fixture.table.resources.get("x")?.held.size, 1);
 });
 
 Deno.test("[P-38] an uncontended upward conversion is immediate and gets a new token", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  bench.acquire("a", 1, "PR");
-  bench.convert("a", 1, "EX", { request: 2, waitMs: 0 });
-  const [granted, converted] = bench.effects;
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  fixture.acquire("a", 1, "PR");
+  fixture.convert("a", 1, "EX", { request: 2, waitMs: 0 });
+  const [granted, converted] = fixture.effects;
   ok(granted?.type === "granted" && converted?.type === "converted");
   ok(converted.token > granted.fenced[0].token);
-  bench.acquire("b", 1, "CR", { waitMs: 0 });
-  const refused = bench.effects.at(-1);
+  fixture.acquire("b", 1, "CR", { waitMs: 0 });
+  const refused = fixture.effects.at(-1);
   ok(refused?.type === "refused" && refused.code === "BUSY");
   equal(refused.blockedBy?.[0]?.token, converted.token);
-  bench.effects = [];
+  fixture.effects = [];
   playOn(
-    bench,
+    fixture,
     `
     a 1 EX         -> -a1 BAD_REQUEST  # it was acquired in PR
     a 1 PR         -> +a1              # the same acquire again: the lock as it is now
@@ -91,15 +91,15 @@ Deno.test("[I-7] [P-38] a timed-out, cancelled or busy conversion keeps the old 
 });
 
 Deno.test("[P-26] [P-38] a conversion's BUSY or TIMEOUT error lists its blockers", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "c");
-  bench.acquire("a", 1, "PR");
-  bench.acquire("b", 1, "PR");
-  bench.acquire("c", 1, "NL");
-  bench.convert("a", 1, "EX", { request: 2, waitMs: 9 });
-  bench.convert("c", 1, "PR", { request: 2, waitMs: 0 });
-  bench.timers.run(bench.now = 9);
-  const [busy, timeout] = bench.effects.slice(-2);
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "c");
+  fixture.acquire("a", 1, "PR");
+  fixture.acquire("b", 1, "PR");
+  fixture.acquire("c", 1, "NL");
+  fixture.convert("a", 1, "EX", { request: 2, waitMs: 9 });
+  fixture.convert("c", 1, "PR", { request: 2, waitMs: 0 });
+  fixture.timers.run(fixture.now = 9);
+  const [busy, timeout] = fixture.effects.slice(-2);
   ok(busy?.type === "refused" && timeout?.type === "refused");
   deepEqual([busy.code, timeout.code], ["BUSY", "TIMEOUT"]);
   deepEqual(busy.blockedBy?.map(({ session, convertingTo }) => [session, convertingTo]), [["a", "EX"]]);
@@ -108,10 +108,10 @@ Deno.test("[P-26] [P-38] a conversion's BUSY or TIMEOUT error lists its blockers
 });
 
 Deno.test("[P-38] a conversion's event precedes the grants it causes, and a no-op has no event", () => {
-  const bench = new LockBench();
-  bench.watch();
+  const fixture = new LockFixture();
+  fixture.watch();
   playOn(
-    bench,
+    fixture,
     `
     a 1 EX         -> +a1
     b 1 PR         ->
@@ -121,22 +121,22 @@ Deno.test("[P-38] a conversion's event precedes the grants it causes, and a no-o
     b off 1        -> =b1
     a conv 1 EX as 10 -> ~a10 EX`,
   );
-  deepEqual(takeLockEvents(bench), [
+  deepEqual(takeLockEvents(fixture), [
     ...["granted a1 x", "waiting b1 x", "converted a1 x", "granted b1 x", "released b1 x", "converted a1 x"],
   ]);
 });
 
 slowTest("[P-39] many waiting conversions are granted together once unblocked", () => {
   const most = 3_000;
-  const bench = new LockBench();
-  bench.open("h", "s", "t");
-  bench.acquire("h", 1, "EX");
-  for (let id = 1; id <= most; id++) bench.acquire("s", id, "NL");
-  for (let id = 1; id <= most; id++) bench.convert("s", id, "PR", { request: most + id });
-  bench.effects = [];
-  bench.release("h", 1);
-  equal(bench.effects.filter((effect) => effect.type === "converted").length, most);
-  bench.check();
+  const fixture = new LockFixture();
+  fixture.open("h", "s", "t");
+  fixture.acquire("h", 1, "EX");
+  for (let id = 1; id <= most; id++) fixture.acquire("s", id, "NL");
+  for (let id = 1; id <= most; id++) fixture.convert("s", id, "PR", { request: most + id });
+  fixture.effects = [];
+  fixture.release("h", 1);
+  equal(fixture.effects.filter((effect) => effect.type === "converted").length, most);
+  fixture.check();
 });
 
 Deno.test("[P-42] a convert cannot reuse the id of another active request", () => {
@@ -175,15 +175,15 @@ Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", 
 });
 
 Deno.test("[P-38] async claims: a conversion waits if externally blocked, and fails on an error", () => {
-  const bench = play(`
+  const fixture = play(`
     a 1 PR         -> +a1
     world later    ->
     a conv 1 EX as 7 ->
     late a 7 outside ->
     b 1 PR wait 0  -> -b1 BUSY`);
-  deepEqual(bench.claims.pending, [], "what the world just refused is not asked for again at once");
+  deepEqual(fixture.claims.pending, [], "what the world just refused is not asked for again at once");
   playOn(
-    bench,
+    fixture,
     `
     retry          ->
     late a 7 LIMIT -> -a7 LIMIT
@@ -217,8 +217,8 @@ Deno.test("[P-23] [P-38] async claims: a stalled try-convert is refused after TR
 });
 
 Deno.test("[P-38] async claims: a late result for an ended lock does not affect the next holder", () => {
-  for (const answer of ["yes", "outside", "LIMIT"]) {
-    const bench = play(`
+  for (const answer of ["yes", "external", "LIMIT"]) {
+    const fixture = play(`
       a 1 PR         -> +a1
       world later    ->
       a conv 1 EX as 7 ->
@@ -228,7 +228,7 @@ Deno.test("[P-38] async claims: a late result for an ended lock does not affect 
       late a 7 ${answer} ->
       c 1 EX wait 0  -> -c1 BUSY
       b off 1        -> =b1`);
-    equal(bench.claims.claimed.size, 0);
+    equal(fixture.claims.claimed.size, 0);
     const lonely = play(`
       a 1 PR         -> +a1
       world later    ->
@@ -241,18 +241,18 @@ Deno.test("[P-38] async claims: a late result for an ended lock does not affect 
 });
 
 Deno.test("[P-38] async claims: converting from PR to CW claims both modes", () => {
-  const bench = play(`
+  const fixture = play(`
     a 1 PR         -> +a1
     b 1 NL         -> +b1
     world later    ->
     a conv 1 CW as 7 ->
     world yes      ->
     b off 1        -> =b1`);
-  const { resources } = bench.table;
-  equal(bench.claims.claimed.get("x"), "PW", "what is settled meanwhile covers the old and the new mode");
+  const { resources } = fixture.table;
+  equal(fixture.claims.claimed.get("x"), "PW", "what is settled meanwhile covers the old and the new mode");
   equal(resources.get("x")?.heldModes, 8);
-  playOn(bench, "late a 7 yes -> ~a7 CW");
-  equal(bench.claims.claimed.get("x"), "CW");
+  playOn(fixture, "late a 7 yes -> ~a7 CW");
+  equal(fixture.claims.claimed.get("x"), "CW");
 });
 
 /**
@@ -304,7 +304,7 @@ Deno.test("[P-38] [P-39] all 36 × 36 conversion cases match the model, and ever
       }
       equal(stateOf(pair, "a"), `held ${to}`, `${from} to ${to} is done when ${other} and ${third} are gone`);
       releaseAll(pair);
-      deepEqual([...pair.bench.table.resources.keys()], [], "nobody was forgotten");
+      deepEqual([...pair.fixture.table.resources.keys()], [], "nobody was forgotten");
     }
   }
   deepEqual([done, waited], [1_019, 277]);
@@ -322,8 +322,8 @@ Deno.test("[P-38] all 36 × 36 conversion cases keep the old mode on failure", (
         if (ending === "timeout") pair.expire(60);
         if (ending === "cancel") pair.cancel("a", 7);
         if (ending === "drain" && waits) {
-          pair.step("drain", (bench, model) => {
-            bench.table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, bench.now);
+          pair.step("drain", (fixture, model) => {
+            fixture.table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, fixture.now);
             model.drain();
           });
         }
@@ -346,26 +346,26 @@ Deno.test("[P-39] [P-33] concurrent conversions are refused only as needed to pr
         pair.convert("c", { id: 7, lock: 1, mode: to, wait: Infinity });
         ok((pair.said.DEADLOCK ?? 0) <= 2);
         releaseAll(pair);
-        deepEqual([...pair.bench.table.resources.keys()], [], `${from} to ${to}, ${other} to ${otherTo}`);
+        deepEqual([...pair.fixture.table.resources.keys()], [], `${from} to ${to}, ${other} to ${otherTo}`);
       }
     }
   }
 });
 
 Deno.test("[P-86] finishing a conversion does not scan the other conversions of its name", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  bench.acquire("a", 1, "EX");
-  for (let id = 1; id <= 1_000; id++) bench.acquire("b", id, "NL");
-  for (let id = 1; id <= 1_000; id++) bench.convert("b", id, "CR", { request: 1_000 + id });
-  const conversions = [...bench.table.resources.get("x")!.conversions];
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  fixture.acquire("a", 1, "EX");
+  for (let id = 1; id <= 1_000; id++) fixture.acquire("b", id, "NL");
+  for (let id = 1; id <= 1_000; id++) fixture.convert("b", id, "CR", { request: 1_000 + id });
+  const conversions = [...fixture.table.resources.get("x")!.conversions];
   let looks = 0;
   Object.defineProperty(conversions.at(-1), "mode", { get: () => (looks++, "CR") });
   for (let id = 1; id <= 200; id++) {
-    bench.cancel("b", 1_000 + id);
-    bench.timers.run(bench.now);
+    fixture.cancel("b", 1_000 + id);
+    fixture.timers.run(fixture.now);
   }
-  bench.release("a", 1);
-  equal(bench.effects.filter(({ type }) => type === "converted").length, 800);
+  fixture.release("a", 1);
+  equal(fixture.effects.filter(({ type }) => type === "converted").length, 800);
   ok(looks < 100, `${looks} looks at the last one`);
 });

@@ -11,19 +11,19 @@ import type { Mode } from "../../../../client/protocol/modes.ts";
 import { explain, pathHolders } from "../../../../server/lock/responses.ts";
 import type { Effect, SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
-import { LockBench } from "../../../support/lock_bench.ts";
+import { LockFixture } from "../../../support/lock_fixture.ts";
 import { play } from "../../../support/lock_scenario.ts";
 import { slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the error lists the cycle", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  bench.acquire("a", 1, "EX", { name: "x", owner: "o" });
-  bench.acquire("b", 1, "PR", { name: "y", owner: "p" });
-  bench.acquire("a", 2, "EX", { name: "y", owner: "o", reason: "why" });
-  bench.acquire("b", 2, "PR", { name: "x", owner: "p" });
-  bench.acquire("b", 3, "CR", { name: "z", owner: "p" });
-  const [, , refused, ...rest] = bench.effects;
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  fixture.acquire("a", 1, "EX", { name: "x", owner: "o" });
+  fixture.acquire("b", 1, "PR", { name: "y", owner: "p" });
+  fixture.acquire("a", 2, "EX", { name: "y", owner: "o", reason: "why" });
+  fixture.acquire("b", 2, "PR", { name: "x", owner: "p" });
+  fixture.acquire("b", 3, "CR", { name: "z", owner: "p" });
+  const [, , refused, ...rest] = fixture.effects;
   equal(rest.length, 1, "the others are not touched");
   ok(refused?.type === "refused");
   equal(refused.code, "DEADLOCK");
@@ -38,13 +38,13 @@ Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the
     refused.message,
     'Cannot lock "x" in PR mode: deadlock detected (cycle of length 2). Release your locks and retry.',
   );
-  bench.release("b", 1);
+  fixture.release("b", 1);
   ok(
-    bench.effects.some((effect) =>
+    fixture.effects.some((effect) =>
       effect.type === "granted" && effect.session === "a" && effect.request === 2
     ),
   );
-  bench.check();
+  fixture.check();
 });
 
 Deno.test("[P-33] [P-39] detects a cycle created by a conversion that overtakes a waiter", () => {
@@ -92,15 +92,15 @@ Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after it
 
 /** Builds a cycle of `length` owners and returns the error that the last owner gets. */
 function closeCycle(length: number): Extract<Effect, { type: "refused" }> {
-  const bench = new LockBench();
-  bench.open("s");
-  for (let id = 1; id <= length; id++) bench.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
+  const fixture = new LockFixture();
+  fixture.open("s");
+  for (let id = 1; id <= length; id++) fixture.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
   for (let id = 1; id < length; id++) {
-    bench.acquire("s", length + id, "EX", { name: `n${id + 1}`, owner: `o${id}` });
+    fixture.acquire("s", length + id, "EX", { name: `n${id + 1}`, owner: `o${id}` });
   }
-  bench.effects = [];
-  bench.acquire("s", 2 * length, "EX", { name: "n1", owner: `o${length}` });
-  const [refused] = bench.effects;
+  fixture.effects = [];
+  fixture.acquire("s", 2 * length, "EX", { name: "n1", owner: `o${length}` });
+  const [refused] = fixture.effects;
   ok(refused?.type === "refused");
   return refused;
 }
@@ -117,79 +117,79 @@ slowTest(
 
 slowTest("[P-33] compatible locks and waits do not count toward the search limit", () => {
   for (const mode of ["NL", "EX"] as const) {
-    const bench = new LockBench();
-    bench.open("ana", "eve");
+    const fixture = new LockFixture();
+    fixture.open("ana", "eve");
     const lock = (session: string, id: number, mode: Mode, path: string, more = {}) =>
-      bench.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path], ...more });
+      fixture.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path], ...more });
     lock("ana", 1, "EX", "repo/ana/x");
     lock("ana", 2, "EX", "repo/ana/y", { owner: "o" });
     for (let id = 1; id <= 21_000; id++) lock("eve", id, mode, "repo/eve");
-    bench.effects = [];
+    fixture.effects = [];
     lock("ana", 3, "EX", "repo/ana/x", { owner: "o" });
-    deepEqual(bench.effects, [], mode);
-    deepEqual(bench.table.sessions.get("ana" as SessionId)?.requests.get(3)?.state, "waiting");
+    deepEqual(fixture.effects, [], mode);
+    deepEqual(fixture.table.sessions.get("ana" as SessionId)?.requests.get(3)?.state, "waiting");
   }
 });
 
 Deno.test("[P-33] an owner's earlier waits do not count toward the search limit, even if it blocks others", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  bench.acquire("b", 1, "EX", { name: "mine", owner: "o" });
-  bench.acquire("a", 1, "EX", { name: "mine" });
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  fixture.acquire("b", 1, "EX", { name: "mine", owner: "o" });
+  fixture.acquire("a", 1, "EX", { name: "mine" });
   for (let id = 2; id <= 400; id++) {
     const names = Array.from({ length: 32 }, (_, index) => `n${id}-${index}`);
-    bench.acquire("a", id, "EX", { names });
-    bench.acquire("b", id, "EX", { names, owner: "o" });
+    fixture.acquire("a", id, "EX", { names });
+    fixture.acquire("b", id, "EX", { names, owner: "o" });
   }
-  deepEqual(bench.effects.filter(({ type }) => type === "refused"), []);
+  deepEqual(fixture.effects.filter(({ type }) => type === "refused"), []);
 });
 
 Deno.test("[P-33] a few owners that wait for many names can exceed the search limit", () => {
-  const bench = new LockBench();
-  bench.open("s");
+  const fixture = new LockFixture();
+  fixture.open("s");
   let id = 0;
-  const ask = (owner: string, ...names: string[]) => bench.acquire("s", ++id, "PR", { owner, names });
+  const ask = (owner: string, ...names: string[]) => fixture.acquire("s", ++id, "PR", { owner, names });
   const names = Array.from({ length: 32 }, (_, index) => `n${index}`);
-  for (const name of names) bench.acquire("s", ++id, "EX", { name });
+  for (const name of names) fixture.acquire("s", ++id, "EX", { name });
   ask("me", "mine");
-  bench.acquire("s", ++id, "EX", { name: "mine" });
+  fixture.acquire("s", ++id, "EX", { name: "mine" });
   for (let owner = 0; owner < 700; owner++) ask(`o${owner}`, ...names);
-  bench.effects = [];
-  bench.acquire("s", ++id, "EX", { names, owner: "me" });
-  const [refused] = bench.effects;
+  fixture.effects = [];
+  fixture.acquire("s", ++id, "EX", { names, owner: "me" });
+  const [refused] = fixture.effects;
   equal(refused?.type === "refused" && refused.code, "LIMIT");
 });
 
 Deno.test("[P-33] the search visits the waiters of each name and mode only once", () => {
   const length = 3_000;
-  const bench = new LockBench();
-  bench.open("s", "t");
-  bench.acquire("s", 1, "CR", { owner: "hot" });
-  for (let id = 2; id <= length; id++) bench.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
-  for (let id = 2; id <= length; id++) bench.acquire("s", length + id, "EX", { owner: `o${id}` });
-  bench.acquire("t", 1, "EX", { name: "n2" });
-  bench.effects = [];
-  bench.acquire("s", 3 * length, "EX", { name: "n2", owner: "hot" });
-  const [refused] = bench.effects;
+  const fixture = new LockFixture();
+  fixture.open("s", "t");
+  fixture.acquire("s", 1, "CR", { owner: "hot" });
+  for (let id = 2; id <= length; id++) fixture.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
+  for (let id = 2; id <= length; id++) fixture.acquire("s", length + id, "EX", { owner: `o${id}` });
+  fixture.acquire("t", 1, "EX", { name: "n2" });
+  fixture.effects = [];
+  fixture.acquire("s", 3 * length, "EX", { name: "n2", owner: "hot" });
+  const [refused] = fixture.effects;
   ok(refused?.type === "refused" && refused.code === "DEADLOCK");
 });
 
 /** Runs `explain` on a test's table. */
-interface Outside {
+interface External {
   readonly mode: Mode;
   readonly holder?: Party;
 }
 
 function explained(
-  bench: LockBench,
+  fixture: LockFixture,
   name: string,
-  outside: ReadonlyMap<string, Outside> = new Map(),
+  external: ReadonlyMap<string, External> = new Map(),
 ): ExplainedName[] {
   return explain(name, {
-    resources: bench.table.resources,
+    resources: fixture.table.resources,
     epochMs: 1_000,
     namesMax: EXPLAIN_NAMES_MAX,
-    outside: (each) => ({ mode: outside.get(each)?.mode ?? null, holder: outside.get(each)?.holder }),
+    external: (each) => ({ mode: external.get(each)?.mode ?? null, holder: external.get(each)?.holder }),
   });
 }
 
@@ -207,51 +207,51 @@ function summarize({ name, held, waiting }: ExplainedName): string[] {
 }
 
 Deno.test("[P-57] [P-86] explain follows the waits of an owner once, however many locks it has", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  bench.acquire("b", 1, "EX", { name: "y" });
-  for (let id = 1; id <= 100; id++) bench.acquire("a", id, "PR", { owner: "o" });
-  for (let id = 101; id <= 1_100; id++) bench.acquire("a", id, "PR", { name: "y", owner: "o" });
-  const looks = bench.countAccesses(() =>
-    deepEqual(explained(bench, "x").map(({ name }) => name), ["x", "y"])
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  fixture.acquire("b", 1, "EX", { name: "y" });
+  for (let id = 1; id <= 100; id++) fixture.acquire("a", id, "PR", { owner: "o" });
+  for (let id = 101; id <= 1_100; id++) fixture.acquire("a", id, "PR", { name: "y", owner: "o" });
+  const looks = fixture.countAccesses(() =>
+    deepEqual(explained(fixture, "x").map(({ name }) => name), ["x", "y"])
   );
   ok(looks < 10_000, `${looks}`);
 });
 
 Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth", () => {
-  const bench = new LockBench();
-  bench.open("a");
+  const fixture = new LockFixture();
+  fixture.open("a");
   const directory = "x/".repeat(20);
   const paths = [`${directory}one`];
-  for (let id = 1; id <= 100; id++) bench.acquire("a", id, "PR", { names: namesOfPaths(paths), paths });
-  const looks = bench.countAccesses(() => {
-    deepEqual(pathHolders(bench.table.resources, `${directory}two`, { limit: 10, epochMs: 0 }), []);
+  for (let id = 1; id <= 100; id++) fixture.acquire("a", id, "PR", { names: namesOfPaths(paths), paths });
+  const looks = fixture.countAccesses(() => {
+    deepEqual(pathHolders(fixture.table.resources, `${directory}two`, { limit: 10, epochMs: 0 }), []);
   });
   equal(looks, 100 * namesOfPaths(paths).length);
 });
 
 Deno.test("[P-33] a long cycle is reported with its length and its first 100 steps", () => {
-  const bench = new LockBench();
-  bench.open("a");
-  for (let id = 1; id <= 150; id++) bench.acquire("a", id, "EX", { name: `x${id}`, owner: `o${id}` });
+  const fixture = new LockFixture();
+  fixture.open("a");
+  for (let id = 1; id <= 150; id++) fixture.acquire("a", id, "EX", { name: `x${id}`, owner: `o${id}` });
   for (let id = 1; id <= 150; id++) {
-    bench.acquire("a", 150 + id, "EX", { name: `x${id % 150 + 1}`, owner: `o${id}` });
+    fixture.acquire("a", 150 + id, "EX", { name: `x${id % 150 + 1}`, owner: `o${id}` });
   }
-  const refused = bench.effects.at(-1);
+  const refused = fixture.effects.at(-1);
   ok(refused?.type === "refused" && refused.message.includes("(cycle of length 150)"));
   deepEqual([refused.cycle?.length, refused.cycle?.[0]?.owner], [100, "o150"]);
 });
 
 Deno.test("[P-57] explain lists a name's holders, its waiters and their blockers", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "c", "d", "e");
-  bench.acquire("a", 1, "PR");
-  bench.acquire("b", 1, "CR");
-  bench.now = 500;
-  bench.acquire("c", 1, "EX", { reason: "why" });
-  bench.acquire("d", 1, "PR");
-  bench.acquire("e", 1, "CW");
-  const [name, ...others] = explained(bench, "x");
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "c", "d", "e");
+  fixture.acquire("a", 1, "PR");
+  fixture.acquire("b", 1, "CR");
+  fixture.now = 500;
+  fixture.acquire("c", 1, "EX", { reason: "why" });
+  fixture.acquire("d", 1, "PR");
+  fixture.acquire("e", 1, "CW");
+  const [name, ...others] = explained(fixture, "x");
   deepEqual(others, []);
   deepEqual(summarize(name!), [
     "x:",
@@ -267,17 +267,17 @@ Deno.test("[P-57] explain lists a name's holders, its waiters and their blockers
 });
 
 Deno.test("[P-57] explain follows the waits of the holders' owners, visiting each name once", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "c");
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "c");
   // a1 holds x, and its owner waits for y and for z with w; b holds y and waits for x; c holds z.
-  bench.acquire("a", 1, "EX", { owner: "job" });
-  bench.acquire("b", 1, "EX", { name: "y" });
-  bench.acquire("c", 1, "EX", { name: "z" });
-  bench.acquire("a", 2, "EX", { name: "y", owner: "job" });
-  bench.acquire("a", 3, "EX", { names: ["z", "w"], owner: "job" });
-  bench.acquire("b", 2, "EX");
-  bench.acquire("a", 4, "EX", { name: "other", owner: "another job" });
-  deepEqual(explained(bench, "x").map(summarize), [
+  fixture.acquire("a", 1, "EX", { owner: "job" });
+  fixture.acquire("b", 1, "EX", { name: "y" });
+  fixture.acquire("c", 1, "EX", { name: "z" });
+  fixture.acquire("a", 2, "EX", { name: "y", owner: "job" });
+  fixture.acquire("a", 3, "EX", { names: ["z", "w"], owner: "job" });
+  fixture.acquire("b", 2, "EX");
+  fixture.acquire("a", 4, "EX", { name: "other", owner: "another job" });
+  deepEqual(explained(fixture, "x").map(summarize), [
     ["x:", "a1 EX", "1. b2 EX <- a1"],
     ["y:", "b1 EX", "1. a2 EX <- b1"],
     // w is free, but a3 is queued on it because a3 also needs z.
@@ -285,87 +285,92 @@ Deno.test("[P-57] explain follows the waits of the holders' owners, visiting eac
     ["z:", "c1 EX", "1. a3 EX <- c1"],
   ]);
   // Without owners, explain follows the waits of the holder's session.
-  deepEqual(explained(bench, "y").map(({ name }) => name), ["y", "x", "w", "z"]);
-  deepEqual(explained(bench, "w").map(({ name }) => name), ["w", "z"]);
+  deepEqual(explained(fixture, "y").map(({ name }) => name), ["y", "x", "w", "z"]);
+  deepEqual(explained(fixture, "w").map(({ name }) => name), ["w", "z"]);
 });
 
 Deno.test("[P-57] explain lists a conversion's blockers", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  bench.acquire("a", 1, "PR");
-  bench.acquire("b", 1, "PR");
-  bench.convert("a", 1, "EX", { request: 2 });
-  const [name] = explained(bench, "x");
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  fixture.acquire("a", 1, "PR");
+  fixture.acquire("b", 1, "PR");
+  fixture.convert("a", 1, "EX", { request: 2 });
+  const [name] = explained(fixture, "x");
   deepEqual(summarize(name!), ["x:", "a1 PR <- b1", "b1 PR"]);
   equal(name!.held[0]!.convertingTo, "EX");
 });
 
 Deno.test("[P-57] explain reports external locks, and their holders if known", () => {
-  const bench = new LockBench();
+  const fixture = new LockFixture();
   const holder: Party = { session: "s", request: 1, mode: "EX", since: 1, daemon: "app4[7]" };
-  const outside = new Map<string, Outside>([["x", { mode: "PR" }], ["y", { mode: "EX", holder }]]);
+  const external = new Map<string, External>([["x", { mode: "PR" }], ["y", { mode: "EX", holder }]]);
   const free = { held: [], waiting: [], heldCount: 0, waitingCount: 0 };
-  deepEqual(explained(bench, "x", outside), [{ name: "x", ...free, outside: "PR" }]);
-  deepEqual(explained(bench, "y", outside), [{ name: "y", ...free, outside: "EX", outsideHolder: holder }]);
-  deepEqual(explained(bench, "z", outside), [{ name: "z", ...free, outside: null }]);
+  deepEqual(explained(fixture, "x", external), [{ name: "x", ...free, external: "PR" }]);
+  deepEqual(explained(fixture, "y", external), [{
+    name: "y",
+    ...free,
+    external: "EX",
+    externalHolder: holder,
+  }]);
+  deepEqual(explained(fixture, "z", external), [{ name: "z", ...free, external: null }]);
 });
 
 Deno.test("[P-57] explain truncates names, holders and waiters, and reports the totals", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
   const chain = EXPLAIN_NAMES_MAX + 5;
   for (let index = 0; index < chain; index++) {
-    bench.acquire("a", 2 * index + 1, "EX", { name: `n${index}`, owner: `o${index}` });
+    fixture.acquire("a", 2 * index + 1, "EX", { name: `n${index}`, owner: `o${index}` });
   }
   // Owner i holds n<i> and waits for n<i+1>.
   for (let index = 0; index + 1 < chain; index++) {
-    bench.acquire("a", 1_000 + index, "EX", { name: `n${index + 1}`, owner: `o${index}` });
+    fixture.acquire("a", 1_000 + index, "EX", { name: `n${index + 1}`, owner: `o${index}` });
   }
-  equal(explained(bench, "n0").length, EXPLAIN_NAMES_MAX);
-  equal(explained(bench, `n${chain - 3}`).length, 3);
+  equal(explained(fixture, "n0").length, EXPLAIN_NAMES_MAX);
+  equal(explained(fixture, `n${chain - 3}`).length, 3);
   const many = EXPLAIN_PARTIES_MAX + 10;
-  for (let id = 1; id <= many; id++) bench.acquire("b", id, "PR", { name: "m" });
-  for (let id = 1; id <= many; id++) bench.acquire("b", many + id, "EX", { name: "m" });
-  const [{ held, waiting, heldCount, waitingCount } = { held: [], waiting: [] }] = explained(bench, "m");
+  for (let id = 1; id <= many; id++) fixture.acquire("b", id, "PR", { name: "m" });
+  for (let id = 1; id <= many; id++) fixture.acquire("b", many + id, "EX", { name: "m" });
+  const [{ held, waiting, heldCount, waitingCount } = { held: [], waiting: [] }] = explained(fixture, "m");
   deepEqual([held.length, waiting.length, heldCount, waitingCount], [100, 100, many, many]);
   deepEqual(waiting.map(({ blockedBy }) => blockedBy.length), Array(100).fill(8));
   equal(waiting[99]!.position, 100);
 });
 
 Deno.test("[P-57] explain stops after 1,000 holders and waiters", () => {
-  const bench = new LockBench();
-  bench.open("a");
+  const fixture = new LockFixture();
+  fixture.open("a");
   let id = 0;
   for (const mode of ["PR", "EX"] as const) {
-    for (let index = 0; index < 600; index++) bench.acquire("a", ++id, mode, { name: `n${index % 6}` });
+    for (let index = 0; index < 600; index++) fixture.acquire("a", ++id, mode, { name: `n${index % 6}` });
   }
-  equal(explained(bench, "n0").length, 5);
+  equal(explained(fixture, "n0").length, 5);
 });
 
 Deno.test("[P-33] earlier compatible conversions do not count toward the search limit", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "c");
-  bench.acquire("a", 1, "EX");
-  bench.acquire("c", 1, "NL");
-  for (let id = 1; id <= 21_000; id++) bench.acquire("b", id, "NL");
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "c");
+  fixture.acquire("a", 1, "EX");
+  fixture.acquire("c", 1, "NL");
+  for (let id = 1; id <= 21_000; id++) fixture.acquire("b", id, "NL");
   for (let id = 1; id <= 21_000; id++) {
-    bench.convert("b", id, id < 21_000 ? "CR" : "CW", { request: 21_000 + id });
+    fixture.convert("b", id, id < 21_000 ? "CR" : "CW", { request: 21_000 + id });
   }
-  bench.acquire("a", 2, "EX");
-  bench.effects = [];
-  bench.convert("c", 1, "PR", { request: 2 });
-  deepEqual(bench.effects, []);
+  fixture.acquire("a", 2, "EX");
+  fixture.effects = [];
+  fixture.convert("c", 1, "PR", { request: 2 });
+  deepEqual(fixture.effects, []);
 });
 
 Deno.test("[P-86] a failed async claim starts no search from conversions that it did not block", () => {
-  const bench = new LockBench();
-  bench.open("ana", "eve");
-  bench.acquire("ana", 1, "PW");
-  for (let id = 1; id <= 300; id++) bench.acquire("eve", id, "NL");
-  for (let id = 1; id <= 300; id++) bench.convert("eve", id, "PW", { request: 300 + id });
-  bench.claims.answer = () => "later";
-  bench.acquire("eve", 601, "CR");
-  bench.acquire("eve", 602, "EX");
-  const looks = bench.countAccesses(() => bench.admitted(bench.pendingOf("eve", 601)!, "outside"));
+  const fixture = new LockFixture();
+  fixture.open("ana", "eve");
+  fixture.acquire("ana", 1, "PW");
+  for (let id = 1; id <= 300; id++) fixture.acquire("eve", id, "NL");
+  for (let id = 1; id <= 300; id++) fixture.convert("eve", id, "PW", { request: 300 + id });
+  fixture.claims.answer = () => "later";
+  fixture.acquire("eve", 601, "CR");
+  fixture.acquire("eve", 602, "EX");
+  const looks = fixture.countAccesses(() => fixture.admitted(fixture.pendingOf("eve", 601)!, "external"));
   ok(looks < 300, `${looks} looks`);
 });

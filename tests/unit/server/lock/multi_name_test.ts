@@ -6,21 +6,21 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
-import { LockBench } from "../../../support/lock_bench.ts";
+import { LockFixture } from "../../../support/lock_fixture.ts";
 import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 
 Deno.test("[P-32] all names are granted together, sorted and with tokens, and one release frees them", () => {
-  const bench = new LockBench();
-  bench.open("a");
-  bench.acquire("a", 1, "EX", { names: ["z", "x", "y"] });
-  const [grant] = bench.effects;
+  const fixture = new LockFixture();
+  fixture.open("a");
+  fixture.acquire("a", 1, "EX", { names: ["z", "x", "y"] });
+  const [grant] = fixture.effects;
   ok(grant?.type === "granted");
   deepEqual(grant.fenced.map(({ name }) => name), ["x", "y", "z"]);
   equal(new Set(grant.fenced.map(({ token }) => token)).size, 3);
   ok(grant.fenced.every(({ token }) => token > 0));
-  bench.effects = [];
+  fixture.effects = [];
   playOn(
-    bench,
+    fixture,
     `
     a 1 EX y,z,x   -> +a1          # in whatever order it is asked for again
     a 1 EX x,y     -> -a1 BAD_REQUEST
@@ -32,59 +32,59 @@ Deno.test("[P-32] all names are granted together, sorted and with tokens, and on
 });
 
 Deno.test("[P-26] [P-32] a multi-name error lists the holders of every name", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "c");
-  bench.acquire("a", 1, "EX", { name: "x" });
-  bench.acquire("b", 1, "EX", { name: "z" });
-  bench.acquire("c", 1, "EX", { names: ["z", "y", "x"], waitMs: 0 });
-  const refused = bench.effects.at(-1);
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "c");
+  fixture.acquire("a", 1, "EX", { name: "x" });
+  fixture.acquire("b", 1, "EX", { name: "z" });
+  fixture.acquire("c", 1, "EX", { names: ["z", "y", "x"], waitMs: 0 });
+  const refused = fixture.effects.at(-1);
   ok(refused?.type === "refused");
   deepEqual(refused.blockedBy?.map(({ session }) => session), ["a", "b"]);
   equal(refused.message, 'Cannot lock "z", "y" and 1 more in EX mode: held in EX by a and 1 more.');
 });
 
 Deno.test("[P-26] a multi-name error lists all holders before any waiter", () => {
-  const bench = new LockBench();
-  bench.open("holder", "waiter", "late");
-  bench.acquire("holder", 1, "EX", { name: "y" });
-  bench.acquire("waiter", 1, "EX", { names: ["x", "y"] });
-  bench.acquire("late", 1, "EX", { names: ["x", "y"], waitMs: 0 });
-  const refused = bench.effects.at(-1);
+  const fixture = new LockFixture();
+  fixture.open("holder", "waiter", "late");
+  fixture.acquire("holder", 1, "EX", { name: "y" });
+  fixture.acquire("waiter", 1, "EX", { names: ["x", "y"] });
+  fixture.acquire("late", 1, "EX", { names: ["x", "y"], waitMs: 0 });
+  const refused = fixture.effects.at(-1);
   ok(refused?.type === "refused");
   deepEqual(refused.blockedBy?.map(({ session }) => session), ["holder", "waiter"]);
 });
 
 Deno.test("[P-32] watches get an event for every name of a request", () => {
-  const bench = new LockBench();
-  bench.watch();
+  const fixture = new LockFixture();
+  fixture.watch();
   playOn(
-    bench,
+    fixture,
     `
     a 1 EX y       -> +a1
     b 1 EX x,y     ->
     a off 1        -> =a1, +b1
     b off 1        -> =b1`,
   );
-  deepEqual(takeLockEvents(bench), [
+  deepEqual(takeLockEvents(fixture), [
     ...["granted a1 y", "waiting b1 x", "waiting b1 y", "released a1 y"],
     ...["granted b1 x", "granted b1 y", "released b1 x", "released b1 y"],
   ]);
 });
 
 Deno.test("[P-32] immediately refused multi-name requests leak no state", () => {
-  const bench = new LockBench();
+  const fixture = new LockFixture();
   const names = ["x", "y", "z"];
-  bench.open("h", "s");
-  bench.acquire("h", 1, "EX", { names });
-  for (let id = 1; id <= 5_000; id++) bench.acquire("s", id, "EX", { names });
-  bench.claims.answer = () => "STORE_UNAVAILABLE";
-  bench.release("h", 1);
-  equal(bench.effects.filter((effect) => effect.type === "refused").length, 5_000);
-  equal(bench.table.resources.size, 0);
+  fixture.open("h", "s");
+  fixture.acquire("h", 1, "EX", { names });
+  for (let id = 1; id <= 5_000; id++) fixture.acquire("s", id, "EX", { names });
+  fixture.claims.answer = () => "STORE_UNAVAILABLE";
+  fixture.release("h", 1);
+  equal(fixture.effects.filter((effect) => effect.type === "refused").length, 5_000);
+  equal(fixture.table.resources.size, 0);
 });
 
 Deno.test("[P-32] [P-50] a claim that is lost while others are pending is not used for the grant", () => {
-  const bench = play(`
+  const fixture = play(`
     world later    ->
     a 1 EX x,y     ->
     late a 1 yes x ->
@@ -92,22 +92,22 @@ Deno.test("[P-32] [P-50] a claim that is lost while others are pending is not us
     late a 1 yes y ->
     late a 1 yes x ->
     late a 1 yes y -> +a1`);
-  deepEqual([...bench.claims.claimed].sort(), [["x", "EX"], ["y", "EX"]]);
+  deepEqual([...fixture.claims.claimed].sort(), [["x", "EX"], ["y", "EX"]]);
 });
 
 Deno.test("[P-24] [P-32] a delayed request's token is not lower than that of a grant that overtook it", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "c");
-  bench.claims.answer = ({ resource: { name } }) => name === "y" ? "later" : "yes";
-  bench.acquire("a", 1, "PR", { names: ["x", "y"] });
-  bench.acquire("b", 1, "PR", { name: "x" });
-  const [asked] = bench.claims.pending;
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "c");
+  fixture.claims.answer = ({ resource: { name } }) => name === "y" ? "later" : "yes";
+  fixture.acquire("a", 1, "PR", { names: ["x", "y"] });
+  fixture.acquire("b", 1, "PR", { name: "x" });
+  const [asked] = fixture.claims.pending;
   ok(asked);
-  bench.admitted(asked, "yes");
-  bench.release("a", 1);
-  bench.release("b", 1);
-  bench.acquire("c", 1, "EX", { name: "x" });
-  const grants = bench.effects.filter((effect) => effect.type === "granted");
+  fixture.admitted(asked, "yes");
+  fixture.release("a", 1);
+  fixture.release("b", 1);
+  fixture.acquire("c", 1, "EX", { name: "x" });
+  const grants = fixture.effects.filter((effect) => effect.type === "granted");
   const tokens = grants.map(({ session, fenced }) => ({ session, token: fenced[0].token }));
   deepEqual(tokens.map(({ session }) => session), ["b", "a", "c"]);
   const [b, a, c] = tokens.map(({ token }) => token) as [number, number, number];
@@ -126,22 +126,22 @@ Deno.test("[P-32] [P-53] an orphaned entry does not cause a duplicate yield noti
 });
 
 Deno.test("[P-86] a path lock skips waiters on sibling paths, but grants the waiters it blocked", () => {
-  const bench = new LockBench();
-  bench.open("ana", "eve");
+  const fixture = new LockFixture();
+  fixture.open("ana", "eve");
   const lock = (session: string, id: number, mode: Mode, path: string) =>
-    bench.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path] });
+    fixture.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path] });
   lock("eve", 1, "EX", "repo/eve");
   for (let id = 2; id <= 2_000; id++) lock("eve", id, "PR", "repo/eve");
-  const looks = bench.countAccesses(() => {
+  const looks = fixture.countAccesses(() => {
     lock("ana", 1, "EX", "repo/ana");
-    bench.release("ana", 1);
+    fixture.release("ana", 1);
   });
   ok(looks < 100, `${looks} looks`);
   lock("ana", 2, "EX", "repo/ana");
   lock("ana", 3, "PR", "repo");
-  bench.release("eve", 1);
-  bench.effects = [];
-  bench.release("ana", 2);
-  bench.timers.run(bench.now);
-  ok(bench.effects.some((effect) => effect.type === "granted" && effect.request === 3));
+  fixture.release("eve", 1);
+  fixture.effects = [];
+  fixture.release("ana", 2);
+  fixture.timers.run(fixture.now);
+  ok(fixture.effects.some((effect) => effect.type === "granted" && effect.request === 3));
 });

@@ -18,7 +18,7 @@ import {
   SessionLocks,
 } from "../../../../server/lock/request.ts";
 import { blockersOf } from "../../../../server/lock/wait_graph.ts";
-import { LockBench } from "../../../support/lock_bench.ts";
+import { LockFixture } from "../../../support/lock_fixture.ts";
 import { areCompatible } from "../../../support/lock_model_state.ts";
 
 const SESSION = new SessionLocks("s" as SessionId, undefined);
@@ -29,18 +29,18 @@ function request(mode: Mode, arrival: number, waitMs = 7): LockRequest {
 }
 
 /** Creates a queue entry for a single-name request or, optionally, a two-name request. */
-function place(
+function entry(
   mode: Mode,
   arrival: number,
   { resource = new Resource("x"), several = false } = {},
 ): QueueEntry {
   const one = request(mode, arrival);
-  one.places = [new QueueEntry(one, resource, mode)];
-  if (several) one.places = [...one.places, new QueueEntry(one, new Resource("y"), mode)];
-  return one.place;
+  one.entries = [new QueueEntry(one, resource, mode)];
+  if (several) one.entries = [...one.entries, new QueueEntry(one, new Resource("y"), mode)];
+  return one.entry;
 }
 
-const ids = (places: Iterable<QueueEntry>) => [...places].map((one) => one.request.id);
+const ids = (entries: Iterable<QueueEntry>) => [...entries].map((one) => one.request.id);
 const modes = fc.constantFrom(...MODES);
 
 Deno.test("EntryList keeps arrival order across inserts and removals", () => {
@@ -55,7 +55,7 @@ Deno.test("EntryList keeps arrival order across inserts and removals", () => {
         plain = plain.filter((one) => one !== known);
         deepEqual([known.previous, known.next], [undefined, undefined]);
       } else if (!known) {
-        const added = place("EX", arrival);
+        const added = entry("EX", arrival);
         list.insert(added);
         plain = [...plain, added].sort((a, b) => a.request.arrival - b.request.arrival);
       }
@@ -75,7 +75,7 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
       const queue = new WaitQueue<QueueEntry>();
       const plain: QueueEntry[] = [];
       for (const change of steps) alter(queue, plain, change);
-      const ready = ({ request: { id, places } }: QueueEntry) => places.length === 1 || !kept.includes(id);
+      const ready = ({ request: { id, entries } }: QueueEntry) => entries.length === 1 || !kept.includes(id);
       const conflictsBefore = (mode: Mode, index: number) =>
         plain.slice(0, index).some((earlier) => !areCompatible(earlier.mode, mode));
       const expected = plain.find((one, index) =>
@@ -109,7 +109,7 @@ function alter(
     plain.splice(at, 1);
     queue.remove(known);
   } else {
-    const added = place(mode, (plain.at(-1)?.request.arrival ?? 0) + 1, { several });
+    const added = entry(mode, (plain.at(-1)?.request.arrival ?? 0) + 1, { several });
     plain.push(added);
     queue.add(added);
   }
@@ -118,7 +118,7 @@ function alter(
 Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
   const resource = new Resource("x");
   const made = (mode: Mode, arrival: number, state: RequestState, orphan = false) => {
-    const one = place(mode, arrival, { resource });
+    const one = entry(mode, arrival, { resource });
     one.request.state = state;
     one.orphan = orphan;
     if (state === "waiting") resource.enqueue(one);
@@ -133,7 +133,7 @@ Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
   const waiter = made("PR", 6, "waiting");
   made("EX", 7, "waiting");
   deepEqual(ids(blockersOf(waiter)), [3, 1], "CR and PR are compatible, 4 is no one's any more");
-  const late = place("EX", 6.5, { resource }).request;
+  const late = entry("EX", 6.5, { resource }).request;
   deepEqual(ids(blockersOf(late)), [2, 3, 1, 5, 6]);
   deepEqual(ids(blockersOf(admitting)), [], "its own reservation is not in its way");
   deepEqual(ids(resource.pendingEntries()), [1, 5, 6, 7]);
@@ -152,14 +152,14 @@ class WalkCounter implements Disposable {
   constructor() {
     const count = () => this.steps++;
     const original = this.#original;
-    EntryList.prototype.insert = function (place): void {
-      const { arrival } = place.request;
+    EntryList.prototype.insert = function (entry): void {
+      const { arrival } = entry.request;
       const comesBack = this.last && this.last.request.arrival > arrival;
       for (let at = comesBack ? this.first : undefined; at; at = at.next) {
         if (at.request.arrival > arrival) break;
         count();
       }
-      original.call(this, place);
+      original.call(this, entry);
     };
   }
 
@@ -168,138 +168,142 @@ class WalkCounter implements Disposable {
   }
 }
 
-function queued(mode: "EX" | "PR"): LockBench {
-  const bench = new LockBench();
-  bench.open("holder", "s");
-  bench.acquire("holder", 1, "EX");
+function queued(mode: "EX" | "PR"): LockFixture {
+  const fixture = new LockFixture();
+  fixture.open("holder", "s");
+  fixture.acquire("holder", 1, "EX");
   for (let id = 1; id <= WAITERS; id++) {
-    bench.acquire("s", id, mode, { waitMs: id % 2 ? Infinity : 1_000_000 });
+    fixture.acquire("s", id, mode, { waitMs: id % 2 ? Infinity : 1_000_000 });
   }
-  return bench;
+  return fixture;
 }
 
 Deno.test(`[P-23] LockTable grants ${WAITERS} waiters of one name one after the other`, () => {
-  const bench = queued("EX");
-  bench.release("holder", 1);
-  for (let id = 1; id <= WAITERS; id++) bench.release("s", id);
-  const granted = bench.effects.filter((effect) => effect.type === "granted").map((effect) => effect.request);
+  const fixture = queued("EX");
+  fixture.release("holder", 1);
+  for (let id = 1; id <= WAITERS; id++) fixture.release("s", id);
+  const granted = fixture.effects.filter((effect) => effect.type === "granted").map((effect) =>
+    effect.request
+  );
   deepEqual(granted, [1, ...Array.from({ length: WAITERS }, (_, index) => index + 1)]);
-  ok(bench.claims.count.admit <= WAITERS + 1, `${bench.claims.count.admit} admissions`);
-  ok(bench.claims.count.settle <= 2 * WAITERS + 2, `${bench.claims.count.settle} settlements`);
-  equal(bench.table.resources.size, 0);
-  equal(bench.table.deadlineCount, 0);
+  ok(fixture.claims.count.admit <= WAITERS + 1, `${fixture.claims.count.admit} admissions`);
+  ok(fixture.claims.count.settle <= 2 * WAITERS + 2, `${fixture.claims.count.settle} settlements`);
+  equal(fixture.table.resources.size, 0);
+  equal(fixture.table.deadlineCount, 0);
 });
 
 Deno.test(`[P-23] LockTable grants ${WAITERS} readers of one name at once`, () => {
-  const bench = queued("PR");
-  bench.effects = [];
-  bench.release("holder", 1);
-  const granted = bench.effects.filter((effect) => effect.type === "granted").map((effect) => effect.request);
+  const fixture = queued("PR");
+  fixture.effects = [];
+  fixture.release("holder", 1);
+  const granted = fixture.effects.filter((effect) => effect.type === "granted").map((effect) =>
+    effect.request
+  );
   deepEqual(granted, Array.from({ length: WAITERS }, (_, index) => index + 1));
-  ok(bench.claims.count.settle <= 2);
-  bench.table.endSession("s" as SessionId, 0);
-  equal(bench.table.lockCount, 0);
+  ok(fixture.claims.count.settle <= 2);
+  fixture.table.endSession("s" as SessionId, 0);
+  equal(fixture.table.lockCount, 0);
   // The claim is settled once for the name, not once per lock.
-  ok(bench.claims.count.settle <= 3);
+  ok(fixture.claims.count.settle <= 3);
 });
 
 Deno.test(`[P-31] cancelling one of ${WAITERS} waiters requests no claims for the others`, () => {
-  const bench = queued("EX");
+  const fixture = queued("EX");
   const middleOut = Array.from({ length: WAITERS }, (_, index) => {
     return WAITERS / 2 + (index % 2 ? (index + 1) / 2 : -index / 2);
   });
-  for (const id of middleOut) equal(bench.cancel("s", id), "waiting");
-  equal(bench.claims.count.admit, 1);
-  ok(bench.claims.count.settle <= WAITERS + 1);
-  equal(bench.table.deadlineCount, 0);
-  bench.check();
+  for (const id of middleOut) equal(fixture.cancel("s", id), "waiting");
+  equal(fixture.claims.count.admit, 1);
+  ok(fixture.claims.count.settle <= WAITERS + 1);
+  equal(fixture.table.deadlineCount, 0);
+  fixture.check();
 });
 
 Deno.test("requeuing after a failed async claim does not scan the whole queue", () => {
   using walks = new WalkCounter();
-  const bench = new LockBench();
-  bench.open("s");
-  bench.claims.answer = () => "later";
-  for (let id = 1; id <= WAITERS; id++) bench.acquire("s", id, "EX");
+  const fixture = new LockFixture();
+  fixture.open("s");
+  fixture.claims.answer = () => "later";
+  for (let id = 1; id <= WAITERS; id++) fixture.acquire("s", id, "EX");
   for (let round = 0; round < 100; round++) {
-    const [asked] = bench.claims.pending;
-    ok(asked === bench.pendingOf("s", 1), "the first stays the first");
+    const [asked] = fixture.claims.pending;
+    ok(asked === fixture.pendingOf("s", 1), "the first stays the first");
     ok(asked);
-    bench.admitted(asked, "outside");
-    bench.table.retry("x", 0);
+    fixture.admitted(asked, "external");
+    fixture.table.retry("x", 0);
   }
   ok(walks.steps <= 100, `${walks.steps} steps`);
 });
 
 /** Kinds of waits that can all be granted at once. Session `h` holds the lock that blocks them. */
-const CROWDS: Readonly<Record<string, (bench: LockBench, id: number) => void>> = {
-  "one name": (bench, id) => bench.acquire("s", id, "PR"),
-  "several names": (bench, id) => bench.acquire("s", id, "PR", { names: ["x", `y${id}`] }),
-  "a name each": (bench, id) => {
-    bench.acquire("h", id + 1, "EX", { name: `y${id}` });
-    bench.acquire("s", id, "EX", { name: `y${id}` });
+const CROWDS: Readonly<Record<string, (fixture: LockFixture, id: number) => void>> = {
+  "one name": (fixture, id) => fixture.acquire("s", id, "PR"),
+  "several names": (fixture, id) => fixture.acquire("s", id, "PR", { names: ["x", `y${id}`] }),
+  "a name each": (fixture, id) => {
+    fixture.acquire("h", id + 1, "EX", { name: `y${id}` });
+    fixture.acquire("s", id, "EX", { name: `y${id}` });
   },
-  "conversions": (bench, id) => {
-    bench.acquire("s", 1_000 + id, "NL");
-    bench.convert("s", 1_000 + id, "PR", { request: id });
+  "conversions": (fixture, id) => {
+    fixture.acquire("s", 1_000 + id, "NL");
+    fixture.convert("s", 1_000 + id, "PR", { request: id });
   },
 };
 
 for (const [what, wait] of Object.entries(CROWDS)) {
   Deno.test(`[P-23] LockTable grants a hundred waits in order (${what})`, () => {
-    const bench = new LockBench();
-    bench.open("h", "s");
-    bench.acquire("h", 1, "EX");
+    const fixture = new LockFixture();
+    fixture.open("h", "s");
+    fixture.acquire("h", 1, "EX");
     const ids = Array.from({ length: 100 }, (_, index) => index + 1);
-    for (const id of ids) wait(bench, id);
+    for (const id of ids) wait(fixture, id);
     const takeEnded = () => {
-      return bench.effects.splice(0).flatMap((effect) => {
+      return fixture.effects.splice(0).flatMap((effect) => {
         return effect.type === "granted" || effect.type === "converted" ? effect.request : [];
       });
     };
     takeEnded();
-    bench.table.releaseAll("h" as SessionId, 1_000, 0);
+    fixture.table.releaseAll("h" as SessionId, 1_000, 0);
     deepEqual(takeEnded(), ids);
-    bench.check();
+    fixture.check();
   });
 }
 
 Deno.test("a release grants the next waiter synchronously, even if the batch is over budget", () => {
-  const bench = new LockBench();
-  bench.open("s");
-  for (let id = 1; id <= 20; id++) bench.acquire("s", id, "EX", { owner: `o${id}` });
-  bench.runningMs = () => bench.now + 50;
+  const fixture = new LockFixture();
+  fixture.open("s");
+  for (let id = 1; id <= 20; id++) fixture.acquire("s", id, "EX", { owner: `o${id}` });
+  fixture.runningMs = () => fixture.now + 50;
   for (let id = 1; id < 20; id++) {
-    bench.now++;
-    bench.effects = [];
-    bench.release("s", id);
-    deepEqual(bench.effects.map(({ type }) => type), ["released", "granted"]);
+    fixture.now++;
+    fixture.effects = [];
+    fixture.release("s", id);
+    deepEqual(fixture.effects.map(({ type }) => type), ["released", "granted"]);
   }
 });
 
 Deno.test("[P-32] blocked multi-name waiters are skipped once, not once per grant behind them", () => {
-  const bench = new LockBench();
-  bench.open("holder", "s");
-  bench.acquire("holder", 1, "EX", { name: "y" });
-  bench.acquire("holder", 2, "EX");
-  for (let id = 1; id <= 100; id++) bench.acquire("s", id, "CR", { names: ["x", "y"] });
-  for (let id = 101; id <= 200; id++) bench.acquire("s", id, "CR");
+  const fixture = new LockFixture();
+  fixture.open("holder", "s");
+  fixture.acquire("holder", 1, "EX", { name: "y" });
+  fixture.acquire("holder", 2, "EX");
+  for (let id = 1; id <= 100; id++) fixture.acquire("s", id, "CR", { names: ["x", "y"] });
+  for (let id = 101; id <= 200; id++) fixture.acquire("s", id, "CR");
   let looks = 0;
-  const y = bench.table.resources.get("y") as Resource;
+  const y = fixture.table.resources.get("y") as Resource;
   const lets = y.canGrant.bind(y);
-  y.canGrant = (place) => (looks++, lets(place));
-  bench.release("holder", 2);
-  equal(bench.table.lockCount, 101);
+  y.canGrant = (entry) => (looks++, lets(entry));
+  fixture.release("holder", 2);
+  equal(fixture.table.lockCount, 101);
   ok(looks <= 200, `${looks} looks at y`);
 });
 
 Deno.test("[P-26] a BUSY error lists up to 8 blockers, holders first, and summarizes them", () => {
-  const bench = new LockBench();
-  bench.open(..."abcdefghij", "late");
-  for (const session of "abcde") bench.acquire(session, 1, "CR");
-  for (const session of "fghij") bench.acquire(session, 1, "EX");
-  bench.acquire("late", 1, "PR", { waitMs: 0 });
-  const busy = bench.effects.at(-1);
+  const fixture = new LockFixture();
+  fixture.open(..."abcdefghij", "late");
+  for (const session of "abcde") fixture.acquire(session, 1, "CR");
+  for (const session of "fghij") fixture.acquire(session, 1, "EX");
+  fixture.acquire("late", 1, "PR", { waitMs: 0 });
+  const busy = fixture.effects.at(-1);
   ok(busy?.type === "refused" && busy.code === "BUSY");
   deepEqual(
     busy.blockedBy?.map((party) => party.client?.name),
@@ -307,9 +311,9 @@ Deno.test("[P-26] a BUSY error lists up to 8 blockers, holders first, and summar
     "CR is no blocker of PR",
   );
   equal(busy.message, 'Cannot lock "x" in PR mode: requested earlier in EX by f and 4 more.');
-  bench.acquire("late", 2, "EX", { waitMs: 5 });
-  bench.timers.run(bench.now = 5);
-  const timeout = bench.effects.at(-1);
+  fixture.acquire("late", 2, "EX", { waitMs: 5 });
+  fixture.timers.run(fixture.now = 5);
+  const timeout = fixture.effects.at(-1);
   ok(timeout?.type === "refused" && timeout.code === "TIMEOUT");
   deepEqual(timeout.blockedBy?.map((party) => party.client?.name), [..."abcdefgh"]);
   equal(timeout.message, 'Cannot lock "x" in EX mode: held in CR by a and 4 more, with at least 3 waiting.');
@@ -390,18 +394,18 @@ Deno.test("[P-86] blockersOf does not visit compatible holders and conversions",
     Object.defineProperty(one, "mode", { get: () => (looks++, mode) });
   const convert = (lock: QueueEntry, mode: Mode) => new Conversion(lock, 0, mode, 7, lock.request.arrival, 0);
   for (let arrival = 1; arrival <= 1_000; arrival++) {
-    const lock = counted(place("NL", arrival, { resource }));
+    const lock = counted(entry("NL", arrival, { resource }));
     resource.hold(lock);
     resource.addConversion(counted(convert(lock, "CR")));
   }
-  const [writer, next] = [place("EX", 1_001, { resource }), place("NL", 1_002, { resource })];
+  const [writer, next] = [entry("EX", 1_001, { resource }), entry("NL", 1_002, { resource })];
   for (const lock of [writer, next]) resource.hold(lock);
   resource.addConversion(convert(next, "PW"));
-  const blockers = () => [...blockersOf(place("PR", 2_000, { resource }).request)];
+  const blockers = () => [...blockersOf(entry("PR", 2_000, { resource }).request)];
   deepEqual(blockers().map(({ request }) => request.id), [1_001, 1_002]);
   looks = 0;
   resource.change(writer, "CR");
-  resource.hold(place("CW", 1_003, { resource }));
+  resource.hold(entry("CW", 1_003, { resource }));
   deepEqual(blockers().map(({ request }) => request.id), [1_003, 1_002]);
   equal(looks, 0);
 });

@@ -72,7 +72,7 @@ class Run {
       case "cancelAny":
         return pair.cancel(session, this.#conversionId(session) ?? pick % 12);
       case "expire":
-        return pair.expire(pair.bench.now + pick % 60);
+        return pair.expire(pair.fixture.now + pick % 60);
       case "end":
         return this.#end(session);
       case "world":
@@ -82,19 +82,22 @@ class Run {
       case "retry":
         return this.#retry(name);
       case "lose":
-        return pair.step(`lose ${name}`, (bench, model) => {
-          bench.table.lose(name, "store", bench.now);
+        return pair.step(`lose ${name}`, (fixture, model) => {
+          fixture.table.lose(name, "store", fixture.now);
           model.lose(name);
         });
       case "drain":
-        return pair.step("drain", (bench, model) => {
-          bench.table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, bench.now);
+        return pair.step("drain", (fixture, model) => {
+          fixture.table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, fixture.now);
           model.drain();
         });
       case "renew":
-        return pair.step(`renew ${session}${target}`, (bench, model) => {
+        return pair.step(`renew ${session}${target}`, (fixture, model) => {
           const request = 1_000_000 + this.#step;
-          bench.table.renew({ session: session as SessionId, request, lock: target, ttlMs: ttl }, bench.now);
+          fixture.table.renew(
+            { session: session as SessionId, request, lock: target, ttlMs: ttl },
+            fixture.now,
+          );
           model.renew(session, request, { lock: target, ttl });
         });
       case "break":
@@ -104,14 +107,14 @@ class Run {
 
   /** Ends the run and checks that no state has leaked. */
   finish(): void {
-    const { pair: { bench }, pair } = this;
+    const { pair: { fixture }, pair } = this;
     for (const session of SESSIONS) this.#end(session);
-    while (bench.claims.pending[0]) pair.answerLate(0, "yes");
-    for (const session of SESSIONS) bench.table.endSession(session as SessionId, bench.now);
-    equal(bench.table.resources.size, 0);
-    equal(bench.table.deadlineCount, 0);
-    equal(bench.table.lockCount, 0);
-    equal(bench.claims.claimed.size, 0);
+    while (fixture.claims.pending[0]) pair.answerLate(0, "yes");
+    for (const session of SESSIONS) fixture.table.endSession(session as SessionId, fixture.now);
+    equal(fixture.table.resources.size, 0);
+    equal(fixture.table.deadlineCount, 0);
+    equal(fixture.table.lockCount, 0);
+    equal(fixture.claims.claimed.size, 0);
   }
 
   #convert({ session, mode, wait, pick }: Command, lock: number): void {
@@ -129,8 +132,8 @@ class Run {
   }
 
   #end(session: string): void {
-    this.pair.step(`end ${session}`, (bench, model) => {
-      bench.table.endSession(session as SessionId, bench.now);
+    this.pair.step(`end ${session}`, (fixture, model) => {
+      fixture.table.endSession(session as SessionId, fixture.now);
       model.end(session);
     });
     this.#open(session);
@@ -169,7 +172,7 @@ class Run {
    * a retry.
    */
   #changeWorld(name: string, mode: Command["mode"], pick: number): void {
-    const { world: { outside, delayed, broken }, model } = this.pair;
+    const { world: { external, delayed, broken }, model } = this.pair;
     const flip = (set: Set<string>) => void (set.has(name) ? set.delete(name) : set.add(name));
     const reserved = [
       ...model.requests.filter((one) => one.reserves(name)),
@@ -178,25 +181,25 @@ class Run {
     ];
     if (pick % 3 === 0) flip(delayed);
     else if (pick % 10 === 1) flip(broken);
-    else if (reserved.every((one) => areCompatible(one.mode, mode))) outside.set(name, mode);
+    else if (reserved.every((one) => areCompatible(one.mode, mode))) external.set(name, mode);
     this.#retry(name);
   }
 
   #retry(name: string): void {
-    this.pair.step(`retry ${name}`, (bench, model) => {
-      bench.claims.awaited.delete(name);
-      bench.table.retry(name, bench.now);
+    this.pair.step(`retry ${name}`, (fixture, model) => {
+      fixture.claims.awaited.delete(name);
+      fixture.table.retry(name, fixture.now);
       model.retry(name);
     });
   }
 
   #answerLate(pick: number): void {
-    const { bench: { claims: { pending } }, world } = this.pair;
+    const { fixture: { claims: { pending } }, world } = this.pair;
     const index = pick % Math.max(pending.length, 1);
     const candidate = pending[index];
     if (!candidate) return;
-    const friendly = areCompatible(world.outside.get(candidate.resource.name) ?? "NL", candidate.mode);
-    const answer = friendly && pick % 5 > 0 ? "yes" : "outside";
+    const friendly = areCompatible(world.external.get(candidate.resource.name) ?? "NL", candidate.mode);
+    const answer = friendly && pick % 5 > 0 ? "yes" : "external";
     this.pair.answerLate(index, pick % 7 === 0 ? "broken" : answer);
   }
 
@@ -207,9 +210,9 @@ class Run {
     const token = chosen ? this.pair.tokenOf(chosen, name) : -1;
     // Grants that are compatible may share a token.
     const meant = held.filter((one) => one.mode !== "NL" && this.pair.tokenOf(one, name) === token);
-    this.pair.step(`break ${name} ${token}`, (bench) => {
+    this.pair.step(`break ${name} ${token}`, (fixture) => {
       const wanted = { session: "z" as SessionId, request: 0, name, token, reason: "why" };
-      bench.table.break(wanted, bench.now);
+      fixture.table.break(wanted, fixture.now);
       model.break(name, meant);
     });
   }
@@ -255,14 +258,14 @@ Deno.test("losing a name retries each waiter once, not once per lost lock", () =
     yields: false,
   } as const;
   for (const id of [1, 2]) pair.acquire({ ...wish, id, names: ["y"] });
-  pair.world.outside.set("z", "EX");
+  pair.world.external.set("z", "EX");
   pair.world.delayed.add("y");
   pair.acquire({ ...wish, id: 3, names: ["y", "z"], mode: "CW", wait: Infinity });
-  pair.step("lose y", (bench, model) => {
-    bench.table.lose("y", "store", bench.now);
+  pair.step("lose y", (fixture, model) => {
+    fixture.table.lose("y", "store", fixture.now);
     model.lose("y");
   });
-  equal(pair.bench.claims.pending.length, pair.model.orphans.length);
+  equal(pair.fixture.claims.pending.length, pair.model.orphans.length);
 });
 
 Deno.test("losing a name requeues admitting requests in arrival order", () => {
@@ -277,8 +280,8 @@ Deno.test("losing a name requeues admitting requests in arrival order", () => {
   pair.release("a", 1, 5);
   pair.acquire({ ...wish, id: 6, names: ["x"], mode: "PR", wait: Infinity, owner: "o" });
   pair.convert("a", { id: 7, lock: 3, mode: "EX", wait: Infinity });
-  pair.step("lose y", (bench, model) => {
-    bench.table.lose("y", "store", bench.now);
+  pair.step("lose y", (fixture, model) => {
+    fixture.table.lose("y", "store", fixture.now);
     model.lose("y");
   });
   equal(pair.said.DEADLOCK, 1);

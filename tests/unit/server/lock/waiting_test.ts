@@ -9,7 +9,7 @@ import { nameState } from "../../../../server/lock/responses.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/claims.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
-import { type AcquireOverrides, LockBench } from "../../../support/lock_bench.ts";
+import { type AcquireOverrides, LockFixture } from "../../../support/lock_fixture.ts";
 import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 
 Deno.test("[P-23] compatible waiters at the head of the queue are granted together", () => {
@@ -97,14 +97,14 @@ Deno.test("[P-29] a request whose claim is pending counts toward the session's l
 });
 
 Deno.test("[P-26] a stalled request's blockers include neither itself nor withdrawn requests", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "c");
-  bench.claims.answer = () => "later";
-  bench.acquire("a", 1, "EX", { waitMs: 50 });
-  bench.acquire("b", 1, "EX", { waitMs: 60 });
-  bench.timers.run(bench.now = 70);
-  bench.acquire("c", 1, "EX", { waitMs: 0 });
-  const [first, second, third, ...rest] = bench.effects;
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "c");
+  fixture.claims.answer = () => "later";
+  fixture.acquire("a", 1, "EX", { waitMs: 50 });
+  fixture.acquire("b", 1, "EX", { waitMs: 60 });
+  fixture.timers.run(fixture.now = 70);
+  fixture.acquire("c", 1, "EX", { waitMs: 0 });
+  const [first, second, third, ...rest] = fixture.effects;
   deepEqual(rest, []);
   ok(first?.type === "refused" && second?.type === "refused" && third?.type === "refused");
   deepEqual(first.blockedBy, []);
@@ -114,21 +114,21 @@ Deno.test("[P-26] a stalled request's blockers include neither itself nor withdr
 });
 
 Deno.test("[P-40] nameState lists admitting requests as waiters, in arrival order", () => {
-  const bench = new LockBench();
-  bench.open("a");
-  bench.acquire("a", 1, "CR");
-  bench.claims.answer = () => "later";
-  bench.acquire("a", 2, "PR");
-  bench.acquire("a", 3, "EX");
-  bench.acquire("a", 4, "EX");
-  bench.cancel("a", 4);
-  const { held, waiting, heldCount, waitingCount } = nameState(bench.table.resources, "x", 8, 0);
+  const fixture = new LockFixture();
+  fixture.open("a");
+  fixture.acquire("a", 1, "CR");
+  fixture.claims.answer = () => "later";
+  fixture.acquire("a", 2, "PR");
+  fixture.acquire("a", 3, "EX");
+  fixture.acquire("a", 4, "EX");
+  fixture.cancel("a", 4);
+  const { held, waiting, heldCount, waitingCount } = nameState(fixture.table.resources, "x", 8, 0);
   deepEqual([held, waiting].map((list) => list.map((party) => party.request)), [[1], [2, 3]]);
   deepEqual([heldCount, waitingCount], [1, 2]);
-  bench.admitted(bench.claims.pending[0] as never, "yes");
+  fixture.admitted(fixture.claims.pending[0] as never, "yes");
   // The holder with the highest token is always included.
-  deepEqual(nameState(bench.table.resources, "x", 1, 0).held.map((party) => party.request), [2]);
-  deepEqual(nameState(bench.table.resources, "x", 1, 0).heldCount, 2);
+  deepEqual(nameState(fixture.table.resources, "x", 1, 0).held.map((party) => party.request), [2]);
+  deepEqual(nameState(fixture.table.resources, "x", 1, 0).heldCount, 2);
 });
 
 Deno.test("[P-52] a holder is warned when a third of ttl or maxHold remains, whichever is shorter", () => {
@@ -140,17 +140,17 @@ Deno.test("[P-52] a holder is warned when a third of ttl or maxHold remains, whi
 });
 
 Deno.test("[P-44] break revokes the lock with the given token and notifies its holder", () => {
-  const bench = new LockBench();
-  bench.open("a", "b", "admin");
-  bench.watch();
-  bench.acquire("a", 1, "EX", { reason: "nightly" });
-  bench.acquire("b", 1, "EX");
-  const [granted] = bench.effects;
+  const fixture = new LockFixture();
+  fixture.open("a", "b", "admin");
+  fixture.watch();
+  fixture.acquire("a", 1, "EX", { reason: "nightly" });
+  fixture.acquire("b", 1, "EX");
+  const [granted] = fixture.effects;
   ok(granted?.type === "granted");
-  bench.effects = [];
+  fixture.effects = [];
   const { token } = granted.fenced[0];
-  bench.table.break({ session: "admin" as never, request: 9, name: "x", token, reason: "host is gone" }, 0);
-  const [broken, lost, next] = bench.effects;
+  fixture.table.break({ session: "admin" as never, request: 9, name: "x", token, reason: "host is gone" }, 0);
+  const [broken, lost, next] = fixture.effects;
   ok(broken?.type === "broken" && lost?.type === "lost" && next?.type === "granted");
   deepEqual(broken.parties.map(({ session, token, reason }) => [session, token, reason]), [[
     "a",
@@ -161,31 +161,31 @@ Deno.test("[P-44] break revokes the lock with the given token and notifies its h
   deepEqual(lost, { type: "lost", session: "a", lock: 1, name: "x", token, reason: "broken", why });
   deepEqual([next.session, next.request], ["b", 1]);
   ok(next.fenced[0].token > token, "[P-24] the next one has a greater token");
-  deepEqual(takeLockEvents(bench), [
+  deepEqual(takeLockEvents(fixture), [
     "granted a1 x",
     "waiting b1 x",
     "broken a1 x host is gone",
     "granted b1 x",
   ]);
-  bench.check();
+  fixture.check();
 });
 
 Deno.test("[P-44] [P-86] one break revokes at most 1,000 readers that share a token", () => {
-  const bench = new LockBench({ locksPerSessionMax: 2_000 });
-  bench.open("a");
-  for (let id = 1; id <= 1_500; id++) bench.acquire("a", id, "PR");
+  const fixture = new LockFixture({ locksPerSessionMax: 2_000 });
+  fixture.open("a");
+  for (let id = 1; id <= 1_500; id++) fixture.acquire("a", id, "PR");
   const [session, name, token] = ["a" as SessionId, "x", 7];
-  for (const place of bench.table.resources.get(name)!.held) place.token = token;
+  for (const place of fixture.table.resources.get(name)!.held) place.token = token;
   for (const left of [500, 0]) {
-    bench.table.break({ session, request: 9_999, name, token, reason: "too many" }, bench.now);
-    equal(bench.table.lockCount, left);
+    fixture.table.break({ session, request: 9_999, name, token, reason: "too many" }, fixture.now);
+    equal(fixture.table.lockCount, left);
   }
 });
 
 Deno.test("[P-44] a break with a stale token reports the current token", () => {
-  const bench = play("a 1 EX -> +a1");
-  bench.table.break({ session: "z" as never, request: 9, name: "x", token: 7, reason: "" }, 0);
-  const [refused] = bench.effects;
+  const fixture = play("a 1 EX -> +a1");
+  fixture.table.break({ session: "z" as never, request: 9, name: "x", token: 7, reason: "" }, 0);
+  const [refused] = fixture.effects;
   ok(refused?.type === "refused");
   match(refused.message, /^Cannot break "x" with token 7: it is held with token 1\.$/);
 });
@@ -193,67 +193,71 @@ Deno.test("[P-44] a break with a stale token reports the current token", () => {
 Deno.test("[P-53] [P-86] finding yield notices takes linear time in locks and waits", () => {
   const COUNT = 200;
   const path = { names: namesOfPaths(["x"]), paths: ["x"] };
-  const many = (bench: LockBench, session: string, mode: Mode, wish: AcquireOverrides = {}) => {
-    for (let id = 1; id <= COUNT; id++) bench.acquire(session, id, mode, wish);
+  const many = (fixture: LockFixture, session: string, mode: Mode, wish: AcquireOverrides = {}) => {
+    for (let id = 1; id <= COUNT; id++) fixture.acquire(session, id, mode, wish);
   };
-  const crowds: Record<string, (bench: LockBench) => void> = {
-    "its own waits": (bench) => {
-      bench.acquire("b", 1, "EX");
-      many(bench, "a", "EX", { yieldNotice: true });
+  const crowds: Record<string, (fixture: LockFixture) => void> = {
+    "its own waits": (fixture) => {
+      fixture.acquire("b", 1, "EX");
+      many(fixture, "a", "EX", { yieldNotice: true });
     },
-    "conversions that it does not block": (bench) => {
-      bench.acquire("c", 1, "CW");
-      many(bench, "a", "CR", { yieldNotice: true });
-      many(bench, "b", "NL");
-      for (let id = 1; id <= COUNT; id++) bench.convert("b", id, id < COUNT ? "PR" : "EX", { request: -id });
+    "conversions that it does not block": (fixture) => {
+      fixture.acquire("c", 1, "CW");
+      many(fixture, "a", "CR", { yieldNotice: true });
+      many(fixture, "b", "NL");
+      for (let id = 1; id <= COUNT; id++) {
+        fixture.convert("b", id, id < COUNT ? "PR" : "EX", { request: -id });
+      }
     },
-    "waits for its own path": (bench) => {
-      many(bench, "a", "PR", { ...path, yieldNotice: true });
-      many(bench, "b", "EX", path);
+    "waits for its own path": (fixture) => {
+      many(fixture, "a", "PR", { ...path, yieldNotice: true });
+      many(fixture, "b", "EX", path);
     },
   };
   for (const [what, crowd] of Object.entries(crowds)) {
-    const bench = new LockBench();
-    bench.open("a", "b", "c");
-    crowd(bench);
-    const looks = bench.countAccesses(() => bench.table.resendYieldNotices("a" as SessionId));
+    const fixture = new LockFixture();
+    fixture.open("a", "b", "c");
+    crowd(fixture);
+    const looks = fixture.countAccesses(() => fixture.table.resendYieldNotices("a" as SessionId));
     ok(looks < 30 * COUNT, `${what}: ${looks}`);
   }
 });
 
 Deno.test("[P-53] a resumed holder gets one yield notice per lock, not per name", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  for (const session of ["a", "b"]) bench.acquire(session, 1, "EX", { names: ["x", "y"], yieldNotice: true });
-  bench.effects = [];
-  bench.table.resendYieldNotices("a" as SessionId);
-  equal(bench.effects.length, 1);
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  for (const session of ["a", "b"]) {
+    fixture.acquire(session, 1, "EX", { names: ["x", "y"], yieldNotice: true });
+  }
+  fixture.effects = [];
+  fixture.table.resendYieldNotices("a" as SessionId);
+  equal(fixture.effects.length, 1);
 });
 
 Deno.test("[P-53] of two equivalent locks, the converting lock gets no yield notice for itself", () => {
-  const bench = new LockBench();
-  bench.open("a", "b");
-  bench.acquire("b", 1, "PR");
-  for (const id of [1, 2]) bench.acquire("a", id, "CR", { yieldNotice: true });
-  bench.convert("a", 1, "EX", { request: 3 });
-  bench.acquire("b", 2, "EX");
-  bench.effects = [];
-  bench.table.resendYieldNotices("a" as SessionId);
-  const reported = bench.effects.map((one) =>
+  const fixture = new LockFixture();
+  fixture.open("a", "b");
+  fixture.acquire("b", 1, "PR");
+  for (const id of [1, 2]) fixture.acquire("a", id, "CR", { yieldNotice: true });
+  fixture.convert("a", 1, "EX", { request: 3 });
+  fixture.acquire("b", 2, "EX");
+  fixture.effects = [];
+  fixture.table.resendYieldNotices("a" as SessionId);
+  const reported = fixture.effects.map((one) =>
     one.type === "yield" && [one.lock, one.by.session, one.by.request]
   );
   deepEqual(reported, [[1, "b", 2], [2, "a", 1]]);
 });
 
 Deno.test("[P-53] a waiter that is repeatedly blocked externally causes one yield notice", () => {
-  const bench = play(`
+  const fixture = play(`
     a 1 CR yield   -> +a1
     world later    ->
     b 1 PR         ->
     late b 1 outside ->`);
-  bench.watch();
+  fixture.watch();
   playOn(
-    bench,
+    fixture,
     `
     c 1 EX         -> %a1 x c1
     retry          ->
@@ -263,14 +267,14 @@ Deno.test("[P-53] a waiter that is repeatedly blocked externally causes one yiel
     world yes      ->
     a off 1        -> =a1, +b1`,
   );
-  deepEqual(takeLockEvents(bench), ["waiting c1 x", "released a1 x", "granted b1 x"]);
+  deepEqual(takeLockEvents(fixture), ["waiting c1 x", "released a1 x", "granted b1 x"]);
 });
 
 Deno.test("the watcher receives each name's events in order", () => {
-  const bench = new LockBench();
-  bench.watch();
+  const fixture = new LockFixture();
+  fixture.watch();
   playOn(
-    bench,
+    fixture,
     `
     a 1 EX ttl 90  -> +a1 until 90
     a 1 EX         -> +a1 until 90    # no grant anew
@@ -291,7 +295,7 @@ Deno.test("the watcher receives each name's events in order", () => {
     drain          -> -g1 DRAINING
     d end          ->`,
   );
-  deepEqual(takeLockEvents(bench), [
+  deepEqual(takeLockEvents(fixture), [
     ...["granted a1 x", "waiting b1 x", "waiting c1 x", "waiting d2 x", "waiting e1 x", "waiting f1 x"],
     ...["gave-up e1 x", "gave-up f1 x session", "gave-up c1 x", "lost a1 x expired", "granted b1 x"],
     ...["lost b1 x store", "granted d2 x", "waiting g1 x", "gave-up g1 x", "lost d2 x session"],
@@ -299,10 +303,10 @@ Deno.test("the watcher receives each name's events in order", () => {
 });
 
 Deno.test("a refused request produces an event only if it had waited", () => {
-  const bench = new LockBench();
-  bench.watch();
+  const fixture = new LockFixture();
+  fixture.watch();
   playOn(
-    bench,
+    fixture,
     `
     a 1 EX         -> +a1
     b 1 EX         ->
@@ -321,36 +325,36 @@ Deno.test("a refused request produces an event only if it had waited", () => {
     retry          ->
     late d 4 LIMIT -> -d4 LIMIT`,
   );
-  deepEqual(takeLockEvents(bench), [
+  deepEqual(takeLockEvents(fixture), [
     ...["granted a1 x", "waiting b1 x", "waiting c1 x", "waiting c1 y", "released a1 x"],
     ...["gave-up b1 x", "gave-up c1 x", "gave-up c1 y", "waiting d4 x", "gave-up d4 x"],
   ]);
 });
 
 Deno.test("an event includes the public details of the holder or waiter", () => {
-  const bench = new LockBench();
-  bench.open("a");
-  bench.watch();
-  bench.now = 5;
+  const fixture = new LockFixture();
+  fixture.open("a");
+  fixture.watch();
+  fixture.now = 5;
   const labels = { job: "nightly" };
-  bench.acquire("a", 1, "EX", { owner: "o", reason: "rebill", labels, ttlMs: 90 });
-  const [happening] = bench.lockEvents;
+  fixture.acquire("a", 1, "EX", { owner: "o", reason: "rebill", labels, ttlMs: 90 });
+  const [event] = fixture.lockEvents;
   const known = { owner: "o", reason: "rebill", labels, expires: 95, since: 5, token: 1 };
-  deepEqual(happening?.party, { session: "a", request: 1, mode: "EX", client: { name: "a" }, ...known });
-  bench.table.watch(undefined);
-  bench.release("a", 1);
-  equal(bench.lockEvents.length, 1);
+  deepEqual(event?.party, { session: "a", request: 1, mode: "EX", client: { name: "a" }, ...known });
+  fixture.table.watch(undefined);
+  fixture.release("a", 1);
+  equal(fixture.lockEvents.length, 1);
 });
 
 Deno.test("a truncated blocker count is reported as a lower bound", () => {
   for (
     const [mode, says] of [["PR", /and at least 7 more\.$/], ["EX", /, with at least 7 waiting\.$/]] as const
   ) {
-    const bench = new LockBench();
-    bench.open("a");
-    for (let id = 1; id <= 20; id++) bench.acquire("a", id, mode);
-    bench.acquire("a", 21, "EX", { waitMs: 0 });
-    const refused = bench.effects.at(-1);
+    const fixture = new LockFixture();
+    fixture.open("a");
+    for (let id = 1; id <= 20; id++) fixture.acquire("a", id, mode);
+    fixture.acquire("a", 21, "EX", { waitMs: 0 });
+    const refused = fixture.effects.at(-1);
     ok(refused?.type === "refused" && says.test(refused.message), JSON.stringify(refused));
   }
 });

@@ -12,7 +12,7 @@ import {
 } from "../../../../server/observe/counters.ts";
 import { observers } from "../../../../server/session/sessions.ts";
 import type { Acquire, SessionId } from "../../../../server/store/store.ts";
-import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
+import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 import { AssertionError } from "../../../../server/runtime/assert.ts";
 import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/statistics.ts";
 import { Libc } from "../../../../ffi/libc.ts";
@@ -52,86 +52,86 @@ function heldCell(counters: LockCounters): string[] {
 }
 
 Deno.test("LockCounters counts a held lock by mode and class, and records its hold time", () => {
-  using bench = new SessionBench();
-  const session = bench.open(new RecordingListener());
-  bench.acquire(session, 1, { name: JOB });
-  deepEqual(heldCell(bench.tally), ["EX jobs"]);
-  bench.pass(2_000);
+  using fixture = new SessionFixture();
+  const session = fixture.open(new RecordingListener());
+  fixture.acquire(session, 1, { name: JOB });
+  deepEqual(heldCell(fixture.tally), ["EX jobs"]);
+  fixture.pass(2_000);
   session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([held(bench.tally), waiting(bench.tally)], [0, 0]);
-  const [cell = -1] = bench.tally.holds.cells();
-  deepEqual([bench.tally.cells[cell], bench.tally.holds.of(cell)?.sum], [
+  deepEqual([held(fixture.tally), waiting(fixture.tally)], [0, 0]);
+  const [cell = -1] = fixture.tally.holds.cells();
+  deepEqual([fixture.tally.cells[cell], fixture.tally.holds.of(cell)?.sum], [
     { mode: "EX", className: "jobs" },
     2,
   ]);
 });
 
 Deno.test("LockCounters keeps counting a lock that survives a retried releaseAll", () => {
-  using bench = new SessionBench();
-  const session = bench.open(new RecordingListener());
-  for (const id of [1, 2]) bench.acquire(session, id);
+  using fixture = new SessionFixture();
+  const session = fixture.open(new RecordingListener());
+  for (const id of [1, 2]) fixture.acquire(session, id);
   for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
-  deepEqual([bench.store.lockCount, held(bench.tally)], [1, 1]);
+  deepEqual([fixture.store.lockCount, held(fixture.tally)], [1, 1]);
 });
 
 Deno.test("LockCounters counts waiters and wait times by class", () => {
-  using bench = new SessionBench();
-  const session = bench.open(new RecordingListener());
-  for (const name of ["x", JOB]) bench.acquire(session, name === "x" ? 1 : 2, { name });
-  bench.acquire(session, 3, { name: JOB });
-  bench.pass(1_500);
-  bench.acquire(session, 4);
-  bench.pass(500);
-  deepEqual(bench.tally.classNames, ["other", "jobs"]);
-  deepEqual(bench.tally.oldestMs("waiting", bench.nowMs), [500, 2_000]);
-  deepEqual(bench.tally.oldestMs("held", bench.nowMs), [2_000, 2_000]);
-  equal(waiting(bench.tally), 2);
+  using fixture = new SessionFixture();
+  const session = fixture.open(new RecordingListener());
+  for (const name of ["x", JOB]) fixture.acquire(session, name === "x" ? 1 : 2, { name });
+  fixture.acquire(session, 3, { name: JOB });
+  fixture.pass(1_500);
+  fixture.acquire(session, 4);
+  fixture.pass(500);
+  deepEqual(fixture.tally.classNames, ["other", "jobs"]);
+  deepEqual(fixture.tally.oldestMs("waiting", fixture.nowMs), [500, 2_000]);
+  deepEqual(fixture.tally.oldestMs("held", fixture.nowMs), [2_000, 2_000]);
+  equal(waiting(fixture.tally), 2);
   session.execute({ id: 5, op: "release", lock: 2 });
-  deepEqual(bench.tally.oldestMs("waiting", bench.nowMs), [500, 0]);
-  deepEqual(bench.tally.oldestMs("held", bench.nowMs), [2_000, 0]);
-  equal(sum(bench.tally, (cell) => bench.tally.waits.of(cell)?.sum ?? 0), 2);
+  deepEqual(fixture.tally.oldestMs("waiting", fixture.nowMs), [500, 0]);
+  deepEqual(fixture.tally.oldestMs("held", fixture.nowMs), [2_000, 0]);
+  equal(sum(fixture.tally, (cell) => fixture.tally.waits.of(cell)?.sum ?? 0), 2);
 });
 
 Deno.test("LockCounters counts each request once, by result", () => {
-  using bench = new SessionBench({});
-  const [holder, other] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
-  bench.acquire(holder, 1);
-  bench.acquire(holder, 1);
-  bench.acquire(other, 1, { waitMs: 0 });
-  bench.acquire(other, 2, { waitMs: 100 });
-  bench.acquire(other, 2, { waitMs: 100 });
-  bench.acquire(other, 3);
-  bench.pass(100);
+  using fixture = new SessionFixture({});
+  const [holder, other] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
+  fixture.acquire(holder, 1);
+  fixture.acquire(holder, 1);
+  fixture.acquire(other, 1, { waitMs: 0 });
+  fixture.acquire(other, 2, { waitMs: 100 });
+  fixture.acquire(other, 2, { waitMs: 100 });
+  fixture.acquire(other, 3);
+  fixture.pass(100);
   other.execute({ id: 4, op: "cancel", request: 3 });
-  deepEqual(results(bench.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
-  bench.acquire(other, 5);
-  bench.sessions.drain(1_000);
-  bench.acquire(other, 6);
-  deepEqual(results(bench.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
-  bench.check();
+  deepEqual(results(fixture.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
+  fixture.acquire(other, 5);
+  fixture.sessions.drain(1_000);
+  fixture.acquire(other, 6);
+  deepEqual(results(fixture.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
+  fixture.check();
 });
 
 Deno.test("LockCounters counts the waits and lost locks of a closed session", () => {
-  using bench = new SessionBench();
-  const [holder, other] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
-  bench.acquire(holder, 1);
-  bench.acquire(other, 1);
+  using fixture = new SessionFixture();
+  const [holder, other] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
+  fixture.acquire(holder, 1);
+  fixture.acquire(other, 1);
   other.end();
   holder.end();
-  deepEqual(results(bench.tally), { granted: 1, session_ended: 1 });
-  equal(bench.tally.losses.session, 1);
-  deepEqual([held(bench.tally), waiting(bench.tally)], [0, 0]);
+  deepEqual(results(fixture.tally), { granted: 1, session_ended: 1 });
+  equal(fixture.tally.losses.session, 1);
+  deepEqual([held(fixture.tally), waiting(fixture.tally)], [0, 0]);
 });
 
 Deno.test("LockCounters counts the pending conversions of a closed session", () => {
-  using bench = new SessionBench();
-  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
+  using fixture = new SessionFixture();
+  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
   for (const session of [one, two]) {
     session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
   }
   one.execute({ id: 2, op: "convert", lock: 1, mode: "EX" });
   one.end();
-  deepEqual([bench.tally.conversions.session_ended, bench.tally.losses.session, waiting(bench.tally)], [
+  deepEqual([fixture.tally.conversions.session_ended, fixture.tally.losses.session, waiting(fixture.tally)], [
     1,
     1,
     0,
@@ -139,46 +139,46 @@ Deno.test("LockCounters counts the pending conversions of a closed session", () 
 });
 
 Deno.test("LockCounters counts breaks, and losses by cause", () => {
-  using bench = new SessionBench();
-  const [ear, admin] = [new RecordingListener(), bench.open(new RecordingListener())];
-  const session = bench.open(ear);
-  bench.acquire(session, 1, { ttlMs: 1_000 });
-  bench.pass(1_000);
-  bench.acquire(session, 2);
-  const [, granted] = ear.effects.filter((effect) => effect.type === "granted");
+  using fixture = new SessionFixture();
+  const [listener, admin] = [new RecordingListener(), fixture.open(new RecordingListener())];
+  const session = fixture.open(listener);
+  fixture.acquire(session, 1, { ttlMs: 1_000 });
+  fixture.pass(1_000);
+  fixture.acquire(session, 2);
+  const [, granted] = listener.effects.filter((effect) => effect.type === "granted");
   admin.execute({ id: 1, op: "break", name: "x", token: granted?.fenced[0].token ?? 0, reason: "test" });
   admin.execute({ id: 2, op: "break", name: "x", token: 1, reason: "nobody holds it" });
-  deepEqual(bench.tally.losses, { "store": 0, "broken": 1, "expired": 1, "max-hold": 0, "session": 0 });
-  equal(bench.tally.breaks, 1);
-  equal(held(bench.tally), 0);
+  deepEqual(fixture.tally.losses, { "store": 0, "broken": 1, "expired": 1, "max-hold": 0, "session": 0 });
+  equal(fixture.tally.breaks, 1);
+  equal(held(fixture.tally), 0);
 });
 
 Deno.test("LockCounters moves a converted lock to its new mode and counts the result", () => {
-  using bench = new SessionBench();
-  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
+  using fixture = new SessionFixture();
+  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
   for (const session of [one, two]) {
     session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
   }
   one.execute({ id: 2, op: "convert", lock: 1, mode: "EX", wait: 0 });
   one.execute({ id: 3, op: "convert", lock: 1, mode: "EX" });
-  deepEqual([heldCell(bench.tally), waiting(bench.tally)], [["PR other"], 1]);
+  deepEqual([heldCell(fixture.tally), waiting(fixture.tally)], [["PR other"], 1]);
   two.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([heldCell(bench.tally), waiting(bench.tally)], [["EX other"], 0]);
+  deepEqual([heldCell(fixture.tally), waiting(fixture.tally)], [["EX other"], 0]);
   one.execute({ id: 4, op: "convert", lock: 1, mode: "NL", wait: 0 });
   one.execute({ id: 5, op: "convert", lock: 9, mode: "NL", wait: 0 });
-  deepEqual(heldCell(bench.tally), ["NL other"]);
-  deepEqual([bench.tally.conversions.granted, bench.tally.conversions.busy], [2, 1]);
-  bench.check();
+  deepEqual(heldCell(fixture.tally), ["NL other"]);
+  deepEqual([fixture.tally.conversions.granted, fixture.tally.conversions.busy], [2, 1]);
+  fixture.check();
 });
 
 Deno.test("LockCounters drops locks on releaseAll but keeps waiters", () => {
-  using bench = new SessionBench();
-  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
-  bench.acquire(two, 1, { name: "z" });
-  for (const [id, name] of [[1, "x"], [2, "y"], [3, "z"]] as const) bench.acquire(one, id, { name });
+  using fixture = new SessionFixture();
+  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
+  fixture.acquire(two, 1, { name: "z" });
+  for (const [id, name] of [[1, "x"], [2, "y"], [3, "z"]] as const) fixture.acquire(one, id, { name });
   one.execute({ id: 4, op: "releaseAll" });
-  deepEqual([held(bench.tally), waiting(bench.tally)], [1, 1]);
-  bench.check();
+  deepEqual([held(fixture.tally), waiting(fixture.tally)], [1, 1]);
+  fixture.check();
 });
 
 /** Actions for the random walk below. Numbers select the session, name and mode. */
@@ -193,11 +193,11 @@ const STEP = fc.record({
 Deno.test("LockCounters agrees with the store after random operations", () => {
   fc.assert(
     fc.property(fc.array(STEP, { maxLength: 60 }), (steps) => {
-      using bench = new SessionBench();
-      const sessions = [0, 1, 2].map(() => bench.open(new RecordingListener()));
+      using fixture = new SessionFixture();
+      const sessions = [0, 1, 2].map(() => fixture.open(new RecordingListener()));
       let lastId = 30;
       for (const { what, who, id, name, mode } of steps) {
-        const session = sessions[who] ?? bench.open(new RecordingListener());
+        const session = sessions[who] ?? fixture.open(new RecordingListener());
         const wish = { names: [name], mode, ttlMs: 40 * (id + 1) };
         if (what === "acquire") session.execute({ id: lastId++, op: "acquire", ...wish, wait: 50 });
         else if (what === "try") session.execute({ id: lastId++, op: "acquire", ...wish, wait: 0 });
@@ -206,14 +206,14 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
           session.execute({ id: lastId++, op: "convert", lock: 30 + id, mode, wait: 30 });
         } else if (what === "cancel") session.execute({ id: lastId++, op: "cancel", request: 30 + id });
         else if (what === "releaseAll") session.execute({ id: lastId++, op: "releaseAll" });
-        else if (what === "pass") bench.pass(10 * id);
+        else if (what === "pass") fixture.pass(10 * id);
         else {
           session.end();
-          sessions[who] = bench.open(new RecordingListener());
+          sessions[who] = fixture.open(new RecordingListener());
         }
-        equal(held(bench.tally), bench.store.lockCount);
-        equal(waiting(bench.tally), bench.store.waiterCount);
-        bench.check();
+        equal(held(fixture.tally), fixture.store.lockCount);
+        equal(waiting(fixture.tally), fixture.store.waiterCount);
+        fixture.check();
       }
     }),
     { numRuns: runsOf(150) },

@@ -15,7 +15,7 @@ Deno.test("readinessChecks reports each check with its failure reason", () => {
 });
 
 Deno.test("readinessChecks warns about a degraded but available store", () => {
-  const checks = readinessChecks({ ...WELL, store: { available: true, trouble: "a file is locked" } });
+  const checks = readinessChecks({ ...WELL, store: { available: true, problem: "a file is locked" } });
   equal(isHealthy(checks), true);
   match(describeChecks("readyz", checks), /^\[\+\]store ok, but a file is locked$/m);
 });

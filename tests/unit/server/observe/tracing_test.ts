@@ -3,7 +3,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import type { AttributeValue, Context, Link, Span, SpanOptions } from "@opentelemetry/api";
 import { NameClasses } from "../../../../server/observe/name_classes.ts";
 import { Tracing } from "../../../../server/observe/tracing.ts";
-import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
+import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 
 interface Written {
   readonly name: string;
@@ -51,18 +51,18 @@ class RecordingTracer {
   }
 }
 
-function setUp(): { notebook: RecordingTracer; bench: SessionBench; dispose: () => void } {
+function setUp(): { notebook: RecordingTracer; fixture: SessionFixture; dispose: () => void } {
   const notebook = new RecordingTracer();
-  const bench = new SessionBench({}, undefined, [notebook.tracing]);
-  return { notebook, bench, dispose: () => bench[Symbol.dispose]() };
+  const fixture = new SessionFixture({}, undefined, [notebook.tracing]);
+  return { notebook, fixture, dispose: () => fixture[Symbol.dispose]() };
 }
 
 Deno.test("Tracing parents both spans to the context of the request", () => {
-  const { notebook, bench, dispose } = setUp();
-  const [one, two] = [bench.open(new RecordingListener()), bench.open(new RecordingListener())];
-  bench.acquire(one, 1, { name: "job/7" });
+  const { notebook, fixture, dispose } = setUp();
+  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
+  fixture.acquire(one, 1, { name: "job/7" });
   const parent = notebook.active = { name: "a request with a traceparent" } as unknown as Context;
-  bench.acquire(two, 1, { name: "job/7" });
+  fixture.acquire(two, 1, { name: "job/7" });
   notebook.active = { name: "something else" } as unknown as Context;
   one.execute({ id: 2, op: "release", lock: 1 });
   const [wait, hold] = notebook.spans.slice(2);
@@ -78,33 +78,33 @@ Deno.test("Tracing parents both spans to the context of the request", () => {
 });
 
 Deno.test("Tracing keeps the span of a lock that survives a retried releaseAll", () => {
-  const { notebook, bench, dispose } = setUp();
-  const session = bench.open(new RecordingListener());
-  for (const id of [1, 2]) bench.acquire(session, id);
+  const { notebook, fixture, dispose } = setUp();
+  const session = fixture.open(new RecordingListener());
+  for (const id of [1, 2]) fixture.acquire(session, id);
   for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
   deepEqual(notebook.spans.filter(({ ended }) => !ended).map(({ name }) => name), ["lock.hold"]);
   dispose();
 });
 
 Deno.test("Tracing ends every span with its outcome", () => {
-  const { notebook, bench, dispose } = setUp();
+  const { notebook, fixture, dispose } = setUp();
   const [one, two, admin] = [
-    bench.open(new RecordingListener()),
-    bench.open(new RecordingListener()),
-    bench.open(new RecordingListener()),
+    fixture.open(new RecordingListener()),
+    fixture.open(new RecordingListener()),
+    fixture.open(new RecordingListener()),
   ];
-  bench.acquire(one, 1, { ttlMs: 1_000 });
-  bench.acquire(two, 1, { waitMs: 0 });
-  bench.acquire(two, 2, { waitMs: 500 });
-  bench.pass(500);
-  bench.pass(500);
-  bench.acquire(two, 3);
-  bench.acquire(admin, 1);
+  fixture.acquire(one, 1, { ttlMs: 1_000 });
+  fixture.acquire(two, 1, { waitMs: 0 });
+  fixture.acquire(two, 2, { waitMs: 500 });
+  fixture.pass(500);
+  fixture.pass(500);
+  fixture.acquire(two, 3);
+  fixture.acquire(admin, 1);
   two.execute({ id: 4, op: "convert", lock: 3, mode: "PR", wait: 0 });
   two.execute({ id: 5, op: "releaseAll" });
   admin.execute({ id: 2, op: "cancel", request: 1 });
-  bench.acquire(one, 2);
-  bench.acquire(two, 6);
+  fixture.acquire(one, 2);
+  fixture.acquire(two, 6);
   one.end();
   two.end();
   const told = notebook.spans.map(({ name, attributes, failed, ended }) => {

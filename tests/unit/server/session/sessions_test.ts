@@ -8,224 +8,224 @@ import { type Command, type Session } from "../../../../server/session/session.t
 import { Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
-import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
+import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 import { DirectoryStage } from "../../../support/store_stage.ts";
 
 const GRACE_MS = 10_000;
 
 Deno.test("[P-15] when the grace period expires, the session ends and its locks pass to waiters", () => {
-  using bench = new SessionBench();
-  const [ear, heir] = [new RecordingListener(), new RecordingListener()];
-  const session = bench.open(ear, GRACE_MS);
-  bench.acquire(session, 1);
-  bench.acquire(bench.open(heir), 1);
-  session.detach(ear);
-  equal(bench.timers.nextMs(), bench.nowMs + GRACE_MS);
-  bench.pass(GRACE_MS - 1);
+  using fixture = new SessionFixture();
+  const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+  const session = fixture.open(listener, GRACE_MS);
+  fixture.acquire(session, 1);
+  fixture.acquire(fixture.open(heir), 1);
+  session.detach(listener);
+  equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS);
+  fixture.pass(GRACE_MS - 1);
   deepEqual(heir.effectTypes, []);
-  bench.pass(1);
+  fixture.pass(1);
   deepEqual(heir.effectTypes, ["granted"]);
-  deepEqual([session.stage, bench.sessions.size, bench.timers.nextMs()], ["ended", 1, Infinity]);
+  deepEqual([session.stage, fixture.sessions.size, fixture.timers.nextMs()], ["ended", 1, Infinity]);
 });
 
 Deno.test("[P-15] resume attaches a new listener and stops the grace period", () => {
-  using bench = new SessionBench();
-  const [ear, again] = [new RecordingListener(), new RecordingListener()];
-  const session = bench.open(ear, GRACE_MS);
+  using fixture = new SessionFixture();
+  const [listener, again] = [new RecordingListener(), new RecordingListener()];
+  const session = fixture.open(listener, GRACE_MS);
   const secret = session.secret?.reveal() ?? "";
-  bench.acquire(session, 1);
-  session.detach(ear);
-  bench.pass(GRACE_MS - 1);
+  fixture.acquire(session, 1);
+  session.detach(listener);
+  fixture.pass(GRACE_MS - 1);
   equal(
-    bench.sessions.resume(again, { session: session.id, secret }, {
+    fixture.sessions.resume(again, { session: session.id, secret }, {
       attempt: 1,
       access: OPEN_ACCESS,
       transport: "websocket",
     }),
     session,
   );
-  deepEqual([session.stage, session.transport, ear.hungUp], ["open", "websocket", undefined]);
-  bench.pass(2 * GRACE_MS);
+  deepEqual([session.stage, session.transport, listener.hungUp], ["open", "websocket", undefined]);
+  fixture.pass(2 * GRACE_MS);
   session.execute({ id: 2, op: "release", lock: 1 });
   deepEqual(again.effectTypes, ["released"]);
   // Every disconnect starts a new grace period.
   session.detach(again);
-  bench.pass(GRACE_MS - 1);
+  fixture.pass(GRACE_MS - 1);
   equal(session.stage, "detached");
 });
 
 Deno.test("[P-15] recent losses are remembered whether or not the client is connected", () => {
-  using bench = new SessionBench({ lossesPerSessionMax: 2 });
-  const ear = new RecordingListener();
-  const [session, plain] = [bench.open(ear, GRACE_MS), bench.open(new RecordingListener())];
+  using fixture = new SessionFixture({ lossesPerSessionMax: 2 });
+  const listener = new RecordingListener();
+  const [session, plain] = [fixture.open(listener, GRACE_MS), fixture.open(new RecordingListener())];
   for (const request of [1, 2]) {
-    bench.acquire(session, request, { name: `n${request}`, ttlMs: 900 + request });
+    fixture.acquire(session, request, { name: `n${request}`, ttlMs: 900 + request });
   }
-  bench.acquire(session, 3, { name: "n3", ttlMs: 2_000 });
-  bench.acquire(plain, 1, { ttlMs: 1_000 });
-  bench.pass(1_000);
+  fixture.acquire(session, 3, { name: "n3", ttlMs: 2_000 });
+  fixture.acquire(plain, 1, { ttlMs: 1_000 });
+  fixture.pass(1_000);
   deepEqual(session.lost.map(({ lock, reason }) => [lock, reason]), [[1, "expired"], [2, "expired"]]);
-  session.detach(ear);
-  bench.pass(1_000);
+  session.detach(listener);
+  fixture.pass(1_000);
   deepEqual(session.lost.map(({ lock }) => lock), [2, 3]);
   deepEqual(plain.lost, []);
 });
 
 Deno.test("[P-15] the detached session limit only refuses sessions that request a grace period", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 1 });
+  using fixture = new SessionFixture({ detachedSessionsMax: 1 });
   const [first, second] = [new RecordingListener(), new RecordingListener()];
-  const [session, late] = [bench.open(first, GRACE_MS), bench.open(second, GRACE_MS)];
-  bench.acquire(session, 1, { name: "a" });
-  bench.acquire(late, 1, { name: "b" });
-  equal(bench.refusal(GRACE_MS), undefined);
+  const [session, late] = [fixture.open(first, GRACE_MS), fixture.open(second, GRACE_MS)];
+  fixture.acquire(session, 1, { name: "a" });
+  fixture.acquire(late, 1, { name: "b" });
+  equal(fixture.refusal(GRACE_MS), undefined);
   session.detach(first);
-  equal(bench.refusal(GRACE_MS)?.code, "LIMIT");
+  equal(fixture.refusal(GRACE_MS)?.code, "LIMIT");
   equal(
-    bench.sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS }),
+    fixture.sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS }),
     undefined,
   );
-  equal(bench.refusal(0), undefined);
+  equal(fixture.refusal(0), undefined);
   // A grace period that was already granted is honored.
   late.detach(second);
-  deepEqual([late.stage, bench.sessions.detachedCount], ["detached", 2]);
-  bench.pass(GRACE_MS);
-  equal(bench.refusal(GRACE_MS), undefined);
+  deepEqual([late.stage, fixture.sessions.detachedCount], ["detached", 2]);
+  fixture.pass(GRACE_MS);
+  equal(fixture.refusal(GRACE_MS), undefined);
 });
 
 Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 2 });
+  using fixture = new SessionFixture({ detachedSessionsMax: 2 });
   const left = (name?: string) => {
-    const ear = new RecordingListener();
-    const session = bench.open(ear, GRACE_MS);
-    if (name) bench.acquire(session, 1, { name });
-    session.detach(ear);
+    const listener = new RecordingListener();
+    const session = fixture.open(listener, GRACE_MS);
+    if (name) fixture.acquire(session, 1, { name });
+    session.detach(listener);
     return session;
   };
   const all = [left(), left("a"), left(), left()];
   deepEqual(all.map(({ stage }) => stage), ["ended", "detached", "ended", "detached"]);
   left("b");
-  equal(bench.refusal(GRACE_MS)?.code, "LIMIT");
+  equal(fixture.refusal(GRACE_MS)?.code, "LIMIT");
 });
 
 Deno.test("[P-90] evicting an idle detached session makes room for only one session", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 8 });
+  using fixture = new SessionFixture({ detachedSessionsMax: 8 });
   const eve = new PartialAccess("eve", "acquire:*");
   const sessions = Array.from({ length: 20 }, (_, index) => {
-    const ear = new RecordingListener();
-    const session = bench.open(ear, GRACE_MS, eve);
+    const listener = new RecordingListener();
+    const session = fixture.open(listener, GRACE_MS, eve);
     if (index < 19) session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", ttl: 100 });
-    return { ear, session };
+    return { listener, session };
   });
-  for (const { ear, session } of sessions) session.detach(ear);
-  equal(bench.refusal(GRACE_MS, "eve")?.code, "LIMIT");
+  for (const { listener, session } of sessions) session.detach(listener);
+  equal(fixture.refusal(GRACE_MS, "eve")?.code, "LIMIT");
   // Sessions that became idle after detaching can be evicted too.
-  bench.pass(100);
-  equal(bench.refusal(GRACE_MS, "eve"), undefined);
-  equal(bench.sessions.detachedCount, 6);
+  fixture.pass(100);
+  equal(fixture.refusal(GRACE_MS, "eve"), undefined);
+  equal(fixture.sessions.detachedCount, 6);
 });
 
 Deno.test("[P-90] a session resumed from another address stays on its original account", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 8 });
+  using fixture = new SessionFixture({ detachedSessionsMax: 8 });
   const at = (account: string) => Object.assign(new PartialAccess("anonymous", "acquire:*"), { account });
   for (let count = 0; count < 20; count++) {
-    const ear = new RecordingListener();
-    const session = bench.open(new RecordingListener(), GRACE_MS, at("10.0.0.1"));
+    const listener = new RecordingListener();
+    const session = fixture.open(new RecordingListener(), GRACE_MS, at("10.0.0.1"));
     const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
     equal(
-      bench.sessions.resume(ear, resume, { attempt: 1, access: at("10.0.0.2"), transport: "tcp" }),
+      fixture.sessions.resume(listener, resume, { attempt: 1, access: at("10.0.0.2"), transport: "tcp" }),
       session,
     );
-    session.detach(ear);
+    session.detach(listener);
   }
-  equal(bench.sessions.detachedCount, 7);
+  equal(fixture.sessions.detachedCount, 7);
 });
 
 Deno.test("[P-90] the detached session quota leaves room for other subjects", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 8 });
+  using fixture = new SessionFixture({ detachedSessionsMax: 8 });
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
   let count = 0;
-  for (; !bench.refusal(GRACE_MS, "eve"); count++) {
-    const ear = new RecordingListener();
-    const session = bench.open(ear, GRACE_MS, eve);
-    bench.acquire(session, 1, { name: `n${count}` });
-    session.detach(ear);
+  for (; !fixture.refusal(GRACE_MS, "eve"); count++) {
+    const listener = new RecordingListener();
+    const session = fixture.open(listener, GRACE_MS, eve);
+    fixture.acquire(session, 1, { name: `n${count}` });
+    session.detach(listener);
   }
   equal(count, 7);
   match(
-    bench.refusal(GRACE_MS, "eve")?.message ?? "",
+    fixture.refusal(GRACE_MS, "eve")?.message ?? "",
     /eve has reached its quota \(7 of 8.*detachedSessionsMax/,
   );
-  equal(bench.open(new RecordingListener(), GRACE_MS, ana).stage, "open");
+  equal(fixture.open(new RecordingListener(), GRACE_MS, ana).stage, "open");
 });
 
 Deno.test("[P-90] sessions that detach beyond their quota do not starve other clients", () => {
-  using bench = new SessionBench({ detachedSessionsMax: 40 });
+  using fixture = new SessionFixture({ detachedSessionsMax: 40 });
   for (const subject of ["eve", "mal"]) {
     const sessions = Array.from({ length: 45 }, () => {
-      const ear = new RecordingListener();
-      const session = bench.open(ear, GRACE_MS, new PartialAccess(subject, "acquire:*"));
+      const listener = new RecordingListener();
+      const session = fixture.open(listener, GRACE_MS, new PartialAccess(subject, "acquire:*"));
       session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
-      return { ear, session };
+      return { listener, session };
     });
-    for (const { ear, session } of sessions) session.detach(ear);
-    equal(bench.refusal(GRACE_MS, subject)?.code, "LIMIT");
+    for (const { listener, session } of sessions) session.detach(listener);
+    equal(fixture.refusal(GRACE_MS, subject)?.code, "LIMIT");
   }
-  equal(bench.sessions.detachedCount, 90);
-  equal(bench.refusal(GRACE_MS, "ana"), undefined);
-  bench.pass(GRACE_MS);
+  equal(fixture.sessions.detachedCount, 90);
+  equal(fixture.refusal(GRACE_MS, "ana"), undefined);
+  fixture.pass(GRACE_MS);
   // One batch expires only some of the sessions.
-  bench.pass(0);
-  equal(bench.sessions.detachedCount, 0);
-  equal(bench.refusal(GRACE_MS, "eve"), undefined);
+  fixture.pass(0);
+  equal(fixture.sessions.detachedCount, 0);
+  equal(fixture.refusal(GRACE_MS, "eve"), undefined);
 });
 
 Deno.test("[P-91] the lock file quota spans a subject's sessions and leaves room for others", () => {
   // The fixture allows 100 lock files.
-  using bench = new SessionBench();
+  using fixture = new SessionFixture();
   const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
-  const [ear, other] = [new RecordingListener(), new RecordingListener()];
-  const sessions = [bench.open(ear, 0, eve), bench.open(ear, 0, eve)];
+  const [listener, other] = [new RecordingListener(), new RecordingListener()];
+  const sessions = [fixture.open(listener, 0, eve), fixture.open(listener, 0, eve)];
   for (let id = 1; id <= 50; id++) {
-    for (const session of sessions) bench.acquire(session, id, { name: `${session.id}/${id}` });
+    for (const session of sessions) fixture.acquire(session, id, { name: `${session.id}/${id}` });
   }
-  equal(bench.store.lockCount, 76);
-  match(inspect(ear), /eve has reached its quota \(76 of 100, limit: lockFilesMax/);
+  equal(fixture.store.lockCount, 76);
+  match(inspect(listener), /eve has reached its quota \(76 of 100, limit: lockFilesMax/);
   // A name that is already in use needs no additional file.
   const [first, second] = sessions;
-  bench.acquire(second!, 51, { name: `${first!.id}/1`, waitMs: Infinity });
-  equal(bench.store.waiterCount, 1);
-  bench.acquire(bench.open(other, 0, ana), 1, { name: "ana/1" });
-  equal(bench.store.lockCount, 77);
+  fixture.acquire(second!, 51, { name: `${first!.id}/1`, waitMs: Infinity });
+  equal(fixture.store.waiterCount, 1);
+  fixture.acquire(fixture.open(other, 0, ana), 1, { name: "ana/1" });
+  equal(fixture.store.lockCount, 77);
   first!.end();
-  bench.acquire(second!, 52, { name: "another" });
-  equal(bench.store.holdingsOf(second!.id).locks.some(({ lock }) => lock === 52), true);
+  fixture.acquire(second!, 52, { name: "another" });
+  equal(fixture.store.holdingsOf(second!.id).locks.some(({ lock }) => lock === 52), true);
 });
 
 Deno.test("[P-15] the grace period is capped at graceMsMax", () => {
-  using bench = new SessionBench({ graceMsMax: 5_000 });
-  equal(bench.open(new RecordingListener(), GRACE_MS).graceMs, 5_000);
-  using none = new SessionBench({ graceMsMax: 0 });
+  using fixture = new SessionFixture({ graceMsMax: 5_000 });
+  equal(fixture.open(new RecordingListener(), GRACE_MS).graceMs, 5_000);
+  using none = new SessionFixture({ graceMsMax: 0 });
   const session = none.open(new RecordingListener(), GRACE_MS);
   deepEqual([session.graceMs, session.secret], [0, undefined]);
 });
 
 Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for their grace period", () => {
-  using bench = new SessionBench();
-  const [ear, again] = [new RecordingListener(), new RecordingListener()];
-  const [holder, waiter] = [bench.open(ear, GRACE_MS), bench.open(ear, GRACE_MS)];
+  using fixture = new SessionFixture();
+  const [listener, again] = [new RecordingListener(), new RecordingListener()];
+  const [holder, waiter] = [fixture.open(listener, GRACE_MS), fixture.open(listener, GRACE_MS)];
   const secret = holder.secret?.reveal() ?? "";
-  bench.acquire(holder, 1);
-  bench.acquire(waiter, 1);
-  holder.detach(ear);
-  waiter.detach(ear);
-  bench.sessions.drain(30_000);
-  equal(bench.sessions.disconnect("idle"), 1);
+  fixture.acquire(holder, 1);
+  fixture.acquire(waiter, 1);
+  holder.detach(listener);
+  waiter.detach(listener);
+  fixture.sessions.drain(30_000);
+  equal(fixture.sessions.disconnect("idle"), 1);
   deepEqual([holder.stage, waiter.stage], ["detached", "ended"]);
-  equal(bench.refusal()?.code, "DRAINING");
-  bench.pass(4_000);
-  equal(bench.sessions.drainsInMs, 26_000);
+  equal(fixture.refusal()?.code, "DRAINING");
+  fixture.pass(4_000);
+  equal(fixture.sessions.drainsInMs, 26_000);
   equal(
-    bench.sessions.resume(again, { session: holder.id, secret }, {
+    fixture.sessions.resume(again, { session: holder.id, secret }, {
       attempt: 5,
       access: OPEN_ACCESS,
       transport: "tcp",
@@ -233,98 +233,99 @@ Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for the
     holder,
   );
   holder.detach(again);
-  bench.pass(GRACE_MS);
-  equal(bench.sessions.disconnect("idle"), 0);
+  fixture.pass(GRACE_MS);
+  equal(fixture.sessions.disconnect("idle"), 0);
 });
 
 Deno.test("[P-86] a drain does not scan thousands of sessions after every request", () => {
-  using bench = new SessionBench();
-  const holders = Array.from({ length: 500 }, () => bench.open(new RecordingListener()));
+  using fixture = new SessionFixture();
+  const holders = Array.from({ length: 500 }, () => fixture.open(new RecordingListener()));
   for (const holder of holders) holder.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
-  bench.sessions.drain(30_000);
-  const locksOf = bench.store.locksOf.bind(bench.store);
+  fixture.sessions.drain(30_000);
+  const locksOf = fixture.store.locksOf.bind(fixture.store);
   let looks = 0;
-  bench.store.locksOf = (id) => (looks++, locksOf(id));
+  fixture.store.locksOf = (id) => (looks++, locksOf(id));
   for (const holder of holders) {
-    equal(bench.sessions.isDrained(), false);
+    equal(fixture.sessions.isDrained(), false);
     holder.execute({ id: 2, op: "release", lock: 1 });
   }
   ok(looks <= 2 * holders.length, `${looks} looks`);
   // The daemon checks again when the timer fires.
-  bench.pass(bench.timers.nextMs() - bench.nowMs);
-  deepEqual([bench.sessions.isDrained(), bench.sessions.size], [true, 0]);
+  fixture.pass(fixture.timers.nextMs() - fixture.nowMs);
+  deepEqual([fixture.sessions.isDrained(), fixture.sessions.size], [true, 0]);
 });
 
 Deno.test("[P-53] a slow or detached holder later gets a yield notice for each lock", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const holder = bench.open(ear, GRACE_MS);
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const holder = fixture.open(listener, GRACE_MS);
   holder.execute({ id: 1, op: "acquire", names: ["x"], mode: "EX", yield: true });
   holder.execute({ id: 2, op: "acquire", names: ["y"], mode: "EX", yield: true });
   const waitFor = (name: string) => {
-    const waiter = bench.open(new RecordingListener());
-    bench.acquire(waiter, 1, { name });
+    const waiter = fixture.open(new RecordingListener());
+    fixture.acquire(waiter, 1, { name });
     return waiter.id;
   };
-  const yields = () => ear.effects.splice(0).map((effect) => effect.type === "yield" && effect.by.session);
+  const yields = () =>
+    listener.effects.splice(0).map((effect) => effect.type === "yield" && effect.by.session);
   yields();
-  ear.unsentBytes = 1_000_000;
+  listener.unsentBytes = 1_000_000;
   const first = waitFor("x");
   const [x, y] = [waitFor("x"), waitFor("y")];
-  bench.pass(1_000);
+  fixture.pass(1_000);
   deepEqual(yields(), []);
-  ear.unsentBytes = 0;
-  bench.pass(CATCH_UP_INTERVAL_MS);
+  listener.unsentBytes = 0;
+  fixture.pass(CATCH_UP_INTERVAL_MS);
   deepEqual(yields(), [x, y]);
   deepEqual([waitFor("x"), waitFor("y")], yields(), "it reads again");
-  holder.detach(ear);
+  holder.detach(listener);
   waitFor("x");
-  bench.pass(1_000);
+  fixture.pass(1_000);
   const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
-  bench.sessions.resume(ear, resume, { attempt: 3, access: OPEN_ACCESS, transport: "tcp" });
-  bench.pass(0);
+  fixture.sessions.resume(listener, resume, { attempt: 3, access: OPEN_ACCESS, transport: "tcp" });
+  fixture.pass(0);
   deepEqual(yields(), [first, y], "its connection may have been dead when the notice was sent");
 });
 
 Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once their locks end", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const [holder, waiter] = [bench.open(ear), bench.open(new RecordingListener())];
-  ear.unsentBytes = 1_000_000;
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const [holder, waiter] = [fixture.open(listener), fixture.open(new RecordingListener())];
+  listener.unsentBytes = 1_000_000;
   for (let id = 1; id <= 10; id++) {
     holder.execute({ id: 2 * id, op: "acquire", names: [`x${id}`], mode: "EX", yield: true });
-    bench.acquire(waiter, id, { name: `x${id}` });
+    fixture.acquire(waiter, id, { name: `x${id}` });
     if (id < 10) holder.execute({ id: 2 * id + 1, op: "release", lock: 2 * id });
   }
-  const { store } = bench;
+  const { store } = fixture;
   const holdingOf = store.holdingOf.bind(store);
-  bench.pass(CATCH_UP_INTERVAL_MS);
+  fixture.pass(CATCH_UP_INTERVAL_MS);
   // Any notice that is still buffered would be delivered now.
   store.holdingOf = (session) => holdingOf(session, 20);
-  ear.effects.length = ear.unsentBytes = 0;
-  bench.pass(CATCH_UP_INTERVAL_MS);
-  deepEqual(ear.effects.map((effect) => effect.type === "yield" && effect.name), ["x10"]);
+  listener.effects.length = listener.unsentBytes = 0;
+  fixture.pass(CATCH_UP_INTERVAL_MS);
+  deepEqual(listener.effects.map((effect) => effect.type === "yield" && effect.name), ["x10"]);
 });
 
 Deno.test("[P-53] a resumed holder gets exactly one yield notice for each of many locks", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const holder = bench.open(ear, GRACE_MS);
-  const waiter = bench.open(new RecordingListener());
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const holder = fixture.open(listener, GRACE_MS);
+  const waiter = fixture.open(new RecordingListener());
   const names = Array.from({ length: 70 }, (_, index) => `x${index}`);
   for (const [index, name] of names.entries()) {
     holder.execute({ id: index + 1, op: "acquire", names: [name], mode: "EX", yield: true });
-    bench.acquire(waiter, index + 1, { name });
+    fixture.acquire(waiter, index + 1, { name });
   }
-  holder.detach(ear);
+  holder.detach(listener);
   const back = new RecordingListener();
   // Each message stays unread for a while.
   Object.defineProperty(back, "unsentBytes", { get: () => 10_000 * (back.effects.length - read) });
   let read = 0;
   const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
-  bench.sessions.resume(back, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
+  fixture.sessions.resume(back, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
   for (let turn = 0; turn < 20; turn++) {
-    bench.pass(CATCH_UP_INTERVAL_MS);
+    fixture.pass(CATCH_UP_INTERVAL_MS);
     ok(back.effects.length - read < 30, "no more at once than it may have unread");
     read = back.effects.length;
   }
@@ -332,25 +333,25 @@ Deno.test("[P-53] a resumed holder gets exactly one yield notice for each of man
 });
 
 Deno.test("[P-26] errors for a slow reader omit the blockers", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
-  bench.acquire(bench.open(new RecordingListener()), 1);
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const session = fixture.open(listener);
+  fixture.acquire(fixture.open(new RecordingListener()), 1);
   const blockedBy = () => {
-    const refused = ear.effects.at(-1);
+    const refused = listener.effects.at(-1);
     return refused?.type === "refused" && refused.code === "TIMEOUT" && refused.blockedBy?.length;
   };
   for (const [unsentBytes, expected] of [[500_000, 1], [600_000, undefined], [0, 1]] as const) {
-    ear.unsentBytes = unsentBytes;
-    bench.acquire(session, ear.effects.length + 1, { waitMs: 10 });
-    bench.pass(10);
+    listener.unsentBytes = unsentBytes;
+    fixture.acquire(session, listener.effects.length + 1, { waitMs: 10 });
+    fixture.pass(10);
     equal(blockedBy(), expected);
   }
 });
 
 Deno.test("the secret is revealed once and never appears when a session is printed", () => {
-  using bench = new SessionBench();
-  const session = bench.open(new RecordingListener(), GRACE_MS);
+  using fixture = new SessionFixture();
+  const session = fixture.open(new RecordingListener(), GRACE_MS);
   const shown = () => inspect(session, { depth: 9, showHidden: true }) + JSON.stringify(session.secret);
   ok(!shown().includes("secret of"));
   match(session.secret?.reveal() ?? "", /^secret of /);
@@ -364,26 +365,26 @@ for (
   const [title, terms] of [["", {}], [", also when another name stays taken", { atLeast: LEAST_MS }]] as const
 ) {
   Deno.test(`[P-45] the releaseAll response precedes the grants it causes in the same session${title}`, () => {
-    using bench = new SessionBench();
-    const ear = new RecordingListener();
-    const session = bench.open(ear);
-    bench.acquire(session, 1);
+    using fixture = new SessionFixture();
+    const listener = new RecordingListener();
+    const session = fixture.open(listener);
+    fixture.acquire(session, 1);
     acquire(session, 2, { names: ["other"], ...terms });
-    bench.acquire(session, 3);
+    fixture.acquire(session, 3);
     session.execute({ id: 4, op: "releaseAll" });
-    deepEqual(ear.effectTypes, ["granted", "granted", "released-all", "granted"]);
+    deepEqual(listener.effectTypes, ["granted", "granted", "released-all", "granted"]);
   });
 }
 
 Deno.test("[I-5] [P-45] a retried releaseAll spares locks granted after the first response", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
-  bench.acquire(session, 1);
-  bench.acquire(session, 2);
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const session = fixture.open(listener);
+  fixture.acquire(session, 1);
+  fixture.acquire(session, 2);
   for (const id of [4, 4, 3]) session.execute({ id, op: "releaseAll" });
   session.execute({ id: 5, op: "verify", lock: 2 });
-  deepEqual(ear.effectTypes, [
+  deepEqual(listener.effectTypes, [
     "granted",
     "released-all",
     "granted",
@@ -402,7 +403,7 @@ function acquire(
 }
 
 /** Counts the sessions that exist only for a minimum hold. */
-function keptCount({ store }: SessionBench): number {
+function keptCount({ store }: SessionFixture): number {
   return [...store.sessions.keys()].filter(isKeptSession).length;
 }
 
@@ -413,64 +414,64 @@ function last({ effects }: RecordingListener): string {
 }
 
 /** The ways in which a holder can give up its lock. */
-const ENDS: Readonly<Record<string, (session: Session, ear: RecordingListener) => void>> = {
+const ENDS: Readonly<Record<string, (session: Session, listener: RecordingListener) => void>> = {
   "releases it": (session) => session.execute({ id: 3, op: "release", lock: 1 }),
   "releases all": (session) => session.execute({ id: 3, op: "releaseAll" }),
   "cancels its acquire": (session) => session.execute({ id: 3, op: "cancel", request: 1 }),
-  "loses its connection": (session, ear) => session.detach(ear),
+  "loses its connection": (session, listener) => session.detach(listener),
   "says bye": (session) => session.end(),
 };
 
 for (const [how, end] of Object.entries(ENDS)) {
   Deno.test(`[P-59] [P-100] the minimum hold applies when the holder ${how}, and the next holder gets the value`, () => {
-    using bench = new SessionBench();
-    const [ear, heir] = [new RecordingListener(), new RecordingListener()];
-    const session = bench.open(ear);
+    using fixture = new SessionFixture();
+    const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+    const session = fixture.open(listener);
     acquire(session, 1, { atLeast: LEAST_MS });
     session.execute({ id: 2, op: "set", lock: 1, value: "page 7" });
-    end(session, ear);
+    end(session, listener);
     const isReleased = session.stage === "open";
     session.end();
-    acquire(bench.open(heir), 1);
-    bench.pass(LEAST_MS - 1);
+    acquire(fixture.open(heir), 1);
+    fixture.pass(LEAST_MS - 1);
     deepEqual(heir.effectTypes, []);
-    bench.pass(1);
+    fixture.pass(1);
     const [grant] = heir.effects;
     deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "page 7", valid: isReleased });
-    deepEqual([keptCount(bench), bench.store.lockCount], [0, 1]);
+    deepEqual([keptCount(fixture), fixture.store.lockCount], [0, 1]);
   });
 }
 
 Deno.test("[P-100] a lock is released immediately once its minimum hold has elapsed", () => {
-  using bench = new SessionBench();
-  const [ear, heir] = [new RecordingListener(), new RecordingListener()];
-  const session = bench.open(ear);
+  using fixture = new SessionFixture();
+  const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+  const session = fixture.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS });
-  acquire(bench.open(heir), 1);
-  bench.pass(LEAST_MS);
+  acquire(fixture.open(heir), 1);
+  fixture.pass(LEAST_MS);
   deepEqual(heir.effectTypes, []);
   session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([ear.effectTypes, heir.effectTypes], [["granted", "released"], ["granted"]]);
+  deepEqual([listener.effectTypes, heir.effectTypes], [["granted", "released"], ["granted"]]);
 });
 
 Deno.test("[P-100] a lock cannot be converted to NL during its minimum hold", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const session = fixture.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS });
   session.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
-  equal(last(ear), "BAD_REQUEST");
+  equal(last(listener), "BAD_REQUEST");
   session.execute({ id: 3, op: "convert", lock: 1, mode: "PR" });
-  equal(last(ear), "converted");
-  bench.pass(LEAST_MS);
+  equal(last(listener), "converted");
+  fixture.pass(LEAST_MS);
   session.execute({ id: 4, op: "convert", lock: 1, mode: "NL" });
-  equal(last(ear), "converted");
+  equal(last(listener), "converted");
 });
 
 Deno.test("[P-100] a kept lock appears released to its former holder", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const session = fixture.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS });
   session.execute({ id: 2, op: "release", lock: 1 });
   const asked: (() => void)[] = [
@@ -483,19 +484,19 @@ Deno.test("[P-100] a kept lock appears released to its former holder", () => {
   ];
   for (const ask of asked) {
     ask();
-    equal(last(ear), "NOT_HELD");
+    equal(last(listener), "NOT_HELD");
   }
-  bench.pass(LEAST_MS);
-  equal(bench.store.lockCount, 0);
-  equal(ear.effects.length, 2 + asked.length);
+  fixture.pass(LEAST_MS);
+  equal(fixture.store.lockCount, 0);
+  equal(listener.effects.length, 2 + asked.length);
 });
 
 for (const how of ["releases it", "releases all", "cancels its acquire"]) {
   Deno.test(`[P-100] a pending conversion is cancelled when the holder ${how}, leaving the kept lock as is`, () => {
-    using bench = new SessionBench();
-    const [ear, other] = [new RecordingListener(), new RecordingListener()];
-    const session = bench.open(ear);
-    const reader = bench.open(other);
+    using fixture = new SessionFixture();
+    const [listener, other] = [new RecordingListener(), new RecordingListener()];
+    const session = fixture.open(listener);
+    const reader = fixture.open(other);
     acquire(session, 1, { mode: "CR", atLeast: LEAST_MS });
     acquire(reader, 1, { mode: "CR" });
     session.execute({ id: 2, op: "convert", lock: 1, mode: "EX" });
@@ -504,7 +505,7 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
     if (how === "releases it") session.execute({ id: 4, op: "release", lock: 1 });
     else if (how === "releases all") session.execute({ id: 4, op: "releaseAll" });
     else session.execute({ id: 4, op: "cancel", request: 1 });
-    const refused = ear.effects.flatMap((effect) => effect.type === "refused" ? [effect.request] : []);
+    const refused = listener.effects.flatMap((effect) => effect.type === "refused" ? [effect.request] : []);
     deepEqual(refused, [3, 2]);
     reader.execute({ id: 2, op: "release", lock: 1 });
     acquire(reader, 3, { mode: "CR", wait: 0 });
@@ -513,36 +514,36 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
 }
 
 Deno.test("[P-100] a session with a kept lock loses its other locks and waits when it ends, and its value is invalid", () => {
-  using bench = new SessionBench();
-  const [ear, other, heir] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
-  const holder = bench.open(other);
+  using fixture = new SessionFixture();
+  const [listener, other, heir] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
+  const holder = fixture.open(other);
   acquire(holder, 1, { names: ["held"] });
-  const session = bench.open(ear);
+  const session = fixture.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS });
   acquire(session, 2, { names: ["y"] });
   acquire(session, 3, { names: ["held"] });
   session.execute({ id: 4, op: "set", lock: 1, value: "half" });
-  session.detach(ear);
+  session.detach(listener);
   acquire(holder, 5, { names: ["y"], wait: 0 });
   equal(last(other), "granted");
-  deepEqual(bench.store.waiterCount, 0);
-  bench.pass(LEAST_MS);
-  acquire(bench.open(heir), 1);
+  deepEqual(fixture.store.waiterCount, 0);
+  fixture.pass(LEAST_MS);
+  acquire(fixture.open(heir), 1);
   const [grant] = heir.effects;
   deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "half", valid: false });
 });
 
 Deno.test("[P-100] a break overrides the minimum hold, but a renewal cannot shorten it", () => {
-  using bench = new SessionBench();
-  const [ear, heir] = [new RecordingListener(), new RecordingListener()];
-  const session = bench.open(ear);
+  using fixture = new SessionFixture();
+  const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+  const session = fixture.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS, ttl: LEAST_MS });
   session.execute({ id: 2, op: "renew", lock: 1, ttl: 100 });
-  bench.pass(LEAST_MS - 1);
-  const [grant] = ear.effects;
+  fixture.pass(LEAST_MS - 1);
+  const [grant] = listener.effects;
   const token = grant?.type === "granted" ? grant.fenced[0].token : 0;
   session.execute({ id: 3, op: "release", lock: 1 });
-  const next = bench.open(heir);
+  const next = fixture.open(heir);
   next.execute({ id: 1, op: "who", name: "x" });
   const [described] = heir.effects;
   const [party] = described?.type === "described" ? described.state.held : [];
@@ -550,42 +551,42 @@ Deno.test("[P-100] a break overrides the minimum hold, but a renewal cannot shor
   next.execute({ id: 2, op: "break", name: "x", token, reason: "now" });
   acquire(next, 3, { wait: 0 });
   equal(last(heir), "granted");
-  equal(last(ear), "released");
+  equal(last(listener), "released");
 });
 
 Deno.test("[P-100] a drain does not wait for kept locks", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear, 10_000);
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const session = fixture.open(listener, 10_000);
   acquire(session, 1, { atLeast: LEAST_MS });
-  bench.sessions.drain(30_000);
-  equal(bench.sessions.disconnect("idle"), 1);
+  fixture.sessions.drain(30_000);
+  equal(fixture.sessions.disconnect("idle"), 1);
   session.execute({ id: 2, op: "release", lock: 1 });
-  equal(bench.sessions.disconnect("idle"), 0);
-  equal(bench.store.lockCount, 1);
+  equal(fixture.sessions.disconnect("idle"), 0);
+  equal(fixture.store.lockCount, 1);
 });
 
 Deno.test("[P-100] a drain still waits for a held lock after the session's kept lock is broken", () => {
-  using bench = new SessionBench();
-  const [ear, other] = [new RecordingListener(), new RecordingListener()];
-  const session = bench.open(ear);
+  using fixture = new SessionFixture();
+  const [listener, other] = [new RecordingListener(), new RecordingListener()];
+  const session = fixture.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS });
-  const [grant] = ear.effects;
+  const [grant] = listener.effects;
   const token = grant?.type === "granted" ? grant.fenced[0].token : 0;
   session.execute({ id: 2, op: "release", lock: 1 });
   acquire(session, 3, { names: ["y"] });
-  const breaker = bench.open(other);
+  const breaker = fixture.open(other);
   breaker.execute({ id: 1, op: "break", name: "x", token, reason: "now" });
   breaker.end();
-  bench.sessions.drain(30_000);
-  equal(bench.sessions.disconnect("idle"), 1);
-  deepEqual([keptCount(bench), bench.store.lockCount], [0, 1]);
+  fixture.sessions.drain(30_000);
+  equal(fixture.sessions.disconnect("idle"), 1);
+  deepEqual([keptCount(fixture), fixture.store.lockCount], [0, 1]);
 });
 
 Deno.test("[P-100] minimum holds are limited by graceMsMax, also in a renewal", () => {
-  using bench = new SessionBench({ graceMsMax: LEAST_MS });
+  using fixture = new SessionFixture({ graceMsMax: LEAST_MS });
   const listener = new RecordingListener();
-  const session = bench.open(listener);
+  const session = fixture.open(listener);
   acquire(session, 1, { atLeast: LEAST_MS + 1 });
   equal(last(listener), "LIMIT");
   acquire(session, 2, { atLeast: LEAST_MS });
@@ -595,37 +596,37 @@ Deno.test("[P-100] minimum holds are limited by graceMsMax, also in a renewal", 
 
 for (const atLeast of [0, 1_000, LEAST_MS]) {
   Deno.test(`[P-100] a renewal replaces the minimum hold by one of ${atLeast} ms from now`, () => {
-    using bench = new SessionBench();
-    const session = bench.open(new RecordingListener());
+    using fixture = new SessionFixture();
+    const session = fixture.open(new RecordingListener());
     acquire(session, 1, { atLeast: LEAST_MS, ttl: LEAST_MS });
-    bench.pass(5_000);
+    fixture.pass(5_000);
     session.execute({ id: 2, op: "renew", lock: 1, atLeast });
     session.execute({ id: 3, op: "release", lock: 1 });
     if (atLeast > 0) {
-      bench.pass(atLeast - 1);
-      equal(bench.store.lockCount, 1, "the name is locked until the new minimum hold ends");
-      bench.pass(1);
+      fixture.pass(atLeast - 1);
+      equal(fixture.store.lockCount, 1, "the name is locked until the new minimum hold ends");
+      fixture.pass(1);
     }
-    deepEqual([keptCount(bench), bench.store.lockCount], [0, 0]);
+    deepEqual([keptCount(fixture), fixture.store.lockCount], [0, 0]);
   });
 }
 
 Deno.test("[P-90] [P-100] kept locks count against their account's quota, and do not starve others", () => {
-  using bench = new SessionBench({ locksMax: 20 });
+  using fixture = new SessionFixture({ locksMax: 20 });
   const [greedy, polite] = [new RecordingListener(), new RecordingListener()];
-  const eve = bench.open(greedy, 0, new PartialAccess("eve", "acquire:*"));
+  const eve = fixture.open(greedy, 0, new PartialAccess("eve", "acquire:*"));
   for (let id = 1; id < 50; id += 2) {
     acquire(eve, id, { mode: "PR", atLeast: LEAST_MS });
     eve.execute({ id: id + 1, op: "release", lock: id });
   }
   acquire(eve, 52, { names: ["y"], atLeast: LEAST_MS });
   equal(last(greedy), "LIMIT");
-  acquire(bench.open(polite, 0, new PartialAccess("ana", "acquire:*")), 1, {
+  acquire(fixture.open(polite, 0, new PartialAccess("ana", "acquire:*")), 1, {
     names: ["y"],
     atLeast: LEAST_MS,
   });
   equal(last(polite), "granted");
-  bench.pass(LEAST_MS);
+  fixture.pass(LEAST_MS);
   acquire(eve, 53, { names: ["z"], atLeast: LEAST_MS });
   equal(last(greedy), "granted");
 });
@@ -640,7 +641,7 @@ const LIMITS = {
 };
 
 /** A session layer on an NFS store, which responds asynchronously. */
-class Bench extends DirectoryStage {
+class Fixture extends DirectoryStage {
   #ids = 0;
   readonly sessions: Sessions = new Sessions({
     store: this.stores[0],
@@ -658,58 +659,63 @@ class Bench extends DirectoryStage {
   }
 }
 
-async function holding(bench: Bench, ear: RecordingListener): Promise<{ id: string; secret: string }> {
-  const session = bench.sessions.open(ear, { name: "a" }, {
+async function holding(
+  fixture: Fixture,
+  listener: RecordingListener,
+): Promise<{ id: string; secret: string }> {
+  const session = fixture.sessions.open(listener, { name: "a" }, {
     access: OPEN_ACCESS,
     graceMs: HANDOVER_GRACE_MS,
   });
   ok(session);
   session.execute({ id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0 });
-  await bench.settle();
+  await fixture.settle();
   return { id: session.id, secret: session.secret?.reveal() ?? "" };
 }
 
 for (const isEarly of [true, false]) {
   const when = isEarly ? "before" : "after";
   Deno.test(`[I-5] [P-45] on NFS, a releaseAll retried ${when} its response releases nothing more`, async () => {
-    await using bench = new Bench();
-    const ear = new RecordingListener();
-    const session = bench.sessions.find((await holding(bench, ear)).id)!;
+    await using fixture = new Fixture();
+    const listener = new RecordingListener();
+    const session = fixture.sessions.find((await holding(fixture, listener)).id)!;
     acquire(session, 2);
-    await bench.settle();
+    await fixture.settle();
     session.execute({ id: 3, op: "releaseAll" });
-    if (!isEarly) await bench.settle();
+    if (!isEarly) await fixture.settle();
     session.execute({ id: 3, op: "releaseAll" });
-    await bench.settle();
+    await fixture.settle();
     session.execute({ id: 4, op: "verify", lock: 2 });
-    await bench.settle();
-    deepEqual(ear.effectTypes.slice(0, 2), ["granted", "released-all"]);
-    deepEqual(ear.effectTypes.slice(2).sort(), ["granted", "released-all", "verified"]);
+    await fixture.settle();
+    deepEqual(listener.effectTypes.slice(0, 2), ["granted", "released-all"]);
+    deepEqual(listener.effectTypes.slice(2).sort(), ["granted", "released-all", "verified"]);
   });
 }
 
 Deno.test("[P-100] the minimum hold applies even if the holder gives up before the store grants the lock", async () => {
-  await using bench = new Bench();
-  const ears = [new RecordingListener(), new RecordingListener()];
-  const [session, other] = ears.map((ear) => bench.sessions.open(ear, undefined, { access: OPEN_ACCESS })!);
+  await using fixture = new Fixture();
+  const listeners = [new RecordingListener(), new RecordingListener()];
+  const [session, other] = listeners.map((listener) =>
+    fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!
+  );
   acquire(session!, 1, { atLeast: 500 });
   session?.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
   session?.execute({ id: 3, op: "release", lock: 1 });
-  await bench.settle();
+  await fixture.settle();
   session?.execute({ id: 4, op: "release", lock: 1 });
-  await bench.settle();
-  deepEqual(ears[0]?.effectTypes, ["refused", "refused", "granted", "released"]);
+  await fixture.settle();
+  deepEqual(listeners[0]?.effectTypes, ["refused", "refused", "granted", "released"]);
   acquire(other!, 1);
-  await bench.at(bench.nowMs + 499);
-  deepEqual(ears[1]?.effectTypes, []);
-  await bench.at(bench.nowMs + 1);
-  deepEqual(ears[1]?.effectTypes, ["granted"]);
+  await fixture.at(fixture.nowMs + 499);
+  deepEqual(listeners[1]?.effectTypes, []);
+  await fixture.at(fixture.nowMs + 1);
+  deepEqual(listeners[1]?.effectTypes, ["granted"]);
 });
 
 Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast do not block other commands`, async () => {
-  await using bench = new Bench();
-  const ear = new RecordingListener();
-  const session = bench.sessions.open(ear, undefined, { access: OPEN_ACCESS })!;
+  await using fixture = new Fixture();
+  const listener = new RecordingListener();
+  const session = fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
   acquire(session, 1, { atLeast: 5_000 });
   session.execute({ id: 2, op: "verify", lock: 1 });
   session.execute({ id: 3, op: "renew", lock: 1, ttl: 100 });
@@ -717,15 +723,15 @@ Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast d
   session.execute({ id: 5, op: "convert", lock: 1, mode: "NL" });
   session.execute({ id: 6, op: "release", lock: 1 });
   equal(session.backlog, undefined);
-  deepEqual(ear.effects.map((effect) => "code" in effect && effect.code), Array(5).fill("NOT_HELD"));
-  await bench.settle();
-  equal(last(ear), "granted");
+  deepEqual(listener.effects.map((effect) => "code" in effect && effect.code), Array(5).fill("NOT_HELD"));
+  await fixture.settle();
+  equal(last(listener), "granted");
 });
 
 for (const isQueryOnly of [false, true]) {
   Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
-    await using bench = new Bench();
-    const daemon = bench.sessions;
+    await using fixture = new Fixture();
+    const daemon = fixture.sessions;
     if (isQueryOnly) daemon.drain(30_000);
     const session = daemon.open(new RecordingListener(), undefined, {
       access: OPEN_ACCESS,
@@ -734,22 +740,22 @@ for (const isQueryOnly of [false, true]) {
     session.execute({ id: 1, op: "who", name: "x" });
     daemon.drain(30_000);
     equal(daemon.isDrained(), false);
-    await bench.settle();
+    await fixture.settle();
     session.execute({ id: 2, op: "who", name: "x" });
     equal(daemon.isDrained(), true);
   });
 
   Deno.test(`[P-51] a drain waits 7 s for a ${isQueryOnly ? "query session" : "client"} that does not read`, () => {
-    using bench = new SessionBench();
-    const { sessions, timers } = bench;
+    using fixture = new SessionFixture();
+    const { sessions, timers } = fixture;
     if (isQueryOnly) sessions.drain(30_000);
     sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, isQueryOnly })!
       .trackResponse(1);
     sessions.drain(30_000);
     equal(sessions.isDrained(), false);
-    bench.pass(6_999);
-    deepEqual([sessions.isDrained(), timers.nextMs()], [false, bench.nowMs + 1]);
-    bench.pass(1);
+    fixture.pass(6_999);
+    deepEqual([sessions.isDrained(), timers.nextMs()], [false, fixture.nowMs + 1]);
+    fixture.pass(1);
     equal(sessions.isDrained(), true);
   });
 }
@@ -762,56 +768,59 @@ const FINAL_RESPONSES = {
 for (const [how, answer] of Object.entries(FINAL_RESPONSES)) {
   Deno.test(`[P-51] a drain responds to the last holder when it ${how}`, async () => {
     for (const terms of [{}, { atLeast: 5_000 }]) {
-      await using bench = new Bench();
-      const [ear, daemon] = [new RecordingListener(), bench.sessions];
-      const session = daemon.open(ear, undefined, { access: OPEN_ACCESS })!;
+      await using fixture = new Fixture();
+      const [listener, daemon] = [new RecordingListener(), fixture.sessions];
+      const session = daemon.open(listener, undefined, { access: OPEN_ACCESS })!;
       acquire(session, 1, terms);
       session.execute({ id: 8, op: "watch", prefix: "y" });
-      await bench.settle();
+      await fixture.settle();
       session.execute({ id: 9, op: "cancel", request: 8 });
       daemon.drain(30_000);
-      const before = ear.effects.length;
-      ENDS[how]!(session, ear);
+      const before = listener.effects.length;
+      ENDS[how]!(session, listener);
       session.execute({ id: 4, op: "who", name: "x" });
       equal(daemon.isDrained(), false);
-      await bench.settle();
+      await fixture.settle();
       equal(daemon.isDrained(), true);
-      deepEqual(new Set(ear.effects.slice(before).map(({ type }) => type)), new Set([answer, "described"]));
+      deepEqual(
+        new Set(listener.effects.slice(before).map(({ type }) => type)),
+        new Set([answer, "described"]),
+      );
     }
   });
 }
 
 Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer released before exiting", async () => {
-  await using bench = new Bench();
-  const one = bench.sessions;
-  const [writer, ear] = [
+  await using fixture = new Fixture();
+  const one = fixture.sessions;
+  const [writer, listener] = [
     one.open(new RecordingListener(), undefined, { access: OPEN_ACCESS }),
     new RecordingListener(),
   ];
   for (const [index, name] of ["released", "not released"].entries()) {
     writer?.execute({ id: 3 * index + 1, op: "acquire", names: [name], mode: "EX", atLeast: 500 });
-    await bench.settle();
+    await fixture.settle();
     writer?.execute({ id: 3 * index + 2, op: "set", lock: 3 * index + 1, value: name });
   }
   writer?.execute({ id: 9, op: "release", lock: 1 });
-  await bench.settle();
+  await fixture.settle();
   writer?.end();
-  await bench.at(bench.nowMs + 500);
-  const heir = one.open(ear, undefined, { access: OPEN_ACCESS });
+  await fixture.at(fixture.nowMs + 500);
+  const heir = one.open(listener, undefined, { access: OPEN_ACCESS });
   heir?.execute({ id: 1, op: "acquire", names: ["released"], mode: "EX" });
   heir?.execute({ id: 2, op: "acquire", names: ["not released"], mode: "EX" });
-  await bench.settle();
-  const values = ear.effects.map((effect) => effect.type === "granted" && effect.fenced[0].value);
+  await fixture.settle();
+  const values = listener.effects.map((effect) => effect.type === "granted" && effect.fenced[0].value);
   deepEqual(values, [{ text: "released", valid: true }, { text: "not released", valid: false }]);
 });
 
 Deno.test("[P-45] on NFS, a wait unblocked by releaseAll is granted after the response", async () => {
-  await using bench = new Bench();
-  const ear = new RecordingListener();
-  const session = bench.sessions.open(ear, undefined, { access: OPEN_ACCESS })!;
+  await using fixture = new Fixture();
+  const listener = new RecordingListener();
+  const session = fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
   for (const id of [1, 2]) acquire(session, id);
-  await bench.settle();
+  await fixture.settle();
   session.execute({ id: 3, op: "releaseAll" });
-  await bench.settle();
-  deepEqual(ear.effectTypes, ["granted", "released-all", "granted"]);
+  await fixture.settle();
+  deepEqual(listener.effectTypes, ["granted", "released-all", "granted"]);
 });

@@ -8,15 +8,15 @@ import fc from "fast-check";
 import { deepEqual, equal } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
-import type { Happening, SessionId } from "../../../../server/store/store.ts";
-import { RecordingListener, SessionBench } from "../../../support/session_bench.ts";
+import type { LockEvent, SessionId } from "../../../../server/store/store.ts";
+import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 
 const OUTPUT_BYTES_MAX = 1_600;
 const A = "a" as SessionId;
 const B = "b" as SessionId;
 
 /** A `Watches` instance that records its effects as strings. */
-class Bench {
+class Fixture {
   readonly unsent = new Map<SessionId, number>();
   readonly accesses = new Map<SessionId, Pick<Access, "allows">>();
   readonly said: string[] = [];
@@ -49,7 +49,7 @@ class Bench {
   }
 }
 
-function lockEvent(name: string, reason?: string): Happening {
+function lockEvent(name: string, reason?: string): LockEvent {
   const party = { session: "x", request: 1, mode: "EX", since: 0 } as const;
   return { what: "granted", name, party, ...(reason === undefined ? {} : { reason }) };
 }
@@ -72,147 +72,147 @@ function summarize(
 }
 
 Deno.test("[P-55] a watch receives only matching events, in order and numbered", () => {
-  const bench = new Bench();
-  bench.watches.begin(A, 1, "in/");
-  bench.watches.begin(A, 2, "");
-  bench.watches.begin(B, 1, "in/1");
-  bench.take();
-  for (const name of ["in/1", "in", "in/2"]) bench.happen(name);
-  bench.happen("in/11", 0, "why");
-  deepEqual(bench.said.filter((word) => word.startsWith("a1")), [
+  const fixture = new Fixture();
+  fixture.watches.begin(A, 1, "in/");
+  fixture.watches.begin(A, 2, "");
+  fixture.watches.begin(B, 1, "in/1");
+  fixture.take();
+  for (const name of ["in/1", "in", "in/2"]) fixture.happen(name);
+  fixture.happen("in/11", 0, "why");
+  deepEqual(fixture.said.filter((word) => word.startsWith("a1")), [
     "a1 #1 in/1",
     "a1 #2 in/2",
     "a1 #3 in/11 why",
   ]);
-  deepEqual(bench.said.filter((word) => word.startsWith("a2")), [
+  deepEqual(fixture.said.filter((word) => word.startsWith("a2")), [
     "a2 #1 in/1",
     "a2 #2 in",
     "a2 #3 in/2",
     "a2 #4 in/11 why",
   ]);
-  deepEqual(bench.said.filter((word) => word.startsWith("b1")), ["b1 #1 in/1", "b1 #2 in/11 why"]);
+  deepEqual(fixture.said.filter((word) => word.startsWith("b1")), ["b1 #1 in/1", "b1 #2 in/11 why"]);
 });
 
 Deno.test("store events are enabled only while there is a watch", () => {
-  const bench = new Bench();
-  const { watches } = bench;
+  const fixture = new Fixture();
+  const { watches } = fixture;
   watches.begin(A, 1, "x");
   watches.begin(B, 1, "x");
-  deepEqual(bench.listens, [true]);
+  deepEqual(fixture.listens, [true]);
   watches.endSession(A);
   watches.endSession("nobody" as SessionId);
-  deepEqual(bench.listens, [true]);
+  deepEqual(fixture.listens, [true]);
   watches.end(B, 1);
-  deepEqual(bench.listens, [true, false]);
-  bench.take();
-  bench.happen("x");
-  deepEqual(bench.said, []);
+  deepEqual(fixture.listens, [true, false]);
+  fixture.take();
+  fixture.happen("x");
+  deepEqual(fixture.said, []);
 });
 
 Deno.test("[P-62] a slow session's events are dropped, followed by a resync", () => {
-  const bench = new Bench();
-  const { timers, watches, unsent } = bench;
+  const fixture = new Fixture();
+  const { timers, watches, unsent } = fixture;
   for (const session of [A, B]) watches.begin(session, 1, "");
-  bench.take();
+  fixture.take();
   unsent.set(A, OUTPUT_BYTES_MAX / 4);
-  bench.happen("just so much");
+  fixture.happen("just so much");
   unsent.set(A, OUTPUT_BYTES_MAX / 4 + 1);
   equal(timers.nextMs(), Infinity);
-  bench.happen("too much", 1_000);
+  fixture.happen("too much", 1_000);
   unsent.set(A, 0);
   // No event is delivered between the gap and the resync.
-  bench.happen("later", 1_001);
-  deepEqual(bench.take(), ["a1 #1 just so much", "b1 #1 just so much", "b1 #2 too much", "b1 #3 later"]);
+  fixture.happen("later", 1_001);
+  deepEqual(fixture.take(), ["a1 #1 just so much", "b1 #1 just so much", "b1 #2 too much", "b1 #3 later"]);
   equal(timers.nextMs(), 1_000 + CATCH_UP_INTERVAL_MS);
   unsent.set(A, OUTPUT_BYTES_MAX / 16 + 1);
   timers.run(timers.nextMs() - 1);
   timers.run(timers.nextMs());
-  deepEqual(bench.take(), [], "some of it is still unsent");
+  deepEqual(fixture.take(), [], "some of it is still unsent");
   equal(timers.nextMs(), 1_000 + 2 * CATCH_UP_INTERVAL_MS);
   unsent.set(A, OUTPUT_BYTES_MAX / 16);
   timers.run(timers.nextMs());
-  bench.happen("again", 1_200);
-  deepEqual(bench.take(), ["a1 #2 resync", "b1 #4 again", "a1 #3 again"]);
+  fixture.happen("again", 1_200);
+  deepEqual(fixture.take(), ["a1 #2 resync", "b1 #4 again", "a1 #3 again"]);
   equal(timers.nextMs(), Infinity);
 });
 
 Deno.test("[P-62] a detached session is not polled until it resumes", () => {
-  const bench = new Bench();
-  const { timers, watches, unsent } = bench;
+  const fixture = new Fixture();
+  const { timers, watches, unsent } = fixture;
   watches.begin(A, 1, "");
-  bench.take();
+  fixture.take();
   unsent.set(A, Infinity);
-  bench.happen("missed", 10);
+  fixture.happen("missed", 10);
   equal(timers.nextMs(), Infinity);
   unsent.set(A, 0);
   watches.onResume(A, 20);
   equal(timers.nextMs(), 20);
   timers.run(20);
-  deepEqual(bench.take(), ["a1 #1 resync"]);
+  deepEqual(fixture.take(), ["a1 #1 resync"]);
 });
 
 Deno.test("[P-62] every watch gets a resync when the store misses events", () => {
-  const bench = new Bench();
-  const { timers, watches } = bench;
+  const fixture = new Fixture();
+  const { timers, watches } = fixture;
   watches.begin(A, 1, "one");
   watches.begin(B, 1, "");
-  bench.take();
+  fixture.take();
   watches.missed(10);
   watches.checkInvariants();
   timers.run(timers.nextMs());
-  bench.happen("one", 100);
-  deepEqual(bench.take(), ["a1 #1 resync", "b1 #1 resync", "b1 #2 one", "a1 #2 one"]);
+  fixture.happen("one", 100);
+  deepEqual(fixture.take(), ["a1 #1 resync", "b1 #1 resync", "b1 #2 one", "a1 #2 one"]);
 });
 
 Deno.test("a watch that ends while behind gets no resync", () => {
-  const bench = new Bench();
-  const { timers, watches, unsent } = bench;
+  const fixture = new Fixture();
+  const { timers, watches, unsent } = fixture;
   watches.begin(A, 1, "");
   unsent.set(A, OUTPUT_BYTES_MAX);
-  bench.happen("missed", 0);
+  fixture.happen("missed", 0);
   watches.end(A, 1);
   watches.checkInvariants();
   unsent.set(A, 0);
-  bench.take();
+  fixture.take();
   timers.run(1_000);
-  deepEqual(bench.said, []);
+  deepEqual(fixture.said, []);
 });
 
 Deno.test("[P-87] events are delivered before any later message to the session", () => {
-  const bench = new Bench();
-  const { timers, watches } = bench;
+  const fixture = new Fixture();
+  const { timers, watches } = fixture;
   watches.begin(A, 1, "");
   watches.begin(B, 1, "");
-  bench.take();
+  fixture.take();
   watches.publish(lockEvent("x"), 0);
-  deepEqual(bench.take(), ["a1 #1 x", "b1 #1 x"]);
+  deepEqual(fixture.take(), ["a1 #1 x", "b1 #1 x"]);
   watches.begin(A, 2, "x");
   watches.publish(lockEvent("xy"), 0);
   watches.end(A, 2);
-  deepEqual(bench.take(), ["a2 watching", "a1 #2 xy", "b1 #2 xy", "a2 #1 xy"]);
+  deepEqual(fixture.take(), ["a2 watching", "a1 #2 xy", "b1 #2 xy", "a2 #1 xy"]);
   timers.run(0);
-  deepEqual(bench.take(), []);
+  deepEqual(fixture.take(), []);
 });
 
 Deno.test("[P-55] prefix matching stays correct as watches are added and removed", () => {
   const text = fc.string({ unit: fc.constantFrom("a", "b", "/"), maxLength: 5 });
   const step = fc.record({ what: fc.constantFrom("begin", "end", "happen"), id: fc.nat(15), text });
   fc.assert(fc.property(fc.array(step, { size: "large", maxLength: 100 }), (steps) => {
-    const bench = new Bench();
+    const fixture = new Fixture();
     const prefixes = new Map<string, string>();
     for (const { what, id, text } of steps) {
       const session = `s${id}:` as SessionId;
-      if (what !== "happen" && prefixes.delete(session)) bench.watches.endSession(session);
+      if (what !== "happen" && prefixes.delete(session)) fixture.watches.endSession(session);
       if (what === "begin") {
-        bench.watches.begin(session, 1, text);
+        fixture.watches.begin(session, 1, text);
         prefixes.set(session, text);
       }
-      bench.take();
-      bench.happen(text);
+      fixture.take();
+      fixture.happen(text);
       const wanted = [...prefixes].filter(([, prefix]) => text.startsWith(prefix)).map(([session]) =>
         session
       );
-      deepEqual(bench.take().map((word) => `${word.split(":")[0]}:`).sort(), wanted.sort());
+      deepEqual(fixture.take().map((word) => `${word.split(":")[0]}:`).sort(), wanted.sort());
     }
   }));
 });
@@ -227,8 +227,8 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
     prefix: fc.constantFrom(...prefixes),
   });
   fc.assert(fc.property(fc.array(step, { maxLength: 60 }), (steps) => {
-    const bench = new Bench(3);
-    const { timers, watches, unsent } = bench;
+    const fixture = new Fixture(3);
+    const { timers, watches, unsent } = fixture;
     let now = 0;
     const seqs = new Map<string, number>();
     for (const { what, session, id, prefix } of steps) {
@@ -243,7 +243,7 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
       else if (what === "fast") unsent.set(session, 0);
       else timers.run(now = Math.min(timers.nextMs(), now + 1_000));
       watches.checkInvariants();
-      for (const word of bench.take()) {
+      for (const word of fixture.take()) {
         const [watch = "", seq = ""] = word.split(" ");
         if (!seq.startsWith("#")) continue;
         equal(Number(seq.slice(1)), (seqs.get(watch) ?? 0) + 1);
@@ -251,93 +251,97 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
       }
       for (const watch of ended) seqs.delete(watch);
     }
-    equal(bench.listens.at(-1) ?? false, watches.size > 0);
+    equal(fixture.listens.at(-1) ?? false, watches.size > 0);
   }));
 });
 
 const GRACE_MS = 10_000;
 
 Deno.test("[P-62] a resumed session gets a resync", () => {
-  using bench = new SessionBench();
-  const [ear, again, third] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
-  const session = bench.open(ear, GRACE_MS);
-  const other = bench.open(new RecordingListener());
+  using fixture = new SessionFixture();
+  const [listener, again, third] = [
+    new RecordingListener(),
+    new RecordingListener(),
+    new RecordingListener(),
+  ];
+  const session = fixture.open(listener, GRACE_MS);
+  const other = fixture.open(new RecordingListener());
   const secret = session.secret?.reveal() ?? "";
   session.execute({ id: 1, op: "watch", prefix: "x" });
-  bench.acquire(other, 1);
-  bench.pass(0);
-  session.detach(ear);
-  equal(bench.timers.nextMs(), bench.nowMs + GRACE_MS, "nothing is to be done for it meanwhile");
+  fixture.acquire(other, 1);
+  fixture.pass(0);
+  session.detach(listener);
+  equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS, "nothing is to be done for it meanwhile");
   other.execute({ id: 2, op: "release", lock: 1 });
-  bench.pass(0);
-  bench.sessions.resume(again, { session: session.id, secret }, {
+  fixture.pass(0);
+  fixture.sessions.resume(again, { session: session.id, secret }, {
     attempt: 1,
     access: OPEN_ACCESS,
     transport: "tcp",
   });
-  bench.pass(0);
-  bench.acquire(other, 3);
-  bench.pass(0);
-  deepEqual([ear.effectTypes, again.effectTypes], [["watching", "event"], ["resync", "event"]]);
+  fixture.pass(0);
+  fixture.acquire(other, 3);
+  fixture.pass(0);
+  deepEqual([listener.effectTypes, again.effectTypes], [["watching", "event"], ["resync", "event"]]);
   session.detach(again);
-  bench.sessions.resume(third, { session: session.id, secret }, {
+  fixture.sessions.resume(third, { session: session.id, secret }, {
     attempt: 2,
     access: OPEN_ACCESS,
     transport: "tcp",
   });
-  bench.pass(0);
+  fixture.pass(0);
   other.execute({ id: 4, op: "release", lock: 3 });
-  bench.pass(0);
+  fixture.pass(0);
   deepEqual(third.effectTypes, ["resync", "event"], "what was written to the last connection may be lost");
 });
 
 Deno.test("[P-56] a watch is removed however its session ends", () => {
-  using bench = new SessionBench();
-  const { sessions } = bench;
-  const ears = [new RecordingListener(), new RecordingListener(), new RecordingListener()] as const;
+  using fixture = new SessionFixture();
+  const { sessions } = fixture;
+  const listeners = [new RecordingListener(), new RecordingListener(), new RecordingListener()] as const;
   const [plain, graced, ended] = [
-    bench.open(ears[0]),
-    bench.open(ears[1], GRACE_MS),
-    bench.open(ears[2], GRACE_MS),
+    fixture.open(listeners[0]),
+    fixture.open(listeners[1], GRACE_MS),
+    fixture.open(listeners[2], GRACE_MS),
   ];
   for (const session of [plain, graced, ended]) session.execute({ id: 1, op: "watch", prefix: "" });
   equal(sessions.watches.size, 3);
-  plain.detach(ears[0]);
+  plain.detach(listeners[0]);
   equal(sessions.watches.size, 2);
   ended.end();
   equal(sessions.watches.size, 1);
-  graced.detach(ears[1]);
+  graced.detach(listeners[1]);
   equal(sessions.watches.size, 1);
-  bench.pass(GRACE_MS);
+  fixture.pass(GRACE_MS);
   equal(sessions.watches.size, 0);
   sessions.watches.checkInvariants();
 });
 
 Deno.test("[P-31] cancel ends both a watch and an acquire that share an id", () => {
-  using bench = new SessionBench();
-  const ear = new RecordingListener();
-  const session = bench.open(ear);
+  using fixture = new SessionFixture();
+  const listener = new RecordingListener();
+  const session = fixture.open(listener);
   session.execute({ id: 5, op: "watch", prefix: "none of these" });
   // Sharing an id violates the protocol, but a confirmed cancel must still rule out a grant.
-  bench.acquire(session, 5);
+  fixture.acquire(session, 5);
   session.execute({ id: 6, op: "cancel", request: 5 });
-  deepEqual([bench.sessions.watches.size, bench.store.lockCount], [0, 0]);
+  deepEqual([fixture.sessions.watches.size, fixture.store.lockCount], [0, 0]);
   session.execute({ id: 7, op: "watch", prefix: "" });
   session.execute({ id: 8, op: "cancel", request: 7 });
   session.execute({ id: 9, op: "cancel", request: 7 });
-  deepEqual(ear.effectTypes, ["watching", "granted", "cancelled", "watching", "cancelled", "cancelled"]);
+  deepEqual(listener.effectTypes, ["watching", "granted", "cancelled", "watching", "cancelled", "cancelled"]);
 });
 
 Deno.test("[P-82] a slow watch gets no resync for a name that it may not read", () => {
-  const bench = new Bench();
-  bench.accesses.set(A, { allows: (_right, name) => name !== "secret" });
+  const fixture = new Fixture();
+  fixture.accesses.set(A, { allows: (_right, name) => name !== "secret" });
   for (const session of [A, B]) {
-    bench.watches.begin(session, 1, "");
-    bench.unsent.set(session, OUTPUT_BYTES_MAX);
+    fixture.watches.begin(session, 1, "");
+    fixture.unsent.set(session, OUTPUT_BYTES_MAX);
   }
-  bench.take();
-  bench.happen("secret");
-  bench.unsent.clear();
-  bench.timers.run(CATCH_UP_INTERVAL_MS);
-  deepEqual(bench.take(), ["b1 #1 resync"]);
+  fixture.take();
+  fixture.happen("secret");
+  fixture.unsent.clear();
+  fixture.timers.run(CATCH_UP_INTERVAL_MS);
+  deepEqual(fixture.take(), ["b1 #1 resync"]);
 });

@@ -1,7 +1,7 @@
 import { deepEqual, equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
-import { type BenchDaemon, StoreBench } from "../../../support/store_bench.ts";
+import { type FixtureDaemon, StoreFixture } from "../../../support/store_fixture.ts";
 import { DirectoryStage, EtcdStage, type StoreStage } from "../../../support/store_stage.ts";
 
 const STAGES = {
@@ -141,38 +141,38 @@ Deno.test("[P-53] path lock holders get no yield notices for other paths", async
 
 const YIELDING = { terms: { yieldNotice: true } };
 
-function yieldedLocks({ effects }: BenchDaemon): number[] {
+function yieldedLocks({ effects }: FixtureDaemon): number[] {
   return effects.flatMap((effect) => effect.type === "yield" ? [effect.lock] : []);
 }
 
 Deno.test("[P-53] a holder gets another yield notice when a remote wait becomes stronger", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "PW", YIELDING);
   one.grant(2, "CR", YIELDING);
   other.wait(1, "PR");
   other.wait(2, "EX");
-  bench.until(() => yieldedLocks(one).length > 0, 1_000);
+  fixture.until(() => yieldedLocks(one).length > 0, 1_000);
   // This request blocks nobody, so no notice is repeated.
   one.grant(3, "NL", YIELDING);
-  bench.pass(1_000);
+  fixture.pass(1_000);
   one.release(1);
-  bench.until(() => other.holds(1), 1_000);
+  fixture.until(() => other.holds(1), 1_000);
   other.release(1);
-  bench.pass(3_000);
+  fixture.pass(3_000);
   deepEqual(yieldedLocks(one), [1, 2]);
 });
 
 Deno.test("[P-53] a new holder gets a yield notice for a remote wait, even if the previous holder got one", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   for (const lock of [1, 2]) {
     one.acquire(lock, "EX", { ...YIELDING, waitMs: Infinity });
-    bench.until(() => one.holds(lock), 1_000);
+    fixture.until(() => one.holds(lock), 1_000);
     other.wait(lock, "EX");
-    bench.until(() => yieldedLocks(one).includes(lock), 1_000);
+    fixture.until(() => yieldedLocks(one).includes(lock), 1_000);
     one.release(lock);
-    bench.until(() => other.holds(lock), 1_000);
+    fixture.until(() => other.holds(lock), 1_000);
     other.release(lock);
   }
 });

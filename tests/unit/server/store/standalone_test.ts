@@ -11,32 +11,32 @@ import { exportLockFiles } from "../../../../server/store/standalone/migration.t
 import { pathOf, shareDirectory } from "../../../../server/store/standalone/owner.ts";
 import { readFloor, TokenCounter } from "../../../../server/store/standalone/token_counter.ts";
 import type { SessionId } from "../../../../server/store/store.ts";
-import { type BenchDaemon, LIBC, StoreBench } from "../../../support/store_bench.ts";
+import { type FixtureDaemon, LIBC, StoreFixture } from "../../../support/store_fixture.ts";
 
 const GRACE_MS = 2_000;
 const GRACED = { session: "g", graceMs: GRACE_MS };
 
-function restart(bench: StoreBench): Promise<BenchDaemon> {
-  bench.daemons.at(-1)?.kill();
-  return bench.standalone();
+function restart(fixture: StoreFixture): Promise<FixtureDaemon> {
+  fixture.daemons.at(-1)?.kill();
+  return fixture.standalone();
 }
 
-function restartShared(bench: StoreBench): BenchDaemon {
-  bench.daemons.at(-1)?.kill();
-  using owner = shareDirectory(LIBC, bench.directory);
-  const clock = { now: () => bench.nowMs, wallMs: () => bench.wallOffsetMs + bench.nowMs };
-  const boot = { id: bench.boot, uptimeMs: clock.now };
-  exportLockFiles(LIBC, bench.directory, { owner, clock, boot, log: SILENT_LOG, onBroken: reportError });
-  return bench.daemon({ saves: true });
+function restartShared(fixture: StoreFixture): FixtureDaemon {
+  fixture.daemons.at(-1)?.kill();
+  using owner = shareDirectory(LIBC, fixture.directory);
+  const clock = { now: () => fixture.nowMs, wallMs: () => fixture.wallOffsetMs + fixture.nowMs };
+  const boot = { id: fixture.boot, uptimeMs: clock.now };
+  exportLockFiles(LIBC, fixture.directory, { owner, clock, boot, log: SILENT_LOG, onBroken: reportError });
+  return fixture.daemon({ saves: true });
 }
 
 /** Returns how long an EX request has to wait. */
-function waitedMs(bench: StoreBench, daemon: BenchDaemon, name = "x"): number {
+function waitedMs(fixture: StoreFixture, daemon: FixtureDaemon, name = "x"): number {
   daemon.acquire(900, "EX", { name, waitMs: Infinity });
-  return bench.until(() => daemon.holds(900), 2 * GRACE_MS);
+  return fixture.until(() => daemon.holds(900), 2 * GRACE_MS);
 }
 
-function valueOf(daemon: BenchDaemon, request: number, name = "x") {
+function valueOf(daemon: FixtureDaemon, request: number, name = "x") {
   daemon.grant(request, "NL", { name });
   return daemon.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === request)?.value;
 }
@@ -49,11 +49,11 @@ function intercept(method: "append" | "sync" | "beginCompaction", replacement: (
 }
 
 Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting modes, and can be resumed", async () => {
-  using bench = new StoreBench();
-  const first = await restart(bench);
+  using fixture = new StoreFixture();
+  const first = await restart(fixture);
   const tokens = MODES.map((mode, index) => first.grant(index + 1, mode, { ...GRACED, name: mode }));
-  await restart(bench);
-  const daemon = await restart(bench);
+  await restart(fixture);
+  const daemon = await restart(fixture);
   let id = 0;
   for (const [name, mode] of MODES.flatMap((held) => MODES.map((mode) => [held, mode] as const))) {
     if (!compatible(name, mode)) equal(daemon.refusal(++id, mode, { name }), "BUSY");
@@ -65,25 +65,25 @@ Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting mod
   ok(daemon.resume("g"));
   deepEqual(MODES.map((_, index) => daemon.verified(index + 1, "g")), tokens);
   daemon.end("g");
-  equal(waitedMs(bench, await restart(bench), "EX"), 0);
+  equal(waitedMs(fixture, await restart(fixture), "EX"), 0);
 });
 
 Deno.test("[I-12] a lock is reserved for one grace period despite restarts and clock steps, and then stays lost", async () => {
-  using bench = new StoreBench();
-  (await restart(bench)).grant(1, "EX", GRACED);
-  await restart(bench);
-  bench.pass(500);
-  bench.wallOffsetMs += 3_600_000;
-  equal(waitedMs(bench, await restart(bench)), GRACE_MS - 500);
-  bench.daemons.at(-1)?.close();
-  bench.boot = "second";
-  bench.wallOffsetMs -= 7_200_000;
-  equal((await restart(bench)).resume("g"), false);
+  using fixture = new StoreFixture();
+  (await restart(fixture)).grant(1, "EX", GRACED);
+  await restart(fixture);
+  fixture.pass(500);
+  fixture.wallOffsetMs += 3_600_000;
+  equal(waitedMs(fixture, await restart(fixture)), GRACE_MS - 500);
+  fixture.daemons.at(-1)?.close();
+  fixture.boot = "second";
+  fixture.wallOffsetMs -= 7_200_000;
+  equal((await restart(fixture)).resume("g"), false);
 });
 
 Deno.test("[P-59] values survive a kill, and an unreleased value is valid only while its writer can resume", async () => {
-  using bench = new StoreBench();
-  const first = await restart(bench);
+  using fixture = new StoreFixture();
+  const first = await restart(fixture);
   first.grant(1, "EX", GRACED);
   first.setValue(1, "open", "g");
   for (const [id, name] of [[1, "done"], [2, "dead"]] as const) {
@@ -93,20 +93,20 @@ Deno.test("[P-59] values survive a kill, and an unreleased value is valid only w
   first.release(1);
   first.kill();
   for (const file of ["values", "sessions"] as const) {
-    Deno.writeTextFileSync(pathOf(bench.directory, file), '["torn', { append: true });
+    Deno.writeTextFileSync(pathOf(fixture.directory, file), '["torn', { append: true });
   }
-  const daemon = await restart(bench);
+  const daemon = await restart(fixture);
   deepEqual(valueOf(daemon, 1, "done"), { text: "done", valid: true });
   deepEqual(valueOf(daemon, 2, "dead"), { text: "dead", valid: false });
   deepEqual(valueOf(daemon, 3), { text: "open", valid: true });
-  bench.pass(GRACE_MS);
+  fixture.pass(GRACE_MS);
   deepEqual(valueOf(daemon, 4), { text: "open", valid: false });
 });
 
 Deno.test("[P-59] an acknowledged value survives a power failure", async () => {
-  using bench = new StoreBench();
-  const first = await restart(bench);
-  const path = pathOf(bench.directory, "values");
+  using fixture = new StoreFixture();
+  const first = await restart(fixture);
+  const path = pathOf(fixture.directory, "values");
   let synced = Deno.readFileSync(path);
   {
     using _syncs = intercept("sync", () => synced = Deno.readFileSync(path));
@@ -118,32 +118,32 @@ Deno.test("[P-59] an acknowledged value survives a power failure", async () => {
   }
   first.kill();
   Deno.writeFileSync(path, synced);
-  bench.boot = "second";
-  equal(valueOf(await restart(bench), 1)?.text, "two");
+  fixture.boot = "second";
+  equal(valueOf(await restart(fixture), 1)?.text, "two");
 });
 
 Deno.test("[I-12] after a power failure, nothing is granted until lost locks have run out", async () => {
-  using bench = new StoreBench();
-  const first = await restart(bench);
-  const path = pathOf(bench.directory, "sessions");
+  using fixture = new StoreFixture();
+  const first = await restart(fixture);
+  const path = pathOf(fixture.directory, "sessions");
   const synced = Deno.readFileSync(path);
   first.grant(1, "EX", GRACED);
   first.kill();
   Deno.writeFileSync(path, synced);
-  bench.boot = "second";
+  fixture.boot = "second";
   // The volume has moved to a host that has been up for a long time.
-  bench.nowMs = 86_400_000;
-  const paused = await restart(bench);
+  fixture.nowMs = 86_400_000;
+  const paused = await restart(fixture);
   equal(paused.refusal(1, "EX"), "STORE_UNAVAILABLE");
   match(JSON.stringify(paused.answer(1)), /grants no locks for 2 s after starting/);
-  throws(() => restartShared(bench), /Run the server with --standalone for 2 s first/);
-  equal(waitedMs(bench, await restart(bench)), GRACE_MS);
-  equal(waitedMs(bench, await restart(bench)), 0);
+  throws(() => restartShared(fixture), /Run the server with --standalone for 2 s first/);
+  equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
+  equal(waitedMs(fixture, await restart(fixture)), 0);
 });
 
 Deno.test("[I-12] only locks that could outlast the recovery pause are synced", async () => {
-  using bench = new StoreBench();
-  const daemon = await restart(bench);
+  using fixture = new StoreFixture();
+  const daemon = await restart(fixture);
   let syncs = 0;
   using _counting = intercept("sync", () => syncs++);
   daemon.grant(1, "PR", { graceMs: UNSYNCED_GRACE_MS_MAX });
@@ -154,8 +154,8 @@ Deno.test("[I-12] only locks that could outlast the recovery pause are synced", 
 
 Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and resumable once there is space", async () => {
   for (const isRepaired of [false, true]) {
-    using bench = new StoreBench();
-    const first = await restart(bench);
+    using fixture = new StoreFixture();
+    const first = await restart(fixture);
     first.grant(1, "EX", { ...GRACED, name: "released" });
     {
       using _full = intercept("append", () => {
@@ -164,9 +164,9 @@ Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and 
       first.grant(2, "EX", GRACED);
       first.release(1, "g");
     }
-    if (isRepaired) bench.pass(1_000);
-    const daemon = await restart(bench);
-    if (!isRepaired) equal(waitedMs(bench, daemon), GRACE_MS);
+    if (isRepaired) fixture.pass(1_000);
+    const daemon = await restart(fixture);
+    if (!isRepaired) equal(waitedMs(fixture, daemon), GRACE_MS);
     daemon.resume("g");
     deepEqual([daemon.holds(1, "g"), daemon.holds(2, "g")], [false, isRepaired]);
   }
@@ -177,30 +177,30 @@ Deno.test("[I-12] the pause after a full disk covers the held and restored locks
     throw new Error("ENOSPC");
   };
   for (const isRestored of [false, true]) {
-    using bench = new StoreBench();
-    let daemon = await restart(bench);
+    using fixture = new StoreFixture();
+    let daemon = await restart(fixture);
     daemon.grant(1, "EX", GRACED);
-    if (isRestored) daemon = await restart(bench);
+    if (isRestored) daemon = await restart(fixture);
     daemon.grant(1, "EX", { name: "released", graceMs: 86_400_000 });
     {
       using _append = intercept("append", fail);
       using _rewrite = intercept("beginCompaction", fail);
       daemon.release(1);
-      bench.pass(1_000);
+      fixture.pass(1_000);
       daemon.kill();
     }
-    equal(waitedMs(bench, await restart(bench)), GRACE_MS);
+    equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
   }
 });
 
 for (const name of ["order/1", "@".repeat(190)]) {
   Deno.test(`[I-2] [I-12] switching kinds keeps values, token order and grace periods (${name.slice(0, 7)})`, async () => {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     let token = 0;
     for (const [round, start] of [restartShared, restart, restartShared, restart].entries()) {
-      const daemon = await start(bench);
+      const daemon = await start(fixture);
       if (round > 0) {
-        ok(waitedMs(bench, daemon, name) >= GRACE_MS);
+        ok(waitedMs(fixture, daemon, name) >= GRACE_MS);
         daemon.release(900);
         deepEqual(valueOf(daemon, 901, name), { text: `${round - 1}`, valid: true });
       }
@@ -209,14 +209,14 @@ for (const name of ["order/1", "@".repeat(190)]) {
       daemon.release(902);
       token = daemon.grant(1, "EX", { ...GRACED, name });
     }
-    deepEqual(bench.lockFiles(), []);
+    deepEqual(fixture.lockFiles(), []);
   });
 }
 
 Deno.test("compaction keeps values, held locks and restored locks", async () => {
-  using bench = new StoreBench();
-  (await restart(bench)).grant(1, "EX", GRACED);
-  const daemon = await restart(bench);
+  using fixture = new StoreFixture();
+  (await restart(fixture)).grant(1, "EX", GRACED);
+  const daemon = await restart(fixture);
   daemon.grant(1, "EX", { name: "held", graceMs: GRACE_MS });
   daemon.setValue(1, "kept");
   const text = "x".repeat(1_500_000);
@@ -224,45 +224,45 @@ Deno.test("compaction keeps values, held locks and restored locks", async () => 
     daemon.grant(id, "EX", { name: "big", terms: { reason: text } });
     daemon.setValue(id, text);
     daemon.release(id);
-    bench.pass(2);
+    fixture.pass(2);
   }
   for (const file of ["values", "sessions"] as const) {
-    ok(Deno.statSync(pathOf(bench.directory, file)).size < 20e6);
+    ok(Deno.statSync(pathOf(fixture.directory, file)).size < 20e6);
   }
-  const next = await restart(bench);
+  const next = await restart(fixture);
   for (const session of ["g", "s"]) ok(next.resume(session) && next.holds(1, session));
   deepEqual(valueOf(next, 99, "held"), { text: "kept", valid: true });
 });
 
 Deno.test("[I-1] a snapshot does not erase a lock that reuses the ids of an ended request", async () => {
-  using bench = new StoreBench();
-  const daemon = await restart(bench);
+  using fixture = new StoreFixture();
+  const daemon = await restart(fixture);
   const retrying = { session: "terraform", graceMs: GRACE_MS };
   for (let id = 1; id <= 1_000; id++) daemon.grant(id, "EX", { ...GRACED, name: `${id}` });
   daemon.wait(1, "EX", { ...retrying, name: "1" });
-  const next = `${pathOf(bench.directory, "sessions")}.new`;
+  const next = `${pathOf(fixture.directory, "sessions")}.new`;
   for (let id = 1_001; !existsSync(next); id++) {
     daemon.grant(id, "EX", { ...GRACED, terms: { reason: "x".repeat(1_000_000) } });
     daemon.release(id, "g");
   }
-  bench.pass(1);
+  fixture.pass(1);
   daemon.end("terraform");
   daemon.grant(1, "EX", { ...retrying, name: "state" });
-  bench.until(() => !existsSync(next), 1_000);
-  equal((await restart(bench)).refusal(1, "EX", { name: "state" }), "BUSY");
+  fixture.until(() => !existsSync(next), 1_000);
+  equal((await restart(fixture)).refusal(1, "EX", { name: "state" }), "BUSY");
 });
 
 Deno.test("[I-2] the ledger stays ahead of the tokens when a block runs out", () => {
-  using bench = new StoreBench();
-  using ledger = openFile(pathOf(bench.directory, "ledger"));
+  using fixture = new StoreFixture();
+  using ledger = openFile(pathOf(fixture.directory, "ledger"));
   const tokens = new TokenCounter(ledger, 0);
   for (let count = 0; count < LIMIT_STEP; count++) tokens.next();
   ok(tokens.next() <= readFloor(ledger, "ledger", 0));
 });
 
 Deno.test("[I-11] the number of values is limited", async () => {
-  using bench = new StoreBench();
-  const daemon = await bench.standalone({ locksMax: 4 });
+  using fixture = new StoreFixture();
+  const daemon = await fixture.standalone({ locksMax: 4 });
   for (let id = 1; id <= 5; id++) {
     daemon.grant(id, "EX", { name: `${id}` });
     daemon.store.setValue({ session: "s" as SessionId, request: 100 + id, lock: id, value: "v" });
@@ -275,11 +275,11 @@ Deno.test("[I-11] the number of values is limited", async () => {
 });
 
 Deno.test("[I-1] a daemon stops when its owner file is deleted", async () => {
-  using bench = new StoreBench();
-  const daemon = await restart(bench);
-  bench.pass(1_000);
+  using fixture = new StoreFixture();
+  const daemon = await restart(fixture);
+  fixture.pass(1_000);
   deepEqual(daemon.reports, []);
-  Deno.removeSync(pathOf(bench.directory, "owner"));
-  bench.pass(1_000);
+  Deno.removeSync(pathOf(fixture.directory, "owner"));
+  fixture.pass(1_000);
   deepEqual(daemon.reports, ["broken"]);
 });

@@ -93,12 +93,12 @@ Deno.test("Board.markExpiredStale: an exited daemon's lock is kept, and refetche
   const board = boardWith(state("a", [left]), state("b", [party(2)]));
   board.markExpiredStale(NOW);
   equal(board.takeStale(), undefined);
-  board.put({ ...state("a", []), outside: "EX", outsideHolder: party(1, { keptUntil: NOW }) });
+  board.put({ ...state("a", []), external: "EX", externalHolder: party(1, { keptUntil: NOW }) });
   deepEqual([board.names, board.heldCount], [["a", "b"], 2]);
   board.markExpiredStale(NOW + 1);
   equal(board.takeStale(), "a");
   equal(board.takeStale(), undefined);
-  board.put({ ...state("a", []), outside: null });
+  board.put({ ...state("a", []), external: null });
   deepEqual(board.names, ["b"]);
 });
 
@@ -160,7 +160,7 @@ function formatBlockers(blockers: readonly Blocker[]): string[] {
   const queue = ({ name, waits }: Queue): string =>
     `${name}(${waits.map(({ party, holds }) => party.session + holds.map(queue).join("")).join(" ")})`;
   return blockers.map(({ holder, cycle, count, queues }) =>
-    `${cycle.map(({ session }) => session).join("+") || (holder?.session ?? "outside")} ${count}: ${
+    `${cycle.map(({ session }) => session).join("+") || (holder?.session ?? "external")} ${count}: ${
       queues.map(queue).join(" ")
     }`
   );
@@ -184,7 +184,7 @@ Deno.test("findBlockers: a waiter on a free name is blocked by an earlier multi-
   const [y, z] = [party(3, { session: "y" }), party(4, { session: "z" })];
   const chain = boardWith(state("c", [], [y, z]), state("b", [], [party(2), y]), held);
   deepEqual(formatBlockers(findBlockers(chain, NOW + STUCK_MS)), ["x 3: a(sb(yc(z)))"]);
-  const elsewhere = { ...state("a", [], [party(2)]), outside: "EX" } as const;
+  const elsewhere = { ...state("a", [], [party(2)]), external: "EX" } as const;
   deepEqual(formatBlockers(findBlockers(boardWith(elsewhere, state("b", [], [party(2)])), NOW + STUCK_MS)), [
     "outside 1: a(s)",
   ]);

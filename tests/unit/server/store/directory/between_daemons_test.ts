@@ -30,19 +30,19 @@ import { areCompatible } from "../../../../support/lock_model_state.ts";
 // worker.
 import { severalDaemonsSuite } from "../../../../support/several_daemons_suite.ts";
 import { slowTest } from "../../../../support/short_run.ts";
-import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";
 
 /** Converts lock 1 without waiting, and returns the response type or error code. */
-function tryToConvert(bench: StoreBench, daemon: BenchDaemon, mode: Mode): string | undefined {
+function tryToConvert(fixture: StoreFixture, daemon: FixtureDaemon, mode: Mode): string | undefined {
   const request = 100 + daemon.effects.length;
-  daemon.store.convert({ session: "s" as SessionId, request, lock: 1, mode, waitMs: 0 }, bench.nowMs);
+  daemon.store.convert({ session: "s" as SessionId, request, lock: 1, mode, waitMs: 0 }, fixture.nowMs);
   daemon.work();
   const answer = daemon.effects.find((one) => "request" in one && one.request === request);
   return answer?.type === "refused" ? answer.code : answer?.type;
 }
 
 /** Returns the modes that a new daemon could acquire now. */
-function grantableModes(daemon: BenchDaemon, firstId: number): Mode[] {
+function grantableModes(daemon: FixtureDaemon, firstId: number): Mode[] {
   return MODES.filter((mode, index) => {
     const granted = daemon.acquire(firstId + index, mode)?.type === "granted";
     if (granted) daemon.release(firstId + index);
@@ -51,21 +51,21 @@ function grantableModes(daemon: BenchDaemon, firstId: number): Mode[] {
 }
 
 Deno.test("[P-13] a bulk release takes effect immediately on its daemon, and soon on others", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   const names = Array.from({ length: 700 }, (_, index) => `n${index}`);
   names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
   one.end();
   // A claim queued for release must not be mistaken for one in use.
   one.grant(1, "PR", { name: "n699", session: "next" });
   other.grant(1, "PR", { name: "n699" });
-  bench.pass(4);
+  fixture.pass(4);
   names.slice(0, 699).forEach((name, index) => other.grant(index + 2, "EX", { name }));
 });
 
 Deno.test("[P-22] a claim has no gap while the stronger of two locks is released and reacquired", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   let id = 0;
   one.grant(++id, "CR", { session: "reader" });
   for (const mode of ["CW", "PR", "PW", "CW", "PW", "PR"] as const) {
@@ -85,26 +85,31 @@ Deno.test("[P-22] a claim has no gap while the stronger of two locks is released
 });
 
 Deno.test("[P-13] closing a session frees its locks for other daemons", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "PR");
   one.grant(2, "CR");
   other.wait(1, "EX");
   one.end();
-  bench.until(() => other.holds(1), RETRY_MS_MAX + 1);
+  fixture.until(() => other.holds(1), RETRY_MS_MAX + 1);
 });
 
 Deno.test("[P-40] who reports the strongest mode held on other daemons", () => {
-  using bench = new StoreBench();
-  const [one, other, third, observer] = [bench.daemon(), bench.daemon(), bench.daemon(), bench.daemon()];
-  equal(observer.outside(), null);
-  deepEqual(bench.lockFiles(), [], "asking makes no file");
+  using fixture = new StoreFixture();
+  const [one, other, third, observer] = [
+    fixture.daemon(),
+    fixture.daemon(),
+    fixture.daemon(),
+    fixture.daemon(),
+  ];
+  equal(observer.external(), null);
+  deepEqual(fixture.lockFiles(), [], "asking makes no file");
   MODES.forEach((mode, index) => {
     one.grant(index + 1, mode);
-    equal(observer.outside(), mode === "NL" ? null : mode);
-    equal(one.outside(), null, "a daemon's own locks are not outside of it");
+    equal(observer.external(), mode === "NL" ? null : mode);
+    equal(one.external(), null, "a daemon's own locks are not outside of it");
     one.release(index + 1);
-    equal(observer.outside(), null);
+    equal(observer.external(), null);
   });
   let id = 10;
   for (
@@ -114,39 +119,39 @@ Deno.test("[P-40] who reports the strongest mode held on other daemons", () => {
     other.grant(id, second);
     third.grant(id, "CR");
     equal(
-      observer.outside(),
+      observer.external(),
       MODES[Math.max(MODES.indexOf(first), MODES.indexOf(second))],
       `${first}, ${second}`,
     );
-    equal(one.outside(), second, "without its own");
+    equal(one.external(), second, "without its own");
     for (const daemon of [one, other, third]) daemon.release(id);
   }
 });
 
 Deno.test("a daemon paused in a ledger transaction only delays other daemons", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon();
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon();
   daemon.grant(1, "CR");
-  const fd = bench.libc.open(bench.path(".distrilock/ledger"), "existing");
-  equal(bench.libc.tryLock(fd, LOCK_WRITE, 0, 1), 0);
+  const fd = fixture.libc.open(fixture.path(".distrilock/ledger"), "existing");
+  equal(fixture.libc.tryLock(fd, LOCK_WRITE, 0, 1), 0);
   equal(daemon.refusal(2, "EX", { name: "new" }), "BUSY");
   daemon.wait(3, "EX", { name: "new" });
-  bench.pass(3);
+  fixture.pass(3);
   ok(!daemon.holds(3) && daemon.holds(1));
-  bench.libc.close(fd);
-  bench.until(() => daemon.holds(3), RETRY_MS_MAX + 1);
+  fixture.libc.close(fd);
+  fixture.until(() => daemon.holds(3), RETRY_MS_MAX + 1);
   daemon.check();
 });
 
 for (const over of ["local", "nfs"] as const) {
   Deno.test(`a try-lock reports a stuck ledger without blocking its daemon (${over})`, () => {
-    using bench = new StoreBench();
-    const daemon = bench.daemon({ over });
+    using fixture = new StoreFixture();
+    const daemon = fixture.daemon({ over });
     daemon.grant(1, "CR");
-    const fd = bench.libc.open(bench.path(".distrilock/ledger"), "existing");
-    equal(bench.libc.tryLock(fd, LOCK_WRITE, 0, 1), 0);
+    const fd = fixture.libc.open(fixture.path(".distrilock/ledger"), "existing");
+    equal(fixture.libc.tryLock(fd, LOCK_WRITE, 0, 1), 0);
     equal(daemon.refusal(2, "EX", { name: "new" }), "BUSY");
-    bench.pass(1_000);
+    fixture.pass(1_000);
     daemon.wait(3, "EX", { name: "awaited" });
     const before = daemon.calls.calls;
     const answer = daemon.acquire(4, "EX", { name: "new" });
@@ -154,8 +159,8 @@ for (const over of ["local", "nfs"] as const) {
     equal(answer.code, "STORE_UNAVAILABLE");
     ok(answer.message.endsWith("ledger locked. It may be paused or disconnected."), answer.message);
     ok(daemon.calls.calls - before < 20, "the ledger is not waited for");
-    bench.libc.close(fd);
-    bench.until(() => daemon.holds(3), 1_000);
+    fixture.libc.close(fd);
+    fixture.until(() => daemon.holds(3), 1_000);
   });
 }
 
@@ -164,20 +169,20 @@ for (const over of ["local", "nfs"] as const) {
  * milliseconds, with the next request always queued.
  */
 class LoadGenerator {
-  readonly #bench: StoreBench;
-  readonly #daemon: BenchDaemon;
+  readonly #fixture: StoreFixture;
+  readonly #daemon: FixtureDaemon;
   readonly #mode: Mode;
   readonly #holdMs: number;
   readonly #people: { readonly session: string; id: number; sinceMs: number }[] = [];
   /** The number of grants so far. */
   served = 0;
 
-  constructor(bench: StoreBench, daemon: BenchDaemon, { mode, holdMs = 3, size = 3 }: {
+  constructor(fixture: StoreFixture, daemon: FixtureDaemon, { mode, holdMs = 3, size = 3 }: {
     mode: Mode;
     holdMs?: number;
     size?: number;
   }) {
-    [this.#bench, this.#daemon, this.#mode, this.#holdMs] = [bench, daemon, mode, holdMs];
+    [this.#fixture, this.#daemon, this.#mode, this.#holdMs] = [fixture, daemon, mode, holdMs];
     for (let index = 0; index < size; index++) {
       // Stagger the sessions, so that a shared lock always has a holder.
       this.#people.push({ session: `${mode}${index}`, id: 0, sinceMs: index - holdMs });
@@ -190,14 +195,14 @@ class LoadGenerator {
       const held = this.#daemon.holds(person.id, session);
       if (held && person.sinceMs < 0) {
         this.served++;
-        person.sinceMs = this.#bench.nowMs;
+        person.sinceMs = this.#fixture.nowMs;
       }
-      if (held && this.#bench.nowMs - person.sinceMs >= this.#holdMs) {
+      if (held && this.#fixture.nowMs - person.sinceMs >= this.#holdMs) {
         this.#daemon.release(person.id, session);
       }
       if (held && this.#daemon.holds(person.id, session) || this.#waits(person.id, session)) continue;
       this.#daemon.acquire(++person.id, this.#mode, { session, waitMs: Infinity });
-      person.sinceMs = this.#daemon.holds(person.id, session) ? this.#bench.nowMs : -1;
+      person.sinceMs = this.#daemon.holds(person.id, session) ? this.#fixture.nowMs : -1;
       if (person.sinceMs >= 0) this.served++;
     }
   }
@@ -207,20 +212,20 @@ class LoadGenerator {
   }
 }
 
-function run(bench: StoreBench, crowds: LoadGenerator[], ms: number): void {
+function run(fixture: StoreFixture, crowds: LoadGenerator[], ms: number): void {
   for (let step = 0; step < ms; step++) {
     for (const crowd of crowds) crowd.step();
-    bench.pass(1);
+    fixture.pass(1);
   }
 }
 
 slowTest("two daemons with endless waiters both keep getting the lock", () => {
   for (const modes of [["EX", "EX"], ["EX", "PR"], ["CW", "PR"], ["PW", "PW"]] as const) {
-    using bench = new StoreBench();
-    const crowds = modes.map((mode) => new LoadGenerator(bench, bench.daemon(), { mode }));
+    using fixture = new StoreFixture();
+    const crowds = modes.map((mode) => new LoadGenerator(fixture, fixture.daemon(), { mode }));
     for (let round = 0; round < 10; round++) {
       const before = crowds.map((crowd) => crowd.served);
-      run(bench, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
+      run(fixture, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
       crowds.forEach((crowd, index) => {
         ok(crowd.served > (before[index] ?? 0), `${modes[index]} of ${modes} is served in round ${round}`);
       });
@@ -229,13 +234,13 @@ slowTest("two daemons with endless waiters both keep getting the lock", () => {
 });
 
 slowTest("three daemons with endless waiters all keep getting the lock", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const crowds = (["EX", "PW", "EX"] as const).map((mode) =>
-    new LoadGenerator(bench, bench.daemon(), { mode })
+    new LoadGenerator(fixture, fixture.daemon(), { mode })
   );
   for (let round = 0; round < 5; round++) {
     const before = crowds.map((crowd) => crowd.served);
-    run(bench, crowds, 15 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
+    run(fixture, crowds, 15 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
     crowds.forEach((crowd, index) =>
       ok(crowd.served > (before[index] ?? 0), `daemon ${index}, round ${round}`)
     );
@@ -243,50 +248,50 @@ slowTest("three daemons with endless waiters all keep getting the lock", () => {
 });
 
 Deno.test("a client that relocks immediately yields to a waiting daemon", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX");
   other.wait(1, "EX");
   // The waiter's backoff has grown by now.
-  bench.pass(200);
+  fixture.pass(200);
   one.release(1);
   one.wait(2, "EX");
-  bench.until(() => other.holds(1), RETRY_MS_MAX);
+  fixture.until(() => other.holds(1), RETRY_MS_MAX);
   other.release(1);
-  bench.until(() => one.holds(2), YIELD_BACKOFF_MS);
+  fixture.until(() => one.holds(2), YIELD_BACKOFF_MS);
 });
 
 Deno.test("overlapping readers on two daemons do not starve a writer on a third", () => {
-  using bench = new StoreBench();
-  const readers = [bench.daemon(), bench.daemon()].map((daemon) =>
-    new LoadGenerator(bench, daemon, { mode: "PR", holdMs: 5 })
+  using fixture = new StoreFixture();
+  const readers = [fixture.daemon(), fixture.daemon()].map((daemon) =>
+    new LoadGenerator(fixture, daemon, { mode: "PR", holdMs: 5 })
   );
-  run(bench, readers, 100);
-  const writer = bench.daemon();
+  run(fixture, readers, 100);
+  const writer = fixture.daemon();
   for (let id = 1; id <= 5; id++) {
     writer.wait(id, "EX");
     for (let ms = 0; !writer.holds(id); ms++) {
       ok(ms < 2_000, "the writer gets its turn");
-      run(bench, readers, 1);
+      run(fixture, readers, 1);
     }
     writer.release(id);
     const before = readers.map((crowd) => crowd.served);
-    run(bench, readers, 300);
+    run(fixture, readers, 300);
     readers.forEach((crowd, index) => ok(crowd.served > (before[index] ?? 0), "and the readers go on"));
   }
 });
 
 Deno.test("a daemon with a long-lived compatible lock still yields the rest of its claim", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "CR", { session: "lasting" });
   const crowds = [
-    new LoadGenerator(bench, one, { mode: "PW" }),
-    new LoadGenerator(bench, other, { mode: "PW" }),
+    new LoadGenerator(fixture, one, { mode: "PW" }),
+    new LoadGenerator(fixture, other, { mode: "PW" }),
   ];
   for (let round = 0; round < 10; round++) {
     const before = crowds.map((crowd) => crowd.served);
-    run(bench, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
+    run(fixture, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
     crowds.forEach((crowd, index) =>
       ok(crowd.served > (before[index] ?? 0), `daemon ${index}, round ${round}`)
     );
@@ -295,10 +300,10 @@ Deno.test("a daemon with a long-lived compatible lock still yields the rest of i
 });
 
 Deno.test("[P-23] a daemon past its time slice still grants locks that block no waiter", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "PW");
-  bench.pass(2 * TIME_SLICE_MS);
+  fixture.pass(2 * TIME_SLICE_MS);
   other.wait(1, "PR");
   one.wait(2, "PW");
   one.grant(3, "CR", { session: "warm" }); // finds the note, which CR does not conflict with
@@ -307,18 +312,18 @@ Deno.test("[P-23] a daemon past its time slice still grants locks that block no 
   ok(!one.holds(2));
   one.grant(4, "NL");
   one.grant(5, "CR", { session: "reader" });
-  bench.until(() => other.holds(1), 2 * YIELD_BACKOFF_MS);
+  fixture.until(() => other.holds(1), 2 * YIELD_BACKOFF_MS);
   other.release(1);
-  bench.until(() => one.holds(2), 2 * YIELD_BACKOFF_MS);
+  fixture.until(() => one.holds(2), 2 * YIELD_BACKOFF_MS);
 });
 
 Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while its holders stay", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "CW", { session: "a" });
-  bench.pass(2 * TIME_SLICE_MS);
+  fixture.pass(2 * TIME_SLICE_MS);
   other.wait(1, "PR");
-  bench.pass(1);
+  fixture.pass(1);
   equal(one.refusal(1, "CW", { session: "b" }), "BUSY", "another CW would keep the PR out for longer");
   one.grant(2, "CR", { session: "b" });
   one.grant(3, "NL", { session: "b" });
@@ -326,151 +331,159 @@ Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while
 
 for (const over of ["local", "nfs"] as const) {
   Deno.test(`[P-23] a reader does not join another daemon's reader while a third daemon's writer waits (${over})`, () => {
-    using bench = new StoreBench();
-    const [one, other, writer] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
+    using fixture = new StoreFixture();
+    const [one, other, writer] = [
+      fixture.daemon({ over }),
+      fixture.daemon({ over }),
+      fixture.daemon({ over }),
+    ];
     one.grant(1, "PR");
     writer.wait(1, "EX");
-    bench.pass(100);
+    fixture.pass(100);
     other.wait(1, "PR");
-    bench.pass(3_000);
+    fixture.pass(3_000);
     ok(!other.holds(1));
     one.release(1);
-    bench.until(() => writer.holds(1) || other.holds(1), 1_000);
+    fixture.until(() => writer.holds(1) || other.holds(1), 1_000);
     // Daemons do not share a queue.
     const [first, second] = writer.holds(1) ? [writer, other] : [other, writer];
     first.release(1);
-    bench.until(() => second.holds(1), 1_000);
+    fixture.until(() => second.holds(1), 1_000);
   });
 
   for (const reader of ["nowhere", "at its daemon", "at a third daemon"]) {
     for (const newcomers of [0, 1]) {
       Deno.test(`[P-39] a conversion overtakes a remote waiter for its lock: a reader ${reader}, ${newcomers} behind (${over})`, () => {
-        using bench = new StoreBench();
-        const [one, writer, third] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
+        using fixture = new StoreFixture();
+        const [one, writer, third] = [
+          fixture.daemon({ over }),
+          fixture.daemon({ over }),
+          fixture.daemon({ over }),
+        ];
         one.grant(1, "CR");
         if (reader !== "nowhere") (reader === "at its daemon" ? one : third).grant(2, "PR");
-        bench.pass(100);
+        fixture.pass(100);
         writer.wait(1, "EX");
-        bench.pass(100);
+        fixture.pass(100);
         if (newcomers) one.wait(3, "PR");
-        equal(tryToConvert(bench, one, "PR"), "converted");
-        bench.pass(10);
+        equal(tryToConvert(fixture, one, "PR"), "converted");
+        fixture.pass(10);
         ok(!one.holds(3));
         one.end();
         third.end();
-        bench.until(() => writer.holds(1), 1_000);
+        fixture.until(() => writer.holds(1), 1_000);
       });
     }
   }
 
   for (const [low, ...waits] of [["CR", "PW"], ["CW", "PR", "CR"], ["PR", "PW", "CR"]] as const) {
     Deno.test(`[P-39] a downgrade to ${low} admits a remote ${waits} before the next upgrade (${over})`, () => {
-      using bench = new StoreBench();
-      const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+      using fixture = new StoreFixture();
+      const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
       one.grant(1, "EX");
       waits.forEach((mode, index) => other.wait(index + 1, mode));
-      bench.pass(100);
-      equal(tryToConvert(bench, one, low), "converted");
-      equal(tryToConvert(bench, one, "EX"), "BUSY");
-      bench.until(() => other.holds(waits.length), 1_000);
+      fixture.pass(100);
+      equal(tryToConvert(fixture, one, low), "converted");
+      equal(tryToConvert(fixture, one, "EX"), "BUSY");
+      fixture.until(() => other.holds(waits.length), 1_000);
     });
   }
 
   for (const end of ["gives up", "is killed", "leaves a weaker wait behind"]) {
     Deno.test(`[I-15] a daemon with a remaining holder yields until the remote waiter ${end} (${over})`, () => {
-      using bench = new StoreBench();
-      const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+      using fixture = new StoreFixture();
+      const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
       one.grant(1, "PW");
-      bench.pass(100);
+      fixture.pass(100);
       other.wait(1, "EX");
       if (end === "leaves a weaker wait behind") other.wait(1, "PR", { session: "weaker" });
-      bench.pass(100);
+      fixture.pass(100);
       one.wait(1, "CR", { session: "next" });
-      bench.pass(4_000);
+      fixture.pass(4_000);
       ok(!one.holds(1, "next"));
       if (end === "is killed") other.kill();
       else other.end();
-      bench.until(() => one.holds(1, "next"), over === "nfs" ? 4_000 : 1_000);
+      fixture.until(() => one.holds(1, "next"), over === "nfs" ? 4_000 : 1_000);
     });
   }
 }
 
 for (const mode of ["NL", "CR"] as const) {
   Deno.test(`[I-15] on NFS, a try-lock in ${mode} does not fail with a stronger concurrent request`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ over: "nfs" }), bench.daemon({ over: "nfs" })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ over: "nfs" }), fixture.daemon({ over: "nfs" })];
     one.grant(1, "PW");
     other.grant(1, "EX", { name: "y" });
     const session = "s" as SessionId;
-    other.store.acquire({ session, request: 2, names: ["x"], mode: "PR", waitMs: 0 }, bench.nowMs);
+    other.store.acquire({ session, request: 2, names: ["x"], mode: "PR", waitMs: 0 }, fixture.nowMs);
     other.grant(3, mode);
     equal(other.answer(2)?.type, "refused");
-    equal(one.outside(), mode === "NL" ? null : mode);
+    equal(one.external(), mode === "NL" ? null : mode);
   });
 }
 
 Deno.test("[P-53] a daemon writes wait notes again once the waiter it yielded to is gone", () => {
-  using bench = new StoreBench();
-  const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "CR");
-  bench.pass(2 * TIME_SLICE_MS);
+  fixture.pass(2 * TIME_SLICE_MS);
   third.wait(1, "EX");
   equal(one.refusal(2, "CR"), "BUSY");
   third.end();
-  bench.pass(1_000);
+  fixture.pass(1_000);
   other.grant(1, "PW", { terms: { yieldNotice: true } });
   one.wait(3, "PR");
-  bench.until(() => other.effects.some(({ type }) => type === "yield"), 1_000);
+  fixture.until(() => other.effects.some(({ type }) => type === "yield"), 1_000);
 });
 
 Deno.test("a dead daemon's wait note expires quickly", () => {
-  using bench = new StoreBench();
-  const [one, dead] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, dead] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX");
   dead.wait(1, "EX");
   dead.kill();
   one.release(1);
   one.wait(2, "EX"); // finds the note of somebody who seems to wait
-  ok(bench.until(() => one.holds(2), NOTE_FRESH_MS) <= NOTE_FRESH_MS);
+  ok(fixture.until(() => one.holds(2), NOTE_FRESH_MS) <= NOTE_FRESH_MS);
   one.release(2);
-  bench.pass(NOTE_FRESH_MS);
+  fixture.pass(NOTE_FRESH_MS);
   one.grant(3, "EX");
 });
 
 Deno.test("a backward clock step does not let readers starve a writer", () => {
-  using bench = new StoreBench();
-  const readers = new LoadGenerator(bench, bench.daemon(), { mode: "PR", holdMs: 5 });
-  const writer = bench.daemon();
-  run(bench, [readers], 1);
+  using fixture = new StoreFixture();
+  const readers = new LoadGenerator(fixture, fixture.daemon(), { mode: "PR", holdMs: 5 });
+  const writer = fixture.daemon();
+  run(fixture, [readers], 1);
   writer.wait(1, "EX"); // its note says when
-  bench.wallOffsetMs -= 3_600_000;
+  fixture.wallOffsetMs -= 3_600_000;
   for (let ms = 0; !writer.holds(1); ms++) {
     ok(ms < 1_000, "the writer gets its turn");
-    run(bench, [readers], 1);
+    run(fixture, [readers], 1);
   }
 });
 
 Deno.test("a stale wait note is ignored", () => {
-  using bench = new StoreBench();
-  const [one, dead, newcomer] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, dead, newcomer] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX");
   dead.wait(1, "EX");
   dead.kill();
-  bench.pass(NOTE_FRESH_MS + 2);
+  fixture.pass(NOTE_FRESH_MS + 2);
   one.release(1);
   newcomer.grant(1, "EX");
 });
 
 Deno.test("[P-23] a new request defers to a daemon that has left a wait note", () => {
-  using bench = new StoreBench();
-  const [one, waiting, newcomer] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, waiting, newcomer] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX");
   waiting.wait(1, "EX");
-  bench.pass(1);
+  fixture.pass(1);
   one.release(1);
   equal(newcomer.refusal(1, "EX"), "BUSY");
   newcomer.grant(2, "NL");
-  bench.until(() => waiting.holds(1), RETRY_MS_MAX + 1);
+  fixture.until(() => waiting.holds(1), RETRY_MS_MAX + 1);
 });
 
 const HOLDER = { session: "s1", request: 2, mode: "PR", since: 1_700_000_000_000, token: 7 } as const;
@@ -533,8 +546,8 @@ const FAULTS: readonly [CallKind, number][] = [
 
 for (const [kind, errno] of FAULTS) {
   Deno.test(`[P-58] verify is refused, and the lock stays, when ${kind} fails with ${errno}`, () => {
-    using bench = new StoreBench();
-    const [daemon, other] = [bench.daemon(), bench.daemon()];
+    using fixture = new StoreFixture();
+    const [daemon, other] = [fixture.daemon(), fixture.daemon()];
     const token = daemon.grant(1, "EX");
     daemon.calls.fail({ kind, errno, times: Infinity });
     equal(daemon.verified(1), undefined);
@@ -558,12 +571,12 @@ severalDaemonsSuite({
 for (const over of ["local", "nfs"] as const) {
   Deno.test(`[P-40] who and explain do not report a name as free if its file is unreadable (${over})`, () => {
     for (const [kind, errno] of [["open", "EACCES"], ["read", "EIO"], ["conflicting", "ENOLCK"]] as const) {
-      using bench = new StoreBench();
-      const [holder, daemon] = [bench.daemon({ over }), bench.daemon({ over })];
+      using fixture = new StoreFixture();
+      const [holder, daemon] = [fixture.daemon({ over }), fixture.daemon({ over })];
       holder.grant(1, "EX");
       daemon.calls.fail({ kind, errno: ERRNO[errno], times: Infinity });
-      daemon.store.who("s" as SessionId, 1, "x", bench.nowMs);
-      daemon.store.explain("s" as SessionId, 2, "x", bench.nowMs);
+      daemon.store.who("s" as SessionId, 1, "x", fixture.nowMs);
+      daemon.store.explain("s" as SessionId, 2, "x", fixture.nowMs);
       daemon.work();
       equal(daemon.effects.length, 2);
       for (const said of daemon.effects) {
@@ -574,7 +587,7 @@ for (const over of ["local", "nfs"] as const) {
         );
       }
       daemon.calls.heal();
-      equal(daemon.outside(), "EX");
+      equal(daemon.external(), "EX");
     }
   });
 }

@@ -23,7 +23,7 @@ import { covers, MODE_BIT } from "../../../../../server/lock/mode.ts";
 import { LedgerError } from "../../../../../server/store/directory/ledger.ts";
 import { type Fault, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
-import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";
 import { STRIDE } from "../../../../support/short_run.ts";
 
 const ERRORS = ["EINTR", "EAGAIN", "EACCES", "ENOLCK", "EBADF", "EIO", "ENOSPC", "EMFILE"] as const;
@@ -35,27 +35,27 @@ const GRACES: Readonly<Record<string, number>> = { a: 10, b: 20, s: 20 };
 
 /** Two daemons, with faults injected into the first. */
 class FaultScenario implements Disposable {
-  readonly bench = new StoreBench();
-  readonly calls = new FaultyFiles(this.bench.libc);
-  readonly healthy: BenchDaemon;
-  troubled!: BenchDaemon;
+  readonly fixture = new StoreFixture();
+  readonly calls = new FaultyFiles(this.fixture.libc);
+  readonly healthy: FixtureDaemon;
+  troubled!: FixtureDaemon;
   #id = 0;
   /** The activity count at the last invariant check. */
   #looked = -1;
 
   constructor() {
-    this.healthy = this.bench.daemon();
+    this.healthy = this.fixture.daemon();
   }
 
   /** Runs the scenario. Returns false if the faulty daemon could not start. */
   run(): boolean {
     try {
-      this.troubled = this.bench.daemon({ wrap: () => this.calls, idleFilesMax: 1 });
+      this.troubled = this.fixture.daemon({ wrap: () => this.calls, idleFilesMax: 1 });
     } catch (error) {
       ok(error instanceof LedgerError);
       return false;
     }
-    const { bench, healthy, troubled } = this;
+    const { fixture, healthy, troubled } = this;
     const cr = this.#ask(troubled, "CR", "a");
     for (const mode of ["PW", "CW", "PR"] as const) {
       const id = this.#ask(troubled, mode, "b");
@@ -75,7 +75,7 @@ class FaultScenario implements Disposable {
     this.#release(troubled, short, "c");
     this.#pass(2);
     const other = this.#ask(troubled, "EX", "a", { name: "y" });
-    Deno.removeSync(bench.path("y.lck"));
+    Deno.removeSync(fixture.path("y.lck"));
     this.#release(troubled, other, "a");
     this.#ask(troubled, "PR", "a", { name: "y" });
     this.#ask(troubled, "PR", "c", { name: "z", waitMs: 0 });
@@ -89,7 +89,7 @@ class FaultScenario implements Disposable {
 
   /** Stops injecting faults, and asserts that both daemons recover. */
   recover(): void {
-    const { bench, healthy, troubled } = this;
+    const { fixture, healthy, troubled } = this;
     this.calls.heal();
     this.#pass(60);
     for (const session of ["a", "b", "c"]) troubled.end(session);
@@ -109,32 +109,32 @@ class FaultScenario implements Disposable {
       this.#jump();
     }
     for (const daemon of [healthy, troubled]) this.#answeredOnce(daemon);
-    bench.daemon(); // another one can start
-    for (const daemon of bench.daemons) daemon.close();
+    fixture.daemon(); // another one can start
+    for (const daemon of fixture.daemons) daemon.close();
     deepEqual(this.calls.openDescriptors, []);
   }
 
   [Symbol.dispose](): void {
-    this.bench[Symbol.dispose]();
+    this.fixture[Symbol.dispose]();
   }
 
-  #ask(daemon: BenchDaemon, mode: Mode, session: string, { name = "x", waitMs = Infinity } = {}): number {
+  #ask(daemon: FixtureDaemon, mode: Mode, session: string, { name = "x", waitMs = Infinity } = {}): number {
     const id = ++this.#id;
     daemon.acquire(id, mode, { name, session, waitMs, graceMs: GRACES[session] ?? 0 });
     // The scenario deletes this file, so it must exist.
-    if (name === "y") Deno.writeTextFileSync(this.bench.path("y.lck"), "", { append: true });
+    if (name === "y") Deno.writeTextFileSync(this.fixture.path("y.lck"), "", { append: true });
     this.#believe();
     return id;
   }
 
-  #release(daemon: BenchDaemon, id: number, session: string): void {
+  #release(daemon: FixtureDaemon, id: number, session: string): void {
     if (daemon.holds(id, session)) daemon.release(id, session);
     this.#believe();
   }
 
   #pass(ms: number): void {
     for (let step = 0; step < ms; step++) {
-      this.bench.pass(1);
+      this.fixture.pass(1);
       // Most steps have no activity and need no check.
       if (this.#happened !== this.#looked) this.#believe();
     }
@@ -148,14 +148,14 @@ class FaultScenario implements Disposable {
 
   /** Long enough for idle files to be closed. */
   #jump(): void {
-    this.bench.nowMs += IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
-    this.bench.pass(1);
+    this.fixture.nowMs += IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
+    this.fixture.pass(1);
   }
 
   /** Asserts that the daemons' locks are compatible and enforced by the kernel. */
   #believe(): void {
     this.#looked = this.#happened;
-    const held: { daemon: BenchDaemon; name: string; mode: Mode; graceMs: number }[] = [];
+    const held: { daemon: FixtureDaemon; name: string; mode: Mode; graceMs: number }[] = [];
     for (const daemon of [this.healthy, this.troubled]) {
       daemon.check();
       for (const [name, resource] of daemon.store.resources) {
@@ -177,8 +177,8 @@ class FaultScenario implements Disposable {
   }
 
   #kernelHas({ name, mode }: { name: string; mode: Mode }): void {
-    const { libc } = this.bench;
-    const fd = libc.open(this.bench.path(lockFileName(name)), "existing");
+    const { libc } = this.fixture;
+    const fd = libc.open(this.fixture.path(lockFileName(name)), "existing");
     ok(fd >= 0 || mode === "NL", `the file of ${name} is there`);
     for (const wanted of MODES) {
       if (wanted === "NL" || areCompatible(wanted, mode)) continue;
@@ -190,8 +190,8 @@ class FaultScenario implements Disposable {
 
   #isMarked({ name, mode, graceMs }: { name: string; mode: Mode; graceMs: number }): void {
     const head = new Uint8Array(HEAD_BYTES);
-    const { libc } = this.bench;
-    const fd = libc.open(this.bench.path(lockFileName(name)), "existing");
+    const { libc } = this.fixture;
+    const fd = libc.open(this.fixture.path(lockFileName(name)), "existing");
     libc.read(fd, head, 0);
     libc.close(fd);
     const does = (mark: Mark | undefined) => mark && covers(mark.mode, mode) && graceOf(mark) >= graceMs;
@@ -201,7 +201,7 @@ class FaultScenario implements Disposable {
     );
   }
 
-  #answeredOnce(daemon: BenchDaemon): void {
+  #answeredOnce(daemon: FixtureDaemon): void {
     const answers = new Map<number, string[]>();
     for (const effect of daemon.effects) {
       if (effect.type !== "granted" && effect.type !== "refused") continue;
@@ -222,17 +222,17 @@ class FaultScenario implements Disposable {
  */
 function sweep(fault: Fault, offset = 0, stride = STRIDE): number {
   for (let from = 1 + offset % stride;; from += stride) {
-    using trouble = new FaultScenario();
-    trouble.calls.fail({ ...fault, from });
+    using problem = new FaultScenario();
+    problem.calls.fail({ ...fault, from });
     let at = "starting";
     try {
-      const started = trouble.run();
-      if (trouble.calls.failed === 0) return from - stride;
+      const started = problem.run();
+      if (problem.calls.failed === 0) return from - stride;
       at = "recovering";
-      if (started) trouble.recover();
-      else deepEqual(trouble.calls.openDescriptors, []);
+      if (started) problem.recover();
+      else deepEqual(problem.calls.openDescriptors, []);
     } catch (cause) {
-      const kind = trouble.calls.trace[from - 1];
+      const kind = problem.calls.trace[from - 1];
       throw new Error(`${at} from call ${from} (${kind}) with ${JSON.stringify(fault)}`, { cause });
     }
   }

@@ -31,30 +31,30 @@ import {
   waited,
   waitedOut,
 } from "../../../../support/mark_scenario.ts";
-import { BENCH_START_MS, StoreBench } from "../../../../support/store_bench.ts";
+import { FIXTURE_START_MS, StoreFixture } from "../../../../support/store_fixture.ts";
 
 for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX]] as const) {
   Deno.test(`[I-12] a killed daemon's locks are protected for their grace period, for all 36 mode pairs (${over})`, () => {
     for (const held of MODES) {
       for (const wanted of MODES) {
-        using bench = new StoreBench();
-        const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+        using fixture = new StoreFixture();
+        const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
         one.grant(1, held, GRACED);
-        bench.pass(7);
+        fixture.pass(7);
         one.kill();
-        const ms = waited(bench, other, 1, wanted);
+        const ms = waited(fixture, other, 1, wanted);
         if (areCompatible(held, wanted)) equal(ms, 0, `${wanted} after ${held}`);
         else ok(waitedOut(ms, retryMs), `${wanted} after ${held} came after ${ms} ms`);
         const stays = areCompatible(held, wanted) && held !== "NL";
-        deepEqual(markSummaries(bench), stays ? [[held, GRACE_MS]] : [], `${wanted} after ${held}`);
+        deepEqual(markSummaries(fixture), stays ? [[held, GRACE_MS]] : [], `${wanted} after ${held}`);
       }
     }
   });
 
   Deno.test(`[I-14] cache pressure does not restart the grace period for try-locks (${over})`, () => {
     for (const limits of [{ idleFilesMax: 2 }, { lockFilesMax: 8 }]) {
-      using bench = new StoreBench();
-      const [one, other] = [bench.daemon({ over }), bench.daemon({ over, ...limits })];
+      using fixture = new StoreFixture();
+      const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over, ...limits })];
       const names = ["x", "y", "z"];
       let id = 0;
       for (const name of names) one.grant(++id, "EX", { ...GRACED, name });
@@ -63,182 +63,186 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
       for (let round = 0; round < 40; round++) {
         other.grant(++id, "EX", { name: `n${round}` });
         other.release(id);
-        bench.pass(GRACE_MS / 20);
+        fixture.pass(GRACE_MS / 20);
       }
       for (const name of names) other.grant(++id, "EX", { name });
     }
   });
 
   Deno.test(`[I-14] a holder on a third daemon does not restart the grace period for try-locks (${over})`, () => {
-    using bench = new StoreBench();
-    const [one, other, third] = [bench.daemon({ over }), bench.daemon({ over }), bench.daemon({ over })];
+    using fixture = new StoreFixture();
+    const [one, other, third] = [
+      fixture.daemon({ over }),
+      fixture.daemon({ over }),
+      fixture.daemon({ over }),
+    ];
     one.grant(1, "PW", GRACED);
     third.grant(1, "CR");
     // From here on, each daemon has its own slot.
     other.grant(2, "EX", { name: "y" });
     one.kill();
     equal(other.refusal(3, "PW"), "BUSY");
-    bench.pass(60_000);
+    fixture.pass(60_000);
     other.grant(4, "PW");
   });
 
   Deno.test(`[I-14] closing an idle file does not restart the grace period for try-locks (${over})`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
     one.grant(1, "EX", GRACED);
     one.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
     // Longer than the idle file timeout.
-    bench.pass(60_000);
+    fixture.pass(60_000);
     equal(other.acquire(2, "EX")?.type, "granted");
   });
 
   Deno.test(`[I-12] an unexpired mark survives closing its file (${over})`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ over }), bench.daemon({ over, idleFilesMax: 0 })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over, idleFilesMax: 0 })];
     one.grant(1, "EX", GRACED);
     one.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
-    bench.pass(GRACE_MS - 1);
-    deepEqual(markSummaries(bench), [["EX", GRACE_MS]]);
-    equal(bench.daemon({ over }).acquire(1, "EX")?.type, "refused");
+    fixture.pass(GRACE_MS - 1);
+    deepEqual(markSummaries(fixture), [["EX", GRACE_MS]]);
+    equal(fixture.daemon({ over }).acquire(1, "EX")?.type, "refused");
   });
 
   Deno.test(`a lock without a grace period, or a released lock, is available immediately (${over})`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ over }), bench.daemon({ over })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
     one.grant(1, "EX", GRACED);
-    deepEqual(markSummaries(bench), [["EX", GRACE_MS]]);
+    deepEqual(markSummaries(fixture), [["EX", GRACE_MS]]);
     one.release(1, "g");
-    deepEqual(markSummaries(bench), []);
+    deepEqual(markSummaries(fixture), []);
     one.grant(2, "PR", GRACED);
-    deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
+    deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
     one.end("g");
     one.grant(1, "EX", { session: "without" });
-    deepEqual(markSummaries(bench), []);
+    deepEqual(markSummaries(fixture), []);
     one.kill();
     equal(other.acquire(1, "EX")?.type, "granted");
   });
 }
 
 Deno.test("[I-15] when two daemons wait out a grace period, the first one's mark does not delay the second", () => {
-  using bench = new StoreBench();
-  const [one, early, late] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, early, late] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", GRACED);
   one.kill();
   early.wait(1, "EX");
-  bench.pass(GRACE_MS / 2);
+  fixture.pass(GRACE_MS / 2);
   late.wait(1, "EX");
-  bench.until(() => early.holds(1), GRACE_MS / 2 + RETRY_MS_MAX);
+  fixture.until(() => early.holds(1), GRACE_MS / 2 + RETRY_MS_MAX);
   early.release(1);
-  bench.until(() => late.holds(1), MARK_RETRY_MS + RETRY_MS_MAX);
+  fixture.until(() => late.holds(1), MARK_RETRY_MS + RETRY_MS_MAX);
 });
 
 Deno.test("[I-12] the grace period restarts if the waiting daemon is killed", () => {
-  using bench = new StoreBench();
-  const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", GRACED);
   one.kill();
   other.wait(1, "EX", GRACED);
-  bench.pass(GRACE_MS - 1);
+  fixture.pass(GRACE_MS - 1);
   other.kill();
-  ok(waitedOut(waited(bench, third, 1, "PR")));
+  ok(waitedOut(waited(fixture, third, 1, "PR")));
 });
 
 Deno.test("[I-12] a second crash starts a new grace period", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", GRACED);
   one.kill();
-  ok(waitedOut(waited(bench, other, 1, "EX")));
+  ok(waitedOut(waited(fixture, other, 1, "EX")));
   other.release(1);
   // Reuse the first daemon's slot.
-  bench.nowMs = Math.ceil(bench.nowMs / MARK_SLOTS) * MARK_SLOTS - bench.daemons.length;
-  const again = bench.daemon();
+  fixture.nowMs = Math.ceil(fixture.nowMs / MARK_SLOTS) * MARK_SLOTS - fixture.daemons.length;
+  const again = fixture.daemon();
   again.grant(1, "EX", GRACED);
   again.kill();
-  ok(waitedOut(waited(bench, other, 2, "EX")));
+  ok(waitedOut(waited(fixture, other, 2, "EX")));
 });
 
 Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waited out only once", () => {
-  using bench = new StoreBench();
-  const [one, reader, other] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, reader, other] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "CW", GRACED);
   reader.grant(1, "CR");
   one.kill();
   // A new daemon has the slot.
-  bench.nowMs = MARK_SLOTS - bench.daemons.length;
-  bench.daemon();
-  ok(waitedOut(waited(bench, other, 1, "PR")));
-  deepEqual(markSummaries(bench), [["CW", GRACE_MS]], "the reader is in the way");
-  equal(other.outside(), "CR");
+  fixture.nowMs = MARK_SLOTS - fixture.daemons.length;
+  fixture.daemon();
+  ok(waitedOut(waited(fixture, other, 1, "PR")));
+  deepEqual(markSummaries(fixture), [["CW", GRACE_MS]], "the reader is in the way");
+  equal(other.external(), "CR");
   other.release(1);
   equal(other.acquire(2, "PW")?.type, "granted");
   other.release(2);
   reader.release(1);
   equal(other.acquire(3, "PR")?.type, "granted");
-  deepEqual(markSummaries(bench), []);
+  deepEqual(markSummaries(fixture), []);
   equal(reader.acquire(2, "PR")?.type, "granted", "the claim is PR again");
   equal(reader.acquire(3, "CW")?.type, "refused");
 });
 
 Deno.test("[I-12] a daemon does not overwrite a dead daemon's valid mark in its slot", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon();
+  using fixture = new StoreFixture();
+  const one = fixture.daemon();
   one.grant(1, "PR", GRACED);
   one.kill();
-  bench.nowMs = MARK_SLOTS - 1;
-  const again = bench.daemon();
+  fixture.nowMs = MARK_SLOTS - 1;
+  const again = fixture.daemon();
   again.grant(1, "PR", { session: "without" });
   again.grant(1, "NL", GRACED);
   again.wait(2, "PR", GRACED);
-  bench.pass(GRACE_MS - 1);
+  fixture.pass(GRACE_MS - 1);
   ok(!again.holds(2, "g"));
-  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
-  bench.until(() => again.holds(2, "g"), RETRY_MS_MAX);
-  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
+  fixture.until(() => again.holds(2, "g"), RETRY_MS_MAX);
+  deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
   again.kill();
-  ok(waitedOut(waited(bench, bench.daemon(), 1, "EX")));
+  ok(waitedOut(waited(fixture, fixture.daemon(), 1, "EX")));
 });
 
 Deno.test("[I-7] [I-12] an upgrade waits out a grace period while keeping its old mode", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "PW", GRACED);
   other.grant(1, "CR", GRACED);
   one.kill();
-  convert(bench, other, 1, "PR");
+  convert(fixture, other, 1, "PR");
   equal(other.effects.at(-1)?.type, "granted");
-  bench.pass(GRACE_MS - 1);
+  fixture.pass(GRACE_MS - 1);
   ok(!other.effects.some(({ type }) => type === "converted"));
-  deepEqual(markSummaries(bench).sort(), [["CR", GRACE_MS], ["PW", GRACE_MS]]);
-  bench.until(() => other.effects.some(({ type }) => type === "converted"), RETRY_MS_MAX);
-  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
+  deepEqual(markSummaries(fixture).sort(), [["CR", GRACE_MS], ["PW", GRACE_MS]]);
+  fixture.until(() => other.effects.some(({ type }) => type === "converted"), RETRY_MS_MAX);
+  deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
 });
 
 Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace period", () => {
-  using bench = new StoreBench();
-  const [one, other, third] = [bench.daemon(), bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", { ...GRACED, name: "b" });
   one.kill();
   equal(other.acquireAll(1, ["a", "b"], Infinity, { graceMs: GRACE_MS }), undefined);
-  deepEqual(markSummaries(bench, "a.lck"), []);
+  deepEqual(markSummaries(fixture, "a.lck"), []);
   third.grant(1, "EX", { name: "a" });
   third.release(1);
-  bench.pass(GRACE_MS - 1);
+  fixture.pass(GRACE_MS - 1);
   ok(!other.holds(1));
-  bench.until(() => other.holds(1), RETRY_MS_MAX);
+  fixture.until(() => other.holds(1), RETRY_MS_MAX);
 });
 
 Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees it", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   const token = one.grant(1, "EX", GRACED);
-  bench.pass(160);
+  fixture.pass(160);
   let id = 0;
   const breakIt = (token: number) => {
     const wanted = { session: "s" as SessionId, request: ++id, name: "x", token, reason: "burnt" };
-    other.store.break(wanted, bench.nowMs);
+    other.store.break(wanted, fixture.nowMs);
     const said = other.effects.at(-1);
     return said?.type === "refused" ? said.message : said?.type;
   };
@@ -250,56 +254,56 @@ Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees i
   match(breakIt(token) ?? "", /: it is held by g through daemon-0\.$/);
   one.kill();
   keptUntil();
-  bench.pass(1_000);
+  fixture.pass(1_000);
   const untilWallMs = keptUntil() ?? 0;
-  const restMs = untilWallMs - bench.wallOffsetMs - bench.nowMs;
+  const restMs = untilWallMs - fixture.wallOffsetMs - fixture.nowMs;
   ok(Math.abs(restMs - (GRACE_MS - 1_000)) < 5, `${restMs}`);
   ok(breakIt(token - 1)?.endsWith(`(minimum hold until ${new Date(untilWallMs).toISOString()}).`));
   equal(breakIt(token), "broken");
   other.release((other.grant(++id, "EX"), id));
-  deepEqual(markSummaries(bench), []);
+  deepEqual(markSummaries(fixture), []);
   deepEqual(other.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "broken", why: "burnt" }]);
   equal(other.verified(1, "g"), undefined);
 });
 
 Deno.test("[P-44] one break ends both a local lock and an abandoned lock", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   const token = one.grant(1, "PR", GRACED);
   equal(other.grant(1, "PR"), token);
   one.kill();
   const session = "s" as SessionId;
-  other.store.break({ session, request: 9, name: "x", token, reason: "" }, bench.nowMs);
+  other.store.break({ session, request: 9, name: "x", token, reason: "" }, fixture.nowMs);
   const said = other.effects.find(({ type }) => type === "broken");
   equal(said?.type === "broken" && said.parties.length, 2);
   other.grant(10, "EX");
 });
 
 Deno.test("[P-23] [P-40] a wait during a grace period times out, names the holder, and leaks nothing", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", GRACED);
-  bench.pass(160);
+  fixture.pass(160);
   one.kill();
-  equal(other.outside(), "EX");
+  equal(other.external(), "EX");
   other.wait(1, "EX", { waitMs: 300 });
-  bench.pass(300);
+  fixture.pass(300);
   for (const id of [1, 2]) {
     const answer = id === 1 ? other.answer(1) : other.acquire(id, "PR");
     ok(answer?.type === "refused" && answer.code === (id === 1 ? "TIMEOUT" : "BUSY"));
     deepEqual(answer.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
   }
-  bench.pass(RETRY_MS_MAX);
-  equal(other.nextDueMs - bench.nowMs <= CLEANUP_INTERVAL_MS, true);
+  fixture.pass(RETRY_MS_MAX);
+  equal(other.nextDueMs - fixture.nowMs <= CLEANUP_INTERVAL_MS, true);
   equal(other.refusal(3, "PR"), "BUSY");
-  bench.pass(GRACE_MS);
+  fixture.pass(GRACE_MS);
   equal(other.acquire(4, "PR")?.type, "granted");
-  equal(bench.daemon().outside(), "PR");
+  equal(fixture.daemon().external(), "PR");
 });
 
 Deno.test("[I-15] an occasional try-lock succeeds once the grace period has expired", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   const graceMs = 6 * IDLE_FILE_MS;
   one.grant(1, "PW", { ...GRACED, graceMs });
   one.kill();
@@ -308,26 +312,26 @@ Deno.test("[I-15] an occasional try-lock succeeds once the grace period has expi
     equal(other.refusal(2 * id, "PR"), "BUSY");
     other.grant(2 * id + 1, "CR");
     other.release(2 * id + 1);
-    bench.pass(graceMs / (tries - 1));
+    fixture.pass(graceMs / (tries - 1));
   }
   other.grant(2 * tries, "PR");
 });
 
 Deno.test("truncating or deleting an unheld lock file blocks nobody", () => {
   for (const clean of [Deno.removeSync, (path: string) => Deno.truncateSync(path)]) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(), bench.daemon()];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(), fixture.daemon()];
     one.grant(1, "EX", GRACED);
     one.kill();
     other.wait(1, "EX");
-    bench.pass(10);
-    clean(bench.path("x.lck"));
-    bench.until(() => other.holds(1), MARK_RETRY_MS + RETRY_MS_MAX);
+    fixture.pass(10);
+    clean(fixture.path("x.lck"));
+    fixture.until(() => other.holds(1), MARK_RETRY_MS + RETRY_MS_MAX);
   }
 });
 
 Deno.test("[I-12] a mark is downgraded before its claim, so a new holder never sees a conflicting mark", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   let next: (() => void) | undefined;
   const wrap = (calls: FileCalls): FileCalls => ({
     ...forwarded(calls),
@@ -337,15 +341,15 @@ Deno.test("[I-12] a mark is downgraded before its claim, so a new holder never s
       return answer;
     },
   });
-  const [one, other] = [bench.daemon({ wrap }), bench.daemon()];
+  const [one, other] = [fixture.daemon({ wrap }), fixture.daemon()];
   const got: (string | undefined)[] = [];
   let id = 0;
   const asks = (mode: Mode) => () => got.push(other.acquire(++id, mode)?.type);
   one.grant(1, "EX", GRACED);
   next = asks("PR");
-  convert(bench, one, 1, "PR");
+  convert(fixture, one, 1, "PR");
   next = undefined;
-  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
   other.end();
   next = asks("EX");
   one.release(1, "g");
@@ -354,58 +358,58 @@ Deno.test("[I-12] a mark is downgraded before its claim, so a new holder never s
 });
 
 Deno.test("[I-12] a mark covers the modes and the longest grace period of all holders", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon();
+  using fixture = new StoreFixture();
+  const one = fixture.daemon();
   one.grant(1, "CR", GRACED);
   one.grant(1, "CR", { session: "longer", graceMs: 2 * GRACE_MS });
   one.grant(1, "PW", { session: "without" });
-  deepEqual(markSummaries(bench), [["CR", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["CR", 2 * GRACE_MS]]);
   one.release(1, "without");
-  const before = marks(bench);
+  const before = marks(fixture);
   one.grant(2, "CR", GRACED);
-  deepEqual(marks(bench), before, "what stands will do");
+  deepEqual(marks(fixture), before, "what stands will do");
   one.grant(3, "PR", GRACED);
-  deepEqual(markSummaries(bench), [["PR", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["PR", 2 * GRACE_MS]]);
   one.release(3, "g");
-  deepEqual(markSummaries(bench), [["CR", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["CR", 2 * GRACE_MS]]);
   one.end("g");
   one.end("longer");
-  deepEqual(markSummaries(bench), []);
+  deepEqual(markSummaries(fixture), []);
   one.grant(4, "PW", { ...GRACED, session: "writer" });
-  deepEqual(markSummaries(bench), [["PW", GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["PW", GRACE_MS]]);
   one.grant(1, "CR", { session: "longer again", graceMs: 2 * GRACE_MS });
-  deepEqual(markSummaries(bench), [["PW", 2 * GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["PW", 2 * GRACE_MS]]);
 });
 
 Deno.test("a lock file is removed only if it has no mark", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   const longMs = GRACE_MS + IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
   one.grant(1, "CR", GRACED);
   one.kill();
   other.grant(1, "PR");
   other.release(1);
-  bench.pass(longMs);
-  deepEqual(bench.lockFiles(), ["x.lck"]);
-  ok(waitedOut(waited(bench, other, 2, "EX")));
+  fixture.pass(longMs);
+  deepEqual(fixture.lockFiles(), ["x.lck"]);
+  ok(waitedOut(waited(fixture, other, 2, "EX")));
   other.release(2);
-  bench.pass(longMs);
-  deepEqual(bench.lockFiles(), []);
+  fixture.pass(longMs);
+  deepEqual(fixture.lockFiles(), []);
 });
 
 Deno.test("the mark in a recreated file reflects only its current holders", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon();
+  using fixture = new StoreFixture();
+  const one = fixture.daemon();
   one.grant(1, "EX", GRACED);
   one.wait(2, "PR", GRACED);
-  Deno.removeSync(bench.path("x.lck"));
-  bench.until(() => one.holds(2, "g"), CLEANUP_INTERVAL_MS + 1);
-  deepEqual(markSummaries(bench), [["PR", GRACE_MS]]);
+  Deno.removeSync(fixture.path("x.lck"));
+  fixture.until(() => one.holds(2, "g"), CLEANUP_INTERVAL_MS + 1);
+  deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
 });
 
 Deno.test("[I-12] shutdown keeps marks only for sessions that can be resumed", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", { ...GRACED, name: "left" });
   one.grant(1, "EX", { name: "without" });
   one.grant(1, "EX", { ...GRACED, session: "ended", name: "ended" });
@@ -422,8 +426,8 @@ Deno.test("[I-12] shutdown keeps marks only for sessions that can be resumed", (
 });
 
 Deno.test("a grant fails with STORE_UNAVAILABLE and holds nothing if its mark cannot be written", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX");
   one.release(1);
   for (const effect of ["none", "done"] as const) {
@@ -433,47 +437,47 @@ Deno.test("a grant fails with STORE_UNAVAILABLE and holds nothing if its mark ca
       equal(one.refusal(from + (effect === "none" ? 0 : 2), mode, GRACED), "STORE_UNAVAILABLE");
       one.calls.heal();
       one.check();
-      deepEqual(markSummaries(bench), [], effect);
+      deepEqual(markSummaries(fixture), [], effect);
     }
   }
   other.grant(1, "EX");
 });
 
 Deno.test("[I-12] a leftover mark delays other daemons once, never its owner, and is distinct from later marks", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", GRACED);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write", times: Infinity });
   one.release(1, "g");
-  const [left] = marks(bench);
+  const [left] = marks(fixture);
   equal(left?.mode, "EX");
-  ok(waitedOut(waited(bench, other, 1, "EX")));
+  ok(waitedOut(waited(fixture, other, 1, "EX")));
   one.calls.heal();
   other.release(1);
   one.grant(2, "EX", GRACED);
-  notDeepEqual(marks(bench), [left]);
+  notDeepEqual(marks(fixture), [left]);
   one.release(2, "g");
   one.grant(3, "EX", GRACED);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(3, "g");
   one.calls.heal();
-  const [again] = marks(bench);
+  const [again] = marks(fixture);
   one.grant(4, "EX", GRACED);
-  notDeepEqual(marks(bench), [again], "who has waited that one out waits for the new one");
+  notDeepEqual(marks(fixture), [again], "who has waited that one out waits for the new one");
   one.release(4, "g");
   other.grant(2, "EX");
 });
 
 Deno.test("[I-12] a conversion between CW and PR updates the mark before the claim", () => {
   for (const [from, to] of [["CW", "PR"], ["PR", "CW"]] as const) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(), bench.daemon()];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(), fixture.daemon()];
     one.grant(1, "CR", { ...GRACED, session: "stays" });
     one.grant(1, from, GRACED);
     one.wait(1, to);
     one.release(1, "g");
     ok(one.holds(1));
-    deepEqual(markSummaries(bench), [["CR", GRACE_MS]]);
+    deepEqual(markSummaries(fixture), [["CR", GRACE_MS]]);
     equal(other.acquire(1, to)?.type, "granted");
     one.release(1);
     one.grant(2, from === "CW" ? "PR" : "CW", GRACED);
@@ -481,57 +485,57 @@ Deno.test("[I-12] a conversion between CW and PR updates the mark before the cla
 });
 
 Deno.test("[I-12] the claim stays strong while its mark cannot be downgraded", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "CR", { ...GRACED, session: "stays" });
   one.grant(1, "PW", GRACED);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(1, "g");
-  deepEqual(markSummaries(bench), [["PW", GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["PW", GRACE_MS]]);
   equal(other.refusal(1, "PR"), "BUSY");
   one.grant(2, "PR", GRACED);
   one.release(2, "g");
-  deepEqual(markSummaries(bench), [["CR", GRACE_MS]]);
+  deepEqual(markSummaries(fixture), [["CR", GRACE_MS]]);
   other.grant(2, "PR");
 });
 
 Deno.test("a leftover mark is cleared with the next lock", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon();
+  using fixture = new StoreFixture();
+  const one = fixture.daemon();
   one.grant(1, "EX", GRACED);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(1, "g");
-  equal(markSummaries(bench).length, 1);
+  equal(markSummaries(fixture).length, 1);
   one.grant(2, "EX");
   one.release(2);
-  deepEqual(markSummaries(bench), []);
+  deepEqual(markSummaries(fixture), []);
 });
 
 Deno.test("[I-12] GraceMarks keeps using an existing mark's slot after the ledger assigns another", () => {
-  using bench = new StoreBench();
-  const path = bench.path("x.lck");
-  const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
+  using fixture = new StoreFixture();
+  const path = fixture.path("x.lck");
+  const file = new LockFile(fixture.libc, "x", path, fixture.libc.open(path, "create-new"), true, 0);
   const ledger = { slot: 3, whileFree: () => {} };
-  const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
+  const marks = new GraceMarks(fixture.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   file.convert("EX");
   for (const [slot, mode] of [[3, "PR"], [5, "EX"]] as const) {
     ledger.slot = slot;
     marks.ensureMark(file, new Uint8Array(HEAD_BYTES), { mode, graceMs: GRACE_MS });
-    deepEqual(markSummaries(bench), [[mode, GRACE_MS]]);
+    deepEqual(markSummaries(fixture), [[mode, GRACE_MS]]);
   }
   ok(marks.weaken(file, "NL"));
-  deepEqual(markSummaries(bench), []);
+  deepEqual(markSummaries(fixture), []);
   marks.ensureMark(file, new Uint8Array(HEAD_BYTES), { mode: "EX", graceMs: GRACE_MS });
   equal(file.marks.slot, 5);
-  bench.libc.close(file.fd);
+  fixture.libc.close(file.fd);
 });
 
 Deno.test("[I-12] GraceMarks honours a dead daemon's mark in a slot that it used to own", () => {
-  using bench = new StoreBench();
-  const path = bench.path("x.lck");
-  const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
+  using fixture = new StoreFixture();
+  const path = fixture.path("x.lck");
+  const file = new LockFile(fixture.libc, "x", path, fixture.libc.open(path, "create-new"), true, 0);
   const ledger = { slot: 3, whileFree: () => {} };
-  const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
+  const marks = new GraceMarks(fixture.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   const head = new Uint8Array(HEAD_BYTES);
   const wanted = { mode: "EX", graceMs: GRACE_MS } as const;
   file.convert("EX");
@@ -541,32 +545,32 @@ Deno.test("[I-12] GraceMarks honours a dead daemon's mark in a slot that it used
   writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "EX", origin: "d" });
   equal(marks.strongest(file, head)?.mode, "EX");
   ok(marks.blocksGrant(file, head, wanted, 0));
-  bench.libc.close(file.fd);
+  fixture.libc.close(file.fd);
 });
 
 Deno.test("[I-12] GraceMarks never moves a mark to a slot that invalidates it, or writes an unchecked slot", () => {
-  using bench = new StoreBench();
-  const path = bench.path("x.lck");
-  const file = new LockFile(bench.libc, "x", path, bench.libc.open(path, "create-new"), true, 0);
+  using fixture = new StoreFixture();
+  const path = fixture.path("x.lck");
+  const file = new LockFile(fixture.libc, "x", path, fixture.libc.open(path, "create-new"), true, 0);
   // The ledger is opened again during the move.
   const ledger = { slot: 3, whileFree: (_: number, work: () => void) => (ledger.slot = 5, work()) };
-  const marks = new GraceMarks(bench.libc, { now: () => 0, wallMs: () => 0 }, ledger);
+  const marks = new GraceMarks(fixture.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   marks.runs = { run: 2, isFinished: (slot) => slot === 0 };
   const head = new Uint8Array(HEAD_BYTES);
   for (const slot of [3, 5]) {
     writeLine(head, slotAt(slot), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
   }
-  bench.libc.write(file.fd, head, 0);
+  fixture.libc.write(file.fd, head, 0);
   file.convert("CR");
   throws(() => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 }), /slot still protects another lock/);
-  bench.libc.read(file.fd, head, 0);
+  fixture.libc.read(file.fd, head, 0);
   deepEqual([0, 1, 5].map((slot) => readMark(head, slot)?.mode), [undefined, "PR", "PR"]);
-  bench.libc.close(file.fd);
+  fixture.libc.close(file.fd);
 });
 
 Deno.test("GraceMarks reports which call failed when it cannot move a mark", () => {
-  using bench = new StoreBench();
-  const path = bench.path("x.lck");
+  using fixture = new StoreFixture();
+  const path = fixture.path("x.lck");
   // With an invalid descriptor, reads return nothing and writes fail.
   const calls = { read: () => 0, write: () => -ERRNO.EIO } as unknown as FileCalls;
   const file = new LockFile(calls, "x", path, -1, true, 0);
@@ -576,29 +580,29 @@ Deno.test("GraceMarks reports which call failed when it cannot move a mark", () 
   writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
   const take = () => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 });
   throws(take, /Cannot write .*EIO/);
-  marks.runs = { run: 2, slotsOfJournals: () => slotsOfJournals(bench.path("gone")) };
+  marks.runs = { run: 2, slotsOfJournals: () => slotsOfJournals(fixture.path("gone")) };
   throws(take, /Cannot list the journals: No such file/);
 });
 
 Deno.test("a corrupt mark is ignored", () => {
   for (let at = 0; at < 31; at += 3) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(), bench.daemon()];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(), fixture.daemon()];
     one.grant(1, "EX", GRACED);
     one.kill();
-    const bytes = Deno.readFileSync(bench.path("x.lck"));
+    const bytes = Deno.readFileSync(fixture.path("x.lck"));
     const slot = bytes.indexOf("G".charCodeAt(0), slotAt(0));
     bytes[slot + at] = 0x7e;
-    Deno.writeFileSync(bench.path("x.lck"), bytes);
+    Deno.writeFileSync(fixture.path("x.lck"), bytes);
     equal(other.acquire(1, "EX")?.type, "granted", `byte ${at}`);
   }
 });
 
 Deno.test("Ledger assigns distinct slots per worker, preferring a daemon's previous slot", () => {
-  using bench = new StoreBench();
-  const path = bench.path(".distrilock/ledger");
+  using fixture = new StoreFixture();
+  const path = fixture.path(".distrilock/ledger");
   const open = (lane: number, slot = -1) =>
-    Ledger.open(bench.libc, path, { wallMs: () => BENCH_START_MS, workerIndex: lane, slot });
+    Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS, workerIndex: lane, slot });
   const ledgers = Array.from({ length: MARK_SLOTS }, () => open(0));
   equal(new Set(ledgers.map(({ slot }) => slot)).size, MARK_SLOTS);
   ok(ledgers.every(({ slot }) => slot >= 0 && slot < MARK_SLOTS));
@@ -611,16 +615,16 @@ Deno.test("Ledger assigns distinct slots per worker, preferring a daemon's previ
 });
 
 Deno.test("a daemon without a free slot warns and runs without marks", () => {
-  using bench = new StoreBench();
-  const path = bench.path(".distrilock/ledger");
+  using fixture = new StoreFixture();
+  const path = fixture.path(".distrilock/ledger");
   const ledgers = Array.from(
     { length: MARK_SLOTS },
-    () => Ledger.open(bench.libc, path, { wallMs: () => BENCH_START_MS }),
+    () => Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS }),
   );
-  const [late, other] = [bench.daemon(), bench.daemon()];
+  const [late, other] = [fixture.daemon(), fixture.daemon()];
   deepEqual([late.reports, other.reports], [["unmarked"], ["unmarked"]]);
   late.grant(1, "EX", GRACED);
-  ok(!hasMarks(Deno.readFileSync(bench.path("x.lck")).subarray(0, HEAD_BYTES)));
+  ok(!hasMarks(Deno.readFileSync(fixture.path("x.lck")).subarray(0, HEAD_BYTES)));
   late.kill();
   other.grant(1, "EX");
   for (const ledger of ledgers) ledger.close();

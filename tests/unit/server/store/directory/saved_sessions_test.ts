@@ -26,32 +26,32 @@ import { forwarded } from "../../../../support/inline_worker_pool.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { convert, GRACE_MS, GRACED, markSummaries, waited } from "../../../../support/mark_scenario.ts";
 import {
-  BENCH_LEASE_MS,
-  BENCH_START_MS,
-  type BenchAcquire,
-  type BenchDaemon,
-  type BenchOptions,
-  StoreBench,
-} from "../../../../support/store_bench.ts";
+  FIXTURE_LEASE_MS,
+  FIXTURE_START_MS,
+  type FixtureAcquire,
+  type FixtureDaemon,
+  type FixtureOptions,
+  StoreFixture,
+} from "../../../../support/store_fixture.ts";
 import { sampleOf, slowTest, STRIDE } from "../../../../support/short_run.ts";
 
-function journals(bench: StoreBench): string[] {
-  return [...Deno.readDirSync(bench.path(PRIVATE_DIRECTORY))].map(({ name }) => name)
+function journals(fixture: StoreFixture): string[] {
+  return [...Deno.readDirSync(fixture.path(PRIVATE_DIRECTORY))].map(({ name }) => name)
     .filter((name) => name.startsWith("journal-"));
 }
 
-type Trio = [BenchDaemon, BenchDaemon, BenchDaemon];
+type Trio = [FixtureDaemon, FixtureDaemon, FixtureDaemon];
 
 /** The directory variants under test. */
-const SAVES: Readonly<Record<string, BenchOptions>> = {
+const SAVES: Readonly<Record<string, FixtureOptions>> = {
   local: { saves: true },
   NFS: { saves: true, over: "nfs" },
 };
 
 /** Registers a multi-daemon test for both a local directory and NFS. */
-function testLocalAndNfs(title: string, play: (saves: BenchOptions) => void): void {
+function testLocalAndNfs(title: string, play: (saves: FixtureOptions) => void): void {
   for (const kind of ["local", "NFS"]) {
-    Deno.test(`${title} (${kind})`, () => play(SAVES[kind] as BenchOptions));
+    Deno.test(`${title} (${kind})`, () => play(SAVES[kind] as FixtureOptions));
   }
 }
 
@@ -59,16 +59,16 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-18] a lock in any mode survives a crash with its token (${kind})`, () => {
     const pairs = MODES.flatMap((mode) => MODES.map((earlier) => [mode, earlier] as const));
     for (const [mode, earlier] of sampleOf(pairs)) {
-      using bench = new StoreBench();
-      const one = bench.daemon(saves);
+      using fixture = new StoreFixture();
+      const one = fixture.daemon(saves);
       for (let lock = 1; lock < 4; lock++) {
         one.grant(lock, earlier, GRACED);
         one.release(lock, "g");
       }
       const token = one.grant(4, mode, GRACED);
       one.kill();
-      bench.pass(1);
-      const other = bench.daemon(saves);
+      fixture.pass(1);
+      const other = fixture.daemon(saves);
       deepEqual(other.adopt("g")?.lost, [], mode);
       equal(other.verified(4, "g"), token, mode);
       for (const wanted of MODES) {
@@ -80,7 +80,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       // On NFS, the dead daemon's other sessions may still resume a shared lock.
       const mayShare = kind === "NFS" && mode !== "EX" && mode !== "NL";
       other.acquire(20, "EX", { waitMs: GRACE_MS + 1_000 });
-      equal(bench.until(() => other.holds(20), GRACE_MS + 1_000) > 0, mayShare, `EX after ${mode}`);
+      equal(fixture.until(() => other.holds(20), GRACE_MS + 1_000) > 0, mayShare, `EX after ${mode}`);
       other.check();
     }
   });
@@ -89,20 +89,20 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
   for (const [when, pauseMs] of [["at once", 0], ["after minutes", 100_000]] as const) {
     slowTest(`[I-18] a shared lock survives many restarts, ${when} (${kind})`, () => {
-      using bench = new StoreBench();
+      using fixture = new StoreFixture();
       // Another daemon shares the lock throughout.
-      if (kind === "local") bench.daemon(saves).grant(1, "PR");
-      let daemon = bench.daemon(saves);
+      if (kind === "local") fixture.daemon(saves).grant(1, "PR");
+      let daemon = fixture.daemon(saves);
       daemon.grant(1, "PR", GRACED);
       for (let restart = 0; restart < MARK_SLOTS + 6; restart++) {
         daemon.kill();
         // The clock picks the same slot each time.
-        bench.wallOffsetMs = BENCH_START_MS - bench.nowMs - bench.daemons.length;
-        daemon = bench.daemon(saves);
+        fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length;
+        daemon = fixture.daemon(saves);
         deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
         if (pauseMs === 0) continue;
-        bench.nowMs += pauseMs;
-        bench.pass(1);
+        fixture.nowMs += pauseMs;
+        fixture.pass(1);
         // Let the journal be written and expired journals be deleted.
         daemon.grant(2 + restart, "EX", { ...GRACED, name: "y" });
         daemon.release(2 + restart, "g");
@@ -114,53 +114,53 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
   Deno.test(`a lock that was held through several restarts leaves no file (${kind})`, () => {
     for (const [mode, pauseMs] of [["EX", 0], ["PR", 0], ["EX", 100_000], ["PR", 100_000]] as const) {
-      using bench = new StoreBench();
-      let daemon = bench.daemon(saves);
+      using fixture = new StoreFixture();
+      let daemon = fixture.daemon(saves);
       daemon.grant(1, mode, GRACED);
       for (let restart = 0; restart < 6; restart++) {
         daemon.kill();
-        daemon = bench.daemon(saves);
+        daemon = fixture.daemon(saves);
         deepEqual(daemon.adopt("g")?.lost, []);
-        bench.nowMs += pauseMs;
-        bench.pass(2_000);
+        fixture.nowMs += pauseMs;
+        fixture.pass(2_000);
       }
       // Each mark makes the next resume slower.
-      const marks = Deno.readTextFileSync(bench.path("x.lck")).match(/G\d/g)?.length;
+      const marks = Deno.readTextFileSync(fixture.path("x.lck")).match(/G\d/g)?.length;
       if (mode === "EX" && pauseMs > 0) equal(marks, 2, "of this daemon and the last one");
       daemon.release(1, "g");
-      bench.pass(2 * IDLE_FILE_MS);
-      ok(!existsSync(bench.path("x.lck")), `${mode}, ${pauseMs} ms between restarts`);
+      fixture.pass(2 * IDLE_FILE_MS);
+      ok(!existsSync(fixture.path("x.lck")), `${mode}, ${pauseMs} ms between restarts`);
     }
   });
 
   Deno.test(`a lock that was contended before its resume leaves no file (${kind})`, () => {
     for (const mode of ["EX", "PR"] as const) {
-      using bench = new StoreBench();
-      const one = bench.daemon(saves);
+      using fixture = new StoreFixture();
+      const one = fixture.daemon(saves);
       one.grant(1, mode, { ...GRACED, graceMs: 3_600_000 });
       one.kill();
-      const other = bench.daemon(saves);
+      const other = fixture.daemon(saves);
       equal(other.acquire(2, "EX")?.type, "refused");
       deepEqual(other.adopt("g")?.lost, []);
       other.release(1, "g");
-      bench.pass(2 * IDLE_FILE_MS);
-      deepEqual(bench.lockFiles(), [], mode);
+      fixture.pass(2 * IDLE_FILE_MS);
+      deepEqual(fixture.lockFiles(), [], mode);
     }
   });
 
   Deno.test(`[I-1] [I-18] a detached reader keeps its lock when another reader's file is closed (${kind})`, () => {
-    using bench = new StoreBench();
-    let daemon = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    let daemon = fixture.daemon(saves);
     daemon.grant(1, "PR", GRACED);
     daemon.grant(1, "PR", { session: "away", graceMs: 3_600_000 });
     for (let restart = 0; restart < 2; restart++) {
       daemon.kill();
-      daemon = bench.daemon(saves);
+      daemon = fixture.daemon(saves);
       deepEqual(daemon.adopt("g")?.lost, []);
-      bench.pass(1);
+      fixture.pass(1);
     }
     daemon.release(1, "g");
-    bench.pass(2 * IDLE_FILE_MS);
+    fixture.pass(2 * IDLE_FILE_MS);
     equal(daemon.acquire(2, "EX")?.type, "refused");
     deepEqual(daemon.adopt("away")?.lost, []);
     ok(daemon.verified(1, "away"));
@@ -168,27 +168,32 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
 }
 
 /** Acquires a lock with a one-year TTL in a new HTTP session. */
-function holdLong(bench: StoreBench, daemon: BenchDaemon, id: string, more: Partial<Acquire> = {}): void {
+function holdLong(
+  fixture: StoreFixture,
+  daemon: FixtureDaemon,
+  id: string,
+  more: Partial<Acquire> = {},
+): void {
   const session = id as SessionId;
-  daemon.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
+  daemon.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
   const wanted = { session, request: 1, names: [id], mode: "PR", waitMs: 0, ttlMs: LIFE_MS_MAX } as const;
-  daemon.store.acquire({ ...wanted, ...more }, bench.nowMs);
+  daemon.store.acquire({ ...wanted, ...more }, fixture.nowMs);
   daemon.work();
   ok(daemon.holds(1, id));
 }
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
   slowTest(`[I-18] a shared lock is restored even if every slot has a journal with locks (${kind})`, () => {
-    using bench = new StoreBench();
-    let daemon = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    let daemon = fixture.daemon(saves);
     daemon.grant(1, "PR", GRACED);
     for (let restart = 0; restart <= MARK_SLOTS; restart++) {
-      holdLong(bench, daemon, `http${restart}`, { names: ["x"] });
+      holdLong(fixture, daemon, `http${restart}`, { names: ["x"] });
       daemon.kill();
-      bench.nowMs += 100;
+      fixture.nowMs += 100;
       // The clock picks the slot of the daemon that has just ended.
-      bench.wallOffsetMs = BENCH_START_MS - bench.nowMs - bench.daemons.length + restart;
-      daemon = bench.daemon(saves);
+      fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length + restart;
+      daemon = fixture.daemon(saves);
       deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
     }
   });
@@ -199,17 +204,17 @@ Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remain
   for (const [offset, left] of MODES.entries()) {
     for (const [released, wanted] of sampleOf(pairs, offset)) {
       if (!areCompatible(left, released)) continue;
-      using bench = new StoreBench();
-      const one = bench.daemon({ saves: true });
+      using fixture = new StoreFixture();
+      const one = fixture.daemon({ saves: true });
       one.grant(1, left, GRACED);
       one.grant(1, released, { session: "released", graceMs: GRACE_MS });
       one.kill();
-      const other = bench.daemon({ saves: true });
+      const other = fixture.daemon({ saves: true });
       deepEqual(other.adopt("released")?.lost, []);
       other.release(1, "released");
       const what = `${wanted} beside ${left}, after ${released}`;
       equal(other.acquire(2, wanted)?.type, areCompatible(left, wanted) ? "granted" : "refused", what);
-      deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, [], what);
+      deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, [], what);
     }
   }
 });
@@ -217,14 +222,14 @@ Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remain
 testLocalAndNfs(
   "[I-12] several sessions' locks on one name are restored one by one, in any slot",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "CR", { session: "reader", graceMs: GRACE_MS });
     one.grant(1, "PR", { session: "guard", graceMs: GRACE_MS });
     one.kill();
     // The clock picks the slot: this daemon would get that of the dead one.
-    bench.wallOffsetMs += MARK_SLOTS - 1;
-    const other = bench.daemon(saves);
+    fixture.wallOffsetMs += MARK_SLOTS - 1;
+    const other = fixture.daemon(saves);
     deepEqual(other.adopt("reader")?.lost, []);
     equal(other.acquire(1, "PW")?.type, "refused");
     deepEqual(other.adopt("guard")?.lost, []);
@@ -234,18 +239,18 @@ testLocalAndNfs(
 testLocalAndNfs(
   "[I-18] [P-91] locks and waits are restored even if the lock file limit has been reached",
   (saves) => {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     const limited = { ...saves, lockFilesMax: 8 };
-    const [one, neighbour] = [bench.daemon(limited), bench.daemon(saves)];
+    const [one, neighbour] = [fixture.daemon(limited), fixture.daemon(saves)];
     for (let lock = 1; lock < 5; lock++) one.grant(lock, "EX", { ...GRACED, name: `a${lock}` });
     neighbour.grant(1, "EX", { name: "a5" });
     one.wait(5, "EX", { ...GRACED, name: "a5" });
     one.kill();
-    const other = bench.daemon(limited);
+    const other = fixture.daemon(limited);
     for (let lock = 1; lock < 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
     deepEqual(other.adopt("g")?.lost, []);
     neighbour.release(1);
-    bench.until(() => other.holds(5, "g"), 1_000);
+    fixture.until(() => other.holds(5, "g"), 1_000);
     for (let lock = 1; lock < 6; lock++) ok(other.verified(lock, "g"), `lock ${lock}`);
     equal(other.refusal(7, "EX", { name: "b7" }), "LIMIT");
     other.check();
@@ -253,19 +258,19 @@ testLocalAndNfs(
 );
 
 testLocalAndNfs("[P-91] restored names above a client's quota leave capacity for other clients", (saves) => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const limited = { ...saves, lockFilesMax: 8 };
-  const one = bench.daemon(limited);
+  const one = fixture.daemon(limited);
   for (let lock = 1; lock <= 7; lock++) one.grant(lock, "EX", { ...GRACED, name: `a${lock}` });
   one.kill();
-  const other = bench.daemon(limited);
+  const other = fixture.daemon(limited);
   for (let lock = 1; lock <= 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
   deepEqual(other.adopt("g")?.lost, []);
   other.grant(1, "EX", { session: "ana", account: "ana" });
 });
 
 /** Takes locks in a new session until that is refused, and returns their number. */
-function acquireUntilRefused(daemon: BenchDaemon, session: string, wanted: BenchAcquire = {}): number {
+function acquireUntilRefused(daemon: FixtureDaemon, session: string, wanted: FixtureAcquire = {}): number {
   daemon.work();
   for (let count = 0;; count++) {
     const answer = daemon.acquire(count + 1, "NL", { ...GRACED, account: "eve", session, ...wanted });
@@ -277,13 +282,13 @@ function acquireUntilRefused(daemon: BenchDaemon, session: string, wanted: Bench
 const LONG = { terms: { reason: "long".repeat(400) } };
 
 testLocalAndNfs("[P-92] abandoned locks count towards their client's quota after every restart", (saves) => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const counts = [0, 1, 2].map((restart) => {
-    bench.daemons.at(-1)?.kill();
-    return acquireUntilRefused(bench.daemon({ ...saves, locksMax: 40 }), `e${restart}`, LONG);
+    fixture.daemons.at(-1)?.kill();
+    return acquireUntilRefused(fixture.daemon({ ...saves, locksMax: 40 }), `e${restart}`, LONG);
   });
   deepEqual(counts, [31, 0, 0]);
-  const daemon = bench.daemons[2]!;
+  const daemon = fixture.daemons[2]!;
   match(JSON.stringify(daemon.answer(1, "e2")), /Sessions from before a restart still account for 31\./);
   equal(acquireUntilRefused(daemon, "a", { account: "ana" }), 7);
   daemon.end("a");
@@ -295,89 +300,89 @@ testLocalAndNfs("[P-92] abandoned locks count towards their client's quota after
 testLocalAndNfs(
   "[P-92] a client that died with its daemon can reacquire most of its simple locks immediately",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon({ ...saves, locksMax: 40 });
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ ...saves, locksMax: 40 });
     equal(acquireUntilRefused(one, "e0"), 31);
     one.kill();
-    equal(acquireUntilRefused(bench.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
+    equal(acquireUntilRefused(fixture.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
   },
 );
 
 testLocalAndNfs("[P-92] quota is freed when abandoned sessions expire or resume elsewhere", (saves) => {
   for (const how of ["over", "over beside a long ttl", "resumed"]) {
-    using bench = new StoreBench();
-    const one = bench.daemon({ ...saves, locksMax: 40 });
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ ...saves, locksMax: 40 });
     acquireUntilRefused(one, "e0", LONG);
     const hasTtl = how === "over beside a long ttl";
     if (hasTtl) one.grant(1, "EX", { ...GRACED, name: "y", terms: { ttlMs: LIFE_MS_MAX } });
     one.kill();
-    const next = bench.daemon({ ...saves, locksMax: 40 });
+    const next = fixture.daemon({ ...saves, locksMax: 40 });
     equal(acquireUntilRefused(next, "e1"), 0, how);
-    if (how === "resumed") ok(bench.daemon(saves).adopt("e0"));
-    bench.nowMs += how === "resumed" ? 5_000 : 60_000;
-    bench.pass(1);
+    if (how === "resumed") ok(fixture.daemon(saves).adopt("e0"));
+    fixture.nowMs += how === "resumed" ? 5_000 : 60_000;
+    fixture.pass(1);
     equal(acquireUntilRefused(next, "e2"), hasTtl ? 30 : 31, how);
     deepEqual(["e0", "g"].filter((id) => next.adopt(id)), hasTtl ? ["g"] : [], how);
   }
 });
 
 testLocalAndNfs("[P-92] a standby daemon counts another daemon's abandoned locks", (saves) => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const limited = { ...saves, locksMax: 40 };
-  const [one, standby] = [bench.daemon(limited), bench.daemon(limited)];
+  const [one, standby] = [fixture.daemon(limited), fixture.daemon(limited)];
   standby.work();
   acquireUntilRefused(one, "e0", LONG);
   one.kill();
-  bench.pass(5_001);
+  fixture.pass(5_001);
   equal(acquireUntilRefused(standby, "e1", { graceMs: 0 }), 0);
 });
 
 testLocalAndNfs(
   "[P-92] one client's abandoned locks from a daemon with higher limits leave capacity for others",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon({ ...saves, locksMax: 100 });
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ ...saves, locksMax: 100 });
     acquireUntilRefused(one, "e0", LONG);
     one.kill();
-    equal(acquireUntilRefused(bench.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
+    equal(acquireUntilRefused(fixture.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
   },
 );
 
 Deno.test("[I-12] a restored lock does not overwrite the mark of a daemon without a journal", () => {
-  using bench = new StoreBench();
-  const [one, two] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, two] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "PR", { session: "believer", graceMs: 2 * GRACE_MS });
   two.grant(1, "CR", GRACED);
-  for (const name of journals(bench).filter((name) => name.startsWith("journal-0-"))) {
-    Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+  for (const name of journals(fixture).filter((name) => name.startsWith("journal-0-"))) {
+    Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
   }
   one.kill();
   two.kill();
   // The clock picks the slot of the first one.
-  bench.wallOffsetMs += MARK_SLOTS - 2;
-  const next = bench.daemon({ saves: true });
+  fixture.wallOffsetMs += MARK_SLOTS - 2;
+  const next = fixture.daemon({ saves: true });
   deepEqual(next.adopt("g")?.lost, []);
   next.kill();
-  const writer = bench.daemon({ saves: true });
+  const writer = fixture.daemon({ saves: true });
   equal(writer.refusal(1, "PW"), "BUSY");
-  bench.pass(GRACE_MS + MARK_RETRY_MS);
+  fixture.pass(GRACE_MS + MARK_RETRY_MS);
   equal(writer.refusal(2, "PW"), "BUSY");
-  equal(bench.daemon({ saves: true }).refusal(1, "PW"), "BUSY");
+  equal(fixture.daemon({ saves: true }).refusal(1, "PW"), "BUSY");
 });
 
 Deno.test("[I-12] two daemons that relocate marks concurrently preserve both marks", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const daemonAt = (slot: number) => {
-    bench.wallOffsetMs = BENCH_START_MS - bench.daemons.length + slot;
-    return bench.daemon(SAVES.local);
+    fixture.wallOffsetMs = FIXTURE_START_MS - fixture.daemons.length + slot;
+    return fixture.daemon(SAVES.local);
   };
   for (const [slot, mode] of [[10, "CR"], [11, "PR"], [20, "CR"], [21, "CR"]] as const) {
     daemonAt(slot).grant(1, mode, { ...GRACED, session: `at${slot}` });
   }
-  for (const name of journals(bench).filter((name) => name.startsWith("journal-1"))) {
-    Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+  for (const name of journals(fixture).filter((name) => name.startsWith("journal-1"))) {
+    Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
   }
-  for (const daemon of bench.daemons) daemon.kill();
+  for (const daemon of fixture.daemons) daemon.kill();
   const [one, other] = [daemonAt(10), daemonAt(11)];
   const write = one.calls.write.bind(one.calls);
   one.calls.write = (fd, from, offset) => {
@@ -392,58 +397,58 @@ Deno.test("[I-12] two daemons that relocate marks concurrently preserve both mar
 testLocalAndNfs(
   "[I-18] readers on two daemons resume even if every slot of their file has a mark",
   (saves) => {
-    using bench = new StoreBench();
-    let daemons = [bench.daemon(saves), bench.daemon(saves)];
+    using fixture = new StoreFixture();
+    let daemons = [fixture.daemon(saves), fixture.daemon(saves)];
     daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...GRACED, session: `g${index}` }));
     for (let restart = 0; restart < MARK_SLOTS; restart++) {
-      const earlier = journals(bench);
+      const earlier = journals(fixture);
       for (const daemon of daemons) daemon.kill();
-      daemons = [bench.daemon(saves), bench.daemon(saves)];
+      daemons = [fixture.daemon(saves), fixture.daemon(saves)];
       daemons.forEach((daemon, index) =>
         deepEqual(daemon.adopt(`g${index}`)?.lost, [], `restart ${restart}`)
       );
-      for (const name of earlier) Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+      for (const name of earlier) Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
     }
   },
 );
 
 /** Deletes journal tombstones, as startup does once they are a week old. */
-function deleteTombstones(bench: StoreBench): void {
-  const folder = bench.path(`${PRIVATE_DIRECTORY}/ended`);
+function deleteTombstones(fixture: StoreFixture): void {
+  const folder = fixture.path(`${PRIVATE_DIRECTORY}/ended`);
   if (existsSync(folder)) Deno.removeSync(folder, { recursive: true });
 }
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-18] a lock is restored after its earlier daemons' tombstones are gone (${kind})`, () => {
-    using bench = new StoreBench();
-    let daemon = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    let daemon = fixture.daemon(saves);
     for (const [lock, mode] of MODES.entries()) daemon.grant(lock + 1, mode, { ...GRACED, name: mode });
     for (let restart = 0; restart < MARK_SLOTS + 6; restart++) {
-      const earlier = journals(bench);
+      const earlier = journals(fixture);
       daemon.kill();
       // The clock picks the same slot each time.
-      bench.wallOffsetMs = BENCH_START_MS - bench.nowMs - bench.daemons.length;
-      daemon = bench.daemon(saves);
+      fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length;
+      daemon = fixture.daemon(saves);
       deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
-      for (const name of earlier) Deno.removeSync(bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+      for (const name of earlier) Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
     }
   });
 
   if (kind === "NFS") continue;
   Deno.test(`[I-15] a lock held across restarts weeks apart is free on release (${kind})`, () => {
     for (const mode of MODES) {
-      using bench = new StoreBench();
-      let daemon = bench.daemon(saves);
+      using fixture = new StoreFixture();
+      let daemon = fixture.daemon(saves);
       daemon.grant(1, mode, GRACED);
       for (let restart = 0; restart < 2; restart++) {
         for (let look = 0; look < 3; look++) {
-          bench.nowMs += STALE_MARKS_INTERVAL_MS;
-          bench.pass(2);
+          fixture.nowMs += STALE_MARKS_INTERVAL_MS;
+          fixture.pass(2);
         }
         ok(daemon.verified(1, "g"));
         daemon.kill();
-        deleteTombstones(bench);
-        daemon = bench.daemon(saves);
+        deleteTombstones(fixture);
+        daemon = fixture.daemon(saves);
         // The existing mark then covers the restored lock.
         if (mode === "PR") daemon.grant(1, mode, { ...GRACED, session: "new" });
         deepEqual(daemon.adopt("g")?.lost, []);
@@ -457,13 +462,13 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 
 Deno.test("[P-55] [P-59] a refused resume emits no loss event and leaves the value block unchanged", () => {
   for (const comesBack of [false, true]) {
-    using bench = new StoreBench();
-    const one = bench.daemon(SAVES.local);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(SAVES.local);
     one.grant(1, "EX", GRACED);
     one.setValue(1, "half done", "g");
     one.grant(2, "EX", { ...GRACED, name: "y" });
     one.kill();
-    const next = bench.daemon(SAVES.local);
+    const next = fixture.daemon(SAVES.local);
     const told: string[] = [];
     next.store.watch(({ what }) => told.push(what));
     const open = next.calls.open.bind(next.calls);
@@ -474,20 +479,20 @@ Deno.test("[P-55] [P-59] a refused resume emits no loss event and leaves the val
       next.adopt("g");
       next.release(1, "g");
     }
-    waited(bench, next, 1, "EX");
+    waited(fixture, next, 1, "EX");
     deepEqual(next.grants().at(-1)?.value, { text: "half done", valid: comesBack });
   }
 });
 
 Deno.test("[I-12] the grace period applies even if rewriting the journal ran out of descriptors", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "EX", { ...GRACED, name: "y" });
   one.store.commit();
   const open = one.calls.open.bind(one.calls);
   one.calls.open = (path, mode) => path.includes("journal-") ? -ERRNO.EMFILE : open(path, mode);
   // This triggers a journal rewrite.
-  bench.wallOffsetMs += 5_000;
+  fixture.wallOffsetMs += 5_000;
   one.grant(2, "EX", GRACED);
   one.store.commit();
   deepEqual(one.reports, ["store.journal_write_failed"]);
@@ -497,8 +502,8 @@ Deno.test("[I-12] the grace period applies even if rewriting the journal ran out
 
 Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores nothing, and succeeds later", () => {
   for (const lacks of ["write", "open"] as const) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     one.grant(1, "EX", GRACED);
     one.setValue(1, "draft", "g");
     one.grant(2, "EX", { ...GRACED, name: "y" });
@@ -509,7 +514,7 @@ Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores noth
     // The second file cannot be opened.
     else calls.open = (path, mode) => path.endsWith("/y.lck") ? -ERRNO.EMFILE : open(path, mode);
     deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
-    for (const name of ["x", "y"]) equal(bench.daemon({ saves: true }).refusal(1, "EX", { name }), "BUSY");
+    for (const name of ["x", "y"]) equal(fixture.daemon({ saves: true }).refusal(1, "EX", { name }), "BUSY");
     Object.assign(calls, { write, open });
     deepEqual(other.adopt("g")?.lost, []);
     for (const lock of [1, 2]) ok(other.verified(lock, "g"));
@@ -522,53 +527,53 @@ Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores noth
 testLocalAndNfs(
   "[I-18] a lock is not restored after an intervening holder, even with a reader on a third daemon",
   (saves) => {
-    using bench = new StoreBench();
-    const [one, other, reader] = [bench.daemon(saves), bench.daemon(saves), bench.daemon(saves)];
+    using fixture = new StoreFixture();
+    const [one, other, reader] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
     reader.grant(1, "CR");
     one.grant(1, "PR", GRACED);
     one.kill();
-    waited(bench, other, 1, "CW");
+    waited(fixture, other, 1, "CW");
     other.release(1);
-    const last = bench.daemon(saves);
+    const last = fixture.daemon(saves);
     last.adopt("g");
     equal(last.holds(1, "g"), false);
   },
 );
 
 Deno.test("[I-12] a dead daemon's names are free after one grace period, even across short-lived daemons", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
   one.grant(1, "EX", { name: "y", session: "patient", graceMs: 60 * GRACE_MS });
   one.kill();
   for (let passed = 0; passed <= GRACE_MS; passed += GRACE_MS / 4) {
-    const short = bench.daemon({ saves: true });
+    const short = fixture.daemon({ saves: true });
     equal(short.refusal(1, "EX"), "BUSY", `${passed}`);
     short.kill();
-    bench.pass(GRACE_MS / 4);
+    fixture.pass(GRACE_MS / 4);
   }
-  bench.daemon({ saves: true }).grant(1, "EX");
+  fixture.daemon({ saves: true }).grant(1, "EX");
 });
 
 Deno.test("a session's age is correct after a clock step and a restart", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
-  bench.wallOffsetMs += 3_600_000;
+  fixture.wallOffsetMs += 3_600_000;
   one.grant(2, "EX", { ...GRACED, name: "y" });
   one.kill();
-  equal(bench.daemon({ saves: true }).adopt("g")?.sinceWallMs, bench.wallOffsetMs);
+  equal(fixture.daemon({ saves: true }).adopt("g")?.sinceWallMs, fixture.wallOffsetMs);
 });
 
 Deno.test("a daemon that cannot list journals keeps running and reports no session as gone", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
   other.grant(1, "EX", { ...GRACED, session: "h", name: "y" });
   one.kill();
-  const [there, away] = [bench.path(PRIVATE_DIRECTORY), `${bench.directory}-away`];
+  const [there, away] = [fixture.path(PRIVATE_DIRECTORY), `${fixture.directory}-away`];
   Deno.renameSync(there, away);
-  bench.nowMs += 61_000;
+  fixture.nowMs += 61_000;
   other.release(1, "h");
   other.store.commit();
   deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
@@ -577,64 +582,64 @@ Deno.test("a daemon that cannot list journals keeps running and reports no sessi
 });
 
 Deno.test("startup deletes week-old journal leftovers and nothing else", () => {
-  using bench = new StoreBench();
-  bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  fixture.daemon({ saves: true });
   const left = ["journal-1-2-x.new", "ended/1-2", "other.new", "ended/other"].map((name) =>
-    bench.path(`${PRIVATE_DIRECTORY}/${name}`)
+    fixture.path(`${PRIVATE_DIRECTORY}/${name}`)
   );
-  const days = (count: number) => new Date(BENCH_START_MS - count * 86_400_000);
+  const days = (count: number) => new Date(FIXTURE_START_MS - count * 86_400_000);
   for (const [age, stay] of [[6, 4], [8, 2]] as const) {
     for (const path of left) {
       Deno.writeTextFileSync(path, "");
       Deno.utimeSync(path, days(age), days(age));
     }
-    bench.daemon({ saves: true });
+    fixture.daemon({ saves: true });
     equal(left.filter((path) => existsSync(path)).length, stay);
   }
 });
 
 Deno.test("[I-6] [I-12] a stall during a resume does not change a lock's expiry", () => {
   for (const terms of [{ ttlMs: 15_000 }, { maxHoldMs: 15_000 }]) {
-    using bench = new StoreBench();
-    const one = bench.daemon({ saves: true });
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ saves: true });
     one.grant(1, "EX", { ...GRACED, graceMs: 60_000, terms });
     one.kill();
-    const next = bench.daemon({ saves: true });
-    next.clock.freeze(bench.nowMs);
-    next.store.adoptSession("g" as SessionId, { isAuthentic: () => (bench.nowMs = 4_000, true) }, () => {});
+    const next = fixture.daemon({ saves: true });
+    next.clock.freeze(fixture.nowMs);
+    next.store.adoptSession("g" as SessionId, { isAuthentic: () => (fixture.nowMs = 4_000, true) }, () => {});
     next.clock.freeze(undefined);
-    bench.pass(10_990);
+    fixture.pass(10_990);
     ok(next.holds(1, "g"));
-    bench.pass(20);
+    fixture.pass(20);
     ok(!next.holds(1, "g"));
   }
 });
 
 Deno.test("[I-12] a grace period starts at the crash, even if the observing daemon is stalled", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
-  other.clock.freeze(bench.nowMs);
-  bench.nowMs += GRACE_MS;
+  other.clock.freeze(fixture.nowMs);
+  fixture.nowMs += GRACE_MS;
   one.kill();
   equal(other.refusal(1, "EX"), "BUSY");
   other.clock.freeze(undefined);
-  ok(waited(bench, other, 2, "EX") >= GRACE_MS);
+  ok(waited(fixture, other, 2, "EX") >= GRACE_MS);
 });
 
 Deno.test("[H-6] a renewal counts if it arrives while the restoring daemon is stalled", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
-  holdLong(bench, one, "http", { ttlMs: 6_000 });
-  other.runningMs = () => bench.nowMs;
-  other.clock.freeze(bench.nowMs);
-  bench.nowMs += 4_000;
-  one.store.renew({ session: "http" as SessionId, request: 2, lock: 1, ttlMs: 6_000 }, bench.nowMs);
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  holdLong(fixture, one, "http", { ttlMs: 6_000 });
+  other.runningMs = () => fixture.nowMs;
+  other.clock.freeze(fixture.nowMs);
+  fixture.nowMs += 4_000;
+  one.store.renew({ session: "http" as SessionId, request: 2, lock: 1, ttlMs: 6_000 }, fixture.nowMs);
   one.work();
   one.kill();
   other.adopt("http");
   other.clock.freeze(undefined);
-  bench.pass(5_990);
+  fixture.pass(5_990);
   ok(other.holds(1, "http"));
 });
 
@@ -643,15 +648,15 @@ Deno.test("[P-34] [P-35] a lock that expired while no daemon had it is reported 
     maxHoldMs: 1_000,
   }]] as const;
   for (const [reason, times] of ends) {
-    using bench = new StoreBench();
-    const one = bench.daemon({ saves: true });
-    one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ saves: true });
+    one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
     const wanted = { names: ["x"], mode: "EX", waitMs: 0, ...times } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, bench.nowMs);
+    one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, fixture.nowMs);
     one.work();
     one.kill();
-    bench.pass(1_001);
-    const other = bench.daemon({ saves: true });
+    fixture.pass(1_001);
+    const other = fixture.daemon({ saves: true });
     equal(other.adopt("g")?.lost[0]?.reason, reason);
     equal(other.verified(1, "g"), undefined);
     other.grant(2, "EX");
@@ -659,12 +664,12 @@ Deno.test("[P-34] [P-35] a lock that expired while no daemon had it is reported 
 });
 
 Deno.test("[I-12] a grant that never reached its client is free immediately", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "EX", { ...GRACED, name: "y" });
   one.store.acquire(
     { session: "g" as SessionId, request: 2, names: ["x"], mode: "EX", waitMs: 0 },
-    bench.nowMs,
+    fixture.nowMs,
   );
   one.kill();
   other.grant(1, "EX");
@@ -674,31 +679,34 @@ Deno.test("[I-12] a grant that never reached its client is free immediately", ()
 testLocalAndNfs(
   "[I-12] [H-6] a TTL-based lock is protected for as long as its last renewal promised",
   (saves) => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
     const session = "http" as SessionId;
-    one.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
-    one.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 100 }, bench.nowMs);
+    one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
+    one.store.acquire(
+      { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 100 },
+      fixture.nowMs,
+    );
     one.work();
-    one.store.renew({ session, request: 2, lock: 1, ttlMs: 60_000 }, bench.nowMs);
+    one.store.renew({ session, request: 2, lock: 1, ttlMs: 60_000 }, fixture.nowMs);
     one.work();
     one.kill();
-    ok(waited(bench, other, 1, "EX") >= GRACE_MS);
+    ok(waited(fixture, other, 1, "EX") >= GRACE_MS);
   },
 );
 
 testLocalAndNfs("[I-18] [H-6] an uncontended HTTP lock is restored even after its grace period", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(saves);
   const session = "http" as SessionId;
-  one.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
+  one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
   const wanted = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
-  one.store.acquire(wanted, bench.nowMs);
+  one.store.acquire(wanted, fixture.nowMs);
   one.work();
   one.kill();
-  const other = bench.daemon(saves);
+  const other = fixture.daemon(saves);
   // The daemon sweeps the existing files and closes them again.
-  bench.pass(GRACE_MS + 2 * IDLE_FILE_MS);
+  fixture.pass(GRACE_MS + 2 * IDLE_FILE_MS);
   deepEqual(other.adopt("http")?.lost, []);
   ok(other.verified(1, "http"));
 });
@@ -706,16 +714,16 @@ testLocalAndNfs("[I-18] [H-6] an uncontended HTTP lock is restored even after it
 testLocalAndNfs(
   "[I-12] a minimum hold survives a crash, even in a session without a grace period",
   (saves) => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-    one.store.openSession("k" as SessionId, undefined, bench.nowMs, {});
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+    one.store.openSession("k" as SessionId, undefined, fixture.nowMs, {});
     const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-    one.store.acquire({ session: "k" as SessionId, request: 1, ...wanted }, bench.nowMs);
+    one.store.acquire({ session: "k" as SessionId, request: 1, ...wanted }, fixture.nowMs);
     one.work();
     one.kill();
     equal(other.refusal(1, "EX"), "BUSY");
     equal(other.adopt("k"), undefined);
-    bench.pass(GRACE_MS);
+    fixture.pass(GRACE_MS);
     other.grant(2, "EX");
   },
 );
@@ -723,93 +731,93 @@ testLocalAndNfs(
 for (const isBack of [true, false]) {
   const title = isBack ? "and its session has it no more" : "though its session is not resumed";
   Deno.test(`[P-100] a released lock's minimum hold expires on time after a crash, ${title}`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     one.grant(1, "EX", { ...GRACED, name: "y" });
     const session = "g" as SessionId;
     const wanted = { session, names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 1_000 } as const;
-    const untilMs = bench.wallOffsetMs + bench.nowMs + 1_000;
-    one.store.acquire({ ...wanted, request: 2 }, bench.nowMs);
+    const untilMs = fixture.wallOffsetMs + fixture.nowMs + 1_000;
+    one.store.acquire({ ...wanted, request: 2 }, fixture.nowMs);
     one.work();
-    one.store.release({ session, request: 3, lock: 2 }, bench.nowMs);
+    one.store.release({ session, request: 3, lock: 2 }, fixture.nowMs);
     one.work();
     one.kill();
     if (isBack) deepEqual(other.adopt("g")?.lost, []);
     if (isBack) deepEqual(other.store.holdingsOf(session).locks.map(({ lock }) => lock), [1]);
-    bench.pass(990);
+    fixture.pass(990);
     const answer = other.acquire(1, "EX");
     ok(answer?.type === "refused");
     deepEqual([answer.code, answer.blockedBy?.[0]?.keptUntil], ["BUSY", untilMs]);
-    bench.pass(10 + MARK_RETRY_MS);
+    fixture.pass(10 + MARK_RETRY_MS);
     other.grant(2, "EX");
   });
 }
 
 Deno.test("[P-100] another session's long grace period does not restart a minimum hold after a crash", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "EX", { name: "y", session: "long", graceMs: 100 * GRACE_MS });
   one.grant(1, "EX", { ...GRACED, name: "z" });
   const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 6 * GRACE_MS } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
   one.work();
-  bench.pass(4 * GRACE_MS);
+  fixture.pass(4 * GRACE_MS);
   one.kill();
   equal(other.refusal(1, "EX"), "BUSY");
-  bench.pass(2 * GRACE_MS - MARK_RETRY_MS);
+  fixture.pass(2 * GRACE_MS - MARK_RETRY_MS);
   equal(other.refusal(2, "EX"), "BUSY");
-  bench.pass(2 * MARK_RETRY_MS);
+  fixture.pass(2 * MARK_RETRY_MS);
   other.grant(3, "EX");
 });
 
 Deno.test("[P-41] [P-44] after a crash, NL locks cannot be broken and expired minimum holds are not listed", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   const token = one.grant(1, "PR", GRACED);
   equal(one.grant(2, "NL", GRACED), token);
-  one.store.openSession("kept" as SessionId, undefined, bench.nowMs);
+  one.store.openSession("kept" as SessionId, undefined, fixture.nowMs);
   const wanted = { request: 1, names: ["x"], mode: "PR", waitMs: 0, atLeastMs: 100 } as const;
-  one.store.acquire({ session: "kept" as SessionId, ...wanted }, bench.nowMs);
+  one.store.acquire({ session: "kept" as SessionId, ...wanted }, fixture.nowMs);
   one.work();
   one.kill();
-  const other = bench.daemon({ saves: true });
-  bench.pass(200);
+  const other = fixture.daemon({ saves: true });
+  fixture.pass(200);
   const session = "s" as SessionId;
   other.store.list(session, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
   const listed = other.effects.at(-1);
   deepEqual(listed?.type === "listed" && listed.names[0]?.held.map(({ session }) => session), ["g", "g"]);
-  other.store.break({ session, request: 2, name: "x", token, reason: "test" }, bench.nowMs);
+  other.store.break({ session, request: 2, name: "x", token, reason: "test" }, fixture.nowMs);
   deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [1]);
 });
 
 Deno.test("[P-100] after a crash, a lock is protected for its grace period or only the rest of its minimum hold", () => {
   for (const restMs of [0, 2 * GRACE_MS]) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     one.grant(1, "EX", { ...GRACED, name: "y" });
     const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 10 * GRACE_MS } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
+    one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
     one.work();
-    bench.pass(10 * GRACE_MS - restMs);
+    fixture.pass(10 * GRACE_MS - restMs);
     one.kill();
     equal(other.refusal(1, "EX"), "BUSY");
-    bench.pass(Math.max(GRACE_MS, restMs) - 10);
+    fixture.pass(Math.max(GRACE_MS, restMs) - 10);
     equal(other.refusal(2, "EX"), "BUSY");
-    bench.pass(20 + MARK_RETRY_MS);
+    fixture.pass(20 + MARK_RETRY_MS);
     other.grant(3, "EX");
   }
 });
 
 Deno.test("[I-21] an incomplete final journal line is skipped, and long lines are read", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
   one.kill();
-  const [name = ""] = journals(bench);
-  const path = bench.path(`${PRIVATE_DIRECTORY}/${name}`);
+  const [name = ""] = journals(fixture);
+  const path = fixture.path(`${PRIVATE_DIRECTORY}/${name}`);
   const text = Deno.readTextFileSync(path);
   Deno.writeTextFileSync(path, `${text}${encodeLine([["h", 1]])}0badf00d [["g",1,`);
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   equal(other.adopt("unknown"), undefined);
   Deno.writeTextFileSync(path, text.slice(0, 40));
   equal(other.adopt("unknown"), undefined);
@@ -817,77 +825,77 @@ Deno.test("[I-21] an incomplete final journal line is skipped, and long lines ar
   const [run = "", ...lines] = text.split("\n");
   const others = `${encodeLine([["h", 1]])}`.repeat(250_000) + encodeLine([["h".repeat(5_000_000), null]]);
   Deno.writeTextFileSync(path, `${run}\n${others}${lines.join("\n")}`);
-  deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
+  deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, []);
 });
 
 testLocalAndNfs("a dead daemon's journal is deleted once no client can resume", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(saves);
   one.grant(1, "EX", GRACED);
   const session = "http" as SessionId;
-  one.store.openSession(session, undefined, bench.nowMs, { graceMs: 3_600_000, countsTtl: true });
-  one.store.acquire({ session, request: 1, names: ["y"], mode: "EX", waitMs: 0, ttlMs: 100 }, bench.nowMs);
+  one.store.openSession(session, undefined, fixture.nowMs, { graceMs: 3_600_000, isConnectionless: true });
+  one.store.acquire({ session, request: 1, names: ["y"], mode: "EX", waitMs: 0, ttlMs: 100 }, fixture.nowMs);
   one.work();
   one.kill();
-  const other = bench.daemon(saves);
+  const other = fixture.daemon(saves);
   equal(other.adopt("unknown"), undefined);
-  equal(journals(bench).length, 2);
-  bench.nowMs += 100_000;
+  equal(journals(fixture).length, 2);
+  fixture.nowMs += 100_000;
   equal(other.adopt("unknown"), undefined);
-  equal(journals(bench).length, 1);
-  const next = bench.daemon(saves);
+  equal(journals(fixture).length, 1);
+  const next = fixture.daemon(saves);
   next.acquire(1, "EX", { waitMs: Infinity });
-  bench.until(() => next.holds(1), GRACE_MS + 1_000);
+  fixture.until(() => next.holds(1), GRACE_MS + 1_000);
 });
 
 Deno.test("[I-2] tokens do not decrease when a client resumes late on the only daemon", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   one.grant(1, "EX", GRACED);
   one.kill();
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   other.wait(1, "EX");
-  bench.until(() => other.holds(1), GRACE_MS + 1_000);
+  fixture.until(() => other.holds(1), GRACE_MS + 1_000);
   other.release(1);
   const newest = other.grant(2, "EX");
   other.close();
-  const third = bench.daemon({ saves: true });
+  const third = fixture.daemon({ saves: true });
   equal(third.adopt("g")?.lost.length, 1);
   ok(third.grant(1, "EX") > newest);
 });
 
 testLocalAndNfs("a dead daemon's journal is kept while any of its locks has TTL left", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(saves);
   const hour = 3_600_000;
   one.grant(1, "EX", { ...GRACED, name: "y" });
   const wanted = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: hour } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
   one.work();
   one.kill();
-  const other = bench.daemon(saves);
+  const other = fixture.daemon(saves);
   equal(other.adopt("unknown"), undefined);
-  bench.nowMs += hour - 1_000;
+  fixture.nowMs += hour - 1_000;
   deepEqual(other.adopt("g")?.lost, []);
-  bench.pass(1_000);
+  fixture.pass(1_000);
   ok(!other.holds(2, "g"));
 });
 
 testLocalAndNfs(
   "[H-6] only the newest 32 overdue journals are kept, and dropped locks are logged",
   (saves) => {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     for (let run = 0; run < 34; run++) {
-      const daemon = bench.daemon(saves);
-      holdLong(bench, daemon, `http${run}`);
+      const daemon = fixture.daemon(saves);
+      holdLong(fixture, daemon, `http${run}`);
       daemon.kill();
-      bench.nowMs += 1;
+      fixture.nowMs += 1;
     }
-    const next = bench.daemon(saves);
+    const next = fixture.daemon(saves);
     equal(next.adopt("unknown"), undefined);
     deepEqual(next.reports, []);
-    passMinutes(bench, next);
-    bench.pass(BENCH_LEASE_MS / 2);
+    passMinutes(fixture, next);
+    fixture.pass(FIXTURE_LEASE_MS / 2);
     ok(next.reports.some((report) => report === "store.locks_dropped"), `${next.reports}`);
     const gone = Array.from({ length: 34 }, (_, run) => run).filter((run) => !next.adopt(`http${run}`));
     // On NFS, the time of a daemon's death is not recorded.
@@ -897,19 +905,19 @@ testLocalAndNfs(
 );
 
 Deno.test("[H-6] [I-12] a journal over 32 MiB is dropped after its grace periods, while smaller ones are kept", () => {
-  using bench = new StoreBench();
-  const [small, large] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
-  holdLong(bench, small, "small");
-  holdLong(bench, large, "large");
+  using fixture = new StoreFixture();
+  const [small, large] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  holdLong(fixture, small, "small");
+  holdLong(fixture, large, "large");
   small.kill();
   large.kill();
-  const path = bench.path(`${PRIVATE_DIRECTORY}/${journals(bench).sort()[1]}`);
+  const path = fixture.path(`${PRIVATE_DIRECTORY}/${journals(fixture).sort()[1]}`);
   // One large tombstone is read faster than many locks.
   const line = encodeLine([["h".repeat(2 ** 19), null]]);
   for (let count = 0; count < 64; count++) Deno.writeFileSync(path, line, { append: true });
-  const next = bench.daemon({ saves: true });
+  const next = fixture.daemon({ saves: true });
   equal(next.refusal(1, "EX", { name: "large" }), "BUSY");
-  passMinutes(bench, next);
+  passMinutes(fixture, next);
   deepEqual([next.adopt("large"), next.reports], [undefined, ["store.locks_dropped"]]);
   deepEqual(next.adopt("small")?.lost, []);
   next.grant(2, "EX", { name: "large" });
@@ -918,12 +926,12 @@ Deno.test("[H-6] [I-12] a journal over 32 MiB is dropped after its grace periods
 testLocalAndNfs(
   "[P-25] a grant replayed after a crash omits the value that its holder set later",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "EX", GRACED);
     one.setValue(1, "half", "g");
     one.kill();
-    const other = bench.daemon(saves);
+    const other = fixture.daemon(saves);
     deepEqual(other.adopt("g")?.lost, []);
     const again = other.acquire(1, "EX", { session: "g" });
     equal(again?.type === "granted" && again.fenced[0].value, undefined);
@@ -931,65 +939,65 @@ testLocalAndNfs(
 );
 
 /** Advances time until dead daemons' journals are deleted. */
-function passMinutes(bench: StoreBench, daemon: BenchDaemon): void {
-  bench.pass(1);
-  bench.nowMs += 100_000;
+function passMinutes(fixture: StoreFixture, daemon: FixtureDaemon): void {
+  fixture.pass(1);
+  fixture.nowMs += 100_000;
   equal(daemon.adopt("unknown"), undefined);
 }
 
 Deno.test("[I-12] a shared name is free once all holders release it, including one after a restart", () => {
-  using bench = new StoreBench();
-  const [one, neighbour] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, neighbour] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "PR", GRACED);
   neighbour.grant(1, "PR", { ...GRACED, session: "h" });
   one.close();
-  const next = bench.daemon({ saves: true });
+  const next = fixture.daemon({ saves: true });
   deepEqual(next.adopt("g")?.lost, []);
   next.release(1, "g");
-  passMinutes(bench, next);
+  passMinutes(fixture, next);
   neighbour.release(1, "h");
   neighbour.grant(1, "EX");
 });
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
   Deno.test(`[I-12] a lock restored twice in quick succession is free on release (${kind})`, () => {
-    using bench = new StoreBench();
-    bench.daemon(saves).grant(1, "EX", GRACED);
-    let daemon = bench.daemons[0] as BenchDaemon;
+    using fixture = new StoreFixture();
+    fixture.daemon(saves).grant(1, "EX", GRACED);
+    let daemon = fixture.daemons[0] as FixtureDaemon;
     for (let restart = 0; restart < 2; restart++) {
       daemon.kill();
-      daemon = bench.daemon(saves);
+      daemon = fixture.daemon(saves);
       deepEqual(daemon.adopt("g")?.lost, []);
     }
     daemon.release(1, "g");
-    passMinutes(bench, daemon);
+    passMinutes(fixture, daemon);
     daemon.close();
-    bench.daemon(saves).grant(1, "EX");
+    fixture.daemon(saves).grant(1, "EX");
   });
 }
 
 Deno.test("[I-12] a shared name is free on its last release, even if another holder died long ago", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "PR", GRACED);
   const session = "http" as SessionId;
-  other.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
+  other.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
   const wanted = { session, request: 1, names: ["x"], mode: "PR", waitMs: 0, ttlMs: 3_600_000 } as const;
-  other.store.acquire(wanted, bench.nowMs);
+  other.store.acquire(wanted, fixture.nowMs);
   other.work();
   one.kill();
   other.kill();
-  const next = bench.daemon({ saves: true });
-  bench.pass(2_000);
-  bench.nowMs += 100_000;
+  const next = fixture.daemon({ saves: true });
+  fixture.pass(2_000);
+  fixture.nowMs += 100_000;
   deepEqual(next.adopt("http")?.lost, []);
   next.release(1, "http");
   next.grant(1, "EX");
 });
 
 Deno.test("[I-1] a lock restored during a bulk release still excludes others", () => {
-  using bench = new StoreBench();
-  const [one, other, third] = [1, 2, 3].map(() => bench.daemon({ saves: true })) as Trio;
+  using fixture = new StoreFixture();
+  const [one, other, third] = [1, 2, 3].map(() => fixture.daemon({ saves: true })) as Trio;
   one.grant(1, "PR", GRACED);
   for (let lock = 1; lock <= 400; lock++) {
     other.grant(lock, "PR", { name: lock === 400 ? "x" : `${lock}`, session: "m" });
@@ -997,54 +1005,54 @@ Deno.test("[I-1] a lock restored during a bulk release still excludes others", (
   one.kill();
   other.end("m");
   deepEqual(other.adopt("g")?.lost, []);
-  bench.pass(10);
+  fixture.pass(10);
   equal(third.refusal(1, "EX"), "BUSY");
 });
 
 Deno.test("[I-12] a name shared by a released lock and a session without a grace period is free long after a crash", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   one.grant(1, "PR", GRACED);
   one.grant(1, "PR");
   one.release(1, "g");
   one.kill();
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   other.grant(1, "PR");
   for (let lock = 2; lock < 5; lock++) {
-    bench.nowMs += 61_000;
+    fixture.nowMs += 61_000;
     other.grant(lock, "EX", { ...GRACED, name: `${lock}` });
-    bench.pass(1);
+    fixture.pass(1);
   }
-  equal(journals(bench).length, 1);
+  equal(journals(fixture).length, 1);
   other.release(1);
   other.grant(5, "EX");
 });
 
 Deno.test("[I-12] the next daemon finds all names free after a bulk release", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   for (let lock = 1; lock <= 400; lock++) one.grant(lock, "EX", { ...GRACED, name: `${lock}` });
   one.end("g");
   one.close();
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   for (let lock = 1; lock <= 400; lock++) other.grant(lock, "EX", { name: `${lock}` });
 });
 
 Deno.test("[I-18] a lock survives a crash during a conversion to any mode", () => {
   const saves = SAVES.local;
   for (const [from, to] of MODES.flatMap((from) => MODES.map((to) => [from, to] as const))) {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, from, GRACED);
-    convert(bench, one, 1, to);
+    convert(fixture, one, 1, to);
     one.kill();
-    deepEqual(bench.daemon(saves).adopt("g")?.lost, [], `${from} to ${to}`);
+    deepEqual(fixture.daemon(saves).adopt("g")?.lost, [], `${from} to ${to}`);
   }
 });
 
 Deno.test("[I-6] [I-18] a resume can be retried while a paused daemon has one of its files locked", () => {
-  using bench = new StoreBench();
-  const [one, paused, next] = [1, 2, 3].map(() => bench.daemon(SAVES.local)) as Trio;
+  using fixture = new StoreFixture();
+  const [one, paused, next] = [1, 2, 3].map(() => fixture.daemon(SAVES.local)) as Trio;
   const tokens = [one.grant(1, "EX", { ...GRACED, name: "y" }), one.grant(2, "EX", GRACED)];
   one.kill();
   const answers: unknown[] = [];
@@ -1056,7 +1064,7 @@ Deno.test("[I-6] [I-18] a resume can be retried while a paused daemon has one of
       let hasBlocked = false;
       Atomics.wait = () => (hasBlocked = true, "timed-out");
       answers.push([next.adopt("g"), next.adoptFault, hasBlocked]);
-      bench.nowMs += 100;
+      fixture.nowMs += 100;
     }
     return result;
   };
@@ -1071,21 +1079,21 @@ Deno.test("[I-6] [I-18] a resume can be retried while a paused daemon has one of
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-6] [P-58] an NL lock can be verified, converted and restored after its file was closed (${kind})`, () => {
     for (const first of ["NL", "EX"] as const) {
-      using bench = new StoreBench();
-      const one = bench.daemon({ ...saves, lanes: 1 });
+      using fixture = new StoreFixture();
+      const one = fixture.daemon({ ...saves, lanes: 1 });
       const token = one.grant(1, first, GRACED);
-      convert(bench, one, 1, "NL");
+      convert(fixture, one, 1, "NL");
       one.grant(1, "NL");
-      bench.pass(4 * IDLE_FILE_MS);
+      fixture.pass(4 * IDLE_FILE_MS);
       // On NFS, idle files are closed later, and only during other operations.
       one.grant(2, "EX", { name: "y" });
       equal(one.verified(1, "g"), token);
       ok(one.holds(1));
       one.kill();
-      const next = bench.daemon(saves);
+      const next = fixture.daemon(saves);
       deepEqual(next.adopt("g")?.lost, []);
-      bench.pass(4 * IDLE_FILE_MS);
-      convert(bench, next, 1, "EX");
+      fixture.pass(4 * IDLE_FILE_MS);
+      convert(fixture, next, 1, "EX");
       next.work();
       ok(next.verified(1, "g")! > token);
     }
@@ -1093,56 +1101,56 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 }
 
 Deno.test("[I-1] a late client loses its lock to an intervening holder, even if a weaker lock had a longer grace period", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   one.grant(1, "CR", { session: "long", graceMs: 100 * GRACE_MS });
   one.grant(1, "PW", GRACED);
   one.kill();
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   equal(other.refusal(1, "PW"), "BUSY");
-  bench.pass(GRACE_MS + MARK_RETRY_MS);
+  fixture.pass(GRACE_MS + MARK_RETRY_MS);
   const isTaken = other.acquire(2, "PW")?.type === "granted";
   const isBack = other.adopt("g")?.lost.length === 0;
   equal(isTaken && isBack, false);
 });
 
 Deno.test("[I-18] a lock survives a crash during a conversion that others are waiting for", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   one.grant(1, "PR", GRACED);
   one.wait(1, "CW");
-  one.store.convert({ session: "g" as SessionId, request: 2, lock: 1, mode: "CR", waitMs: 0 }, bench.nowMs);
+  one.store.convert({ session: "g" as SessionId, request: 2, lock: 1, mode: "CR", waitMs: 0 }, fixture.nowMs);
   one.kill();
-  deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost, []);
+  deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, []);
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-40] a restored lock is not reported as external, and leaks nothing (${kind})`, () => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "EX", GRACED);
     one.kill();
-    bench.pass(1);
-    const other = bench.daemon(saves);
+    fixture.pass(1);
+    const other = fixture.daemon(saves);
     deepEqual(other.adopt("g")?.lost, []);
-    equal(other.outside(), null);
+    equal(other.external(), null);
     other.release(1, "g");
-    equal(other.outside(), null);
-    deepEqual(markSummaries(bench), []);
+    equal(other.external(), null);
+    deepEqual(markSummaries(fixture), []);
   });
 }
 
 Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client but no owner", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   const session = "job" as SessionId;
-  one.store.openSession(session, { name: "rotate" }, bench.nowMs);
+  one.store.openSession(session, { name: "rotate" }, fixture.nowMs);
   const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-  one.store.acquire({ session, request: 1, ...wanted, owner: "o" }, bench.nowMs);
-  one.store.release({ session, request: 2, lock: 1 }, bench.nowMs);
+  one.store.acquire({ session, request: 1, ...wanted, owner: "o" }, fixture.nowMs);
+  one.store.release({ session, request: 2, lock: 1 }, fixture.nowMs);
   one.work();
   one.kill();
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
   const answer = other.effects.at(-1);
   ok(answer?.type === "listed");
@@ -1153,77 +1161,77 @@ Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client
 });
 
 Deno.test("[P-41] an abandoned lock is listed for its own session's grace period, not the longest", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
-  one.store.openSession("long" as SessionId, undefined, bench.nowMs, { graceMs: 100 * GRACE_MS });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
+  one.store.openSession("long" as SessionId, undefined, fixture.nowMs, { graceMs: 100 * GRACE_MS });
   const wanted = { request: 1, names: ["y"], mode: "EX", waitMs: 0 } as const;
-  one.store.acquire({ session: "long" as SessionId, ...wanted }, bench.nowMs);
+  one.store.acquire({ session: "long" as SessionId, ...wanted }, fixture.nowMs);
   one.grant(1, "EX", GRACED);
   one.kill();
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   const listed = () => {
     other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
     const answer = other.effects.findLast(({ type }) => type === "listed");
     return answer?.type === "listed" ? answer.names.map(({ name }) => name) : [];
   };
   deepEqual(listed(), ["x", "y"]);
-  bench.pass(2 * GRACE_MS);
+  fixture.pass(2 * GRACE_MS);
   deepEqual(listed(), ["y"]);
 });
 
 for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
   Deno.test(`[P-40] [P-41] an abandoned lock is hidden once its name is available: ${how}`, () => {
-    using bench = new StoreBench();
-    const one = bench.daemon({ saves: true });
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ saves: true });
     const session = "http" as SessionId;
-    one.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS, countsTtl: true });
+    one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
     const wanted = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
-    one.store.acquire(wanted, bench.nowMs);
+    one.store.acquire(wanted, fixture.nowMs);
     one.work();
     one.kill();
-    const [next, last] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    const [next, last] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     const listed = () => {
       last.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
       const answer = last.effects.at(-1);
       ok(answer?.type === "listed");
       return answer.names.map(({ held }) => held.map((party) => [party.session, party.detachedUntil]));
     };
-    deepEqual(listed(), [[["http", BENCH_START_MS + 2 + GRACE_MS]]]);
-    if (how === "its file is deleted") Deno.removeSync(bench.path("x.lck"));
-    else bench.pass(GRACE_MS + 1);
+    deepEqual(listed(), [[["http", FIXTURE_START_MS + 2 + GRACE_MS]]]);
+    if (how === "its file is deleted") Deno.removeSync(fixture.path("x.lck"));
+    else fixture.pass(GRACE_MS + 1);
     deepEqual(listed(), []);
-    last.store.who("s" as SessionId, 2, "x", bench.nowMs);
+    last.store.who("s" as SessionId, 2, "x", fixture.nowMs);
     const free = last.effects.at(-1);
     ok(free?.type === "described");
-    equal(free.outsideHolder, undefined);
+    equal(free.externalHolder, undefined);
     const token = next.grant(1, "EX", GRACED);
     next.kill();
-    last.store.who("s" as SessionId, 2, "x", bench.nowMs);
+    last.store.who("s" as SessionId, 2, "x", fixture.nowMs);
     const answer = last.effects.at(-1);
-    equal(answer?.type === "described" && answer.outsideHolder?.token, token);
+    equal(answer?.type === "described" && answer.externalHolder?.token, token);
   });
 }
 
 testLocalAndNfs("[P-40] other daemons see the holder of a downgraded lock", (saves) => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
   const session = "s" as SessionId;
   const token = one.grant(1, "EX");
-  bench.pass(1_000);
+  fixture.pass(1_000);
   for (const [index, mode] of (["PW", "PR", "CR"] as const).entries()) {
-    one.store.convert({ session, request: 2 + index, lock: 1, mode, waitMs: 0 }, bench.nowMs);
-    bench.pass(1_000);
-    other.store.who(session, 1 + index, "x", bench.nowMs);
+    one.store.convert({ session, request: 2 + index, lock: 1, mode, waitMs: 0 }, fixture.nowMs);
+    fixture.pass(1_000);
+    other.store.who(session, 1 + index, "x", fixture.nowMs);
     other.work();
     const answer = other.effects.at(-1);
     ok(answer?.type === "described");
-    deepEqual([answer.outsideHolder?.mode, answer.outsideHolder?.token], [mode, token]);
+    deepEqual([answer.externalHolder?.mode, answer.externalHolder?.token], [mode, token]);
   }
 });
 
 Deno.test("[I-11] session lookups are limited by a quota during an NFS outage", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(SAVES.NFS);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(SAVES.NFS);
   let refused = 0;
   const search = (account: string, id: number) => {
     const asker = { account, isAuthentic: () => true, isConnected: () => false };
@@ -1239,23 +1247,23 @@ Deno.test("[I-11] session lookups are limited by a quota during an NFS outage", 
 
 Deno.test("an older NL lock does not hide the holder, whether its daemon is alive or dead", () => {
   for (const isKilled of [false, true]) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     one.grant(1, "NL", GRACED);
     const token = one.grant(2, "EX", GRACED);
     if (isKilled) one.kill();
-    else bench.pass(1_000);
-    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+    else fixture.pass(1_000);
+    other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
     const answer = other.effects.at(-1);
     ok(answer?.type === "described");
-    deepEqual([answer.outsideHolder?.mode, answer.outsideHolder?.token], ["EX", token]);
+    deepEqual([answer.externalHolder?.mode, answer.externalHolder?.token], ["EX", token]);
   }
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-41] abandoned locks are listed as they were before the crash (${kind})`, () => {
-    using bench = new StoreBench();
-    const listed = (daemon: BenchDaemon) => {
+    using fixture = new StoreFixture();
+    const listed = (daemon: FixtureDaemon) => {
       const query = { prefix: "", after: "", isVisible: () => true, limit: 100 };
       daemon.store.list("s" as SessionId, 1, query);
       daemon.work();
@@ -1267,13 +1275,13 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       });
       return { names, ends: [...ends] };
     };
-    const one = bench.daemon(saves);
+    const one = fixture.daemon(saves);
     const paths = ["repo/src"];
     for (const session of ["g", "h"]) one.grant(1, "PR", { ...GRACED, session });
     const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0, reason: "nightly" } as const;
-    one.store.acquire({ ...wanted, request: 2, names: ["a", "b"], ttlMs: 4_000 }, bench.nowMs);
-    one.store.acquire({ ...wanted, request: 3, names: ["t"], slots: 3, take: 2 }, bench.nowMs);
-    one.store.acquire({ ...wanted, request: 4, names: namesOfPaths(paths), paths }, bench.nowMs);
+    one.store.acquire({ ...wanted, request: 2, names: ["a", "b"], ttlMs: 4_000 }, fixture.nowMs);
+    one.store.acquire({ ...wanted, request: 3, names: ["t"], slots: 3, take: 2 }, fixture.nowMs);
+    one.store.acquire({ ...wanted, request: 4, names: namesOfPaths(paths), paths }, fixture.nowMs);
     one.work();
     const before = listed(one);
     deepEqual(before.names.map(({ name, heldCount }) => `${name} ${heldCount}`), [
@@ -1284,46 +1292,46 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       "x 2",
     ]);
     one.kill();
-    const other = bench.daemon(saves);
+    const other = fixture.daemon(saves);
     // The clocks of the daemons differ by a millisecond.
-    deepEqual(listed(other), { names: before.names, ends: [BENCH_START_MS + 1 + GRACE_MS] });
+    deepEqual(listed(other), { names: before.names, ends: [FIXTURE_START_MS + 1 + GRACE_MS] });
     ok(other.adopt("g"));
     deepEqual(listed(other).names.map(({ name, heldCount }) => `${name} ${heldCount}`).at(-1), "x 2");
     other.end("g");
     deepEqual(listed(other).names.map(({ name, heldCount }) => `${name} ${heldCount}`), ["x 1"]);
-    bench.nowMs += GRACE_MS + 1;
+    fixture.nowMs += GRACE_MS + 1;
     deepEqual(listed(other).names, []);
   });
 }
 
 Deno.test("[P-56] breaking an abandoned lock emits a watch event", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
   const token = one.grant(1, "EX", GRACED);
   one.kill();
-  const { store } = bench.daemon({ saves: true });
+  const { store } = fixture.daemon({ saves: true });
   const told: unknown[] = [];
   store.watch(({ what, name, party, reason }) => told.push([what, name, party.session, reason]));
   const command = { session: "s" as SessionId, request: 1, name: "x", token, reason: "host is gone" };
-  store.break(command, bench.nowMs);
+  store.break(command, fixture.nowMs);
   deepEqual(told, [["broken", "x", "g", "host is gone"]]);
 });
 
 /** Breaks a lock. Returns the sessions that had it, or the code of the refusal. */
 function breakLock(
-  bench: StoreBench,
-  daemon: BenchDaemon,
+  fixture: StoreFixture,
+  daemon: FixtureDaemon,
   name: string,
   token: number,
   slot?: number,
 ): unknown {
   const from = daemon.effects.length;
   const session = "s" as SessionId;
-  daemon.store.break({ session, request: 99, name, token, slot, reason: "gone" }, bench.nowMs);
+  daemon.store.break({ session, request: 99, name, token, slot, reason: "gone" }, fixture.nowMs);
   daemon.work();
   const answer = () =>
     daemon.effects.slice(from).find((one) => one.type === "broken" || one.type === "refused");
-  bench.until(() => answer() !== undefined, 1_001);
+  fixture.until(() => answer() !== undefined, 1_001);
   const found = answer()!;
   return found.type === "broken" ? found.parties.map(({ session }) => session) : found.code;
 }
@@ -1331,26 +1339,26 @@ function breakLock(
 testLocalAndNfs(
   "[P-44] breaking an abandoned EX lock requires its token, and its holder receives the reason",
   (saves) => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon({ ...saves, lanes: 4 }), bench.daemon({ ...saves, lanes: 4 })];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon({ ...saves, lanes: 4 }), fixture.daemon({ ...saves, lanes: 4 })];
     const names = ["a", "b", "c", "d"];
     const tokens = names.map((name, index) => one.grant(1 + index, "EX", { ...GRACED, name }));
     const pool = { names: ["t"], slots: 2, take: 1, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 5, ...pool }, bench.nowMs);
+    one.store.acquire({ session: "g" as SessionId, request: 5, ...pool }, fixture.nowMs);
     one.work();
     const kept = one.grant(6, "EX", GRACED);
-    bench.pass(300);
-    equal(breakLock(bench, other, "x", kept), "NOT_HELD", "its daemon lives");
+    fixture.pass(300);
+    equal(breakLock(fixture, other, "x", kept), "NOT_HELD", "its daemon lives");
     one.kill();
-    equal(breakLock(bench, other, "x", kept - 1), "NOT_HELD");
+    equal(breakLock(fixture, other, "x", kept - 1), "NOT_HELD");
     const slot = one.answer(5, "g");
     ok(slot?.type === "granted");
-    deepEqual(breakLock(bench, other, "t", slot.fenced[0].token), ["g"]);
+    deepEqual(breakLock(fixture, other, "t", slot.fenced[0].token), ["g"]);
     for (const [index, name] of names.entries()) {
       other.wait(1 + index, "EX", { name });
-      deepEqual(breakLock(bench, other, name, tokens[index]!), ["g"]);
-      bench.until(() => other.holds(1 + index), 2 * MARK_RETRY_MS);
-      equal(breakLock(bench, other, name, tokens[index]!), "STALE_TOKEN");
+      deepEqual(breakLock(fixture, other, name, tokens[index]!), ["g"]);
+      fixture.until(() => other.holds(1 + index), 2 * MARK_RETRY_MS);
+      equal(breakLock(fixture, other, name, tokens[index]!), "STALE_TOKEN");
     }
     deepEqual(
       other.adopt("g")?.lost.map(({ reason, why }) => [reason, why]),
@@ -1365,20 +1373,20 @@ testLocalAndNfs(
   "[P-44] a break after a crash frees a path and all names, even after a later NL grant",
   (saves) => {
     for (const asked of [{ names: ["a", "b"] }, { names: namesOfPaths(["a"]), paths: ["a"] }]) {
-      using bench = new StoreBench();
-      const acquire = (daemon: BenchDaemon, session: string) => {
+      using fixture = new StoreFixture();
+      const acquire = (daemon: FixtureDaemon, session: string) => {
         const wanted = { session: session as SessionId, request: 2, mode: "EX", waitMs: 0 } as const;
         daemon.grant(1, "NL", { ...GRACED, session, name: "z" });
-        daemon.store.acquire({ ...wanted, ...asked }, bench.nowMs);
+        daemon.store.acquire({ ...wanted, ...asked }, fixture.nowMs);
         daemon.work();
         ok(daemon.holds(2, session));
       };
-      const one = bench.daemon(saves);
+      const one = fixture.daemon(saves);
       acquire(one, "g");
       one.kill();
-      const other = bench.daemon(saves);
+      const other = fixture.daemon(saves);
       other.grant(1, "NL", { name: "a" });
-      deepEqual(breakLock(bench, other, "a", one.grants("a")[0]!.token), ["g"]);
+      deepEqual(breakLock(fixture, other, "a", one.grants("a")[0]!.token), ["g"]);
       acquire(other, "h");
     }
   },
@@ -1389,19 +1397,19 @@ testLocalAndNfs(
  * later calls failing too.
  */
 function withEachFailure(
-  saves: BenchOptions,
+  saves: FixtureOptions,
   play: (
-    bench: StoreBench,
-    faulty: BenchOptions,
+    fixture: StoreFixture,
+    faulty: FixtureOptions,
     failure: { begin(kind?: CallKind): void; end(): void },
   ) => void,
 ): void {
   for (const times of sampleOf([1, Infinity])) {
     for (let from = 1, hasFailed = true; hasFailed; from += STRIDE) {
-      using bench = new StoreBench();
+      using fixture = new StoreFixture();
       let files!: FaultyFiles;
       try {
-        play(bench, { ...saves, wrap: (calls) => files = new FaultyFiles(calls) }, {
+        play(fixture, { ...saves, wrap: (calls) => files = new FaultyFiles(calls) }, {
           begin: (kind) => files.fail({ errno: ERRNO.ENOMEM, from, times, ...kind && { kind } }),
           end: () => files.heal(),
         });
@@ -1415,19 +1423,19 @@ function withEachFailure(
 }
 
 testLocalAndNfs("[P-44] whichever call fails, a break frees all names or can be retried", (saves) => {
-  withEachFailure(saves, (bench, faulty, failure) => {
-    const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+  withEachFailure(saves, (fixture, faulty, failure) => {
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
     const names = ["a", "b"];
     one.grant(1, "NL", GRACED);
-    one.store.acquire({ session: "g" as SessionId, request: 2, names, mode: "EX", waitMs: 0 }, bench.nowMs);
+    one.store.acquire({ session: "g" as SessionId, request: 2, names, mode: "EX", waitMs: 0 }, fixture.nowMs);
     one.work();
     one.kill();
     const { token } = one.grants("a")[0]!;
     failure.begin();
-    const answer = breakLock(bench, other, "a", token);
+    const answer = breakLock(fixture, other, "a", token);
     failure.end();
-    bench.pass(1_000);
-    if (answer === "STORE_UNAVAILABLE") breakLock(bench, other, "a", token);
+    fixture.pass(1_000);
+    if (answer === "STORE_UNAVAILABLE") breakLock(fixture, other, "a", token);
     else deepEqual(answer, ["g"]);
     for (const [index, name] of names.entries()) other.grant(1 + index, "EX", { name });
     deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [2]);
@@ -1438,10 +1446,10 @@ testLocalAndNfs(
   "[P-58] whichever call fails, verify neither drops a lock nor confirms a deleted file",
   (saves) => {
     for (const isDeleted of [false, true]) {
-      withEachFailure(saves, (bench, faulty, failure) => {
-        const daemon = bench.daemon(faulty);
+      withEachFailure(saves, (fixture, faulty, failure) => {
+        const daemon = fixture.daemon(faulty);
         const token = daemon.grant(1, "EX");
-        if (isDeleted) Deno.removeSync(bench.path("x.lck"));
+        if (isDeleted) Deno.removeSync(fixture.path("x.lck"));
         failure.begin();
         const answer = daemon.verified(1);
         failure.end();
@@ -1454,8 +1462,8 @@ testLocalAndNfs(
 testLocalAndNfs(
   "[I-18] whichever call fails, a session resumes with its lock by the second attempt",
   (saves) => {
-    withEachFailure(saves, (bench, faulty, failure) => {
-      const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+    withEachFailure(saves, (fixture, faulty, failure) => {
+      const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
       const token = one.grant(1, "EX", GRACED);
       one.kill();
       let answer: Adopted | Fault | undefined;
@@ -1463,7 +1471,7 @@ testLocalAndNfs(
       other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => answer = found);
       other.work();
       failure.end();
-      bench.pass(1_001);
+      fixture.pass(1_001);
       deepEqual((answer && "code" in answer ? other.adopt("g") : answer)?.lost, []);
       equal(other.verified(1, "g"), token);
     });
@@ -1472,44 +1480,44 @@ testLocalAndNfs(
 
 testLocalAndNfs("[I-2] whichever call fails, a lock is not restored after an intervening holder", (saves) => {
   for (const [mode, next] of [["PR", "EX"], ["EX", "PR"]] as const) {
-    withEachFailure(saves, (bench, faulty, failure) => {
-      const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+    withEachFailure(saves, (fixture, faulty, failure) => {
+      const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
       one.grant(1, mode, GRACED);
       one.kill();
       equal(other.refusal(1, next), "BUSY");
-      bench.pass(GRACE_MS + 1);
+      fixture.pass(GRACE_MS + 1);
       failure.begin();
       other.acquire(2, next);
       failure.end();
       if (!other.holds(2)) other.grant(3, next);
       other.kill();
-      deepEqual(bench.daemon(saves).adopt("g")?.lost.map(({ lock }) => lock), [1]);
+      deepEqual(fixture.daemon(saves).adopt("g")?.lost.map(({ lock }) => lock), [1]);
     });
   }
 });
 
 testLocalAndNfs("[P-44] whichever call fails, a local shared lock can be broken", (saves) => {
-  withEachFailure(saves, (bench, faulty, failure) => {
-    const daemon = bench.daemon(faulty);
+  withEachFailure(saves, (fixture, faulty, failure) => {
+    const daemon = fixture.daemon(faulty);
     const token = daemon.grant(1, "PR");
     failure.begin();
-    deepEqual(breakLock(bench, daemon, "x", token), ["s"]);
+    deepEqual(breakLock(fixture, daemon, "x", token), ["s"]);
     failure.end();
   });
 });
 
 Deno.test("[I-15] whichever write fails during a resume, a release frees the lock", () => {
-  withEachFailure({ saves: true }, (bench, faulty, failure) => {
-    const [one, other] = [bench.daemon(SAVES.local), bench.daemon(faulty)];
+  withEachFailure({ saves: true }, (fixture, faulty, failure) => {
+    const [one, other] = [fixture.daemon(SAVES.local), fixture.daemon(faulty)];
     one.grant(1, "EX", GRACED);
     one.kill();
     failure.begin("write");
     const adopted = other.adopt("g");
     failure.end();
-    bench.pass(1_001);
+    fixture.pass(1_001);
     ok(adopted ?? other.adopt("g"));
     other.release(1, "g");
-    const third = bench.daemon(SAVES.local);
+    const third = fixture.daemon(SAVES.local);
     third.adopt("g");
     third.grant(1, "EX");
   });
@@ -1517,16 +1525,16 @@ Deno.test("[I-15] whichever write fails during a resume, a release frees the loc
 
 Deno.test("[I-15] whichever write fails during a release or downgrade, others get the name afterwards", () => {
   for (const next of ["nothing", "conversion", "reader"]) {
-    withEachFailure({ saves: true }, (bench, faulty, failure) => {
-      const [one, other] = [bench.daemon(faulty), bench.daemon(SAVES.local)];
+    withEachFailure({ saves: true }, (fixture, faulty, failure) => {
+      const [one, other] = [fixture.daemon(faulty), fixture.daemon(SAVES.local)];
       one.grant(1, "EX", GRACED);
       failure.begin("write");
-      if (next === "conversion") convert(bench, one, 1, "PR");
+      if (next === "conversion") convert(fixture, one, 1, "PR");
       else one.release(1, "g");
       if (next === "reader") one.grant(1, "CR");
-      bench.pass(1_001);
+      fixture.pass(1_001);
       failure.end();
-      bench.pass(1_001);
+      fixture.pass(1_001);
       other.grant(1, "PR");
       other.release(1);
       equal(other.acquire(2, "EX")?.type, next === "nothing" ? "granted" : "refused");
@@ -1536,8 +1544,8 @@ Deno.test("[I-15] whichever write fails during a release or downgrade, others ge
 
 testLocalAndNfs("[P-59] whichever call fails, a refused write leaves the old value or none", (saves) => {
   for (const old of ["old", ""]) {
-    withEachFailure(saves, (bench, faulty, failure) => {
-      const daemon = bench.daemon(faulty);
+    withEachFailure(saves, (fixture, faulty, failure) => {
+      const daemon = fixture.daemon(faulty);
       const set = (lock: number, value: string) => {
         daemon.store.setValue({ session: "s" as SessionId, request: lock + 1, lock, value });
         daemon.work();
@@ -1561,22 +1569,22 @@ testLocalAndNfs("[P-59] whichever call fails, a refused write leaves the old val
 });
 
 testLocalAndNfs("[P-40] whichever call fails, who reports another daemon's mode or an error", (saves) => {
-  withEachFailure(saves, (bench, faulty, failure) => {
-    const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+  withEachFailure(saves, (fixture, faulty, failure) => {
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
     one.grant(1, "EX");
     failure.begin();
-    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+    other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
     other.work();
     failure.end();
     const answer = other.effects.pop();
     if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
-    else equal(answer?.type === "described" && answer.outside, "EX");
+    else equal(answer?.type === "described" && answer.external, "EX");
   });
 });
 
 testLocalAndNfs("[P-59] whichever call fails, a grant includes the name's value", (saves) => {
-  withEachFailure(saves, (bench, faulty, failure) => {
-    const [one, other] = [bench.daemon(saves), bench.daemon(faulty)];
+  withEachFailure(saves, (fixture, faulty, failure) => {
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
     one.grant(1, "EX");
     one.store.setValue({ session: "s" as SessionId, request: 2, lock: 1, value: "done" });
     one.work();
@@ -1595,42 +1603,42 @@ testLocalAndNfs("[P-59] whichever call fails, a grant includes the name's value"
 testLocalAndNfs(
   "[P-40] [H-53] the holder of a lock with a long grace period is known after an immediate crash",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "EX", { name: "earlier" });
     const token = one.grant(1, "EX", { session: "g", graceMs: 3_600_000 });
     one.kill();
-    const other = bench.daemon(saves);
-    other.store.who("s" as SessionId, 1, "x", bench.nowMs);
+    const other = fixture.daemon(saves);
+    other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
     other.work();
     const answer = other.effects.pop();
-    equal(answer?.type === "described" && answer.outsideHolder?.token, token);
+    equal(answer?.type === "described" && answer.externalHolder?.token, token);
   },
 );
 
 testLocalAndNfs(
   "[P-44] [P-104] breaking one semaphore slot leaves abandoned locks in other slots",
   (saves) => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-    holdLong(bench, one, "g", { names: ["x"], mode: "EX", slots: 2, take: 1 });
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+    holdLong(fixture, one, "g", { names: ["x"], mode: "EX", slots: 2, take: 1 });
     const { token } = one.store.holdingsOf("g" as SessionId).locks[0]!;
-    bench.pass(300);
+    fixture.pass(300);
     one.kill();
-    deepEqual([1, 0].map((slot) => breakLock(bench, other, "x", token, slot)), ["NOT_HELD", ["g"]]);
+    deepEqual([1, 0].map((slot) => breakLock(fixture, other, "x", token, slot)), ["NOT_HELD", ["g"]]);
   },
 );
 
 Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared lock nor a later lock", () => {
-  using bench = new StoreBench();
-  const [one, second, third] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  using fixture = new StoreFixture();
+  const [one, second, third] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   const old = one.grant(1, "EX", GRACED);
   one.kill();
   second.wait(1, "EX", { ...GRACED, session: "h" });
-  bench.until(() => second.holds(1, "h"), 2 * GRACE_MS);
+  fixture.until(() => second.holds(1, "h"), 2 * GRACE_MS);
   const shared = second.grant(2, "PR", { ...GRACED, session: "h", name: "y" });
   second.kill();
-  deepEqual([breakLock(bench, third, "x", old), breakLock(bench, third, "y", shared)], [
+  deepEqual([breakLock(fixture, third, "x", old), breakLock(fixture, third, "y", shared)], [
     "NOT_HELD",
     "NOT_HELD",
   ]);
@@ -1638,42 +1646,42 @@ Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared loc
 });
 
 Deno.test("[P-44] [I-17] only local locks can be broken during an NFS outage, and lost locks afterwards", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(SAVES.NFS);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(SAVES.NFS);
   const [lost, held] = [daemon.grant(1, "EX", GRACED), daemon.grant(2, "EX", { name: "y" })];
-  bench.pass(300);
+  fixture.pass(300);
   daemon.pool!.cutOff = true;
-  deepEqual(breakLock(bench, daemon, "y", held), ["s"]);
-  equal(breakLock(bench, daemon, "z", 1), "STORE_UNAVAILABLE");
-  bench.pass(BENCH_LEASE_MS);
+  deepEqual(breakLock(fixture, daemon, "y", held), ["s"]);
+  equal(breakLock(fixture, daemon, "z", 1), "STORE_UNAVAILABLE");
+  fixture.pass(FIXTURE_LEASE_MS);
   daemon.pool!.cutOff = false;
-  bench.pass(10);
+  fixture.pass(10);
   equal(daemon.refusal(3, "EX"), "BUSY");
-  deepEqual(breakLock(bench, daemon, "x", lost), ["g"]);
+  deepEqual(breakLock(fixture, daemon, "x", lost), ["g"]);
   daemon.grant(4, "EX");
 });
 
 testLocalAndNfs("restored waits keep their order, whichever client resumes first", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(saves);
   one.grant(1, "EX", GRACED);
   for (const session of ["a", "b", "c"]) {
-    bench.pass(1);
+    fixture.pass(1);
     one.wait(1, "EX", { session, graceMs: GRACE_MS });
   }
   one.kill();
-  const other = bench.daemon(saves);
+  const other = fixture.daemon(saves);
   for (const session of ["c", "g", "a", "b"]) ok(other.adopt(session));
   other.check();
   other.release(1, "g");
   for (const session of ["a", "b", "c"]) {
-    bench.until(() => other.holds(1, session), 100);
+    fixture.until(() => other.holds(1, session), 100);
     other.release(1, session);
   }
 });
 
 Deno.test("a daemon starts on a full disk and creates its journal once there is space", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   let isFull = true;
   const wrap = (calls: FileCalls): FileCalls => {
     const open: FileCalls["open"] = (path, mode) =>
@@ -1682,14 +1690,14 @@ Deno.test("a daemon starts on a full disk and creates its journal once there is 
       get: (_, name) => name === "open" ? open : (calls[name as keyof FileCalls] as () => number).bind(calls),
     });
   };
-  const one = bench.daemon({ saves: true, wrap });
+  const one = fixture.daemon({ saves: true, wrap });
   deepEqual(one.reports, ["store.journal_write_failed"]);
   const token = one.grant(1, "EX", GRACED);
   isFull = false;
-  bench.pass(1_000);
+  fixture.pass(1_000);
   one.grant(2, "EX", { ...GRACED, name: "y" });
   one.kill();
-  const other = bench.daemon({ saves: true });
+  const other = fixture.daemon({ saves: true });
   deepEqual(other.adopt("g")?.lost, []);
   equal(other.verified(1, "g"), token);
 });
@@ -1723,20 +1731,20 @@ function withLimitedSpace(calls: FileCalls, room: { left: number }): FileCalls {
 
 testLocalAndNfs("[I-18] after a restart on a full disk, a session resumes once there is space", (saves) => {
   for (let left = 0, isBack = false; !isBack; left += 20 * STRIDE) {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     const room = { left };
-    const one = bench.daemon(saves);
+    const one = fixture.daemon(saves);
     const token = one.grant(1, "EX", GRACED);
     one.kill();
-    const other = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
+    const other = fixture.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
     isBack = other.adopt("g") !== undefined;
     if (!isBack) equal(other.adoptFault, "STORE_UNAVAILABLE");
     equal(other.refusal(1, "EX"), "BUSY");
     room.left = Infinity;
-    bench.pass(1_001);
+    fixture.pass(1_001);
     if (!isBack) deepEqual(other.adopt("g")?.lost, []);
     other.kill();
-    const next = bench.daemon(saves);
+    const next = fixture.daemon(saves);
     deepEqual([next.adopt("g")?.lost, next.verified(1, "g")], [[], token], `room for ${left} bytes`);
   }
 });
@@ -1746,43 +1754,43 @@ testLocalAndNfs(
   (saves) => {
     // A clock step makes the daemon rewrite its journal instead of appending.
     for (const [left, stepMs] of [[0, 0], [100, 0], [100, 5_000]] as const) {
-      using bench = new StoreBench();
+      using fixture = new StoreFixture();
       const room = { left: Infinity };
-      const one = bench.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
+      const one = fixture.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
       one.grant(1, "EX", { ...GRACED, name: "before" });
       one.grant(2, "EX", { ...GRACED, name: "released" });
       room.left = left;
-      bench.wallOffsetMs += stepMs;
+      fixture.wallOffsetMs += stepMs;
       one.grant(3, "EX", GRACED);
       one.release(2, "g");
       one.kill();
-      const next = bench.daemon(saves);
+      const next = fixture.daemon(saves);
       deepEqual([next.adopt("g"), next.adoptFault], [undefined, undefined]);
       next.grant(1, "EX", { name: "released" });
       equal(next.refusal(2, "EX", { name: "before" }), "BUSY");
-      ok(waited(bench, next, 3, "EX") >= GRACE_MS);
+      ok(waited(fixture, next, 3, "EX") >= GRACE_MS);
     }
   },
 );
 
 slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after every step", () => {
   for (const [steps, isFull] of [[0, false], [2, false], [2, true], [9, false]] as const) {
-    using bench = new StoreBench();
-    const one = bench.daemon({ saves: true });
-    const isBegun = () => journals(bench).some((name) => name.endsWith(".new"));
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ saves: true });
+    const isBegun = () => journals(fixture).some((name) => name.endsWith(".new"));
     for (const session of ["g", "idle"]) one.grant(1, "PR", { session, graceMs: GRACE_MS });
     one.release(1, "idle");
     const wanted = { session: "g" as SessionId, names: ["x"], mode: "PR", waitMs: 0 } as const;
     let last = 1;
     while (!isBegun() && last < 2_000) {
-      one.store.acquire({ ...wanted, request: ++last, reason: "r".repeat(4_000) }, bench.nowMs);
+      one.store.acquire({ ...wanted, request: ++last, reason: "r".repeat(4_000) }, fixture.nowMs);
       one.work();
     }
     ok(isBegun(), "not at once");
     const held = new Set(Array.from({ length: last }, (_, index) => index + 1));
     for (let step = 1; step <= steps; step++) {
       if (isFull && step === steps) one.calls.fail({ kind: "write", errno: ERRNO.ENOSPC, from: 2 });
-      bench.pass(8);
+      fixture.pass(8);
       // Include both requests that compaction has copied and requests that it has not.
       for (const lock of [step, last - step]) {
         one.release(lock, "g");
@@ -1791,24 +1799,24 @@ slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after 
       one.grant(1 + step, "PR", { session: "idle" });
     }
     equal(isBegun(), steps < 9 && !isFull);
-    if (isFull) bench.pass(1_000);
+    if (isFull) fixture.pass(1_000);
     one.kill();
-    const other = bench.daemon({ saves: true });
+    const other = fixture.daemon({ saves: true });
     for (const session of ["g", "idle"]) deepEqual(other.adopt(session)?.lost, []);
     const locksOf = (session: string) => other.store.holdingsOf(session as SessionId).locks;
     deepEqual(new Set(locksOf("g").map(({ lock }) => lock)), held);
     equal(locksOf("idle").length, steps);
     // The new daemon's journal now needs compaction too.
-    bench.pass(80);
-    bench.nowMs += 3_600_000;
+    fixture.pass(80);
+    fixture.nowMs += 3_600_000;
     other.adopt("nobody");
-    equal(journals(bench).length, 1, "nothing is left of the first daemon");
+    equal(journals(fixture).length, 1, "nothing is left of the first daemon");
   }
 });
 
 Deno.test("[I-18] a session resumes with all its locks while the previous daemon is still closing files", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   for (const lock of [1, 2, 3]) one.grant(lock, "EX", { ...GRACED, name: `n${lock}` });
   const close = one.calls.close.bind(one.calls);
   let adopted: ReturnType<typeof other.adopt>;
@@ -1821,19 +1829,19 @@ Deno.test("[I-18] a session resumes with all its locks while the previous daemon
   one.close();
   deepEqual(adopted?.lost, []);
   for (const lock of [1, 2, 3]) ok(other.verified(lock, "g"));
-  equal(bench.daemon({ saves: true }).refusal(1, "EX", { name: "n3" }), "BUSY");
+  equal(fixture.daemon({ saves: true }).refusal(1, "EX", { name: "n3" }), "BUSY");
 });
 
 testLocalAndNfs("[I-18] a session that was empty during compaction keeps its next lock", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(saves);
   one.grant(1, "EX", GRACED);
   one.release(1, "g");
-  bench.wallOffsetMs += 5_000;
+  fixture.wallOffsetMs += 5_000;
   one.grant(1, "EX", { session: "h", name: "y", graceMs: GRACE_MS });
   const token = one.grant(2, "EX", GRACED);
   one.kill();
-  const next = bench.daemon(saves);
+  const next = fixture.daemon(saves);
   deepEqual([next.adopt("g")?.lost, next.verified(2, "g")], [[], token]);
 });
 
@@ -1841,22 +1849,22 @@ for (const setMs of [7_200_000, -7_200_000]) {
   testLocalAndNfs(
     `[I-18] [P-34] a clock step of ${setMs} ms before a restart changes no TTL`,
     (saves) => {
-      using bench = new StoreBench();
-      const one = bench.daemon(saves);
+      using fixture = new StoreFixture();
+      const one = fixture.daemon(saves);
       one.grant(1, "EX", { ...GRACED, name: "y" });
       // On NFS the TTL restarts after a kill, capped by `maxHold`.
       const life = saves.over === "nfs" ? { ttlMs: 2_000, maxHoldMs: 2_000 } : { ttlMs: 2_000 };
       const wanted = { names: ["x"], mode: "EX", waitMs: 0, ...life } as const;
-      one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
+      one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
       one.work();
-      bench.wallOffsetMs += setMs;
-      bench.pass(500);
+      fixture.wallOffsetMs += setMs;
+      fixture.pass(500);
       one.kill();
-      const other = bench.daemon(saves);
+      const other = fixture.daemon(saves);
       deepEqual(other.adopt("g")?.lost, []);
-      bench.pass(1_400);
+      fixture.pass(1_400);
       ok(other.holds(2, "g"));
-      bench.pass(200);
+      fixture.pass(200);
       ok(!other.holds(2, "g"));
     },
   );
@@ -1870,49 +1878,49 @@ for (
   ] as const
 ) {
   Deno.test(`[I-1] [I-18] a forward clock step ${when} ${isOver ? "expires locks" : "expires nothing"}`, () => {
-    using bench = new StoreBench();
-    const one = bench.daemon({ saves: true });
+    using fixture = new StoreFixture();
+    const one = fixture.daemon({ saves: true });
     const http = "http" as SessionId;
-    one.store.openSession(http, undefined, bench.nowMs, { graceMs: 3_600_000, countsTtl: true });
+    one.store.openSession(http, undefined, fixture.nowMs, { graceMs: 3_600_000, isConnectionless: true });
     one.store.acquire({ session: http, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 30_000 }, 0);
     one.grant(1, "EX", { ...GRACED, name: "y" });
     const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ ...wanted, request: 2, names: ["job"], maxHoldMs: 45_000 }, bench.nowMs);
+    one.store.acquire({ ...wanted, request: 2, names: ["job"], maxHoldMs: 45_000 }, fixture.nowMs);
     one.wait(1, "EX", { session: "waits", graceMs: GRACE_MS, name: "y", waitMs: 50_000 });
     one.kill();
-    bench.boot = boot;
-    const other = bench.daemon({ saves: true });
+    fixture.boot = boot;
+    const other = fixture.daemon({ saves: true });
     if (when === "right after that") equal(other.refusal(1, "EX"), "BUSY");
-    bench.wallOffsetMs += 60_000;
+    fixture.wallOffsetMs += 60_000;
     equal(other.acquire(2, "EX")?.type, isOver ? "granted" : "refused");
     deepEqual(other.adopt("g")?.lost.map(({ name }) => name), isOver ? ["job"] : []);
     ok(other.adopt("waits"));
-    bench.pass(1);
+    fixture.pass(1);
     equal(other.answer(1, "waits")?.type, isOver ? "refused" : undefined);
     if (isOver) return;
     deepEqual(other.adopt("http")?.lost, []);
-    bench.pass(29_990);
+    fixture.pass(29_990);
     ok(other.holds(1, "http"));
-    bench.pass(10);
+    fixture.pass(10);
     ok(!other.holds(1, "http"));
   });
 }
 
 testLocalAndNfs("[P-27] waits that timed out while no daemon ran are not granted", (saves) => {
-  using bench = new StoreBench();
-  const one = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(saves);
   one.grant(1, "EX", GRACED);
   const terms = { session: "waits", graceMs: GRACE_MS };
   for (const request of [1, 2]) one.wait(request, "EX", { ...terms, waitMs: 300 });
   one.wait(3, "EX", terms);
-  bench.pass(100);
+  fixture.pass(100);
   one.kill();
-  bench.pass(300);
-  const other = bench.daemon(saves);
+  fixture.pass(300);
+  const other = fixture.daemon(saves);
   ok(other.adopt("g"));
   other.release(1, "g");
   ok(other.adopt("waits"));
-  bench.pass(100);
+  fixture.pass(100);
   const answers = [1, 2, 3].map((request) => other.answer(request, "waits"));
   deepEqual(
     answers.map((answer) => answer?.type === "refused" ? answer.code : answer?.type),
@@ -1925,28 +1933,31 @@ testLocalAndNfs("[P-27] waits that timed out while no daemon ran are not granted
 testLocalAndNfs(
   "[P-52] the expiry warning comes with a third of the lifetime left, also after a restart",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "EX", { ...GRACED, name: "y" });
     const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ ...wanted, request: 2, names: ["short"], maxHoldMs: 900 }, bench.nowMs);
-    one.store.acquire({ ...wanted, request: 3, names: ["both"], maxHoldMs: 900, ttlMs: 2_000 }, bench.nowMs);
+    one.store.acquire({ ...wanted, request: 2, names: ["short"], maxHoldMs: 900 }, fixture.nowMs);
+    one.store.acquire(
+      { ...wanted, request: 3, names: ["both"], maxHoldMs: 900, ttlMs: 2_000 },
+      fixture.nowMs,
+    );
     one.work();
     one.kill();
-    const other = bench.daemon(saves);
+    const other = fixture.daemon(saves);
     deepEqual(other.adopt("g")?.lost, []);
     const warned = () => other.effects.filter(({ type }) => type === "expiring").length;
-    bench.pass(590);
+    fixture.pass(590);
     equal(warned(), 0);
-    bench.pass(20);
+    fixture.pass(20);
     equal(warned(), 2);
   },
 );
 
 testLocalAndNfs("[I-16] waits from two dead daemons are ordered when they resume on a third", (saves) => {
-  using bench = new StoreBench();
-  const dead = [bench.daemon(saves), bench.daemon(saves)];
-  const third = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const dead = [fixture.daemon(saves), fixture.daemon(saves)];
+  const third = fixture.daemon(saves);
   third.grant(1, "EX");
   dead.forEach((daemon, index) => daemon.wait(1, "EX", { session: `${index}`, graceMs: GRACE_MS }));
   for (const daemon of dead) daemon.kill();
@@ -1957,11 +1968,11 @@ testLocalAndNfs("[I-16] waits from two dead daemons are ordered when they resume
 testLocalAndNfs(
   "[I-16] waits keep their order across two restarts, whenever their clients resume",
   (saves) => {
-    using bench = new StoreBench();
-    let daemon = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    let daemon = fixture.daemon(saves);
     const restart = (...back: string[]) => {
       daemon.kill();
-      daemon = bench.daemon(saves);
+      daemon = fixture.daemon(saves);
       for (const client of back) ok(daemon.adopt(client), client);
     };
     // A daemon that has run for a while.
@@ -1980,23 +1991,25 @@ testLocalAndNfs(
 testLocalAndNfs(
   "[P-40] [P-104] a semaphore is not reported free while a live or dead daemon holds a slot",
   (saves) => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
     const terms = { names: ["x"], slots: 3, take: 1 };
     const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
     const [, , token] = [take(1), take(2), take(3)];
     for (const request of [1, 2]) one.release(request, "g");
-    bench.pass(60_000);
+    fixture.pass(60_000);
     const told = () => {
-      other.store.who("s" as SessionId, 1, "x", bench.nowMs);
-      other.store.explain("s" as SessionId, 2, "x", bench.nowMs);
+      other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
+      other.store.explain("s" as SessionId, 2, "x", fixture.nowMs);
       other.work();
       const [who, explained] = other.effects.splice(-2);
       ok(who?.type === "described" && explained?.type === "explained");
-      return [who, explained.names[0]!].map(({ outside, outsideHolder }) => [outside, outsideHolder?.slot]);
+      return [who, explained.names[0]!].map((
+        { external, externalHolder },
+      ) => [external, externalHolder?.slot]);
     };
     deepEqual(told(), [["EX", 2], ["EX", 2]]);
-    equal(one.outside(), null, "its own slots are not outside");
+    equal(one.external(), null, "its own slots are not outside");
     other.grant(9, "NL", { session: "here" });
     deepEqual(told(), [["EX", 2], ["EX", 2]], "also beside a lock in NL");
     other.release(9, "here");
@@ -2005,7 +2018,7 @@ testLocalAndNfs(
     other.grant(10, "EX", { session: "here", terms });
     deepEqual(told(), [["EX", 2], ["EX", 2]], "also beside a slot that is held here");
     const broken = { session: "s" as SessionId, request: 3, name: "x", token, slot: 2, reason: "gone" };
-    other.store.break(broken, bench.nowMs);
+    other.store.break(broken, fixture.nowMs);
     other.work();
     deepEqual(told(), [[null, undefined], [null, undefined]]);
   },
@@ -2014,18 +2027,18 @@ testLocalAndNfs(
 testLocalAndNfs(
   "[P-104] [P-44] a slot restored alongside a plain lock is listed and can be broken",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     const terms = { names: ["x"], slots: 2, take: 1 };
     const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
     const [, token] = [take(1), take(2)];
     one.release(1, "g");
     one.kill();
-    const next = bench.daemon(saves);
+    const next = fixture.daemon(saves);
     next.grant(1, "NL");
     deepEqual(next.adopt("g")?.lost, []);
     const session = "s" as SessionId;
-    next.store.who(session, 2, "x", bench.nowMs);
+    next.store.who(session, 2, "x", fixture.nowMs);
     next.store.list(session, 3, { prefix: "", after: "", isVisible: () => true, limit: 100 });
     next.work();
     const [who, list] = next.effects.slice(-2).toSorted((a, b) => a.type.localeCompare(b.type));
@@ -2036,39 +2049,45 @@ testLocalAndNfs(
         1,
       ]);
     }
-    next.store.break({ session, request: 4, name: "x", token, slot: 1, reason: "gone" }, bench.nowMs);
+    next.store.break({ session, request: 4, name: "x", token, slot: 1, reason: "gone" }, fixture.nowMs);
     next.work();
     ok(next.effects.some(({ type }) => type === "broken"));
   },
 );
 
 Deno.test("[P-104] a slot lost in a restart is reported under the semaphore's name", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon({ saves: true });
-  one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
+  one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
   const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
   for (const request of [1, 2]) {
-    one.store.acquire({ ...wanted, request, names: ["t"], slots: 2, take: 1 }, bench.nowMs);
+    one.store.acquire({ ...wanted, request, names: ["t"], slots: 2, take: 1 }, fixture.nowMs);
   }
   one.work();
   one.kill();
-  bench.pass(1_001);
-  deepEqual(bench.daemon({ saves: true }).adopt("g")?.lost.map(({ name }) => name), ["t", "t"]);
+  fixture.pass(1_001);
+  deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost.map(({ name }) => name), ["t", "t"]);
 });
 
 for (const others of [[], ["else"]]) {
   testLocalAndNfs(
     `[I-9] a restored wait ahead of other waiters can cause a deadlock (${others.length} more)`,
     (saves) => {
-      using bench = new StoreBench();
-      const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
-      const ask = (daemon: BenchDaemon, session: string, request: number, mode: Mode, ...names: string[]) => {
+      using fixture = new StoreFixture();
+      const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+      const ask = (
+        daemon: FixtureDaemon,
+        session: string,
+        request: number,
+        mode: Mode,
+        ...names: string[]
+      ) => {
         const wanted = { request, names, mode, waitMs: Infinity, owner: "o" };
-        daemon.store.acquire({ session: session as SessionId, ...wanted }, bench.nowMs);
+        daemon.store.acquire({ session: session as SessionId, ...wanted }, fixture.nowMs);
         daemon.work();
       };
       for (const session of ["a", "b", "c", "d"]) {
-        one.store.openSession(session as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
+        one.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
       }
       ask(one, "d", 1, "EX", "z", "else");
       ask(one, "c", 1, "PR", "x");
@@ -2092,40 +2111,40 @@ for (const others of [[], ["else"]]) {
 }
 
 Deno.test("[P-33] a wait is restored however long the queue ahead of it is", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "EX", GRACED);
   // A session may have a hundred waits.
   const sessions = Array.from({ length: 54 }, (_, index) => `w${index}` as SessionId);
   for (const session of sessions) {
-    one.store.openSession(session, undefined, bench.nowMs, { graceMs: GRACE_MS });
+    one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS });
     const owner = session === sessions.at(-1) ? "o" : undefined;
     for (let request = 1; request <= (owner ? 1 : 100); request++) {
       const mode = request === 1 ? "PR" : "EX";
-      one.store.acquire({ session, request, names: ["x"], mode, waitMs: Infinity, owner }, bench.nowMs);
+      one.store.acquire({ session, request, names: ["x"], mode, waitMs: Infinity, owner }, fixture.nowMs);
     }
   }
   one.work();
   one.kill();
   for (const session of ["g", ...sessions]) ok(other.adopt(session));
-  bench.pass(1);
+  fixture.pass(1);
   equal(other.store.waiterCount, 5_301);
 });
 
 testLocalAndNfs("[I-9] deadlocks from restored waits get one victim each, resolved in batches", (saves) => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
   const ids = Array.from({ length: 30 }, (_, index) => index + 1);
   const waiters = Array.from({ length: 10 }, (_, index) => `b${index}`);
   const waiterOf = (id: number) => waiters[id % waiters.length]!;
-  const ask = (daemon: BenchDaemon, session: string, request: number, name: string) => {
+  const ask = (daemon: FixtureDaemon, session: string, request: number, name: string) => {
     const wanted = { names: [name], mode: "EX", waitMs: Infinity, owner: `${request % 100}` } as const;
-    daemon.store.acquire({ session: session as SessionId, request, ...wanted }, bench.nowMs);
+    daemon.store.acquire({ session: session as SessionId, request, ...wanted }, fixture.nowMs);
     daemon.work();
     return daemon.answer(request, session);
   };
   for (const session of ["a", ...waiters]) {
-    one.store.openSession(session as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
+    one.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
   }
   for (const id of ids) {
     equal(ask(one, "a", id, `of-a${id}`)?.type, "granted");
@@ -2145,23 +2164,23 @@ testLocalAndNfs("[I-9] deadlocks from restored waits get one victim each, resolv
     );
   };
   const { length } = refusals();
-  other.timers.run(bench.nowMs);
+  other.timers.run(fixture.nowMs);
   const more = refusals().length - length;
   // On NFS the takeover spans several batches.
   ok(length > 0 && (other.pool || (more > 0 && more < waiters.length)), `${length}, then ${more}`);
-  bench.until(() => refusals().length === ids.length, 100);
+  fixture.until(() => refusals().length === ids.length, 100);
   deepEqual(refusals().map(({ code }) => code), ids.map(() => "DEADLOCK"));
   for (const id of ids) other.release(id, waiterOf(id));
-  bench.until(() => ids.every((id) => other.holds(100 + id, "a")), 100);
+  fixture.until(() => ids.every((id) => other.holds(100 + id, "a")), 100);
   other.check();
 });
 
 testLocalAndNfs("[P-53] a resumed holder gets a yield notice for existing waiters", (saves) => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
   one.grant(1, "PR", GRACED);
   const wanted = { names: ["x"], mode: "PR", waitMs: 0, yieldNotice: true } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, bench.nowMs);
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
   one.work();
   one.kill();
   other.wait(1, "EX");
@@ -2173,55 +2192,55 @@ testLocalAndNfs("[P-53] a resumed holder gets a yield notice for existing waiter
 });
 
 Deno.test("[P-53] a resumed holder gets a new yield notice for a waiter on another daemon", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
-  one.store.openSession("g" as SessionId, undefined, bench.nowMs, { graceMs: GRACE_MS });
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
   const wanted = { names: ["x"], mode: "EX", waitMs: 0, yieldNotice: true } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, bench.nowMs);
+  one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, fixture.nowMs);
   other.wait(1, "EX");
   const yields = () => one.effects.filter(({ type }) => type === "yield").length;
-  bench.until(() => yields() === 1, 2_000);
+  fixture.until(() => yields() === 1, 2_000);
   one.store.resendYieldNotices("g" as SessionId);
-  bench.until(() => yields() === 2, 2_000);
+  fixture.until(() => yields() === 2, 2_000);
   equal(yields(), 2);
 });
 
 Deno.test("startup fails if the secret does not fit on the disk", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   for (const kind of ["open", "write", "sync"] as const) {
-    const calls = new FaultyFiles(bench.libc);
+    const calls = new FaultyFiles(fixture.libc);
     calls.fail({ kind, errno: ERRNO.ENOSPC });
-    throws(() => secretOf(calls, bench.directory), /Cannot write .*secret: ENOSPC/);
+    throws(() => secretOf(calls, fixture.directory), /Cannot write .*secret: ENOSPC/);
   }
 });
 
 Deno.test("a temporarily unreadable secret is not replaced", () => {
-  using bench = new StoreBench();
-  const secret = secretOf(bench.libc, bench.directory);
+  using fixture = new StoreFixture();
+  const secret = secretOf(fixture.libc, fixture.directory);
   for (const kind of ["open", "read"] as const) {
-    const calls = new FaultyFiles(bench.libc);
+    const calls = new FaultyFiles(fixture.libc);
     calls.fail({ kind, errno: ERRNO.EIO });
-    throws(() => secretOf(calls, bench.directory), /Cannot read .*secret: EIO/);
-    deepEqual(secretOf(calls, bench.directory), secret);
+    throws(() => secretOf(calls, fixture.directory), /Cannot read .*secret: EIO/);
+    deepEqual(secretOf(calls, fixture.directory), secret);
   }
 });
 
 Deno.test("a truncated secret is replaced", () => {
-  using bench = new StoreBench();
-  Deno.writeFileSync(bench.path(`${PRIVATE_DIRECTORY}/secret`), new Uint8Array());
-  const secret = secretOf(bench.libc, bench.directory);
+  using fixture = new StoreFixture();
+  Deno.writeFileSync(fixture.path(`${PRIVATE_DIRECTORY}/secret`), new Uint8Array());
+  const secret = secretOf(fixture.libc, fixture.directory);
   equal(secret.length, 32);
-  deepEqual(secretOf(bench.libc, bench.directory), secret);
+  deepEqual(secretOf(fixture.libc, fixture.directory), secret);
 });
 
 Deno.test("a symlink in place of the secret is replaced without reading its target", () => {
-  using bench = new StoreBench();
-  const [target, other] = [bench.path("of-root"), new Uint8Array(32).fill(7)];
+  using fixture = new StoreFixture();
+  const [target, other] = [fixture.path("of-root"), new Uint8Array(32).fill(7)];
   Deno.writeFileSync(target, other);
-  Deno.symlinkSync(target, bench.path(`${PRIVATE_DIRECTORY}/secret`));
-  const secret = secretOf(bench.libc, bench.directory);
+  Deno.symlinkSync(target, fixture.path(`${PRIVATE_DIRECTORY}/secret`));
+  const secret = secretOf(fixture.libc, fixture.directory);
   ok(secret.some((byte) => byte !== 7));
-  deepEqual([secretOf(bench.libc, bench.directory), Deno.readFileSync(target)], [secret, other]);
+  deepEqual([secretOf(fixture.libc, fixture.directory), Deno.readFileSync(target)], [secret, other]);
 });
 
 /** Forwards a limited number of calls, then closes all files as if the process had been killed. */
@@ -2253,15 +2272,15 @@ function crashAfterCalls(
 Deno.test("[I-1] [I-12] [I-18] a kill at any call during a takeover loses nothing", () => {
   let isWhole = false;
   for (let most = 0; !isWhole; most += STRIDE) {
-    using bench = new StoreBench();
-    const [one, rival] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+    using fixture = new StoreFixture();
+    const [one, rival] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     const tokens = [one.grant(1, "EX", GRACED), one.grant(2, "PR", { ...GRACED, name: "y" })];
     one.grant(1, "PR", { name: "y", session: "other", graceMs: GRACE_MS });
     one.wait(3, "PW", { ...GRACED, name: "y" });
     one.kill();
     let life: ReturnType<typeof crashAfterCalls> | undefined;
     try {
-      const heir = bench.daemon({
+      const heir = fixture.daemon({
         saves: true,
         wrap: (calls) => (life = crashAfterCalls(calls, most)).calls,
       });
@@ -2270,11 +2289,11 @@ Deno.test("[I-1] [I-12] [I-18] a kill at any call during a takeover loses nothin
       heir.kill();
     } catch (error) {
       ok(life?.isDead, `${error}`);
-      bench.daemons.length = 2;
+      fixture.daemons.length = 2;
     }
     equal(rival.refusal(1 + most, "EX"), "BUSY", `x after ${most} calls`);
     equal(rival.refusal(1_000 + most, "EX", { name: "y" }), "BUSY", `y after ${most} calls`);
-    const next = bench.daemon({ saves: true });
+    const next = fixture.daemon({ saves: true });
     deepEqual(next.adopt("g")?.lost, [], `after ${most} calls`);
     deepEqual([next.verified(1, "g"), next.verified(2, "g")], tokens, `after ${most} calls`);
     deepEqual(next.adopt("other")?.lost, [], `after ${most} calls`);
@@ -2290,8 +2309,8 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
   for (let turn = 0; !isWhole; turn += STRIDE) {
     const [most, isFull] = [turn >> 1, turn % 2 === 1];
     const room = { left: Infinity };
-    using bench = new StoreBench();
-    const rival = bench.daemon({ saves: true });
+    using fixture = new StoreFixture();
+    const rival = fixture.daemon({ saves: true });
     /** The modes of the client's locks, by lock id. */
     let told: Readonly<Record<number, Mode>> = {};
     let life: ReturnType<typeof crashAfterCalls> | undefined;
@@ -2300,7 +2319,7 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
       told = answer;
     };
     try {
-      const one = bench.daemon({
+      const one = fixture.daemon({
         saves: true,
         wrap: (calls) => (life = crashAfterCalls(withLimitedSpace(calls, room), most)).calls,
       });
@@ -2311,10 +2330,10 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
       if (isFull) room.left = 0;
       // Until the response arrives, the lock may be held in either mode.
       tell({ 2: "PR" });
-      convert(bench, one, 1, "CR");
+      convert(fixture, one, 1, "CR");
       one.work();
       tell({ 1: "CR", 2: "PR" });
-      convert(bench, one, 2, "EX");
+      convert(fixture, one, 2, "EX");
       one.work();
       tell({ 1: "CR", 2: "EX" });
       tell({ 1: "CR" });
@@ -2325,7 +2344,7 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
       one.kill();
     } catch (error) {
       ok(life?.isDead, `${error}`);
-      bench.daemons.length = 1;
+      fixture.daemons.length = 1;
     }
     const names = ["", "x", "y"];
     for (const [lock, mode] of Object.entries(told)) {
@@ -2335,7 +2354,7 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
     }
     // A full disk costs the journal, so only the grace marks remain.
     if (room.left === 0) continue;
-    const next = bench.daemon({ saves: true });
+    const next = fixture.daemon({ saves: true });
     next.adopt("g");
     for (const lock of Object.keys(told)) ok(next.holds(Number(lock), "g"), `${lock} after ${most} calls`);
   }
@@ -2344,11 +2363,11 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
 testLocalAndNfs(
   "only one of two daemons wins a concurrent resume, and the session can move on from there",
   (saves) => {
-    using bench = new StoreBench();
-    const [one, other, third] = [1, 2, 3].map(() => bench.daemon(saves)) as [
-      BenchDaemon,
-      BenchDaemon,
-      BenchDaemon,
+    using fixture = new StoreFixture();
+    const [one, other, third] = [1, 2, 3].map(() => fixture.daemon(saves)) as [
+      FixtureDaemon,
+      FixtureDaemon,
+      FixtureDaemon,
     ];
     const token = one.grant(1, "EX", GRACED);
     one.kill();
@@ -2364,17 +2383,17 @@ testLocalAndNfs(
   "[I-1] a client that resumes after its grace period loses the locks that others acquired",
   (saves) => {
     for (const [mode, wanted] of [["EX", "EX"], ["EX", "CR"], ["PR", "CW"], ["PW", "PR"]] as const) {
-      using bench = new StoreBench();
-      const [one, other, third] = [1, 2, 3].map(() => bench.daemon(saves)) as [
-        BenchDaemon,
-        BenchDaemon,
-        BenchDaemon,
+      using fixture = new StoreFixture();
+      const [one, other, third] = [1, 2, 3].map(() => fixture.daemon(saves)) as [
+        FixtureDaemon,
+        FixtureDaemon,
+        FixtureDaemon,
       ];
       const token = one.grant(1, mode, GRACED);
       one.grant(2, "EX", { ...GRACED, name: "y" });
       one.kill();
       other.wait(1, wanted);
-      bench.until(() => other.holds(1), GRACE_MS + 1_000);
+      fixture.until(() => other.holds(1), GRACE_MS + 1_000);
       const lost = third.adopt("g")?.lost;
       deepEqual(lost, [{ lock: 1, name: "x", token, reason: "store" }], `${wanted} after ${mode}`);
       ok(third.holds(2, "g"));
@@ -2386,13 +2405,13 @@ testLocalAndNfs(
 Deno.test("[I-1] a shared lock is not restored after an intervening exclusive holder", () => {
   for (const mode of ["CR", "CW", "PR", "PW"] as const) {
     for (const [kind, saves] of Object.entries(SAVES)) {
-      using bench = new StoreBench();
-      const one = bench.daemon(saves);
+      using fixture = new StoreFixture();
+      const one = fixture.daemon(saves);
       const token = one.grant(1, mode, GRACED);
       one.kill();
-      const other = bench.daemon(saves);
+      const other = fixture.daemon(saves);
       other.wait(1, "EX");
-      bench.until(() => other.holds(1), GRACE_MS + 1_000);
+      fixture.until(() => other.holds(1), GRACE_MS + 1_000);
       other.release(1);
       other.grant(2, mode, { session: "h", graceMs: GRACE_MS });
       deepEqual(other.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "store" }], `${mode} ${kind}`);
@@ -2403,12 +2422,12 @@ Deno.test("[I-1] a shared lock is not restored after an intervening exclusive ho
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-18] an NL grant after a restart does not prevent restoring a lock (${kind})`, () => {
     for (const isBefore of [true, false]) {
-      using bench = new StoreBench();
-      const one = bench.daemon(saves);
+      using fixture = new StoreFixture();
+      const one = fixture.daemon(saves);
       const token = one.grant(1, "EX", GRACED);
       one.kill();
-      bench.pass(1_000);
-      const other = bench.daemon(saves);
+      fixture.pass(1_000);
+      const other = fixture.daemon(saves);
       if (isBefore) other.grant(1, "NL");
       deepEqual(other.adopt("g")?.lost, [], `NL before: ${isBefore}`);
       if (!isBefore) other.grant(1, "NL");
@@ -2420,154 +2439,154 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 }
 
 Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requesting its name", () => {
-  using bench = new StoreBench();
-  const [one, third, other] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  using fixture = new StoreFixture();
+  const [one, third, other] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   third.grant(1, "PR");
   const token = one.grant(1, "PR", GRACED);
   one.kill();
   const session = "w" as SessionId;
-  other.store.openSession(session, undefined, bench.nowMs, {});
+  other.store.openSession(session, undefined, fixture.nowMs, {});
   other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
   // The writer's request arrives between the session's lookup and its takeover.
   other.pool?.work();
-  other.store.tick(bench.nowMs);
-  other.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: Infinity }, bench.nowMs);
+  other.store.tick(fixture.nowMs);
+  other.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: Infinity }, fixture.nowMs);
   other.work();
   equal(other.verified(1, "g"), token);
   other.release(1, "g");
   third.release(1);
-  bench.until(() => other.holds(1, "w"), 2 * GRACE_MS);
+  fixture.until(() => other.holds(1, "w"), 2 * GRACE_MS);
 });
 
 Deno.test("[I-18] on NFS, a lock survives repeated crashes during takeover", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon(SAVES.NFS);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(SAVES.NFS);
   const token = one.grant(1, "EX", GRACED);
   one.kill();
   for (let deaths = 0; deaths < 2; deaths++) {
-    const next = bench.daemon(SAVES.NFS);
+    const next = fixture.daemon(SAVES.NFS);
     next.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
     // The session has been found and copied to the new journal.
     for (let step = 0; step < 2; step++) {
       next.pool?.work();
-      next.store.tick(bench.nowMs);
+      next.store.tick(fixture.nowMs);
     }
     next.kill();
   }
-  const last = bench.daemon(SAVES.NFS);
+  const last = fixture.daemon(SAVES.NFS);
   deepEqual(last.adopt("g")?.lost, []);
   equal(last.verified(1, "g"), token);
 });
 
 /** Renews the first lock of the session that has a grace period. */
-function renew(bench: StoreBench, daemon: BenchDaemon, ttlMs: number): void {
-  daemon.store.renew({ session: "g" as SessionId, request: 2, lock: 1, ttlMs }, bench.nowMs);
+function renew(fixture: StoreFixture, daemon: FixtureDaemon, ttlMs: number): void {
+  daemon.store.renew({ session: "g" as SessionId, request: 2, lock: 1, ttlMs }, fixture.nowMs);
 }
 
 /** Single-steps a daemon's NFS worker, and kills the daemon at the first response of the given type. */
-function killAt(bench: StoreBench, daemon: BenchDaemon, type: string, ask: () => void): void {
+function killAt(fixture: StoreFixture, daemon: FixtureDaemon, type: string, ask: () => void): void {
   const known = daemon.effects.length;
   ask();
   for (let steps = 0; !daemon.effects.slice(known).some((effect) => effect.type === type); steps++) {
     ok(steps < 20, `it says ${type}`);
     daemon.store.commit();
     daemon.pool?.work(1);
-    daemon.store.tick(bench.nowMs);
+    daemon.store.tick(fixture.nowMs);
   }
   daemon.kill();
 }
 
 for (const hasWaited of [false, true]) {
   Deno.test(`[I-1] on NFS, a crash at a grant leaves no outdated record of the name (waited: ${hasWaited})`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
     const [first, next] = ["g", "next"] as [SessionId, SessionId];
     one.grant(1, "EX", GRACED);
     one.grant(1, "EX", { ...GRACED, session: next, name: "y" });
     if (hasWaited) one.wait(2, "EX", { session: next });
-    killAt(bench, one, "granted", () => {
-      one.store.release({ session: first, request: 2, lock: 1 }, bench.nowMs);
+    killAt(fixture, one, "granted", () => {
+      one.store.release({ session: first, request: 2, lock: 1 }, fixture.nowMs);
       if (hasWaited) return;
-      one.store.acquire({ session: next, request: 2, names: ["x"], mode: "EX", waitMs: 0 }, bench.nowMs);
+      one.store.acquire({ session: next, request: 2, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
     });
     for (const session of [first, next]) ok(other.adopt(session));
     deepEqual([other.store.lockCount, other.store.waiterCount], [1, 0]);
-    other.store.endSession(first, bench.nowMs);
-    ok(waited(bench, other, 1, "EX") >= GRACE_MS);
+    other.store.endSession(first, fixture.nowMs);
+    ok(waited(fixture, other, 1, "EX") >= GRACE_MS);
   });
 }
 
 Deno.test("[I-5] on NFS, a restored waiter is not granted again after a crash at its grant", () => {
-  using bench = new StoreBench();
-  const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  using fixture = new StoreFixture();
+  const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   // The holder has no grace period, so the name is free by the time that the waiter is restored.
   one.grant(1, "EX");
   one.wait(1, "EX", GRACED);
   one.kill();
-  killAt(bench, two, "granted", () => {
+  killAt(fixture, two, "granted", () => {
     two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
   });
   ok(last.adopt("g"));
-  bench.pass(2 * GRACE_MS);
+  fixture.pass(2 * GRACE_MS);
   deepEqual([last.grants(), last.store.waiterCount], [[], 0]);
 });
 
 Deno.test("[I-1] on NFS, a lock is never restored with a superseded mode or TTL", () => {
   for (const change of ["NL", "CR", "PR", "PW", "ttl"] as const) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
     one.grant(1, change === "ttl" ? "EX" : change, GRACED);
-    renew(bench, one, 1_000);
+    renew(fixture, one, 1_000);
     one.work();
-    if (change === "ttl") killAt(bench, one, "renewed", () => renew(bench, one, 60_000));
-    else killAt(bench, one, "converted", () => convert(bench, one, 1, "EX"));
+    if (change === "ttl") killAt(fixture, one, "renewed", () => renew(fixture, one, 60_000));
+    else killAt(fixture, one, "converted", () => convert(fixture, one, 1, "EX"));
     ok(other.adopt("g"));
     equal(other.store.lockCount, 0, change);
-    ok(waited(bench, other, 1, "PR") >= GRACE_MS, change);
+    ok(waited(fixture, other, 1, "PR") >= GRACE_MS, change);
   }
 });
 
 Deno.test("[I-12] on NFS, a renewal during a partition survives a crash, but raising the TTL is refused", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
-  renew(bench, one, 3_000);
+  renew(fixture, one, 3_000);
   one.work();
   one.pool!.cutOff = true;
-  renew(bench, one, 60_000);
-  bench.pass(1_000);
-  renew(bench, one, 3_000);
+  renew(fixture, one, 60_000);
+  fixture.pass(1_000);
+  renew(fixture, one, 3_000);
   deepEqual(one.effects.slice(-2).map((effect) => "code" in effect ? effect.code : effect.type), [
     "STORE_UNAVAILABLE",
     "renewed",
   ]);
   one.kill();
   deepEqual(other.adopt("g")?.lost, []);
-  equal(waited(bench, other, 1, "EX"), 3_000);
+  equal(waited(fixture, other, 1, "EX"), 3_000);
 });
 
 Deno.test("[I-18] on NFS, a clean shutdown preserves a lock as last acknowledged", async () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
-  renew(bench, one, 3_000);
+  renew(fixture, one, 3_000);
   one.work();
-  renew(bench, one, 60_000);
-  bench.nowMs += 2_000;
+  renew(fixture, one, 60_000);
+  fixture.nowMs += 2_000;
   await one.store.close();
   one.kill();
   deepEqual(other.adopt("g")?.lost, []);
   // The clock of the second daemon is a millisecond ahead.
-  equal(waited(bench, other, 1, "EX"), 999);
+  equal(waited(fixture, other, 1, "EX"), 999);
 });
 
 Deno.test("[I-1] on NFS, a reassigned lock is not restored alongside its successor", () => {
-  using bench = new StoreBench();
-  const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  using fixture = new StoreFixture();
+  const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   one.grant(1, "EX", GRACED);
   one.kill();
   two.wait(1, "EX", { ...GRACED, session: "next" });
-  bench.until(() => two.holds(1, "next"), 2 * GRACE_MS);
+  fixture.until(() => two.holds(1, "next"), 2 * GRACE_MS);
   two.kill();
   last.store.adoptSession("next" as SessionId, { isAuthentic: () => true }, () => {});
   deepEqual(last.adopt("g")?.lost?.map(({ reason }) => reason), ["store"]);
@@ -2576,14 +2595,14 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored alongside its success
 
 Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", async () => {
   for (const steps of [1, 2]) {
-    using bench = new StoreBench();
-    const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+    using fixture = new StoreFixture();
+    const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
     const token = one.grant(1, "EX", GRACED);
     one.kill();
     two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
     for (let step = 0; step < steps; step++) {
       two.pool?.work();
-      two.store.tick(bench.nowMs);
+      two.store.tick(fixture.nowMs);
     }
     await two.store.close();
     two.kill();
@@ -2593,40 +2612,40 @@ Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", as
 });
 
 Deno.test("on NFS, a daemon survives a ledger failure during a takeover", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon(SAVES.NFS);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(SAVES.NFS);
   one.grant(1, "EX", GRACED);
   one.kill();
   const wrap = (calls: FileCalls): FileCalls => ({
     ...forwarded(calls),
     open: (path, mode) => path.endsWith("/ledger") ? -ERRNO.EIO : calls.open(path, mode),
   });
-  const other = bench.daemon({ ...SAVES.NFS, wrap });
+  const other = fixture.daemon({ ...SAVES.NFS, wrap });
   const reasons: string[] = [];
   other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (adopted) => {
     if (adopted && "lost" in adopted) reasons.push(...adopted.lost?.map(({ reason }) => reason) ?? []);
   });
-  bench.pass(GRACE_MS);
+  fixture.pass(GRACE_MS);
   deepEqual(reasons, ["store"]);
-  ok(waited(bench, bench.daemon(SAVES.NFS), 1, "EX") >= GRACE_MS);
+  ok(waited(fixture, fixture.daemon(SAVES.NFS), 1, "EX") >= GRACE_MS);
 });
 
 Deno.test("[I-18] on NFS, a lock is restored despite a briefly locked or failing file", () => {
   for (const fault of ["locked", "/x.lck", "/ledger"]) {
-    using bench = new StoreBench();
-    const one = bench.daemon(SAVES.NFS);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(SAVES.NFS);
     const token = one.grant(1, "EX", GRACED);
     one.kill();
-    const fd = bench.libc.open(bench.path("x.lck"), "existing");
-    if (fault === "locked") bench.libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
+    const fd = fixture.libc.open(fixture.path("x.lck"), "existing");
+    if (fault === "locked") fixture.libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
     const wrap = (calls: FileCalls): FileCalls => ({
       ...forwarded(calls),
-      open: (path, mode) => bench.nowMs === 0 && path.endsWith(fault) ? -ERRNO.EIO : calls.open(path, mode),
+      open: (path, mode) => fixture.nowMs === 0 && path.endsWith(fault) ? -ERRNO.EIO : calls.open(path, mode),
     });
-    const other = bench.daemon({ ...SAVES.NFS, wrap });
+    const other = fixture.daemon({ ...SAVES.NFS, wrap });
     other.adopt("g");
-    bench.libc.close(fd);
-    bench.until(() => other.holds(1, "g"), GRACE_MS);
+    fixture.libc.close(fd);
+    fixture.until(() => other.holds(1, "g"), GRACE_MS);
     equal(other.verified(1, "g"), token, fault);
   }
 });
@@ -2634,25 +2653,25 @@ Deno.test("[I-18] on NFS, a lock is restored despite a briefly locked or failing
 testLocalAndNfs(
   "[I-18] a journal replaced while being opened is not mistaken for a dead daemon's",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "EX", GRACED);
     const wrap = (calls: FileCalls): FileCalls => ({
       ...forwarded(calls),
       open: (path, mode) => {
         const fd = calls.open(path, mode);
-        if (path.includes("/journal-") && mode === "existing" && bench.nowMs === 0) {
+        if (path.includes("/journal-") && mode === "existing" && fixture.nowMs === 0) {
           // A clock step triggers a journal rewrite.
-          bench.wallOffsetMs += 5_000;
+          fixture.wallOffsetMs += 5_000;
           one.work();
         }
         return fd;
       },
     });
-    const other = bench.daemon({ ...saves, wrap });
+    const other = fixture.daemon({ ...saves, wrap });
     other.store.list("s" as SessionId, 1, { prefix: "", after: "", limit: 1, isVisible: () => true });
     other.pool?.work();
-    bench.pass(1);
+    fixture.pass(1);
     one.release(1, "g");
     const token = one.grant(1, "EX", { ...GRACED, session: "next" });
     one.kill();
@@ -2665,17 +2684,17 @@ testLocalAndNfs(
 
 Deno.test("[I-1] on NFS, an outdated journal that cannot be deleted does not revive a released lock", () => {
   for (const [outageMs, afterMs] of [[0, 0], [2_000, 2_000]] as const) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
-    bench.pass(1);
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+    fixture.pass(1);
     one.grant(1, "PR", GRACED);
     one.calls.fail({ errno: ERRNO.EACCES, times: Infinity });
     one.release(1, "g");
-    bench.pass(outageMs);
+    fixture.pass(outageMs);
     one.calls.heal();
-    bench.pass(afterMs);
+    fixture.pass(afterMs);
     one.acquire(1, "EX", { ...GRACED, session: "next", waitMs: Infinity });
-    bench.until(() => one.holds(1, "next"), 2 * GRACE_MS + 2_000);
+    fixture.until(() => one.holds(1, "next"), 2 * GRACE_MS + 2_000);
     one.kill();
     other.adopt("g");
     ok(!other.holds(1, "g"), `after ${outageMs} ms`);
@@ -2685,16 +2704,16 @@ Deno.test("[I-1] on NFS, an outdated journal that cannot be deleted does not rev
 Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash", () => {
   for (const mode of ["PR", "EX"] as const) {
     for (let steps = 1; steps < 8; steps++) {
-      using bench = new StoreBench();
-      const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+      using fixture = new StoreFixture();
+      const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
       one.grant(1, mode, GRACED);
       one.kill();
       two.wait(1, "EX", { ...GRACED, session: "next" });
-      bench.until(() => two.holds(1, "next"), 2 * GRACE_MS);
+      fixture.until(() => two.holds(1, "next"), 2 * GRACE_MS);
       two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
       for (let step = 0; step < steps; step++) {
         two.pool?.work();
-        two.store.tick(bench.nowMs);
+        two.store.tick(fixture.nowMs);
       }
       two.kill();
       const adopted = last.adopt("g");
@@ -2705,14 +2724,14 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash"
 });
 
 Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken over", () => {
-  using bench = new StoreBench();
-  const [one, two, last] = [1, 2, 3].map(() => bench.daemon(SAVES.NFS)) as Trio;
+  using fixture = new StoreFixture();
+  const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   one.grant(1, "EX", GRACED);
   one.kill();
   two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
   two.pool?.work();
-  two.store.tick(bench.nowMs);
-  bench.wallOffsetMs += 5_000;
+  two.store.tick(fixture.nowMs);
+  fixture.wallOffsetMs += 5_000;
   two.store.commit();
   two.pool?.work();
   two.kill();
@@ -2720,17 +2739,17 @@ Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken 
 });
 
 Deno.test("on NFS, a daemon survives a failure to list the directory", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(SAVES.NFS);
-  Deno.renameSync(bench.path(PRIVATE_DIRECTORY), bench.path("moved"));
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(SAVES.NFS);
+  Deno.renameSync(fixture.path(PRIVATE_DIRECTORY), fixture.path("moved"));
   equal(daemon.refusal(1, "EX"), "STORE_UNAVAILABLE");
-  Deno.renameSync(bench.path("moved"), bench.path(PRIVATE_DIRECTORY));
+  Deno.renameSync(fixture.path("moved"), fixture.path(PRIVATE_DIRECTORY));
   daemon.grant(2, "EX");
 });
 
 Deno.test("[P-59] on NFS, a grant waiting for the journal does not pass a stale value to later grants", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon({ ...SAVES.NFS, lanes: 4 });
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon({ ...SAVES.NFS, lanes: 4 });
   const [{ store }, session] = [daemon, "g" as SessionId];
   daemon.grant(1, "EX", { ...GRACED, name: "b" });
   daemon.setValue(1, "old", "g");
@@ -2748,27 +2767,27 @@ Deno.test("[P-59] on NFS, a grant waiting for the journal does not pass a stale 
 });
 
 Deno.test("[I-6] on NFS, renewals waiting for the journal keep their lock and their order", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(SAVES.NFS);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(SAVES.NFS);
   daemon.grant(1, "EX", GRACED);
-  renew(bench, daemon, 2_000);
-  bench.pass(1_500);
+  renew(fixture, daemon, 2_000);
+  fixture.pass(1_500);
   daemon.pool!.cutOff = true;
-  renew(bench, daemon, 60_000);
-  bench.pass(600);
-  renew(bench, daemon, 1_000);
+  renew(fixture, daemon, 60_000);
+  fixture.pass(600);
+  renew(fixture, daemon, 1_000);
   daemon.pool!.cutOff = false;
-  equal(waited(bench, daemon, 1, "EX"), 1_000);
+  equal(waited(fixture, daemon, 1, "EX"), 1_000);
 });
 
 Deno.test("[I-18] on NFS, a multi-name wait is restored even if one name was free at the crash", () => {
   for (let steps = 0; steps < 8; steps++) {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
     other.grant(1, "EX", GRACED);
     one.acquireAll(1, ["a", "x"], Infinity, GRACED);
     for (let step = 0; step < steps; step++) {
-      one.store.tick(bench.nowMs += 100);
+      one.store.tick(fixture.nowMs += 100);
       one.store.commit();
       one.pool?.work();
     }
@@ -2779,8 +2798,8 @@ Deno.test("[I-18] on NFS, a multi-name wait is restored even if one name was fre
 });
 
 Deno.test("[P-24] on NFS an EX lock keeps its token when an NL lock is granted before its other names", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
   // This forces the request to try a third name.
   other.grant(1, "EX", { name: "y" });
   one.pool!.cutOff = true;
@@ -2794,14 +2813,17 @@ Deno.test("[P-24] on NFS an EX lock keeps its token when an NL lock is granted b
 
 for (const way of ["leave", "come to"]) {
   Deno.test(`[I-18] on NFS, locks can ${way} an idle daemon whose lease had expired`, () => {
-    using bench = new StoreBench();
-    const { calls, forget } = forgetfulFiles(bench.libc);
-    const [forgotten, other] = [bench.daemon({ ...SAVES.NFS, wrap: () => calls }), bench.daemon(SAVES.NFS)];
-    bench.pass(1);
+    using fixture = new StoreFixture();
+    const { calls, forget } = forgetfulFiles(fixture.libc);
+    const [forgotten, other] = [
+      fixture.daemon({ ...SAVES.NFS, wrap: () => calls }),
+      fixture.daemon(SAVES.NFS),
+    ];
+    fixture.pass(1);
     forget();
     // The other daemon mistakes the unlocked journal for a dead daemon's.
     equal(other.adopt("unknown"), undefined);
-    bench.pass(BENCH_LEASE_MS);
+    fixture.pass(FIXTURE_LEASE_MS);
     const [from, to] = way === "leave" ? [forgotten, other] : [other, forgotten];
     const token = from.grant(1, "EX", GRACED);
     from.kill();
@@ -2811,14 +2833,14 @@ for (const way of ["leave", "come to"]) {
 }
 
 testLocalAndNfs("[I-18] an idle daemon warns once and repairs its journal when there is space", (saves) => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(saves), bench.daemon(saves)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
   const token = one.grant(1, "EX", GRACED);
   one.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
   one.wait(2, "EX", GRACED);
-  bench.pass(BENCH_LEASE_MS);
+  fixture.pass(FIXTURE_LEASE_MS);
   one.calls.heal();
-  bench.pass(1_000);
+  fixture.pass(1_000);
   equal(one.reports.filter((event) => event === "store.journal_write_failed").length, 1);
   one.kill();
   deepEqual(other.adopt("g")?.lost, []);
@@ -2826,21 +2848,21 @@ testLocalAndNfs("[I-18] an idle daemon warns once and repairs its journal when t
 });
 
 testLocalAndNfs("an unwritable journal causes a health warning until it is repaired", (saves) => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(saves);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(saves);
   daemon.grant(1, "EX", GRACED);
   daemon.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
   daemon.wait(2, "EX", GRACED);
-  bench.pass(2_000);
-  ok(daemon.store.trouble?.includes("journal"));
+  fixture.pass(2_000);
+  ok(daemon.store.problem?.includes("journal"));
   daemon.calls.heal();
-  bench.pass(1_000);
-  equal(daemon.store.trouble, undefined);
+  fixture.pass(1_000);
+  equal(daemon.store.problem, undefined);
 });
 
 Deno.test("[I-18] on NFS, a resume with a wrong secret does not block a valid resume", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
   one.kill();
   other.store.adoptSession("g" as SessionId, { isAuthentic: () => false }, () => {});
@@ -2848,8 +2870,8 @@ Deno.test("[I-18] on NFS, a resume with a wrong secret does not block a valid re
 });
 
 Deno.test("on NFS, a session cannot be resumed twice concurrently", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(SAVES.NFS), bench.daemon(SAVES.NFS)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
   one.grant(1, "EX", GRACED);
   one.kill();
   const answers: ("code" | "adopted" | "none")[] = [];
@@ -2865,14 +2887,14 @@ Deno.test("on NFS, a session cannot be resumed twice concurrently", () => {
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-25] [P-59] a grant replayed after a restart includes the name's value (${kind})`, () => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "EX", GRACED);
     one.setValue(1, "page 7", "g");
     one.release(1, "g");
     one.grant(2, "EX", GRACED);
     one.kill();
-    const other = bench.daemon(saves);
+    const other = fixture.daemon(saves);
     deepEqual(other.adopt("g")?.lost, []);
     const again = other.acquire(2, "EX", { session: "g" });
     ok(again?.type === "granted");
@@ -2883,17 +2905,17 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 testLocalAndNfs(
   "[P-59] a convert replayed after a restart returns the value that its holder set",
   (saves) => {
-    using bench = new StoreBench();
-    const one = bench.daemon(saves);
+    using fixture = new StoreFixture();
+    const one = fixture.daemon(saves);
     one.grant(1, "PW", GRACED);
     one.setValue(1, "own", "g");
     const convert = { session: "g" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 } as const;
-    one.store.convert(convert, bench.nowMs);
+    one.store.convert(convert, fixture.nowMs);
     one.work();
     one.kill();
-    const other = bench.daemon(saves);
+    const other = fixture.daemon(saves);
     deepEqual(other.adopt("g")?.lost, []);
-    other.store.convert(convert, bench.nowMs);
+    other.store.convert(convert, fixture.nowMs);
     other.work();
     deepEqual(other.effects.find((effect) => effect.type === "converted")?.value, {
       text: "own",
@@ -2903,7 +2925,7 @@ testLocalAndNfs(
 );
 
 /** The ways in which request 2 of session g can finish. Another session holds the name "taken". */
-const ENDS: Readonly<Record<string, (daemon: BenchDaemon, bench: StoreBench) => void>> = {
+const ENDS: Readonly<Record<string, (daemon: FixtureDaemon, fixture: StoreFixture) => void>> = {
   released(daemon) {
     daemon.grant(2, "EX", { ...GRACED, name: "y" });
     daemon.release(2, "g");
@@ -2914,9 +2936,9 @@ const ENDS: Readonly<Record<string, (daemon: BenchDaemon, bench: StoreBench) => 
     daemon.store.cancel(session, 1_000, 2, nowMs);
     daemon.work();
   },
-  "timed out"(daemon, bench) {
+  "timed out"(daemon, fixture) {
     daemon.wait(2, "EX", { ...GRACED, name: "taken", waitMs: 5 });
-    bench.pass(5);
+    fixture.pass(5);
   },
 };
 
@@ -2925,17 +2947,17 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     for (const [how, end] of Object.entries(ENDS)) {
       for (const restarts of [1, 2]) {
         for (const isRewritten of [false, true]) {
-          using bench = new StoreBench();
-          let daemon = bench.daemon(saves);
+          using fixture = new StoreFixture();
+          let daemon = fixture.daemon(saves);
           daemon.grant(1, "EX", { name: "taken" });
           daemon.grant(1, "EX", GRACED);
-          end(daemon, bench);
+          end(daemon, fixture);
           for (let restart = 0; restart < restarts; restart++) {
             // A clock step triggers a journal rewrite.
-            if (isRewritten) bench.wallOffsetMs += 5_000;
+            if (isRewritten) fixture.wallOffsetMs += 5_000;
             daemon.work();
             daemon.kill();
-            daemon = bench.daemon(saves);
+            daemon = fixture.daemon(saves);
             deepEqual(daemon.adopt("g")?.lost, []);
           }
           equal(daemon.refusal(2, "EX", { session: "g", name: "y" }), "NOT_HELD", how);
@@ -2951,12 +2973,12 @@ testLocalAndNfs(
   (saves) => {
     // The session of a Terraform job has the same id at all daemons. Journals are found in any order.
     for (let round = 0; round < 16; round++) {
-      using bench = new StoreBench();
-      const daemons = [bench.daemon(saves), bench.daemon(saves)];
+      using fixture = new StoreFixture();
+      const daemons = [fixture.daemon(saves), fixture.daemon(saves)];
       const token = daemons[round % 2]!.grant(1, "EX", GRACED);
       daemons[1 - round % 2]!.wait(1, "EX", GRACED);
       for (const daemon of daemons) daemon.kill();
-      const next = bench.daemon(saves);
+      const next = fixture.daemon(saves);
       deepEqual(next.adopt("g")?.lost, []);
       equal(next.verified(1, "g"), token);
     }
@@ -2965,12 +2987,12 @@ testLocalAndNfs(
 
 Deno.test("[I-12] [I-18] a lock survives a fatal disk failure at any write of its resume", () => {
   for (let failing = 1, isDone = false; !isDone; failing++) {
-    using bench = new StoreBench();
-    const first = bench.daemon({ saves: true });
+    using fixture = new StoreFixture();
+    const first = fixture.daemon({ saves: true });
     const token = first.grant(1, "EX", GRACED);
     first.kill();
     let [writes, hasEnded] = [0, false];
-    const second = bench.daemon({ saves: true, onBroken: () => hasEnded = true });
+    const second = fixture.daemon({ saves: true, onBroken: () => hasEnded = true });
     const write = second.calls.write.bind(second.calls);
     const own = second.calls.openDescriptors.filter((fd) =>
       Deno.readLinkSync(`/proc/self/fd/${fd}`).includes("journal-") &&
@@ -2982,7 +3004,7 @@ Deno.test("[I-12] [I-18] a lock survives a fatal disk failure at any write of it
     second.adopt("g");
     second.kill();
     isDone = writes < failing;
-    const third = bench.daemon({ saves: true });
+    const third = fixture.daemon({ saves: true });
     equal(third.refusal(1, "EX"), "BUSY", `write ${failing}`);
     deepEqual(third.adopt("g")?.lost, []);
     equal(third.verified(1, "g"), token);
@@ -3007,10 +3029,13 @@ function withOwnDescriptors(calls: FileCalls, before: (kind: string) => void): F
 for (const work of ["break", "resume"]) {
   Deno.test(`[I-12] a ${work} that stalls until its journal is deleted does not write to another journal`, () => {
     for (let stallAt = 0, count = 1; stallAt < count; stallAt++) {
-      using bench = new StoreBench();
+      using fixture = new StoreFixture();
       let before = () => {};
-      const slow = bench.daemon({ saves: true, wrap: (calls) => withOwnDescriptors(calls, () => before()) });
-      const [first, second] = [bench.daemon({ saves: true }), bench.daemon({ saves: true })];
+      const slow = fixture.daemon({
+        saves: true,
+        wrap: (calls) => withOwnDescriptors(calls, () => before()),
+      });
+      const [first, second] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
       const token = first.grant(1, "EX", { ...GRACED, name: work === "break" ? "x" : "y" });
       if (work === "resume") {
         second.grant(1, "EX");
@@ -3024,7 +3049,7 @@ for (const work of ["break", "resume"]) {
       count = 0;
       before = () => {
         if (count++ !== stallAt) return;
-        bench.nowMs += 61_000;
+        fixture.nowMs += 61_000;
         second.adopt("none");
         held = names.filter((name, at) =>
           second.acquire(1 + at, "EX", { ...GRACED, session: "h", name })?.type === "granted"
@@ -3034,9 +3059,9 @@ for (const work of ["break", "resume"]) {
       const session = "s" as SessionId;
       slow.store.openSession(session);
       if (work === "resume") slow.adopt("g");
-      else slow.store.break({ session, request: 1, name: "x", token, reason: "stuck" }, bench.nowMs);
+      else slow.store.break({ session, request: 1, name: "x", token, reason: "stuck" }, fixture.nowMs);
       before = () => {};
-      const next = bench.daemon({ saves: true });
+      const next = fixture.daemon({ saves: true });
       for (const [at, name] of held.entries()) {
         equal(next.acquire(1 + at, "EX", { name })?.type, "refused", `${name}, call ${stallAt}`);
       }
@@ -3045,15 +3070,15 @@ for (const work of ["break", "resume"]) {
 }
 
 Deno.test("[I-18] a daemon stalled during startup avoids the slot of one that started and died meanwhile", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const stall = () => {
-    if (bench.daemons.length > 0) return;
-    const other = bench.daemon({ saves: true });
+    if (fixture.daemons.length > 0) return;
+    const other = fixture.daemon({ saves: true });
     other.grant(1, "PR", GRACED);
     // The clock picks the same slot.
-    bench.nowMs += 100 * MARK_SLOTS;
+    fixture.nowMs += 100 * MARK_SLOTS;
     other.kill();
   };
-  const slow = bench.daemon({ saves: true, wrap: (calls) => withOwnDescriptors(calls, stall) });
+  const slow = fixture.daemon({ saves: true, wrap: (calls) => withOwnDescriptors(calls, stall) });
   deepEqual(slow.adopt("g")?.lost, []);
 });

@@ -3,13 +3,13 @@ import { deepEqual, equal, notDeepEqual } from "node:assert/strict";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
 import type { SessionId } from "../../../../../server/lock/commands.ts";
 import { forwarded } from "../../../../support/inline_worker_pool.ts";
-import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";
 import { STRIDE } from "../../../../support/short_run.ts";
 
 const GRACED = { session: "g", graceMs: 3_000 };
 
 interface Scene {
-  readonly start: () => BenchDaemon;
+  readonly start: () => FixtureDaemon;
   /** Runs `meanwhile` before one of the file calls of `work`, or after the last. */
   readonly stall: (work: () => void, meanwhile: () => void) => void;
 }
@@ -21,7 +21,7 @@ function testStalls(title: string, story: (scene: Scene) => void): void {
     const stride = over === "nfs" ? STRIDE : 1;
     Deno.test(`${title} (${over})`, () => {
       for (let stallAt = 0, count = 1; stallAt < count; stallAt += stride) {
-        using bench = new StoreBench();
+        using fixture = new StoreFixture();
         let before = () => {};
         const wrap = (calls: FileCalls): FileCalls =>
           Object.fromEntries(
@@ -32,7 +32,7 @@ function testStalls(title: string, story: (scene: Scene) => void): void {
           ) as unknown as FileCalls;
         story({
           start: () => {
-            const daemon = bench.daemon({ saves: true, over, wrap });
+            const daemon = fixture.daemon({ saves: true, over, wrap });
             // On NFS the first grant opens the ledger, for which others would wait.
             daemon.grant(1, "CR", { session: "first", name: "other" });
             return daemon;
@@ -52,7 +52,7 @@ function testStalls(title: string, story: (scene: Scene) => void): void {
 }
 
 /** Returns two daemons after a full restart. The first has restored a PW lock. */
-function restarted(start: Scene["start"]): [BenchDaemon, BenchDaemon] {
+function restarted(start: Scene["start"]): [FixtureDaemon, FixtureDaemon] {
   const first = start();
   first.grant(1, "PW", GRACED);
   first.kill();

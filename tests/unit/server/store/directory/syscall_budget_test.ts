@@ -9,7 +9,7 @@ import { DirectoryStore } from "../../../../../server/store/directory/directory_
 import type { Effect, SessionId } from "../../../../../server/store/store.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
-import { StoreBench } from "../../../../support/store_bench.ts";
+import { StoreFixture } from "../../../../support/store_fixture.ts";
 
 const BUDGET: Readonly<Record<Mode, { acquire: number; release: number }>> = {
   NL: { acquire: 3, release: 0 },
@@ -69,8 +69,8 @@ function assertCallBudget(mode: Mode, graceMs: number): void {
 }
 
 Deno.test("a new name costs at most 18 file calls, from the creation of its file to its removal", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon({ lockFilesMax: 32 });
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon({ lockFilesMax: 32 });
   const use = (first: number) => {
     const before = daemon.calls.calls;
     for (let lock = first; lock < first + 64; lock++) {
@@ -107,8 +107,8 @@ Deno.test("DirectoryStore.close closes each descriptor once, however often it is
 });
 
 Deno.test("[P-86] multi-name waiters blocked by another daemon share a single retry", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(), bench.daemon()];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(), fixture.daemon()];
   other.grant(1, "EX", { name: "z" });
   one.grant(1, "EX", { name: "a" });
   for (let request = 2; request < 502; request++) {
@@ -122,9 +122,9 @@ Deno.test("[P-86] multi-name waiters blocked by another daemon share a single re
   }
   const before = one.calls.trace.length;
   one.release(1);
-  bench.pass(100);
+  fixture.pass(100);
   const calls = one.calls.trace.length - before;
   ok(calls < 500, `${calls} calls`);
   other.release(1);
-  bench.until(() => one.grants("z").length === 500, 100);
+  fixture.until(() => one.grants("z").length === 500, 100);
 });

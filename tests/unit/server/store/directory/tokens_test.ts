@@ -22,7 +22,7 @@ import type { TokenRecord } from "../../../../../server/store/directory/record.t
 import { nextToken } from "../../../../../server/store/directory/tokens.ts";
 import { DurableFiles, restoreDirectory, snapshotDirectory } from "../../../../support/durable_files.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
-import { type BenchDaemon, StoreBench } from "../../../../support/store_bench.ts";
+import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";
 import { IS_SHORT } from "../../../../support/short_run.ts";
 
 const NAMES = ["a", "b", "c/d"];
@@ -33,7 +33,7 @@ class TokenChecker {
   readonly #last = new Map<string, number>();
   #id = 0;
 
-  grow(daemon: BenchDaemon, modes: readonly Mode[] = ["EX", "PR", "CR", "EX", "CW"]): void {
+  grow(daemon: FixtureDaemon, modes: readonly Mode[] = ["EX", "PR", "CR", "EX", "CW"]): void {
     for (const name of NAMES) {
       let before: Mode | undefined;
       for (const mode of modes) {
@@ -50,24 +50,24 @@ class TokenChecker {
 }
 
 Deno.test("[P-24] tokens increase across a restart and a kill", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const grower = new TokenChecker();
   for (const end of ["close", "kill", "kill", "close"] as const) {
-    const daemon = bench.daemon();
+    const daemon = fixture.daemon();
     grower.grow(daemon);
     grower.grow(daemon);
     daemon[end]();
   }
-  grower.grow(bench.daemon());
+  grower.grow(fixture.daemon());
 });
 
 Deno.test("[P-24] tokens increase when daemons alternate", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const grower = new TokenChecker();
-  const daemons = [bench.daemon(), bench.daemon(), bench.daemon()];
-  for (let round = 0; round < 30; round++) grower.grow(daemons[round % 3] as BenchDaemon);
+  const daemons = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
+  for (let round = 0; round < 30; round++) grower.grow(daemons[round % 3] as FixtureDaemon);
   daemons[0]?.kill();
-  grower.grow(bench.daemon());
+  grower.grow(fixture.daemon());
   for (const daemon of daemons.slice(1)) grower.grow(daemon);
 });
 
@@ -82,14 +82,14 @@ Deno.test("[P-24] tokens increase after unheld lock files are deleted, overwritt
   ];
   for (const one of spoil) {
     for (const restart of [false, true]) {
-      using bench = new StoreBench();
+      using fixture = new StoreFixture();
       const grower = new TokenChecker();
-      let daemon = bench.daemon({ keepFiles: true });
+      let daemon = fixture.daemon({ keepFiles: true });
       for (let round = 0; round < 3; round++) {
         grower.grow(daemon);
         if (restart) daemon.close();
-        for (const file of bench.lockFiles()) one(bench.path(file));
-        if (restart) daemon = bench.daemon({ keepFiles: true });
+        for (const file of fixture.lockFiles()) one(fixture.path(file));
+        if (restart) daemon = fixture.daemon({ keepFiles: true });
       }
       grower.grow(daemon);
     }
@@ -97,84 +97,84 @@ Deno.test("[P-24] tokens increase after unheld lock files are deleted, overwritt
 });
 
 Deno.test("[P-24] tokens increase after lock files are restored from a backup while no daemon runs", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const grower = new TokenChecker();
-  const first = bench.daemon({ keepFiles: true });
+  const first = fixture.daemon({ keepFiles: true });
   grower.grow(first);
-  const old = snapshotDirectory(bench.directory);
+  const old = snapshotDirectory(fixture.directory);
   grower.grow(first);
   first.close();
-  const ledger = Deno.readFileSync(bench.path(LEDGER));
-  restoreDirectory(bench.directory, new Map([...old, [LEDGER, ledger]]));
-  grower.grow(bench.daemon());
+  const ledger = Deno.readFileSync(fixture.path(LEDGER));
+  restoreDirectory(fixture.directory, new Map([...old, [LEDGER, ledger]]));
+  grower.grow(fixture.daemon());
 });
 
 /** Simulates a power failure, after which only the given snapshot remains on disk. */
-function simulatePowerFailure(restore: (durable: DurableFiles, bench: StoreBench) => void): void {
-  using bench = new StoreBench();
-  const durable = new DurableFiles(bench.directory);
+function simulatePowerFailure(restore: (durable: DurableFiles, fixture: StoreFixture) => void): void {
+  using fixture = new StoreFixture();
+  const durable = new DurableFiles(fixture.directory);
   const grower = new TokenChecker();
   const wrap = durable.wrap.bind(durable);
   for (let life = 0; life < 4; life++) {
-    const daemons = [bench.daemon({ wrap }), bench.daemon({ wrap })] as const;
-    for (let round = 0; round < 6; round++) grower.grow(daemons[round % 2] as BenchDaemon);
+    const daemons = [fixture.daemon({ wrap }), fixture.daemon({ wrap })] as const;
+    for (let round = 0; round < 6; round++) grower.grow(daemons[round % 2] as FixtureDaemon);
     for (const daemon of daemons) daemon.kill();
-    restore(durable, bench);
+    restore(durable, fixture);
   }
-  grower.grow(bench.daemon({ wrap }));
+  grower.grow(fixture.daemon({ wrap }));
   ok(durable.syncs >= 4);
 }
 
 Deno.test("[P-24] tokens increase after a power failure reverts everything to the last fsync", () => {
-  simulatePowerFailure((durable, bench) => restoreDirectory(bench.directory, durable.synced));
+  simulatePowerFailure((durable, fixture) => restoreDirectory(fixture.directory, durable.synced));
 });
 
 Deno.test("[P-24] tokens increase after a power failure reverts the ledger and loses all lock files", () => {
-  simulatePowerFailure((durable, bench) => {
-    restoreDirectory(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
+  simulatePowerFailure((durable, fixture) => {
+    restoreDirectory(fixture.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
   });
 });
 
 Deno.test("[P-24] tokens increase after a power failure reverts only the ledger", () => {
-  simulatePowerFailure((durable, bench) => {
-    const files = snapshotDirectory(bench.directory);
+  simulatePowerFailure((durable, fixture) => {
+    const files = snapshotDirectory(fixture.directory);
     const ledger = durable.synced.get(LEDGER);
     ok(ledger);
-    restoreDirectory(bench.directory, files.set(LEDGER, ledger));
+    restoreDirectory(fixture.directory, files.set(LEDGER, ledger));
   });
 });
 
 Deno.test("[P-24] the ledger syncs a new limit before tokens pass the old one", () => {
-  using bench = new StoreBench();
-  const durable = new DurableFiles(bench.directory);
+  using fixture = new StoreFixture();
+  const durable = new DurableFiles(fixture.directory);
   const wrap = durable.wrap.bind(durable);
-  const daemon = bench.daemon({ wrap });
+  const daemon = fixture.daemon({ wrap });
   const first = daemon.grant(1, "EX");
   daemon.release(1);
   // As if some 16 million tokens had been given since.
   const line = new Uint8Array(LINE_BYTES);
   writeLine(line, 0, { letter: "T", number: first + LIMIT_STEP, mode: "EX", origin: "d" });
-  const file = Deno.openSync(bench.path("x.lck"), { write: true });
+  const file = Deno.openSync(fixture.path("x.lck"), { write: true });
   file.writeSync(line);
   file.close();
   const syncs = durable.syncs;
   const token = daemon.grant(2, "EX");
   equal(durable.syncs, syncs + 1);
   daemon.kill();
-  restoreDirectory(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
-  ok(bench.daemon().grant(1, "EX") > token);
+  restoreDirectory(fixture.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
+  ok(fixture.daemon().grant(1, "EX") > token);
 });
 
 Deno.test("[P-24] no token is issued under a limit that may not be durable", () => {
-  using bench = new StoreBench();
-  const durable = new DurableFiles(bench.directory);
+  using fixture = new StoreFixture();
+  const durable = new DurableFiles(fixture.directory);
   const wrap = durable.wrap.bind(durable);
-  const [daemon, other] = [bench.daemon({ wrap }), bench.daemon({ wrap })];
+  const [daemon, other] = [fixture.daemon({ wrap }), fixture.daemon({ wrap })];
   const first = daemon.grant(1, "EX");
   daemon.release(1);
   const line = new Uint8Array(LINE_BYTES);
   writeLine(line, 0, { letter: "T", number: first + LIMIT_STEP, mode: "EX", origin: "d" });
-  const file = Deno.openSync(bench.path("x.lck"), { write: true });
+  const file = Deno.openSync(fixture.path("x.lck"), { write: true });
   file.writeSync(line);
   file.close();
   daemon.calls.fail({ errno: ERRNO.EIO, kind: "sync", times: Infinity });
@@ -187,13 +187,13 @@ Deno.test("[P-24] no token is issued under a limit that may not be durable", () 
   daemon.calls.heal();
   const token = other.grant(1, "EX");
   for (const one of [daemon, other]) one.kill();
-  restoreDirectory(bench.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
-  ok(bench.daemon().grant(1, "EX") > token, "nor does another daemon");
+  restoreDirectory(fixture.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
+  ok(fixture.daemon().grant(1, "EX") > token, "nor does another daemon");
 });
 
 Deno.test("a new name never waits for another daemon's fsync", () => {
-  using bench = new StoreBench();
-  const first = bench.daemon();
+  using fixture = new StoreFixture();
+  const first = fixture.daemon();
   let syncs = 0;
   const wrap = (calls: FileCalls): FileCalls =>
     new Proxy(calls, {
@@ -205,43 +205,43 @@ Deno.test("a new name never waits for another daemon's fsync", () => {
         };
       },
     });
-  const second = bench.daemon({ wrap });
+  const second = fixture.daemon({ wrap });
   second.grant(1, "EX");
   ok(syncs > 0, "it knows a limit that is on the disk");
 });
 
 Deno.test("[P-24] tokens increase after the directory is wiped, thanks to the clock", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const grower = new TokenChecker();
   for (let life = 0; life < 3; life++) {
-    const daemon = bench.daemon();
+    const daemon = fixture.daemon();
     grower.grow(daemon);
     grower.grow(daemon);
     daemon.close();
-    restoreDirectory(bench.directory, new Map());
-    bench.nowMs += 2_000;
+    restoreDirectory(fixture.directory, new Map());
+    fixture.nowMs += 2_000;
   }
-  grower.grow(bench.daemon());
+  grower.grow(fixture.daemon());
 });
 
 Deno.test("[P-24] tokens increase after the wall clock steps back", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const grower = new TokenChecker();
   for (let life = 0; life < 3; life++) {
-    const daemon = bench.daemon();
+    const daemon = fixture.daemon();
     grower.grow(daemon);
     daemon.kill();
-    bench.wallOffsetMs -= 86_400_000;
+    fixture.wallOffsetMs -= 86_400_000;
   }
-  grower.grow(bench.daemon());
+  grower.grow(fixture.daemon());
 });
 
 Deno.test("STORE_UNAVAILABLE when the ledger is deleted under a running daemon, and no lock is lost", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon();
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon();
   daemon.grant(1, "EX", { name: "held" });
   daemon.wait(2, "EX", { name: "held" });
-  Deno.removeSync(bench.path(LEDGER));
+  Deno.removeSync(fixture.path(LEDGER));
   equal(daemon.refusal(3, "EX", { name: "new" }), "STORE_UNAVAILABLE");
   const answer = daemon.answer(3);
   ok(answer?.type === "refused");
@@ -257,41 +257,41 @@ Deno.test("STORE_UNAVAILABLE when the ledger is deleted under a running daemon, 
 
 Deno.test("[P-24] startup fails if the ledger is unreadable or tokens are exhausted", () => {
   for (const content of ["x".repeat(4_096), "4711\n"]) {
-    using bench = new StoreBench();
-    Deno.writeTextFileSync(bench.path(LEDGER), content);
-    throws(() => bench.daemon(), (error) => {
+    using fixture = new StoreFixture();
+    Deno.writeTextFileSync(fixture.path(LEDGER), content);
+    throws(() => fixture.daemon(), (error) => {
       return error instanceof LedgerError && /the file is corrupt/.test(error.message);
     });
   }
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const line = new Uint8Array(LINE_BYTES);
   writeLine(line, 0, { letter: "L", number: Number.MAX_SAFE_INTEGER, mode: "NL", origin: "d" });
-  Deno.writeFileSync(bench.path(LEDGER), line);
-  throws(() => bench.daemon(), LedgerError);
+  Deno.writeFileSync(fixture.path(LEDGER), line);
+  throws(() => fixture.daemon(), LedgerError);
 });
 
 Deno.test("[P-24] tokens survive one corrupt ledger line", () => {
   for (const offset of [0, 512, 1024, 1536]) {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     const grower = new TokenChecker();
-    const daemon = bench.daemon();
+    const daemon = fixture.daemon();
     grower.grow(daemon);
     daemon.close();
-    const file = Deno.openSync(bench.path(LEDGER), { write: true });
+    const file = Deno.openSync(fixture.path(LEDGER), { write: true });
     file.seekSync(offset, Deno.SeekMode.Start);
     file.writeSync(new TextEncoder().encode("torn"));
     file.close();
-    grower.grow(bench.daemon());
+    grower.grow(fixture.daemon());
   }
 });
 
 Deno.test("[P-24] an impossibly high token record is ignored", () => {
   for (const number of [Number.MAX_SAFE_INTEGER, Number.MAX_SAFE_INTEGER - 1]) {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     const line = new Uint8Array(LINE_BYTES);
     writeLine(line, 0, { letter: "T", number, mode: "PR", origin: "d" });
-    Deno.writeFileSync(bench.path("x.lck"), line);
-    const daemon = bench.daemon();
+    Deno.writeFileSync(fixture.path("x.lck"), line);
+    const daemon = fixture.daemon();
     const tokens = (["EX", "PR", "NL", "CW"] as const).map((mode, index) => {
       const token = daemon.grant(index + 1, mode);
       daemon.release(index + 1);
@@ -302,22 +302,22 @@ Deno.test("[P-24] an impossibly high token record is ignored", () => {
 });
 
 Deno.test("[P-24] a busy name continues above its old tokens after its file is deleted", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon();
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon();
   let last = 0;
   for (let id = 1; id <= 5 * TOKENS_RESERVED; id++) {
     last = daemon.grant(id, "EX");
     daemon.release(id);
   }
-  Deno.removeSync(bench.path("x.lck"));
-  ok(bench.daemon().grant(1, "EX") > last);
+  Deno.removeSync(fixture.path("x.lck"));
+  ok(fixture.daemon().grant(1, "EX") > last);
 });
 
 Deno.test("[P-24] tokens increase however two daemons' grants and file deletions alternate", () => {
   const step = fc.tuple(fc.nat(1), fc.constantFrom(...NAMES), fc.constantFrom(1, 2, 40), fc.boolean());
   const property = fc.property(fc.array(step, { minLength: 30 }), (steps) => {
-    using bench = new StoreBench();
-    const daemons = [bench.daemon(), bench.daemon()];
+    using fixture = new StoreFixture();
+    const daemons = [fixture.daemon(), fixture.daemon()];
     const last = new Map<string, number>();
     let id = 0;
     for (const [index, name, grants, deletes] of steps) {
@@ -327,18 +327,18 @@ Deno.test("[P-24] tokens increase however two daemons' grants and file deletions
         last.set(name, token);
         daemons[index]!.release(id);
       }
-      if (deletes) Deno.removeSync(bench.path(`${encodeURIComponent(name)}.lck`));
+      if (deletes) Deno.removeSync(fixture.path(`${encodeURIComponent(name)}.lck`));
     }
   });
   fc.assert(property, { numRuns: IS_SHORT ? 10 : 100, endOnFailure: true });
 });
 
 Deno.test("[P-24] a joining daemon continues the token sequence, whichever daemons remain", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   const tokens: number[] = [];
-  let before: BenchDaemon | undefined;
+  let before: FixtureDaemon | undefined;
   for (let index = 0; index < 4; index++) {
-    const daemon = bench.daemon();
+    const daemon = fixture.daemon();
     tokens.push(daemon.grant(1, "EX"));
     daemon.release(1);
     before?.close();

@@ -11,7 +11,7 @@ import { type HostIdentity, Registration, Roster } from "../../../../../server/s
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
 import { directCalls } from "../../../../support/inline_worker_pool.ts";
-import { BENCH_START_MS } from "../../../../support/store_bench.ts";
+import { FIXTURE_START_MS } from "../../../../support/store_fixture.ts";
 
 const ME: HostIdentity = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
 const TWIN: HostIdentity = { ...ME, bootId: "b2", address: "10.0.0.4" };
@@ -28,7 +28,7 @@ class Fixture implements Disposable {
   readonly #libc = Libc.open();
   readonly files = new FaultyFiles(this.#libc);
   readonly #calls = directCalls(this.files, { bootMs: () => 0 });
-  nowMs = BENCH_START_MS;
+  nowMs = FIXTURE_START_MS;
   /** How far the server's clock is ahead. */
   serverAheadMs = 0;
   sleptMs = 0;
@@ -79,56 +79,60 @@ class Fixture implements Disposable {
 }
 
 Deno.test("probeNfs finds no peers in a new directory, leaves no files, and checks the server's clock", () => {
-  using bench = new Fixture();
+  using fixture = new Fixture();
   const verdicts = { "other hosts": "ok", "two daemons": "skip", "server clock": "ok" };
-  deepEqual(bench.verdicts(), verdicts);
-  equal(bench.sleptMs, 0);
-  deepEqual(bench.files.openDescriptors, []);
-  bench.serverAheadMs = 60_000;
-  deepEqual(bench.verdicts(), { ...verdicts, "server clock": "warn" });
+  deepEqual(fixture.verdicts(), verdicts);
+  equal(fixture.sleptMs, 0);
+  deepEqual(fixture.files.openDescriptors, []);
+  fixture.serverAheadMs = 60_000;
+  deepEqual(fixture.verdicts(), { ...verdicts, "server clock": "warn" });
 });
 
 Deno.test("probeNfs sees live daemons and rejects a duplicate client identity", () => {
-  using bench = new Fixture();
-  const other = bench.enter("app4[1]", { ...TWIN, hostname: "app4" });
-  const same = bench.enter("app3[2]", ME);
-  const good = bench.tried();
+  using fixture = new Fixture();
+  const other = fixture.enter("app4[1]", { ...TWIN, hostname: "app4" });
+  const same = fixture.enter("app3[2]", ME);
+  const good = fixture.tried();
   equal(good["other hosts"]?.verdict, "ok");
   match(good["two daemons"]?.text ?? "", /app4\[1\], app3\[2\] are visible/);
-  const twin = bench.enter("app3[3]", TWIN);
-  equal(bench.tried()["other hosts"]?.verdict, "fail");
-  equal(bench.sleptMs, 0, "its lock is seen: nothing is to be waited for");
+  const twin = fixture.enter("app3[3]", TWIN);
+  equal(fixture.tried()["other hosts"]?.verdict, "fail");
+  equal(fixture.sleptMs, 0, "its lock is seen: nothing is to be waited for");
   for (const daemon of [other, same, twin]) daemon.close();
-  equal(bench.tried()["other hosts"]?.verdict, "ok");
+  equal(fixture.tried()["other hosts"]?.verdict, "ok");
 });
 
 Deno.test("probeNfs watches a duplicate host without a lock until its heartbeat arrives or is overdue", () => {
-  using bench = new Fixture();
-  bench.leave("app3[3]", TWIN);
-  equal(bench.tried()["other hosts"]?.verdict, "ok", "it does not write any more");
-  const watchedMs = bench.sleptMs;
+  using fixture = new Fixture();
+  fixture.leave("app3[3]", TWIN);
+  equal(fixture.tried()["other hosts"]?.verdict, "ok", "it does not write any more");
+  const watchedMs = fixture.sleptMs;
   ok(watchedMs > 2 * 10_000 / 4, "a daemon writes four times in a lease time");
-  bench.meanwhile = () => bench.leave("app4[1]", { ...TWIN, hostname: "app4" });
-  equal(bench.tried()["other hosts"]?.verdict, "ok", "its place is somebody else's now");
-  bench.leave("app3[3]", TWIN);
-  bench.sleptMs = 0;
-  bench.meanwhile = () => bench.leave("app3[3]", TWIN);
-  deepEqual(bench.verdicts(), { "other hosts": "fail" }, "it lives, and nothing more is asked of the server");
-  ok(bench.sleptMs < watchedMs / 4, "it is seen as soon as it writes");
-  bench.meanwhile = () => {};
-  bench.sleptMs = 0;
-  bench.nowMs += 3_600_000;
-  equal(bench.tried()["other hosts"]?.verdict, "ok");
-  equal(bench.sleptMs, 0, "nobody waits for one that wrote long ago");
+  fixture.meanwhile = () => fixture.leave("app4[1]", { ...TWIN, hostname: "app4" });
+  equal(fixture.tried()["other hosts"]?.verdict, "ok", "its place is somebody else's now");
+  fixture.leave("app3[3]", TWIN);
+  fixture.sleptMs = 0;
+  fixture.meanwhile = () => fixture.leave("app3[3]", TWIN);
+  deepEqual(
+    fixture.verdicts(),
+    { "other hosts": "fail" },
+    "it lives, and nothing more is asked of the server",
+  );
+  ok(fixture.sleptMs < watchedMs / 4, "it is seen as soon as it writes");
+  fixture.meanwhile = () => {};
+  fixture.sleptMs = 0;
+  fixture.nowMs += 3_600_000;
+  equal(fixture.tried()["other hosts"]?.verdict, "ok");
+  equal(fixture.sleptMs, 0, "nobody waits for one that wrote long ago");
 });
 
 Deno.test("probeNfs reports an unreadable roster", () => {
-  using bench = new Fixture();
-  bench.enter("app4[1]", { ...TWIN, hostname: "app4" }).close();
-  bench.files.fail({ errno: ERRNO.EACCES, kind: "open" });
-  const { "other hosts": found } = bench.tried();
+  using fixture = new Fixture();
+  fixture.enter("app4[1]", { ...TWIN, hostname: "app4" }).close();
+  fixture.files.fail({ errno: ERRNO.EACCES, kind: "open" });
+  const { "other hosts": found } = fixture.tried();
   equal(found?.verdict, "fail");
   match(found.text, /roster: EACCES/);
   match(found.advice ?? "", /read and write permission/);
-  deepEqual(bench.files.openDescriptors, []);
+  deepEqual(fixture.files.openDescriptors, []);
 });

@@ -11,7 +11,7 @@ import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../../support/faulty_files.ts";
 import { directCalls } from "../../../../../support/inline_worker_pool.ts";
 import { areCompatible } from "../../../../../support/lock_model_state.ts";
-import { BENCH_START_MS } from "../../../../../support/store_bench.ts";
+import { FIXTURE_START_MS } from "../../../../../support/store_fixture.ts";
 
 const name = "x";
 
@@ -28,7 +28,7 @@ class Host {
       directory,
       workerIndex: 0,
       run: 1,
-      wallMs: () => BENCH_START_MS,
+      wallMs: () => FIXTURE_START_MS,
       limits,
     });
   }
@@ -75,9 +75,9 @@ Deno.test("[I-1] settle only ever downgrades a claim, for every mode pair", () =
         // The upgrade has failed, and the main thread does not know yet.
         one.settle(union);
         const stays = covers(held, union) ? union : held;
-        for (const wanted of MODES) {
-          const isGranted = other.admit(wanted).type === "granted";
-          equal(isGranted, areCompatible(stays, wanted), `${wanted} beside ${held} settled to ${union}`);
+        for (const command of MODES) {
+          const isGranted = other.admit(command).type === "granted";
+          equal(isGranted, areCompatible(stays, command), `${command} beside ${held} settled to ${union}`);
           other.settle("NL");
         }
       });
@@ -118,7 +118,7 @@ Deno.test("[I-2] on a full disk, a host issues no tokens, keeps and releases its
     const refused = one.admit("EX");
     equal(refused.type === "refused" && refused.refusal.code, "STORE_UNAVAILABLE");
     ok(one.verified("PR", before), "what was held is held");
-    equal(other.admit("EX").type, "outside");
+    equal(other.admit("EX").type, "external");
     one.settle("NL");
     const between = other.grant("EX");
     other.settle("NL");
@@ -148,11 +148,11 @@ for (const aheadMs of [0, 120_000, -120_000]) {
       host.perform({ op: "save", isSnapshot: true, entries: [] });
       return host;
     };
-    const hosts = [start(1, BENCH_START_MS), start(2, BENCH_START_MS + aheadMs)] as const;
+    const hosts = [start(1, FIXTURE_START_MS), start(2, FIXTURE_START_MS + aheadMs)] as const;
     const sign = () => hosts.forEach((host) => host.perform({ op: "sign", text: "{}" }));
-    const [sinceMs, endsMs] = [BENCH_START_MS, BENCH_START_MS + 60_000];
-    const wanted = { names: [name], mode: "EX", waitMs: 0 } as const;
-    const lock = { wanted, places: [], arrival: 1, sinceMs, endsMs, ttlMs: 60_000 };
+    const [sinceMs, endsMs] = [FIXTURE_START_MS, FIXTURE_START_MS + 60_000];
+    const command = { names: [name], mode: "EX", waitMs: 0 } as const;
+    const lock = { command, entries: [], arrival: 1, sinceMs, endsMs, ttlMs: 60_000 };
     hosts[0].perform({
       op: "save",
       isSnapshot: false,
@@ -160,7 +160,7 @@ for (const aheadMs of [0, 120_000, -120_000]) {
     });
     sign();
     // The server's clock steps, and later its responses are slow.
-    serverEpochMs = 2 * BENCH_START_MS;
+    serverEpochMs = 2 * FIXTURE_START_MS;
     sign();
     delayMs = 3_000;
     sign();

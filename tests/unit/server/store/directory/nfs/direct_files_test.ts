@@ -37,13 +37,13 @@ class SlowCalls implements DirectCalls {
   }
 }
 
-function bench(): { calls: SlowCalls; files: DirectFiles } {
+function fixture(): { calls: SlowCalls; files: DirectFiles } {
   const calls = new SlowCalls();
   return { calls, files: new DirectFiles(calls) };
 }
 
 Deno.test("DirectFiles always uses O_DIRECT, and refreshes the directory before reporting a missing file", () => {
-  const { calls, files } = bench();
+  const { calls, files } = fixture();
   equal(files.open("/d/x", "open-or-create"), FD);
   equal(files.open("/d/x", "create-new"), FD);
   deepEqual(calls.asked.splice(0), ["openDirect /d/x open-or-create", "openDirect /d/x open-or-create"]);
@@ -54,7 +54,7 @@ Deno.test("DirectFiles always uses O_DIRECT, and refreshes the directory before 
 });
 
 Deno.test("DirectFiles dates a proof from the start of the read", () => {
-  const { calls, files } = bench();
+  const { calls, files } = fixture();
   equal(files.provenMs(FD), -Infinity);
   files.read(FD, LINE, 0);
   equal(files.provenMs(FD), 0);
@@ -72,7 +72,7 @@ Deno.test("DirectFiles dates a proof from the start of the read", () => {
 });
 
 Deno.test("DirectFiles.prove distinguishes a lost lock from a closed descriptor", () => {
-  const { calls, files } = bench();
+  const { calls, files } = fixture();
   for (const errno of [ERRNO.EIO, ERRNO.ESTALE]) {
     calls.answer = -errno;
     equal(files.prove(FD, LINE), "lost");
@@ -89,7 +89,7 @@ Deno.test("DirectFiles marks a descriptor as broken after any call reports a los
     sync: (files: DirectFiles) => files.sync(FD),
   };
   for (const [what, call] of Object.entries(calls)) {
-    const { calls, files } = bench();
+    const { calls, files } = fixture();
     calls.answer = -ERRNO.ENOSPC;
     equal(call(files), -ERRNO.ENOSPC);
     equal(files.isBroken(FD), false, `${what}: a full disk takes no lock away`);

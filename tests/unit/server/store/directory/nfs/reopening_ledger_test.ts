@@ -5,7 +5,7 @@ import { Libc } from "../../../../../../ffi/libc.ts";
 import { LedgerBusyError, LedgerError } from "../../../../../../server/store/directory/ledger.ts";
 import { LEASE_MS_MIN } from "../../../../../../server/store/directory/nfs/lease_validity.ts";
 import { ReopeningLedger } from "../../../../../../server/store/directory/nfs/claim_host.ts";
-import { BENCH_START_MS } from "../../../../../support/store_bench.ts";
+import { FIXTURE_START_MS } from "../../../../../support/store_fixture.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { forwarded } from "../../../../../support/inline_worker_pool.ts";
 import { FaultyFiles } from "../../../../../support/faulty_files.ts";
@@ -22,7 +22,7 @@ Deno.test("ReopeningLedger reopens transparently after losing its locks, and tok
   const ledger = new ReopeningLedger(files, {
     path: `${directory.path}/ledger`,
     workerIndex: 0,
-    wallMs: () => BENCH_START_MS,
+    wallMs: () => FIXTURE_START_MS,
     bootMs: () => 0,
   });
   const bases = [base(ledger), base(ledger)];
@@ -33,7 +33,7 @@ Deno.test("ReopeningLedger reopens transparently after losing its locks, and tok
   const other = new ReopeningLedger(libc, {
     path: `${directory.path}/ledger`,
     workerIndex: 0,
-    wallMs: () => BENCH_START_MS,
+    wallMs: () => FIXTURE_START_MS,
     bootMs: () => 0,
   });
   equal(other.floor, ledger.floor, "whoever comes later finds that this one lives");
@@ -49,7 +49,7 @@ Deno.test("ReopeningLedger reports a persistent failure once, leaks no descripto
   const ledger = new ReopeningLedger(files, {
     path: `${directory.path}/ledger`,
     workerIndex: 0,
-    wallMs: () => BENCH_START_MS,
+    wallMs: () => FIXTURE_START_MS,
     bootMs: () => 0,
   });
   const before = base(ledger);
@@ -77,7 +77,7 @@ Deno.test("[I-12] ReopeningLedger stops using a lost slot that another daemon ha
   const options = {
     path: `${directory.path}/ledger`,
     workerIndex: 0,
-    wallMs: () => BENCH_START_MS,
+    wallMs: () => FIXTURE_START_MS,
     bootMs: () => bootMs,
   };
   const [ledger, other] = [new ReopeningLedger(calls, options), new ReopeningLedger(libc, options)];
@@ -101,7 +101,7 @@ slowTest(
     const options = {
       path: `${directory.path}/ledger`,
       workerIndex: 0,
-      wallMs: () => BENCH_START_MS,
+      wallMs: () => FIXTURE_START_MS,
       bootMs: () => 0,
     };
     const ledger = new ReopeningLedger({ ...forwarded(libc), tryLock }, options);

@@ -10,60 +10,60 @@ import { HEAD_BYTES } from "../../../../../../server/store/directory/record.ts";
 import { slotNames } from "../../../../../../server/lock/slots.ts";
 import type { SessionId } from "../../../../../../server/store/store.ts";
 import { GRACED, markSummaries, waited } from "../../../../../support/mark_scenario.ts";
-import { BENCH_LEASE_MS, type BenchDaemon, StoreBench } from "../../../../../support/store_bench.ts";
+import { FIXTURE_LEASE_MS, type FixtureDaemon, StoreFixture } from "../../../../../support/store_fixture.ts";
 
-const { validMs, heartbeatIntervalMs } = leaseValidityOf(BENCH_LEASE_MS);
+const { validMs, heartbeatIntervalMs } = leaseValidityOf(FIXTURE_LEASE_MS);
 const NFS = { over: "nfs" } as const;
 
-function losses(daemon: BenchDaemon): string[] {
+function losses(daemon: FixtureDaemon): string[] {
   return daemon.effects.filter((one) => one.type === "lost").map(({ lock, reason }) => `${lock} ${reason}`);
 }
 
-function cut(daemon: BenchDaemon, isCut = true): void {
+function cut(daemon: FixtureDaemon, isCut = true): void {
   ok(daemon.pool);
   daemon.pool.cutOff = isCut;
 }
 
-function heartbeatCount(daemon: BenchDaemon): number {
+function heartbeatCount(daemon: FixtureDaemon): number {
   return daemon.pool?.performed.filter(({ op }) => op === "heartbeat").length ?? 0;
 }
 
 Deno.test("[P-50] a partitioned daemon keeps its locks exactly until the last proof expires", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(NFS);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(NFS);
   daemon.grant(1, "EX");
   daemon.grant(2, "PR", { name: "y" });
   daemon.grant(3, "NL", { name: "z" });
-  bench.until(() => heartbeatCount(daemon) > 0, 2 * heartbeatIntervalMs);
-  const provenMs = bench.nowMs;
-  bench.pass(100);
+  fixture.until(() => heartbeatCount(daemon) > 0, 2 * heartbeatIntervalMs);
+  const provenMs = fixture.nowMs;
+  fixture.pass(100);
   cut(daemon);
-  bench.pass(provenMs + validMs - bench.nowMs - 1);
+  fixture.pass(provenMs + validMs - fixture.nowMs - 1);
   deepEqual(losses(daemon), []);
-  bench.pass(1);
+  fixture.pass(1);
   deepEqual(losses(daemon), ["1 store", "2 store"], "NL keeps nobody out, and there is nothing to lose");
   equal(daemon.store.lockCount, 1);
   daemon.check();
 });
 
 Deno.test("each lock costs one read and one check per quarter of the lease time", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(NFS);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(NFS);
   daemon.grant(1, "EX");
   daemon.grant(2, "CR", { name: "y" });
-  bench.pass(600);
+  fixture.pass(600);
   const before = daemon.calls.calls;
-  bench.pass(6 * BENCH_LEASE_MS);
+  fixture.pass(6 * FIXTURE_LEASE_MS);
   deepEqual(losses(daemon), []);
-  const perBeat = (daemon.calls.calls - before) / (6 * BENCH_LEASE_MS / heartbeatIntervalMs);
+  const perBeat = (daemon.calls.calls - before) / (6 * FIXTURE_LEASE_MS / heartbeatIntervalMs);
   ok(perBeat <= 6, `${perBeat} calls a beat: a read and a check for each of two names, two for the roster`);
 });
 
 Deno.test("[I-17] requests time out with STORE_UNAVAILABLE in an outage, and fail fast in a long one", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(NFS);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(NFS);
   daemon.grant(1, "EX");
-  bench.pass(10);
+  fixture.pass(10);
   cut(daemon);
   equal(daemon.acquire(2, "EX", { name: "try" }), undefined);
   equal(daemon.acquire(3, "EX", { name: "wait", waitMs: 3_000 }), undefined);
@@ -73,45 +73,45 @@ Deno.test("[I-17] requests time out with STORE_UNAVAILABLE in an outage, and fai
     const answer = daemon.answer(request);
     return answer?.type === "refused" ? answer.code : answer?.type;
   };
-  equal(bench.until(() => codeOf(2) !== undefined, 1_000), 1_000);
+  equal(fixture.until(() => codeOf(2) !== undefined, 1_000), 1_000);
   equal(codeOf(2), "STORE_UNAVAILABLE");
   equal(codeOf(5), "TIMEOUT", "the lock is held, which the daemon knows");
   equal(daemon.store.available, false);
-  equal(bench.until(() => codeOf(3) !== undefined, 2_000), 2_000);
+  equal(fixture.until(() => codeOf(3) !== undefined, 2_000), 2_000);
   equal(codeOf(3), "STORE_UNAVAILABLE");
   equal(
     daemon.refusal(6, "EX", { name: "try" }),
     "STORE_UNAVAILABLE",
     "behind one that hangs nobody waits for nothing",
   );
-  bench.until(() => codeOf(4) !== undefined, validMs);
+  fixture.until(() => codeOf(4) !== undefined, validMs);
   equal(codeOf(4), "STORE_UNAVAILABLE");
   equal(daemon.refusal(7, "EX", { name: "new" }), "STORE_UNAVAILABLE");
   deepEqual(daemon.reports, ["lost 1", "down"]);
   daemon.check();
   cut(daemon, false);
-  bench.pass(2);
+  fixture.pass(2);
   equal(daemon.store.available, true);
   deepEqual(daemon.reports, ["lost 1", "down", "back"]);
   daemon.grant(8, "EX", { name: "new" });
 });
 
 Deno.test("[P-27] an operation that completes after its request was refused is rolled back", () => {
-  using bench = new StoreBench();
-  const [daemon, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+  using fixture = new StoreFixture();
+  const [daemon, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   daemon.grant(1, "PR");
   cut(daemon);
   daemon.wait(2, "EX", { name: "y" });
   daemon.wait(3, "EX", { name: "z", waitMs: 50 });
-  bench.pass(2 * BENCH_LEASE_MS);
+  fixture.pass(2 * FIXTURE_LEASE_MS);
   cut(daemon, false);
-  bench.pass(10);
+  fixture.pass(10);
   deepEqual(daemon.grants("y").concat(daemon.grants("z")), []);
   for (const name of ["x", "y", "z"]) other.grant(name.charCodeAt(0), "EX", { name });
 });
 
 Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait continues", () => {
-  using bench = new StoreBench();
+  using fixture = new StoreFixture();
   // The read after the lock succeeds, but only after its proof has expired.
   const late = {
     ...NFS,
@@ -119,13 +119,13 @@ Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait 
       ...forwarded(calls),
       read: (fd: number, into: Uint8Array<ArrayBuffer>, offset: number) => {
         const count = calls.read(fd, into, offset);
-        if (into.length === HEAD_BYTES) bench.nowMs += slowMs;
+        if (into.length === HEAD_BYTES) fixture.nowMs += slowMs;
         return count;
       },
     }),
   };
   let slowMs = 0;
-  const [daemon, other] = [bench.daemon(late), bench.daemon(NFS)];
+  const [daemon, other] = [fixture.daemon(late), fixture.daemon(NFS)];
   daemon.grant(1, "EX");
   daemon.release(1);
   slowMs = validMs;
@@ -135,19 +135,19 @@ Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait 
   other.release(1);
   equal(daemon.acquire(3, "EX", { waitMs: Infinity }), undefined);
   slowMs = 0;
-  bench.until(() => daemon.holds(3), heartbeatIntervalMs);
+  fixture.until(() => daemon.holds(3), heartbeatIntervalMs);
 });
 
 Deno.test("[P-50] the next heartbeat detects a dropped claim, which is never silently reacquired", () => {
-  using bench = new StoreBench();
-  const [daemon, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+  using fixture = new StoreFixture();
+  const [daemon, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   const token = daemon.grant(1, "EX");
-  bench.pass(10);
+  fixture.pass(10);
   daemon.calls.fail({ errno: ERRNO.EIO, kind: "read" });
-  bench.until(() => losses(daemon).length > 0, heartbeatIntervalMs + 1_000);
+  fixture.until(() => losses(daemon).length > 0, heartbeatIntervalMs + 1_000);
   deepEqual(losses(daemon), ["1 store"]);
   daemon.calls.heal();
-  bench.pass(2 * BENCH_LEASE_MS);
+  fixture.pass(2 * FIXTURE_LEASE_MS);
   equal(daemon.grants().length, 1);
   ok(other.grant(1, "EX") > token);
   other.release(1);
@@ -155,7 +155,7 @@ Deno.test("[P-50] the next heartbeat detects a dropped claim, which is never sil
 });
 
 Deno.test("[P-50] any operation detects a dropped claim, which is never silently reacquired", () => {
-  const asks: Record<string, (daemon: BenchDaemon) => void> = {
+  const asks: Record<string, (daemon: FixtureDaemon) => void> = {
     "another grant under the same claim": (daemon) => daemon.acquire(3, "CR", { session: "t" }),
     "a stronger claim": (daemon) => daemon.acquire(3, "PW", { session: "t" }),
     "a weaker claim": (daemon) => daemon.release(2, "t"),
@@ -163,23 +163,23 @@ Deno.test("[P-50] any operation detects a dropped claim, which is never silently
     "nothing": () => {},
   };
   for (const [what, ask] of Object.entries(asks)) {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     let forget = () => {};
     const wrap = (calls: FileCalls) => {
       const files = forgetfulFiles(calls);
       forget = files.forget;
       return files.calls;
     };
-    const [daemon, other] = [bench.daemon({ ...NFS, wrap }), bench.daemon(NFS)];
+    const [daemon, other] = [fixture.daemon({ ...NFS, wrap }), fixture.daemon(NFS)];
     const token = daemon.grant(1, "CR");
     if (what === "a weaker claim") daemon.grant(2, "PW", { session: "t" });
-    bench.pass(10);
+    fixture.pass(10);
     forget();
     // Another client acquires and releases the lock, so reacquiring it would succeed.
     const between = other.grant(1, "EX");
     other.release(1);
     ask(daemon);
-    bench.pass(what === "nothing" ? heartbeatIntervalMs + 1_000 : 200);
+    fixture.pass(what === "nothing" ? heartbeatIntervalMs + 1_000 : 200);
     ok(losses(daemon).includes("1 store"), what);
     ok(!daemon.holds(1), what);
     ok(between > token);
@@ -189,15 +189,15 @@ Deno.test("[P-50] any operation detects a dropped claim, which is never silently
 });
 
 Deno.test("who and explain respond within a second during an outage", () => {
-  using bench = new StoreBench();
-  const daemon = bench.daemon(NFS);
+  using fixture = new StoreFixture();
+  const daemon = fixture.daemon(NFS);
   daemon.grant(1, "EX");
-  bench.pass(10);
+  fixture.pass(10);
   cut(daemon);
-  daemon.store.who("s" as SessionId, 10, "x", bench.nowMs);
-  daemon.store.explain("s" as SessionId, 11, "x", bench.nowMs);
-  daemon.store.verify({ session: "s" as SessionId, request: 12, lock: 1 }, bench.nowMs);
-  bench.pass(1_000);
+  daemon.store.who("s" as SessionId, 10, "x", fixture.nowMs);
+  daemon.store.explain("s" as SessionId, 11, "x", fixture.nowMs);
+  daemon.store.verify({ session: "s" as SessionId, request: 12, lock: 1 }, fixture.nowMs);
+  fixture.pass(1_000);
   const said = daemon.effects.filter((one) => "request" in one && one.request >= 10);
   deepEqual(said.map((one) => one.type).sort(), ["described", "explained", "refused"]);
   ok(said.some((one) => one.type === "refused" && one.code === "STORE_UNAVAILABLE"));
@@ -205,13 +205,13 @@ Deno.test("who and explain respond within a second during an outage", () => {
 });
 
 Deno.test("[P-40] who and explain report no name as free during an outage", () => {
-  using bench = new StoreBench();
-  const [holder, daemon] = [bench.daemon(NFS), bench.daemon(NFS)];
+  using fixture = new StoreFixture();
+  const [holder, daemon] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   holder.grant(1, "EX");
   cut(daemon);
-  daemon.store.who("s" as SessionId, 10, "x", bench.nowMs);
-  daemon.store.explain("s" as SessionId, 11, "x", bench.nowMs);
-  bench.pass(1_000);
+  daemon.store.who("s" as SessionId, 10, "x", fixture.nowMs);
+  daemon.store.explain("s" as SessionId, 11, "x", fixture.nowMs);
+  fixture.pass(1_000);
   const refusal = 'STORE_UNAVAILABLE Cannot determine who holds lock "x": the NFS server is not responding.';
   deepEqual(daemon.effects.map((one) => one.type === "refused" && `${one.code} ${one.message}`), [
     refusal,
@@ -220,9 +220,9 @@ Deno.test("[P-40] who and explain report no name as free during an outage", () =
 });
 
 /** Advances a daemon by one NFS round trip of 10 ms. */
-function roundTrip(bench: StoreBench, daemon: BenchDaemon): void {
+function roundTrip(fixture: StoreFixture, daemon: FixtureDaemon): void {
   cut(daemon);
-  bench.pass(10);
+  fixture.pass(10);
   cut(daemon, false);
   daemon.pool?.work();
   cut(daemon);
@@ -230,8 +230,8 @@ function roundTrip(bench: StoreBench, daemon: BenchDaemon): void {
 
 for (const others of ["keep all others", "pass each on among themselves"]) {
   Deno.test(`[I-15] [P-104] with a slow server, a waiter gets a slot although clients of another daemon ${others}`, () => {
-    using bench = new StoreBench();
-    const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
     const names = slotNames("t", 16);
     const held = others === "keep all others" ? names.slice(0, -1) : names;
     const slot = { name: "t", terms: { slots: 16, take: 1 } };
@@ -241,7 +241,7 @@ for (const others of ["keep all others", "pass each on among themselves"]) {
     other.acquireAll(1, ["t"], Infinity, { slots: 16, take: 1 });
     for (let trips = 0; !other.holds(1); trips++) {
       ok(trips < 200, "it is granted");
-      roundTrip(bench, other);
+      roundTrip(fixture, other);
       // Infrequently, so that no wait note is present by chance.
       if (held !== names || trips % 40 !== 39) continue;
       names.forEach(() => one.wait(++id, "EX", slot));
@@ -253,14 +253,14 @@ for (const others of ["keep all others", "pass each on among themselves"]) {
 
 Deno.test("[I-12] every grace period is honoured, however many grants came since the previous one", () => {
   for (let between = 0; between < 16; between++) {
-    using bench = new StoreBench();
-    const server = forgetfulFiles(bench.libc);
-    const [one, other] = [bench.daemon({ ...NFS, wrap: () => server.calls }), bench.daemon(NFS)];
+    using fixture = new StoreFixture();
+    const server = forgetfulFiles(fixture.libc);
+    const [one, other] = [fixture.daemon({ ...NFS, wrap: () => server.calls }), fixture.daemon(NFS)];
     const graced = { ...GRACED, graceMs: 100 };
     one.grant(1, "EX", graced);
     server.forget();
     equal(one.verified(1, "g"), undefined);
-    waited(bench, other, 1, "EX");
+    waited(fixture, other, 1, "EX");
     other.release(1);
     for (let id = 2; id < 2 + between; id++) one.grant(id, "EX", { ...graced, name: `other-${id}` });
     one.grant(100, "EX", graced);
@@ -271,22 +271,22 @@ Deno.test("[I-12] every grace period is honoured, however many grants came since
 
 for (const graceMs of [0, 100]) {
   Deno.test(`[I-12] a waiter with a ${graceMs} ms grace period neither inherits a longer one nor shortens a holder's`, () => {
-    using bench = new StoreBench();
-    const daemon = bench.daemon(NFS);
+    using fixture = new StoreFixture();
+    const daemon = fixture.daemon(NFS);
     daemon.grant(1, "PR", GRACED);
     daemon.grant(2, "PR", { graceMs });
-    deepEqual(markSummaries(bench), [["PR", GRACED.graceMs]]);
+    deepEqual(markSummaries(fixture), [["PR", GRACED.graceMs]]);
     daemon.release(2);
     daemon.wait(3, "EX", { graceMs });
     daemon.release(1, GRACED.session);
     ok(daemon.holds(3));
-    deepEqual(markSummaries(bench), graceMs === 0 ? [] : [["EX", graceMs]]);
+    deepEqual(markSummaries(fixture), graceMs === 0 ? [] : [["EX", graceMs]]);
   });
 }
 
 Deno.test("a dead host's wait note does not block infrequent try-locks", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   one.grant(1, "EX");
   other.wait(1, "EX");
   other.kill();
@@ -294,48 +294,48 @@ Deno.test("a dead host's wait note does not block infrequent try-locks", () => {
   one.acquire(2, "EX");
   // Long enough for the idle file to be closed.
   for (let ms = 0; ms < 60_000; ms += heartbeatIntervalMs) {
-    bench.nowMs += heartbeatIntervalMs;
-    bench.pass(1);
+    fixture.nowMs += heartbeatIntervalMs;
+    fixture.pass(1);
   }
   one.grant(3, "EX");
 });
 
 /** Advances one millisecond, in which the server completes one operation per daemon. */
-function stepSlowServer(bench: StoreBench): void {
-  for (const daemon of bench.daemons) {
+function stepSlowServer(fixture: StoreFixture): void {
+  for (const daemon of fixture.daemons) {
     cut(daemon, false);
     daemon.pool?.work(1);
     cut(daemon);
   }
-  bench.pass(1);
+  fixture.pass(1);
 }
 
 for (const [count, take, holdMs] of [[1, undefined, 100], [8, undefined, 10], [16, 10, 10]] as const) {
   Deno.test(`[I-15] two hosts alternate when their clients repeatedly lock ${take ?? count} of ${count} names`, () => {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     const names = Array.from({ length: count }, (_, index) => `n${index}`);
-    const clients = [0, 1].map(() => ({ daemon: bench.daemon(NFS), id: 0, sinceMs: 0, heldMs: 0 }));
+    const clients = [0, 1].map(() => ({ daemon: fixture.daemon(NFS), id: 0, sinceMs: 0, heldMs: 0 }));
     for (const { daemon } of clients) cut(daemon);
-    while (bench.nowMs < 6_000) {
+    while (fixture.nowMs < 6_000) {
       for (const client of clients) {
         const { daemon, id } = client;
         if (daemon.holds(id)) client.heldMs++;
         if (id === 0 || client.heldMs > holdMs) {
           if (id > 0) daemon.release(id);
-          Object.assign(client, { sinceMs: bench.nowMs, heldMs: 0 });
+          Object.assign(client, { sinceMs: fixture.nowMs, heldMs: 0 });
           daemon.acquireAll(++client.id, names, Infinity, take ? { take } : {});
         }
-        ok(bench.nowMs - client.sinceMs < 2_000, `request ${client.id} is granted`);
+        ok(fixture.nowMs - client.sinceMs < 2_000, `request ${client.id} is granted`);
       }
-      stepSlowServer(bench);
+      stepSlowServer(fixture);
     }
     for (const { daemon } of clients) daemon.check();
   });
 }
 
 Deno.test("[I-15] [P-104] with a slow server, semaphore waiters are granted in order", () => {
-  using bench = new StoreBench();
-  const [one, other] = [bench.daemon(NFS), bench.daemon(NFS)];
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   const names = slotNames("t", 8);
   const ids = [1, 2, 3, 4, 5, 6];
   names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
@@ -344,29 +344,29 @@ Deno.test("[I-15] [P-104] with a slow server, semaphore waiters are granted in o
   for (const id of ids) {
     one.release(names.length + 1 - id);
     const granted = () => ids.filter((each) => other.holds(each));
-    for (let trips = 0; granted().length < id && trips < 1_000; trips++) roundTrip(bench, other);
+    for (let trips = 0; granted().length < id && trips < 1_000; trips++) roundTrip(fixture, other);
     deepEqual(granted(), ids.slice(0, id));
   }
   other.check();
 });
 
 Deno.test("[I-2] daemons switch to the same new ledger after theirs is deleted", () => {
-  using bench = new StoreBench();
-  const one = bench.daemon(NFS);
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(NFS);
   one.grant(1, "EX", { name: "held" });
-  Deno.removeSync(bench.path(".distrilock/ledger"));
-  bench.pass(2_000);
-  const other = bench.daemon(NFS);
+  Deno.removeSync(fixture.path(".distrilock/ledger"));
+  fixture.pass(2_000);
+  const other = fixture.daemon(NFS);
   const token = other.grant(1, "EX");
   other.release(1);
-  Deno.removeSync(bench.path("x.lck"));
+  Deno.removeSync(fixture.path("x.lck"));
   ok(one.grant(2, "EX") > token);
   deepEqual([losses(one), other.refusal(2, "EX", { name: "held" })], [[], "BUSY"]);
 });
 
 for (const fault of ["deleted", "stale"]) {
   Deno.test(`[I-18] an idle file that is ${fault} does not break try-lock, who or resume`, () => {
-    using bench = new StoreBench();
+    using fixture = new StoreFixture();
     const [locked, stale] = [new Set<number>(), new Set<number>()];
     // This is how a file deleted before a server restart behaves. A new file may reuse its inode number.
     const wrap = (calls: FileCalls): FileCalls => ({
@@ -375,17 +375,20 @@ for (const fault of ["deleted", "stale"]) {
       tryLock: (fd, ...range) => stale.has(fd) ? -ERRNO.EBADF : (locked.add(fd), calls.tryLock(fd, ...range)),
       read: (fd, ...range) => stale.has(fd) ? -ERRNO.EBADF : calls.read(fd, ...range),
     });
-    const [one, other] = [bench.daemon({ ...NFS, saves: true }), bench.daemon({ ...NFS, saves: true, wrap })];
+    const [one, other] = [
+      fixture.daemon({ ...NFS, saves: true }),
+      fixture.daemon({ ...NFS, saves: true, wrap }),
+    ];
     for (const [index, name] of ["x", "try", "who"].entries()) {
       other.grant(1 + index, "EX", { name });
       locked.clear();
       other.release(1 + index);
-      if (fault === "deleted") Deno.removeSync(bench.path(`${name}.lck`));
+      if (fault === "deleted") Deno.removeSync(fixture.path(`${name}.lck`));
       else for (const fd of locked) stale.add(fd);
     }
     other.grant(4, "EX", { name: "try" });
     one.grant(1, "EX", { name: "who" });
-    equal(other.outside("who"), "EX");
+    equal(other.external("who"), "EX");
     const token = one.grant(1, "EX", GRACED);
     one.kill();
     deepEqual(other.adopt("g")?.lost, []);
@@ -394,29 +397,32 @@ for (const fault of ["deleted", "stale"]) {
 }
 
 Deno.test("[P-40] other hosts see the holder, however long a grant or conversion waits for the server", () => {
-  using bench = new StoreBench();
-  const [daemon, other] = [bench.daemon({ ...NFS, saves: true }), bench.daemon(NFS)];
+  using fixture = new StoreFixture();
+  const [daemon, other] = [fixture.daemon({ ...NFS, saves: true }), fixture.daemon(NFS)];
   daemon.grant(1, "NL", { ...GRACED, name: "z" });
   const session = "g" as SessionId;
   const stepSlowServer = () => {
     for (let step = 0; step < 20; step++) {
       daemon.pool?.work(1);
       cut(daemon);
-      bench.pass(300);
+      fixture.pass(300);
       cut(daemon, false);
     }
   };
   const noted = (name: string) => {
-    other.store.who("s" as SessionId, 1, name, bench.nowMs);
+    other.store.who("s" as SessionId, 1, name, fixture.nowMs);
     other.work();
     const answer = other.effects.pop();
-    return answer?.type === "described" && answer.outsideHolder?.mode;
+    return answer?.type === "described" && answer.externalHolder?.mode;
   };
-  daemon.store.acquire({ session, request: 2, names: ["a", "b"], mode: "EX", waitMs: Infinity }, bench.nowMs);
-  daemon.store.acquire({ session, request: 3, names: ["x"], mode: "PR", waitMs: Infinity }, bench.nowMs);
+  daemon.store.acquire(
+    { session, request: 2, names: ["a", "b"], mode: "EX", waitMs: Infinity },
+    fixture.nowMs,
+  );
+  daemon.store.acquire({ session, request: 3, names: ["x"], mode: "PR", waitMs: Infinity }, fixture.nowMs);
   stepSlowServer();
   deepEqual(["a", "b", "x"].map(noted), ["EX", "EX", "PR"]);
-  daemon.store.convert({ session, request: 4, lock: 3, mode: "EX", waitMs: Infinity }, bench.nowMs);
+  daemon.store.convert({ session, request: 4, lock: 3, mode: "EX", waitMs: Infinity }, fixture.nowMs);
   stepSlowServer();
   equal(noted("x"), "EX");
 });

@@ -19,7 +19,7 @@ import {
   nameOf,
   plural,
   shortDuration,
-} from "./words.js";
+} from "./format.js";
 
 /** How many blockers to show, and how many names for each. */
 const BLOCKERS_MAX = 3;
@@ -34,11 +34,11 @@ export class BlockerSummary {
   /** @type {readonly Blocker[]} */
   #blockers = [];
   #drawn = "";
-  #section = byId("trouble", HTMLElement);
+  #section = byId("summary", HTMLElement);
   #healthy = byId("well", HTMLElement);
-  #title = byId("trouble-title", HTMLElement);
-  #subtitle = byId("trouble-words", HTMLElement);
-  #list = byId("trouble-list", HTMLElement);
+  #title = byId("summary-title", HTMLElement);
+  #subtitle = byId("summary-text", HTMLElement);
+  #list = byId("summary-list", HTMLElement);
   #first = byId("first-lock", HTMLElement);
   #command = byId("first-command", HTMLElement);
 
@@ -64,13 +64,13 @@ export class BlockerSummary {
   }
 
   /**
-   * @param {Readonly<{ now: number, isLoaded: boolean, isStoreAway: boolean, hasJobTrouble: boolean }>} state
+   * @param {Readonly<{ now: number, isLoaded: boolean, isStoreDown: boolean, hasJobAlerts: boolean }>} state
    * @returns {number} how many requests are stuck
    */
-  show({ now, isLoaded, isStoreAway, hasJobTrouble }) {
+  show({ now, isLoaded, isStoreDown, hasJobAlerts }) {
     const { size, heldCount, waitingCount } = this.#board;
     this.#blockers = isLoaded ? findBlockers(this.#board, now) : [];
-    this.#section.hidden = !isLoaded || (isStoreAway && this.#blockers.length === 0);
+    this.#section.hidden = !isLoaded || (isStoreDown && this.#blockers.length === 0);
     setText(this.#command, this.#api.firstLockCommand);
     this.#draw(this.#blockers, now);
     for (const time of this.#list.querySelectorAll("time")) {
@@ -78,8 +78,8 @@ export class BlockerSummary {
       setText(time, shortDuration(until === undefined ? now - Number(since) : Number(until) - now));
     }
     this.#list.hidden = this.#blockers.length === 0;
-    this.#healthy.hidden = this.#blockers.length > 0 || hasJobTrouble;
-    this.#first.hidden = size > 0 || hasJobTrouble;
+    this.#healthy.hidden = this.#blockers.length > 0 || hasJobAlerts;
+    this.#first.hidden = size > 0 || hasJobAlerts;
     setText(this.#title, size === 0 ? "Nothing is locked" : "No stuck requests");
     const waits = waitingCount === 0 ? "no waiters" : `no wait longer than ${duration(STUCK_MS)}`;
     setText(this.#subtitle, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}.`);

@@ -17,7 +17,7 @@ import { LockTable } from "../../server/lock/table.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 
 /** The scripted result of a claim. */
-export type ScriptedAnswer = "yes" | "outside" | "later" | ErrorCode;
+export type ScriptedAnswer = "yes" | "external" | "later" | ErrorCode;
 
 /** A fake `Claims` that returns scripted results and validates its calls. */
 export class ScriptedClaims implements Claims {
@@ -31,7 +31,7 @@ export class ScriptedClaims implements Claims {
   /** Names awaiting a retry. */
   readonly awaited = new Set<string>();
   /** How often each method was called. */
-  readonly count = { admit: 0, settle: 0, awaitOutside: 0 };
+  readonly count = { admit: 0, settle: 0, awaitExternal: 0 };
   readonly #asked = new WeakMap<Candidate, Mode>();
   #token = 0;
 
@@ -66,18 +66,18 @@ export class ScriptedClaims implements Claims {
 
   closeValue(): void {}
 
-  outsideHolder(): Party | undefined {
+  externalHolder(): Party | undefined {
     return undefined;
   }
 
-  awaitOutside(name: string): void {
-    this.count.awaitOutside++;
+  awaitExternal(name: string): void {
+    this.count.awaitExternal++;
     this.awaited.add(name);
   }
 
   /** Converts a scripted result to an admission. `yes` raises the claim to the requested mode. */
   toAdmission(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): Exclude<Admission, "later"> {
-    if (answer === "outside") return answer;
+    if (answer === "external") return answer;
     if (answer !== "yes") return { code: answer, message: "Cannot claim: told so" };
     const { name } = candidate.resource;
     const mode = this.#asked.get(candidate) ?? "NL";
@@ -99,7 +99,7 @@ export type AcquireOverrides = Partial<Omit<Acquire, "session" | "request" | "mo
 };
 
 /** A lock table with scripted claims and a manual clock. */
-export class LockBench {
+export class LockFixture {
   readonly claims = new ScriptedClaims();
   readonly timers = new Timers(() => this.runningMs());
   readonly table: LockTable;
@@ -122,14 +122,14 @@ export class LockBench {
   }
 
   watch(): void {
-    this.table.watch((happening) => this.lockEvents.push(happening));
+    this.table.watch((event) => this.lockEvents.push(event));
   }
 
   /** Counts accesses to locks, waits and conversions during `work`, as a deterministic measure of cost. */
   countAccesses(work: () => void): number {
     let looks = 0;
     for (const { requests, conversions } of this.table.sessions.values()) {
-      for (const one of [...requests.values().flatMap(({ places }) => places), ...conversions.values()]) {
+      for (const one of [...requests.values().flatMap(({ entries }) => entries), ...conversions.values()]) {
         for (const [key, value] of Object.entries(one)) {
           if (key === "mode" || key === "resource") {
             Object.defineProperty(one, key, { get: () => (looks++, value) });

@@ -13,7 +13,7 @@ import { NameClasses } from "../../server/observe/name_classes.ts";
 import type { TableStore } from "../../server/store/table_store.ts";
 import type { Effect } from "../../server/store/store.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
-import { BENCH_START_MS, StoreBench } from "./store_bench.ts";
+import { FIXTURE_START_MS, StoreFixture } from "./store_fixture.ts";
 
 /** Limits that no test reaches by accident. */
 const HIGH_LIMITS = {
@@ -24,7 +24,7 @@ const HIGH_LIMITS = {
   outputBytesMax: 1_048_576,
 };
 
-export class SessionBench implements Disposable {
+export class SessionFixture implements Disposable {
   /** The clock that advances within a batch. */
   runningMs = () => 0;
   readonly timers = new Timers(() => this.runningMs());
@@ -37,8 +37,8 @@ export class SessionBench implements Disposable {
   readonly tally = new LockCounters(new NameClasses([{ prefix: "job/", className: "jobs" }]));
   nowMs = 1_000;
   /** The wall clock when `nowMs` is 0. */
-  epochMs = BENCH_START_MS;
-  readonly #directory = new StoreBench();
+  epochMs = FIXTURE_START_MS;
+  readonly #directory = new StoreFixture();
   #ids = 0;
 
   constructor(

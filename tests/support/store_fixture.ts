@@ -29,7 +29,7 @@ import { inlineNfsStore } from "./inline_nfs_store.ts";
 import { IS_SHORT } from "./short_run.ts";
 
 /** Overrides for a daemon's defaults. */
-export interface BenchOptions {
+export interface FixtureOptions {
   readonly keepFiles?: boolean;
   readonly lockFilesMax?: number;
   readonly locksMax?: number;
@@ -49,7 +49,7 @@ export interface BenchOptions {
 }
 
 /** Overrides for the default acquire: name `x`, no waiting, session `s`. */
-export interface BenchAcquire {
+export interface FixtureAcquire {
   readonly name?: string;
   readonly waitMs?: number;
   readonly session?: string;
@@ -61,10 +61,10 @@ export interface BenchAcquire {
 }
 
 /** The initial wall clock time: 2026-06-01T00:00:00Z. */
-export const BENCH_START_MS = 1_780_272_000_000;
+export const FIXTURE_START_MS = 1_780_272_000_000;
 
 /** The simulated NFS server's lease time. */
-export const BENCH_LEASE_MS = 10_000;
+export const FIXTURE_LEASE_MS = 10_000;
 
 /** Shared, because a sweep creates thousands of fixtures. */
 export const LIBC = Libc.open();
@@ -75,14 +75,14 @@ export const UNSYNCED_LIBC: Libc = Object.assign(Libc.open(), { sync: () => 0 })
 const SCRATCH = IS_SHORT && existsSync("/dev/shm") ? { dir: "/dev/shm" } : {};
 
 /** A directory and the daemons that share it. */
-export class StoreBench implements Disposable {
+export class StoreFixture implements Disposable {
   readonly libc: Libc;
   /** The directory's path on each host. Daemons are assigned to hosts round-robin. */
   readonly directories: readonly string[];
-  readonly daemons: BenchDaemon[] = [];
+  readonly daemons: FixtureDaemon[] = [];
   nowMs = 0;
   /** Wall clock time minus monotonic time. */
-  wallOffsetMs: number = BENCH_START_MS;
+  wallOffsetMs: number = FIXTURE_START_MS;
   /** The simulated boot id. */
   boot = "first";
 
@@ -101,15 +101,15 @@ export class StoreBench implements Disposable {
   }
 
   /** Starts a daemon. */
-  daemon(options: BenchOptions = {}): BenchDaemon {
-    const daemon = new BenchDaemon(this, options);
+  daemon(options: FixtureOptions = {}): FixtureDaemon {
+    const daemon = new FixtureDaemon(this, options);
     this.daemons.push(daemon);
     return daemon;
   }
 
   /** Starts a standalone daemon, which restores the sessions of its predecessor. */
-  async standalone(options: BenchOptions = {}): Promise<BenchDaemon> {
-    const daemon = new BenchDaemon(this, options, true);
+  async standalone(options: FixtureOptions = {}): Promise<FixtureDaemon> {
+    const daemon = new FixtureDaemon(this, options, true);
     this.daemons.push(daemon);
     await daemon.restore();
     return daemon;
@@ -155,7 +155,7 @@ const SECRET = "secret";
 let lastAttempt = 0;
 
 /** A simulated daemon: a store, its file calls and its recorded effects. */
-export class BenchDaemon {
+export class FixtureDaemon {
   readonly calls: FaultyFiles;
   readonly timers = new Timers(() => this.runningMs());
   /** The clock that advances within a command. */
@@ -167,22 +167,22 @@ export class BenchDaemon {
   readonly effects: Effect[] = [];
   /** Recorded log events. */
   readonly reports: string[] = [];
-  readonly #bench: StoreBench;
+  readonly #fixture: StoreFixture;
   readonly #sessions = new Set<string>();
   readonly #isStandalone: boolean;
   /** On a standalone store: ends the restored sessions that are not resumed. */
   #restored: Sessions | undefined;
   #alive = true;
 
-  constructor(bench: StoreBench, options: BenchOptions, isStandalone = false) {
-    this.#bench = bench;
-    const { libc, mounts, directories } = bench;
+  constructor(fixture: StoreFixture, options: FixtureOptions, isStandalone = false) {
+    this.#fixture = fixture;
+    const { libc, mounts, directories } = fixture;
     this.calls = new FaultyFiles(options.wrap?.(libc) ?? (mounts ? openedDirect(libc) : libc));
-    const index = bench.daemons.length;
+    const index = fixture.daemons.length;
     const directory = directories[index % directories.length] as string;
     // Offset each daemon by 1 ms, because notes with the same timestamp are indistinguishable.
-    const wallMs = () => bench.wallOffsetMs + bench.nowMs + index;
-    const clock = this.clock = new BatchClock({ now: () => bench.nowMs, wallMs });
+    const wallMs = () => fixture.wallOffsetMs + fixture.nowMs + index;
+    const clock = this.clock = new BatchClock({ now: () => fixture.nowMs, wallMs });
     const limits = {
       locksPerSessionMax: 10_000,
       waitersPerSessionMax: 10_000,
@@ -204,10 +204,10 @@ export class BenchDaemon {
     };
     const { calls } = this;
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
-    const saving = options.saves ? { log, boot: bench.boot, bootMs: () => bench.nowMs } : undefined;
+    const saving = options.saves ? { log, boot: fixture.boot, bootMs: () => fixture.nowMs } : undefined;
     this.#isStandalone = isStandalone;
     if (isStandalone) {
-      const boot = { id: bench.boot, uptimeMs: () => bench.nowMs };
+      const boot = { id: fixture.boot, uptimeMs: () => fixture.nowMs };
       const onBroken = () => void this.reports.push("broken");
       this.store = openStandaloneStore({ ...common, log, boot, onBroken });
       return;
@@ -227,7 +227,7 @@ export class BenchDaemon {
       return;
     }
     const lookAt = (path: string) => void (mounts && libc.close(libc.openForReading(path)));
-    const leaseMs = BENCH_LEASE_MS;
+    const leaseMs = FIXTURE_LEASE_MS;
     const made = inlineNfsStore({
       ...options,
       ...common,
@@ -268,36 +268,39 @@ export class BenchDaemon {
   }
 
   /** Requests a lock. Returns the resulting effect, or undefined if the request is waiting. */
-  acquire(request: number, mode: Mode, overrides: BenchAcquire = {}): Effect | undefined {
+  acquire(request: number, mode: Mode, overrides: FixtureAcquire = {}): Effect | undefined {
     const { name = "x", waitMs = 0, session = "s", graceMs = 0, account } = overrides;
     this.#open(session, graceMs, account);
     const asked = { session: session as SessionId, request, names: [name], mode, waitMs, ...overrides.terms };
-    this.store.acquire(asked, this.#bench.nowMs);
+    this.store.acquire(asked, this.#fixture.nowMs);
     this.work();
     return this.answer(request, session);
   }
 
   /** Requests a lock, asserts a grant, and returns the token. */
-  grant(request: number, mode: Mode, overrides: BenchAcquire = {}): number {
+  grant(request: number, mode: Mode, overrides: FixtureAcquire = {}): number {
     const answer = this.acquire(request, mode, overrides);
     ok(answer?.type === "granted", `request ${request} in ${mode} is granted: ${JSON.stringify(answer)}`);
     return answer.fenced[0].token;
   }
 
   /** Requests a lock, asserts a refusal, and returns the error code. */
-  refusal(request: number, mode: Mode, overrides: BenchAcquire = {}): string {
+  refusal(request: number, mode: Mode, overrides: FixtureAcquire = {}): string {
     const answer = this.acquire(request, mode, overrides);
     ok(answer?.type === "refused", `request ${request} in ${mode} is refused: ${JSON.stringify(answer)}`);
     return answer.code;
   }
 
   /** Requests a lock and asserts that the request waits. */
-  wait(request: number, mode: Mode, overrides: BenchAcquire = {}): void {
+  wait(request: number, mode: Mode, overrides: FixtureAcquire = {}): void {
     deepEqual(this.acquire(request, mode, { waitMs: Infinity, ...overrides }), undefined);
   }
 
   release(lock: number, session = "s"): void {
-    this.store.release({ session: session as SessionId, request: 1_000_000 + lock, lock }, this.#bench.nowMs);
+    this.store.release(
+      { session: session as SessionId, request: 1_000_000 + lock, lock },
+      this.#fixture.nowMs,
+    );
     this.work();
     ok(this.effects.findLast((one) => one.type === "released" && one.lock === lock));
   }
@@ -311,7 +314,7 @@ export class BenchDaemon {
   ): Effect | undefined {
     this.#open("s", graceMs);
     const overrides = { session: "s" as SessionId, request, names, mode: "EX", waitMs, take, slots } as const;
-    this.store.acquire(overrides, this.#bench.nowMs);
+    this.store.acquire(overrides, this.#fixture.nowMs);
     this.work();
     return this.answer(request);
   }
@@ -327,7 +330,7 @@ export class BenchDaemon {
   /** Verifies a lock. Returns its token, or undefined on failure. */
   verified(lock: number, session = "s"): number | undefined {
     const request = 3_000_000 + lock;
-    this.store.verify({ session: session as SessionId, request, lock }, this.#bench.nowMs);
+    this.store.verify({ session: session as SessionId, request, lock }, this.#fixture.nowMs);
     this.work();
     const said = this.effects.findLast((one) => "request" in one && one.request === request);
     ok(said?.type === "verified" || said?.type === "refused");
@@ -336,7 +339,7 @@ export class BenchDaemon {
 
   end(session = "s"): void {
     this.#sessions.delete(session);
-    this.store.endSession(session as SessionId, this.#bench.nowMs);
+    this.store.endSession(session as SessionId, this.#fixture.nowMs);
     this.work();
   }
 
@@ -360,12 +363,12 @@ export class BenchDaemon {
   }
 
   /** The strongest mode that others hold. */
-  outside(name = "x"): Mode | null {
-    this.store.who("s" as SessionId, 999_999, name, this.#bench.nowMs);
+  external(name = "x"): Mode | null {
+    this.store.who("s" as SessionId, 999_999, name, this.#fixture.nowMs);
     this.work();
     const said = this.effects.pop();
     ok(said?.type === "described");
-    return said.outside;
+    return said.external;
   }
 
   tick(): void {
@@ -403,13 +406,13 @@ export class BenchDaemon {
   }
 
   #tick(): void {
-    this.timers.run(this.#bench.nowMs);
-    this.store.tick(this.#bench.nowMs);
+    this.timers.run(this.#fixture.nowMs);
+    this.store.tick(this.#fixture.nowMs);
   }
 
-  /** Checks the lock table's invariants. `waitsOutside` allows waiters blocked by another daemon. */
-  check(waitsOutside = true): void {
-    checkInvariants(this.store, () => waitsOutside);
+  /** Checks the lock table's invariants. `waitsExternally` allows waiters blocked by another daemon. */
+  check(waitsExternally = true): void {
+    checkInvariants(this.store, () => waitsExternally);
   }
 
   close(): void {
@@ -421,7 +424,7 @@ export class BenchDaemon {
   kill(): void {
     if (this.#isStandalone && this.#alive) {
       // Its descriptors are private, so close the store and undo what that wrote.
-      const paths = ["owner", "sessions"].map((name) => this.#bench.path(`${PRIVATE_DIRECTORY}/${name}`));
+      const paths = ["owner", "sessions"].map((name) => this.#fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
       const files = paths.filter(existsSync).map((path) => [path, Deno.readFileSync(path)] as const);
       this.close();
       for (const [path, bytes] of files) Deno.writeFileSync(path, bytes);
@@ -437,6 +440,6 @@ export class BenchDaemon {
     const credentials = this.#isStandalone && graceMs > 0 &&
       { digest: new Secret(SECRET).digest, subject: OPEN_ACCESS.subject };
     const params = { graceMs, account, ...credentials };
-    this.store.openSession(session as SessionId, { name: session }, this.#bench.nowMs, params);
+    this.store.openSession(session as SessionId, { name: session }, this.#fixture.nowMs, params);
   }
 }
