@@ -16,7 +16,7 @@ import { type OpenTransport, unsupported } from "./transport/transport.ts";
 import { type WebSocketMaker, webSocketOpener } from "./transport/websocket.ts";
 
 /** Default port for `distrilock://` and `distrilocks://` addresses. */
-export const TCP_PORT_DEFAULT = 13_123;
+const TCP_PORT_DEFAULT = 13_123;
 
 /** The server to use if `DISTRILOCK_SERVER` is not set. */
 export const SERVER_DEFAULT = "distrilock://127.0.0.1:13123";

@@ -38,7 +38,7 @@ import {
   type AcquireOptions,
   checkedOptions,
   type Lock,
-  type LockTerms,
+  type LockParams,
   rejectGenerators,
   RESPONSE_MS,
 } from "./lock.ts";
@@ -76,7 +76,7 @@ export interface RequestOptions extends AcquireOptions {
   /**
    * Lets nested calls share the lock instead of waiting for it. Set it on both the outer and the inner call.
    * Nesting follows the async context, so unrelated tasks still exclude each other. The inner body receives
-   * the outer lock, whose terms apply. An inner request that conflicts with the outer lock but needs more
+   * the outer lock, whose options apply. An inner request that conflicts with the outer lock but needs more
    * names or a stronger mode fails with `DEADLOCK`. Not available in browsers.
    */
   readonly reentrant?: boolean | undefined;
@@ -251,11 +251,11 @@ export class Requester {
    * own, the lease may have been granted. It then expires, unless a retry with the same `key` recovers it.
    */
   async lease(names: string | readonly string[], options: LeaseOptions): Promise<Lease> {
-    const { key, ...terms } = checkedOptions(options ?? {});
-    const unsupported = ["renew", "onYield", "onExpiring"].find((option) => option in terms);
+    const { key, ...params } = checkedOptions(options ?? {});
+    const unsupported = ["renew", "onYield", "onExpiring"].find((option) => option in params);
     if (unsupported) throw new TypeError(`Option "${unsupported}" does not apply to a lease.`);
     const call = new LeaseCall(this.#failover, key);
-    return await this.#acquire(names, terms, arguments[2], (...attempt) => call.attempt(...attempt));
+    return await this.#acquire(names, params, arguments[2], (...attempt) => call.attempt(...attempt));
   }
 
   /**
@@ -288,12 +288,12 @@ export class Requester {
     names: string | readonly string[],
     options: AcquireOptions,
     body: unknown,
-    attempt: (session: Session, fields: InMs<LockTerms>, options: InMs<AcquireOptions>) => Promise<T>,
+    attempt: (session: Session, fields: InMs<LockParams>, options: InMs<AcquireOptions>) => Promise<T>,
   ): Promise<T> {
     // Copy the options, because the caller may mutate them before the lock is granted.
-    const terms = inMs(checkedOptions(options), invalidRequest);
-    const { wait, signal } = terms;
-    const fields = this.#fieldsOf(names, terms, body);
+    const params = inMs(checkedOptions(options), invalidRequest);
+    const { wait, signal } = params;
+    const fields = this.#fieldsOf(names, params, body);
     const { clock } = this.#failover;
     const startMs = clock.now();
     const sequence = this.#failover.nextSequence();
@@ -301,25 +301,27 @@ export class Requester {
     const isTimed = typeof wait === "number" && wait > 0;
     const isWaiting = wait === undefined || isTimed;
     const left = () => isTimed ? Math.max(0, Math.ceil(startMs + wait - clock.now())) : wait;
-    let [hasFailedOver, tryEndsMs] = [false, startMs + (isWaiting ? 0 : RESPONSE_MS)];
+    let hasFailedOver = false;
+    // Until this time, the request may wait for a session even if none of its `wait` is left.
+    let connectUntilMs = startMs + (isWaiting ? 0 : RESPONSE_MS);
     for (let leftMs = wait, failures = 0;; leftMs = left()) {
       // Avoid `await` when a session exists, so that requests are sent in call order.
       let session = this.#failover.current;
       if (session === undefined) {
-        const limitMs = Math.max(isWaiting ? leftMs ?? Infinity : 0, tryEndsMs - clock.now());
+        const limitMs = Math.max(isWaiting ? leftMs ?? Infinity : 0, connectUntilMs - clock.now());
         session = await this.#failover.session({ signal, sequence, limitMs });
         leftMs = left();
       }
       fields.wait = leftMs;
       try {
-        return await attempt(session, fields, terms);
+        return await attempt(session, fields, params);
       } catch (error) {
-        if (!isRequestError(error, terms)) throw error;
+        if (!isRequestError(error, params)) throw error;
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockBusyError({ ...error, code: "TIMEOUT", message: error.message });
         }
         const isInterrupted = ["NOT_HELD", "DRAINING", "SESSION_GONE"].includes(error.code);
-        if (terms.supersede && isInterrupted && !(error instanceof LockLostError)) {
+        if (params.supersede && isInterrupted && !(error instanceof LockLostError)) {
           throw new ConnectionError(QUEUE_POSITION_LOST, { code: "UNREACHABLE", cause: error });
         }
         // Retry if an outage ([P-25]) or `releaseAll` ended the request before the caller saw a grant.
@@ -344,16 +346,17 @@ export class Requester {
         if (!shouldFailOver || !this.#failover.hasLeft(session)) throw error;
         // Being this far past the deadline means that the process stalled, so allow one final attempt.
         if (!hasFailedOver && clock.now() > startMs + (wait ?? 0) + RESPONSE_MS) {
-          tryEndsMs = clock.now() + RESPONSE_MS;
+          connectUntilMs = clock.now() + RESPONSE_MS;
         }
         hasFailedOver = true;
       }
     }
   }
 
+  /** Converts the caller's options to request fields, and applies the requester's defaults. */
   #fieldsOf(
     names: string | readonly string[],
-    terms: InMs<AcquireOptions>,
+    params: InMs<AcquireOptions>,
     body: unknown,
   ): Record<string, unknown> {
     // The remaining options become request fields, and validation rejects unknown fields.
@@ -364,7 +367,7 @@ export class Requester {
       renew: _renews,
       renewEveryMs: _interval,
       ...requestFields
-    } = terms;
+    } = params;
     checkCallbacks({ onYield, onExpiring }, body);
     // Assign the fields one by one, because spreading into a larger object is slow in V8.
     const fields: Record<string, unknown> = requestFields;
@@ -426,13 +429,13 @@ export class Requester {
     if (!("reentrant" in Object(options))) {
       return await runHolding(await this.acquire(names, options), rejectGenerators(body));
     }
-    const { reentrant, ...terms } = checkedOptions<RequestOptions>(options);
-    const request = (body: Body<T>) => this.request(names, terms, body);
+    const { reentrant, ...params } = checkedOptions<RequestOptions>(options);
+    const request = (body: Body<T>) => this.request(names, params, body);
     if (!reentrant) return await request(body);
-    terms.signal?.throwIfAborted();
+    params.signal?.throwIfAborted();
     return await requestReentrant(
       this.#failover,
-      { ...terms, names: [names].flat() },
+      { ...params, names: [names].flat() },
       rejectGenerators(body),
       request,
     );
@@ -466,20 +469,20 @@ export class Requester {
     options: OnceOptions,
     body: (lock: Lock, context: JobContext) => T,
   ): Promise<OnceResult<Awaited<T>>> {
-    const { schedule, every, tz, attempts, startNext, force, capture = true, ...lockTerms } = inMs(
+    const { schedule, every, tz, attempts, startNext, force, capture = true, ...lockParams } = inMs(
       checkedOptions(options),
       invalidRequest,
     );
     if ((schedule === undefined) === (every === undefined)) {
       throw invalidRequest('Expected either "schedule", such as "0 3 * * *", or "every", such as "1h".');
     }
-    checkCallbacks({ onYield: lockTerms.onYield, onExpiring: lockTerms.onExpiring }, undefined);
-    const terms = { schedule, every, tz, attempts, startNext, force };
-    const call = { terms, invokedMs: STEADY_CLOCK.now(), wait: lockTerms.wait, signal: lockTerms.signal };
-    const acquire = (wait: number | undefined) => this.acquire(name, { ...lockTerms, wait });
+    checkCallbacks({ onYield: lockParams.onYield, onExpiring: lockParams.onExpiring }, undefined);
+    const params = { schedule, every, tz, attempts, startNext, force };
+    const call = { params, invokedMs: STEADY_CLOCK.now(), wait: lockParams.wait, signal: lockParams.signal };
+    const acquire = (wait: number | undefined) => this.acquire(name, { ...lockParams, wait });
     const lock = await acquireInPeriod(this.jobClient, call, acquire);
     if ("run" in lock) return skippedResult(lock);
-    const start = await startJob(lock, terms, call.invokedMs);
+    const start = await startJob(lock, params, call.invokedMs);
     if (start.warning) globalThis.process?.emitWarning?.(start.warning, "DistrilockWarning");
     if (!start.run) return skippedResult(start);
     const context = { due: start.due, attempt: start.attempt!, lastSuccess: start.lastSuccess };
@@ -511,7 +514,7 @@ function skippedResult({ skipped, lastSuccess, next }: JobStart): OnceResult<nev
 
 function acquireInSession(
   session: Session,
-  fields: InMs<LockTerms>,
+  fields: InMs<LockParams>,
   options: InMs<AcquireOptions>,
 ): Promise<Lock> {
   return session.locks.acquire(fields, options);
@@ -689,7 +692,7 @@ export class Client extends Requester implements AsyncDisposable {
     const parties: Party[] = [];
     for (let beganMs: number;;) {
       try {
-        const { broken } = await this.#failover.ask("break", { name, token, slot, reason });
+        const { broken } = await this.#failover.request("break", { name, token, slot, reason });
         parties.push(...broken);
         beganMs ??= this.now() ?? 0;
         // Locks are broken oldest first. Stop at locks granted since this call began, because readers that
@@ -715,7 +718,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
    */
   async who(name: string): Promise<NameReport> {
-    const { id: _id, ok: _ok, ...report } = await this.#failover.ask("who", { name });
+    const { id: _id, ok: _ok, ...report } = await this.#failover.request("who", { name });
     return report as NameReport;
   }
 
@@ -733,7 +736,7 @@ export class Client extends Requester implements AsyncDisposable {
     const { prefix } = checkedOptions(options, ["prefix"]);
     let after: string | null | undefined;
     do {
-      const page: ListResponse = await this.#failover.ask("list", { prefix, after });
+      const page: ListResponse = await this.#failover.request("list", { prefix, after });
       yield* page.names;
       after = page.next;
     } while (after !== null);
@@ -753,7 +756,7 @@ export class Client extends Requester implements AsyncDisposable {
     const jobs: Job[] = [];
     let after: string | null | undefined;
     do {
-      const page: ResponseByOperation["jobs"] = await this.#failover.ask("jobs", { prefix, after });
+      const page: ResponseByOperation["jobs"] = await this.#failover.request("jobs", { prefix, after });
       jobs.push(...page.jobs);
       after = page.next;
     } while (after !== null);
@@ -767,7 +770,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {AccessDeniedError} without the `break` permission.
    */
   async pauseJob(name: string): Promise<boolean> {
-    return (await this.#failover.ask("pauseJob", { name })).found;
+    return (await this.#failover.request("pauseJob", { name })).found;
   }
 
   /**
@@ -776,7 +779,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {AccessDeniedError} without the `break` permission.
    */
   async resumeJob(name: string): Promise<boolean> {
-    return (await this.#failover.ask("resumeJob", { name })).found;
+    return (await this.#failover.request("resumeJob", { name })).found;
   }
 
   /**
@@ -785,7 +788,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {LockError} `BUSY` while the job is running, or `DENIED` without the `break` permission.
    */
   async removeJob(name: string): Promise<boolean> {
-    return (await this.#failover.ask("removeJob", { name })).removed;
+    return (await this.#failover.request("removeJob", { name })).removed;
   }
 
   /**
@@ -795,7 +798,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws the same errors as {@link who}.
    */
   async explain(name: string): Promise<readonly ExplainedName[]> {
-    return (await this.#failover.ask("explain", { name })).names;
+    return (await this.#failover.request("explain", { name })).names;
   }
 
   /**
@@ -805,17 +808,17 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws {LockError} `DENIED` without the `read` permission, or `UNSUPPORTED` if the history is off.
    */
   async history(options: HistoryOptions = {}): Promise<HistoryPage> {
-    const { entries, more, periods, gaps } = await this.#failover.ask("history", { ...options });
+    const { entries, more, periods, gaps } = await this.#failover.request("history", { ...options });
     return { entries, more, periods, gaps };
   }
 
   /**
-   * Ranks names by the time spent waiting for them. Without `name`, groups names such as `order/123`.
+   * Ranks names by the time spent waiting for them. Without `name`, groups names such as `command/123`.
    *
    * @throws the same errors as {@link history}.
    */
   async top(options: TopOptions = {}): Promise<TopPage> {
-    const { names, more, periods, gaps } = await this.#failover.ask("top", { ...options });
+    const { names, more, periods, gaps } = await this.#failover.request("top", { ...options });
     return { names, more, periods, gaps };
   }
 
@@ -974,7 +977,7 @@ export class Administrator {
   async *sessions(): AsyncGenerator<SessionState, void, undefined> {
     let after: string | null | undefined;
     do {
-      const page: ResponseByOperation["sessions"] = await this.#failover.ask("sessions", { after });
+      const page: ResponseByOperation["sessions"] = await this.#failover.request("sessions", { after });
       yield* page.sessions;
       after = page.next;
     } while (after !== null);
@@ -987,31 +990,31 @@ export class Administrator {
    * @throws {LockError} `SESSION_GONE` when there is no such session.
    */
   async kick(session: string, reason: string): Promise<void> {
-    await this.#failover.ask("kick", { session, reason });
+    await this.#failover.request("kick", { session, reason });
   }
 
   /** Returns the status of the daemon. */
   async status(): Promise<DaemonStatus> {
-    const { id: _id, ok: _ok, ...status } = await this.#failover.ask("status", {});
+    const { id: _id, ok: _ok, ...status } = await this.#failover.request("status", {});
     return status as DaemonStatus;
   }
 
   /** Checks every server and etcd member. This takes a few seconds if one of them does not respond. */
   async health(): Promise<Health> {
-    const { id: _id, ok: _ok, ...health } = await this.#failover.ask("health", {});
+    const { id: _id, ok: _ok, ...health } = await this.#failover.request("health", {});
     return health;
   }
 
   /** Removes a retired server from {@link health}. Resolves to false if no server of that name is down. */
   async forget(server: string): Promise<boolean> {
-    return (await this.#failover.ask("forget", { server })).found;
+    return (await this.#failover.request("forget", { server })).found;
   }
 
   /** Backs up the server's values, job records and token floor. `file` is the input of {@link restore}. */
   async backup(): Promise<BackupSummary & { readonly file: Uint8Array }> {
     let binary = "";
     for (;;) {
-      const { data, summary } = await this.#failover.ask("backup", { offset: binary.length });
+      const { data, summary } = await this.#failover.request("backup", { offset: binary.length });
       binary += atob(data);
       if (!summary) continue;
       const file = new Uint8Array(binary.length).map((_zero, index) => binary.charCodeAt(index));
@@ -1030,7 +1033,7 @@ export class Administrator {
     for (let offset = 0;; offset += BACKUP_CHUNK_BYTES) {
       const end = offset + BACKUP_CHUNK_BYTES;
       const data = btoa(String.fromCharCode(...file.subarray(offset, end)));
-      const { summary } = await this.#failover.ask("restore", {
+      const { summary } = await this.#failover.request("restore", {
         offset,
         data,
         more: end < file.length,
@@ -1042,6 +1045,6 @@ export class Administrator {
 
   /** Starts a graceful server shutdown. Resolves to the maximum milliseconds that holders have to finish. */
   async drain(): Promise<number> {
-    return (await this.#failover.ask("drain", {})).closesIn;
+    return (await this.#failover.request("drain", {})).closesIn;
   }
 }

@@ -1,8 +1,8 @@
 /**
- * The clock for client-side leases. It is monotonic, so setting the wall clock back cannot extend a lock.
+ * The clock for client-side expiry. It is monotonic, so setting the wall clock back cannot extend a lock.
  * However, a monotonic clock may stop during system suspend or a VM freeze while the server keeps counting,
  * so any time that the wall clock gains is added. As a side effect, setting the wall clock forward shortens
- * leases.
+ * a lock's remaining time.
  *
  * Source: clock_gettime(2): CLOCK_MONOTONIC "does not count time that the system is suspended".
  *

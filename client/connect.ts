@@ -107,7 +107,7 @@ export interface ConnectOptions extends ClientOptions {
 /** Internal options for the CLI, and dependencies that tests replace. */
 export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
-  readonly visit: true | undefined;
+  readonly queryOnly: true | undefined;
   /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
   readonly releaseOnExit: boolean;
   readonly dial: Dial;
@@ -147,8 +147,8 @@ export function createClient(options?: ClientOptions): Client;
 export function createClient(urls: Addresses | undefined, options?: ClientOptions): Client;
 export function createClient(first?: Addresses | ClientOptions, second?: ClientOptions): Client {
   const [urls, options] = withDefaults(first, second);
-  const parts = { releaseOnExit: true };
-  return clientOf(new Failover(failoverOptions(urls, options, parts)), options, parts);
+  const internals = { releaseOnExit: true };
+  return clientOf(new Failover(failoverOptions(urls, options, internals)), options, internals);
 }
 
 /** Connects to the default servers of {@link createClient}. See the other overload. */
@@ -202,21 +202,23 @@ function withDefaults(
 export async function connectWith(
   urls: Addresses,
   options: ConnectOptions,
-  parts: Partial<ConnectInternals>,
+  internals: Partial<ConnectInternals>,
 ): Promise<ConnectedClient> {
   const { signal = new AbortController().signal, ...others } = checkedOptions(options);
-  const settings = failoverOptions(urls, others, parts);
+  const settings = failoverOptions(urls, others, internals);
   signal?.throwIfAborted();
   const failover = await keepingAlive(settings.clock, Failover.open(settings, signal));
-  return clientOf(failover, options, parts) as ConnectedClient;
+  return clientOf(failover, options, internals) as ConnectedClient;
 }
 
 function clientOf(
   failover: Failover,
   { reason, labels }: ClientOptions,
-  parts: Partial<ConnectInternals>,
+  internals: Partial<ConnectInternals>,
 ): Client {
-  if (parts.releaseOnExit && failover.graceMs) void failover.closed.then(onExit(() => endSessions(failover)));
+  if (internals.releaseOnExit && failover.graceMs) {
+    void failover.closed.then(onExit(() => endSessions(failover)));
+  }
   return new Client(failover, { reason, labels });
 }
 
@@ -224,7 +226,7 @@ function clientOf(
 function failoverOptions(
   urls: Addresses,
   options: ClientOptions,
-  parts: Partial<ConnectInternals>,
+  internals: Partial<ConnectInternals>,
 ): FailoverOptions {
   // `String` joins arrays with commas. Split only before a scheme, because a URL may itself contain commas.
   const list = String(urls);
@@ -238,21 +240,21 @@ function failoverOptions(
   const connectTimeoutMs = checkedDuration("connectTimeoutMs", timeout, 1, CONNECT_MS_MAX);
   const graceMs = durationMs(grace ?? 0) === 0
     ? undefined
-    : checkedDuration("grace", grace!, GRACE_MS_MIN, LIFE_MS_MAX);
+    : Math.ceil(checkedDuration("grace", grace!, GRACE_MS_MIN, LIFE_MS_MAX));
   const prefixFault = typeof prefix === "string" ? lockNameFault(`${prefix}x`) : "it is not a string";
   if (prefixFault) throw new TypeError(`Invalid prefix ${JSON.stringify(prefix)}: ${prefixFault}.`);
-  const clock = parts.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
+  const clock = internals.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
   const { dial, end } = createDialer(dialerOptions, clock);
   return {
     servers,
-    dial: parts.dial ?? dial,
+    dial: internals.dial ?? dial,
     clock,
-    random: parts.random ?? Math.random,
+    random: internals.random ?? Math.random,
     helloFields: {
       client: { name, host, pid },
       accessKey,
       graceMs,
-      visit: parts.visit,
+      queryOnly: internals.queryOnly,
     },
     connectTimeoutMs,
     reconnect,

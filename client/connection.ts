@@ -4,7 +4,7 @@
  * ```text
  * OPENING → OPEN    [open]
  * OPENING → ENDED   [open]             the transport could not be opened
- * OPEN    → CLOSING [close, #break]    input is ignored; queued frames are still sent
+ * OPEN    → CLOSING [close, #fail]     input is ignored; queued frames are still sent
  * CLOSING → ENDED   [onClose]          the transport has ended
  * ```
  *
@@ -19,6 +19,7 @@ import { ConnectionError, errorFrom, rejection, sentence } from "./errors.ts";
 import { addPrefix } from "./prefix.ts";
 import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "./protocol/codec.ts";
 import type { ErrorCode } from "./protocol/codes.ts";
+import { DURATION_FIELDS } from "./protocol/duration.ts";
 import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
 import type {
   CancelResponse,
@@ -101,21 +102,20 @@ export class Connection implements TransportEvents {
    * Counting intervals instead of elapsed time lets a client that was suspended read its buffered input
    * before it blames the server.
    */
-  startHeartbeat(clock: Clock, beatMs: number, ask: () => void): void {
+  startHeartbeat(clock: Clock, beatMs: number, ping: () => void): void {
     if (this.#isClosed) return;
     // Worker renewals also count as traffic, because a busy thread may run timers before the worker's
     // messages.
     const confirmedMs = this.renewer?.confirmedMs("session");
     this.#stopBeats = clock.after(beatMs, () => {
-      this.#silentBeats = this.#hasReceived || confirmedMs !== this.renewer?.confirmedMs("session")
-        ? 0
-        : this.#silentBeats + 1;
+      const hadTraffic = this.#hasReceived || confirmedMs !== this.renewer?.confirmedMs("session");
+      this.#silentBeats = hadTraffic ? 0 : this.#silentBeats + 1;
       this.#hasReceived = false;
       if (this.#silentBeats === MISSED_BEATS_MAX) {
         return this.#fail(`no response from the server for ${MISSED_BEATS_MAX * beatMs} ms`);
       }
-      this.startHeartbeat(clock, beatMs, ask);
-      if (this.#silentBeats === 1) ask();
+      this.startHeartbeat(clock, beatMs, ping);
+      if (this.#silentBeats === 1) ping();
     });
   }
 
@@ -167,7 +167,7 @@ export class Connection implements TransportEvents {
 export interface SentRequest<T> {
   readonly id: number;
   /** Resolves to the value that the `read` callback derives from the response. */
-  readonly answer: Promise<T>;
+  readonly response: Promise<T>;
 }
 
 /**
@@ -187,7 +187,6 @@ const BACKGROUND_OPERATIONS: ReadonlySet<Operation> = new Set([
   "renew",
   "cancel",
 ]);
-const DURATION_FIELDS = ["wait", "ttl", "maxHold", "atLeast", "every", "grace"];
 
 interface Pending {
   readonly op: Operation;
@@ -195,6 +194,7 @@ interface Pending {
   position: number | undefined;
   /** Whether the request was ever written to a connection, so that a server may have received it. */
   wasWritten: boolean;
+  /** Whether the caller has cancelled the request. */
   isWithdrawn?: boolean;
   /** Whether this is an acquire that the server did not know about at the last resume. */
   isNew?: boolean;
@@ -213,7 +213,7 @@ interface Pending {
    */
   readonly call: Error | undefined;
   /** Resolves the request. Returns false if the response is malformed. */
-  accept(answer: ServerResponse): boolean;
+  accept(response: ServerResponse): boolean;
   reject(error: unknown): void;
 }
 
@@ -255,21 +255,21 @@ export class Requests {
   send<O extends Operation, T>(
     op: O,
     fields: object,
-    read: (answer: ResponseByOperation[O]) => T,
+    read: (response: ResponseByOperation[O]) => T,
     connection?: Connection,
   ): SentRequest<T> {
     const id = ++this.#lastId;
     const call = op === "acquire" || op === "release" ? undefined : new Error();
-    if (this.#end !== undefined) return { id, answer: Promise.reject(errorFrom(this.#end, call)) };
+    if (this.#end !== undefined) return { id, response: Promise.reject(errorFrom(this.#end, call)) };
     let request = checkRequest(inWholeMs({ id, op, ...fields }));
     // Validate both forms: the prefix would hide an empty name, and can make a name too long.
     if (this.#prefix !== "" && !("fault" in request)) {
       request = checkRequest(addPrefix(this.#prefix, request));
     }
-    if ("fault" in request) return { id, answer: Promise.reject(rejection(request)) };
+    if ("fault" in request) return { id, response: Promise.reject(rejection(request)) };
     const frame = encodeRequest(request);
     const releaseHold = BACKGROUND_OPERATIONS.has(op) ? undefined : this.#clock.hold?.();
-    const answer = new Promise<T>((resolve, reject) => {
+    const response = new Promise<T>((resolve, reject) => {
       this.#pending.set(id, {
         op,
         position: undefined,
@@ -278,10 +278,10 @@ export class Requests {
         conflictKey: conflictKeyOf(op, fields),
         createdMs: this.#clock.now(),
         call,
-        accept(answer) {
-          if (!isResponseTo(op, answer)) return false;
+        accept(response) {
+          if (!isResponseTo(op, response)) return false;
           releaseHold?.();
-          resolve(read(answer));
+          resolve(read(response));
           return true;
         },
         reject(error) {
@@ -293,7 +293,7 @@ export class Requests {
     });
     if (connection === undefined) this.#enqueue(id);
     else connection.send(frame);
-    return { id, answer };
+    return { id, response };
   }
 
   /** Sends a request, or queues it. */
@@ -336,15 +336,15 @@ export class Requests {
   #probeProgress(): void {
     if (this.#isProbing) return;
     this.#isProbing = true;
-    void this.ask("ping", {}).catch(() => {}).then(() => {
+    void this.request("ping", {}).catch(() => {}).then(() => {
       this.#isProbing = false;
       this.#sendQueued();
     });
   }
 
   /** Sends a request and resolves to its response. */
-  ask<O extends Operation>(op: O, fields: object): Promise<ResponseByOperation[O]> {
-    return this.send(op, fields, (answer) => answer).answer;
+  request<O extends Operation>(op: O, fields: object): Promise<ResponseByOperation[O]> {
+    return this.send(op, fields, (response) => response).response;
   }
 
   /**
@@ -352,12 +352,12 @@ export class Requests {
    * settled, which is immediate if the request was never sent.
    */
   withdraw<T>(
-    { id, answer }: SentRequest<T>,
+    { id, response }: SentRequest<T>,
   ): Promise<[PromiseSettledResult<CancelResponse | void>, PromiseSettledResult<T>]> {
     const pending = this.#pending.get(id);
     if (pending) pending.isWithdrawn = true;
-    const cancel = pending && !pending.wasWritten ? this.fail(id) : this.ask("cancel", { request: id });
-    return Promise.allSettled([cancel, answer]);
+    const cancel = pending && !pending.wasWritten ? this.fail(id) : this.request("cancel", { request: id });
+    return Promise.allSettled([cancel, response]);
   }
 
   /** Whether any resendable request other than a ping is pending. */
@@ -418,7 +418,8 @@ export class Requests {
       // conversions.
       const later = conflictKey === undefined ? [] : [conflictKey, conflictKey.replace("set", "convert")];
       pending.isNew = op === "acquire" && !held.has(id);
-      if (!later.some((each) => lastIds.get(each)! > id)) this.#enqueue(id);
+      const isSuperseded = later.some((key) => lastIds.get(key)! > id);
+      if (!isSuperseded) this.#enqueue(id);
       else {
         const message = `The ${op} request was superseded by a later request.`;
         this.fail(id, errorFrom({ code: "CANCELLED", message }, call));
@@ -427,13 +428,13 @@ export class Requests {
   }
 
   /** Dispatches a response. Returns false, leaving the request pending, if the response is malformed. */
-  onResponse(answer: ServerResponse): boolean {
-    const id = answer.id!;
+  onResponse(response: ServerResponse): boolean {
+    const id = response.id!;
     const pending = this.#pending.get(id);
     if (pending === undefined) return true;
-    if (answer.ok && !pending.accept(answer)) return false;
+    if (response.ok && !pending.accept(response)) return false;
     this.#pending.delete(id);
-    if (!answer.ok) pending.reject(errorFrom(answer.error, pending.call));
+    if (!response.ok) pending.reject(errorFrom(response.error, pending.call));
     this.#readCount = Math.max(this.#readCount, pending.position ?? 0);
     this.#sendQueued();
     return true;
@@ -458,17 +459,20 @@ export class Requests {
 function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
   for (const field in request) {
     const ms = request[field];
-    if (typeof ms === "number" && ms % 1 && DURATION_FIELDS.includes(field)) request[field] = Math.ceil(ms);
+    const isFraction = typeof ms === "number" && !Number.isInteger(ms);
+    if (isFraction && (DURATION_FIELDS as readonly string[]).includes(field)) request[field] = Math.ceil(ms);
   }
   return request;
 }
 
+/** See {@link Pending.conflictKey}. */
 function conflictKeyOf(
   op: Operation,
   fields: { lock?: number; ttl?: number; value?: string },
 ): string | undefined {
   const { lock, ttl, value } = fields;
-  return lock !== undefined && (op === "convert" || (ttl ?? value) !== undefined) ? op + lock : undefined;
+  const changesLock = op === "convert" || ttl !== undefined || value !== undefined;
+  return lock !== undefined && changesLock ? op + lock : undefined;
 }
 
 /** Adjusts the times in a request that is sent `lateMs` after the call. */

@@ -52,8 +52,6 @@ export class LockError extends Error {
   declare result?: unknown;
   /** @internal See `ErrorBody.sessionUnknown`. */
   declare readonly sessionUnknown?: true;
-  /** @internal See `ErrorBody.lastResumeId`. */
-  declare readonly lastResumeId?: number;
 
   /** @internal Also recognizes the errors of other copies of this package. */
   static override [Symbol.hasInstance](value: unknown): boolean {
@@ -64,13 +62,12 @@ export class LockError extends Error {
 
   /** @internal */
   constructor(body: ErrorBody & { readonly cause?: unknown }) {
-    const { code, message, blockedBy = [], cycle = [], sessionUnknown, lastResumeId, cause } = body;
+    const { code, message, blockedBy = [], cycle = [], sessionUnknown, cause } = body;
     super(message, cause === undefined ? undefined : { cause });
     this.code = code;
     this.blockedBy = blockedBy;
     this.cycle = cycle;
     if (sessionUnknown) this.sessionUnknown = sessionUnknown;
-    if (lastResumeId !== undefined) this.lastResumeId = lastResumeId;
   }
 }
 

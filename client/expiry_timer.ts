@@ -2,8 +2,8 @@
  * Client-side tracking of a lock's TTL or a session's lifetime. Schedules renewals, warns before expiry, and
  * expires locally before the server can grant the lock to another client.
  *
- * The client counts from when it _sent_ the request. The server starts counting later, so its lease also ends
- * later. A safety margin further allows for clock drift and gives the holder time to stop.
+ * The client counts from when it _sent_ the request. The server starts counting later, so its deadline is
+ * later too. A safety margin further allows for clock drift and gives the holder time to stop.
  *
  * @module
  */
@@ -12,22 +12,22 @@ import { LockError, type LossDetails } from "./errors.ts";
 import { LIFE_MS_MIN } from "./protocol/limits.ts";
 import type { LossReason } from "./protocol/messages.ts";
 
-/** Fraction of the lease reserved for clock drift. Client and server may each drift by 1%. */
-const DRIFT = 0.02;
-/** Fraction of the lease reserved for the holder to stop, capped at `STOP_MS_MAX`. */
-const STOP = 0.03;
+/** Fraction of the lifetime reserved for clock drift. Client and server may each drift by 1%. */
+const DRIFT_FRACTION = 0.02;
+/** Fraction of the lifetime reserved for the holder to stop, capped at `STOP_MS_MAX`. */
+const STOP_FRACTION = 0.03;
 export const STOP_MS_MAX = 1_000;
 /** A timer that is late by more than this fraction of the TTL shows that the process was paused. */
-const PAUSE = 0.1;
+const PAUSE_FRACTION = 0.1;
 
-/** Durations and callbacks of a lease. Timestamps are on `clock`. */
+/** Durations and callbacks of a timer. Timestamps are on `clock`. */
 export interface ExpiryTimerOptions {
   readonly clock: Clock;
-  /** The time from which the lease is counted. */
+  /** The time from which the lifetime is counted. */
   readonly sinceMs: number;
-  /** When the request was sent, if the lease may have started before `sinceMs`. */
+  /** When the request was sent, if the lifetime may have started before `sinceMs`. */
   readonly requestedMs?: number;
-  /** Lifetime from the start or the last renewal. If absent, the lease needs no renewal. */
+  /** Lifetime from the start or the last renewal. If absent, no renewal is needed. */
   readonly ttlMs?: number | undefined;
   /** Maximum lifetime, regardless of renewals. */
   readonly maxHoldMs?: number | undefined;
@@ -35,9 +35,9 @@ export interface ExpiryTimerOptions {
   readonly renews: boolean;
   /** The time between renewals, if it is shorter than a third of the TTL. */
   readonly renewEveryMs?: number | undefined;
-  /** Asks the server for a renewal, and calls {@link ExpiryTimer.renewed}. */
+  /** Sends a renewal, and calls {@link ExpiryTimer.renewed}. */
   readonly renew: () => Promise<void>;
-  /** Called when a third of the lease is left. */
+  /** Called when a third of the lifetime is left. */
   readonly warn: () => void;
   /** Returns when the renewal worker sent its last successful renewal; -Infinity when there is none. */
   readonly confirmedMs: () => number;
@@ -48,7 +48,7 @@ export interface ExpiryTimerOptions {
   readonly lose: (reason: LossReason, details: LossDetails) => void;
 }
 
-/** A time at which a lease ends. */
+/** A time at which a lock or session expires. */
 interface Deadline {
   sinceMs: number;
   readonly lifeMs: number;
@@ -59,14 +59,14 @@ interface Deadline {
 /** The deadline that a pending TTL change would set. */
 export type PendingTtl = Deadline;
 
-/** Renews the lease of one lock or one session, until it expires or is stopped. */
+/** Renews one lock or one session, until it expires or is stopped. */
 export class ExpiryTimer {
   readonly #options: ExpiryTimerOptions;
   readonly #maxHold: Deadline | undefined;
   /** A lower bound on when the server's maximum hold expires. */
   #holdEndMsMin: number;
   #ttl: Deadline | undefined;
-  /** Pending TTL changes. The server may already have applied them, so the shortest limits the lease. */
+  /** Pending TTL changes. The server may already have applied them, so the shortest applies. */
   readonly #pendingTtls = new Set<PendingTtl>();
   #renewalMs = Infinity;
   #isRenewing = false;
@@ -88,7 +88,7 @@ export class ExpiryTimer {
   }
 
   /**
-   * Returns the milliseconds until expiry, or `Infinity`. If none remain, expires the lease synchronously.
+   * Returns the milliseconds until expiry, or `Infinity`. If none remain, calls `lose` synchronously.
    */
   remainingMs(): number {
     // Read the clock first. In the other order, a stall between the two reads would hide the worker's latest
@@ -217,7 +217,7 @@ export class ExpiryTimer {
 
   #detectPause(nowMs: number): void {
     const byMs = nowMs - this.#dueMs;
-    if (byMs > (this.#ttl?.lifeMs ?? Infinity) * PAUSE) this.#overdue = { atMs: nowMs, byMs };
+    if (byMs > (this.#ttl?.lifeMs ?? Infinity) * PAUSE_FRACTION) this.#overdue = { atMs: nowMs, byMs };
     this.#dueMs = Infinity;
   }
 
@@ -273,7 +273,7 @@ export class ExpiryTimer {
     this.#options.warn();
   }
 
-  /** Never throws a {@link LockError}: if renewals keep failing, the lease expires. */
+  /** Never throws a {@link LockError}: if renewals keep failing, the timer expires. */
   async #renew(): Promise<void> {
     const startedMs = this.#options.clock.now();
     this.#isRenewing = true;
@@ -306,9 +306,9 @@ function endOf(deadline: Deadline | undefined): number {
   return deadline ? deadline.sinceMs + withoutMargin(deadline.lifeMs) : Infinity;
 }
 
-/** Returns the usable part of a lease in milliseconds, after subtracting the safety margin. */
+/** Returns the usable part of a lifetime in milliseconds, after subtracting the safety margin. */
 export function withoutMargin(lifeMs: number): number {
-  return lifeMs * (1 - DRIFT) - Math.min(lifeMs * STOP, STOP_MS_MAX);
+  return lifeMs * (1 - DRIFT_FRACTION) - Math.min(lifeMs * STOP_FRACTION, STOP_MS_MAX);
 }
 
 function warningOf({ sinceMs, lifeMs }: Deadline): number {

@@ -59,8 +59,8 @@ const RESUME_MS_MAX = 1_000;
 const HEAD_START_MS = 1_000;
 const ROUND_MS = 5_000;
 /**
- * How long a slow attempt continues in the background. With a dead name server, each DNS lookup takes 5 to 20
- * s.
+ * How long a slow attempt continues in the background. With a dead name server, each DNS lookup takes
+ * 5 to 20 s.
  */
 const BACKGROUND_ATTEMPT_MS = 20_000;
 /** Browsers allow only one pending WebSocket handshake per server (RFC 6455, 4.1). */
@@ -69,7 +69,7 @@ const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
 const FOUND = new ConnectionError(CONNECTION_LOST);
 
 /** The connect timeout for a single request to another server. */
-const VISIT_MS = 2_000;
+const OTHER_SERVER_CONNECT_MS = 2_000;
 /** Operations that are safe to retry in another session. */
 const REPEATABLE: ReadonlySet<Operation> = new Set([
   ...["who", "explain", "list", "history", "top", "jobs", "jobPeriod", "sessions", "status"] as const,
@@ -84,7 +84,7 @@ export interface FailoverOptions {
   /** Returns a random number from 0 to 1. */
   readonly random: () => number;
   /** Client details sent in the hello of each session. */
-  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "visit">;
+  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "queryOnly">;
   /** See `ConnectOptions.prefix`. */
   readonly prefix?: string | undefined;
   /** Total connection timeout across all servers. */
@@ -104,7 +104,7 @@ export interface SessionWait {
 }
 
 /** A live session and its server. */
-interface Entry {
+interface LiveSession {
   readonly session: Session;
   address: URL;
   /** When the current connection was opened. */
@@ -152,7 +152,7 @@ export class Failover implements SessionEvents {
   readonly status: StatusEmitter = new StatusEmitter();
   readonly clock: Clock;
   readonly #options: FailoverOptions;
-  readonly #entries = new Map<Session, Entry>();
+  readonly #entries = new Map<Session, LiveSession>();
   readonly #waiters = new Set<Waiter>();
   readonly #watches = new Set<PersistentWatch>();
   readonly #tasks = new Set<Promise<void>>();
@@ -163,7 +163,7 @@ export class Failover implements SessionEvents {
   readonly #closing = new AbortController();
   /** Aborted when the application calls `close`. */
   readonly #quitting = new AbortController();
-  #current: Entry | undefined;
+  #current: LiveSession | undefined;
   /** The most recent session, even if it has ended. */
   #last: Session | undefined;
   /** Index of the server to try first. */
@@ -242,7 +242,7 @@ export class Failover implements SessionEvents {
 
   /** The session for new requests, or undefined while searching. */
   get current(): Session | undefined {
-    // Expire the session if its lease ran out during a stall. Otherwise the server would grant it locks that
+    // Expire the session if its time ran out during a stall. Otherwise the server would grant it locks that
     // no caller receives.
     this.#current?.session.remainingMs();
     return this.#current?.session;
@@ -290,7 +290,7 @@ export class Failover implements SessionEvents {
    * request that timed out is never sent later. Calls `onRepeat` if a server may have executed an earlier
    * copy.
    */
-  async ask<O extends Operation>(
+  async request<O extends Operation>(
     op: O,
     fields: object,
     onRepeat?: () => void,
@@ -300,10 +300,10 @@ export class Failover implements SessionEvents {
       const session = this.current ?? this.sessions.find(({ isConnected }) => isConnected) ??
         await this.session();
       const { hello } = session;
-      const { id, answer } = session.requests.send(op, fields, (answer) => answer);
+      const { id, response } = session.requests.send(op, fields, (response) => response);
       const stop = this.#onDisconnectTimeout(session, (error) => session.requests.fail(id, error));
       try {
-        return await answer;
+        return await response;
       } catch (error) {
         const isOver = isDisconnect(error) && session.end !== undefined;
         if (isOver || session.hello !== hello) onRepeat?.();
@@ -318,15 +318,20 @@ export class Failover implements SessionEvents {
    * Yields a temporary client for each server other than the current one. Each connects on first use, and is
    * closed when the loop continues.
    */
-  async *visitOthers(): AsyncGenerator<Failover> {
-    const helloFields = { ...this.#options.helloFields, graceMs: undefined, visit: true } as const;
-    const options = { ...this.#options, helloFields, connectTimeoutMs: VISIT_MS, onClosed() {} };
+  async *otherServers(): AsyncGenerator<Failover> {
+    const helloFields = { ...this.#options.helloFields, graceMs: undefined, queryOnly: true } as const;
+    const options = {
+      ...this.#options,
+      helloFields,
+      connectTimeoutMs: OTHER_SERVER_CONNECT_MS,
+      onClosed() {},
+    };
     for (const address of this.#options.servers.filter((each) => each !== this.#current?.address)) {
-      const visit = new Failover({ ...options, servers: [address] });
+      const client = new Failover({ ...options, servers: [address] });
       try {
-        yield visit;
+        yield client;
       } finally {
-        await visit.close();
+        await client.close();
       }
     }
   }
@@ -407,10 +412,10 @@ export class Failover implements SessionEvents {
     this.#entries.delete(session);
     if (entry === undefined || this.#end !== undefined) return;
     if (session.isConnected) {
-      // The lease expired locally (after a stall, for example), but the server would keep the locks for the
+      // The session expired locally (after a stall, say), but the server would keep the locks for the
       // grace period. End the session there too, after giving holders time to stop. `close` skips that delay.
-      const rest = pause(this.clock, STOP_MS_MAX, this.#quitting.signal);
-      this.#run(rest.then(() => session.close(error)));
+      const timeToStop = pause(this.clock, STOP_MS_MAX, this.#quitting.signal);
+      this.#run(timeToStop.then(() => session.close(error)));
     }
     this.#emitDisconnected(entry, error, false);
     if (!this.#options.reconnect) return void this.#shutDownOnce(error, error);
@@ -422,7 +427,7 @@ export class Failover implements SessionEvents {
   }
 
   /** Stops using the current session and searches for a new one, starting with the next server. */
-  #failOver({ address }: Entry): void {
+  #failOver({ address }: LiveSession): void {
     const { servers } = this.#options;
     this.#next = (servers.indexOf(address) + 1) % servers.length;
     this.#current = undefined;
@@ -465,17 +470,17 @@ export class Failover implements SessionEvents {
   /**
    * Tries the servers in rounds until one accepts a new session.
    *
-   * @throws {ConnectionError} if every server failed permanently, `untilMs` has passed, or `isWanted` returns
+   * @throws {ConnectionError} if every server failed permanently, `untilMs` has passed, or `isNeeded` returns
    * false after a round.
    */
-  async #search(search: AbortController, untilMs = Infinity, isWanted = () => true): Promise<void> {
+  async #search(search: AbortController, untilMs = Infinity, isNeeded = () => true): Promise<void> {
     const { servers, connectTimeoutMs } = this.#options;
     const failures: Failures = new Map();
     const opening: Opening = new Map();
-    for (
-      let roundMs = connectTimeoutMs, needsStore = servers.length > 1;;
-      this.#rounds++, needsStore = false
-    ) {
+    let roundMs = connectTimeoutMs;
+    // Only the first round skips servers whose store is unavailable.
+    let needsStore = servers.length > 1;
+    for (;;) {
       const first = this.#next;
       for (let index = 0; index < servers.length; index++) {
         const address = servers[(first + index) % servers.length]!;
@@ -493,13 +498,15 @@ export class Failover implements SessionEvents {
       }
       const error = combineFailures(failures);
       const leftMs = untilMs - this.clock.now();
-      const isHopeless = [...failures.values()].every((failure) => isPermanent(failure, !!this.hello));
-      if (isHopeless || leftMs < ROUND_MS_MIN) throw error;
+      const areAllPermanent = [...failures.values()].every((failure) => isPermanent(failure, !!this.hello));
+      if (areAllPermanent || leftMs < ROUND_MS_MIN) throw error;
       this.#failure = error;
       const delayMs = Math.min(this.#delayMs(this.#rounds), leftMs / 2);
       await this.#retryAfter(delayMs, error, search.signal);
-      if (!isWanted()) throw error;
+      if (!isNeeded()) throw error;
       roundMs = Math.min(connectTimeoutMs, leftMs - delayMs);
+      needsStore = false;
+      this.#rounds++;
     }
   }
 
@@ -549,7 +556,7 @@ export class Failover implements SessionEvents {
    * Tries to resume a detached session until that succeeds, the grace period expires, or a server confirms
    * that the session is gone. In a cluster, any daemon can resume a session.
    */
-  async #resume(entry: Entry, search: AbortController): Promise<void> {
+  async #resume(entry: LiveSession, search: AbortController): Promise<void> {
     const { session, address: home } = entry;
     const { servers, reconnect } = this.#options;
     const isCluster = session.hello.guarantee === "quorum";
@@ -610,7 +617,7 @@ export class Failover implements SessionEvents {
    * cluster, every daemon is authoritative.
    */
   async #resumeAt(
-    { session, address: home, pendingResumes }: Entry,
+    { session, address: home, pendingResumes }: LiveSession,
     { address, resumeState }: { address: URL; resumeState: ResumeState },
     open: OpenTransport,
     signal: AbortSignal,
@@ -791,12 +798,12 @@ export class Failover implements SessionEvents {
     }
   }
 
-  #emitConnected(entry: Entry, resumed: boolean): void {
+  #emitConnected(entry: LiveSession, resumed: boolean): void {
     if (entry === this.#current) this.#last = entry.session;
     this.status.emit({ type: "connected", ...statusFields(entry), resumed });
   }
 
-  #emitDisconnected(entry: Entry, error: ConnectionError, resumable: boolean): void {
+  #emitDisconnected(entry: LiveSession, error: ConnectionError, resumable: boolean): void {
     // Count a short-lived connection as a failure, so that a flapping server also triggers backoff.
     this.#rounds = this.clock.now() - entry.sinceMs >= BACKOFF_MS_MAX ? 0 : this.#rounds + 1;
     this.status.emit({ type: "disconnected", ...statusFields(entry), error, resumable });
@@ -868,7 +875,9 @@ function forCaller(error: ConnectionError): LockError {
 }
 
 /** Returns the fields that identify a session in status events. */
-function statusFields({ address, session }: Entry): { readonly server: string; readonly session: string } {
+function statusFields(
+  { address, session }: LiveSession,
+): { readonly server: string; readonly session: string } {
   return { server: formatAddress(address), session: session.hello.session };
 }
 

@@ -13,15 +13,17 @@ import { SCHEDULE_SEPARATOR } from "./protocol/job_text.ts";
 import { JOB_ERROR_BYTES_MAX } from "./protocol/limits.ts";
 import type { Checked, JobStart, ResponseByOperation } from "./protocol/messages.ts";
 
-export interface JobTerms
+/** When a job is due, and how often it may run. */
+export interface JobParams
   extends Pick<Checked<"startJob">, "every" | "tz" | "attempts" | "startNext" | "force"> {
   readonly schedule?: string | readonly string[] | undefined;
 }
 
 export type JobResult = Pick<Checked<"finishJob">, "outcome" | "exitCode" | "error">;
 
+/** One call of `once`. */
 export interface JobCall {
-  readonly terms: JobTerms;
+  readonly params: JobParams;
   /** A time of `STEADY_CLOCK`, because a booting host may step its wall clock while it waits. */
   readonly invokedMs: number;
   /** The caller's own limit on the wait for the lock. */
@@ -31,7 +33,7 @@ export interface JobCall {
 
 /** The part of a client that {@link acquireInPeriod} needs. */
 export interface JobClient {
-  ask: Failover["ask"];
+  request: Failover["request"];
 }
 
 /**
@@ -45,7 +47,7 @@ export async function acquireInPeriod(
   call: JobCall,
   acquire: (wait: number | undefined) => Promise<Lock>,
 ): Promise<Lock | JobStart> {
-  const period = call.wait === undefined && !call.terms.force ? await findPeriod(client, call) : undefined;
+  const period = call.wait === undefined && !call.params.force ? await findPeriod(client, call) : undefined;
   if (period === undefined) return await acquire(call.wait);
   try {
     return await acquire(period.wait);
@@ -58,10 +60,10 @@ export async function acquireInPeriod(
 /** Resolves to undefined during an outage, which the request for the lock knows how to handle. */
 async function findPeriod(
   client: JobClient,
-  { terms, invokedMs, signal }: JobCall,
+  { params, invokedMs, signal }: JobCall,
 ): Promise<ResponseByOperation["jobPeriod"] | undefined> {
   signal?.throwIfAborted();
-  const response = client.ask("jobPeriod", periodFields(terms, invokedMs));
+  const response = client.request("jobPeriod", periodFields(params, invokedMs));
   // After an abort, nothing awaits the response.
   response.catch(() => {});
   await isSettledFirst(response, signal);
@@ -76,7 +78,7 @@ async function findPeriod(
   }
 }
 
-function periodFields({ schedule, every, tz }: JobTerms, invokedMs: number): object {
+function periodFields({ schedule, every, tz }: JobParams, invokedMs: number): object {
   return {
     schedule: Array.isArray(schedule) ? schedule.join(SCHEDULE_SEPARATOR) : schedule,
     every,
@@ -88,10 +90,10 @@ function periodFields({ schedule, every, tz }: JobTerms, invokedMs: number): obj
 }
 
 /** Starts a run if the job is due. Releases the lock unless the caller should run the job. */
-export async function startJob(lock: Lock, terms: JobTerms, invokedMs: number): Promise<JobStart> {
-  const { attempts, startNext, force } = terms;
+export async function startJob(lock: Lock, params: JobParams, invokedMs: number): Promise<JobStart> {
+  const { attempts, startNext, force } = params;
   try {
-    const fields = () => ({ ...periodFields(terms, invokedMs), attempts, startNext, force });
+    const fields = () => ({ ...periodFields(params, invokedMs), attempts, startNext, force });
     const start = await sendForLock(lock, "startJob", fields);
     if (start.run) lock.assertHeld();
     else await lock[Symbol.asyncDispose]();

@@ -128,7 +128,10 @@ export async function lead(
   const ending = childController(signal);
   let failure: ConnectionError | null = null;
   const closed = closedSignal(client);
-  const end = () => ending.abort(failure = closed.reason);
+  const end = () => {
+    failure = closed.reason;
+    ending.abort(failure);
+  };
   const unlisten = onAbort(closed, end);
   if (closed.aborted) end();
   try {
@@ -280,7 +283,8 @@ export async function* leader(
       if (!await isSettledFirst(finding, signal)) break;
       const found = await finding;
       if (found !== undefined && (reported === undefined || termOf(found) !== termOf(reported))) {
-        yield reported = found;
+        reported = found;
+        yield found;
       }
       if (hasChanged || isOver) continue;
       const changed = new Promise<void>((resolve) => wake = resolve);

@@ -5,6 +5,7 @@
  * @module
  */
 import { keepingAlive } from "./clock.ts";
+import type { SentRequest } from "./connection.ts";
 import { ConnectionError, invalidRequest, LockError, LockLostError, withCallerStack } from "./errors.ts";
 import { withoutMargin } from "./expiry_timer.ts";
 import { backoffMs, type Failover, pause } from "./failover.ts";
@@ -12,7 +13,7 @@ import {
   type AcquireOptions,
   checkedOptions,
   type Lock,
-  type LockTerms,
+  type LockParams,
   type RenewOptions,
   waitOrCancel,
 } from "./lock.ts";
@@ -120,8 +121,12 @@ class KeyedLease implements Lease {
     state: LeaseResponse,
     { key, isNew, sentMs }: { readonly key: string; readonly isNew: boolean; readonly sentMs: number },
   ) {
-    ({ name: this.name, mode: this.mode, token: this.token, slot: this.slot } = state);
-    ({ guarantee: this.guarantee, value: this.value } = state);
+    this.name = state.name;
+    this.mode = state.mode;
+    this.token = state.token;
+    this.slot = state.slot;
+    this.guarantee = state.guarantee;
+    this.value = state.value;
     for (const { name, token, slot } of state.all ?? [state]) {
       if (!this.tokens.has(name)) this.tokens.set(name, token);
       if (slot !== undefined) this.slots.set(slot, token);
@@ -151,16 +156,16 @@ class KeyedLease implements Lease {
   }
 
   async renew(ttl?: Duration, options: RenewOptions = {}): Promise<void> {
-    const terms = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
+    const params = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
     const sentMs = this.#failover.clock.now();
     // A shorter TTL may take effect although its response never arrives.
-    if (terms.ttl) this.#untilMs = Math.min(this.#untilMs, sentMs + withoutMargin(terms.ttl));
-    await this.#ask("renewLease", terms, sentMs);
+    if (params.ttl) this.#untilMs = Math.min(this.#untilMs, sentMs + withoutMargin(params.ttl));
+    await this.#request("renewLease", params, sentMs);
   }
 
   /** Reads the state from the server again. */
   async refresh(): Promise<void> {
-    await this.#ask("getLease", {}, this.#failover.clock.now());
+    await this.#request("getLease", {}, this.#failover.clock.now());
   }
 
   release(): Promise<void> {
@@ -189,9 +194,9 @@ class KeyedLease implements Lease {
     return { key: this.#key, name: this.name, token: this.token };
   }
 
-  async #ask(op: "getLease" | "renewLease", terms: object, sentMs: number): Promise<void> {
+  async #request(op: "getLease" | "renewLease", params: object, sentMs: number): Promise<void> {
     try {
-      this.#update(await askAboutLease(this.#failover, op, { ...this.#reference, ...terms }), sentMs);
+      this.#update(await sendLeaseRequest(this.#failover, op, { ...this.#reference, ...params }), sentMs);
     } catch (error) {
       if (error instanceof LockLostError) this.#untilMs = 0;
       throw error;
@@ -232,33 +237,31 @@ export class LeaseCall {
    *
    * @throws {LockError} `NOT_HELD` if the lease ended before the caller received it.
    */
-  async attempt(session: Session, fields: InMs<LockTerms>, { signal }: AcquireOptions): Promise<Lease> {
+  async attempt(session: Session, fields: InMs<LockParams>, { signal }: AcquireOptions): Promise<Lease> {
     signal?.throwIfAborted();
-    const { yield: _, ...terms } = fields as InMs<LockTerms> & { yield?: undefined };
+    const { yield: _, ...params } = fields as InMs<LockParams> & { yield?: undefined };
     const sentMs = session.clock.now();
-    const request = { ...terms, key: this.#key, idempotencyKey: this.#idempotencyKey };
+    const request = { ...params, key: this.#key, idempotencyKey: this.#idempotencyKey };
     const pending = session.requests.send("lease", request, (response) => response);
     const { key } = request;
     let isWithdrawn = false;
-    const granted = pending.answer.then(async (response) => {
+    const granted = pending.response.then(async (response) => {
       const isNew = response.new || !this.#isKeyShared;
       const lease = new KeyedLease(this.#failover, response, { key, isNew, sentMs });
       if (isWithdrawn) return lease;
       // After a wait, the server may require a renewal ([P-113]), and the time of the grant is unknown.
       const isLate = session.clock.now() - sentMs > response.ttl / 10;
-      if (isNew && (isLate || response.expiresIn < 0.9 * response.ttl)) await lease.renew();
+      const isShortened = response.expiresIn < 0.9 * response.ttl;
+      if (isNew && (isLate || isShortened)) await lease.renew();
       else if (isLate) await lease.refresh();
       return lease;
     });
+    const sent = { id: pending.id, response: granted };
     const withdraw = () => {
       isWithdrawn = true;
-      return this.#withdraw(session, { id: pending.id, answer: granted });
+      return this.#withdraw(session, sent);
     };
-    const end = await waitOrCancel(session, { id: pending.id, answer: granted }, {
-      ...terms,
-      signal,
-      withdraw,
-    });
+    const end = await waitOrCancel(session, sent, { ...params, signal, withdraw });
     if (end) throw end.reason;
     try {
       return await keepingAlive(session.clock, granted);
@@ -277,7 +280,7 @@ export class LeaseCall {
    * Cancels a request. A grant that races the cancel is released only if nobody else can rely on it. With a
    * shared key, a retry may already have returned that very lease.
    */
-  async #withdraw(session: Session, request: { id: number; answer: Promise<Lease> }): Promise<void> {
+  async #withdraw(session: Session, request: SentRequest<Lease>): Promise<void> {
     // A retry of this call must not find the lease that is about to be released.
     if (!this.#isKeyShared) this.#key = randomKey();
     const [, result] = await session.requests.withdraw(request);
@@ -288,14 +291,14 @@ export class LeaseCall {
 /** See `Client.restoreLease`. */
 export async function restoreLease(failover: Failover, reference: LeaseReference): Promise<Lease> {
   const sentMs = failover.clock.now();
-  const state = await askAboutLease(failover, "getLease", reference);
+  const state = await sendLeaseRequest(failover, "getLease", reference);
   return new KeyedLease(failover, state, { key: reference.key, isNew: false, sentMs });
 }
 
 async function releaseLease(failover: Failover, reference: LeaseReference): Promise<void> {
   let isRepeated = false;
   try {
-    await askAboutLease(failover, "releaseLease", reference, () => isRepeated = true);
+    await sendLeaseRequest(failover, "releaseLease", reference, () => isRepeated = true);
   } catch (error) {
     // The first attempt may have succeeded without its response arriving.
     if (!isRepeated || !(error instanceof LockLostError)) throw error;
@@ -306,11 +309,11 @@ type LeaseOperation = "getLease" | "renewLease" | "releaseLease";
 
 /**
  * Sends a request about a held lease. Where daemons share a directory, only one of them knows the lease, so
- * this asks them in turn, and repeats that for `connectTimeoutMs` while one is unreachable.
+ * this tries them in turn, and repeats that for `connectTimeoutMs` while one is unreachable.
  *
  * @throws {LockLostError} if the key does not hold the lease.
  */
-async function askAboutLease<O extends LeaseOperation>(
+async function sendLeaseRequest<O extends LeaseOperation>(
   failover: Failover,
   op: O,
   fields: LeaseReference,
@@ -318,12 +321,12 @@ async function askAboutLease<O extends LeaseOperation>(
 ): Promise<ResponseByOperation[O]> {
   const { clock, connectTimeoutMs } = failover;
   const untilMs = clock.now() + connectTimeoutMs;
-  const ask = (server: Failover) => server.ask(op, fields, onRepeat).catch(lockErrorOnly);
+  const request = (server: Failover) => server.request(op, fields, onRepeat).catch(lockErrorOnly);
   for (let round = 0;; round++) {
-    let result = await ask(failover);
+    let result = await request(failover);
     let unreachable: ConnectionError | undefined;
-    for await (const other of mayBeElsewhere(result) ? failover.visitOthers() : []) {
-      const found = await ask(other);
+    for await (const other of mayBeElsewhere(result) ? failover.otherServers() : []) {
+      const found = await request(other);
       if (found instanceof ConnectionError) unreachable = found;
       else result = found;
       if (!mayBeElsewhere(result)) break;
@@ -347,6 +350,7 @@ function lockErrorOnly(error: unknown): LockError {
   throw error;
 }
 
+/** Whether the daemon does not know the key, although another daemon on its directory might ([P-114]). */
 function mayBeElsewhere(result: unknown): boolean {
   return result instanceof LockError && result.sessionUnknown === true;
 }

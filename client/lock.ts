@@ -131,7 +131,7 @@ export type LockField = Exclude<keyof typeof OPERATIONS.acquire.fields, "name" |
  * The options that become request fields. This type is an error if one is missing. Do not use it in public
  * types: `deno pack` omits spread fields from the declaration of `OPERATIONS`, which leaves this type empty.
  */
-export type LockTerms = Pick<AcquireOptions, LockField>;
+export type LockParams = Pick<AcquireOptions, LockField>;
 
 /** Options for renewing a lock or lease. */
 export interface RenewOptions {
@@ -320,15 +320,15 @@ export interface LockSession {
   readonly refusal: LockError | undefined;
   /** The renewal worker. Defined only with `liveness: "process"`. */
   readonly renewer: Renewer | undefined;
-  /** Returns the time left on the session lease, and expires the lease if none is left. */
+  /** Returns the time left on the session timer, and fires it if none is left. */
   remainingMs(): number;
-  /** Returns the time left on the validity lease, and expires the lease if none is left. */
+  /** Returns the time left on the validity timer, and fires it if none is left. */
   validMs(): number;
-  /** Whether either lease is overdue for renewal, for example after a process stall. */
+  /** Whether either timer is overdue for renewal, for example after a process stall. */
   needsPing(): boolean;
-  /** Pings the server to renew both leases. */
+  /** Pings the server to renew both timers. */
   ping(): Promise<void>;
-  /** Renews the session lease, because the server has responded to a request that was sent at `sentMs`. */
+  /** Renews the session timer, because the server has responded to a request that was sent at `sentMs`. */
   confirm(sentMs: number): void;
   /** Cancels a failed acquire if the session has ended only locally, so that it cannot block the retry. */
   abandon(request: number): void;
@@ -464,10 +464,8 @@ class SessionLock implements Lock {
 
   assertHeld(): void {
     if (this.held) return;
-    throw this.#loss ? withCallerStack(this.#loss) : new LockError({
-      code: "NOT_HELD",
-      message: `Lock "${this.name}" was already released.`,
-    });
+    if (this.#loss) throw withCallerStack(this.#loss);
+    throw new LockError({ code: "NOT_HELD", message: `Lock "${this.name}" was already released.` });
   }
 
   async convert(mode: ModeName, options: ConvertOptions = {}): Promise<void> {
@@ -475,14 +473,14 @@ class SessionLock implements Lock {
     signal?.throwIfAborted();
     this.assertHeld();
     const { requests } = this.#session;
-    const pending = requests.send("convert", { lock: this.id, mode, wait }, (answer) => {
-      this.#converted(answer);
-      if (answer.value) this.values.set(this.name, answer.value);
+    const pending = requests.send("convert", { lock: this.id, mode, wait }, (response) => {
+      this.#converted(response);
+      if (response.value) this.values.set(this.name, response.value);
       else this.values.delete(this.name);
     });
     const withdraw = () => requests.withdraw(pending);
     const end = await waitOrCancel(this.#session, pending, { wait, signal, withdraw });
-    if (end === undefined) await keepingAlive(this.#session.clock, this.#detectLoss(pending.answer));
+    if (end === undefined) await keepingAlive(this.#session.clock, this.#detectLoss(pending.response));
     // If the conversion completed before the cancel arrived, report success.
     else if (end.withdrawn?.[1].status !== "fulfilled") throw end.reason;
     // The process may have stalled since the response was sent, and the lock may have expired meanwhile.
@@ -491,8 +489,8 @@ class SessionLock implements Lock {
 
   async renew(ttl?: Duration, options: RenewOptions = {}): Promise<void> {
     this.assertHeld();
-    const terms = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
-    await keepingAlive(this.#session.clock, this.#renew(terms.ttl, terms.atLeast));
+    const params = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
+    await keepingAlive(this.#session.clock, this.#renew(params.ttl, params.atLeast));
   }
 
   async verify(): Promise<boolean> {
@@ -513,12 +511,13 @@ class SessionLock implements Lock {
   async send<O extends Operation>(op: O, fields: () => object): Promise<ResponseByOperation[O]> {
     this.assertHeld();
     let response: ResponseByOperation[O] | undefined;
-    await this.retryOnOutage(() => this.#request(op, fields(), (answer) => response = answer)).catch(
-      (error) => {
-        this.assertHeld();
-        throw error;
-      },
-    );
+    try {
+      await this.retryOnOutage(() => this.#request(op, fields(), (received) => response = received));
+    } catch (error) {
+      // A loss is more informative than the request's own error.
+      this.assertHeld();
+      throw error;
+    }
     return response!;
   }
 
@@ -534,7 +533,8 @@ class SessionLock implements Lock {
   /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */
   async retryOnOutage(send: () => Promise<void>): Promise<void> {
     const { clock } = this.#session;
-    for (const untilMs = clock.now() + STORE_RETRY_MS;;) {
+    const untilMs = clock.now() + STORE_RETRY_MS;
+    for (;;) {
       try {
         return await send();
       } catch (error) {
@@ -630,13 +630,13 @@ class SessionLock implements Lock {
   }
 
   /** Records that a release was sent. If the request fails, `release` can be called again. */
-  markReleasing(answer: Promise<unknown>): void {
+  markReleasing(response: Promise<unknown>): void {
     this.#stopRelease();
     this.#end();
-    // The lock and any validity lease were unexpired at this point, so a later expiry is not a loss.
-    const hasValidityLease = this.#session.validMs() < Infinity;
+    // The lock and any validity timer were unexpired at this point, so a later expiry is not a loss.
+    const hasValidityTimer = this.#session.validMs() < Infinity;
     this.lossesBeforeRelease.add("broken").add("session");
-    if (!hasValidityLease) this.lossesBeforeRelease.add("store");
+    if (!hasValidityTimer) this.lossesBeforeRelease.add("store");
     const finish = (error: Error | undefined) => {
       if (error === undefined) return;
       // Avoid an unhandled rejection if the caller does not await the release. Adding this handler earlier
@@ -644,7 +644,7 @@ class SessionLock implements Lock {
       released.catch(() => {});
       throw error;
     };
-    const released: Promise<void> = this.#released = answer.then(() => finish(this.#loss), (error) => {
+    const released: Promise<void> = this.#released = response.then(() => finish(this.#loss), (error) => {
       // The session has ended, which also releases the lock.
       if (isDisconnect(error)) return finish(this.#loss);
       this.#released = undefined;
@@ -662,7 +662,7 @@ class SessionLock implements Lock {
     this.#released = Promise.resolve();
   }
 
-  /** Updates the lease with the worker thread's renewals. Call before dropping the connection. */
+  /** Updates the timer with the worker thread's renewals. Call before dropping the connection. */
   syncRenewals(): void {
     this.#timer?.syncRenewals();
   }
@@ -715,15 +715,15 @@ class SessionLock implements Lock {
   async #request<O extends Operation>(
     op: O,
     fields: object,
-    read: (answer: ResponseByOperation[O]) => void = () => {},
+    read: (response: ResponseByOperation[O]) => void = () => {},
   ): Promise<void> {
-    await this.#detectLoss(this.#session.requests.send(op, { lock: this.id, ...fields }, read).answer);
+    await this.#detectLoss(this.#session.requests.send(op, { lock: this.id, ...fields }, read).response);
   }
 
   /** Awaits a response, and reports `NOT_HELD` or the end of the session as a lost lock. */
-  async #detectLoss(answer: Promise<void>): Promise<void> {
+  async #detectLoss(response: Promise<void>): Promise<void> {
     try {
-      await answer;
+      await response;
     } catch (error) {
       if (error instanceof LockError && error.code === "NOT_HELD") {
         this.#locks.forget(this.id);
@@ -772,7 +772,7 @@ class SessionLock implements Lock {
       this.#locks.forget(this.id);
     };
     try {
-      await this.#session.requests.send("release", { lock: this.id }, end).answer;
+      await this.#session.requests.send("release", { lock: this.id }, end).response;
     } catch (error) {
       // `NOT_HELD` counts as success. If the lock had been lost, a `lost` push would already have arrived.
       if (!(error instanceof LockError) || error.code !== "NOT_HELD") throw withCallerStack(error as Error);
@@ -816,7 +816,7 @@ export class Locks {
 
   /**
    * Sends an acquire request. On abort, rejects once the server confirms the cancellation or {@link
-   * ANSWER_MS} passes, and releases any lock granted in the meantime. While disconnected, an abort rejects
+   * RESPONSE_MS} passes, and releases any lock granted in the meantime. While disconnected, an abort rejects
    * immediately and the cancel is sent after the resume.
    *
    * @throws {ConnectionError} if `wait` expires and the server does not respond.
@@ -828,9 +828,9 @@ export class Locks {
     const { clock, requests } = this.session;
     const sentMs = clock.now();
     let isLate = false;
-    const { id, answer } = requests.send("acquire", fields, (grant: GrantResponse) => {
+    const { id, response } = requests.send("acquire", fields, (grant: GrantResponse) => {
       const nowMs = clock.now();
-      // Counting from `sentMs` charges the wait to the lease. A renewal restores the TTL but not `maxHold`,
+      // Counting from `sentMs` charges the wait to the lock. A renewal restores the TTL but not `maxHold`,
       // hence the tighter threshold for `maxHold`.
       isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.needsPing();
       const lock = new SessionLock(grant, this, options, {
@@ -848,11 +848,11 @@ export class Locks {
     });
     // After a long wait, the client cannot tell when the lock was granted. Renew it to learn the remaining
     // time from a known starting point.
-    const confirmed = answer.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
+    const confirmed = response.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
     confirmed.catch(() => this.session.abandon(id));
     const wasSent = requests.has(id);
     if (fields.wait !== undefined || signal) {
-      const pending = { id, answer: confirmed };
+      const pending = { id, response: confirmed };
       const withdraw = () => this.#withdraw(pending);
       const end = await waitOrCancel(this.session, pending, { wait: fields.wait, signal, withdraw });
       if (end) throw end.reason;
@@ -868,7 +868,7 @@ export class Locks {
   releaseAll(): Promise<number> {
     // The server also releases locks that were requested earlier but granted while this request was in flight
     // ([P-45]).
-    const { id: request, answer } = this.session.requests.send("releaseAll", {}, ({ released }) => {
+    const { id: request, response } = this.session.requests.send("releaseAll", {}, ({ released }) => {
       for (const [id, lock] of this.#locks) {
         if (id >= request) continue;
         lock.markCancelled();
@@ -877,8 +877,8 @@ export class Locks {
       return released;
     });
     this.#releaseAllIds = [...this.#releaseAllIds.filter((id) => this.session.requests.has(id)), request];
-    for (const lock of this.#locks.values()) if (lock.held) lock.markReleasing(answer);
-    return answer;
+    for (const lock of this.#locks.values()) if (lock.held) lock.markReleasing(response);
+    return response;
   }
 
   /** Routes a server push to its lock. */
@@ -940,7 +940,7 @@ export class Locks {
     else await result.value[Symbol.asyncDispose]();
   }
 
-  /** Confirms a delayed grant by renewing the lock and, if necessary, the session's leases. */
+  /** Confirms a delayed grant by renewing the lock and, if necessary, the session's timers. */
   async #confirmed(lock: SessionLock): Promise<SessionLock> {
     try {
       if (this.session.needsPing()) await this.session.ping();
@@ -964,7 +964,7 @@ export class Locks {
  */
 export async function waitOrCancel<T>(
   session: LockSession,
-  { id, answer }: { readonly id?: number; readonly answer: Promise<unknown> },
+  { id, response }: { readonly id?: number; readonly response: Promise<unknown> },
   { wait, signal, withdraw }: InMs<ConvertOptions> & { readonly withdraw?: () => Promise<T> },
 ): Promise<{ readonly reason: unknown; readonly withdrawn?: T | undefined } | undefined> {
   const { clock, requests } = session;
@@ -973,7 +973,7 @@ export async function waitOrCancel<T>(
   let unlisten!: () => void;
   const woken = new Promise<void>((resolve) => {
     const wake = onOverdue = () => resolve();
-    answer.then(wake, wake);
+    response.then(wake, wake);
     unlisten = onAbort(signal, wake);
     if (signal?.aborted) wake();
   });
@@ -998,7 +998,7 @@ export async function waitOrCancel<T>(
       const overdue = new AbortController();
       onOverdue = () => overdue.abort();
       const isConfirmed = withdrawn && !isOverdue && session.isConnected &&
-        !await waitOrCancel(session, { answer: withdrawn }, { wait: 0, signal: overdue.signal });
+        !await waitOrCancel(session, { response: withdrawn }, { wait: 0, signal: overdue.signal });
       return { reason: signal.reason, withdrawn: isConfirmed ? await withdrawn : undefined };
     }
   } finally {
@@ -1024,10 +1024,12 @@ export function checkedOptions<T>(options: T, known?: readonly (keyof T & string
     const hint = kind === "function" ? " To run a callback, use request(name, options, body)." : "";
     throw new TypeError(`Options must be an object, got ${kind}.${hint}`);
   }
-  for (let at = options; (at = Object.getPrototypeOf(at)) && at !== Object.prototype;) {
+  let prototype = Object.getPrototypeOf(options);
+  while (prototype !== null && prototype !== Object.prototype) {
     // Objects from another realm (in Jest, for example) have a different Object.prototype.
-    const name = Object.getOwnPropertyNames(at).find((name) => !(name in {}) && name !== "__proto__");
+    const name = Object.getOwnPropertyNames(prototype).find((name) => !(name in {}) && name !== "__proto__");
     if (name) throw new TypeError(`Option "${name}" is inherited. Pass a plain object.`);
+    prototype = Object.getPrototypeOf(prototype);
   }
   const unknown = known && Object.keys(options!).find((name) => !known.includes(name as never));
   if (unknown) throw new TypeError(`Unknown option "${unknown}". Expected one of: ${known.join(", ")}.`);

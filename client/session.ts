@@ -13,13 +13,13 @@
  * ```
  *
  * - OPEN: requests are sent immediately.
- * - DETACHED: requests are queued for the resume. Locks count as held until their leases expire.
+ * - DETACHED: requests are queued for the resume. Locks count as held until they expire.
  * - ENDED: all locks are lost, and pending and future requests are rejected.
  *
- * Pings renew two leases. The _session lease_ lasts for the grace period, or for three heartbeats if there is
- * none, after which the server also ends the session ([P-17] in `docs/internals/protocol.md`). The _validity
- * lease_ exists if the server guarantees locks only for a limited time ([P-18]). When it expires, the locks
- * are lost but the session continues.
+ * Pings restart two timers. The _session timer_ runs for the grace period, or for three heartbeats if there
+ * is none, after which the server also ends the session ([P-17] in `docs/internals/protocol.md`). The
+ * _validity timer_ exists if the server guarantees locks only for a limited time ([P-18]). When it expires,
+ * the locks are lost but the session continues.
  *
  * @module
  */
@@ -53,7 +53,7 @@ export interface SessionOptions {
   /** Requested grace period. If undefined, the session ends with its connection. */
   readonly graceMs?: number | undefined;
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
-  readonly visit?: true | undefined;
+  readonly queryOnly?: true | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
 }
@@ -87,9 +87,9 @@ export class Session implements ConnectionListener, LockSession {
   /** Server time minus the client's monotonic time. */
   #serverOffsetMs: number | undefined;
   #identity: Resume | undefined;
-  /** The session lease. Undefined if there is no grace period and heartbeats are disabled. */
+  /** The session timer. Undefined if there is no grace period and heartbeats are disabled. */
   #timer: ExpiryTimer | undefined;
-  /** The validity lease. Undefined if the server guarantees locks for the lifetime of the session. */
+  /** The validity timer. Undefined if the server guarantees locks for the lifetime of the session. */
   #validity: ExpiryTimer | undefined;
   /** The error from the most recent rejected resume. */
   refusal: LockError | undefined;
@@ -118,8 +118,8 @@ export class Session implements ConnectionListener, LockSession {
     signal: AbortSignal,
   ): Promise<Session> {
     const session = new Session(options);
-    const { client, graceMs: grace, visit } = options;
-    await session.#handshake(openTransport, { client, grace, visit }, signal);
+    const { client, graceMs: grace, queryOnly } = options;
+    await session.#handshake(openTransport, { client, grace, queryOnly }, signal);
     return session;
   }
 
@@ -181,7 +181,7 @@ export class Session implements ConnectionListener, LockSession {
 
   validMs(): number {
     const validMs = this.#validity?.remainingMs() ?? Infinity;
-    // An expired lease stops its timers. Restart them once the server has confirmed validity again.
+    // The timer stops when it expires. Restart it once the server has confirmed validity again.
     if (validMs > 0 && this.#end === undefined) this.#validity?.resume();
     return validMs;
   }
@@ -192,10 +192,10 @@ export class Session implements ConnectionListener, LockSession {
 
   async ping(): Promise<void> {
     const sentMs = this.clock.now();
-    await this.requests.send("ping", {}, (answer) => {
-      this.#syncServerTime(answer);
-      this.#extendLeases(sentMs, answer.validFor);
-    }).answer;
+    await this.requests.send("ping", {}, (response) => {
+      this.#syncServerTime(response);
+      this.#extendTimers(sentMs, response.validFor);
+    }).response;
   }
 
   confirm(sentMs: number): void {
@@ -223,13 +223,13 @@ export class Session implements ConnectionListener, LockSession {
       this.#watches.set(id, { prefix, listener });
       onStarted?.();
       return id;
-    }).answer;
+    }).response;
   }
 
   /** Stops a watch immediately. Does not await the response, since the server may be unreachable. */
   unwatch(id: number): void {
     this.#watches.delete(id);
-    this.requests.ask("cancel", { request: id }).catch(() => {});
+    this.requests.request("cancel", { request: id }).catch(() => {});
   }
 
   /** Ends the session locally and on the server. Resolves once all its connections have closed. */
@@ -351,10 +351,10 @@ export class Session implements ConnectionListener, LockSession {
       if (connection.renewer) this.requests.announceTo(connection.renewer);
       const sentMs = this.clock.now();
       const hello = { version: PROTOCOL_VERSION, accessKey, ...fields };
-      const onHello = (answer: HelloResponse) => this.#onHello(connection, answer, sentMs);
-      const { id, answer } = this.requests.send("hello", hello, onHello, connection);
+      const onHello = (response: HelloResponse) => this.#onHello(connection, response, sentMs);
+      const { id, response } = this.requests.send("hello", hello, onHello, connection);
       this.#helloId = helloId = id;
-      await answer;
+      await response;
     } catch (error) {
       if (error instanceof LockError && !isDisconnect(error)) this.refusal = error;
       if (this.#handshaking === connection) this.#handshaking = undefined;
@@ -378,14 +378,14 @@ export class Session implements ConnectionListener, LockSession {
     const { session, secret, grace, heartbeatMs, validFor } = hello;
     if (grace !== undefined) {
       // Detect a dead connection early enough to resume within the grace period. Without a grace period, the
-      // session lease handles this.
+      // session timer handles this.
       const beatMsMax = hello.guarantee === "quorum" ? CLUSTER_BEAT_MS_MAX : Infinity;
       const beatMs = Math.min(heartbeatMs || Infinity, grace / MISSED_BEATS_MAX ** 2, beatMsMax);
       connection.startHeartbeat(this.clock, beatMs, () => this.#sendHeartbeat());
     }
     if (isNew) {
       if (secret !== undefined) this.#identity = { session, secret };
-      this.#beginLeases(hello, sentMs);
+      this.#startTimers(hello, sentMs);
     } else {
       const waiting = new Set(hello.waiting);
       const held = new Set(hello.locks?.map(({ lock }) => lock));
@@ -400,14 +400,14 @@ export class Session implements ConnectionListener, LockSession {
       for (const [id, { prefix }] of this.#watches) {
         connection.send(JSON.stringify({ id, op: "watch", prefix }));
       }
-      this.#extendLeases(sentMs, validFor);
+      this.#extendTimers(sentMs, validFor);
       this.locks.onResumed(hello);
     }
     if (this.#timer !== undefined) this.renewer?.keep("session", this.#timer.renewedLifeMs!);
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
   }
 
-  #beginLeases({ grace, heartbeatMs, validFor }: HelloResponse, sinceMs: number): void {
+  #startTimers({ grace, heartbeatMs, validFor }: HelloResponse, sinceMs: number): void {
     const begin = (id: RenewalId, ttlMs: number | undefined, lose: (details: LossDetails) => void) =>
       ttlMs === undefined ? undefined : new ExpiryTimer({
         clock: this.clock,
@@ -432,11 +432,11 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   /**
-   * Extends both leases after a successful ping sent at `sentMs`. `validFor` is the server's guarantee in ms.
+   * Extends both timers after a successful ping sent at `sentMs`. `validFor` is the server's guarantee in ms.
    */
-  #extendLeases(sentMs: number, validFor: number = 0): void {
+  #extendTimers(sentMs: number, validFor: number = 0): void {
     this.#timer?.renewed(sentMs);
-    // Backdate the renewal if `validFor` is shorter than the lease's original duration.
+    // Backdate the renewal if `validFor` is shorter than the timer's original duration.
     this.#validity?.renewed(sentMs + validFor - this.#validity.renewedLifeMs!);
     this.validMs();
   }

@@ -322,16 +322,13 @@ function readRequest<C>(args: readonly unknown[]): WebLockRequest<C> {
   const { reason, labels, ttl, maxHold } = options as WebLockOptions;
   const callback = args.length === 2 ? args[1] : args[2];
   if (typeof callback !== "function") throw invalidRequest("the callback is not a function");
-  const fault = name.startsWith("-")
-    ? "names must not start with a hyphen"
-    : steal && ifAvailable
-    ? "steal cannot be combined with ifAvailable"
-    : steal && mode !== "exclusive"
-    ? "steal requires exclusive mode"
-    : signal !== undefined && (steal || ifAvailable)
-    ? "signal cannot be combined with steal or ifAvailable"
-    : undefined;
-  if (fault !== undefined) throw notSupported(JSON.stringify(name), fault);
+  const unsupported = (fault: string) => notSupported(JSON.stringify(name), fault);
+  if (name.startsWith("-")) throw unsupported("names must not start with a hyphen");
+  if (steal && ifAvailable) throw unsupported("steal cannot be combined with ifAvailable");
+  if (steal && mode !== "exclusive") throw unsupported("steal requires exclusive mode");
+  if (signal !== undefined && (steal || ifAvailable)) {
+    throw unsupported("signal cannot be combined with steal or ifAvailable");
+  }
   const more = { reason, labels, ttl, maxHold };
   return { name, mode, ifAvailable, steal, signal, more, callback: callback as C };
 }

@@ -25,7 +25,7 @@ async function schedule(name: string): Promise<void> {
 }
 
 /** Starts the candidates, watches leadership changes, and kills the first leader. */
-async function play(): Promise<void> {
+async function demonstrate(): Promise<void> {
   const candidates = new Map(
     ["app1", "app2", "app3"].map((name) => {
       const args = ["run", "--quiet", "-A", import.meta.filename!, name];
@@ -33,14 +33,14 @@ async function play(): Promise<void> {
     }),
   );
   await using client = await connect(SERVER, { name: "observer" });
-  const seen = new Set<string>();
+  const leaders = new Set<string>();
   for await (const found of client.leader("scheduler")) {
     const { name = "" } = found?.client ?? {};
     console.log(found === null ? "nobody leads" : `${name} leads, at ${found.value}`);
     if (found === null) continue;
-    seen.add(name);
+    leaders.add(name);
     await new Promise((resolve) => setTimeout(resolve, 3 * JOB_MS));
-    if (seen.size === 2) break;
+    if (leaders.size === 2) break;
     console.log(`${name} is killed`);
     candidates.get(name)?.kill("SIGKILL");
   }
@@ -56,4 +56,4 @@ async function play(): Promise<void> {
 }
 
 const [name] = Deno.args;
-await (name === undefined ? play() : schedule(name));
+await (name === undefined ? demonstrate() : schedule(name));

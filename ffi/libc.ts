@@ -426,9 +426,9 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     if (fd === -1) return this.#failure();
     const length = BigInt(message.length);
     const sent = this.#call.sendto(fd, message, length, DONT_WAIT_NO_SIGNAL, address, address.length);
-    const answer = sent === -1 ? this.#failure() : 0;
+    const result = sent === -1 ? this.#failure() : 0;
     this.close(fd);
-    return answer;
+    return result;
   }
 
   /**
@@ -787,7 +787,7 @@ const SOL_SOCKET = 1;
 const IPPROTO_TCP = 6;
 /**
  * After 30 seconds of silence the kernel sends a probe to the peer, and closes the connection after three
- * without an answer, 10 seconds apart (tcp(7)). By default it would begin after two hours.
+ * without a response, 10 seconds apart (tcp(7)). By default it would begin after two hours.
  */
 const KEEP_ALIVE = [
   [SOL_SOCKET, 9, 1],

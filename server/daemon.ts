@@ -32,7 +32,7 @@ import {
   planLocks,
 } from "./runtime/limits.ts";
 import { type Log, Throttle, throttledLog } from "./runtime/log.ts";
-import { Notifier } from "./runtime/notifier.ts";
+import { Notifier, type NotifierOptions } from "./runtime/notifier.ts";
 import { withErrorContext } from "./runtime/system_error.ts";
 import {
   KEY_SECRET_BYTES,
@@ -46,8 +46,8 @@ import { openAccessKeyGate } from "./session/access_keys.ts";
 import { memoryContents } from "./store/contents.ts";
 import { DirectoryContents } from "./store/directory/contents.ts";
 import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
-import { SharingError } from "./store/directory/ledger.ts";
-import { PRIVATE_DIRECTORY } from "./store/directory/lock_files.ts";
+import { SharingError } from "./store/format/ledger.ts";
+import { PRIVATE_DIRECTORY } from "./store/format/private_directory.ts";
 import { ContentsThread } from "./store/directory/nfs/contents_thread.ts";
 import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
 import { JobThread } from "./store/directory/nfs/job_thread.ts";
@@ -74,6 +74,8 @@ export interface DaemonOptions
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   readonly clock?: Clock;
+  /** Sends the requests of `--notify-url`. */
+  readonly fetchWebhook?: NotifierOptions["fetch"];
   /**
    * Called on an internal error or a disk failure. The callback should exit the process without returning, so
    * that the kernel releases every lock.
@@ -91,43 +93,44 @@ export interface DaemonOptions
 export class Daemon {
   readonly #context: ServiceContext & Pick<DaemonOptions, "audit">;
   readonly #libc: Libc | undefined;
-  readonly #facts: NfsFacts | undefined;
+  readonly #nfs: NfsFacts | undefined;
   readonly #plan: DescriptorPlan;
   readonly #reloads = new Reloads();
   /** Exactly one of these is set once the daemon has started. */
-  #own: Service | undefined;
+  #localService: Service | undefined;
   #cluster: ClusterNode | undefined;
   #ports: Ports | undefined;
   #stopped: Promise<void> | undefined;
   readonly #stopCompleted = Promise.withResolvers<void>();
 
   private constructor(config: Config, options: DaemonOptions, libc: Libc | undefined) {
-    const { log, audit = auditInLog(log), onBroken } = options;
+    const { log, audit = auditInLog(log), onBroken, fetchWebhook: fetch } = options;
     const { directory, etcd, accessKeys, tlsCert, notifyUrl } = config;
     const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
     const isShared = libc !== undefined && !etcd && !config.standalone;
     if (isShared) prepareDirectory(config, libc, log, clock);
     this.#libc = libc;
-    this.#facts = isShared ? detectNfs(libc, directory) : undefined;
+    this.#nfs = isShared ? detectNfs(libc, directory) : undefined;
     const { plan, limits: fitted } = fitLimits(config, libc);
     this.#plan = plan;
-    const limits = { ...fitted, ...clientLimits(config.limits, this.#facts?.leaseMs, log) };
+    const limits = { ...fitted, ...clientLimits(config.limits, this.#nfs?.nfsLeaseMs, log) };
     const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
     // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
     // client may stall indefinitely.
     const peerTimeoutMs = limits.heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * limits.heartbeatMs);
     const serverName = config.serverName ?? hostName(libc) ?? "distrilock";
     const history = options.openHistory?.(config, libc, log);
+    const localStoreKind = isShared ? "directory" : "standalone";
     this.#context = {
       ...options,
       config,
-      storeKind: etcd ? "etcd" : isShared ? "directory" : "standalone",
+      storeKind: etcd ? "etcd" : localStoreKind,
       serverName,
       limits,
       clock,
       poll: new IoPoll(),
       audit,
-      notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log }),
+      notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log, fetch }),
       gate: keys?.gate ?? OPEN_GATE,
       reloads: this.#reloads.counts,
       history,
@@ -167,7 +170,10 @@ export class Daemon {
     const { config, poll, log } = context;
     const libc = this.#libc;
     if (!config.etcd) {
-      this.#own = await Service.open(context, (parts) => openLocalStore(context, parts, libc, this.#facts));
+      this.#localService = await Service.open(
+        context,
+        (parts) => openLocalStore(context, parts, libc, this.#nfs),
+      );
     }
     // Bind the ports before joining a cluster, so that a daemon that cannot start causes no failover.
     const ports = this.#ports = new Ports(config, log);
@@ -185,7 +191,9 @@ export class Daemon {
   }
 
   get #service(): Service {
-    return this.#own ?? this.#cluster!.service;
+    const service = this.#localService ?? this.#cluster?.service;
+    assert(service, "the daemon has started");
+    return service;
   }
 
   get guarantee(): Guarantee {
@@ -237,7 +245,7 @@ export class Daemon {
     log.info("daemon.stopping", { sessions: this.#service.sessionCount, locks: this.#service.lockCount });
     // Keep the ports bound until the clients are disconnected. A replacement daemon that started earlier
     // would tell resuming clients that their sessions are gone.
-    await this.#own?.finish();
+    await this.#localService?.finish();
     await this.#close();
     this.#libc?.[Symbol.dispose]();
     log.info("daemon.stopped");
@@ -247,7 +255,7 @@ export class Daemon {
   async #close(): Promise<void> {
     await this.#cluster?.stop(() => this.#ports?.close());
     this.#ports?.close();
-    await this.#own?.close();
+    await this.#localService?.close();
     await this.#ports?.closed;
     await this.#context.history?.close();
     await this.#context.notifier?.close();
@@ -365,8 +373,7 @@ function fitLimits(config: Config, libc: Libc | undefined) {
     : config.limits.connectionsMax;
   const plan = planDescriptors(libc ? raiseDescriptorLimit(libc) : ASSUMED_DESCRIPTORS, { connectionsMax });
   const heapBytes = getHeapStatistics().heap_size_limit;
-  const locksMax = config.locksMax ??
-    planLocks({ heapBytes, memoryBytes });
+  const locksMax = config.locksMax ?? planLocks({ heapBytes, memoryBytes });
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
 }
@@ -378,8 +385,8 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
   // its parent's owner even when root creates it. An existing directory keeps its permissions.
   const make = (path: string): number => {
     const failure = libc.makeDirectory(path);
-    const isDeep = failure === -ERRNO.ENOENT && dirname(path) !== path;
-    return isDeep && make(dirname(path)) === 0 ? libc.makeDirectory(path) : failure;
+    const isParentMissing = failure === -ERRNO.ENOENT && dirname(path) !== path;
+    return isParentMissing && make(dirname(path)) === 0 ? libc.makeDirectory(path) : failure;
   };
   if (make(directory) < 0) {
     withErrorContext(

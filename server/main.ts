@@ -9,6 +9,7 @@ import { run } from "../client/cli/main.ts";
 
 const INIT_COMMAND: Command = {
   name: "init",
+  group: "setup",
   operands: "DIR",
   summary: "Create the certificates, keys and settings for a deployment",
   description:
@@ -52,6 +53,7 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
   return [
     {
       name: "serve",
+      group: "setup",
       operands: "",
       summary: "Run the server (the default command)",
       description: `Runs the lock server. Locks are stored in a directory, or in etcd for high availability.
@@ -59,12 +61,13 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
 Every option can also be set in the environment or in the --config file: --http-address becomes DISTRILOCK_HTTP_ADDRESS or "httpAddress". Flags override the environment, which overrides the file. TIME is in seconds unless it has a unit: 500ms, 30s, 5m, 2h, 1d.`,
       options,
       examples: [["distrilock serve --directory /srv/locks", "Run a single server on localhost"]],
-      run: async (_words, args) => await (await import("./cli/serve.ts")).serve(args),
+      run: async (_parsed, args) => await (await import("./cli/serve.ts")).serve(args),
     },
     INIT_COMMAND,
     ...storeCommands(options, OUTPUT_OPTION),
     {
       name: "access-key",
+      group: "setup",
       operands: "new|hash|check …",
       summary: "Generate, hash or check access keys",
       description:
@@ -95,6 +98,7 @@ function storeCommands(options: readonly OptionSpec[], outputOption: OptionSpec)
   return [
     {
       name: "doctor",
+      group: "setup",
       operands: "",
       summary: "Check that a directory or etcd cluster is safe for locks",
       description:
@@ -103,20 +107,22 @@ function storeCommands(options: readonly OptionSpec[], outputOption: OptionSpec)
 The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
       options: [outputOption, ...showingOnly(/^(directory|standalone|etcd|config)/)],
       examples: [["distrilock doctor --directory /srv/locks", "Check a directory before deploying"]],
-      run: async (_words, args) => await (await import("./cli/serve.ts")).doctor(args),
+      run: async (_parsed, args) => await (await import("./cli/serve.ts")).doctor(args),
     },
     {
       name: "raise-tokens",
+      group: "recovery",
       operands: "TOKEN",
       summary: "Make all future fencing tokens exceed TOKEN",
       description:
         `Raises the fencing tokens of a store above TOKEN, and never lowers them. If a store was lost without a backup, pass the highest token that your resources have seen. Stop a directory's servers first. With etcd, restart the active server afterwards.`,
       options: showingOnly(/^(directory|etcd|config)$/),
       examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After losing a store"]],
-      run: async (_words, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
+      run: async (_parsed, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
     },
     {
       name: "repair",
+      group: "recovery",
       operands: "",
       summary: "Make a store with a damaged journal usable again",
       description:
@@ -125,7 +131,7 @@ The server runs the same checks at startup, except for the test with a second pr
 Pass the options of "serve" that select the store. With etcd, leave the servers running.`,
       options: showingOnly(/^(directory|etcd|config)$/),
       examples: [["distrilock repair --directory /srv/locks", "After the server has reported damage"]],
-      run: async (_words, args) => await (await import("./cli/serve.ts")).repair(args),
+      run: async (_parsed, args) => await (await import("./cli/serve.ts")).repair(args),
     },
   ];
 }

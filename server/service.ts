@@ -157,7 +157,7 @@ export class Service {
   readonly #sessions: Sessions;
   readonly #locks: LockCounters;
   readonly #operations = new StoreCounters();
-  readonly #gate: OutputGate | undefined;
+  readonly #outputGate: OutputGate | undefined;
   readonly #jobs: Jobs;
   readonly #health: HealthMonitor;
   readonly #leases: Leases;
@@ -170,8 +170,11 @@ export class Service {
   #timerDueMs = Infinity;
   /** Whether the timer is suspended until the event loop has polled for I/O. */
   #isAwaitingPoll = false;
-  #isWakeScheduled = false;
+  /** The state of the batch that the store can request. "disabled" once the store has closed. */
+  #wakeState: "idle" | "scheduled" | "disabled" = "idle";
+  /** Set from DRAINING on. Resolves when the drain has no session left to wait for. */
   #drained: PromiseWithResolvers<void> | undefined;
+  /** Set from FINISHING on. */
   #finished: Promise<void> | undefined;
   #isClosing = false;
 
@@ -203,7 +206,7 @@ export class Service {
       observer: observers(this.#locks, ...context.extraObservers ?? []),
     });
     const batch = this.#batch;
-    this.#gate = replication &&
+    this.#outputGate = replication &&
       new OutputGate({
         clock,
         timers,
@@ -221,7 +224,7 @@ export class Service {
       afterBatch: () => this.#afterBatch(),
       // In a cluster the journal collects the changes itself, when its previous transaction has completed.
       commit: replication ? () => store.hasChanges && replication.wake() : () => store.commit(),
-      outputGate: this.#gate,
+      outputGate: this.#outputGate,
       onBroken,
     });
     const jobs = this.#jobs = this.#createJobs();
@@ -271,8 +274,8 @@ export class Service {
 
   /** See `JournalHost`. */
   get gate(): OutputGate {
-    assert(this.#gate, "the service belongs to a cluster");
-    return this.#gate;
+    assert(this.#outputGate, "the service belongs to a cluster");
+    return this.#outputGate;
   }
 
   /** See `JournalHost`. */
@@ -311,7 +314,7 @@ export class Service {
 
   /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
   join(events: TransportEvents): Transport {
-    assert(!this.#gate, "in-process clients do not pass the output gate");
+    assert(!this.#outputGate, "in-process clients do not pass the output gate");
     return connectInProcess(this.connections, this.#protocols.native, events);
   }
 
@@ -321,7 +324,7 @@ export class Service {
     this.#batch(() => {
       sessions.terminateRevoked();
       // Watchers need a resync, because they missed events for names that have just become readable [P-62].
-      if (haveRulesChanged) sessions.watches.missed(sessions.clock.now());
+      if (haveRulesChanged) sessions.watches.resyncAll(sessions.clock.now());
     });
   }
 
@@ -385,15 +388,14 @@ export class Service {
   async close(): Promise<void> {
     this.#isClosing = true;
     this.#health.stop();
-    this.#gate?.close();
+    this.#outputGate?.close();
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
     this.#batch(() => this.#sessions.disconnect("all"));
     this.#stopHistory();
     clearTimeout(this.#timer);
     await this.#opened.store.close();
-    // Ignores later wake-ups.
-    this.#isWakeScheduled = true;
+    this.#wakeState = "disabled";
     this.#resources.dispose();
   }
 
@@ -439,10 +441,10 @@ export class Service {
 
   /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
   #wake(): void {
-    if (this.#isWakeScheduled) return;
-    this.#isWakeScheduled = true;
+    if (this.#wakeState !== "idle") return;
+    this.#wakeState = "scheduled";
     queueMicrotask(() => {
-      this.#isWakeScheduled = false;
+      this.#wakeState = "idle";
       this.#batch(() => this.#tick());
     });
   }
@@ -454,7 +456,7 @@ export class Service {
     const lossLog = store.observer = this.#resources.use(new LossLog(log));
     if (!storage) return NO_HISTORY;
     const whenConfirmed = (deliver: () => void) => {
-      if (!this.#gate) return deliver();
+      if (!this.#outputGate) return deliver();
       this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
     };
     const common = { storage, clock, serverName };
@@ -496,17 +498,24 @@ export class Service {
       leases: this.#leases,
     });
     // A standby may forward HTTP clients although this daemon's own HTTP port is off.
-    if (!config.httpAddress && !(this.#gate && app)) return;
+    if (!config.httpAddress && !(this.#outputGate && app)) return;
     const { httpAddress, allowOrigin: origins } = config;
-    const pages = new OriginGuard({
+    const originGuard = new OriginGuard({
       origins,
       host: httpAddress?.host ?? "",
       isLoopback: !!httpAddress && isLoopback(httpAddress),
       allowsAnonymous: () => gate.allowsAnonymous,
     });
-    const answer = app?.handle ?? NOT_FOUND;
+    const handleRequest = app?.handle ?? NOT_FOUND;
     const tcpPort = () => addresses()?.tcp?.port;
-    this.#http = new HttpServer({ connections, protocols: this.#protocols, gate, answer, pages, tcpPort });
+    this.#http = new HttpServer({
+      connections,
+      protocols: this.#protocols,
+      gate,
+      handleRequest,
+      originGuard,
+      tcpPort,
+    });
     tunePort(this.#http.innerPort());
   }
 
@@ -526,7 +535,7 @@ export class Service {
       sessions,
       connections,
       forwardedCount,
-      isActive: () => !this.#gate?.isClosed,
+      isActive: () => !this.#outputGate?.isClosed,
       lags: this.#resources.use(new EventLoopLag(clock)).lags,
       audit: audit.counts,
       reloads,
@@ -546,12 +555,13 @@ export class Service {
 
   #createJobs(): Jobs {
     const { log, limits, notifier, jobWatchIntervalMs } = this.#context;
+    const isThrottled = (event: string) => event === "job.store_failed" || event === "job.internal_error";
     return new Jobs({
       records: this.#opened.jobRecords,
       sessions: this.#sessions,
       timers: this.#timers,
       limits,
-      log: throttledLog(log, this.#resources.use(new Throttle()), (event) => event === "job.store_failed"),
+      log: throttledLog(log, this.#resources.use(new Throttle()), isThrottled),
       notifier,
       watchIntervalMs: jobWatchIntervalMs,
       batch: this.#batch,

@@ -19,6 +19,7 @@ import { fileURLToPath } from "node:url";
 import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 
 const ROOT = new URL("../", import.meta.url);
+const STORES = ["directory", "standalone", "standby"];
 /** Fails a test that hangs, and cancels the rest of its module. Deno has no limit for all tests of a run. */
 const DEADLINE = `
 let timer;
@@ -35,7 +36,13 @@ const isPath = (arg: string, index: number) => !arg.startsWith("-") && args[inde
 const paths = args.filter(isPath);
 const flags = args.filter((arg, index) => !isPath(arg, index));
 
+if (!STORES.includes(store)) {
+  console.error(`Invalid --store=${store}: expected one of ${STORES.join(", ")}.`);
+  Deno.exit(64);
+}
+
 const ALL_FILES = globSync("tests/**/*_test.ts", { cwd: ROOT }).sort();
+const sourceOf = (file: string) => Deno.readTextFileSync(new URL(file, ROOT));
 const isEndToEnd = (file: string) => file.startsWith("tests/e2e/");
 
 function filesUnder(path: string): string[] {
@@ -49,18 +56,27 @@ function filesUnder(path: string): string[] {
 
 function selectFiles(): string[] {
   if (paths.length > 0) return [...new Set(paths.flatMap(filesUnder))];
-  if (isSmoke) {
-    return ALL_FILES.filter((file) => Deno.readTextFileSync(new URL(file, ROOT)).includes(SMOKE_TAG));
-  }
+  if (isSmoke) return ALL_FILES.filter((file) => sourceOf(file).includes(SMOKE_TAG));
   return ALL_FILES.filter((file) => isShort ? !isEndToEnd(file) : !file.startsWith("tests/e2e/nfs/"));
 }
 
-const files = selectFiles();
+/** Whether a file builds every kind of store itself, so that `--store` would only repeat its tests. */
+const usesStoreHarness = (file: string) => sourceOf(file).includes("support/store_harness.ts");
+
+const files = selectFiles().filter((file) => store === "directory" || !usesStoreHarness(file));
+if (files.length === 0) {
+  console.error(`None of these tests depends on --store=${store}.`);
+  Deno.exit(1);
+}
 const [isolated, merged] = [files.filter(isEndToEnd), files.filter((file) => !isEndToEnd(file))];
-// Tests wait for sockets and subprocesses, so there are more jobs than CPUs. An NFS guest needs a whole CPU.
-const hasGuest = files.some((file) => file.startsWith("tests/e2e/nfs/"));
-const extraJobs = hasGuest ? 0 : isolated.length > 0 ? 1 : 4;
-const jobs = Number(Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + extraJobs);
+
+/** Tests wait for sockets and subprocesses, so there are more jobs than CPUs. */
+function extraJobs(): number {
+  // An NFS guest needs a whole CPU.
+  if (files.some((file) => file.startsWith("tests/e2e/nfs/"))) return 0;
+  return isolated.length > 0 ? 1 : 4;
+}
+const jobs = Number(Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + extraJobs());
 
 const folder = Deno.makeTempDirSync({ prefix: "distrilock-tests-" });
 /** Writes a module that imports test files. Deno keeps the order of modules only within one folder. */

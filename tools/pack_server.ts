@@ -63,9 +63,10 @@ const RENEWAL_WORKER = "client/worker/distrilock_worker.ts";
 const SHELL_CHECK = "server/agents/changes.ts";
 const DENO_ENTRY_POINTS = [
   "server/main.ts",
+  "server/agents/init.ts",
   "server/agents/mcp.ts",
   SHELL_CHECK,
-  "server/store/directory/nfs/claim_worker.ts",
+  "server/store/directory/nfs/nfs_worker.ts",
   "server/history/history_worker.ts",
   "tools/npm/supervised.ts",
   RENEWAL_WORKER,

@@ -15,7 +15,7 @@ import { STATISTICS_STEP_MS } from "../server/observe/statistics.ts";
 import { findChromium, openBrowser } from "../tests/e2e/runtimes/browser.ts";
 import { startDaemon, temporaryDirectory } from "../tests/support/daemon.ts";
 import { eventually } from "../tests/support/eventually.ts";
-import { stageIncident } from "../tests/support/incident.ts";
+import { simulateIncident } from "../tests/support/incident.ts";
 import { Visit } from "../tests/e2e/web/visit.ts";
 
 const FOLDER = fileURLToPath(new URL("../docs/pictures/", import.meta.url));
@@ -45,7 +45,7 @@ class SceneClock implements Clock {
   }
 }
 
-interface Act {
+interface ScriptedRequest {
   /** Time before the screenshot. */
   readonly minutesAgo: number;
   readonly client: string;
@@ -57,7 +57,7 @@ interface Act {
 }
 
 /** The acquire requests, in chronological order. */
-const ACTS: readonly Act[] = [
+const REQUESTS: readonly ScriptedRequest[] = [
   {
     minutesAgo: 12.4,
     client: "migration",
@@ -120,7 +120,7 @@ async function drawLocks(chromium: string): Promise<void> {
 }
 
 async function drawHistory(chromium: string): Promise<void> {
-  await using incident = await stageIncident(1_000);
+  await using incident = await simulateIncident(1_000);
   await using browser = await openBrowser(chromium);
   for (const colorScheme of ["light", "dark"] as const) {
     const hash = "#view=history&name=ledger/eu";
@@ -142,7 +142,7 @@ async function capture(
   Deno.writeFileSync(`${FOLDER}${name}.webp`, Uint8Array.fromBase64(data));
 }
 
-interface Stage {
+interface Scene {
   readonly url: string;
   readonly clock: SceneClock;
   /** Closes the clients. */
@@ -150,20 +150,24 @@ interface Stage {
 }
 
 /** Sends each request at its scheduled time, and yields a step number after each clock advance. */
-async function* play({ url, clock, stack }: Stage): AsyncGenerator<number> {
+async function* play({ url, clock, stack }: Scene): AsyncGenerator<number> {
   const clients = new Map<string, Client>();
-  const acts = [...ACTS];
+  const requests = [...REQUESTS];
   for (let leftMs = SCENE_MS; leftMs > 0; leftMs -= STATISTICS_STEP_MS) {
     clock.move(STATISTICS_STEP_MS);
-    for (let act = acts[0]; act && act.minutesAgo * MINUTE_MS >= leftMs; act = acts[0]) {
-      acts.shift();
-      const { client: name, host, name: lock, minutesAgo: _, ...wish } = act;
+    for (
+      let request = requests[0];
+      request && request.minutesAgo * MINUTE_MS >= leftMs;
+      request = requests[0]
+    ) {
+      requests.shift();
+      const { client: name, host, name: lock, minutesAgo: _, ...options } = request;
       const pid = 2_000 + 373 * clients.size;
       const client = clients.get(name) ?? stack.use(await connect(url, { name, host, pid }));
       clients.set(name, client);
       const before = await client.who(lock);
       // Pending requests reject when their client closes.
-      client.acquire(lock, wish).catch(() => {});
+      client.acquire(lock, options).catch(() => {});
       await eventually("the request reaches the daemon", async () => {
         const { held, waiting } = await client.who(lock);
         return held.length + waiting.length > before.held.length + before.waiting.length;

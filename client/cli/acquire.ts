@@ -22,7 +22,7 @@ import { readServers, type Servers, withClientOf, withCloseTimeout } from "./ses
 /** Only lets the client notice a dead connection within seconds. A lease does not depend on the session. */
 const GRACE_MS = 10_000;
 
-/** What identifies a lease. A key that is given without the rest must have only one. */
+/** Identifies a lease. The name and token can be omitted if the key has only one lease. */
 interface LeaseReference {
   readonly key: string;
   readonly name?: string | undefined;
@@ -44,8 +44,8 @@ export async function acquire(args: ParsedArgs): Promise<number> {
       const options = { grace: GRACE_MS, reconnect: true, signal, isQuiet: plan.isQuiet };
       return withClientOf(servers, options, async (client) => {
         await checkNesting(client, plan);
-        const lease = await acquireWith(client, plan, { servers, signal }, (terms) => {
-          return client.lease(plan.names, { ...terms, ttl, key, signal });
+        const lease = await acquireWith(client, plan, { servers, signal }, (params) => {
+          return client.lease(plan.names, { ...params, ttl, key, signal });
         });
         await handOver(lease, keyFile, signal);
         isAcquired = true;
@@ -121,7 +121,7 @@ function withLease(
   work: (lease: Lease) => Promise<void>,
 ): Promise<void> {
   // A draining daemon still serves its leases, but only accepts a session without a grace period.
-  return withClientOf(servers, { visit: true, reconnect: true }, async (client) => {
+  return withClientOf(servers, { queryOnly: true, reconnect: true }, async (client) => {
     await work(await client.restoreLease(name, key, { token }));
   });
 }
@@ -256,15 +256,15 @@ function findReference(text: string, name?: string): LeaseReference | undefined 
   }, name);
 }
 
-/** Returns the lease that the variables describe, selected by `wantedName` or else by their first name. */
+/** Returns the lease that the variables describe, selected by `requestedName` or else by their first name. */
 function referenceOf(
   valueOf: (variable: string) => string | undefined,
-  wantedName: string | undefined,
+  requestedName: string | undefined,
 ): LeaseReference | undefined {
   const key = valueOf("DISTRILOCK_KEY");
   if (!isKeyText(key)) return undefined;
   const names = valueOf("DISTRILOCK_NAME")?.split("\t") ?? [];
-  const name = wantedName ?? names[0];
+  const name = requestedName ?? names[0];
   const tokens = valueOf("DISTRILOCK_TOKEN")?.split(" ") ?? [];
   return { key, name, token: Number(tokens[names.indexOf(name ?? "")]) || undefined };
 }

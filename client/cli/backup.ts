@@ -18,6 +18,7 @@ import { type ParsedArgs, UsageError } from "./command.ts";
 import { printResult, process } from "./output.ts";
 import { withClient } from "./session.ts";
 
+/** Saves the server's data to a file. */
 export async function backup(args: ParsedArgs): Promise<void> {
   const [path = ""] = args.operands;
   const { file, ...summary } = await withClient(args, ({ administrator }) => administrator.backup());
@@ -25,6 +26,7 @@ export async function backup(args: ParsedArgs): Promise<void> {
   await printResult(args, summary, () => `Saved ${contentText(summary)} to ${path}.\n${heldText(summary)}`);
 }
 
+/** Loads a backup file into the server. */
 export async function restore(args: ParsedArgs): Promise<void> {
   const [path = ""] = args.operands;
   const file = accessFile("read", path, () => readFileSync(path));

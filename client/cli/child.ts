@@ -130,7 +130,8 @@ export class Child {
     this.#undecided.add(signal);
     const probes = [this.#sessionProbe, this.#groupProbe];
     const [isForAll, isForGroup] = await Promise.all(probes.map((probe) => probe?.wasSignalled(signal)));
-    this.#received.set(signal, isForAll ? "all" : isForGroup ? "group" : "self");
+    if (isForAll) this.#received.set(signal, "all");
+    else this.#received.set(signal, isForGroup ? "group" : "self");
     this.#undecided.delete(signal);
     const { pid, session } = this;
     if (pid === undefined || (this.#hasExited && this.#subprocesses.length === 0)) return;
@@ -367,7 +368,7 @@ export function readRawInvocation(): RawInvocation | undefined {
  * @throws {UsageError} if an argument was altered and the original bytes are unavailable.
  */
 export function withExactBytes(command: CommandLine, start: RawInvocation | undefined): CommandLine {
-  const isChanged = command.some((word) => word.includes("\ufffd"));
+  const isChanged = command.some((arg) => arg.includes("\ufffd"));
   if (start === undefined) {
     if (!isChanged) return command;
     throw new UsageError(`Cannot run "${command[0]}": arguments must be valid UTF-8 on this system.`);
@@ -383,12 +384,12 @@ export function withExactBytes(command: CommandLine, start: RawInvocation | unde
     'word() { distrilock_word=$(printf %b "$1."); distrilock_word=${distrilock_word%.}; }',
     ...variables.map(({ name, value }) => `word '${escaped(value)}'; export ${name}="$distrilock_word"`),
   ];
-  const words = splitAtNul(start.cmdline).slice(-command.length).map((bytes, index) => {
+  const shellArgs = splitAtNul(start.cmdline).slice(-command.length).map((bytes, index) => {
     if (isPlain(bytes)) return quoted(command[index] ?? "");
     script.push(`word '${escaped(bytes)}'; distrilock_${index}="$distrilock_word"`);
     return `"$distrilock_${index}"`;
   });
-  script.push(["exec", ...restoreVariablesPrefix(command[0]).map(quoted), ...words].join(" "));
+  script.push(["exec", ...restoreVariablesPrefix(command[0]).map(quoted), ...shellArgs].join(" "));
   // Split the script because execve(2) limits each argument to 128 KiB.
   const parts = script.join("\n").match(/.{1,30000}/gsu) ?? [];
   return ["/bin/sh", "-c", 'IFS=; eval "$*"', "sh", ...parts];
@@ -517,9 +518,11 @@ export function parseStat(line: string): ProcessInfo | undefined {
   const [, pid, program = "", state = "", numbers = ""] = /^(\d+) \((.*)\) (\S) (.*)$/s.exec(line) ?? [];
   if (pid === undefined) return undefined;
   const [parent = 0, group = 0, session = 0, terminal = 0, ...more] = numbers.split(" ").map(Number);
+  const threadCount = more[12] ?? 1;
+  const startedAt = more[14] ?? 0;
   // The state describes only the main thread. Other threads can keep running after it calls pthread_exit(3).
-  const isZombie = "ZX".includes(state) && (more[12] ?? 1) <= 1;
-  return { pid: Number(pid), program, parent, group, session, terminal, startedAt: more[14] ?? 0, isZombie };
+  const isZombie = "ZX".includes(state) && threadCount <= 1;
+  return { pid: Number(pid), program, parent, group, session, terminal, startedAt, isZombie };
 }
 
 /** Whether a process started with `NAME=value` in its environment. False if that is unreadable. */
@@ -642,10 +645,10 @@ export class SignalProbe {
   #start(): ChildProcess {
     // Keep the marker variables of enclosing `distrilock lock` commands, so that their supervisors signal the
     // probe along with the command.
-    const marks = Object.entries(process.env).filter(([name]) => name.startsWith("DISTRILOCK_IN_"));
+    const markers = Object.entries(process.env).filter(([name]) => name.startsWith("DISTRILOCK_IN_"));
     const probe = spawn("/bin/sh", ["-c", "ulimit -c 0; exec cat"], {
       cwd: "/",
-      env: { PATH: toolPath(), ...Object.fromEntries(marks) },
+      env: { PATH: toolPath(), ...Object.fromEntries(markers) },
       stdio: ["pipe", "pipe", "ignore"],
       detached: this.#hasOwnSession,
     });

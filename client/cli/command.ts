@@ -45,7 +45,21 @@ export interface ArgsSpec {
   readonly options: readonly OptionSpec[];
 }
 
+/** The headings of `distrilock --help`, in order. */
+export const COMMAND_GROUPS = {
+  locking: "Take and use locks",
+  jobs: "Run scheduled jobs and elect leaders",
+  inspection: "Inspect locks",
+  unblocking: "Free stuck locks",
+  setup: "Set up",
+  operation: "Operate a server",
+  recovery: "Back up and recover",
+  agents: "Coordinate coding agents",
+} as const;
+
 export interface Command extends ArgsSpec {
+  /** The heading under which `distrilock --help` lists the command. */
+  readonly group: keyof typeof COMMAND_GROUPS;
   /** One line, for the list of commands. */
   readonly summary: string;
   /** The description in `--help`, with blank lines between paragraphs. */
@@ -231,11 +245,12 @@ interface OptionToken {
 }
 
 function checkedValue(option: OptionSpec, { rawName, value, inlineValue }: OptionToken): string {
-  const { value: expected, choices = expected === undefined ? ["true", "false"] : undefined } = option;
-  if (expected === undefined && value === undefined) return "true";
+  const isFlag = option.value === undefined;
+  const choices = isFlag ? ["true", "false"] : option.choices;
+  if (isFlag && value === undefined) return "true";
   // Treat "--reason --server x" as a missing value. "--reason=--server" passes such a value explicitly.
   if (value === undefined || (inlineValue === false && value.startsWith("--"))) {
-    throw new UsageError(`Option ${rawName} requires a value (${expected}).`);
+    throw new UsageError(`Option ${rawName} requires a value (${option.value}).`);
   }
   if (choices === undefined || choices.includes(value)) return value;
   throw new UsageError(`Invalid ${rawName} ${JSON.stringify(value)}: expected one of ${choices.join(", ")}.`);
@@ -248,22 +263,24 @@ function checkOperands(spec: ArgsSpec, { operands, tail }: ParsedArgs): void {
   if (missing !== undefined && !/^[[…]/.test(missing)) {
     throw new UsageError(`Missing argument ${missing} for "${name}".`);
   }
-  for (const [index, word] of operands.entries()) {
-    const kind = kinds[index] ?? kinds.slice(-1).find((last) => /…]?$/.test(last));
-    const fault = kind === undefined
-      ? `${name} takes ${kinds.length === 0 ? "options only" : usage}`
-      : kind.includes("|") && !kind.split("|").includes(word)
-      ? `expected ${kind}`
-      : kind.includes("NAME")
-      ? lockNameFault(word)
-      : kind.includes("PREFIX")
-      ? lockPrefixFault(word)
-      : undefined;
-    if (fault !== undefined) throw new UsageError(`Invalid argument ${JSON.stringify(word)}: ${fault}.`);
+  const repeatedKind = kinds.slice(-1).find((last) => /…]?$/.test(last));
+  const surplusFault = `${name} takes ${kinds.length === 0 ? "options only" : usage}`;
+  for (const [index, operand] of operands.entries()) {
+    const kind = kinds[index] ?? repeatedKind;
+    const fault = kind === undefined ? surplusFault : operandFault(kind, operand);
+    if (fault !== undefined) throw new UsageError(`Invalid argument ${JSON.stringify(operand)}: ${fault}.`);
   }
   if (tail !== undefined && !usage.includes("-- CMD")) {
     throw new UsageError(`Unexpected --: "${name}" does not run a command.`);
   }
+}
+
+/** Validates an operand against its placeholder. Returns a clause for an error message if it is invalid. */
+function operandFault(kind: string, operand: string): string | undefined {
+  if (kind.includes("|") && !kind.split("|").includes(operand)) return `expected ${kind}`;
+  if (kind.includes("NAME")) return lockNameFault(operand);
+  if (kind.includes("PREFIX")) return lockPrefixFault(operand);
+  return undefined;
 }
 
 /** Returns the positional placeholders of a usage string, such as `["NAME", "[TEXT]"]`. */
@@ -276,17 +293,15 @@ function unknownOption(
   spec: ArgsSpec,
   options: readonly OptionSpec[],
 ): UsageError {
-  const { name, operands } = spec;
+  const message = `Unknown option ${rawName} for "${spec.name}".`;
+  const replacement = suggestReplacement(rawName, spec);
+  if (replacement !== undefined) return new UsageError(`${message} Use ${replacement}.`);
   const suggestion = closestMatch(rawName, options.map(({ name }) => `--${name}`));
-  const expected = suggestReplacement(rawName, spec);
-  const hint = expected !== undefined
-    ? ` Use ${expected}.`
-    : suggestion !== undefined
-    ? ` Did you mean ${suggestion}?`
-    : operands.includes("[TEXT]")
-    ? " Put -- before a value that starts with a dash."
-    : "";
-  return new UsageError(`Unknown option ${rawName} for "${name}".${hint}`);
+  if (suggestion !== undefined) return new UsageError(`${message} Did you mean ${suggestion}?`);
+  if (spec.operands.includes("[TEXT]")) {
+    return new UsageError(`${message} Put -- before a value that starts with a dash.`);
+  }
+  return new UsageError(message);
 }
 
 /** Suggests a replacement for a flock(1) or Consul option, or for an option placed before the command. */
@@ -316,13 +331,13 @@ const LETTERS_PER_EDIT = 2;
  * equal(closestMatch("--steal", ["--reason", "--server"]), undefined);
  * ```
  */
-export function closestMatch(word: string, words: readonly string[]): string | undefined {
+export function closestMatch(word: string, candidates: readonly string[]): string | undefined {
   const { length } = word.replace(/^-+/, "");
   const distanceMax = Math.max(1, Math.floor(length / LETTERS_PER_EDIT));
-  const [likely] = words.map((known) => ({ known, mistakes: editDistance(word, known) }))
-    .filter(({ mistakes: distance }) => distance <= distanceMax)
-    .sort((one, other) => one.mistakes - other.mistakes);
-  const prefixMatches = words.filter((known) => length > 1 && known.startsWith(word));
+  const [likely] = candidates.map((known) => ({ known, distance: editDistance(word, known) }))
+    .filter(({ distance }) => distance <= distanceMax)
+    .sort((one, other) => one.distance - other.distance);
+  const prefixMatches = candidates.filter((known) => length > 1 && known.startsWith(word));
   return likely?.known ?? (prefixMatches.length === 1 ? prefixMatches[0] : undefined);
 }
 

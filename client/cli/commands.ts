@@ -54,16 +54,19 @@ export const SERVER_OPTIONS: readonly OptionSpec[] = [
 
 const QUERY_OPTIONS = [OUTPUT_OPTION, ...SERVER_OPTIONS];
 
-const WAIT_OPTIONS: readonly OptionSpec[] = [
-  { name: "no-wait", short: "n", help: "Fail immediately if the lock is unavailable" },
-  {
-    name: "wait",
-    short: "w",
-    value: "TIME",
-    help:
-      "Maximum time to wait for the lock, in seconds or with a unit: 500ms, 30s, 5m, 2h (default unlimited)",
-  },
-];
+/** Returns `--no-wait` and `--wait`. `defaultWait` describes how long the command waits without them. */
+function waitOptions(defaultWait = "unlimited"): readonly OptionSpec[] {
+  return [
+    { name: "no-wait", short: "n", help: "Fail immediately if the lock is unavailable" },
+    {
+      name: "wait",
+      short: "w",
+      value: "TIME",
+      help:
+        `Maximum time to wait for the lock, in seconds or with a unit: 500ms, 30s, 5m, 2h (default ${defaultWait})`,
+    },
+  ];
+}
 
 const TOKEN_OPTION: OptionSpec = { name: "token", value: "N", help: "The lock's fencing token" };
 
@@ -136,7 +139,6 @@ const KEY_OPTIONS: readonly OptionSpec[] = [
 
 /** The options of `lock` and `once`. */
 const RUN_OPTIONS: readonly OptionSpec[] = [
-  ...WAIT_OPTIONS,
   {
     name: "exit-code",
     short: "E",
@@ -187,10 +189,11 @@ const RUN_OPTIONS: readonly OptionSpec[] = [
   ...SERVER_OPTIONS,
 ];
 
-/** The commands, in the order that `--help` lists them. */
+/** The commands, in the order that `--help` lists them within each group. */
 export const COMMANDS: readonly Command[] = [
   {
     name: "lock",
+    group: "locking",
     operands: "NAME… [OPTION…] -- CMD [ARG…]",
     summary: "Run a command while holding a lock",
     description:
@@ -205,6 +208,7 @@ If the lock is lost or about to expire, CMD and its subprocesses are terminated 
       ...CHOICE_OPTIONS,
       ...QUEUE_OPTIONS,
       REENTRANT_OPTION,
+      ...waitOptions(),
       ...RUN_OPTIONS,
     ],
     examples: [
@@ -231,6 +235,7 @@ If the lock is lost or about to expire, CMD and its subprocesses are terminated 
   },
   {
     name: "once",
+    group: "jobs",
     operands: "NAME [OPTION…] -- CMD [ARG…]",
     summary: "Run a scheduled job once per period across all hosts",
     description:
@@ -267,6 +272,7 @@ CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_A
       },
       { name: "no-capture", help: "Do not record the last 2 KB of stderr when CMD fails" },
       { name: "force", help: "Run CMD even if it has succeeded, has no attempts left or is paused" },
+      ...waitOptions("until the period ends, or unlimited with --force"),
       ...RUN_OPTIONS.filter(({ name }) => name !== "at-least"),
     ],
     examples: [
@@ -280,6 +286,7 @@ CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_A
   },
   {
     name: "jobs",
+    group: "jobs",
     operands: "[NAME]",
     summary: "Show the status and recent runs of scheduled jobs",
     description:
@@ -299,6 +306,7 @@ CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_A
   },
   {
     name: "lead",
+    group: "jobs",
     operands: "NAME [OPTION…] -- CMD [ARG…]",
     summary: "Run a command on one elected host, with failover",
     description:
@@ -337,6 +345,7 @@ Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be
   },
   {
     name: "acquire",
+    group: "locking",
     operands: "NAME… --ttl TIME [OPTION…]",
     summary: "Acquire a lock and keep it after exiting",
     description:
@@ -362,7 +371,8 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
       TREE_OPTION,
       ...CHOICE_OPTIONS,
       ...QUEUE_OPTIONS,
-      ...RUN_OPTIONS.filter(({ name }) => ["no-wait", "wait", "exit-code", "quiet", "label"].includes(name)),
+      ...waitOptions(),
+      ...RUN_OPTIONS.filter(({ name }) => ["exit-code", "quiet", "label"].includes(name)),
       {
         name: "reason",
         value: "TEXT",
@@ -378,6 +388,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   },
   {
     name: "renew",
+    group: "locking",
     operands: "[NAME]",
     summary: "Renew a lock taken with acquire",
     description:
@@ -392,6 +403,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   },
   {
     name: "release",
+    group: "locking",
     operands: "[NAME]",
     summary: "Release a lock taken with acquire",
     description:
@@ -402,6 +414,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   },
   {
     name: "ls",
+    group: "inspection",
     operands: "[PREFIX]",
     summary: "List locks that have holders or waiters",
     description:
@@ -415,6 +428,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   },
   {
     name: "who",
+    group: "inspection",
     operands: "NAME",
     summary: "Show a lock's holders and waiters",
     description:
@@ -428,6 +442,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   },
   {
     name: "explain",
+    group: "inspection",
     operands: "NAME",
     summary: "Show what is blocking a lock",
     description:
@@ -438,6 +453,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   },
   {
     name: "history",
+    group: "inspection",
     operands: "[NAME]",
     summary: "Show who held and waited for locks, and how that ended",
     description:
@@ -463,6 +479,7 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
   },
   {
     name: "top",
+    group: "inspection",
     operands: "[NAME]",
     summary: "Rank locks by the time spent waiting for them",
     description:
@@ -481,6 +498,7 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
   },
   {
     name: "watch",
+    group: "inspection",
     operands: "[PREFIX]",
     summary: "Stream lock events",
     description:
@@ -494,13 +512,14 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
   },
   {
     name: "value",
+    group: "locking",
     operands: "NAME [TEXT]",
     summary: "Get or set the value stored with a lock",
     description:
       `Without TEXT, prints the stored value without waiting for the lock. Exits with 1 if there is no value. If the last writer died while holding the lock, the value is invalid: it is still printed, but the exit code is 76.
 
 With TEXT, acquires NAME in update (PW) mode, stores TEXT (up to ${VALUE_BYTES_MAX} bytes; '' deletes the value) and releases the lock. Exits with 75 if the lock is not acquired in time.`,
-    options: [...WAIT_OPTIONS, ...QUERY_OPTIONS],
+    options: [...waitOptions(), ...QUERY_OPTIONS],
     examples: [
       ["distrilock value import", "Read the last import's checkpoint"],
       ["distrilock value import 'page 7'", "Save a checkpoint"],
@@ -509,6 +528,7 @@ With TEXT, acquires NAME in update (PW) mode, stores TEXT (up to ${VALUE_BYTES_M
   },
   {
     name: "verify",
+    group: "locking",
     operands: "[NAME --token N]",
     summary: "Check whether a lock is still held",
     description:
@@ -524,6 +544,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "sessions",
+    group: "inspection",
     operands: "",
     summary: "List client sessions",
     description:
@@ -537,6 +558,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "status",
+    group: "operation",
     operands: "",
     summary: "Show server status and cluster health",
     description:
@@ -550,6 +572,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "break",
+    group: "unblocking",
     operands: "NAME --token N --reason TEXT",
     summary: "Force-release another client's lock",
     description:
@@ -560,6 +583,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "kick",
+    group: "unblocking",
     operands: "SESSION --reason TEXT",
     summary: "Terminate another client's session",
     description:
@@ -570,6 +594,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "drain",
+    group: "operation",
     operands: "",
     summary: "Shut the server down gracefully",
     description:
@@ -580,6 +605,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "forget",
+    group: "operation",
     operands: "SERVER",
     summary: "Stop reporting a retired server as down",
     description:
@@ -590,6 +616,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "backup",
+    group: "recovery",
     operands: "FILE",
     summary: "Save a running server's data to a file",
     description:
@@ -600,6 +627,7 @@ The lock can be lost right after the check. For full protection, have the resour
   },
   {
     name: "restore",
+    group: "recovery",
     operands: "FILE",
     summary: "Load a backup into a new server",
     description:

@@ -8,10 +8,13 @@
 import { type Command, operandKinds, optionsOf, type OptionSpec } from "./command.ts";
 import { printData } from "./output.ts";
 
+const SCRIPTS = { bash: bashScript, zsh: zshScript, fish: fishScript };
+
 /** Creates the `completion` command, whose scripts cover `others` and the command itself. */
 export function completion(others: readonly Command[]): Command {
   const command: Command = {
     name: "completion",
+    group: "setup",
     operands: "bash|zsh|fish",
     summary: "Print a shell completion script",
     description: "Prints a script that adds tab completion for commands, options and option values.",
@@ -25,7 +28,7 @@ export function completion(others: readonly Command[]): Command {
       ],
     ],
     async run({ operands: [shell] }) {
-      const script = shell === "bash" ? bashScript : shell === "zsh" ? zshScript : fishScript;
+      const script = SCRIPTS[shell as keyof typeof SCRIPTS];
       await printData(script([...others, command]));
     },
   };
@@ -43,7 +46,7 @@ function optionNames({ name, short }: OptionSpec): readonly string[] {
 }
 
 function bashScript(commands: readonly Command[]): string {
-  const words = commands.map((command) => {
+  const cases = commands.map((command) => {
     const words = [...optionsOf(command).map(({ name }) => `--${name}`), ...operandChoices(command)];
     return `    ${command.name}) words='${words.join(" ")}' ;;`;
   });
@@ -74,7 +77,7 @@ _distrilock() {
 ${values.join("\n")}
   esac
   case $command in
-${words.join("\n")}
+${cases.join("\n")}
   esac
   COMPREPLY=($(compgen -W "$words" -- "$word"))
 }

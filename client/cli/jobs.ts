@@ -14,6 +14,7 @@ const ACTIONS = { pause: "pauseJob", resume: "resumeJob", remove: "removeJob" } 
 const JOB_HEADINGS = ["NAME", "STATUS", "LAST SUCCESS", "NEXT DUE", "SCHEDULE"] as const;
 const UNHEALTHY: readonly Job["status"][] = ["failed", "overdue", "damaged"];
 
+/** Lists or changes jobs, and resolves to the exit code. */
 export async function jobs(args: ParsedArgs): Promise<number> {
   const [name] = args.operands;
   const [option, other] = (["pause", "resume", "remove", "check"] as const).filter((each) => args.has(each));
@@ -24,7 +25,9 @@ export async function jobs(args: ParsedArgs): Promise<number> {
     return isFound ? EXIT_CODES.ok : notFound(name);
   }
   return await withClient(args, async (client) => {
-    const found = (await client.jobs({ prefix: name })).filter((job) => job.name === (name ?? job.name));
+    const found = (await client.jobs({ prefix: name })).filter((job) =>
+      name === undefined || job.name === name
+    );
     const [first] = found;
     if (name !== undefined && !first) return notFound(name);
     if (args.has("check")) {
@@ -35,9 +38,9 @@ export async function jobs(args: ParsedArgs): Promise<number> {
     if (!first) {
       printMessage('No jobs are visible to you. A job appears when "distrilock once" first runs it.');
     }
-    const one = name === undefined ? undefined : first;
-    const format = (options: TableOptions) => one ? jobReport(one, options) : jobTable(found, options);
-    await printResult(args, one ?? found, format, client.now());
+    const job = name === undefined ? undefined : first;
+    const format = (options: TableOptions) => job ? jobReport(job, options) : jobTable(found, options);
+    await printResult(args, job ?? found, format, client.now());
     return EXIT_CODES.ok;
   });
 }

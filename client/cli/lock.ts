@@ -20,7 +20,7 @@ import { isSettledFirst } from "../connection.ts";
 import { LockError, LockLostError } from "../errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../failover.ts";
 import { withoutMargin } from "../expiry_timer.ts";
-import type { Lock, LockField, LockTerms } from "../lock.ts";
+import type { Lock, LockField, LockParams } from "../lock.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../watch.ts";
 import {
@@ -37,6 +37,7 @@ import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPl
 import { checkNesting, withEnclosing } from "./nesting.ts";
 import { describe, durationText, flushMessages, holderText, printMessage, quoteNames } from "./output.ts";
 import {
+  type ClientOptions,
   LOCK_CONNECT_TIMEOUT_MS,
   readServers,
   type Servers,
@@ -75,8 +76,8 @@ export async function lock(args: ParsedArgs): Promise<number> {
           signals.forwardTo(child);
           return await child.exited;
         }
-        const lock = await acquireWith(client, plan, { servers, signal: signals.waiting }, (terms) => {
-          return requestLock(client, plan.names, terms, signals.waiting);
+        const lock = await acquireWith(client, plan, { servers, signal: signals.waiting }, (params) => {
+          return requestLock(client, plan.names, params, signals.waiting);
         });
         const run = { client, lock, plan, command, servers, signals };
         return await runHolding(run) ?? EXIT_CODES.unreachable;
@@ -120,7 +121,7 @@ export async function lead(args: ParsedArgs): Promise<number> {
         exitCode = code ?? EXIT_CODES.unreachable;
         if (code === undefined || signals.requestedExit(code) || NOT_RUN.has(code)) return ending.abort();
         if (lock.signal.aborted) return;
-        // Omit code 76, which may come from the supervisor terminating the command before the lease expired.
+        // Omit code 76, which may come from the supervisor terminating the command before the lock expired.
         const how = code === EXIT_CODES.lost ? "exited" : `exited with ${code}`;
         printMessage(`The command ${how}. It will restart when this host is re-elected.`);
       }).finally(() => clearTimeout(noticeTimer));
@@ -166,10 +167,11 @@ export async function withSignals(
 /** Exit codes meaning that the command cannot be started, so `lead` should not retry it. */
 const NOT_RUN: ReadonlySet<number> = new Set([EXIT_CODES.notExecutable, EXIT_CODES.notFound]);
 
+/** Returns the client options of a command that runs a child under a lock. */
 export function connectOptions(
   { times, everyMs, isQuiet }: LockPlan,
   { waiting }: CommandSignals,
-): Parameters<typeof withClientOf>[1] {
+): ClientOptions {
   const connectTimeoutMs = defaultConnectTimeout(everyMs);
   // `once` is expected to wait out a daemon outage. Stay quiet, because cron mails any output.
   isQuiet ||= everyMs !== undefined;
@@ -179,7 +181,7 @@ export function connectOptions(
 const EXIT_SIGNALS: readonly NodeJS.Signals[] = ["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"];
 
 /** Forwards signals to the running command. If no command is running, a signal aborts `waiting`. */
-export class CommandSignals {
+class CommandSignals {
   readonly #waiting = new AbortController();
   readonly #watch = new SignalWatch((signal) => this.#receive(signal));
   readonly #received = new Set<NodeJS.Signals>();
@@ -219,6 +221,7 @@ export class CommandSignals {
   }
 }
 
+/** A granted lock and the command to run under it. */
 export interface HeldRun {
   readonly client: ConnectedClient;
   readonly lock: Lock;
@@ -244,19 +247,19 @@ export interface CommandEnd {
 }
 
 /**
- * Runs the command and releases the lock. Resolves to the exit code, or to undefined if the server's lease is
- * too short to run the command safely.
+ * Runs the command and releases the lock. Resolves to the exit code, or to undefined if the lock's validity
+ * is too short to run the command safely.
  */
 export async function runHolding(run: HeldRun): Promise<number | undefined> {
   const { client, lock, plan, command, servers, signals, recorder } = run;
   // A signal may have arrived between the grant and this point.
   signals.waiting.throwIfAborted();
-  // Use the full lease duration. `lock.remaining()` also shrinks when this process is paused.
+  // Use the full validity period. `lock.remaining()` also shrinks when this process is paused.
   const { ttlMs = Infinity, maxHoldMs = Infinity } = plan.times;
   const lifeMs = Math.min(client.sessionOf(lock)?.guaranteedMs ?? Infinity, ttlMs, maxHoldMs);
   const guaranteedMs = withoutMargin(lifeMs);
   const times = fittedTimes(run, guaranteedMs);
-  if (plan.onLost !== "ignore" && !isLeaseLongEnough(run, times, guaranteedMs)) {
+  if (plan.onLost !== "ignore" && !isValidLongEnough(run, times, guaranteedMs)) {
     await lock[Symbol.asyncDispose]();
     return undefined;
   }
@@ -347,7 +350,7 @@ export async function acquireWith<T>(
     readonly servers: Servers;
     readonly signal: AbortSignal;
   },
-  request: (terms: LockTerms) => Promise<T>,
+  request: (params: LockParams) => Promise<T>,
 ): Promise<T> {
   const { wait: waitMs = Infinity, everyMs } = plan;
   const connectTimeoutMs = servers.connectTimeoutMs ?? defaultConnectTimeout(everyMs);
@@ -361,22 +364,19 @@ export async function acquireWith<T>(
       : void reportHolder(client, plan.names);
   const noticeTimer = isQuiet ? undefined : setTimeout(reportWait, WAIT_NOTICE_MS);
   try {
-    for (const requestedMs = RUNTIME_CLOCK.now();;) {
-      const [nowMs, requestSession] = [RUNTIME_CLOCK.now(), client.session];
+    const requestedMs = RUNTIME_CLOCK.now();
+    for (;;) {
+      const nowMs = RUNTIME_CLOCK.now();
+      const requestSession = client.session;
       const wait = waitMs === Infinity ? undefined : Math.max(0, Math.round(requestedMs + waitMs - nowMs));
       try {
-        return await request(termsOf({ ...plan, wait }));
+        return await request(lockParamsOf({ ...plan, wait }));
       } catch (error) {
         if (!(error instanceof LockError)) throw error;
-        // Being blocked by our own earlier attempt, granted late and kept for `--at-least`, is not contention
-        // either.
-        if (transientError && error.blockedBy.some(({ session }) => session === client.session)) {
-          throw transientError;
-        }
-        if (
-          requestSession !== client.session &&
-          error.blockedBy.some(({ session }) => session === requestSession)
-        ) {
+        const blockingSessions = error.blockedBy.map(({ session }) => session);
+        // An earlier attempt that was granted late and kept for `--at-least` is not contention.
+        if (transientError && blockingSessions.includes(client.session)) throw transientError;
+        if (requestSession !== client.session && blockingSessions.includes(requestSession)) {
           const message =
             `${error.message} The blocker is this command's previous session, which closed during the request.`;
           throw new LockError({ code: "SESSION_GONE", message });
@@ -403,7 +403,7 @@ export async function acquireWith<T>(
 }
 
 /** Returns the plan's request. An option of the protocol that is missing here is a type error. */
-function termsOf(plan: LockPlan): Required<Pick<LockTerms, LockField>> {
+function lockParamsOf(plan: LockPlan): Required<Pick<LockParams, LockField>> {
   const { mode, tree, any, slots, take, wait, reason, labels, priority, supersede } = plan;
   const { ttlMs: ttl, maxHoldMs: maxHold, atLeastMs: atLeast } = plan.times;
   const choice = { mode, tree, any, slots, take };
@@ -417,10 +417,10 @@ function termsOf(plan: LockPlan): Required<Pick<LockTerms, LockField>> {
 export async function requestLock(
   client: ConnectedClient,
   names: readonly string[],
-  terms: LockTerms,
+  params: LockParams,
   signal: AbortSignal,
 ): Promise<Lock> {
-  const acquired = client.acquire(names, terms);
+  const acquired = client.acquire(names, params);
   // After a signal, nothing awaits this promise, and it rejects when the client closes.
   acquired.catch(() => {});
   await isSettledFirst(acquired, signal);
@@ -433,9 +433,11 @@ async function reportHolder(client: ConnectedClient, names: readonly string[]): 
     const reports = await Promise.all(names.map((name) => client.who(name)));
     // After an outage, the response can arrive when the lock has already been granted.
     if (reports.some(({ held }) => held.some(({ session }) => session === client.session))) return;
-    const report = reports.find(({ heldCount, external, paths }) =>
+    const held = reports.find(({ heldCount, external, paths }) =>
       heldCount > 0 || external !== null || paths
-    ) ?? reports.find(({ waiting: [first] }) => first && first.session !== client.session);
+    );
+    const queued = reports.find(({ waiting: [first] }) => first && first.session !== client.session);
+    const report = held ?? queued;
     const what = report === undefined
       ? quoteNames(names)
       : `"${report.name}", ${holderText(report, client.now())}`;
@@ -459,21 +461,18 @@ function reportNotAcquired(error: LockError, { notAcquiredCode, isQuiet }: LockP
   return code;
 }
 
-/** Fits the plan's timing to the server's lease, and warns if that shortens the cleanup time. */
+/** Fits the plan's timing to the lock's validity, and warns if that shortens the cleanup time. */
 function fittedTimes({ lock: { guarantee }, plan }: HeldRun, guaranteedMs: number): LockTimes {
   const times = fitToGuarantee(plan.times, { guarantee, guaranteedMs });
   if (times.killAfterMs < plan.times.killAfterMs && plan.onLost !== "ignore") {
-    printMessage(
-      `With --grace 0, the command has only ${
-        durationText(times.killAfterMs)
-      } to exit if the connection is lost.`,
-    );
+    const cleanupTime = durationText(times.killAfterMs);
+    printMessage(`With --grace 0, the command has only ${cleanupTime} to exit if the connection is lost.`);
   }
   return times;
 }
 
-/** Whether the lease leaves enough time to terminate the command. Servers may grant less than requested. */
-function isLeaseLongEnough(
+/** Whether the lock stays valid long enough to terminate the command. Servers may shorten a grace period. */
+function isValidLongEnough(
   { client, lock }: HeldRun,
   { graceMs, killAfterMs, leadMs }: LockTimes,
   guaranteedMs: number,
@@ -484,11 +483,10 @@ function isLeaseLongEnough(
     );
   }
   if (guaranteedMs > leadMs) return true;
-  const certain = durationText(Math.floor(guaranteedMs));
+  const names = quoteNames(lock.names);
+  const validity = durationText(Math.floor(guaranteedMs));
   printMessage(
-    `The server guarantees lock ${
-      quoteNames(lock.names)
-    } for only ${certain}, too short to stop the command. ` +
+    `The server guarantees lock ${names} for only ${validity}, too short to stop the command. ` +
       `Set --kill-after below ${durationText(killAfterMs)}, or raise the server's --grace-max.`,
   );
   return false;
@@ -526,7 +524,7 @@ async function runUnsupervised(run: HeldRun, child: Child): Promise<number> {
 }
 
 /**
- * Runs the command under a supervisor that terminates it before another client can acquire the lock. `mark`
+ * Runs the command under a supervisor that terminates it before another client can acquire the lock. `marker`
  * is the environment variable that identifies the command's process tree.
  */
 async function runSupervised(
@@ -647,9 +645,11 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
     const isQuick = await isSettledFirst(released, AbortSignal.timeout(RESPONSE_MS));
     if (isQuick || await isSettledFirst(released, signals.waiting, timeout.signal)) {
       await released;
-    } else {printMessage(
+    } else {
+      printMessage(
         `Cannot release ${names}: no server is responding. The lock will expire after the grace period.`,
-      );}
+      );
+    }
     return true;
   } catch (error) {
     if (!(error instanceof LockError)) throw error;

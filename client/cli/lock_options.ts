@@ -36,9 +36,9 @@ export interface LockPlan {
   /** Treat the names as paths and lock their subtrees. */
   readonly tree: boolean;
   /** `any`, `slots` and `take` are passed to the client's `acquire` unchanged. */
-  readonly any?: number;
-  readonly slots?: number;
-  readonly take?: number;
+  readonly any: number | undefined;
+  readonly slots: number | undefined;
+  readonly take: number | undefined;
   /** In milliseconds. 0 tries once, and undefined waits indefinitely. */
   readonly wait: number | undefined;
   readonly priority: number | undefined;
@@ -85,7 +85,9 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
     names,
     mode: parseMode(args.text("mode") ?? "EX")!,
     tree: args.has("tree"),
-    ...Object.fromEntries(["any", "slots", "take"].flatMap((option) => readCount(args, option))),
+    any: args.integer("any", SLOTS_MAX),
+    slots: args.integer("slots", SLOTS_MAX),
+    take: args.integer("take", SLOTS_MAX),
     wait: readWait(args),
     priority: readPriority(args.text("priority")),
     supersede: args.has("supersede") || undefined,
@@ -154,14 +156,6 @@ function hasFixedMinute(schedule: string): boolean {
   return isNickname || secondAndMinute.every((field) => /^\d+$/.test(field));
 }
 
-function readCount(args: ParsedArgs, option: string): [string, number][] {
-  const text = args.text(option);
-  if (text === undefined) return [];
-  const count = Number(text);
-  if (Number.isInteger(count) && count >= 1 && count <= SLOTS_MAX) return [[option, count]];
-  throw new UsageError(`Invalid --${option} ${text}: expected an integer from 1 to ${SLOTS_MAX}.`);
-}
-
 function readPriority(text: string | undefined): number | undefined {
   if (text === undefined) return undefined;
   if (/^-?\d+$/.test(text) && Math.abs(Number(text)) <= PRIORITY_MAX) return Number(text);
@@ -186,12 +180,11 @@ function readLabels(texts: readonly string[]): Labels | undefined {
   const labels = new Map<string, string>();
   for (const text of texts) {
     const [, name = "", value = ""] = /^([^=]+)=(.*)$/s.exec(text) ?? [];
-    const fault = name === ""
-      ? "expected KEY=VALUE"
-      : labels.has(name)
-      ? `duplicate key "${name}"`
-      : textFault(name, WORD_BYTES_MAX) ?? textFault(value, WORD_BYTES_MAX);
-    if (fault !== undefined) throw new UsageError(`Invalid --label ${text}: ${fault}.`);
+    const invalid = (fault: string) => new UsageError(`Invalid --label ${text}: ${fault}.`);
+    if (name === "") throw invalid("expected KEY=VALUE");
+    if (labels.has(name)) throw invalid(`duplicate key "${name}"`);
+    const fault = textFault(name, WORD_BYTES_MAX) ?? textFault(value, WORD_BYTES_MAX);
+    if (fault !== undefined) throw invalid(fault);
     labels.set(name, value);
   }
   return Object.fromEntries(labels);
@@ -236,7 +229,7 @@ export interface LockTimes {
   readonly maxHoldMs: number | undefined;
   /** The minimum hold, which applies even after the command exits. */
   readonly atLeastMs: number | undefined;
-  /** How long before the lease expires the command receives SIGTERM. */
+  /** How long before the lock expires the command receives SIGTERM. */
   readonly leadMs: number;
 }
 
@@ -272,11 +265,11 @@ export function fitTimes({ isGraceful, ttlMs, maxHoldMs, atLeastMs, ...given }: 
   );
   const lifetimes = [
     // `--grace 0` disables the grace period, so the minimum does not apply.
-    { name: "grace", ms: graceMs || undefined, leastMs: GRACE_MS_MIN },
-    { name: "ttl", ms: ttlMs, leastMs: LIFE_MS_MIN },
-    { name: "max-hold", ms: maxHoldMs, leastMs: LIFE_MS_MIN },
+    { name: "grace", ms: graceMs || undefined, minMs: GRACE_MS_MIN },
+    { name: "ttl", ms: ttlMs, minMs: LIFE_MS_MIN },
+    { name: "max-hold", ms: maxHoldMs, minMs: LIFE_MS_MIN },
   ];
-  for (const { name, ms = Infinity, leastMs: minMs } of lifetimes) {
+  for (const { name, ms = Infinity, minMs } of lifetimes) {
     if (ms < minMs) {
       throw new UsageError(
         `Invalid --${name} ${durationText(ms)}: expected at least ${durationText(minMs)}.`,
@@ -300,19 +293,19 @@ export function fitTimes({ isGraceful, ttlMs, maxHoldMs, atLeastMs, ...given }: 
 }
 
 /**
- * A lower bound on the fraction of the store's lease [P-18] that remains during normal operation. Up to a
+ * A lower bound on the fraction of the lock's validity [P-18] that remains during normal operation. Up to a
  * third has elapsed since the daemon last renewed it, and the client refreshes after a third of the
  * remainder.
  */
-const STORE_LEASE_FRACTION = 1 / 4;
+const VALIDITY_FRACTION = 1 / 4;
 /**
  * The equivalent bound when only heartbeats limit the session. It stays valid for three heartbeat intervals
  * after each message [P-17], and the client pings after the first.
  */
-const HEARTBEAT_LEASE_FRACTION = 3 / 5;
+const HEARTBEAT_FRACTION = 3 / 5;
 
 /**
- * Shortens the cleanup time of a session without a grace period to fit the server's lease. Otherwise the
+ * Shortens the cleanup time of a session without a grace period to fit the lock's validity. Otherwise the
  * supervisor would terminate a healthy command between two renewals.
  */
 export function fitToGuarantee(
@@ -323,7 +316,7 @@ export function fitToGuarantee(
   if (graceMs > 0) return times;
   const leadMs = Math.min(
     times.leadMs,
-    guaranteedMs * (guarantee === "local" ? HEARTBEAT_LEASE_FRACTION : STORE_LEASE_FRACTION),
+    guaranteedMs * (guarantee === "local" ? HEARTBEAT_FRACTION : VALIDITY_FRACTION),
   );
   const reserveMs = Math.min(times.leadMs - killAfterMs, leadMs / 2);
   return { ...times, leadMs, killAfterMs: Math.min(killAfterMs, Math.floor(leadMs - reserveMs)) };

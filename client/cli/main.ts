@@ -8,6 +8,7 @@ import { SOFTWARE_VERSION } from "../protocol/version.ts";
 import {
   closestMatch,
   type Command,
+  COMMAND_GROUPS,
   EXIT_CODE_BY_ERROR,
   EXIT_CODES,
   optionsOf,
@@ -20,11 +21,12 @@ import { completion } from "./completion.ts";
 import { describe, flushMessages, printData, printMessage } from "./output.ts";
 
 /** Commands that are in the full binary but not in `@distrilock/client`. */
-const DAEMON_COMMANDS: readonly string[] = [
+export const DAEMON_COMMANDS: readonly string[] = [
   "serve",
   "init",
   "doctor",
   "raise-tokens",
+  "repair",
   "access-key",
   "agents",
   "claims",
@@ -44,7 +46,7 @@ export async function run(
   let command = COMMANDS.find((command) => command.name === name);
   try {
     if (command === undefined) {
-      const commands = [...await loadOthers(), ...COMMANDS];
+      const commands = [...COMMANDS, ...await loadOthers()];
       const all = [...commands, completion(commands)];
       if (await printHelpOrVersion(name, args, all)) return EXIT_CODES.ok;
       command = find(name, all);
@@ -74,9 +76,12 @@ async function printHelpOrVersion(
   [topic]: readonly string[],
   commands: readonly Command[],
 ): Promise<boolean> {
-  if (["--version", "-V", "version"].includes(word)) await printData(`distrilock ${SOFTWARE_VERSION}\n`);
-  else if (!["help", "--help", "-h"].includes(word)) return false;
-  else await printData(topic === undefined ? programHelp(commands) : commandHelp(find(topic, commands)));
+  if (["--version", "-V", "version"].includes(word)) {
+    await printData(`distrilock ${SOFTWARE_VERSION}\n`);
+    return true;
+  }
+  if (!["help", "--help", "-h"].includes(word)) return false;
+  await printData(topic === undefined ? programHelp(commands) : commandHelp(find(topic, commands)));
   return true;
 }
 
@@ -99,26 +104,34 @@ function find(name: string, commands: readonly Command[]): Command {
 
 /** Characters per line of help. */
 const WIDTH = 80;
+/** The width of the column that shows the flags. */
 const LEFT_MAX = 24;
 
+const PROGRAM_OPTIONS_HELP = `Options
+  -h, --help    Show this help; use COMMAND --help for a command's options
+  --version     Print the version`;
+
+const EXIT_CODES_HELP = `Client exit codes: 0 success, 64 usage error, 69 server unavailable, 75 lock not
+acquired, 76 lock lost, 77 permission denied. "lock" returns the exit code of
+the command it runs: 126 if not executable, 127 if not found, 128+n on signal n.`;
+
+/** Renders `distrilock --help`, with the commands grouped by task. */
 export function programHelp(commands: readonly Command[]): string {
   const width = Math.max(...commands.map(({ name }) => name.length)) + 2;
+  const sections = ["Usage: distrilock [COMMAND] [OPTION…]"];
+  for (const [group, heading] of Object.entries(COMMAND_GROUPS)) {
+    const members = commands.filter((command) => command.group === group);
+    const lines = members.map(({ name, summary }) => `  ${name.padEnd(width)}${summary}`);
+    if (lines.length > 0) sections.push([heading, ...lines].join("\n"));
+  }
+  sections.push(PROGRAM_OPTIONS_HELP);
   const missing = DAEMON_COMMANDS.filter((name) => commands.every((command) => command.name !== name));
-  const note = `This client-only package omits ${
-    missing.join(", ")
-  }. See the README to install the full binary.`;
-  return `Usage: distrilock [COMMAND] [OPTION…]
-
-Commands
-${commands.map(({ name, summary }) => `  ${name.padEnd(width)}${summary}\n`).join("")}
-  -h, --help  Show this help; use COMMAND --help for a command's options
-  --version   Print the version
-
-${missing.length === 0 ? "" : `${wrap(note, WIDTH).join("\n")}\n\n`}\
-Client exit codes: 0 success, 64 usage error, 69 server unavailable, 75 lock not
-acquired, 76 lock lost, 77 permission denied. "lock" returns the exit code of
-the command it runs: 126 if not executable, 127 if not found, 128+n on signal n.
-`;
+  if (missing.length > 0) {
+    const names = missing.join(", ");
+    const note = `This client-only package omits ${names}. See the README to install the full binary.`;
+    sections.push(wrap(note, WIDTH).join("\n"));
+  }
+  return [...sections, EXIT_CODES_HELP].join("\n\n") + "\n";
 }
 
 /** Renders a command's help. Advanced options are listed only with `showAll`. */
@@ -149,8 +162,10 @@ function optionLines(option: OptionSpec): string[] {
   const head = optionHead(option);
   const lines = wrap(option.help, WIDTH - LEFT_MAX - 2);
   // A flag that overflows the left column gets its own line.
-  const rights = head.length > LEFT_MAX - 2 ? ["", ...lines] : lines;
-  return rights.map((line, index) => `  ${(index === 0 ? head : "").padEnd(LEFT_MAX)}${line}`.trimEnd());
+  const descriptions = head.length > LEFT_MAX - 2 ? ["", ...lines] : lines;
+  return descriptions.map((line, index) =>
+    `  ${(index === 0 ? head : "").padEnd(LEFT_MAX)}${line}`.trimEnd()
+  );
 }
 
 /** Word-wraps text to `width` columns. */

@@ -12,8 +12,8 @@ import {
   failJob,
   finishJob,
   hasTimedOut,
+  type JobParams,
   type JobResult,
-  type JobTerms,
   startJob,
 } from "../job.ts";
 import { JOB_ATTEMPTS_MAX } from "../protocol/limits.ts";
@@ -36,24 +36,25 @@ import { age, durationText, printMessage } from "./output.ts";
 import { readServers, withClientOf } from "./session.ts";
 import { StderrCapture } from "./stderr_capture.ts";
 
+/** Runs the job if it is due, and resolves to the exit code. A skipped run exits with 0. */
 export async function once(args: ParsedArgs): Promise<number> {
   const invokedMs = STEADY_CLOCK.now();
   const plan = readLockPlan(args);
-  const terms = readTerms(args, plan);
+  const params = readJobParams(args, plan);
   const command = withExactBytes(plan.command, readRawInvocation());
   const servers = readServers(args);
   return await withSignals(plan, (signals) => {
     const signal = signals.waiting;
     return withClientOf(servers, connectOptions(plan, signals), async (client) => {
       await checkNesting(client, plan);
-      const call = { terms, invokedMs, wait: plan.wait, signal };
+      const call = { params, invokedMs, wait: plan.wait, signal };
       const lock = await acquireInPeriod(client.jobClient, call, (wait) => {
-        return acquireWith(client, { ...plan, wait }, { servers, signal }, (lockTerms) => {
-          return requestLock(client, plan.names, lockTerms, signal);
+        return acquireWith(client, { ...plan, wait }, { servers, signal }, (lockParams) => {
+          return requestLock(client, plan.names, lockParams, signal);
         });
       });
       if ("run" in lock) return reportSkip(plan, lock);
-      const starting = startJob(lock, terms, invokedMs);
+      const starting = startJob(lock, params, invokedMs);
       // After a signal, nothing awaits this promise, and it rejects when the client closes.
       starting.catch(() => {});
       await isSettledFirst(starting, signal);
@@ -66,7 +67,7 @@ export async function once(args: ParsedArgs): Promise<number> {
   });
 }
 
-function readTerms(args: ParsedArgs, plan: LockPlan): JobTerms {
+function readJobParams(args: ParsedArgs, plan: LockPlan): JobParams {
   const schedules = args.texts("schedule");
   const hasSchedule = schedules.length > 0;
   if (hasSchedule === (args.text("every") !== undefined)) {
@@ -75,17 +76,10 @@ function readTerms(args: ParsedArgs, plan: LockPlan): JobTerms {
   return {
     ...hasSchedule ? { schedule: schedules } : { every: plan.everyMs },
     tz: args.text("tz"),
-    attempts: readAttempts(args.text("attempts")),
+    attempts: args.integer("attempts", JOB_ATTEMPTS_MAX),
     startNext: args.has("start-next"),
     force: args.has("force"),
   };
-}
-
-function readAttempts(text: string | undefined): number | undefined {
-  if (text === undefined) return undefined;
-  const attempts = /^\d+$/.test(text) ? Number(text) : 0;
-  if (attempts >= 1 && attempts <= JOB_ATTEMPTS_MAX) return attempts;
-  throw new UsageError(`Invalid --attempts ${text}: expected an integer from 1 to ${JOB_ATTEMPTS_MAX}.`);
 }
 
 /** Explains a skipped run, but only on a terminal, because cron would send mail from every host. */
@@ -133,6 +127,7 @@ async function runJob(run: HeldRun, start: JobStart, shouldCapture: boolean): Pr
   return code;
 }
 
+/** Describes the run to the command, and records its outcome on the server. */
 class JobRecorder implements RunRecorder {
   readonly environment: RunRecorder["environment"];
   readonly capture: StderrCapture | undefined;

@@ -173,17 +173,19 @@ export function partyTable(states: readonly (NameState | NameReport)[], options:
   });
   const moreRow = (NAME: string, STATE: string, count: number): PartyRow[] =>
     count > 0 ? [{ NAME, STATE, CLIENT: `and ${count} more` }] : [];
+  const externalRows = ({ name, external, externalHolder }: NameReport): PartyRow[] => {
+    if (externalHolder !== undefined) return [partyRow(name, "held", externalHolder)];
+    return external === null
+      ? []
+      : [{ NAME: name, STATE: "held", MODE: external, CLIENT: "another process" }];
+  };
   const rows = states.flatMap((state) => {
     const { name, held, waiting, heldCount, waitingCount } = state;
-    const { external = null, externalHolder, paths = [] } = "external" in state ? state : {};
+    const { paths = [] } = "external" in state ? state : {};
     return [
       ...held.map((party) => partyRow(name, "held", party)),
       ...moreRow(name, "held", heldCount - held.length),
-      ...(externalHolder !== undefined
-        ? [partyRow(name, "held", externalHolder)]
-        : external !== null
-        ? [{ NAME: name, STATE: "held", MODE: external, CLIENT: "another process" }]
-        : []),
+      ...("external" in state ? externalRows(state) : []),
       ...paths.map((party) => partyRow(party.path ?? name, "held", party)),
       ...waiting.map((party) => partyRow(name, "waiting", party)),
       ...moreRow(name, "waiting", waitingCount - waiting.length),
@@ -219,12 +221,12 @@ const LAST_WIDTH_MIN = 8;
  */
 export function layOut(columns: readonly (readonly string[])[], widthMax: number = Infinity): string {
   const widths = columns.map((column) => Math.max(...column.map((cell) => cell.length)));
-  const shown = () => widths.reduce((sum, width) => sum + width, 2 * (widths.length - 1));
-  for (let excess = shown() - widthMax; excess > 0; excess--) {
+  const totalWidth = () => widths.reduce((sum, width) => sum + width, 2 * (widths.length - 1));
+  for (let excess = totalWidth() - widthMax; excess > 0; excess--) {
     const last = widths.length - 1;
     const others = widths.map((width, index) => columns[index]![0] === "TOKEN" ? 0 : width);
-    const cut = others[last]! > LAST_WIDTH_MIN ? last : others.indexOf(Math.max(...others));
-    widths[cut] = Math.max(1, widths[cut]! - 1);
+    const shrinking = others[last]! > LAST_WIDTH_MIN ? last : others.indexOf(Math.max(...others));
+    widths[shrinking] = Math.max(1, widths[shrinking]! - 1);
   }
   const padded = columns.map((column, index) => {
     const width = widths[index]!;
@@ -246,11 +248,8 @@ export function layOut(columns: readonly (readonly string[])[], widthMax: number
 export function explanationText(names: readonly ExplainedName[], nowMs: number): string {
   // A space is a safe separator because session ids never contain one.
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
-  const clients = new Map(
-    names.flatMap(({ held, waiting }) => [...held, ...waiting]).map((
-      party,
-    ) => [keyOf(party), ownerText(party)]),
-  );
+  const parties = names.flatMap(({ held, waiting }) => [...held, ...waiting]);
+  const clients = new Map(parties.map((party) => [keyOf(party), ownerText(party)]));
   const refsText = (refs: readonly PartyRef[] = []) => {
     const blockers = refs.map((ref) => clients.get(keyOf(ref)) ?? `session ${ref.session}`);
     return refs.length === 0 ? "" : ` ← ${[...new Set(blockers)].join(", ")}`;
@@ -269,17 +268,18 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
         joined(holdText(party, nowMs), ...more, party.reason),
       ];
     };
+    const externalRows = () => {
+      if (external === null) return [];
+      if (!externalHolder) return [["held", external, "another process"]];
+      return [heldRow(externalHolder, externalHolder.daemon && `at ${externalHolder.daemon}`)];
+    };
     const rows = [
       ...held.map((party) => {
         const conversion = party.convertingTo && `wants ${party.convertingTo}${refsText(party.blockedBy)}`;
         return heldRow(party, conversion);
       }),
       ...moreRow(heldCount - held.length),
-      ...(external === null ? [] : [
-        externalHolder
-          ? heldRow(externalHolder, externalHolder.daemon && `at ${externalHolder.daemon}`)
-          : ["held", external, "another process"],
-      ]),
+      ...externalRows(),
       ...waiting.map((party) => {
         const isExternal = party.blockedBy.length === 0 && external !== null;
         const wait = `for ${age(nowMs - party.since)}`;
@@ -297,8 +297,8 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
   }).join("\n");
 }
 
-function joined(...words: readonly (string | undefined)[]): string {
-  return words.filter((word) => word).join("  ");
+function joined(...parts: readonly (string | undefined)[]): string {
+  return parts.filter((part) => part).join("  ");
 }
 
 function moreRow(count: number): string[][] {
@@ -306,17 +306,13 @@ function moreRow(count: number): string[][] {
 }
 
 function holdText(party: Party, nowMs: number): string {
-  return [
-    `since ${age(nowMs - party.since)}`,
-    ...(party.token === undefined ? [] : [`token ${party.token}`]),
-    ...(party.slot === undefined ? [] : [`slot ${party.slot}`]),
-    ...(party.detachedUntil !== undefined
-      ? [`ends ${endText(party, nowMs)}`]
-      : party.expires !== undefined
-      ? [`expires ${endText(party, nowMs)}`]
-      : []),
-    ...(isKept(party, nowMs) ? [`kept for ${age(party.keptUntil - nowMs)}`] : []),
-  ].join(", ");
+  const parts = [`since ${age(nowMs - party.since)}`];
+  if (party.token !== undefined) parts.push(`token ${party.token}`);
+  if (party.slot !== undefined) parts.push(`slot ${party.slot}`);
+  if (party.detachedUntil !== undefined) parts.push(`ends ${endText(party, nowMs)}`);
+  else if (party.expires !== undefined) parts.push(`expires ${endText(party, nowMs)}`);
+  if (isKept(party, nowMs)) parts.push(`kept for ${age(party.keptUntil - nowMs)}`);
+  return parts.join(", ");
 }
 
 /** Formats the time until a lock or a pending request expires. Empty if it has no expiry. */

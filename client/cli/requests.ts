@@ -112,7 +112,7 @@ export async function watch(args: ParsedArgs): Promise<void> {
   if (form === "json") throw new UsageError("Cannot stream events with --output json. Use --output jsonl.");
   // Without a SIGUSR1 listener, Node would open a debugger port that any local user can connect to.
   process.on("SIGUSR1", () => {});
-  await withClientOf(readServers(args), { reconnect: true, visit: true }, async (client) => {
+  await withClientOf(readServers(args), { reconnect: true, queryOnly: true }, async (client) => {
     const events = client.watch(prefix);
     await events.ready;
     if (form !== "jsonl") await printData(eventRow(["TIME", "EVENT", "NAME", "MODE", "CLIENT"]));
@@ -193,14 +193,13 @@ export async function verify(args: ParsedArgs): Promise<number> {
   const locks = readKnownLocks(args);
   const servers = readServers(args);
   // Reconnect, so that a daemon restart that preserves the lock does not fail the job.
-  return await withClientOf(servers, { reconnect: true, visit: true }, async (client) => {
+  return await withClientOf(servers, { reconnect: true, queryOnly: true }, async (client) => {
     // A daemon sees at most one holder from other daemons that share its directory, so query those directly.
     const others = client.guarantee !== "quorum" && servers.addresses.length > 1 ? servers.addresses : [];
     for (const lock of locks) {
       const here = await isHeld(client, lock);
-      const results = here
-        ? [here]
-        : [here, ...await Promise.all(others.map((other) => isHeldAt(servers, other, lock)))];
+      if (here) continue;
+      const results = [here, ...await Promise.all(others.map((other) => isHeldAt(servers, other, lock)))];
       if (results.includes(true)) continue;
       const { name, token } = lock;
       const isUnknown = results.includes(undefined);
@@ -314,11 +313,8 @@ async function atAnyDaemon<T>(
     try {
       return await withClientOf({ ...servers, addresses: [address] }, QUERY_DEFAULTS, work);
     } catch (error) {
-      if (
-        !(error instanceof LockError && (isConnectFailure(error) || missing.includes(error.code)))
-      ) {
-        throw error;
-      }
+      if (!(error instanceof LockError)) throw error;
+      if (!isConnectFailure(error) && !missing.includes(error.code)) throw error;
       refusals.push(error);
     }
   }

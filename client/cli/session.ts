@@ -17,7 +17,7 @@ import { type ParsedArgs, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
 
 /** Connection defaults for one-off queries, which fail fast because a user is waiting. */
-export const QUERY_DEFAULTS = { reconnect: false, connectTimeoutMs: 2_000, visit: true } as const;
+export const QUERY_DEFAULTS = { reconnect: false, connectTimeoutMs: 2_000, queryOnly: true } as const;
 /** Delay before a slow connection attempt is reported on a terminal. */
 const SLOW_NOTICE_MS = 1_000;
 /** The delay without a terminal, long enough that a daemon restart does not trigger cron mail. */
@@ -34,7 +34,7 @@ export async function withClient<T>(
   body: (client: ConnectedClient) => Promise<T>,
   { locks = false } = {},
 ): Promise<T> {
-  return await withClientOf(readServers(args), { ...QUERY_DEFAULTS, visit: !locks }, body);
+  return await withClientOf(readServers(args), { ...QUERY_DEFAULTS, queryOnly: !locks }, body);
 }
 
 /**
@@ -47,7 +47,8 @@ export const LOCK_CONNECT_TIMEOUT_MS = 60_000;
 export type ClientOptions =
   & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
   & {
-    readonly visit?: boolean;
+    /** The command acquires no locks, so a draining daemon still accepts it. */
+    readonly queryOnly?: boolean;
     /** See {@link reportIfSlow}. */
     readonly isQuiet?: boolean;
   };
@@ -69,7 +70,7 @@ export async function withClientOf<T>(
 /** Connects and identifies this process by user name, host and pid. */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  { visit, isQuiet, ...options }: ClientOptions,
+  { queryOnly, isQuiet, ...options }: ClientOptions,
 ): Promise<ConnectedClient> {
   const host = hostname();
   // The user name shows waiters whom to contact about a lock.
@@ -83,7 +84,7 @@ export async function connectTo(
     ca,
     ...options,
     connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? LOCK_CONNECT_TIMEOUT_MS,
-  }, { visit: visit || undefined });
+  }, { queryOnly: queryOnly || undefined });
   return await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
 }
 
@@ -226,7 +227,10 @@ function exists(path: string): boolean {
  */
 function reader<T>(read: (path: string) => T, path: string): () => T {
   let last = read(path);
-  return () => last = statSync(path, { throwIfNoEntry: false })?.isFile() ? read(path) : last;
+  return () => {
+    if (statSync(path, { throwIfNoEntry: false })?.isFile()) last = read(path);
+    return last;
+  };
 }
 
 function readText(what: string, path: string): string {
@@ -250,13 +254,11 @@ function readCertificates(path: string): string {
 function readAccessKey(path: string): string {
   const accessKey = readText("the access key", path).trim();
   // Never echo the content: even an invalid key may be a secret.
-  const fault = accessKey === ""
-    ? "the file is empty"
-    : /\s/.test(accessKey)
-    ? "expected a single key without whitespace"
-    : accessKey.length > ACCESS_KEY_BYTES_MAX
-    ? `expected at most ${ACCESS_KEY_BYTES_MAX} bytes`
-    : undefined;
-  if (fault !== undefined) throw new UsageError(`Invalid access key file ${path}: ${fault}.`);
+  const invalid = (fault: string) => new UsageError(`Invalid access key file ${path}: ${fault}.`);
+  if (accessKey === "") throw invalid("the file is empty");
+  if (/\s/.test(accessKey)) throw invalid("expected a single key without whitespace");
+  if (accessKey.length > ACCESS_KEY_BYTES_MAX) {
+    throw invalid(`expected at most ${ACCESS_KEY_BYTES_MAX} bytes`);
+  }
   return accessKey;
 }

@@ -1,5 +1,5 @@
 /**
- * Terminates a command that loses its lock. When the lease is running out, the command is killed before
+ * Terminates a command that loses its lock. When the lock is about to expire, the command is killed before
  * another client can acquire the lock. After an unexpected loss, termination starts immediately.
  *
  * ```text
@@ -53,12 +53,12 @@ export interface SupervisorOptions
   readonly report: (text: string) => void;
 }
 
-/** Monitors a lock and terminates the command's process tree before the lease expires. */
+/** Monitors a lock and terminates the command's process tree before the lock expires. */
 export class Supervisor {
   readonly #options: SupervisorOptions;
   #resolveTerminated!: () => void;
   readonly #onLoss = () => this.check();
-  #stage: "watching" | "ending" | "killing" | "over" = "watching";
+  #state: "watching" | "ending" | "killing" | "over" = "watching";
   /** Whether the supervisor has started terminating the command. */
   hasTerminated = false;
   /** Whether it has done so because of the maximum hold. */
@@ -68,8 +68,8 @@ export class Supervisor {
   #drainDeadlineMs = Infinity;
   /** The approximate time at which the maximum hold expires. */
   readonly #heldUntilMs: number;
-  /** The lease deadline as of the last check. `-Infinity` if the lock was lost before the first check. */
-  #leaseDeadlineMs = -Infinity;
+  /** The lock's expiry time as of the last check. `-Infinity` if the lock was lost before the first check. */
+  #expiryMs = -Infinity;
   #killDeadlineMs = Infinity;
   #disarm = () => {};
   #disarmKill = () => {};
@@ -85,7 +85,7 @@ export class Supervisor {
     this.check();
   }
 
-  /** Sets a deadline `ms` from now, when a draining daemon will drop the lock regardless of its lease. */
+  /** Sets a deadline `ms` from now, when a draining daemon will drop the lock regardless of renewals. */
   setDrainDeadline(ms: number): void {
     this.#drainDeadlineMs = Math.min(this.#drainDeadlineMs, this.#options.clock.now() + ms);
     this.check();
@@ -99,7 +99,7 @@ export class Supervisor {
 
   /** Terminates the command if the lock is lost or about to expire. Otherwise schedules the next check. */
   check(): void {
-    if (this.#stage !== "watching") return;
+    if (this.#state !== "watching") return;
     this.#disarm();
     const { lock, clock, leadMs, killAfterMs, watchdog } = this.#options;
     if (lock.signal.aborted) {
@@ -107,8 +107,8 @@ export class Supervisor {
       return this.#terminate(message, reason === "max-hold");
     }
     const nowMs = clock.now();
-    this.#leaseDeadlineMs = Math.min(nowMs + lock.remaining(), this.#drainDeadlineMs);
-    const leftMs = this.#leaseDeadlineMs - nowMs - leadMs;
+    this.#expiryMs = Math.min(nowMs + lock.remaining(), this.#drainDeadlineMs);
+    const leftMs = this.#expiryMs - nowMs - leadMs;
     if (leftMs <= 0) return this.#terminate(this.#expiryReason(), this.#isMaxHoldNext);
     if (leftMs === Infinity) return;
     watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_FRACTION);
@@ -119,17 +119,17 @@ export class Supervisor {
 
   /** Stops monitoring after the command exits. A termination in progress still kills remaining processes. */
   stop(): void {
-    if (this.#stage === "watching") this.#finish();
+    if (this.#state === "watching") this.#finish();
   }
 
   get #isMaxHoldNext(): boolean {
-    if (this.#leaseDeadlineMs === this.#drainDeadlineMs) return false;
-    // A deadline well before the maximum hold means that the lease was not renewed.
-    return this.#leaseDeadlineMs >= this.#heldUntilMs - MAX_HOLD_SLACK_MS;
+    if (this.#expiryMs === this.#drainDeadlineMs) return false;
+    // A deadline well before the maximum hold means that the lock was not renewed.
+    return this.#expiryMs >= this.#heldUntilMs - MAX_HOLD_SLACK_MS;
   }
 
   #expiryReason(): string {
-    if (this.#leaseDeadlineMs === this.#drainDeadlineMs) {
+    if (this.#expiryMs === this.#drainDeadlineMs) {
       return "The lock is about to expire: the server is shutting down.";
     }
     return this.#isMaxHoldNext
@@ -139,20 +139,20 @@ export class Supervisor {
 
   #terminate(reason: string, isMaxHold: boolean): void {
     // Reading the lock's state in `check` can fire its abort event and re-enter this method.
-    if (this.#stage !== "watching") return;
+    if (this.#state !== "watching") return;
     const { clock, leadMs, report, watchdog } = this.#options;
     const reserveMs = leadMs - this.#options.killAfterMs;
-    // The lease deadline is fixed, so a late check shortens the cleanup time.
-    const leftMs = this.#leaseDeadlineMs - reserveMs - clock.now();
+    // The expiry time is fixed, so a late check shortens the cleanup time.
+    const leftMs = this.#expiryMs - reserveMs - clock.now();
     const killAfterMs = Math.max(0, Math.min(this.#options.killAfterMs, leftMs));
-    this.#stage = "ending";
+    this.#state = "ending";
     this.hasTerminated = true;
     this.hasReachedMaxHold = isMaxHold;
     report(`${reason} Terminating the command.`);
     const shouldSendTerm = watchdog.expire(killAfterMs + reserveMs * WATCHDOG_FRACTION);
     if (killAfterMs === 0) return this.#kill();
     void shouldSendTerm.then((isOurs) => {
-      if (this.#stage !== "ending") return;
+      if (this.#state !== "ending") return;
       if (isOurs) this.#sendTerm();
       // Poll only after SIGTERM, so that the process scan does not use up the command's cleanup time.
       this.#poll();
@@ -167,7 +167,7 @@ export class Supervisor {
   }
 
   #kill(): void {
-    this.#stage = "killing";
+    this.#state = "killing";
     this.#killDeadlineMs = this.#options.clock.now() + KILL_TIMEOUT_MS;
     this.#poll();
   }
@@ -175,7 +175,7 @@ export class Supervisor {
   #poll(): void {
     this.#disarm();
     const { child, clock, report } = this.#options;
-    if (this.#stage === "killing") child.signalTree("SIGKILL");
+    if (this.#state === "killing") child.signalTree("SIGKILL");
     const { processTree } = child;
     if (processTree.length > 0 && clock.now() < this.#killDeadlineMs) {
       this.#disarm = clock.after(POLL_MS, () => this.#poll());
@@ -189,7 +189,7 @@ export class Supervisor {
   }
 
   #finish(): void {
-    this.#stage = "over";
+    this.#state = "over";
     this.#disarm();
     this.#disarmKill();
     this.#options.lock.signal.removeEventListener("abort", this.#onLoss);
@@ -213,19 +213,19 @@ const LAST_SCAN_MS = 1_000;
  * - `command N`: the command has pid N and shares the CLI's group.
  * - `LIMIT KILL`: terminate the tree unless another line arrives within LIMIT seconds, and kill it at time
  *   KILL.
- * - `ask`: the CLI requests permission to send SIGTERM.
+ * - `request`: the CLI requests permission to send SIGTERM.
  * - `done`: exit. EOF without this line means that the CLI was killed.
  *
  * The CLI and the watchdog may both decide to terminate the command, and many programs skip cleanup on a
- * second SIGTERM. The watchdog therefore arbitrates: it replies `yours` to `ask`, unless it has already
+ * second SIGTERM. The watchdog therefore arbitrates: it replies `yours` to `request`, unless it has already
  * printed `mine`.
  *
  * Times other than LIMIT are in centiseconds. KILL is an absolute uptime, because on a busy host every read,
  * fork and scan takes tens of milliseconds and relative delays would drift. At that time the watchdog sends
  * SIGSTOP without forking, scans once more, and sends SIGKILL.
  *
- * `look` scans for the same process tree as {@link Child}, and likewise must run before any parent is killed.
- * `seenPID` holds the last scan that found PID in the tree. Given a signal, `look` sends it to each marked
+ * `scan` finds the same process tree as {@link Child}, and likewise must run before any parent is killed.
+ * `seenPID` holds the last scan that found PID in the tree. Given a signal, `scan` sends it to each marked
  * process immediately.
  *
  * `next` returns 0 for a line, 1 for EOF, and 124 or 137 on timeout. Its inner shell must repeat the traps,
@@ -233,7 +233,7 @@ const LAST_SCAN_MS = 1_000;
  */
 const SCRIPT = `
 trap '' HUP INT QUIT TERM TSTP USR1 USR2 PIPE
-mark=$1 tidy=$2 group= round=1 family= limit= killat= timed=yes ended= asked=
+marker=$1 killafter=$2 group= round=1 tree= limit= killat= timed=yes ended= requested=
 next() {
   if [ -z "$limit" ]; then IFS= read -r line; return; fi
   line=$(timeout -s KILL "$limit" /bin/sh -c 'trap "" HUP INT QUIT TERM USR1 USR2
@@ -243,8 +243,8 @@ clock() {
   if read -r up rest </proc/uptime; then now=$((\${up%.*} * 100 + 1\${up#*.} - 100))
   else now=$(($(date +%s) * 100)); fi
 } 2>/dev/null
-look() {
-  for file in $(grep -lszxF -- "$mark" /proc/[0-9]*/environ); do
+scan() {
+  for file in $(grep -lszxF -- "$marker" /proc/[0-9]*/environ); do
     pid=\${file#/proc/} pid=\${pid%/*}
     : $((seen$pid = round))
     if [ -n "$1" ]; then kill -s "$1" "$pid"; fi
@@ -256,7 +256,7 @@ look() {
   fi
   if [ -z "$rows" ]; then return; fi
   : $((seen$group = round))
-  last=$round round=$((round + 1)) family= grew=yes
+  last=$round round=$((round + 1)) tree= grew=yes
   while [ -n "$grew" ]; do
     grew= IFS='\n'
     for row in $rows; do
@@ -265,39 +265,39 @@ look() {
       if [ $((seen$3 < round && (seen$3 == last || seen$6 >= last || seen$8 >= last))) = 0 ]; then continue; fi
       grew=$((seen$3 = round))
       # Group members are signalled through the group. Listing them would signal them twice.
-      if [ "$7" != "$group" ]; then family="$family $3"; fi
+      if [ "$7" != "$group" ]; then tree="$tree $3"; fi
     done
   done
   unset IFS
 } 2>/dev/null
-hit() {
+signal_tree() {
   found=1
   if [ -n "$group" ] && kill -s "$1" -- "-$group"; then found=0; fi
-  for pid in $family; do if kill -s "$1" "$pid"; then found=0; fi; done
+  for pid in $tree; do if kill -s "$1" "$pid"; then found=0; fi; done
   if [ "$found" = 0 ]; then ended=yes; fi
   return "$found"
 } 2>/dev/null
 finish() {
   clock
-  if [ -z "$killat" ] || [ "$killat" -gt $((now + tidy)) ]; then killat=$((now + tidy)); fi
+  if [ -z "$killat" ] || [ "$killat" -gt $((now + killafter)) ]; then killat=$((now + killafter)); fi
   if [ "$killat" -gt "$now" ]; then
-    look
-    if [ -z "$asked" ]; then echo mine 2>/dev/null; hit TERM; hit CONT; fi
-    while clock; left=$((killat - now)); [ "$left" -gt 0 ] && hit 0; do
+    scan
+    if [ -z "$requested" ]; then echo mine 2>/dev/null; signal_tree TERM; signal_tree CONT; fi
+    while clock; left=$((killat - now)); [ "$left" -gt 0 ] && signal_tree 0; do
       # Busy-wait near the deadline, because forking sleep could overshoot it.
       if [ "$left" -gt 20 ]; then sleep 0.1; fi
-      if [ "$left" -gt ${LAST_SCAN_MS / 10} ]; then look; fi
+      if [ "$left" -gt ${LAST_SCAN_MS / 10} ]; then scan; fi
     done
   fi
-  hit STOP
-  look STOP
+  signal_tree STOP
+  scan STOP
   kills=${KILLS_MAX}
-  hit KILL
-  look
-  while [ "$kills" -gt 0 ] && hit KILL; do kills=$((kills - 1)); sleep 0.1; look; done
+  signal_tree KILL
+  scan
+  while [ "$kills" -gt 0 ] && signal_tree KILL; do kills=$((kills - 1)); sleep 0.1; scan; done
   # Print in the background: the release waits for this shell, and stderr may be blocked.
   exec >&2
-  if [ "$ended" = yes ] && [ -z "$asked" ]; then echo "distrilock: $1, so the command was terminated." & fi
+  if [ "$ended" = yes ] && [ -z "$requested" ]; then echo "distrilock: $1, so the command was terminated." & fi
   exit
 }
 while :; do
@@ -308,7 +308,7 @@ while :; do
     124 | 137)
       # Keep scanning during cleanup, because the pid of an exited process can be reused.
       clock
-      if [ -n "$asked" ] && [ $((killat - now)) -gt ${2 * LAST_SCAN_MS / 10} ]; then look; continue; fi
+      if [ -n "$requested" ] && [ $((killat - now)) -gt ${2 * LAST_SCAN_MS / 10} ]; then scan; continue; fi
       finish 'The process holding the lock stalled'
       ;;
     # A signal sent to the whole unit hit the inner shell before it set its traps.
@@ -318,8 +318,8 @@ while :; do
   esac
   case $line in
     done) exit ;;
-    ask) asked=yes; if [ "$timed" = yes ]; then look; fi; echo yours 2>/dev/null ;;
-    command*) family=\${line#command }; : $((seen$family = round)) ;;
+    request) requested=yes; if [ "$timed" = yes ]; then scan; fi; echo yours 2>/dev/null ;;
+    command*) tree=\${line#command }; : $((seen$tree = round)) ;;
     group*) group=\${line#group } ;;
     *)
       killat=\${line#* }
@@ -391,10 +391,10 @@ class Watchdog {
     });
     this.#armed = new Promise((resolve) => this.#process.stdout?.on("data", () => resolve()));
     this.#shouldSendTerm = new Promise((resolve) => {
-      this.#process.stdout?.on("data", (words) => {
-        const [answer] = /mine|yours/.exec(String(words)) ?? [];
-        if (answer === "mine") this.hasActed = true;
-        if (answer !== undefined) resolve(answer === "yours");
+      this.#process.stdout?.on("data", (output) => {
+        const [response] = /mine|yours/.exec(String(output)) ?? [];
+        if (response === "mine") this.hasActed = true;
+        if (response !== undefined) resolve(response === "yours");
       });
       void this.#ended.then(() => resolve(true));
     });
@@ -424,7 +424,7 @@ class Watchdog {
    */
   expire(ms: number): Promise<boolean> {
     this.#isExpired = true;
-    this.#send("ask");
+    this.#send("request");
     this.#setDeadline(Math.min(ms - LAST_SCAN_MS, LAST_SCAN_MS / 2), ms);
     return this.#shouldSendTerm;
   }

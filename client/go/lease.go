@@ -234,8 +234,8 @@ func (lc *leaseCall) do(ctx context.Context, c *Client) (*message, error) {
 	}
 }
 
-// attempt uses the session if it can, and otherwise visits each server. Only one of the daemons that share a
-// directory knows the lease [P-114], and a draining daemon accepts only visits [P-51].
+// attempt uses the session if it can, and otherwise dials each server. Only one of the daemons that share a
+// directory knows the lease [P-114], and a draining daemon accepts only queryOnly sessions [P-51].
 func (lc *leaseCall) attempt(ctx context.Context, s *session) (m *message, err error) {
 	if s.isAttached() {
 		c := &call{request: lc.request}
@@ -249,7 +249,7 @@ func (lc *leaseCall) attempt(ctx context.Context, s *session) (m *message, err e
 	targets := s.client.targets(s.client.lastServer.Load(), false)
 	unanswered := false
 	for _, t := range targets {
-		m, err = lc.visit(ctx, s.client.cfg, t.server)
+		m, err = lc.sendDirect(ctx, s.client.cfg, t.server)
 		switch {
 		case err == nil:
 			return m, nil
@@ -265,11 +265,11 @@ func (lc *leaseCall) attempt(ctx context.Context, s *session) (m *message, err e
 	return nil, err
 }
 
-// visit sends the request over a connection of its own.
-func (lc *leaseCall) visit(ctx context.Context, cfg *settings, srv server) (*message, error) {
+// sendDirect sends the request over a connection of its own.
+func (lc *leaseCall) sendDirect(ctx context.Context, cfg *settings, srv server) (*message, error) {
 	ctx, cancel := withResponseTimeout(ctx, responseTimeout)
 	defer cancel()
-	cn, err := dial(ctx, cfg, srv, helloRequest{ID: 1, Client: &cfg.identity, Visit: true})
+	cn, err := dial(ctx, cfg, srv, helloRequest{ID: 1, Client: &cfg.identity, QueryOnly: true})
 	if err != nil {
 		return nil, err
 	}

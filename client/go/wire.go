@@ -163,7 +163,7 @@ type helloRequest struct {
 	Client    *Identity    `json:"client,omitempty"`
 	Grace     millis       `json:"grace,omitempty"`
 	Resume    *resumeToken `json:"resume,omitempty"`
-	Visit     bool         `json:"visit,omitempty"`
+	QueryOnly bool         `json:"queryOnly,omitempty"`
 }
 
 type resumeToken struct {

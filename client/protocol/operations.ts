@@ -158,7 +158,7 @@ export const OPERATIONS = {
       /** The session to resume; then `client` and `grace` must be absent. */
       resume: "resume?",
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
-      visit: "flag?",
+      queryOnly: "flag?",
     },
     response: {
       version: "count",

@@ -24,25 +24,25 @@ export interface Transport {
   readonly renewer?: Renewer;
 }
 
-/** A lock id, the session lease, or the validity lease. See `session.ts`. */
+/** The target of a renewal: a lock id, the session, or the validity of its locks. See `session.ts`. */
 export type RenewalId = number | "session" | "validity";
 
-/** Renews leases over one connection, in another thread. */
+/** Renews locks and the session over one connection, in another thread. */
 export interface Renewer {
   /**
-   * Renews a lease whenever a quarter of its duration has passed, until {@link drop} or the end of the
+   * Renews a target whenever a quarter of its duration has passed, until {@link drop} or the end of the
    * transport.
    */
-  keep(lease: RenewalId, lifeMs: number): void;
+  keep(target: RenewalId, lifeMs: number): void;
   /** Registers an acquire sent on an earlier connection, so that renewal starts as soon as it is granted. */
   expect(frame: string): void;
-  /** Stops renewing a lease. */
-  drop(lease: RenewalId): void;
+  /** Stops renewing a target. */
+  drop(target: RenewalId): void;
   /**
    * Returns a lower bound, on the client's clock, for when the last successful renewal was sent, or -Infinity
    * if there was none. A renewal for less than the full duration is backdated by the shortfall.
    */
-  confirmedMs(lease: RenewalId): number;
+  confirmedMs(target: RenewalId): number;
 }
 
 /**

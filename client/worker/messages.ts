@@ -18,18 +18,18 @@ export type WorkerCommand =
   /** An acquire was sent over an earlier connection, and may be granted over this one. */
   | { readonly do: "expect"; readonly id: ConnectionId; readonly frame: string }
   /**
-   * Renew a lease every quarter of its duration. `nowMs` is the main thread's current time, and `slot` is the
-   * shared-memory index for confirmations.
+   * Renew a target every quarter of its duration. `nowMs` is the main thread's current time, and `cell` is
+   * the shared-memory index for confirmations.
    */
   | {
     readonly do: "keep";
     readonly id: ConnectionId;
-    readonly lease: RenewalId;
+    readonly target: RenewalId;
     readonly lifeMs: number;
     readonly nowMs: number;
-    readonly slot: number | undefined;
+    readonly cell: number | undefined;
   }
-  | { readonly do: "drop"; readonly id: ConnectionId; readonly lease: RenewalId }
+  | { readonly do: "drop"; readonly id: ConnectionId; readonly target: RenewalId }
   /** The main thread has processed a `lost` push. */
   | { readonly do: "ackLoss"; readonly id: ConnectionId }
   /** Write confirmations into this memory. */
@@ -42,17 +42,17 @@ export type WorkerReport =
   | { readonly is: "message"; readonly id: ConnectionId; readonly frame: string; readonly isLoss: boolean }
   | { readonly is: "closed"; readonly id: ConnectionId; readonly error: PlainError | undefined }
   /**
-   * A renewal sent at `sentMs` (main thread's clock) succeeded. Used when the lease has no shared-memory
-   * slot.
+   * A renewal sent at `sentMs` (main thread's clock) succeeded. Used when the target has no shared-memory
+   * cell.
    */
   | {
     readonly is: "confirmed";
     readonly id: ConnectionId;
-    readonly lease: RenewalId;
+    readonly target: RenewalId;
     readonly sentMs: number;
   }
-  /** The worker has stopped writing to the slot, so it can be reused. */
-  | { readonly is: "dropped"; readonly slot: number };
+  /** The worker has stopped writing to the cell, so it can be reused. */
+  | { readonly is: "dropped"; readonly cell: number };
 
 /** An error serialized for `postMessage`. */
 export interface PlainError {

@@ -1,5 +1,5 @@
 /**
- * The renewal worker. It owns the client's connections, relays frames in both directions, and renews leases,
+ * The renewal worker. It owns the client's connections, relays frames in both directions, and sends renewals,
  * so that locks survive a blocked main thread.
  *
  * @module
@@ -17,7 +17,7 @@ export interface WorkerOptions {
   readonly dialWith: (options: DialOptions) => Dial;
   /**
    * Must not count suspended time. If only the worker detected a suspend, its timestamps would overstate
-   * leases.
+   * the remaining time.
    */
   readonly clock: Clock;
 }
@@ -26,7 +26,7 @@ export interface WorkerOptions {
 interface WorkerConnection {
   readonly abort: AbortController;
   readonly renewals: Renewals;
-  readonly slots: Map<RenewalId, number>;
+  readonly cells: Map<RenewalId, number>;
   transport: Transport | undefined;
 }
 
@@ -71,7 +71,7 @@ export class RenewalWorker {
         this.#keep(command);
         break;
       case "drop":
-        this.#drop(command.id, command.lease);
+        this.#drop(command.id, command.target);
         break;
       case "ackLoss": {
         const connection = this.#connections.get(command.id);
@@ -89,9 +89,9 @@ export class RenewalWorker {
         // Convert to main-thread time immediately, because a later offset may include a suspend.
         clock: { now: () => clock.now() + this.#offsetMs, after: (ms, run) => clock.after(ms, run) },
         send: (frame) => connection.transport?.send(frame),
-        confirm: (lease, sentMs) => this.#confirm(id, lease, sentMs),
+        confirm: (target, sentMs) => this.#confirm(id, target, sentMs),
       }),
-      slots: new Map(),
+      cells: new Map(),
       transport: undefined,
     };
     this.#connections.set(id, connection);
@@ -127,36 +127,36 @@ export class RenewalWorker {
 
   #ended(id: ConnectionId, connection: WorkerConnection, cause: Error | undefined): void {
     connection.renewals.end();
-    // Report the close first, so that the main thread stops reading the slots before they are reused.
+    // Report the close first, so that the main thread stops reading the cells before they are reused.
     this.#options.port.post({ is: "closed", id, error: cause && serializeError(cause) });
-    for (const lease of [...connection.slots.keys()]) this.#drop(id, lease);
+    for (const target of [...connection.cells.keys()]) this.#drop(id, target);
     this.#connections.delete(id);
   }
 
-  #keep({ id, lease, lifeMs, slot }: WorkerCommand & { do: "keep" }): void {
+  #keep({ id, target, lifeMs, cell }: WorkerCommand & { do: "keep" }): void {
     const connection = this.#connections.get(id);
-    if (slot !== undefined) {
-      if (connection === undefined) this.#options.port.post({ is: "dropped", slot });
-      else connection.slots.set(lease, slot);
+    if (cell !== undefined) {
+      if (connection === undefined) this.#options.port.post({ is: "dropped", cell });
+      else connection.cells.set(target, cell);
     }
-    connection?.renewals.keep(lease, lifeMs);
+    connection?.renewals.keep(target, lifeMs);
   }
 
-  #drop(id: ConnectionId, lease: RenewalId): void {
+  #drop(id: ConnectionId, target: RenewalId): void {
     const connection = this.#connections.get(id);
-    connection?.renewals.drop(lease);
-    const slot = connection?.slots.get(lease);
-    if (slot === undefined) return;
-    connection?.slots.delete(lease);
-    this.#options.port.post({ is: "dropped", slot });
+    connection?.renewals.drop(target);
+    const cell = connection?.cells.get(target);
+    if (cell === undefined) return;
+    connection?.cells.delete(target);
+    this.#options.port.post({ is: "dropped", cell });
   }
 
-  #confirm(id: ConnectionId, lease: RenewalId, sentMs: number): void {
-    const slot = this.#connections.get(id)?.slots.get(lease);
-    if (slot === undefined || this.#memory === undefined) {
-      return this.#options.port.post({ is: "confirmed", id, lease, sentMs });
+  #confirm(id: ConnectionId, target: RenewalId, sentMs: number): void {
+    const cell = this.#connections.get(id)?.cells.get(target);
+    if (cell === undefined || this.#memory === undefined) {
+      return this.#options.port.post({ is: "confirmed", id, target, sentMs });
     }
-    Atomics.store(this.#memory, slot, BigInt(Math.floor(sentMs * 1_000)));
+    Atomics.store(this.#memory, cell, BigInt(Math.floor(sentMs * 1_000)));
   }
 }
 
@@ -174,7 +174,7 @@ export interface RenewalsOptions {
   readonly clock: Clock;
   readonly send: (frame: string) => void;
   /** Called after a successful renewal, which was sent at `sentMs` by the clock. */
-  readonly confirm: (lease: RenewalId, sentMs: number) => void;
+  readonly confirm: (target: RenewalId, sentMs: number) => void;
 }
 
 interface Renewal {
@@ -184,16 +184,16 @@ interface Renewal {
   state: "idle" | "pending" | "overdue";
 }
 
-/** Renews leases on one connection by interleaving its own requests with the main thread's. */
+/** Sends renewals on one connection by interleaving its own requests with the main thread's. */
 export class Renewals {
   /**
-   * Number of `lost` pushes that the main thread has not processed. Pings must not extend leases while this
+   * Number of `lost` pushes that the main thread has not processed. Pings confirm nothing while this
    * is nonzero, because they do not cover locks that the server has already reported as lost ([P-18]).
    */
   unacknowledgedLosses = 0;
   readonly #options: RenewalsOptions;
   readonly #renewals = new Map<RenewalId, Renewal>();
-  readonly #sent = new Map<number, { readonly lease: RenewalId; readonly sentMs: number }>();
+  readonly #sent = new Map<number, { readonly target: RenewalId; readonly sentMs: number }>();
   /** TTLs of pending acquires, by request id. */
   readonly #ttls = new Map<number, number>();
   #lastId = FIRST_ID;
@@ -211,19 +211,19 @@ export class Renewals {
     if (op === "acquire" && ttl !== undefined) this.#ttls.set(id, ttl);
   }
 
-  /** Renews a lease whenever a quarter of its duration has passed. */
-  keep(lease: RenewalId, lifeMs: number): void {
-    this.drop(lease);
+  /** Renews a target whenever a quarter of its duration has passed. */
+  keep(target: RenewalId, lifeMs: number): void {
+    this.drop(target);
     const renewal: Renewal = { lifeMs, stop: () => {}, state: "idle" };
-    this.#renewals.set(lease, renewal);
-    this.#arm(lease, renewal);
+    this.#renewals.set(target, renewal);
+    this.#arm(target, renewal);
   }
 
-  /** Stops renewing a lease and ignores any response still in flight. */
-  drop(lease: RenewalId): void {
-    this.#renewals.get(lease)?.stop();
-    this.#renewals.delete(lease);
-    for (const [id, sent] of this.#sent) if (sent.lease === lease) this.#sent.delete(id);
+  /** Stops renewing a target and ignores any response still in flight. */
+  drop(target: RenewalId): void {
+    this.#renewals.get(target)?.stop();
+    this.#renewals.delete(target);
+    for (const [id, sent] of this.#sent) if (sent.target === target) this.#sent.delete(id);
   }
 
   /** Stops all renewals: the connection has ended. */
@@ -256,38 +256,38 @@ export class Renewals {
     }
     const sent = this.#sent.get(message.id);
     this.#sent.delete(message.id);
-    const renewal = sent && this.#renewals.get(sent.lease);
+    const renewal = sent && this.#renewals.get(sent.target);
     if (renewal === undefined) return true;
-    const { lease, sentMs } = sent!;
+    const { target, sentMs } = sent!;
     const isOverdue = renewal.state === "overdue";
     renewal.state = "idle";
-    if (isOverdue) this.#renew(lease, renewal);
+    if (isOverdue) this.#renew(target, renewal);
     if (!message.ok) return true;
-    if (typeof lease !== "number" && this.unacknowledgedLosses > 0) return true;
+    if (typeof target !== "number" && this.unacknowledgedLosses > 0) return true;
     const { validFor = 0, expiresIn = Infinity } = message as PingResponse & ResponseByOperation["renew"];
     // Backdate a renewal that grants less than the full duration.
-    const leftMs = lease === "validity" ? validFor : Math.min(expiresIn, renewal.lifeMs);
-    this.#options.confirm(lease, sentMs + leftMs - renewal.lifeMs);
-    if (lease === "validity" && validFor > 0) this.#arm(lease, renewal, Math.max(validFor, VALID_MS_MIN));
+    const leftMs = target === "validity" ? validFor : Math.min(expiresIn, renewal.lifeMs);
+    this.#options.confirm(target, sentMs + leftMs - renewal.lifeMs);
+    if (target === "validity" && validFor > 0) this.#arm(target, renewal, Math.max(validFor, VALID_MS_MIN));
     return true;
   }
 
-  #arm(lease: RenewalId, renewal: Renewal, leftMs = renewal.lifeMs): void {
+  #arm(target: RenewalId, renewal: Renewal, leftMs = renewal.lifeMs): void {
     renewal.stop();
     renewal.stop = this.#options.clock.after(leftMs / 4, () => {
       // Allow one renewal in flight per lock, to avoid adding load to a slow store.
       if (renewal.state === "pending") renewal.state = "overdue";
-      else this.#renew(lease, renewal);
+      else this.#renew(target, renewal);
     });
   }
 
-  #renew(lease: RenewalId, renewal: Renewal): void {
-    this.#arm(lease, renewal);
+  #renew(target: RenewalId, renewal: Renewal): void {
+    this.#arm(target, renewal);
     const id = ++this.#lastId;
-    this.#sent.set(id, { lease, sentMs: this.#options.clock.now() });
-    if (typeof lease !== "number") return this.#send({ id, op: "ping" });
+    this.#sent.set(id, { target, sentMs: this.#options.clock.now() });
+    if (typeof target !== "number") return this.#send({ id, op: "ping" });
     renewal.state = "pending";
-    this.#send({ id, op: "renew", lock: lease });
+    this.#send({ id, op: "renew", lock: target });
   }
 
   #send(request: Parameters<typeof encodeRequest>[0]): void {

@@ -38,11 +38,11 @@ export function startWorker(
 }
 
 /**
- * Number of shared-memory slots for renewal timestamps. Additional leases fall back to messages, which a
+ * Number of shared-memory cells for renewal timestamps. Additional targets fall back to messages, which a
  * blocked main thread cannot read.
  */
-const SLOTS = 4_096;
-/** Sentinel for a slot with no renewal yet. Slots hold timestamps in microseconds. */
+const CELLS = 4_096;
+/** Sentinel for a cell with no renewal yet. Cells hold timestamps in microseconds. */
 const NEVER = -(2n ** 62n);
 
 /** Opens connections through a renewal worker. */
@@ -52,7 +52,7 @@ export class WorkerConnections {
   readonly #ca: Certificates | undefined;
   readonly #transports = new Map<ConnectionId, WorkerTransport>();
   readonly #memory: BigInt64Array | undefined;
-  readonly #freeSlots: number[] = [];
+  readonly #freeCells: number[] = [];
   #lastId = 0;
   #failure: Error | undefined;
 
@@ -63,9 +63,9 @@ export class WorkerConnections {
     port.listen((report) => this.#onReport(report));
     // Absent in pages that are not cross-origin isolated.
     if (typeof SharedArrayBuffer === "undefined") return;
-    const memory = new SharedArrayBuffer(SLOTS * BigInt64Array.BYTES_PER_ELEMENT);
+    const memory = new SharedArrayBuffer(CELLS * BigInt64Array.BYTES_PER_ELEMENT);
     this.#memory = new BigInt64Array(memory);
-    this.#freeSlots = Array.from({ length: SLOTS }, (_, index) => SLOTS - 1 - index);
+    this.#freeCells = Array.from({ length: CELLS }, (_, index) => CELLS - 1 - index);
     port.post({ do: "share", memory });
   }
 
@@ -109,23 +109,23 @@ export class WorkerConnections {
     this.post({ do: "send", id, frame, nowMs: this.#clock.now() });
   }
 
-  /** Starts renewing a lease. Returns its shared-memory slot, or undefined if none is available. */
-  keep(id: ConnectionId, lease: RenewalId, lifeMs: number): number | undefined {
-    const slot = this.#freeSlots.pop();
-    if (slot !== undefined) Atomics.store(this.#memory!, slot, NEVER);
-    this.post({ do: "keep", id, lease, lifeMs, nowMs: this.#clock.now(), slot });
-    return slot;
+  /** Starts renewing a target. Returns its shared-memory cell, or undefined if none is available. */
+  keep(id: ConnectionId, target: RenewalId, lifeMs: number): number | undefined {
+    const cell = this.#freeCells.pop();
+    if (cell !== undefined) Atomics.store(this.#memory!, cell, NEVER);
+    this.post({ do: "keep", id, target, lifeMs, nowMs: this.#clock.now(), cell });
+    return cell;
   }
 
-  /** Returns the renewal timestamp in a slot, in milliseconds. */
-  read(slot: number): number {
-    const micros = Atomics.load(this.#memory!, slot);
+  /** Returns the renewal timestamp in a cell, in milliseconds. */
+  read(cell: number): number {
+    const micros = Atomics.load(this.#memory!, cell);
     return micros === NEVER ? -Infinity : Number(micros) / 1_000;
   }
 
   #onReport(report: WorkerReport): void {
-    // Reuse a slot only after the worker confirms that it has stopped writing to it.
-    if (report.is === "dropped") return void this.#freeSlots.push(report.slot);
+    // Reuse a cell only after the worker confirms that it has stopped writing to it.
+    if (report.is === "dropped") return void this.#freeCells.push(report.cell);
     const transport = this.#transports.get(report.id);
     if (report.is === "failed" || report.is === "closed") this.#transports.delete(report.id);
     transport?.onReport(report);
@@ -138,7 +138,7 @@ class WorkerTransport implements Transport, Renewer {
   readonly #id: ConnectionId;
   readonly #events: TransportEvents;
   readonly #onSettled: (error?: Error) => void;
-  readonly #slots = new Map<RenewalId, number | undefined>();
+  readonly #cells = new Map<RenewalId, number | undefined>();
   readonly #confirmedMs = new Map<RenewalId, number>();
   #isOpen = false;
 
@@ -167,20 +167,20 @@ class WorkerTransport implements Transport, Renewer {
     this.#connections.post({ do: "expect", id: this.#id, frame });
   }
 
-  keep(lease: RenewalId, lifeMs: number): void {
-    if (this.#slots.has(lease)) this.drop(lease);
-    this.#slots.set(lease, this.#connections.keep(this.#id, lease, lifeMs));
+  keep(target: RenewalId, lifeMs: number): void {
+    if (this.#cells.has(target)) this.drop(target);
+    this.#cells.set(target, this.#connections.keep(this.#id, target, lifeMs));
   }
 
-  drop(lease: RenewalId): void {
-    this.#slots.delete(lease);
-    this.#confirmedMs.delete(lease);
-    this.#connections.post({ do: "drop", id: this.#id, lease });
+  drop(target: RenewalId): void {
+    this.#cells.delete(target);
+    this.#confirmedMs.delete(target);
+    this.#connections.post({ do: "drop", id: this.#id, target });
   }
 
-  confirmedMs(lease: RenewalId): number {
-    const slot = this.#slots.get(lease);
-    return slot === undefined ? this.#confirmedMs.get(lease) ?? -Infinity : this.#connections.read(slot);
+  confirmedMs(target: RenewalId): number {
+    const cell = this.#cells.get(target);
+    return cell === undefined ? this.#confirmedMs.get(target) ?? -Infinity : this.#connections.read(cell);
   }
 
   /** Ends the transport, because its worker has ended. */
@@ -203,9 +203,9 @@ class WorkerTransport implements Transport, Renewer {
         return this.#events.onMessage(report.frame);
       case "closed":
         this.#events.onClose(report.error && errorOf(report.error));
-        return this.#slots.clear();
+        return this.#cells.clear();
       case "confirmed":
-        if (this.#slots.has(report.lease)) this.#confirmedMs.set(report.lease, report.sentMs);
+        if (this.#cells.has(report.target)) this.#confirmedMs.set(report.target, report.sentMs);
     }
   }
 }

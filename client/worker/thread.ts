@@ -17,7 +17,7 @@ import type { Thread, WorkerReport } from "./messages.ts";
 export function startThread(script: string | URL | undefined): Thread {
   const worker = script === undefined ? startBundled() : new Worker(toWorkerLocation(script));
   return {
-    post: (order) => worker.postMessage(order),
+    post: (command) => worker.postMessage(command),
     listen: (onMessage: (report: WorkerReport) => void) => void worker.on("message", onMessage),
     onFailure(onError) {
       worker.on("error", (error) => {

@@ -20,7 +20,7 @@ COPY deploy/docker/distrilock /usr/local/bin/
 COPY ffi ./ffi
 COPY server ./server
 # Fetch dependencies at build time and verify them against deno.lock. --cached-only prevents later downloads.
-RUN deno cache --frozen server/main.ts server/agents/mcp.ts server/agents/changes.ts \
+RUN deno cache --frozen server/main.ts server/agents/mcp.ts server/agents/changes.ts server/agents/init.ts \
   && chmod -R a+rX /app \
   && chmod 755 /usr/local/bin/distrilock \
   && install -d -o 13123 -g 13123 -m 0750 /var/lib/distrilock

@@ -9,7 +9,7 @@ import { existsSync, lstatSync, statSync } from "node:fs";
 import { basename, join } from "node:path";
 import { parseArgs } from "node:util";
 import type { Change } from "./messages.ts";
-import { absolute, locate, type Place, resolveEntry } from "./repository.ts";
+import { absolute, locate, type LocatedTarget, resolveEntry } from "./repository.ts";
 import { commandsOf, isKnown, type ShellCommand } from "./shell.ts";
 
 export interface CommandChange extends Change {
@@ -17,12 +17,13 @@ export interface CommandChange extends Change {
   readonly command: string;
 }
 
+/** Returns one change for each command that would overwrite or delete files. The script starts in `cwd`. */
 export function changesOf(script: string, cwd: string): CommandChange[] {
   return commandsOf(script, cwd).flatMap((command) => {
     const change = changeOf(command);
     if (!change || change.paths.length === 0) return [];
-    const words = [command.program, ...command.args].map((word) => isKnown(word) ? word : "…");
-    return { ...change, command: words.join(" ") };
+    const argv = [command.program, ...command.args].map((word) => isKnown(word) ? word : "…");
+    return { ...change, command: argv.join(" ") };
   });
 }
 
@@ -79,16 +80,16 @@ function pathsOf(operands: readonly string[], directory: string): string[] {
     .map(resolveEntry);
 }
 
-function removedPaths(words: readonly string[], directory: string): string[] {
-  const args = new Arguments(words);
+function removedPaths(argv: readonly string[], directory: string): string[] {
+  const args = new Arguments(argv);
   const paths = pathsOf(args.operands, directory);
   if (args.has("-r", "-R", "--recursive")) return paths;
   return paths.filter((path) => !existsSync(path) || !lstatSync(path).isDirectory());
 }
 
 /** Returns the sources, and the destinations that they would replace. */
-function movedPaths(words: readonly string[], directory: string): string[] {
-  const args = new Arguments(words, ["-t", "--target-directory"]);
+function movedPaths(argv: readonly string[], directory: string): string[] {
+  const args = new Arguments(argv, ["-t", "--target-directory"]);
   const sources = [...args.operands];
   const target = args.value("-t") ?? args.value("--target-directory") ?? sources.pop() ?? "";
   const path = absolute(directory, target);
@@ -109,8 +110,8 @@ const GIT_OPTIONS_WITH_VALUE: ReadonlyMap<string, readonly string[]> = new Map([
 /** The pathspec for the whole worktree. See gitglossary(7). */
 const EVERYTHING = ":/";
 
-function gitChange(words: readonly string[], cwd: string): Change | undefined {
-  const rest = [...words];
+function gitChange(argv: readonly string[], cwd: string): Change | undefined {
+  const rest = [...argv];
   let directory = cwd;
   while (rest[0]?.startsWith("-")) {
     const option = rest.shift();
@@ -118,23 +119,30 @@ function gitChange(words: readonly string[], cwd: string): Change | undefined {
     if (option === "-c") rest.shift();
   }
   // A missing directory is typically a clone or worktree that the script itself creates.
-  const place = isKnown(directory) && existsSync(directory) ? locate(directory, ".") : undefined;
-  if (!place) return undefined;
+  const location = isKnown(directory) && existsSync(directory) ? locate(directory, ".") : undefined;
+  if (!location) return undefined;
   const subcommand = rest.shift() ?? "";
   const args = new Arguments(rest, GIT_OPTIONS_WITH_VALUE.get(subcommand));
   if (args.has("-h", "--help", "--dry-run")) return undefined;
   if (subcommand === "worktree") return { paths: removedWorktrees(args, directory) };
   if (subcommand === "mv") return args.has("-n") ? undefined : { paths: movedPaths(rest, directory) };
-  const pathspecs = changedPathspecs(subcommand, args, directory, place).filter(isKnown);
-  return { paths: matchingPaths(pathspecs, directory, place), worktree: place.worktree };
+  const pathspecs = changedPathspecs(subcommand, args, directory, location).filter(isKnown);
+  return { paths: matchingPaths(pathspecs, directory, location), worktree: location.worktree };
 }
 
-function changedPathspecs(subcommand: string, args: Arguments, directory: string, place: Place): string[] {
+function changedPathspecs(
+  subcommand: string,
+  args: Arguments,
+  directory: string,
+  location: LocatedTarget,
+): string[] {
   switch (subcommand) {
     case "checkout":
-      return namesPaths(args, directory) ? pathsOfCheckout(args) : everythingIf(switchesBranch(args, place));
+      return namesPaths(args, directory)
+        ? pathsOfCheckout(args)
+        : everythingIf(switchesBranch(args, location));
     case "switch":
-      return everythingIf(switchesBranch(args, place));
+      return everythingIf(switchesBranch(args, location));
     case "restore":
       return args.has("-S", "--staged") && !args.has("-W", "--worktree") ? [] : args.operands;
     case "rm":
@@ -177,7 +185,7 @@ function pathsOfCheckout({ operands, separated }: Arguments): string[] {
 }
 
 /** Staying on the current commit, with or without creating a branch, changes no files unless it is forced. */
-function switchesBranch(args: Arguments, { branch }: Place): boolean {
+function switchesBranch(args: Arguments, { branch }: LocatedTarget): boolean {
   const [target = "HEAD"] = args.operands;
   return (target !== "HEAD" && target !== branch) || args.has("-f", "--force", "--discard-changes");
 }
@@ -206,7 +214,11 @@ function removedWorktrees({ operands }: Arguments, directory: string): string[] 
 }
 
 /** Converts pathspecs to absolute paths. Git itself evaluates wildcards and magic such as `:!path`. */
-function matchingPaths(pathspecs: readonly string[], directory: string, { worktree }: Place): string[] {
+function matchingPaths(
+  pathspecs: readonly string[],
+  directory: string,
+  { worktree }: LocatedTarget,
+): string[] {
   if (pathspecs.length === 1 && pathspecs[0] === EVERYTHING) return [worktree];
   if (!pathspecs.some((pathspec) => /^:|[*?]/.test(pathspec))) return pathsOf(pathspecs, directory);
   const options = ["-z", "--full-name", "--cached", "--others", "--exclude-standard"];

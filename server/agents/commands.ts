@@ -9,7 +9,7 @@ import { ClaimsError, send } from "./connect.ts";
 import { entriesOf, git } from "./git.ts";
 import { runHook, TOOLS } from "./hook.ts";
 import type { ListedClaim, Request } from "./messages.ts";
-import { locate, type Place, withoutGlob } from "./repository.ts";
+import { locate, type LocatedTarget, withoutGlob } from "./repository.ts";
 import { isSandboxed } from "./sandbox.ts";
 import { SETTINGS_OPTIONS, usesServer } from "./settings.ts";
 import { overlaps } from "./table.ts";
@@ -21,6 +21,7 @@ const REFUSED = 2;
 export const AGENT_COMMANDS: readonly Command[] = [
   {
     name: "agents",
+    group: "agents",
     operands: "init|remove|hook [TOOL…]",
     summary: "Set up coding agents to claim the files that they edit",
     description:
@@ -37,6 +38,7 @@ export const AGENT_COMMANDS: readonly Command[] = [
   },
   {
     name: "claims",
+    group: "agents",
     operands: "[PATH…]",
     summary: "List or break the claims of coding agents",
     description:
@@ -47,6 +49,7 @@ export const AGENT_COMMANDS: readonly Command[] = [
   },
   {
     name: "mcp",
+    group: "agents",
     operands: "",
     summary: "Run an MCP server that lets coding agents claim files",
     description:
@@ -57,6 +60,7 @@ export const AGENT_COMMANDS: readonly Command[] = [
   },
   {
     name: "guard",
+    group: "agents",
     operands: "[PATH…]",
     summary: "Check files against claims before a commit",
     description:
@@ -75,6 +79,12 @@ async function loadMcpServer(): Promise<typeof import("./mcp.ts")> {
   return await import(new URL("./mcp.ts", import.meta.url).href);
 }
 
+/** Like {@link loadMcpServer}, for the module that needs the TOML parser. */
+async function loadInit(): Promise<typeof import("./init.ts")> {
+  return await import(new URL("./init.ts", import.meta.url).href);
+}
+
+/** Turns a failure of the claims daemon or the operating system into a message and an exit code. */
 function reportingFailures(run: (args: ParsedArgs) => Promise<number | void>): Command["run"] {
   return (args) =>
     run(args).catch((error) => {
@@ -84,9 +94,9 @@ function reportingFailures(run: (args: ParsedArgs) => Promise<number | void>): C
     });
 }
 
-function placeOf(path: string): Place {
-  const place = locate(Deno.cwd(), withoutGlob(path));
-  if (place) return place;
+function locationOf(path: string): LocatedTarget {
+  const location = locate(Deno.cwd(), withoutGlob(path));
+  if (location) return location;
   throw new UsageError(`${path === "." ? "This directory" : `Path "${path}"`} is not in a git repository.`);
 }
 
@@ -98,26 +108,28 @@ async function agents(args: ParsedArgs): Promise<void> {
     return tool;
   });
   if (action === "init" || action === "remove") {
-    return await (await import("./init.ts")).configure(action, tools, placeOf("."), args);
+    return await (await loadInit()).configure(action, tools, locationOf("."), args);
   }
   if (tools.length !== 1) throw new UsageError(`"agents hook" requires one of ${TOOLS.join(", ")}.`);
   await runHook(tools[0]!);
 }
 
-/** Sends one request to the repository of each group of places, and collects the claims in the responses. */
+/** Sends one request to the repository of each group of targets, and collects the claims in the responses. */
 async function collect(
-  places: readonly Place[],
-  request: (targets: Place[]) => Request,
+  locations: readonly LocatedTarget[],
+  request: (targets: LocatedTarget[]) => Request,
 ): Promise<ListedClaim[]> {
-  const groups = [...groupBy(places, ({ repository }) => repository)];
+  const groups = [...groupBy(locations, ({ repository }) => repository)];
   const responses = await Promise.all(groups.map(([repository, group]) => send(repository, request(group))));
   return responses.flatMap(({ claims }) => claims);
 }
 
 async function claims(args: ParsedArgs): Promise<number> {
-  const selected = args.operands.flatMap((
-    name,
-  ): Place[] => [placeOf(name), { ...placeOf(name), kind: "name", name }]);
+  // An operand can be a path or the name of a resource.
+  const selected = args.operands.flatMap((name): LocatedTarget[] => {
+    const path = locationOf(name);
+    return [path, { ...path, kind: "name", name }];
+  });
   if (args.has("break")) {
     if (selected.length === 0) throw new UsageError('--break requires a PATH. Use "." for this directory.');
     const broken = await collect(selected, (targets) => ({ op: "break", targets }));
@@ -128,8 +140,8 @@ async function claims(args: ParsedArgs): Promise<number> {
     );
     return broken.length > 0 ? EXIT_CODES.ok : EXIT_CODES.nothing;
   }
-  const found = (await collect(selected.length > 0 ? selected : [placeOf(".")], () => ({ op: "list" })))
-    .filter((claim) => selected.length === 0 || selected.some((place) => overlaps(place, claim)));
+  const found = (await collect(selected.length > 0 ? selected : [locationOf(".")], () => ({ op: "list" })))
+    .filter((claim) => selected.length === 0 || selected.some((location) => overlaps(location, claim)));
   const rows = found.map((claim) => ({
     PATH: asLine(claim.name),
     STATE: claim.state + (claim.access === "read" ? " (read)" : ""),
@@ -148,18 +160,18 @@ async function claims(args: ParsedArgs): Promise<number> {
 }
 
 async function guard(args: ParsedArgs): Promise<number> {
-  const places = args.operands.map(placeOf);
+  const locations = args.operands.map(locationOf);
   if (args.has("staged")) {
-    const root = placeOf(".");
+    const root = locationOf(".");
     const staged = await git(root.worktree, "diff", "--cached", "--name-only", "--no-renames", "-z");
     if (staged === undefined) {
       throw new ClaimsError('Cannot list the staged files: "git diff --cached" failed.');
     }
-    for (const name of entriesOf(staged)) places.push({ ...root, name });
+    for (const name of entriesOf(staged)) locations.push({ ...root, name });
   }
-  const repositories = new Set(places.map(({ repository }) => repository));
-  if ([...repositories].some(isSandboxed)) return await guardInSandbox(places);
-  const conflicts = await collect(places, (targets) => ({ op: "commit", pid: Deno.pid, targets }));
+  const repositories = new Set(locations.map(({ repository }) => repository));
+  if ([...repositories].some(isSandboxed)) return await guardInSandbox(locations);
+  const conflicts = await collect(locations, (targets) => ({ op: "commit", pid: Deno.pid, targets }));
   if (conflicts.length === 0) return EXIT_CODES.ok;
   printMessage(`Another agent is working on these files. Leave them out, or wait.\n${claimsText(conflicts)}`);
   return REFUSED;
@@ -170,9 +182,9 @@ async function guard(args: ParsedArgs): Promise<number> {
  * daemon is usually unreachable, and a daemon started in the sandbox would conclude that all agents have
  * exited.
  */
-async function guardInSandbox(places: readonly Place[]): Promise<number> {
+async function guardInSandbox(locations: readonly LocatedTarget[]): Promise<number> {
   const { savedClaims } = await import("./service.ts");
-  const groups = [...groupBy(places, ({ repository }) => repository)];
+  const groups = [...groupBy(locations, ({ repository }) => repository)];
   const claims = groups.flatMap(([repository, targets]) =>
     savedClaims(repository).filter((claim) => targets.some((target) => overlaps(target, claim)))
   );

@@ -33,7 +33,7 @@ export function denoLauncher(): string[] {
   return [Deno.execPath(), "run", "-qA", "--deny-ffi", ...flags, Deno.mainModule];
 }
 
-/** @throws {ClaimsError} */
+/** Sends a request, and starts the daemon if none responds. Rejects with a {@link ClaimsError}. */
 export async function send(
   repository: string,
   request: Request,

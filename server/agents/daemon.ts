@@ -9,6 +9,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { EXIT_CODES, UsageError } from "../../client/cli/command.ts";
 import { LockError } from "../../client/errors.ts";
 import { isDisconnect } from "../net/socket.ts";
+import { writeAll } from "../runtime/write_all.ts";
 import { ALREADY_RUNNING } from "./connect.ts";
 import { readOptional, stateFile } from "./repository.ts";
 import { recordNamespace } from "./sandbox.ts";
@@ -45,7 +46,7 @@ export async function runDaemon(repository: string): Promise<number> {
       return { error: error.message };
     });
     const bytes = new TextEncoder().encode(`${proof}${JSON.stringify(response)}\n`);
-    for (let sent = 0; sent < bytes.length;) sent += await connection.write(bytes.subarray(sent));
+    await writeAll(connection, bytes);
   };
   const accepting = acceptAll(listener, serve);
   // Compare the file's content, because a successor may have recreated a deleted directory.

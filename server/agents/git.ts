@@ -5,8 +5,8 @@
  */
 
 /** Resolves to git's output, or to undefined if git fails or is not installed. */
-export async function git(directory: string, ...words: readonly string[]): Promise<string | undefined> {
-  const args = ["-C", directory, "--no-optional-locks", "--literal-pathspecs", ...words];
+export async function git(directory: string, ...argv: readonly string[]): Promise<string | undefined> {
+  const args = ["-C", directory, "--no-optional-locks", "--literal-pathspecs", ...argv];
   try {
     const { success, stdout } = await new Deno.Command("git", { args }).output();
     return success ? new TextDecoder().decode(stdout) : undefined;

@@ -26,6 +26,7 @@ export class History {
     return this.#entries;
   }
 
+  /** Remembers the write claims on paths. Each replaces the older entries of its branch that it covers. */
   record(claims: readonly Claim[]): void {
     const added = claims.filter(({ kind, access }) => kind === "path" && access === "write")
       .map(({ kind, name, worktree, branch }) => ({ kind, name, worktree, branch }));
@@ -47,11 +48,9 @@ export class History {
     const warnings = await Promise.all(
       branches.slice(-BRANCHES_MAX).map(async ([where, [other]]) => {
         const changed = await unmerged(other, paths);
-        return changed.length === 0 ? [] : [
-          `Branch ${where} has unmerged changes to ${
-            namesText(changed)
-          }. Editing may cause a merge conflict.`,
-        ];
+        if (changed.length === 0) return [];
+        const files = namesText(changed);
+        return [`Branch ${where} has unmerged changes to ${files}. Editing may cause a merge conflict.`];
       }),
     );
     return warnings.flat();
@@ -61,12 +60,8 @@ export class History {
 /** Lists the files in `paths` that `other` has changed. A deleted branch or worktree has no changes. */
 async function unmerged(other: Target, paths: readonly Target[]): Promise<Target[]> {
   const { worktree } = paths[0]!;
-  const tail = [
-    "-z",
-    "--no-renames",
-    "--",
-    ...paths.length > PATHSPECS_MAX ? [] : paths.map(({ name }) => name),
-  ];
+  const pathspecs = paths.length > PATHSPECS_MAX ? [] : paths.map(({ name }) => name);
+  const tail = ["-z", "--no-renames", "--", ...pathspecs];
   const [uncommitted, committed, different] = await Promise.all([
     git(other.worktree, "status", "--porcelain", "--untracked-files=all", ...tail),
     git(worktree, "diff", "--name-only", `HEAD...${other.branch}`, ...tail),

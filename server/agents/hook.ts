@@ -28,6 +28,9 @@ const PATCHED = /^\*\*\* (?:(?:Add|Update|Delete) File|Move to): (.+?)\s*$/gm;
 /** Matches every script that may run a checked command. Other scripts do not wait for the parser to load. */
 const CHECKED_PROGRAMS = /\b(?:git|rm|mv)\b/;
 
+/** The events whose output can add text to the model's context. */
+const CONTEXT_EVENTS = ["PreToolUse", "AfterTool", "UserPromptSubmit", "BeforeAgent"];
+
 type Fields = Readonly<Record<string, unknown>>;
 
 /** Runs a command hook, which reads its payload from stdin and prints its decision. */
@@ -74,10 +77,7 @@ class Hook {
     this.#cwd = resolve(optional(payload, "cwd"));
     const subagent = (this.#event === "SubagentStop" ? required : optional)(payload, "agent_id");
     const agent = agentId(tool, required(payload, "session_id"), subagent);
-    // Only these events can add text to the model's context.
-    const keepsNotices = !["PreToolUse", "AfterTool", "UserPromptSubmit", "BeforeAgent"].includes(
-      this.#event,
-    );
+    const keepsNotices = !CONTEXT_EVENTS.includes(this.#event);
     this.#caller = { agent, pid: process.pid, via, keepsNotices };
   }
 
@@ -147,9 +147,9 @@ class Hook {
   async #edit(paths: readonly string[]): Promise<object> {
     const caller = this.#caller;
     // The kernel resolves `symlink/..`, but some tools collapse it, so claim both interpretations.
-    const places = [...new Set(paths.flatMap((path) => [path, resolve(this.#cwd, path)]))]
+    const locations = [...new Set(paths.flatMap((path) => [path, resolve(this.#cwd, path)]))]
       .flatMap((path) => locate(this.#cwd, path) ?? []);
-    for (const [repository, targets] of groupBy(places, ({ repository }) => repository)) {
+    for (const [repository, targets] of groupBy(locations, ({ repository }) => repository)) {
       recordVisit(caller.agent, repository);
       const request = {
         op: "claim",
@@ -179,10 +179,8 @@ class Hook {
         const { refusal, claims } = await this.#send(repository, request);
         if (!refusal) continue;
         return this.#deny(
-          `"${asLine(command)}" would change files that another agent is working on.\n${
-            claimsText(claims)
-          }\n` +
-            "Limit the command to your own files, wait, or use a separate worktree.",
+          `"${asLine(command)}" would change files that another agent is working on.\n` +
+            `${claimsText(claims)}\nLimit the command to your own files, wait, or use a separate worktree.`,
         );
       }
     }

@@ -31,6 +31,7 @@ export class Hosts {
     return [...this.#sessions];
   }
 
+  /** Records a process that acts for a session. The second such process reveals the session's host. */
   observe({ agent, pid, via }: Caller): void {
     // A caller in a sandbox may have its own pid namespace.
     if (!isAlive(pid)) return;
@@ -42,10 +43,13 @@ export class Hosts {
 
   /** Forgets and returns the sessions whose process has exited, or that are no longer in use. */
   reap(isInUse: (session: string) => boolean): string[] {
-    const ended = [...this.#sessions].filter(([session, { host, mcp }]) =>
-      !isInUse(session) || [host, mcp].some((pid) => pid !== undefined && !isAlive(pid))
-    ).map(([session]) => session);
-    for (const session of ended) this.#sessions.delete(session);
+    const ended: string[] = [];
+    for (const [session, { host, mcp }] of this.#sessions) {
+      const isRunning = [host, mcp].every((pid) => pid === undefined || isAlive(pid));
+      if (isRunning && isInUse(session)) continue;
+      this.#sessions.delete(session);
+      ended.push(session);
+    }
     return ended;
   }
 

@@ -25,8 +25,9 @@ import { printData, printMessage } from "../../client/cli/output.ts";
 import { denoLauncher } from "./connect.ts";
 import { git } from "./git.ts";
 import { OWN_TOOLS, type Tool, TOOLS } from "./hook.ts";
-import { type Place, readOptional, stateFile } from "./repository.ts";
+import { type LocatedTarget, readOptional, stateFile } from "./repository.ts";
 import { parseSettings, repositoryName, settingsOf } from "./settings.ts";
+import { editToml } from "./toml.ts";
 
 const IS_WINDOWS = Deno.build.os === "windows";
 
@@ -55,7 +56,7 @@ const NEXT_STEPS: Readonly<Record<Tool, string>> = {
 export async function configure(
   action: "init" | "remove",
   named: readonly Tool[],
-  { worktree, repository }: Place,
+  { worktree, repository }: LocatedTarget,
   args: ParsedArgs,
 ): Promise<void> {
   const tools = named.length > 0 ? named : TOOLS;
@@ -78,8 +79,7 @@ export async function configure(
   const changes = edits.map(([path, edit]) => plan(resolve(worktree, path), edit))
     .filter(({ before, after }) => before !== after);
   for (const { path, before, after } of changes) {
-    const verb = before === "" ? "Create" : after === "" ? "Delete" : "Update";
-    await printData(`${verb} ${relative(worktree, path)}\n${difference(before, after)}`);
+    await printData(`${verbOf(before, after)} ${relative(worktree, path)}\n${difference(before, after)}`);
     if (args.has("dry-run")) continue;
     if (after === "") {
       rmSync(path);
@@ -98,6 +98,12 @@ export async function configure(
   }
 }
 
+function verbOf(before: string, after: string): string {
+  if (before === "") return "Create";
+  return after === "" ? "Delete" : "Update";
+}
+
+/** Computes a file's new text without writing it. Throws a {@link UsageError} if the file is invalid. */
 function plan(path: string, edit: Edit[1]): { path: string; before: string; after: string } {
   const before = readOptional(path);
   try {
@@ -127,6 +133,7 @@ function replaceFile(path: string, text: string): void {
   }
 }
 
+/** Returns the command with which the agents can start this program. */
 function ownCommand(): readonly string[] {
   // `npx` adds folders to the PATH that the agents will not have.
   const folders = (Deno.env.get("PATH") ?? "").split(delimiter).filter((path) =>
@@ -140,18 +147,15 @@ function ownCommand(): readonly string[] {
     : denoLauncher();
 }
 
-function shellCommand(words: readonly string[]): string {
-  return words.map((word) => IS_WINDOWS ? word.replaceAll("\\", "/") : word)
-    .map((word) => /^[\w./:@-]+$/.test(word) ? word : `"${word.replace(/["$`\\]/g, "\\$&")}"`).join(" ");
+function shellCommand(argv: readonly string[]): string {
+  return argv.map((arg) => IS_WINDOWS ? arg.replaceAll("\\", "/") : arg)
+    .map((arg) => /^[\w./:@-]+$/.test(arg) ? arg : `"${arg.replace(/["$`\\]/g, "\\$&")}"`).join(" ");
 }
 
 function editsOf(tool: Tool, argv: Argv): Edit[] {
   // On Windows, npm installs a batch file, which needs a shell.
-  const [command, ...args] = [
-    ...IS_WINDOWS && argv?.[0] === "distrilock" ? ["cmd", "/c"] : [],
-    ...argv ?? [],
-    "mcp",
-  ];
+  const shell = IS_WINDOWS && argv?.[0] === "distrilock" ? ["cmd", "/c"] : [];
+  const [command, ...args] = [...shell, ...argv ?? [], "mcp"];
   const server = argv && { command, args };
   const hooks = argv ? hooksOf(tool, shellCommand([...argv, "agents", "hook", tool])) : {};
   const withServer = (text: string) => editJson(text, (settings) => setServer(settings, server));
@@ -226,42 +230,29 @@ function setServer(settings: AgentSettings, server: object | undefined): void {
   }
 }
 
-/** Replaces our hooks with `wanted`. */
-function setHooks(settings: AgentSettings, wanted: Record<string, HookGroup[]>): void {
+/** Replaces our hooks with `desired`. */
+function setHooks(settings: AgentSettings, desired: Record<string, HookGroup[]>): void {
   const { hooks = {} } = settings;
   if (!isObject(hooks)) throw new SyntaxError('expected "hooks" to be an object');
   const isOurs = ({ server, command }: HookGroup["hooks"][number]) =>
     server === "distrilock" || TOOLS.some((tool) => String(command).endsWith(` agents hook ${tool}`));
   const hasOurs = (group: HookGroup) => Array.isArray(group?.hooks) && group.hooks.some(isOurs);
-  for (const event of Object.keys({ ...hooks, ...wanted })) {
-    const [groups, ours] = [hooks[event] ?? [], wanted[event] ?? []];
+  for (const event of Object.keys({ ...hooks, ...desired })) {
+    const [groups, ours] = [hooks[event] ?? [], desired[event] ?? []];
     if (!Array.isArray(groups) && ours.length > 0) {
       throw new SyntaxError(`expected "${event}" to be an array`);
     }
     if (!Array.isArray(groups) || isDeepStrictEqual(groups.filter(hasOurs), ours)) continue;
-    const others = groups.filter((group) => !hasOurs(group) || !group.hooks.every(isOurs))
-      .map((group) =>
-        hasOurs(group) ? { ...group, hooks: group.hooks.filter((hook) => !isOurs(hook)) } : group
-      );
+    const others = groups.flatMap((group) => {
+      if (!hasOurs(group)) return [group];
+      const remaining = group.hooks.filter((hook) => !isOurs(hook));
+      return remaining.length > 0 ? [{ ...group, hooks: remaining }] : [];
+    });
     hooks[event] = [...others, ...ours];
     if (hooks[event].length === 0) delete hooks[event];
     settings.hooks = hooks;
     if (Object.keys(hooks).length === 0) delete settings.hooks;
   }
-}
-
-/** Matches our TOML table or one of its subtables, without the comments that precede the next table. */
-const TOML_TABLE =
-  /(?:^\r?\n)?^\[mcp_servers\."?distrilock"?[\].].*\r?\n(?:(?:[ \t]*(?:#.*)?\r?\n)*[ \t]*[^[#\s].*\r?\n?)*/gm;
-
-function editToml(text: string, server: object | undefined): string {
-  if (!server) return text.replace(TOML_TABLE, "");
-  // JSON strings and arrays are valid TOML.
-  const lines = Object.entries(server).map(([key, value]) => `${key} = ${JSON.stringify(value)}\n`).join("");
-  const [table] = text.match(TOML_TABLE) ?? [];
-  if (table === undefined) return `${text}${text && "\n"}[mcp_servers.distrilock]\n${lines}`;
-  const rest = table.replace(/^[ \t]*(?:command\s*=|args\s*=\s*\[[^\]]*\]).*\r?\n?/gm, "");
-  return text.replace(table, () => rest.replace(/\].*\r?\n/, (header) => header + lines));
 }
 
 async function preCommitPath(worktree: string, repository: string): Promise<string> {

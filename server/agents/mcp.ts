@@ -21,7 +21,7 @@ import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { send } from "./connect.ts";
 import { handleHook } from "./hook.ts";
 import { agentId, type Caller, type ClaimRequest, type Response } from "./messages.ts";
-import { locate, type Place, withoutGlob } from "./repository.ts";
+import { locate, type LocatedTarget, withoutGlob } from "./repository.ts";
 import { claimsText, groupBy, namesText } from "./text.ts";
 import { forgetVisits, recordVisit, visited } from "./visits.ts";
 
@@ -132,7 +132,7 @@ class Tools {
   async claim(input: ClaimInput, extra: Extra): Promise<string> {
     const { reason, access = "write", wait_seconds = 0 } = input;
     const caller = this.#caller(input);
-    const targets = await this.#places(input);
+    const targets = await this.#locations(input);
     const [repository, other] = new Set(targets.map(({ repository }) => repository));
     if (repository === undefined) throw new UsageError("Nothing was claimed: specify paths or names.");
     if (other) throw new UsageError("Nothing was claimed: use one call for each repository or submodule.");
@@ -151,7 +151,7 @@ class Tools {
   async release(input: Selection): Promise<string> {
     const caller = this.#caller(input);
     const groups = input.paths ?? input.names
-      ? [...groupBy(await this.#places(input), ({ repository }) => repository)]
+      ? [...groupBy(await this.#locations(input), ({ repository }) => repository)]
       : (await this.#repositories(caller)).map((repository) => [repository, undefined] as const);
     const responses = await Promise.all(
       groups.map(([each, targets]) => send(each, { op: "release", caller, targets })),
@@ -194,32 +194,32 @@ class Tools {
     return (await this.#roots()).find((root) => locate(root, ".")) ?? (cwd || process.cwd());
   }
 
-  async #places(input: Selection): Promise<Place[]> {
+  async #locations(input: Selection): Promise<LocatedTarget[]> {
     const { paths = [], names = [] } = input;
     const needsDirectory = names.length > 0 || !paths.every(isAbsolute);
     const directory = needsDirectory ? await this.#workingDirectory(input) : process.cwd();
     return [
-      ...paths.map((path) => placeOf(directory, withoutGlob(path))),
-      ...names.map((name) => ({ ...placeOf(directory, "."), kind: "name" as const, name })),
+      ...paths.map((path) => locationOf(directory, withoutGlob(path))),
+      ...names.map((name) => ({ ...locationOf(directory, "."), kind: "name" as const, name })),
     ];
   }
 }
 
-function placeOf(directory: string, path: string): Place {
+function locationOf(directory: string, path: string): LocatedTarget {
   if (path.includes("*")) {
     throw new UsageError(`Invalid path "${path}": the only supported pattern is dir/**.`);
   }
-  const place = locate(directory, path);
-  if (!place) throw new UsageError(`Invalid path "${path}": it is not in a git repository.`);
+  const location = locate(directory, path);
+  if (!location) throw new UsageError(`Invalid path "${path}": it is not in a git repository.`);
   // Responses name paths from the repository root, so an agent in a subdirectory may repeat such a path.
   const [first = ""] = path.split(/[\\/]/);
-  if (!existsSync(join(directory, first)) && existsSync(join(place.worktree, first))) {
+  if (!existsSync(join(directory, first)) && existsSync(join(location.worktree, first))) {
     throw new UsageError(
       `Ambiguous path "${path}": "${first}" exists in the repository root, but not in your working ` +
         `directory, ${directory}. Use an absolute path.`,
     );
   }
-  return place;
+  return location;
 }
 
 function merge(responses: readonly Response[]): Response {

@@ -8,7 +8,8 @@ import { existsSync, readFileSync, readlinkSync, realpathSync, statSync } from "
 import { basename, dirname, isAbsolute, join, relative, resolve, sep } from "node:path";
 import type { Target } from "./messages.ts";
 
-export interface Place extends Target {
+/** A target, and the repository whose daemon manages its claims. */
+export interface LocatedTarget extends Target {
   /** The git directory that all worktrees of the repository share. */
   readonly repository: string;
 }
@@ -30,14 +31,15 @@ export function hasHadDaemon(repository: string): boolean {
  * Locates a path, which need not exist, in its innermost repository. Returns undefined if there is none. A
  * symlink stands for its target, unless the target is outside all repositories.
  */
-export function locate(from: string, path: string): Place | undefined {
+export function locate(from: string, path: string): LocatedTarget | undefined {
   const full = absolute(from, path);
   const real = resolveSymlinks(full);
   const itself = real === resolve(full) ? real : resolveParent(full);
-  const place = placeOf(real);
-  if (itself === real) return place;
-  const link = placeOf(itself);
-  return place && link?.repository === place.repository ? { ...place, link: link.name } : place ?? link;
+  const location = locationOf(real);
+  if (itself === real) return location;
+  const link = locationOf(itself);
+  if (!location) return link;
+  return link?.repository === location.repository ? { ...location, link: link.name } : location;
 }
 
 /** Returns the real path of the entry that `rm` would remove: a symlink itself, unless a slash follows it. */
@@ -59,7 +61,7 @@ export function absolute(from: string, path: string): string {
   return isAbsolute(path) ? path : `${from}${sep}${path}`;
 }
 
-function placeOf(path: string): Place | undefined {
+function locationOf(path: string): LocatedTarget | undefined {
   let worktree = path;
   for (; !existsSync(join(worktree, ".git")); worktree = dirname(worktree)) {
     if (worktree === dirname(worktree)) return undefined;

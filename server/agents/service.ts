@@ -53,6 +53,7 @@ export class ClaimService {
     return this.#remote !== undefined && this.#table.held.length > 0;
   }
 
+  /** Executes a request. Rejects with a UsageError, or with a LockError if the server fails. */
   async handle(request: Request): Promise<Response> {
     const caller = "caller" in request ? request.caller : undefined;
     const outcome = await this.#transact(() => {
@@ -83,6 +84,7 @@ export class ClaimService {
     await this.#remote?.close();
   }
 
+  /** Queues `body`. Removes stale claims before it runs, and updates the server's locks afterwards. */
   #transact<T>(body: () => T | Promise<T>): Promise<T> {
     const result = this.#queue.then(async () => {
       this.#table.expire(Date.now());
@@ -159,20 +161,20 @@ export class ClaimService {
       throw new UsageError(`A repository can have at most ${CLAIMS_MAX} claims. Claim directories instead.`);
     }
     const common = { agent, access, reason: asLine(reason), isExplicit, since: Date.now() };
-    const wanted = targets.map(({ kind, name, worktree, branch }) => ({
+    const requested = targets.map(({ kind, name, worktree, branch }) => ({
       kind,
       name,
       worktree,
       branch,
       ...common,
     }));
-    const added = table.missing(wanted);
+    const added = table.missing(requested);
     const refuse = (claims: ListedClaim[], isRemote: boolean): Outcome => {
-      const isDeadlock = ticket !== undefined && !table.wait(ticket, wanted, Date.now(), isRemote);
+      const isDeadlock = ticket !== undefined && !table.wait(ticket, requested, Date.now(), isRemote);
       return { refusal: isDeadlock ? "deadlock" : "busy", claims };
     };
     const idleBefore = Date.now() - this.#idleMs;
-    const conflicts = table.conflicts(wanted);
+    const conflicts = table.conflicts(requested);
     const blockers = [
       ...listed(table.active(conflicts, idleBefore)),
       ...listed(table.ahead(added, ticket, idleBefore), "waiting"),
@@ -182,9 +184,9 @@ export class ClaimService {
     const remote = this.#remote;
     if (remote) {
       const holders = await remote.sync([...table.held, ...added]);
-      if (!wanted.every((claim) => remote.backs(claim))) return refuse(holders, true);
+      if (!requested.every((claim) => remote.backs(claim))) return refuse(holders, true);
     }
-    assert(table.conflicts(wanted).length === 0, "a granted claim has no conflicts");
+    assert(table.conflicts(requested).length === 0, "a granted claim has no conflicts");
     if (ticket !== undefined) table.withdraw(ticket);
     table.grant(added);
     this.#history.record(added);
@@ -204,9 +206,11 @@ export class ClaimService {
   /** An agent may commit its session's files, and a person those of all agents in the same worktree. */
   async #checkCommit(pid: number, targets: readonly Target[]): Promise<Outcome> {
     const sessions = this.#hosts.above(pid);
-    const local = this.#table.active(this.#table.held, Date.now() - this.#idleMs).filter((
-      { agent, worktree },
-    ) => sessions.length > 0 ? !sessions.includes(sessionOf(agent)) : worktree !== targets[0]?.worktree);
+    const isAgent = sessions.length > 0;
+    const isOwn = ({ agent, worktree }: Claim) =>
+      isAgent ? sessions.includes(sessionOf(agent)) : worktree === targets[0]?.worktree;
+    const active = this.#table.active(this.#table.held, Date.now() - this.#idleMs);
+    const local = active.filter((claim) => !isOwn(claim));
     const claims = [...listed(local), ...await this.#remote?.others() ?? []];
     return verdict(
       claims.filter((claim) => claim.state === "held" && targets.some((target) => overlaps(target, claim))),

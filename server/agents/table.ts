@@ -27,7 +27,9 @@ function keyOf(target: Target): string {
   let key = keys.get(target);
   if (key !== undefined) return key;
   const { kind, name } = target;
-  key = kind === "name" ? `:${name}\0` : name === "." ? "/" : `/${comparable(name)}/`;
+  if (kind === "name") key = `:${name}\0`;
+  else if (name === ".") key = "/";
+  else key = `/${comparable(name)}/`;
   keys.set(target, key);
   return key;
 }
@@ -49,11 +51,12 @@ function sharesFiles(one: string, other: string): boolean {
   return one === other || one === sessionOf(other) || other === sessionOf(one);
 }
 
-function blocks(held: Claim, wanted: Claim): boolean {
-  return (held.access === "write" || wanted.access === "write") && overlaps(held, wanted) &&
-    !sharesFiles(held.agent, wanted.agent);
+function blocks(held: Claim, requested: Claim): boolean {
+  return (held.access === "write" || requested.access === "write") && overlaps(held, requested) &&
+    !sharesFiles(held.agent, requested.agent);
 }
 
+/** Whether an agent that holds `outer` gains nothing from `inner`. */
 function includes(outer: Claim, inner: Claim): boolean {
   return outer.agent === inner.agent && covers(outer, inner) && outer.worktree === inner.worktree &&
     (outer.access === "write" || inner.access === "read") && (outer.isExplicit || !inner.isExplicit);
@@ -69,8 +72,8 @@ interface Agent {
 }
 
 interface Waiter {
-  readonly wanted: readonly Claim[];
-  readonly seenAt: number;
+  readonly requested: readonly Claim[];
+  readonly polledAt: number;
   /** The conflict is on another machine, so the table cannot tell when it ends. */
   readonly isRemote: boolean;
 }
@@ -101,7 +104,7 @@ export class ClaimTable {
   }
 
   get waiting(): Claim[] {
-    return [...this.#waiters.values()].flatMap(({ wanted }) => wanted);
+    return [...this.#waiters.values()].flatMap(({ requested }) => requested);
   }
 
   /** Records activity. A main agent counts as active while its subagents are. */
@@ -115,24 +118,28 @@ export class ClaimTable {
     return this.#agents.has(agent);
   }
 
+  /** Forgets the waiters that have stopped polling, and long-inactive agents without claims. */
   expire(now: number): void {
-    for (const [ticket, { seenAt }] of this.#waiters) if (now - seenAt > WAITER_TTL_MS) this.withdraw(ticket);
+    for (const [ticket, { polledAt }] of this.#waiters) {
+      if (now - polledAt > WAITER_TTL_MS) this.withdraw(ticket);
+    }
     for (const [id, { activeAt }] of this.#agents) {
       if (now - activeAt < AGENT_TTL_MS) continue;
       if (!this.#held.some(({ agent }) => agent === id || sessionOf(agent) === id)) this.#agents.delete(id);
     }
   }
 
-  /** Returns the wanted claims that their agent does not have yet. */
-  missing(wanted: readonly Claim[]): Claim[] {
-    return wanted.filter((claim, index) =>
+  /** Returns the requested claims that their agent does not have yet. */
+  missing(requested: readonly Claim[]): Claim[] {
+    return requested.filter((claim, index) =>
       !this.#held.some((held) => includes(held, claim)) &&
-      wanted.findIndex((other) => includes(other, claim)) === index
+      requested.findIndex((other) => includes(other, claim)) === index
     );
   }
 
-  conflicts(wanted: readonly Claim[]): Claim[] {
-    return this.#held.filter((held) => wanted.some((claim) => blocks(held, claim)));
+  /** Returns the held claims that block any of the requested ones. */
+  conflicts(requested: readonly Claim[]): Claim[] {
+    return this.#held.filter((held) => requested.some((claim) => blocks(held, claim)));
   }
 
   /** Returns the claims whose files, in the claim's own worktree, a shell command of `agent` would change. */
@@ -155,28 +162,33 @@ export class ClaimTable {
   }
 
   /** Returns the conflicting requests of earlier waiters that are about to be granted. */
-  ahead(wanted: readonly Claim[], ticket: string | undefined, idleBefore: number): Claim[] {
+  ahead(requested: readonly Claim[], ticket: string | undefined, idleBefore: number): Claim[] {
     const found: Claim[] = [];
     for (const [other, waiter] of this.#waiters) {
       if (other === ticket) break;
-      if (waiter.isRemote || this.active(this.conflicts(waiter.wanted), idleBefore).length > 0) continue;
-      found.push(...waiter.wanted.filter((first) => wanted.some((claim) => blocks(first, claim))));
+      if (waiter.isRemote || this.active(this.conflicts(waiter.requested), idleBefore).length > 0) continue;
+      found.push(...waiter.requested.filter((first) => requested.some((claim) => blocks(first, claim))));
     }
     return found;
   }
 
-  /** Queues a request or renews its place. Returns false, without queueing, if waiting would deadlock. */
-  wait(ticket: string, wanted: readonly Claim[], now: number, isRemote: boolean): boolean {
-    const awaited = new Set(this.conflicts(wanted).map(({ agent }) => agent));
+  /** Queues a request or keeps it queued. Returns false, without queueing, if waiting would deadlock. */
+  wait(ticket: string, requested: readonly Claim[], now: number, isRemote: boolean): boolean {
+    const awaited = new Set(this.conflicts(requested).map(({ agent }) => agent));
+    // The loop also visits the agents that it adds, and so follows every chain of waits.
     for (const holder of awaited) {
       const next = this.conflicts(this.waiting.filter(({ agent }) => agent === holder));
       for (const { agent } of next) awaited.add(agent);
     }
-    if (wanted.some(({ agent }) => awaited.has(agent))) {
+    if (requested.some(({ agent }) => awaited.has(agent))) {
       this.withdraw(ticket);
       return false;
     }
-    this.#waiters.set(ticket, { wanted: this.#waiters.get(ticket)?.wanted ?? wanted, seenAt: now, isRemote });
+    this.#waiters.set(ticket, {
+      requested: this.#waiters.get(ticket)?.requested ?? requested,
+      polledAt: now,
+      isRemote,
+    });
     return true;
   }
 
@@ -184,6 +196,7 @@ export class ClaimTable {
     this.#waiters.delete(ticket);
   }
 
+  /** Adds claims that have no {@link conflicts}. Call {@link touch} for their agent first. */
   grant(claims: readonly Claim[]): void {
     if (claims.length > 0) this.#held = [...this.#held, ...claims];
   }
@@ -224,9 +237,12 @@ export class ClaimTable {
     const isInSession = ({ agent }: Claim) => sessionOf(agent) === session;
     this.release(isInSession);
     for (const id of this.#agents.keys()) if (sessionOf(id) === session) this.#agents.delete(id);
-    for (const [ticket, { wanted }] of this.#waiters) if (wanted.some(isInSession)) this.withdraw(ticket);
+    for (const [ticket, { requested }] of this.#waiters) {
+      if (requested.some(isInSession)) this.withdraw(ticket);
+    }
   }
 
+  /** Queues a notice for the agent's next request, without duplicates. */
   notify(id: string, notice: string): void {
     const agent = this.#agents.get(id);
     if (agent) agent.notices = [...new Set([...agent.notices, notice])].slice(-NOTICES_MAX);
@@ -234,8 +250,8 @@ export class ClaimTable {
 
   /** Returns and clears an agent's notices, and adds who is currently waiting for the agent. */
   takeNotices(id: string): string[] {
-    const waits = [...groupBy(this.waiting, ({ agent }) => agent)].flatMap(([waiter, wanted]) => {
-      const own = this.conflicts(wanted).filter(({ agent }) => agent === id);
+    const waits = [...groupBy(this.waiting, ({ agent }) => agent)].flatMap(([waiter, requested]) => {
+      const own = this.conflicts(requested).filter(({ agent }) => agent === id);
       return own.length === 0 ? [] : [waitNotice(agentName(waiter), own)];
     });
     return [...this.#agents.get(id)?.notices.splice(0) ?? [], ...waits.slice(0, NOTICES_MAX)];

@@ -27,13 +27,7 @@ export function namesText(targets: readonly Target[]): string {
 
 /** Returns one line for each agent and task. `reader` is the agent to address as "you". */
 export function claimsText(claims: readonly ListedClaim[], reader?: string): string {
-  const groups = groupBy(
-    claims,
-    ({ state, access, agent, branch, worktree, reason }) =>
-      `${state === "held" ? "claimed" : "awaited"}${access === "read" ? " for reading" : ""} ` +
-      `by ${agent === reader ? "you" : agentName(agent)}${branch && ` on branch ${branch} in ${worktree}`}` +
-      (reason && ` (${reason})`),
-  );
+  const groups = groupBy(claims, (claim) => holderText(claim, reader));
   const lines = [...groups].map(([holder, group]) => {
     const seconds = Math.max(0, Math.round((Date.now() - group[0].since) / 1_000));
     const age = seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
@@ -43,12 +37,26 @@ export function claimsText(claims: readonly ListedClaim[], reader?: string): str
   return lines.join("\n");
 }
 
+function holderText(
+  { state, access, agent, branch, worktree, reason }: ListedClaim,
+  reader?: string,
+): string {
+  const parts = [state === "held" ? "claimed" : "awaited"];
+  if (access === "read") parts.push("for reading");
+  parts.push(`by ${agent === reader ? "you" : agentName(agent)}`);
+  if (branch) parts.push(`on branch ${branch} in ${worktree}`);
+  if (reason) parts.push(`(${reason})`);
+  return parts.join(" ");
+}
+
 /** Like `Map.groupBy`, which Node 20 lacks. */
 export function groupBy<T>(items: readonly T[], keyOf: (item: T) => string): Map<string, [T, ...T[]]> {
   const groups = new Map<string, [T, ...T[]]>();
   for (const item of items) {
     const key = keyOf(item);
-    if (!groups.get(key)?.push(item)) groups.set(key, [item]);
+    const group = groups.get(key);
+    if (group) group.push(item);
+    else groups.set(key, [item]);
   }
   return groups;
 }

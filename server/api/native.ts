@@ -2,14 +2,14 @@
  * The native protocol (`docs/internals/protocol.md`), with one JSON object per frame.
  *
  * ```text
- *   NEW ──hello──▶ OPEN ──▶ OVER      [onClose, disconnect, bye]; from NEW too
+ *   NEW ──hello──▶ OPEN ──▶ CLOSED      [onClose, disconnect, bye]; from NEW too
  *    └──▶ RESUMING ──▲ └──▶ NEW        [resume]
  * ```
  *
  * - NEW: no session yet. Only `hello` is accepted.
  * - RESUMING: the store is looking up the session, which another daemon may own. Reading is paused.
  * - OPEN: requests go to the session, and its effects are sent as responses and pushes.
- * - OVER: the connection is done. The session may outlive it, see `server/session/sessions.ts`.
+ * - CLOSED: the connection is done. The session may outlive it, see `server/session/sessions.ts`.
  *
  * @module
  */
@@ -37,7 +37,7 @@ import type { Leases } from "../session/leases.ts";
 import type { Forwarding, Session, SessionListener } from "../session/session.ts";
 import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
-import type { Effect } from "../store/store.ts";
+import type { Effect } from "../lock/commands.ts";
 import { publicExplanation, publicGrants } from "../lock/paths.ts";
 import { NativeLeases } from "./native_leases.ts";
 import {
@@ -187,7 +187,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     this.#channel.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
-  #hello({ id, version, accessKey, client, grace, resume, visit }: Checked<"hello">): void {
+  #hello({ id, version, accessKey, client, grace, resume, queryOnly }: Checked<"hello">): void {
     if (version !== PROTOCOL_VERSION) {
       const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}.`;
       this.#refuse(id, "UNSUPPORTED", message);
@@ -204,7 +204,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     if (resume) return this.#resume(id, resume, access);
     if (!this.#admit(id, access)) return;
     const { transport } = this.#channel;
-    const options = { access, graceMs: grace, transport, isQueryOnly: visit };
+    const options = { access, graceMs: grace, transport, isQueryOnly: queryOnly };
     const refusal = sessions.refusal(this, options);
     if (refusal) {
       this.#refuse(id, refusal.code, refusal.message);
@@ -285,7 +285,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   ): void {
     const { sessions, server, limits, heartbeatMs } = this.#options;
     const { graceMs, validForMs } = session;
-    // Clients ping every third of the grace period or lease validity, but their timers can be throttled, as
+    // Clients ping every third of the grace period or validity period, but their timers can be throttled, as
     // in a background browser tab. Ping from this side at the halfway point as a fallback.
     this.pingIntervalMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
     const frame = encodeMessage({
@@ -448,7 +448,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 }
 
-export function eventFrame({ watch, seq, event }: WatchEvent): string {
+function eventFrame({ watch, seq, event }: WatchEvent): string {
   return `{"push":"event","watch":${watch},"seq":${seq},${lockEventJson(event).slice(1)}`;
 }
 

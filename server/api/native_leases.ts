@@ -101,11 +101,14 @@ export class NativeLeases {
 
   async #acquire(
     caller: KeyHolder & { readonly signal: AbortSignal },
-    { key: _key, idempotencyKey, ...terms }: Checked<"lease">,
+    { key: _key, idempotencyKey, ...params }: Checked<"lease">,
   ): Promise<Outcome> {
     const { leases, sessions: { clock } } = this.#options;
     const sinceMs = clock.now();
-    const { lease, isNew } = await leases.acquire({ ...terms, op: "acquire" }, { ...caller, idempotencyKey });
+    const { lease, isNew } = await leases.acquire({ ...params, op: "acquire" }, {
+      ...caller,
+      idempotencyKey,
+    });
     if (isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(lease, FIRST_RENEWAL_MS);
     return { fields: () => ({ ...leases.describe(lease), new: isNew }), granted: lease };
   }

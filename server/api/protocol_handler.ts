@@ -9,7 +9,7 @@ import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import type { Access } from "../session/access.ts";
 import type { Forwarding } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
-import type { LockEvent } from "../store/store.ts";
+import type { LockEvent } from "../lock/commands.ts";
 
 /** Longer than a commit takes on a busy etcd. */
 const GRANT_TIMEOUT_MS_MIN = 250;
@@ -133,7 +133,7 @@ export interface Protocols {
   readonly native: HandlerFactory;
   readonly text: HandlerFactory;
   /** The original distrilock protocol. `access` is set if the WebSocket upgrade authenticated the peer. */
-  readonly legacy: (wire: Channel, access?: Access) => ProtocolHandler;
+  readonly legacy: (channel: Channel, access?: Access) => ProtocolHandler;
 }
 
 const jsonCache = new WeakMap<LockEvent, string>();

@@ -48,9 +48,8 @@ export class Backups {
     request: Checked<"backup"> | Checked<"restore">,
   ): Promise<Response<"backup"> | Response<"restore"> | Fault> {
     try {
-      return await (request.op === "backup"
-        ? this.#download(caller, request)
-        : this.#upload(caller, request));
+      if (request.op === "backup") return await this.#download(caller, request);
+      return await this.#upload(caller, request);
     } catch (error) {
       if (error instanceof Refusal) return error.error;
       this.#options.log.warn("backup.failed", { operation: request.op, error });
@@ -59,6 +58,7 @@ export class Backups {
     }
   }
 
+  /** Returns one chunk of the file. Offset 0 takes a new backup. */
   async #download(caller: AdminCaller, { offset }: Checked<"backup">): Promise<Response<"backup">> {
     if (offset === 0) {
       const backup = await this.#exclusively(() => this.#read());
@@ -73,6 +73,7 @@ export class Backups {
     return { data, summary };
   }
 
+  /** Receives one chunk of the file, and restores the backup after the last chunk. */
   async #upload(caller: AdminCaller, request: Checked<"restore">): Promise<Response<"restore">> {
     const { offset, data, more, force = false } = request;
     if (offset === 0) this.#uploads.set(caller, { chunks: [], size: 0 });
@@ -128,11 +129,10 @@ export class Backups {
     const target = await this.#read();
     checkTarget(target, backup);
     if (backup.held.length > 0 && !isForced) {
+      const names = listNames(backup.held);
       refuse(
         "BUSY",
-        `Cannot restore: these locks were held during the backup, and will be free: ${
-          listNames(backup.held)
-        }. ` +
+        `Cannot restore: these locks were held during the backup, and will be free: ${names}. ` +
           "Make sure that their holders have stopped, then add --force.",
       );
     }

@@ -49,7 +49,7 @@ export async function runDoctor(
 
 async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   // Import lazily, because loading gRPC takes longer than a whole directory check.
-  const { openCluster } = await import("../store/etcd/connect.ts");
+  const { openCluster } = await import("../cluster/etcd_client.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
     const found = await checkCluster(calls, config.etcdPrefix);
@@ -109,8 +109,8 @@ function makeDirectories(path: string, parents?: readonly string[]): readonly st
     return [path, ...parents ?? []];
   } catch (error) {
     if (!isSystemError(error) && !(error instanceof Deno.errors.NotCapable)) throw error;
-    const isDeep = error instanceof Deno.errors.NotFound && !parents && dirname(path) !== path;
-    if (isDeep) return makeDirectories(path, makeDirectories(dirname(path)));
+    const isParentMissing = error instanceof Deno.errors.NotFound && !parents && dirname(path) !== path;
+    if (isParentMissing) return makeDirectories(path, makeDirectories(dirname(path)));
     for (const parent of parents ?? []) Deno.removeSync(parent);
     return [];
   }
@@ -147,8 +147,8 @@ export function probeLock([path = "", libcPath]: readonly string[]): SecondProce
   using calls = Libc.open(libcPath);
   const fd = calls.open(path, "existing");
   if (fd < 0) return { result: "error", text: `open: ${errnoName(-fd)}` };
-  const answer = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
+  const result = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
   calls.close(fd);
-  if (answer >= 0) return { result: "granted" };
-  return lockRefused(-answer) ? { result: "refused" } : { result: "error", text: errnoName(-answer) };
+  if (result >= 0) return { result: "granted" };
+  return lockRefused(-result) ? { result: "refused" } : { result: "error", text: errnoName(-result) };
 }

@@ -9,8 +9,8 @@ import { Libc } from "../../ffi/libc.ts";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { JOURNAL_NAME } from "../store/directory/journal.ts";
-import { LedgerError } from "../store/directory/ledger.ts";
-import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
+import { LedgerError } from "../store/format/ledger.ts";
+import { PRIVATE_DIRECTORY } from "../store/format/private_directory.ts";
 import { isOnNfs } from "../store/doctor/standalone.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
 import { decodeLines } from "../store/journal/codec.ts";
@@ -29,7 +29,7 @@ function describeSalvage(what: string, kept: number): string {
 export async function runRepair(config: Config): Promise<string> {
   if (config.etcd) {
     // Loading gRPC takes longer than a whole directory check by `doctor`.
-    const { withEtcd } = await import("../store/etcd/connect.ts");
+    const { withEtcd } = await import("../cluster/etcd_client.ts");
     const kept = await withEtcd(config, (calls, keys) => repairEtcd(calls, keys, SYSTEM_CLOCK));
     return kept === undefined ? INTACT : `${describeSalvage("the journal in etcd", kept)}\n`;
   }

@@ -1,5 +1,6 @@
 /**
- * Entry points of `distrilock serve` and `distrilock doctor`: logging, signals, systemd and startup errors.
+ * Entry points of `serve` and the other commands that open a store: logging, signals, systemd and startup
+ * errors.
  *
  * Exit codes (sysexits.h): 0 after a regular stop, 64 for an invalid flag, 69 when the daemon cannot start,
  * 70 after an internal error.
@@ -33,12 +34,12 @@ import { checkEtcdVersion, MemberDirectory } from "../store/etcd/managed/etcd_pr
 import { checkCaBundle, MemberError } from "../store/etcd/managed/managed_cluster.ts";
 import { Member, Peers } from "../store/etcd/managed/member.ts";
 import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
-import { loadTracing, type Tracing } from "../observe/tracing.ts";
+import { fetchSecretUrl, loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../session/access_keys.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
 import { KeyLayoutError } from "../store/etcd/election.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
-import { LedgerError } from "../store/directory/ledger.ts";
+import { LedgerError } from "../store/format/ledger.ts";
 
 /** Exit code after an internal error. */
 const EXIT_INTERNAL_ERROR = 70;
@@ -79,7 +80,7 @@ export async function serve(
     };
     const warning = checkDenoVersion();
     if (warning) log.warn("daemon.old_runtime", { warning });
-    if (argv.some((word) => /^--api-key(=|$)/.test(word))) {
+    if (argv.some((arg) => /^--api-key(=|$)/.test(arg))) {
       const warning =
         "Other users on this host can see --api-key in the process list. Use DISTRILOCK_API_KEY or --config.";
       log.warn("api_key.exposed", { warning });
@@ -94,6 +95,7 @@ export async function serve(
       openHistory,
       log,
       audit,
+      fetchWebhook: tracing && fetchSecretUrl,
       extraObservers: tracing ? [tracing] : [],
       onBroken,
     });
@@ -249,8 +251,8 @@ function systemdNotifier(calls: Pick<Libc, "sendDatagram"> | undefined, log: Log
   const address = unixAddress(readEnvironment("NOTIFY_SOCKET") ?? "");
   if (address === undefined || !calls) return () => {};
   const notify = (message: string) => {
-    const answer = calls.sendDatagram(address, new TextEncoder().encode(message));
-    if (answer < 0) log.warn("systemd.failed", { message, fault: errnoName(-answer) });
+    const result = calls.sendDatagram(address, new TextEncoder().encode(message));
+    if (result < 0) log.warn("systemd.failed", { message, fault: errnoName(-result) });
   };
   notify("READY=1");
   const micros = Number(readEnvironment("WATCHDOG_USEC") ?? NaN);
@@ -284,27 +286,28 @@ function formatInfo(event: string, fields: LogFields, { tlsCert }: Config): stri
   const { tcp, http, directory, etcd } = fields;
   const secure = tlsCert === null ? "" : "s";
   const at = tcp === null ? `ws${secure}://${http}` : `distrilock${secure}://${tcp}`;
-  return [
-    `Serving locks from ${directory === undefined ? `etcd (${etcd})` : directory} at ${at}`,
-    ...fields.store === "standalone"
-      ? [`Using the standalone store${fields.reason ? `, because ${fields.reason}` : ""}.`]
-      : [],
+  const source = directory ?? `etcd (${etcd})`;
+  const lines = [`Serving locks from ${source} at ${at}`];
+  if (fields.store === "standalone") {
+    const because = fields.reason ? `, because ${fields.reason}` : "";
+    lines.push(`Using the standalone store${because}.`);
+  }
+  if (http) {
     // Browsers cannot open a wildcard address, so show localhost.
-    ...(http
-      ? [`Web UI: http${secure}://${String(http).replace(/^(0\.0\.0\.0|\[::\])/, "localhost")}/`]
-      : []),
-    "Press Ctrl-C to stop.",
-  ].join("\n");
+    const address = String(http).replace(/^(0\.0\.0\.0|\[::\])/, "localhost");
+    lines.push(`Web UI: http${secure}://${address}/`);
+  }
+  return [...lines, "Press Ctrl-C to stop."].join("\n");
 }
 
 function formatProblem(event: string, { check, text, advice, ...fields }: LogFields): string {
   const { warning, finding = warning } = fields;
   if (typeof finding === "string") return finding;
   if (typeof text === "string") return `${check}: ${text}${advice ? `; ${advice}` : ""}`;
-  const words = Object.entries(fields).map(([name, value]) =>
+  const pairs = Object.entries(fields).map(([name, value]) =>
     `${name}=${JSON.stringify(value instanceof Error ? value.message : value)}`
   );
-  return [event, ...words].join(" ");
+  return [event, ...pairs].join(" ");
 }
 
 /** Wraps the HTTP application so that each request continues the trace in its headers. */
@@ -342,7 +345,7 @@ async function startMember(
   }
   await checkEtcdVersion();
   const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
-  const { clusterOptions } = await import("../store/etcd/connect.ts");
+  const { clusterOptions } = await import("../cluster/etcd_client.ts");
   const options = clusterOptions(config, config.limits.etcdCallMs, log);
   checkCaBundle(options.tls?.().ca);
   const [ours, ...others] = options.endpoints as [string, ...string[]];

@@ -7,6 +7,7 @@
  */
 import { Buffer } from "node:buffer";
 import { LOCAL_PATHS } from "../net/http.ts";
+import { writeAll } from "../runtime/write_all.ts";
 import {
   closeQuietly,
   isDisconnect,
@@ -14,7 +15,6 @@ import {
   PrefixedSocket,
   READ_BYTES,
   type Socket,
-  writeAll,
 } from "../net/socket.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
@@ -70,7 +70,7 @@ export class Forwarder {
   #link: Socket | undefined;
   #linking: Promise<void> | undefined;
   #status: ActiveStatus | undefined;
-  #heardMs = -Infinity;
+  #lastStatusMs = -Infinity;
   /** Ticks of the timer since the last status. Unlike the time, they stop while this process is paused. */
   #silentTicks = 0;
 
@@ -83,7 +83,7 @@ export class Forwarder {
 
   /** The active daemon's status, unless the link is down or silent. */
   get status(): ActiveStatus | undefined {
-    return this.#options.clock.now() - this.#heardMs < SILENT_MS ? this.#status : undefined;
+    return this.#options.clock.now() - this.#lastStatusMs < SILENT_MS ? this.#status : undefined;
   }
 
   get connectionCount(): number {
@@ -107,7 +107,7 @@ export class Forwarder {
 
   /**
    * Relays between a client and its connection until either ends. If the client sends a request that this
-   * daemon must answer itself, resolves to a socket that starts with that request. Never rejects.
+   * daemon must serve itself, resolves to a socket that starts with that request. Never rejects.
    */
   async forward(kind: PortKind, client: Socket, upstream: Socket): Promise<Socket | undefined> {
     const tunnel = new Tunnel(kind, client, upstream, this.#options.log);
@@ -166,13 +166,13 @@ export class Forwarder {
           continue;
         }
         this.#status = message;
-        this.#heardMs = clock.now();
+        this.#lastStatusMs = clock.now();
         this.#silentTicks = 0;
         this.isGone = false;
         onChange();
       }
     } catch (error) {
-      this.isGone = error instanceof Deno.errors.ConnectionRefused && this.#heardMs > -Infinity;
+      this.isGone = error instanceof Deno.errors.ConnectionRefused && this.#lastStatusMs > -Infinity;
       // A link that was working usually ends with a handover.
       if (!this.#status) this.#logUnreachable(error);
     }

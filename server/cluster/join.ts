@@ -6,7 +6,7 @@
 import type { Libc } from "../../ffi/libc.ts";
 import { PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { ServiceContext } from "../service.ts";
-import { openCluster } from "../store/etcd/connect.ts";
+import { openCluster } from "./etcd_client.ts";
 import { MemberProbe } from "../store/etcd/member_probe.ts";
 import { ClusterNode } from "./node.ts";
 

@@ -11,7 +11,7 @@
  * - RESTORING: has won a term and is reading the journal. New clients wait. A damaged journal ends it here.
  * - ACTIVE: runs a {@link Service}, which is discarded with the term.
  *
- * A second, idle service exists throughout. It answers health checks and metrics when this daemon is not
+ * A second, idle service exists throughout. It serves health checks and metrics when this daemon is not
  * active, and reports "unavailable" in each client's own protocol when no daemon is.
  *
  * @module
@@ -24,6 +24,7 @@ import { isLoopback } from "../config/options.ts";
 import { Listener } from "../net/listener.ts";
 import { closeQuietly, PrefixedSocket, READ_BYTES, type Socket, whileIdle } from "../net/socket.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
+import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
@@ -79,7 +80,7 @@ export class ClusterNode {
   readonly #election: Election;
   readonly #log: Log;
   readonly #resources = new DisposableStack();
-  /** Unfinished background work, which {@link close} waits for. */
+  /** Unfinished background work, which {@link stop} waits for. */
   readonly #tasks = new Set<Promise<unknown>>();
   /** Called whenever the role or the active daemon's status changes. */
   readonly #observers = new Set<() => void>();
@@ -140,6 +141,7 @@ export class ClusterNode {
     return node;
   }
 
+  /** Whether startup is over: this daemon can serve clients, or knows why it cannot. */
   get #isSettled(): boolean {
     return this.#isStopping || this.#canServe || this.#pollFailure !== undefined ||
       !!this.#term?.standbys.damage;
@@ -149,7 +151,7 @@ export class ClusterNode {
     return this.#term?.service !== undefined || this.#forwarder?.status?.isServing === true;
   }
 
-  /** The service that currently answers this daemon's own health checks. */
+  /** The service that currently serves this daemon's own health checks. */
   get service(): Service {
     return this.#term?.service ?? this.#idle;
   }
@@ -162,14 +164,14 @@ export class ClusterNode {
   /** Serves or forwards a client until its connection is closed. Never rejects. */
   async serve(kind: PortKind, accepted: Socket): Promise<void> {
     if (this.#term?.service) return await this.#term.service.serve(kind, accepted);
-    const { connections: { admission, limits } } = this.#idle;
-    const routed = await whileIdle(
+    const { connections: { limiter, limits } } = this.#idle;
+    const routing = whileIdle(
       accepted,
-      admission,
+      limiter,
       limits.requestTimeoutMs,
       () => this.#route(kind, accepted),
-    )
-      .catch(() => closeQuietly(accepted));
+    );
+    const routed = await routing.catch(() => closeQuietly(accepted));
     if (!routed) return;
     const { client, forwarder, upstream } = routed;
     const local = forwarder && upstream ? await forwarder.forward(kind, client, upstream) : client;
@@ -229,7 +231,7 @@ export class ClusterNode {
     if (this.#forwarder) await within(this.#forwarder.responded(), RESPONSE_WAIT_MS);
     await this.#forwarder?.close();
     await this.#idle.close();
-    this.#idle.connections.admission.evictIdle();
+    this.#idle.connections.limiter.evictIdle();
     while (this.#tasks.size > 0) await Promise.all(this.#tasks);
     this.#resources.dispose();
   }
@@ -242,7 +244,7 @@ export class ClusterNode {
         key: randomString(PEER_KEY_BYTES),
       };
       const won = await this.#standBy(candidate);
-      if (won && !this.#isStopping) await this.#lead(won, candidate);
+      if (won && !this.#isStopping) await this.#runTerm(won, candidate);
     }
   }
 
@@ -250,7 +252,7 @@ export class ClusterNode {
   async #standBy(candidate: ActiveDaemon): Promise<StoredHead | undefined> {
     const { clock, limits: { etcdCallMs } } = this.#context;
     /** The last head, and since when it is known to have been unchanged while etcd was working. */
-    let seen: { readonly revision: number | undefined; readonly sinceMs: number } | undefined;
+    let lastHead: { readonly revision: number | undefined; readonly sinceMs: number } | undefined;
     for (let timeoutMs = SLOW_POLL_MS; !this.#isStopping;) {
       const sentMs = clock.now();
       try {
@@ -261,18 +263,18 @@ export class ClusterNode {
         this.#pollFailure = undefined;
         this.#follow(state);
         const isSlow = clock.now() - sentMs > SLOW_POLL_MS;
-        if (!seen || seen.revision !== stored?.revision || isSlow) {
-          seen = { revision: stored?.revision, sinceMs: clock.now() };
+        if (!lastHead || lastHead.revision !== stored?.revision || isSlow) {
+          lastHead = { revision: stored?.revision, sinceMs: clock.now() };
         }
         if (!isSlow) timeoutMs = SLOW_POLL_MS;
-        if (this.#mayTakeOver(state, Math.max(0, sentMs - seen.sinceMs))) {
+        if (this.#mayTakeOver(state, Math.max(0, sentMs - lastHead.sinceMs))) {
           const won = await this.#election.takeOver(state, candidate, clock.wallMs());
           if (won) return won;
           continue;
         }
       } catch (error) {
         if (!(error instanceof EtcdFault || error instanceof JournalDamagedError)) throw error;
-        seen = undefined;
+        lastHead = undefined;
         timeoutMs = Math.min(1.25 * timeoutMs, etcdCallMs);
         this.#onPollFailed(error);
       }
@@ -336,19 +338,22 @@ export class ClusterNode {
 
   #onPollFailed(error: EtcdFault | JournalDamagedError): void {
     if (this.#isStopping) return;
-    const isDamage = error instanceof JournalDamagedError;
-    if (!isDamage) this.#log.warn("etcd.call_failed", { error: error.message });
-    else if (this.#pollFailure !== error.message) {
-      this.#context.log.error("store.journal_damaged", { finding: error.message });
+    if (error instanceof JournalDamagedError) {
+      const isNew = this.#pollFailure !== error.message;
+      if (isNew) this.#context.log.error("store.journal_damaged", { finding: error.message });
+      this.#pollFailure = error.message;
+    } else {
+      this.#log.warn("etcd.call_failed", { error: error.message });
+      this.#pollFailure = describeFault(error);
     }
-    this.#pollFailure = isDamage ? error.message : describeFault(error);
     this.#notify();
   }
 
-  /** Is the active daemon until the term ends. */
-  async #lead(won: StoredHead, { key, term: id }: ActiveDaemon): Promise<void> {
+  /** Serves as the active daemon until the term ends. */
+  async #runTerm(won: StoredHead, { key, term: id }: ActiveDaemon): Promise<void> {
     const { clock, log, limits } = this.#context;
     this.#unfollow();
+    assert(this.#term === undefined, "the previous term has ended");
     this.#lastKey = key;
     const times = { stepDownMs: this.#stepDownMs, availableMs: limits.etcdCallMs };
     const journal = new EtcdJournal({
@@ -359,7 +364,13 @@ export class ClusterNode {
       won,
       ...times,
     });
-    const standbys = new Standbys({ key, journal, clock, log: this.#log, silenceMsMax: limits.etcdLeaseMs });
+    const standbys = new Standbys({
+      key,
+      journal,
+      clock,
+      log: this.#log,
+      silenceMsMax: limits.clusterValidityMs,
+    });
     const term: Term = this.#term = { journal, standbys };
     const restoring = this.#restore(term, won);
     const reason = await journal.ended;
@@ -394,7 +405,8 @@ export class ClusterNode {
     } catch (error) {
       if (error instanceof JournalDamagedError) {
         // Keep the term, so that no other daemon tries, and managed etcd stays up for the repair.
-        log.error("store.journal_damaged", { finding: standbys.damage = error.message });
+        standbys.damage = error.message;
+        log.error("store.journal_damaged", { finding: error.message });
       } else if (error instanceof EtcdFault) {
         this.#log.warn("etcd.call_failed", { error: error.message });
         journal.close();
@@ -411,7 +423,7 @@ export class ClusterNode {
       journal,
       recovered,
       epochMs: journal.epochMs,
-      validForMs: limits.etcdLeaseMs,
+      validForMs: limits.clusterValidityMs,
       get outage() {
         return journal.outage;
       },
@@ -478,13 +490,15 @@ export class ClusterNode {
   get #outage(): string | undefined {
     if (this.#term) return this.#term.standbys.damage ?? "a failover is in progress.";
     const status = this.#forwarder?.status;
-    if (status) return status.outage ?? (status.isServing ? undefined : "a failover is in progress.");
-    return this.#pollFailure ??
-      (this.#forwarder ? "the active server is not responding." : "no server is active.");
+    if (status?.outage !== undefined) return status.outage;
+    if (status) return status.isServing ? undefined : "a failover is in progress.";
+    if (this.#pollFailure !== undefined) return this.#pollFailure;
+    return this.#forwarder ? "the active server is not responding." : "no server is active.";
   }
 
+  /** How long clients stay connected while their locks cannot be confirmed. */
   get #stepDownMs(): number {
-    return STEP_DOWN_FRACTION * this.#context.limits.etcdLeaseMs;
+    return STEP_DOWN_FRACTION * this.#context.limits.clusterValidityMs;
   }
 
   /** Resolves when `isDone` holds after a change, or after `timeoutMs`. */

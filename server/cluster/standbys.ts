@@ -79,16 +79,19 @@ export class Standbys {
       const timeoutMs = connections.limits.helloTimeoutMs;
       const hello = await whileIdle(
         socket,
-        connections.admission,
+        connections.limiter,
         timeoutMs,
         () => reader.nextJson<Hello | null>(),
       );
       if (typeof hello?.key !== "string" || !constantTimeEqual(key, hello.key)) {
         log.warn("cluster.peer_refused", { peer: socket.remoteAddr.hostname });
-      } else if (this.#isClosed) return closeQuietly(socket);
-      else if (hello.kind === "link") return await this.#follow(hello, socket, reader);
-      else if (hello.kind === "call") await this.#exchange(hello.call, socket, reader);
-      else {
+        return closeQuietly(socket);
+      }
+      if (this.#isClosed) return closeQuietly(socket);
+      if (hello.kind === "link") return await this.#follow(hello, socket, reader);
+      if (hello.kind === "call") {
+        await this.#exchange(hello.call, socket, reader);
+      } else {
         const link = this.#links.get(hello.link);
         if (link && this.#service) {
           return await this.#service.serve(hello.kind, new ForwardedSocket(socket, reader, link, hello.peer));
@@ -143,6 +146,7 @@ export class Standbys {
     for (const { resolve } of this.#calls.values()) resolve(undefined);
   }
 
+  /** Registers a standby's link, and reads its status messages. Rejects when the link fails. */
   async #follow(
     { link: id, name }: Hello & { kind: "link" },
     socket: Socket,
@@ -165,6 +169,7 @@ export class Standbys {
     }
   }
 
+  /** Sends this daemon's status to a standby, or drops the standby if it has been silent for too long. */
   #check(link: StandbyLink): void {
     const { log, silenceMsMax } = this.#options;
     if (link.silentChecks > CALLABLE_SILENT_CHECKS_MAX) {
@@ -192,6 +197,7 @@ export class Standbys {
   }
 }
 
+/** A connected standby, and the clients that it forwards. */
 class StandbyLink implements Standby {
   readonly clients = new Set<ForwardedSocket>();
   drainEndsMs: number | undefined;

@@ -13,7 +13,8 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { READ_BYTES, type Socket, writeAll } from "../net/socket.ts";
+import { writeAll } from "../runtime/write_all.ts";
+import { READ_BYTES, type Socket } from "../net/socket.ts";
 
 export const LENGTH_BYTES = 2;
 /** How often each side of a link sends its status. */
@@ -22,17 +23,18 @@ export const STATUS_INTERVAL_MS = 250;
 /** The client port through which a connection has arrived. */
 export type PortKind = "tcp" | "http";
 
+/** The first message of a connection. `name` is the standby's name, and `peer` is its client's address. */
 export type Hello =
-  & {
-    /** See `ActiveDaemon.key`. */
-    readonly key: string;
-    /** A random id of the standby's link. */
-    readonly link: string;
-  }
-  & ({ readonly kind: "link"; readonly name: string } | ({ readonly kind: "call" } & CallNotice) | {
-    readonly kind: PortKind;
-    readonly peer: string;
-  });
+  | Credentials & { readonly kind: "link"; readonly name: string }
+  | Credentials & { readonly kind: "call"; readonly call: number }
+  | Credentials & { readonly kind: PortKind; readonly peer: string };
+
+interface Credentials {
+  /** See `ActiveDaemon.key`. */
+  readonly key: string;
+  /** A random id of the standby's link. */
+  readonly link: string;
+}
 
 /** Announces a call by its id. */
 export interface CallNotice {
@@ -107,7 +109,10 @@ export class MessageReader {
     for (;;) {
       const body = this.#start + LENGTH_BYTES;
       const end = this.#end >= body ? body + buffer.readUInt16BE(this.#start) : Infinity;
-      if (end <= this.#end) return buffer.subarray(body, this.#start = end);
+      if (end <= this.#end) {
+        this.#start = end;
+        return buffer.subarray(body, end);
+      }
       buffer.copyWithin(0, this.#start, this.#end);
       this.#end -= this.#start;
       this.#start = 0;

@@ -256,19 +256,20 @@ export function listeningWarnings(config: Config): string[] {
   const isReachable = [address, httpAddress].some((listen) => listen !== null && !isLoopback(listen));
   const cluster = managedCluster(config);
   const isMemberOpen = cluster && !cluster.tls && !isLoopback(cluster.self);
-  return [
-    ...(isReachable && accessKeys === null
-      ? ["Authentication is disabled: anyone who can reach the server can acquire locks. Set --access-keys."]
-      : []),
-    ...(isReachable && accessKeys !== null && tlsCert === null
-      ? ["Traffic, including access keys, is not encrypted. Set --tls-cert and --tls-key."]
-      : []),
-    ...(isMemberOpen
-      ? [
-        "Anyone who can reach etcd can modify locks without an access key. Set --etcd-ca, --etcd-cert and --etcd-key.",
-      ]
-      : []),
-  ];
+  const warnings: string[] = [];
+  if (isReachable && accessKeys === null) {
+    warnings.push(
+      "Authentication is disabled: anyone who can reach the server can acquire locks. Set --access-keys.",
+    );
+  } else if (isReachable && tlsCert === null) {
+    warnings.push("Traffic, including access keys, is not encrypted. Set --tls-cert and --tls-key.");
+  }
+  if (isMemberOpen) {
+    warnings.push(
+      "Anyone who can reach etcd can modify locks without an access key. Set --etcd-ca, --etcd-cert and --etcd-key.",
+    );
+  }
+  return warnings;
 }
 
 /**

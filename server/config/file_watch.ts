@@ -10,12 +10,12 @@ import { isSystemError } from "../runtime/system_error.ts";
 export class FileWatch {
   readonly #paths: readonly string[];
   /** The version at the last poll, and the last version that was reported. */
-  #seen: string;
+  #polled: string;
   #reported: string;
 
   private constructor(paths: readonly string[], version: string) {
     this.#paths = paths;
-    this.#seen = this.#reported = version;
+    this.#polled = this.#reported = version;
   }
 
   /** Call this before loading the files, so that no change is missed. */
@@ -29,8 +29,8 @@ export class FileWatch {
    */
   async poll(): Promise<boolean> {
     const version = await versionOf(this.#paths);
-    const isSettled = version === this.#seen;
-    this.#seen = version;
+    const isSettled = version === this.#polled;
+    this.#polled = version;
     if (!isSettled || version === this.#reported) return false;
     this.#reported = version;
     return true;

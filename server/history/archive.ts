@@ -15,6 +15,7 @@ const MEMORY_BYTES_MAX = 16 * 2 ** 20;
 const DISK_BYTES_MIN = 2 ** 20;
 /** The free space that the history leaves, which also covers SQLite's log. */
 const DISK_RESERVE_BYTES = 16 * 2 ** 20;
+/** How many records of unfinished requests are kept in memory while writes fail. */
 const RETRIES_MAX = 20_000;
 
 export interface ArchiveOptions {
@@ -45,8 +46,9 @@ export class Archive {
   write(batch: Batch): void {
     try {
       this.#makeRoom(batch.period.to);
-      if (this.#retries.size >= RETRIES_MAX) this.#database.deleteUnfinished();
-      const retries = this.#retries.size < RETRIES_MAX ? this.#retries.values() : [];
+      const hasAllRetries = this.#retries.size < RETRIES_MAX;
+      if (!hasAllRetries) this.#database.deleteUnfinished();
+      const retries = hasAllRetries ? this.#retries.values() : [];
       const gaps = this.#lost ? [...batch.gaps, this.#lost] : batch.gaps;
       this.#database.write({ ...batch, records: [...retries, ...batch.records], gaps });
       this.#retries.clear();

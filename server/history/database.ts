@@ -248,8 +248,8 @@ export class HistoryDatabase {
         ...this.#select({ ...query, name }, `entries INDEXED BY trees WHERE tree AND ${IS_IN_RANGE}`),
       );
     }
-    const external = `entries INDEXED BY fragments WHERE ${IS_FRAGMENT} AND NOT ${IS_IN_RANGE}`;
-    return { entries, fragments: this.#select(query, external) };
+    const outOfRange = `entries INDEXED BY fragments WHERE ${IS_FRAGMENT} AND NOT ${IS_IN_RANGE}`;
+    return { entries, fragments: this.#select(query, outOfRange) };
   }
 
   /** Returns the latest entries that match. `source` is a table with the start of a WHERE clause. */

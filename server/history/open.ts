@@ -7,7 +7,7 @@ import type { Libc } from "../../ffi/libc.ts";
 import { type Config, managedCluster } from "../config/config.ts";
 import type { Log } from "../runtime/log.ts";
 import { isSystemError } from "../runtime/system_error.ts";
-import { PRIVATE_DIRECTORY } from "../store/directory/lock_files.ts";
+import { PRIVATE_DIRECTORY } from "../store/format/private_directory.ts";
 import { isOnNfs } from "../store/doctor/standalone.ts";
 import type { HistoryStorage } from "./entries.ts";
 import { HistoryThread } from "./thread.ts";

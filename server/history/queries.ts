@@ -99,11 +99,11 @@ export class HistoryQueries {
       const names = firstPage(all, limit);
       return { names, more: names.length < all.length, ...coverage };
     }
-    const all = joinRestored(
-      results.flatMap(({ entries, fragments }) => [...entries.toReversed(), ...fragments]),
-    )
+    const parts = results.flatMap(({ entries, fragments }) => [...entries.toReversed(), ...fragments]);
+    const all = joinRestored(parts)
       .filter(({ requested, ended = Infinity }) => requested <= until && ended >= since);
-    const entries = firstPage(all.reverse().map((entry) => withDurations(entry, now)), limit).reverse();
+    const newestFirst = all.toReversed().map((entry) => withDurations(entry, now));
+    const entries = firstPage(newestFirst, limit).reverse();
     const more = entries.length < all.length || results.some(({ entries }) => entries.length >= query.limit);
     return { entries, more, ...coverage };
   }
@@ -147,7 +147,7 @@ export class HistoryQueries {
   }
 }
 
-/** What a service needs to answer queries. */
+/** What a service needs to serve queries. */
 export type History = Pick<HistoryQueries, "execute">;
 
 /** Stands in for the history of a daemon that keeps none. */

@@ -139,7 +139,7 @@ export class HistoryRecorder implements TableObserver {
       : IMPORTANCE.notable;
     // A request that was written as unfinished must be completed, whatever the load.
     if (key === undefined && this.#bucket <= BUCKET_RESERVE[importance]) {
-      if (importance >= (this.#dropped ?? importance)) this.#dropped = importance;
+      if (this.#dropped === undefined || importance > this.#dropped) this.#dropped = importance;
       return;
     }
     const entries = this.#entriesOf(waiter, progress, ending, now);
@@ -230,7 +230,7 @@ export class HistoryRecorder implements TableObserver {
     return [{ from: this.#wallMs(this.#flushedMs), to: this.#wallMs(now), message }];
   }
 
-  /** Returns an entry for each name that the client asked for. NL locks have none: they block nobody. */
+  /** Returns an entry for each name that the client requested. NL locks have none: they block nobody. */
   #entriesOf(
     waiter: Waiter,
     progress: Progress,

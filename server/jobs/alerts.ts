@@ -1,10 +1,11 @@
 /**
- * Decides which changes of a job's status are announced, and words the notifications [P-128]. Pure.
+ * Decides which changes of a job's status are announced, and formats the notifications [P-128]. Pure.
  *
  * @module
  */
 import { errorSummary, outcomeText } from "../../client/protocol/job_text.ts";
 import type { Job, JobRun } from "../../client/protocol/messages.ts";
+import { assert } from "../runtime/assert.ts";
 import type { Notification } from "../runtime/notifier.ts";
 import type { JobAlert } from "../store/job_store.ts";
 
@@ -18,9 +19,8 @@ export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | 
   }
   if (status !== "ok" || previous === undefined || previous.state === "recovered") return undefined;
   // A resumed job is ok too, but has recovered only once it has succeeded again.
-  return lastSuccessStart === previous.lastSuccessStart
-    ? undefined
-    : { state: "recovered", lastSuccessStart };
+  if (lastSuccessStart === previous.lastSuccessStart) return undefined;
+  return { state: "recovered", lastSuccessStart };
 }
 
 /** Describes an alert. Every daemon derives the same id for the same change. */
@@ -39,7 +39,8 @@ export function notificationOf(job: Job, { state }: JobAlert): Notification {
 function changeText({ nextDue = 0, runs: [run] }: Job, state: JobAlert["state"]): string {
   switch (state) {
     case "failed":
-      return failureText(run!);
+      assert(run, "a failed job has a run");
+      return failureText(run);
     case "overdue": {
       const why = run?.outcome === "running"
         ? `it is still running on ${hostOf(run)}`
@@ -47,7 +48,8 @@ function changeText({ nextDue = 0, runs: [run] }: Job, state: JobAlert["state"])
       return `is overdue: it was due at ${new Date(nextDue).toISOString()}, but ${why}.`;
     }
     case "recovered":
-      return `has recovered: it succeeded on ${hostOf(run!)}.`;
+      assert(run, "a recovered job has a run");
+      return `has recovered: it succeeded on ${hostOf(run)}.`;
     case "damaged":
       return "cannot run, because its record is damaged. See the server log.";
   }

@@ -16,9 +16,11 @@ import type {
 import { OPERATIONS } from "../../client/protocol/operations.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import type { Effect } from "../lock/commands.ts";
+import { assert } from "../runtime/assert.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
 import type { Notifier } from "../runtime/notifier.ts";
+import { deferred } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { type Access, checkPermission, OPEN_ACCESS } from "../session/access.ts";
 import type { AdminCaller } from "../session/administration.ts";
@@ -33,6 +35,7 @@ import {
   type StoredJob,
 } from "../store/job_store.ts";
 import { nextAlert, notificationOf } from "./alerts.ts";
+import { JobError, JobStoreError, withTypedErrors } from "./errors.ts";
 import {
   describeJob,
   expectedStart,
@@ -43,7 +46,6 @@ import {
   startRun,
   withDeadHolder,
 } from "./runs.ts";
-import { JobError } from "./schedule.ts";
 
 const PAGE_JOBS_MAX = 100;
 /** A page also ends at this many characters of JSON, because every run can have 2 KB of output. */
@@ -52,10 +54,10 @@ const PENDING_REQUESTS_MAX = 4_000;
 const TIMEOUT_MS = 5_000;
 /** Shorter, so that a stalled store cannot make a whole scrape fail. */
 const METRICS_TIMEOUT_MS = 2_000;
-/** How often the daemon looks for overdue jobs and dead holders, if it has somebody to notify. */
+/** How often the daemon looks for overdue jobs and dead holders, if `--notify-url` is set. */
 const WATCH_INTERVAL_MS = 10_000;
 /** The queue for reading all records. No job has the empty name. */
-const ALL = "";
+const ALL_JOBS = "";
 /** The verbs of the operators' requests, for error messages and the audit log. */
 const VERBS = { pauseJob: "pause", resumeJob: "resume", removeJob: "remove" } as const;
 
@@ -74,6 +76,7 @@ export interface JobsOptions {
   readonly batch: (work: () => void) => void;
 }
 
+/** The scheduled jobs of one service. The operations on each job run one at a time. */
 export class Jobs {
   /** The outcomes that this daemon has recorded. */
   readonly counts = { succeeded: 0, failed: 0, interrupted: 0, "timed-out": 0, died: 0 };
@@ -82,13 +85,14 @@ export class Jobs {
   readonly #queues = new Map<string, Promise<unknown>>();
   readonly #pending = new Quotas("pendingJobRequestsMax", PENDING_REQUESTS_MAX);
   readonly #watchTask: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.#startWatch() };
-  /** The latest search. Undefined once the daemon is stopping. */
-  #watching: Promise<void> | undefined = Promise.resolve();
+  /** The latest search for overdue jobs and dead holders. */
+  #watching = Promise.resolve();
+  #isStopped = false;
   /** The damaged files that have been reported, which have no record to remember that in. */
   readonly #reportedDamage = new Set<string>();
 
   constructor(options: JobsOptions) {
-    this.#options = options;
+    this.#options = { ...options, records: withTypedErrors(options.records) };
   }
 
   /** Resolves to the response fields or an error. Never rejects. */
@@ -143,9 +147,8 @@ export class Jobs {
 
   /** Stops searching, and resolves once the queued operations have completed. */
   async stop(): Promise<void> {
-    const watching = this.#watching;
-    this.#watching = undefined;
-    await watching;
+    this.#isStopped = true;
+    await this.#watching;
     await Promise.all(this.#queues.values());
   }
 
@@ -156,20 +159,30 @@ export class Jobs {
 
   #start(caller: AdminCaller, request: Checked<"startJob">): Promise<JobStart> {
     const { records, log } = this.#options;
-    const { name } = this.#holder(caller, request.lock);
+    const { name } = this.#requireHolder(caller, request.lock);
     return this.#enqueue(name, async () => {
       const stored = await this.#readIntact(name);
       // The lock may have ended during the read.
-      const { record, start } = startRun(stored, request, this.#holder(caller, request.lock), this.#wallMs);
-      if (!stored) await this.#enqueue(ALL, () => this.#create(record));
-      // Write for a retry too, because an attempt must be durable before it begins.
-      else if (start.run || record !== stored.record) await records.write(record);
-      if (stored && record !== stored.record && isRunning(stored.record)) {
+      const { record, start } = startRun(
+        stored,
+        request,
+        this.#requireHolder(caller, request.lock),
+        this.#wallMs,
+      );
+      const isChanged = record !== stored?.record;
+      if (!stored) {
+        await this.#enqueue(ALL_JOBS, () => this.#create(record));
+      } else if (start.run || isChanged) {
+        // Write for a retry too, because an attempt must be durable before it begins.
+        await records.write(record);
+      }
+      // The previous holder lost its lock without finishing its run.
+      if (stored && isChanged && isRunning(stored.record)) {
         await this.#report({ ...stored, record: withDeadHolder(stored.record) });
       }
       if (start.warning) log.warn("job.schedule_changed", { name, warning: start.warning });
       // If the lock ended during the write, the next holder may not have counted this attempt.
-      if (start.run) this.#holder(caller, request.lock);
+      if (start.run) this.#requireHolder(caller, request.lock);
       return start;
     });
   }
@@ -184,11 +197,11 @@ export class Jobs {
   }
 
   #finish(caller: AdminCaller, request: Checked<"finishJob">): Promise<JobResponse> {
-    const holder = this.#holder(caller, request.lock);
+    const holder = this.#requireHolder(caller, request.lock);
     return this.#enqueue(holder.name, async () => {
       await this.#recordOutcome(await this.#readIntact(holder.name), request, holder);
       // If the lock ended during the write, the next holder may not have seen the outcome.
-      this.#holder(caller, request.lock);
+      this.#requireHolder(caller, request.lock);
       return { lock: request.lock };
     });
   }
@@ -225,7 +238,7 @@ export class Jobs {
 
   async *#describeAll(found: readonly (StoredJob | DamagedJob)[]): AsyncIterable<Job> {
     for (const job of found) {
-      yield describeJob("damage" in job ? job : await this.#checked(job), this.#wallMs);
+      yield describeJob("damage" in job ? job : await this.#detectDeadHolder(job), this.#wallMs);
     }
   }
 
@@ -256,7 +269,7 @@ export class Jobs {
       // A damaged job can also be removed under the placeholder name with which it is listed.
       const job = await records.read(name) ?? (await records.list()).find((job) => job.name === name);
       if (!job) return { removed: false };
-      if ("record" in job && isRunning((await this.#checked(job)).record)) {
+      if ("record" in job && isRunning((await this.#detectDeadHolder(job)).record)) {
         throw new JobError("BUSY", `Cannot remove job "${name}" while it is running.`);
       }
       await records.remove(name);
@@ -289,13 +302,13 @@ export class Jobs {
   }
 
   async #readAll(): Promise<readonly (StoredJob | DamagedJob)[]> {
-    const jobs = await this.#enqueue(ALL, () => this.#options.records.list());
+    const jobs = await this.#enqueue(ALL_JOBS, () => this.#options.records.list());
     for (const job of jobs) if ("damage" in job) this.#reportDamage(job);
     return jobs;
   }
 
   /** Describes the caller's lock. Throws unless the lock is held and excludes all other runs. */
-  #holder({ id = "" }: AdminCaller, lock: number): Holder {
+  #requireHolder({ id = "" }: AdminCaller, lock: number): Holder {
     const { sessions } = this.#options;
     const session = sessions.find(id);
     const held = session && sessions.store.holdingOf(session.id, lock);
@@ -311,7 +324,7 @@ export class Jobs {
   }
 
   /** Shows an unfinished run as dead if its lock has ended. Only the job's next holder may write that. */
-  async #checked(job: StoredJob): Promise<StoredJob> {
+  async #detectDeadHolder(job: StoredJob): Promise<StoredJob> {
     if (!isRunning(job.record) || await this.#isHeld(job.record)) return job;
     // The run may have finished normally since the record was read.
     const again = await this.#options.records.read(job.name);
@@ -353,7 +366,7 @@ export class Jobs {
   async #report(job: StoredJob): Promise<void> {
     const { log } = this.#options;
     const { name, runs: [run] } = job.record;
-    if (!run || run.outcome === "running") return;
+    assert(run && run.outcome !== "running", "a reported run has ended");
     const { outcome, exitCode, attempt, by, duration: durationMs } = run;
     this.counts[outcome]++;
     if (outcome === "succeeded") log.info("job.succeeded", { name, attempt, by, durationMs });
@@ -363,7 +376,7 @@ export class Jobs {
       log.warn("job.failed", { name, outcome, attempt, by, ...Object.fromEntries(known) });
     }
     // The outcome is already durable, so its request must not fail. The next search repeats the announcement.
-    await this.#announce(job).catch((error) => log.warn("job.store_failed", { error }));
+    await this.#announce(job).catch((error) => this.#logFailure(error));
   }
 
   #reportDamage(job: DamagedJob): void {
@@ -377,6 +390,7 @@ export class Jobs {
   /** Sends a notification if the job's status has changed since the last one. Runs in the job's queue. */
   async #announce(stored: StoredJob): Promise<void> {
     const { records, notifier } = this.#options;
+    assert(this.#queues.has(stored.name), "an announcement runs in its job's queue");
     if (!notifier) return;
     const job = describeJob(stored, this.#wallMs);
     const alert = nextAlert(job, stored.alert);
@@ -386,28 +400,32 @@ export class Jobs {
   }
 
   #startWatch(): void {
-    if (this.#watching) this.#watching = this.#watch();
+    if (!this.#isStopped) this.#watching = this.#watch();
   }
 
+  /** Announces every job whose status has changed, and schedules the next search. */
   async #watch(): Promise<void> {
     await this.#guard(OPEN_ACCESS, TIMEOUT_MS, async () => {
       if (!this.#options.sessions.store.available) return;
       for (const job of await this.#readAll()) {
         if ("damage" in job) continue;
-        if (!nextAlert(describeJob(await this.#checked(job), this.#wallMs), job.alert)) continue;
+        if (!nextAlert(describeJob(await this.#detectDeadHolder(job), this.#wallMs), job.alert)) continue;
         // A request may have changed the job since it was listed.
         await this.#enqueue(job.name, async () => {
           const latest = await this.#options.records.read(job.name);
-          if (latest && "record" in latest) await this.#announce(await this.#checked(latest));
+          if (latest && "record" in latest) await this.#announce(await this.#detectDeadHolder(latest));
         });
       }
     });
-    if (this.#watching) this.scheduleWatch();
+    if (!this.#isStopped) this.scheduleWatch();
   }
 
+  /** Runs `work` after the job's earlier operations, whether or not they succeed. */
   #enqueue<T>(name: string, work: () => Promise<T>): Promise<T> {
     const result = (this.#queues.get(name) ?? Promise.resolve()).then(work);
-    const forget = () => void (this.#queues.get(name) === last && this.#queues.delete(name));
+    const forget = () => {
+      if (this.#queues.get(name) === last) this.#queues.delete(name);
+    };
     const last: Promise<void> = result.then(forget, forget);
     this.#queues.set(name, last);
     return result;
@@ -415,28 +433,43 @@ export class Jobs {
 
   /** Applies the quota and the timeout. Work that has timed out continues, and counts until it completes. */
   async #guard<T>({ account }: Access, timeoutMs: number, work: () => Promise<T>): Promise<T | Fault> {
-    const { timers, sessions, batch, log } = this.#options;
+    const { timers, sessions, batch } = this.#options;
     const refusal = this.#pending.refusal(account);
     if (refusal) return { code: "LIMIT", message: `Too many pending job requests: ${refusal}.` };
     this.#pending.forceAdd(account);
-    const timeout = { dueMs: Infinity, heapIndex: -1, run() {} };
+    const { promise: outcome, resolve, reject } = deferred<T>();
+    const timeout: Task = {
+      dueMs: Infinity,
+      heapIndex: -1,
+      run: () => reject(new JobStoreError(`The store did not respond within ${timeoutMs} ms.`)),
+    };
+    // The caller may be inside a batch, so set the timer after that batch.
+    void Promise.resolve().then(() => batch(() => timers.set(timeout, sessions.clock.now() + timeoutMs)));
+    // Turns a synchronous exception into a rejection.
+    const start = async () => await work();
+    start().finally(() => this.#pending.add(account, -1)).then(resolve, reject);
     try {
-      return await new Promise<T>((resolve, reject) => {
-        timeout.run = () => reject(new Error(`The store did not respond within ${timeoutMs} ms.`));
-        // The caller may be inside a batch, and batches do not nest.
-        void Promise.resolve().then(() => batch(() => timers.set(timeout, sessions.clock.now() + timeoutMs)));
-        new Promise<T>((settle) => settle(work())).finally(() => this.#pending.add(account, -1)).then(
-          resolve,
-          reject,
-        );
-      });
+      return await outcome;
     } catch (error) {
       if (error instanceof JobError) return { code: error.code, message: error.message };
-      log.warn("job.store_failed", { error });
-      return { code: "STORE_UNAVAILABLE", message: "Cannot access the job records. See the server log." };
+      return this.#logFailure(error);
     } finally {
       timers.set(timeout, Infinity);
     }
+  }
+
+  /**
+   * Logs a store failure or a bug, and returns the error for the client. A bug does not stop the daemon,
+   * because jobs change no locks.
+   */
+  #logFailure(error: unknown): Fault {
+    const { log } = this.#options;
+    if (error instanceof JobStoreError) {
+      log.warn("job.store_failed", { error });
+      return { code: "STORE_UNAVAILABLE", message: "Cannot access the job records. See the server log." };
+    }
+    log.error("job.internal_error", { error });
+    return { code: "INTERNAL", message: "Internal error. See the server log." };
   }
 
   get #wallMs(): number {

@@ -14,8 +14,10 @@ import type {
   JobStart,
 } from "../../client/protocol/messages.ts";
 import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
+import { assert } from "../runtime/assert.ts";
 import type { DamagedJob, ExpectedStart, JobProgress, JobRecord, StoredJob } from "../store/job_store.ts";
-import { JobError, type Period, periodAt, readSchedule } from "./schedule.ts";
+import { JobError } from "./errors.ts";
+import { type Period, periodAt, readSchedule } from "./schedule.ts";
 
 const RUNS_MAX = 10;
 /** The largest accepted difference between the clocks of a client and its daemon. */
@@ -81,6 +83,7 @@ export function startRun(
   const old = stored?.record;
   const warning = old && scheduleWarning(old, schedule);
   const response = { ...period, lastSuccess: old?.lastSuccess, warning };
+  // A retry of the request gets the same attempt.
   if (old?.holder === holder.id && isRunning(old)) {
     return { record: old, start: { ...response, run: true, attempt: old.attempts } };
   }
@@ -100,6 +103,7 @@ export function startRun(
     return { record, start: { ...response, run: false, skipped } };
   }
   const attempt = attemptsIn(period, progress) + 1;
+  assert(!isRunning(base), "a job's previous run has ended before the next one starts");
   const { by, host } = holder;
   const run: JobRun = { outcome: "running", due: period.due, attempt, start: wallMs, by, host };
   const started = { ...base, holder: holder.id, runs: [run, ...base.runs].slice(0, RUNS_MAX) };
@@ -145,6 +149,7 @@ function knownProgress(old: JobRecord, invocation: Invocation, wallMs: number): 
   return { ...progress, invoked: inherited(progress.invoked), covered: inherited(progress.covered) };
 }
 
+/** Returns why the invocation must not run the job, or undefined if it must. */
 function skipReason(
   stored: StoredJob | undefined,
   progress: JobProgress,
@@ -233,7 +238,8 @@ function displayedError(error: string): string {
   return new TextDecoder().decode(tail).replace(/^\ufffd+/, "");
 }
 
-export function isRunning({ runs }: JobRecord): boolean {
+/** Whether the latest run has no outcome yet. Its holder may have died. */
+export function isRunning({ runs }: Pick<JobRecord, "runs">): boolean {
   return runs[0]?.outcome === "running";
 }
 

@@ -7,12 +7,12 @@
  * @module
  */
 import { Cron } from "croner";
-import type { ErrorCode } from "../../client/protocol/codes.ts";
 import { MS_BY_UNIT, parseDuration } from "../../client/protocol/duration.ts";
 import { SCHEDULE_SEPARATOR } from "../../client/protocol/job_text.ts";
 import { LIFE_MS_MIN } from "../../client/protocol/limits.ts";
 import type { Checked, JobSchedule } from "../../client/protocol/messages.ts";
 import { getOrCreate } from "../runtime/portable.ts";
+import { JobError } from "./errors.ts";
 
 const { h: HOUR_MS, d: DAY_MS } = MS_BY_UNIT;
 /** Fixed periods are counted from Monday, 5 January 1970, so that weeks start on Mondays. */
@@ -25,15 +25,6 @@ const ZONE_PREFIX = /^(?:CRON_)?TZ=(\S*) /;
 const UNAMBIGUOUS_ABBREVIATIONS = ["UTC", "UCT", "GMT", "CET", "EET", "MET", "WET", "PRC", "ROC", "ROK"];
 /** Spring's and Quartz's `L-3`, limited to the offsets that stay within every month. */
 const DAYS_BEFORE_LAST = /^L-(1?\d|2[0-7])$/i;
-
-/** A job request was refused. */
-export class JobError extends Error {
-  override readonly name = "JobError";
-
-  constructor(readonly code: ErrorCode, message: string, options?: ErrorOptions) {
-    super(message, options);
-  }
-}
 
 /** The time from one scheduled time (inclusive) to the next (exclusive). */
 export interface Period {
@@ -89,6 +80,7 @@ function canonicalZone(zone: string, subject: string): string {
 /** Reads `@every 1h30m`. */
 function readInterval(expression: string): number {
   const parts = expression.slice("@every".length).trim().split(/(?<=[a-z])(?=\d)/);
+  // A part without a unit is invalid.
   const partsMs = parts.map((part) => /\d$/.test(part) ? NaN : parseDuration(part, Infinity) ?? NaN);
   const everyMs = partsMs.reduce((sum, ms) => sum + ms);
   if (everyMs >= LIFE_MS_MIN) return everyMs;

@@ -139,8 +139,6 @@ export interface Ending {
   readonly why?: string | undefined;
 }
 
-export type { Fenced } from "../../client/protocol/messages.ts";
-
 /** Identifies a session across all daemons. Not a secret: knowing the id grants no access. */
 export type SessionId = string & { readonly brand: "SessionId" };
 

@@ -3,51 +3,45 @@
  *
  * @module
  */
-import type { Heap, Timed } from "../runtime/deadlines.ts";
+import type { Heap } from "../runtime/deadlines.ts";
 import type { Acquire, EffectSink } from "./commands.ts";
+import type { LockRequest } from "./request.ts";
 
 /** A holder gets an expiry warning when this fraction of its TTL or maximum hold remains. */
 const WARNING_FRACTION = 1 / 3;
 
-/** A held lock. Times are monotonic, or Infinity. `dueMs` is the time of the warning, then of the expiry. */
-export interface ExpiringLock extends Timed {
-  readonly command: Acquire;
-  /** When the lock was granted. */
-  readonly sinceMs: number;
-  readonly ttlMs: number;
-  endsMs: number;
-}
-
-/** What {@link Expiry} needs from a store. */
-export interface ExpiryHost<T extends ExpiringLock> {
-  /** The store passes each lock that it takes from this heap to {@link Expiry.onDue}. */
-  readonly deadlines: Pick<Heap<T>, "add" | "remove">;
+/** What {@link Expiry} needs from the lock table. */
+export interface ExpiryHost {
+  /** The table passes each lock that it takes from this heap to {@link Expiry.onDue}. */
+  readonly deadlines: Pick<Heap<LockRequest>, "add" | "remove">;
   readonly emit: EffectSink;
-  lose(lock: T, reason: "expired" | "max-hold", now: number): void;
+  lose(lock: LockRequest, reason: "expired" | "max-hold", now: number): void;
 }
 
-/** Schedules and handles the deadlines of a store's held locks. */
-export class Expiry<T extends ExpiringLock> {
-  readonly #host: ExpiryHost<T>;
+/**
+ * Schedules and handles the deadlines of held locks. A lock's `dueMs` is first its warning, then its expiry.
+ */
+export class Expiry {
+  readonly #host: ExpiryHost;
 
-  constructor(host: ExpiryHost<T>) {
+  constructor(host: ExpiryHost) {
     this.#host = host;
   }
 
   /** Restarts the TTL after a grant or renewal, but never beyond the maximum hold or `latestMs`. */
-  restart(lock: T, now: number, latestMs = Infinity): void {
+  restart(lock: LockRequest, now: number, latestMs = Infinity): void {
     this.#schedule(lock, Math.min(now + lock.ttlMs, maxHoldEndMs(lock), latestMs), now);
   }
 
   /** Restores an expiry time that a previous daemon saved. */
-  restore(lock: T, endsMs: number, now: number): void {
+  restore(lock: LockRequest, endsMs: number, now: number): void {
     // Both times were rounded when saved, so treat an expiry within 1 ms of the maximum hold as equal to it.
     const lastMs = maxHoldEndMs(lock);
     this.#schedule(lock, endsMs > lastMs - 1 ? lastMs : endsMs, now);
   }
 
   /** Expires a lock, or warns the holder that it is about to expire. */
-  onDue(lock: T, now: number): void {
+  onDue(lock: LockRequest, now: number): void {
     const { endsMs, command: { session, request: id } } = lock;
     if (lock.dueMs < endsMs) {
       // Reschedule even if the lock is already overdue, so that deadlines are handled in order.
@@ -58,7 +52,7 @@ export class Expiry<T extends ExpiringLock> {
     } else this.#host.lose(lock, endsMs === maxHoldEndMs(lock) ? "max-hold" : "expired", now);
   }
 
-  #schedule(lock: T, endsMs: number, now: number): void {
+  #schedule(lock: LockRequest, endsMs: number, now: number): void {
     this.#host.deadlines.remove(lock);
     lock.dueMs = lock.endsMs = endsMs;
     if (endsMs === Infinity) return;

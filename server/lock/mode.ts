@@ -6,9 +6,7 @@
  *
  * @module
  */
-import { compatible, CONFLICTS, covers, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
-
-export { compatible, CONFLICTS, covers, MODE_BIT };
+import { CONFLICTS, covers, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
 
 const { CW, PR, PW, EX } = MODE_BIT;
 

@@ -7,8 +7,8 @@
  *
  * @module
  */
-import { type Mode, MODES } from "../../client/protocol/modes.ts";
-import { allConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
+import { CONFLICTS, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
+import { allConflict } from "./mode.ts";
 
 /** What determines a request's position in every queue. */
 export interface Rank {
@@ -16,14 +16,15 @@ export interface Rank {
   readonly arrival: number;
 }
 
+/** Whether `one` is served before `other`: by higher priority, and then by earlier arrival. */
 export function isAhead(one: Rank, other: Rank): boolean {
   return one.priority === other.priority ? one.arrival < other.arrival : one.priority > other.priority;
 }
 
 /** The fields that the queue needs from a `QueueEntry` (see `request.ts`). */
-export interface Queueable<P> {
-  previous: P | undefined;
-  next: P | undefined;
+export interface Queueable<E> {
+  previous: E | undefined;
+  next: E | undefined;
   readonly mode: Mode;
   readonly request: Rank & {
     readonly entries: readonly unknown[];
@@ -33,23 +34,23 @@ export interface Queueable<P> {
 }
 
 /** An intrusive doubly linked list. Adding and removing entries does not allocate. */
-export class EntryList<P extends Queueable<P>> implements Iterable<P> {
-  first: P | undefined = undefined;
-  last: P | undefined = undefined;
+export class EntryList<E extends Queueable<E>> implements Iterable<E> {
+  first: E | undefined = undefined;
+  last: E | undefined = undefined;
   size = 0;
   /** Where the next search starts. Consecutive inserts usually come from one client and belong together. */
-  #inserted: P | undefined;
+  #inserted: E | undefined;
 
   /** Appends an entry, which must not be in any list. */
-  push(entry: P): void {
+  push(entry: E): void {
     this.#link(entry, this.last, undefined);
   }
 
   /**
    * Inserts an entry in queue order. Most requests are appended in O(1). A search is needed for one that has
-   * a higher priority, is requeued after its claim failed, or is restored after a restart.
+   * a higher priority, is requeued after its admission failed, or is restored after a restart.
    */
-  insert(entry: P): void {
+  insert(entry: E): void {
     const { request } = entry;
     if (!this.last || isAhead(this.last.request, request)) return this.push(entry);
     let before = this.#inserted;
@@ -61,7 +62,7 @@ export class EntryList<P extends Queueable<P>> implements Iterable<P> {
   }
 
   /** Removes an entry, which must be in this list. */
-  remove(entry: P): void {
+  remove(entry: E): void {
     if (entry === this.#inserted) this.#inserted = entry.previous;
     if (entry.previous) entry.previous.next = entry.next;
     else this.first = entry.next;
@@ -71,11 +72,11 @@ export class EntryList<P extends Queueable<P>> implements Iterable<P> {
     this.size--;
   }
 
-  *[Symbol.iterator](): Iterator<P> {
+  *[Symbol.iterator](): Iterator<E> {
     for (let entry = this.first; entry; entry = entry.next) yield entry;
   }
 
-  #link(entry: P, before: P | undefined, after: P | undefined): void {
+  #link(entry: E, before: E | undefined, after: E | undefined): void {
     entry.previous = before;
     entry.next = after;
     if (before) before.next = entry;
@@ -87,9 +88,9 @@ export class EntryList<P extends Queueable<P>> implements Iterable<P> {
 }
 
 /** The waiters of one name. */
-export class WaitQueue<P extends Queueable<P>> {
-  readonly #single = listsByMode<P>();
-  readonly #multi = listsByMode<P>();
+export class WaitQueue<E extends Queueable<E>> {
+  readonly #single = listsByMode<E>();
+  readonly #multi = listsByMode<E>();
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
   readonly #accounts = new Map<string, number>();
   /** The number of semaphore waiters, by the size that they requested. Created lazily. */
@@ -106,7 +107,7 @@ export class WaitQueue<P extends Queueable<P>> {
   isSearched = true;
 
   /** Adds a waiter in queue order. */
-  add(entry: P): void {
+  add(entry: E): void {
     this.#listOf(entry).insert(entry);
     if (dependsOnOthers(entry)) this.multiNameCount++;
     this.modes |= MODE_BIT[entry.mode];
@@ -117,7 +118,7 @@ export class WaitQueue<P extends Queueable<P>> {
   }
 
   /** Removes a waiter. */
-  remove(entry: P): void {
+  remove(entry: E): void {
     this.#listOf(entry).remove(entry);
     if (dependsOnOthers(entry)) this.multiNameCount--;
     if (--this.#counts[entry.mode] === 0) this.modes &= ~MODE_BIT[entry.mode];
@@ -167,16 +168,16 @@ export class WaitQueue<P extends Queueable<P>> {
    * The caller removes each waiter and may requeue it. That can unblock earlier waiters, so the caller must
    * repeat the search until it finds nothing.
    */
-  *grantable(held: () => number, skipped: () => number, ready: (entry: P) => boolean): Generator<P> {
+  *grantable(held: () => number, skipped: () => number, ready: (entry: E) => boolean): Generator<E> {
     if (this.multiNameCount > 0) return yield* this.#grantableInOrder(held, skipped, ready);
     for (let next = this.#next(held(), skipped()); next; next = this.#next(held(), skipped())) yield next;
   }
 
-  #next(held: number, skipped: number): P | undefined {
-    let found: P | undefined;
+  #next(held: number, skipped: number): E | undefined {
+    let found: E | undefined;
     for (const mode of MODES) {
       if ((this.modes & ~skipped & MODE_BIT[mode]) === 0 || CONFLICTS[mode] & held) continue;
-      const head = this.#single[mode].first as P;
+      const head = this.#single[mode].first as E;
       if (found && isAhead(found.request, head.request)) continue;
       if (!this.conflictsAhead(mode, head.request)) found = head;
     }
@@ -184,8 +185,8 @@ export class WaitQueue<P extends Queueable<P>> {
   }
 
   /** The waiters in these modes, in queue order. */
-  *inOrder(modes = this.modes): Generator<P> {
-    const heads: (P | undefined)[] = [];
+  *inOrder(modes = this.modes): Generator<E> {
+    const heads: (E | undefined)[] = [];
     for (const mode of MODES) {
       if (modes & MODE_BIT[mode]) heads.push(this.#single[mode].first, this.#multi[mode].first);
     }
@@ -206,8 +207,8 @@ export class WaitQueue<P extends Queueable<P>> {
   *#grantableInOrder(
     held: () => number,
     skipped: () => number,
-    ready: (entry: P) => boolean,
-  ): Generator<P> {
+    ready: (entry: E) => boolean,
+  ): Generator<E> {
     let ahead = 0;
     for (const entry of this.inOrder()) {
       const { mode } = entry;
@@ -218,13 +219,13 @@ export class WaitQueue<P extends Queueable<P>> {
     }
   }
 
-  #countAccount({ request: { session: { account } } }: P, change: 1 | -1): void {
+  #countAccount({ request: { session: { account } } }: E, change: 1 | -1): void {
     const count = this.sizeOf(account) + change;
     if (count > 0) this.#accounts.set(account, count);
     else this.#accounts.delete(account);
   }
 
-  #countSize({ request: { command: { slots } } }: P, change: 1 | -1): void {
+  #countSize({ request: { command: { slots } } }: E, change: 1 | -1): void {
     if (slots === undefined) return;
     const sizes = this.#sizes ??= new Map<number, number>();
     const count = (sizes.get(slots) ?? 0) + change;
@@ -233,7 +234,7 @@ export class WaitQueue<P extends Queueable<P>> {
     this.slotsMax = Math.max(0, ...sizes.keys());
   }
 
-  #listOf(entry: P): EntryList<P> {
+  #listOf(entry: E): EntryList<E> {
     return (dependsOnOthers(entry) ? this.#multi : this.#single)[entry.mode];
   }
 }
@@ -243,7 +244,7 @@ function dependsOnOthers({ request: { entries, command } }: Queueable<unknown>):
   return entries.length > 1 || command.slots !== undefined;
 }
 
-function listsByMode<P extends Queueable<P>>(): Readonly<Record<Mode, EntryList<P>>> {
+function listsByMode<E extends Queueable<E>>(): Readonly<Record<Mode, EntryList<E>>> {
   return {
     NL: new EntryList(),
     CR: new EntryList(),

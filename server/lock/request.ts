@@ -16,15 +16,15 @@
  * ```
  *
  * - WAITING [LockTable.#wait]: its entries are queued on their resources and reserve nothing.
- * - ADMITTING [#awaitClaims]: every entry reserves its mode, and at least one claim is pending.
+ * - ADMITTING [#awaitAdmissions]: every entry reserves its mode, and at least one admission is pending.
  * - HELD [#grant]: the lock is held, and every entry has a token.
- * - ENDED [#end]: removed from its session and its resources. Entries with a pending claim become *orphans*,
- *   which keep their reservation until the claim completes.
+ * - ENDED [#end]: removed from its session and its resources. Entries with a pending admission become
+ *   *orphans*, which keep their reservation until the admission completes.
  *
  * @module
  */
 import type { ClientProfile, ValueBlock } from "../../client/protocol/messages.ts";
-import { type Mode, MODES } from "../../client/protocol/modes.ts";
+import { CONFLICTS, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../runtime/assert.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Timed } from "../runtime/deadlines.ts";
@@ -32,7 +32,7 @@ import type { Quotas } from "../runtime/quotas.ts";
 import { find, getOrCreate } from "../runtime/portable.ts";
 import type { Acquire, SessionId, SessionParams } from "./commands.ts";
 import { isKeptSession } from "./minimum_hold.ts";
-import { CONFLICTS, MODE_BIT, union } from "./mode.ts";
+import { union } from "./mode.ts";
 import { EntryList, isAhead, WaitQueue } from "./queue.ts";
 import { slotOf, withoutSlot } from "./slot_names.ts";
 
@@ -41,15 +41,15 @@ export type RequestState = "waiting" | "admitting" | "held" | "ended";
 
 /** A request's entry for one name. It is in either the holder list or the wait queue of its resource. */
 export class QueueEntry {
-  /** Fencing token; 0 until the claim is granted. */
+  /** Fencing token; 0 until the admission is granted. */
   token = 0;
   /** The value block as of the grant or the last upward conversion. */
   value: ValueBlock | undefined = undefined;
   /** Whether the holder has set a value that is not final yet. */
   valueOpen = false;
-  /** Whether an asynchronous claim is in flight for this entry. */
-  isClaimPending = false;
-  /** Whether the request ended or was rolled back while the claim was in flight. */
+  /** Whether an asynchronous admission is in flight for this entry. */
+  isAdmissionPending = false;
+  /** Whether the request ended or was rolled back while the admission was in flight. */
   orphan = false;
   /** Neighbours in the list. */
   previous: QueueEntry | undefined = undefined;
@@ -72,9 +72,9 @@ export class QueueEntry {
     return this.request.command.waitMs === 0;
   }
 
-  /** Whether the claim is granted or pending, which puts the entry in the holder list. */
+  /** Whether the admission is granted or pending, which puts the entry in the holder list. */
   get reserved(): boolean {
-    return this.isClaimPending || this.token > 0;
+    return this.isAdmissionPending || this.token > 0;
   }
 }
 
@@ -158,7 +158,7 @@ export class LockRequest implements Timed {
  * ```
  *
  * - WAITING: other locks or conversions conflict with the new mode.
- * - ADMITTING: no local session conflicts and the new mode is reserved, but the claim is pending.
+ * - ADMITTING: no local session conflicts and the new mode is reserved, but the admission is pending.
  */
 export class Conversion implements Timed {
   state: "waiting" | "admitting" | "ended" = "waiting";
@@ -288,6 +288,7 @@ export class SessionLocks {
     return index;
   }
 
+  /** Describes all locks, waits and conversions, for observers of a session that was just restored. */
   restoredRequests(): RestoredRequest[] {
     const waiters = [...this.requests.values()].flatMap((request) =>
       [request, request.conversion ?? []].flat()
@@ -379,7 +380,7 @@ export class Resource {
   yielding: Set<QueueEntry> | undefined = undefined;
   /** Created lazily, because most names are never contended. */
   queue: WaitQueue<QueueEntry> | undefined = undefined;
-  /** The holders per mode. Created for the second holder; until then, `heldModes` says it all. */
+  /** The holders per mode. Created for the second holder; until then, `heldModes` is enough. */
   #counts: Record<Mode, number> | undefined;
   /** Built on the first search of a long holder list. */
   #heldByMode: ByMode<QueueEntry> | undefined;
@@ -416,8 +417,8 @@ export class Resource {
     return this.heldModes | this.convertingModes;
   }
 
-  /** The modes that the claim must cover: held modes and the target modes of ADMITTING conversions. */
-  get claimedModes(): number {
+  /** The modes that the admission must cover: held modes and the target modes of ADMITTING conversions. */
+  get admittedModes(): number {
     let modes = this.heldModes;
     if (!this.#admitting) return modes;
     for (const mode of MODES) if (this.#admitting[mode].size > 0) modes |= MODE_BIT[mode];
@@ -531,7 +532,7 @@ export class Resource {
   }
 
   /**
-   * Returns the token to grant for a claim that produced `token`, ensuring that tokens never decrease. A
+   * Returns the token to grant for an admission that produced `token`, ensuring that tokens never decrease. A
    * multi-name request that was delayed on its other names may have been overtaken here, and then gets the
    * newer token. This is safe because only compatible locks can overtake, and those may share a token.
    */

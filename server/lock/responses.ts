@@ -1,7 +1,6 @@
 /**
  * Builds what a store reports: effects for sessions, lock events for watches, limit errors, the holders and
- * waiters of a name, and explanations of who waits for whom. Both stores use this module, so clients get the
- * same responses from either.
+ * waiters of a name, and explanations of who waits for whom.
  *
  * @module
  */
@@ -17,22 +16,22 @@ import type {
   ExplainedHolder,
   ExplainedName,
   ExplainedWaiter,
+  Fenced,
   HistoryBlocker,
   LossReason,
   NameState,
   Party,
   PartyRef,
 } from "../../client/protocol/messages.ts";
-import type { Mode } from "../../client/protocol/modes.ts";
+import { compatible, type Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { isWithinQuota, type Quotas } from "../runtime/quotas.ts";
 import { take } from "../runtime/portable.ts";
-import type { Claims } from "./claims.ts";
+import type { Admitter } from "./admission.ts";
 import type {
   Acquire,
   Convert,
   EffectSink,
-  Fenced,
   Granted,
   LockCommand,
   LockEvent,
@@ -41,7 +40,6 @@ import type {
 } from "./commands.ts";
 import { maxHoldEndMs } from "./expiry.ts";
 import { minimumHoldEndMs, publicSessionId } from "./minimum_hold.ts";
-import { compatible } from "./mode.ts";
 import {
   displayName,
   enclosingSubtrees,
@@ -51,7 +49,8 @@ import {
   pathAt,
   withoutSubtreeSuffix,
 } from "./paths.ts";
-import { publicName, slotNames, slotOf, slotsOf, withoutSlot } from "./slots.ts";
+import { slotNames, slotOf, withoutSlot } from "./slot_names.ts";
+import { publicName, slotsOf } from "./slots.ts";
 import {
   Conversion,
   type LockRequest,
@@ -81,22 +80,22 @@ export class Responder {
   /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
   onEvent: ((event: LockEvent) => void) | undefined = undefined;
 
-  readonly #claims: Pick<Claims, "available" | "outage" | "externalHolder">;
+  readonly #admitter: Pick<Admitter, "available" | "outage" | "externalHolder">;
 
   /**
-   * `epochMs` returns the Unix time in milliseconds at monotonic zero. `claims` reports holders at other
+   * `epochMs` returns the Unix time in milliseconds at monotonic zero. `admitter` reports holders at other
    * daemons.
    */
   constructor(
     emit: EffectSink,
-    { epochMs, claims }: {
+    { epochMs, admitter }: {
       epochMs: () => number;
-      claims: Pick<Claims, "available" | "outage" | "externalHolder">;
+      admitter: Pick<Admitter, "available" | "outage" | "externalHolder">;
     },
   ) {
     this.#emit = emit;
     this.#epochMs = epochMs;
-    this.#claims = claims;
+    this.#admitter = admitter;
   }
 
   /** Emits a grant. `isNew` is false when the client has retried an acquire that was already granted. */
@@ -121,7 +120,7 @@ export class Responder {
     this.#emit({ type: "refused", session, request, code, message });
   }
 
-  /** Refuses a request that is blocked by local or external holders, or whose claim is still pending. */
+  /** Refuses a request that is blocked by local or external holders, or whose admission is still pending. */
   blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT"): void {
     const blockedBy: Party[] = [];
     const named = new Set<LockRequest>();
@@ -133,34 +132,42 @@ export class Responder {
       if (blockedBy.push(partyOf(blocker, this.#epochMs())) === BLOCKED_BY_MAX) break;
     }
     const session = requestOf(waiter).session.id;
-    if (!isHeld && !this.#claims.available) {
-      const { outage } = this.#claims;
+    if (!isHeld && !this.#admitter.available) {
+      const { outage } = this.#admitter;
       const message = outage === undefined
         ? `${errorPrefix(waiter)}: the store is not responding. Retry later.`
         : `${errorPrefix(waiter)}. ${outage}`;
       return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
     }
     if (!isHeld) {
-      const conflicting: Party[] = [];
-      const sharing: Party[] = [];
-      const slots = Math.min(requestOf(waiter).command.slots ?? 1, BLOCKED_BY_MAX);
-      const awaited = waitEntriesOf(waiter).flatMap(({ resource, mode }) => {
-        return slotNames(resource.name, resource.slot > 0 ? 1 : slots).map((name) => ({ name, mode }));
-      });
-      for (const { name, mode } of awaited) {
-        const holder = this.#claims.externalHolder(name);
-        if (!holder) continue;
-        // A path lock reports its mode on the path itself. On an ancestor it only holds an intention mode.
-        const held = holder.path ? modeAt({ mode: holder.mode, paths: [holder.path] }, name) : holder.mode;
-        if (!compatible(held, mode)) conflicting.push(holder);
-        else if (!isSubtreeName(name)) sharing.push(holder);
-      }
+      const { conflicting, sharing } = this.#externalHolders(waiter);
       blockedBy.unshift(...distinct(conflicting.length + blockedBy.length > 0 ? conflicting : sharing));
       blockedBy.splice(BLOCKED_BY_MAX);
     }
     const isPending = blockedBy.length === 0 && waiter.state === "admitting";
     const fault = isPending ? "the store has not responded yet" : describeBlockers(blockedBy, session);
     this.#notGranted(waiter, { code, fault, blockedBy });
+  }
+
+  /**
+   * Returns the known holders of a waiter's names at other daemons, by whether their modes conflict with it.
+   */
+  #externalHolders(waiter: Waiter): { conflicting: Party[]; sharing: Party[] } {
+    const conflicting: Party[] = [];
+    const sharing: Party[] = [];
+    const slots = Math.min(requestOf(waiter).command.slots ?? 1, BLOCKED_BY_MAX);
+    const awaited = waitEntriesOf(waiter).flatMap(({ resource, mode }) => {
+      return slotNames(resource.name, resource.slot > 0 ? 1 : slots).map((name) => ({ name, mode }));
+    });
+    for (const { name, mode } of awaited) {
+      const holder = this.#admitter.externalHolder(name);
+      if (!holder) continue;
+      // A path lock reports its mode on the path itself. On an ancestor it only holds an intention mode.
+      const held = holder.path ? modeAt({ mode: holder.mode, paths: [holder.path] }, name) : holder.mode;
+      if (!compatible(held, mode)) conflicting.push(holder);
+      else if (!isSubtreeName(name)) sharing.push(holder);
+    }
+    return { conflicting, sharing };
   }
 
   /** Describes the first holder or waiter that blocks a request, for the history. */
@@ -175,7 +182,7 @@ export class Responder {
       };
     }
     const { name } = requestOf(waiter).entry.resource;
-    const holder = this.#claims.externalHolder(name);
+    const holder = this.#admitter.externalHolder(name);
     if (!holder) return undefined;
     return {
       name: holder.path ?? withoutSlot(name),
@@ -191,7 +198,7 @@ export class Responder {
    */
   timedOut(waiter: Waiter, waitMs: number): void {
     if (waitMs > 0) return this.blocked(waiter, "TIMEOUT");
-    const why = this.#claims.available ? "is slow or overloaded" : "is not responding";
+    const why = this.#admitter.available ? "is slow or overloaded" : "is not responding";
     const message = `${errorPrefix(waiter)}: the store ${why}. Retry later.`;
     this.refused(requestOf(waiter).session.id, waiter.id, { code: "STORE_UNAVAILABLE", message });
   }
@@ -346,11 +353,11 @@ export function renewed(
   { now, epochMs }: { readonly now: number; readonly epochMs: number },
 ): Renewed {
   const expires = wallTime(endsMs, epochMs);
-  const answer = { type: "renewed", session, request, lock, ...ttlMs < Infinity && { ttlMs } } as const;
+  const response = { type: "renewed", session, request, lock, ...ttlMs < Infinity && { ttlMs } } as const;
   // Round down, so that the holder never overestimates its time. The epsilon keeps floating-point error from
   // shortening a full TTL, which the client would take to mean that `maxHold` is near [P-43].
   const expiresInMs = Math.max(0, Math.floor(endsMs - now + 0.001));
-  return expires === undefined ? answer : { ...answer, expires, expiresInMs };
+  return expires === undefined ? response : { ...response, expires, expiresInMs };
 }
 
 /** Converts a monotonic time to Unix milliseconds. Returns undefined for Infinity. */
@@ -370,16 +377,16 @@ export function stateOf(
   limit: number,
   epochMs: number,
 ): NameState {
-  const [held, waiting]: [Party[], Party[]] = [[], []];
   let heldCount = 0;
   // A semaphore waiter is queued on the name itself.
   let waitingCount = resources[0]?.waiting ?? 0;
   for (const resource of resources) {
-    const unanswered = resource.ungrantedReservations();
-    heldCount += resource.held.size - unanswered.length;
-    waitingCount += unanswered.filter(({ orphan }) => !orphan).length;
+    const ungranted = resource.ungrantedReservations();
+    heldCount += resource.held.size - ungranted.length;
+    waitingCount += ungranted.filter(({ orphan }) => !orphan).length;
   }
-  for (const entry of shownHolders(resources, limit)) held.push(partyOf(entry, epochMs));
+  const held = shownHolders(resources, limit).map((entry) => partyOf(entry, epochMs));
+  const waiting: Party[] = [];
   for (const entry of pendingEntries(resources)) {
     if (waiting.length === limit) break;
     waiting.push(partyOf(entry, epochMs));
@@ -419,7 +426,8 @@ export function pathHolders(
   name: string,
   { limit, epochMs }: { readonly limit: number; readonly epochMs: number },
 ): Party[] {
-  const [found, inNl]: [QueueEntry[], QueueEntry[]] = [[], []];
+  const found: QueueEntry[] = [];
+  const inNl: QueueEntry[] = [];
   const parties = () => [...found, ...inNl].slice(0, limit).map((entry) => partyOf(entry, epochMs));
   const seen = new Set<LockRequest>();
   for (const subtree of enclosingSubtrees(name)) {
@@ -440,7 +448,7 @@ export function distinct(parties: readonly Party[]): Party[] {
 }
 
 /** Describes each waiter in a deadlock cycle, together with the name it is waiting for. */
-export function describeCycle(cycle: readonly CycleStep[], epochMs: number): CycleParty[] {
+function describeCycle(cycle: readonly CycleStep[], epochMs: number): CycleParty[] {
   return cycle.map(({ waiter, blocker }) => {
     const name = withoutSubtreeSuffix(withoutSlot(blocker.resource.name));
     if (waiter instanceof Conversion) {
@@ -452,7 +460,7 @@ export function describeCycle(cycle: readonly CycleStep[], epochMs: number): Cyc
 }
 
 /** Summarizes a request's blockers for an error message. An empty list implies an external process. */
-export function describeBlockers(blockedBy: readonly Party[], session: string): string {
+function describeBlockers(blockedBy: readonly Party[], session: string): string {
   const first = blockedBy[0];
   if (!first) return "held by another process";
   const who = first.session === session
@@ -462,16 +470,18 @@ export function describeBlockers(blockedBy: readonly Party[], session: string): 
   const isHeld = (party: Party) => party.token !== undefined;
   const sameState = blockedBy.filter((party) => isHeld(party) === isHeld(first)).length;
   // The list may be truncated, in which case the last count is only a lower bound.
-  const last = blockedBy.length < BLOCKED_BY_MAX ? "" : "at least ";
-  const others = sameState > 1 ? ` and ${sameState < blockedBy.length ? "" : last}${sameState - 1} more` : "";
-  const waiting = sameState < blockedBy.length ? `, with ${last}${blockedBy.length - sameState} waiting` : "";
+  const atLeast = blockedBy.length < BLOCKED_BY_MAX ? "" : "at least ";
+  const waiterCount = blockedBy.length - sameState;
+  const othersPrefix = waiterCount > 0 ? "" : atLeast;
+  const others = sameState > 1 ? ` and ${othersPrefix}${sameState - 1} more` : "";
+  const waiting = waiterCount > 0 ? `, with ${atLeast}${waiterCount} waiting` : "";
   const what = isHeld(first) ? "held" : "requested earlier";
   const where = first.path === undefined ? "" : `${first.path} is `;
   return `${where}${what} in ${first.mode} by ${who}${why}${others}${waiting}`;
 }
 
 /** Formats a request for a message: `"a", "b" and 3 more in EX mode`, or `2 of 5 slots of "a"`. */
-export function describeRequest(
+function describeRequest(
   { command: { names: all, paths: names = all, mode, slots, take } }: Pick<LockRequest, "command">,
 ): string {
   if (slots !== undefined) return `${take} of ${slots} slots of "${names[0]}"`;
@@ -527,7 +537,7 @@ export function refuseWait(
 }
 
 /** Returns an error if any of the queues is full, or if the account has reached its quota there. */
-export function refuseQueues(
+function refuseQueues(
   resources: readonly Resource[],
   account: string,
   { queueLengthMax }: LockTableLimits,
@@ -584,6 +594,7 @@ export function refuseRepeat(
   return { code: "BAD_REQUEST", message: `${subject}: the id is in use for ${describeRequest(existing)}.` };
 }
 
+/** Whether two acquires request the same names, in any order. */
 export function hasSameNames(one: Acquire, other: Acquire): boolean {
   return one.names.toSorted().join("\n") === other.names.toSorted().join("\n");
 }
@@ -682,7 +693,7 @@ function explainHolders(
   holders: readonly QueueEntry[],
   state: NameState,
 ): Omit<ExplainedName, "external"> {
-  const waiters = first(pendingEntries(found));
+  const waiters = take(pendingEntries(found), EXPLAIN_PARTIES_MAX);
   const blockers = (waiter: QueueEntry) => {
     return isFreeHere(waiter) ? blockersOf(waiter.request) : blockersAt(waiter);
   };
@@ -714,15 +725,6 @@ function isHolder({ orphan, request }: QueueEntry): boolean {
   return !orphan && request.state !== "admitting";
 }
 
-function first(entries: Iterable<QueueEntry>): QueueEntry[] {
-  const found: QueueEntry[] = [];
-  for (const entry of entries) {
-    if (found.length === EXPLAIN_PARTIES_MAX) break;
-    found.push(entry);
-  }
-  return found;
-}
-
 function refs(entries: Iterable<QueueEntry>): PartyRef[] {
   const found = new Set<LockRequest>();
   for (const { request } of entries) if (found.add(request).size === BLOCKED_BY_MAX) break;
@@ -740,7 +742,9 @@ function* blockingNames(
   holders: readonly QueueEntry[],
   visited: Set<SessionLocks | string>,
 ): Generator<string> {
-  for (const waiter of first(pendingEntries(found))) if (isFreeHere(waiter)) yield* namesOf(waiter.request);
+  for (const waiter of take(pendingEntries(found), EXPLAIN_PARTIES_MAX)) {
+    if (isFreeHere(waiter)) yield* namesOf(waiter.request);
+  }
   const sessions: SessionLocks[] = [];
   for (const { request } of holders) {
     const { session, owner } = request;

@@ -7,12 +7,10 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { BREAK_LOCKS_MAX } from "../../client/protocol/limits.ts";
 import type { Acquire, Break } from "./commands.ts";
-import { CONFLICTS } from "./mode.ts";
+import { CONFLICTS } from "../../client/protocol/modes.ts";
 import { isAhead, type Rank } from "./queue.ts";
 import type { LockRequest, QueueEntry, Resource, Resources } from "./request.ts";
 import { OTHER_SLOTS, slotName, slotNames, slotOf, withoutSlot } from "./slot_names.ts";
-
-export * from "./slot_names.ts";
 
 /** Bounds the search for slots that other daemons hold, which costs a file lookup per slot [P-40]. */
 export const SLOT_PROBES_MAX = 64;
@@ -25,7 +23,7 @@ export function publicName(
   return slots === undefined ? { name } : { name: withoutSlot(name), slot: slotOf(name) };
 }
 
-/** Whether a request has more than one name or slot to claim, or to choose from. */
+/** Whether a request has more than one name or slot to acquire, or to choose from. */
 export function isCompound({ names, slots = names.length }: Pick<Acquire, "names" | "slots">): boolean {
   return slots > 1;
 }
@@ -74,17 +72,16 @@ export interface SlotRange {
   readonly end?: number | undefined;
 }
 
-/** Yields the internal names of a request's slots that nobody but `leaving` holds, lowest first. */
+/** Yields the internal names of a request's slots that nobody holds, lowest first. */
 export function* freeSlots(
   resources: Resources,
   { names: [name = ""], slots = 0 }: Pick<Acquire, "names" | "slots">,
   { from, end = slots }: SlotRange,
-  leaving?: LockRequest,
 ): Generator<string> {
   const others = resources.otherSlots(name);
   for (let slot = from; slot < Math.min(end, slots); slot++) {
     const resource = slot === 0 ? resources.get(name) : others[slot];
-    const isHeld = resource && resource.modesAhead & CONFLICTS.EX && resource.held.first?.request !== leaving;
+    const isHeld = resource && (resource.modesAhead & CONFLICTS.EX) !== 0;
     if (!isHeld) yield slotName(name, slot);
   }
 }
@@ -96,10 +93,8 @@ export function* freeSlots(
 export function slotsElsewhere(resources: Resources, name: string): string[] {
   const count = slotsOf(resources.withSlots(name));
   if (count !== undefined) {
-    return slotNames(name, count).slice(1).filter((slot) => !resources.get(slot)?.held.first).slice(
-      0,
-      SLOT_PROBES_MAX,
-    );
+    const otherSlots = slotNames(name, count).slice(1);
+    return otherSlots.filter((slot) => !resources.get(slot)?.held.first).slice(0, SLOT_PROBES_MAX);
   }
   // The wildcard search is slow, and unnecessary if a local holder already shows that the name is taken.
   return resources.get(name)?.blocks("EX") ? [] : [name + OTHER_SLOTS];

@@ -1,7 +1,7 @@
 /**
  * A daemon's lock table, which tracks holders and waiters and decides who is granted next. It is synchronous
- * and does no I/O: it takes commands and the current time, and emits effects. {@link Claims} decides whether
- * other processes allow a grant.
+ * and does no I/O: it takes commands and the current time, and emits effects. {@link Admitter} decides
+ * whether other processes allow a grant.
  *
  * A request is granted, queued or refused on arrival [#decide]. When a lock or wait ends, its names are
  * re-evaluated [#reevaluate], conversions first and then the queue in order. All state transitions happen in
@@ -12,7 +12,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { BREAK_LOCKS_MAX } from "../../client/protocol/limits.ts";
 import type { CancelledState, ClientProfile, LossReason, Party } from "../../client/protocol/messages.ts";
-import type { Mode } from "../../client/protocol/modes.ts";
+import { CONFLICTS, covers, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
@@ -31,7 +31,7 @@ import {
   Responder,
   superseded,
 } from "./responses.ts";
-import { type Admission, type Claims, TRY_ADMISSION_MS } from "./claims.ts";
+import { type Admission, type Admitter, type Candidate, TRY_ADMISSION_MS } from "./admission.ts";
 import {
   type Acquire,
   type Break,
@@ -48,7 +48,7 @@ import {
 } from "./commands.ts";
 import { Expiry } from "./expiry.ts";
 import { keptSessionId, minimumHoldEndMs } from "./minimum_hold.ts";
-import { CONFLICTS, covers, MODE_BIT, union } from "./mode.ts";
+import { union } from "./mode.ts";
 import {
   BUSY,
   CANCELLED,
@@ -69,6 +69,7 @@ import {
   SessionLocks,
   type Waiter,
 } from "./request.ts";
+import { slotOf, withoutSlot } from "./slot_names.ts";
 import {
   describeBreak,
   findBreakTargets,
@@ -76,16 +77,14 @@ import {
   firstUncontestedSlot,
   freeSlots,
   refuseSlots,
-  slotOf,
   type SlotRange,
-  withoutSlot,
 } from "./slots.ts";
 import { findCycle, findCycleThrough, passesWaiters } from "./wait_graph.ts";
 import { YieldNotices } from "./yield_notices.ts";
 
 /** Options of a lock table. */
 export interface LockTableOptions {
-  readonly claims: Claims;
+  readonly admitter: Admitter;
   readonly effects: EffectSink;
   readonly timers: Timers;
   readonly limits: LockTableLimits;
@@ -100,6 +99,11 @@ interface Blocked {
   /** Set if this slot of a semaphore is the only one that may have become free. */
   readonly exceptSlot?: number;
 }
+
+/**
+ * The result of reserving a request's names: all are admitted, some admissions are pending, or one failed.
+ */
+type ReserveOutcome = "granted" | "later" | Fault;
 
 /** The saved state of a lock or wait from a previous daemon. Times are monotonic, or Infinity. */
 export interface RestoredState {
@@ -127,7 +131,9 @@ const GENERATION_OFFSET = 2 ** 36;
 /** The number of fractional tie-breakers for waits that different daemons gave the same arrival number. */
 const TIE_BREAKERS = 2 ** 10;
 const NONE_BLOCKED: Blocked = { modes: 0 };
-/** If more names than this are released at once, claims are released in batches in case the disk is slow. */
+/**
+ * If more names than this are released at once, admissions are released in batches in case the disk is slow.
+ */
 const BULK_THRESHOLD = 256;
 /** A queue with this many multi-name waiters is searched only after one of their blockers has gone. */
 const LONG_QUEUE = 64;
@@ -141,11 +147,11 @@ export class LockTable {
   lockCount = 0;
   /** Set before the first request. */
   observer: TableObserver | undefined;
-  readonly #claims: Claims;
+  readonly #admitter: Admitter;
   readonly #emit: EffectSink;
   readonly #responder: Responder;
   readonly #yields: YieldNotices;
-  protected readonly expiry: Expiry<LockRequest>;
+  protected readonly expiry: Expiry;
   readonly #limits: LockTableLimits;
   readonly #epochMs: () => number;
   readonly #deadlines: Deadlines<Waiter>;
@@ -161,14 +167,14 @@ export class LockTable {
   protected readonly reserved: Map<string, number> = new Map();
   #arrivals = 0;
 
-  constructor({ claims, effects, timers, limits, epochMs }: LockTableOptions) {
+  constructor({ admitter, effects, timers, limits, epochMs }: LockTableOptions) {
     this.#timers = timers;
     this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now));
-    this.#claims = claims;
+    this.#admitter = admitter;
     this.#emit = effects;
-    this.#responder = new Responder(effects, { epochMs, claims: claims });
+    this.#responder = new Responder(effects, { epochMs, admitter });
     this.#yields = new YieldNotices(effects, epochMs);
-    this.expiry = new Expiry<LockRequest>({
+    this.expiry = new Expiry({
       deadlines: this.#deadlines,
       emit: effects,
       lose: (lock, reason, now) =>
@@ -193,9 +199,9 @@ export class LockTable {
   // Sessions
 
   /** Registers a session. */
-  openSession(id: SessionId, client?: ClientProfile, _now?: number, terms?: Partial<SessionParams>): void {
+  openSession(id: SessionId, client?: ClientProfile, _now?: number, params?: Partial<SessionParams>): void {
     assert(!this.sessions.has(id), "a session is opened once");
-    this.sessions.set(id, new SessionLocks(id, client, terms, this.#lockQuotas));
+    this.sessions.set(id, new SessionLocks(id, client, params, this.#lockQuotas));
   }
 
   /**
@@ -275,11 +281,11 @@ export class LockTable {
       const { resource, mode } = entry;
       entry.token = entries[index]?.token ?? 0;
       entry.valueOpen = entries[index]?.valueOpen ?? false;
-      const modes = union(resource.claimedModes | MODE_BIT[mode]);
-      const isHeld = this.#claims.reclaim?.(entry, run, modes, now) ?? false;
+      const modes = union(resource.admittedModes | MODE_BIT[mode]);
+      const isHeld = this.#admitter.readmit?.(entry, run, modes, now) ?? false;
       if (isHeld === true) {
         // An open value was written by this holder, so it is not the value that was read at the grant.
-        entry.value = entry.valueOpen ? undefined : this.#claims.value(resource.name);
+        entry.value = entry.valueOpen ? undefined : this.#admitter.value(resource.name);
         resource.newestToken(entry.token);
         resource.hold(entry);
         continue;
@@ -369,7 +375,7 @@ export class LockTable {
   }
 
   /** Tries to reserve the names of a new request. Returns undefined if this daemon's sessions block it. */
-  #reserveNew(request: LockRequest, now: number): "granted" | "later" | Fault | QueueEntry | undefined {
+  #reserveNew(request: LockRequest, now: number): ReserveOutcome | QueueEntry | undefined {
     if (request.command.slots === undefined) {
       return isBlockedLocally(request) ? undefined : this.#reserve(request, now);
     }
@@ -388,7 +394,9 @@ export class LockTable {
     for (const resource of resourcesOfAll(replaced)) this.#reevaluate(resource, now);
   }
 
-  /** The common case of {@link acquire}: one name that no session is using, so only its claim can fail. */
+  /**
+   * The common case of {@link acquire}: one name that no session is using, so only its admission can fail.
+   */
   #acquireUnused(session: SessionLocks, command: Acquire, now: number): void {
     const refusal = refuseLock(session, command, this.#limits, this.#lockQuotas, this.reserved) ??
       this.#refuseNames(session, command.names);
@@ -454,7 +462,7 @@ export class LockTable {
     if (entry.valueOpen && !covers(mode, "PW")) this.#closeValue(entry, "released");
     // This may be the retry of an upward conversion, whose response needs a value. After a restart, only the
     // value that the holder wrote is available.
-    if (entry.valueOpen) entry.value ??= this.#claims.value(entry.resource.name);
+    if (entry.valueOpen) entry.value ??= this.#admitter.value(entry.resource.name);
     const changes = entry.mode !== mode;
     if (changes) {
       this.observer?.onConvert?.(held);
@@ -464,8 +472,8 @@ export class LockTable {
     this.#responder.converted(id, entry);
     if (!changes) return;
     this.#responder.publish("converted", held);
-    // Converting to NL releases the claim. Commit first, because a lock still journaled in its old mode could
-    // not be restored without that claim.
+    // Converting to NL releases the admission. Commit first, because a lock still journaled in its old mode
+    // could not be restored without that admission.
     if (mode === "NL") this.commit();
     this.#reevaluate(entry.resource, now);
   }
@@ -481,7 +489,7 @@ export class LockTable {
     }
     held.ttlMs = Math.max(renewal.ttlMs ?? ttlMs, Math.ceil(minimumHoldEndMs(held) - now));
     for (const entry of held.entries) {
-      const refusal = this.#claims.extend?.(entry);
+      const refusal = this.#admitter.extend?.(entry);
       if (!refusal) continue;
       held.ttlMs = ttlMs;
       held.command = command;
@@ -498,7 +506,7 @@ export class LockTable {
     const held = this.#held(command, "set the value of");
     if (!held) return;
     const refusal = refuseValue(held, held.entry.mode) ??
-      this.#claims.setValue(command, held.entry.resource.name);
+      this.#admitter.setValue(command, held.entry.resource.name);
     if (typeof refusal === "object") {
       return this.#responder.refused(command.session, command.request, refusal);
     }
@@ -556,18 +564,11 @@ export class LockTable {
    * @param abandoned The holders at dead daemons whose locks the caller has broken, or the error it hit.
    */
   break(command: Break, now: number, abandoned: readonly Party[] | Fault = []): void {
-    const { session, request, name, slot = 0, reason, by } = command;
+    const { session, request, name, reason, by } = command;
     const { targets, other } = findBreakTargets(this.resources, command);
     if ("code" in abandoned) return this.#responder.refused(session, request, abandoned);
     if (targets.length + abandoned.length === 0) {
-      const [code, state] = !other
-        ? [
-          "NOT_HELD",
-          describeExternalHolder(slot > 0 ? undefined : this.#claims.externalHolder(name)),
-        ] as const
-        : ["STALE_TOKEN", `it is held with token ${other.token}`] as const;
-      const message = `Cannot break ${describeBreak(command)}: ${state}.`;
-      return this.#responder.refused(session, request, { code, message });
+      return this.#responder.refused(session, request, this.#nothingToBreak(command, other));
     }
     const parties = targets.map((entry) => partyOf(entry, this.#epochMs()));
     parties.push(...abandoned.slice(0, BREAK_LOCKS_MAX));
@@ -580,7 +581,16 @@ export class LockTable {
     if (abandoned.length > 0) this.retry(name, now);
   }
 
-  // Callbacks from the Claims implementation
+  /** Explains why no lock matches a break. `other` is a local holder with a different token, if any. */
+  #nothingToBreak(command: Break, other: QueueEntry | undefined): Fault {
+    const { name, slot = 0 } = command;
+    const subject = `Cannot break ${describeBreak(command)}`;
+    if (other) return { code: "STALE_TOKEN", message: `${subject}: it is held with token ${other.token}.` };
+    const holder = slot > 0 ? undefined : this.#admitter.externalHolder(name);
+    return { code: "NOT_HELD", message: `${subject}: ${describeExternalHolder(holder)}.` };
+  }
+
+  // Callbacks from the Admitter implementation
 
   /** Re-evaluates a name's waiters, because another process may have released it. */
   retry(name: string, now: number): void {
@@ -590,7 +600,7 @@ export class LockTable {
     this.#reevaluate({ name }, now, slot > 0 ? { modes: 0, exceptSlot: slot } : NONE_BLOCKED);
   }
 
-  /** Revokes the locks on a name whose claim was lost, and notifies the holders. Waiters stay queued. */
+  /** Revokes the locks on a name whose admission was lost, and notifies the holders. Waiters stay queued. */
   lose(name: string, reason: LossReason, now: number): void {
     const resource = this.resources.get(name);
     if (!resource) return;
@@ -598,16 +608,16 @@ export class LockTable {
     this.#lose(held, now, reason);
     // Requeue in arrival order rather than admission order, to preserve FIFO.
     for (const entry of held.sort((a, b) => a.request.arrival - b.request.arrival)) {
-      const isClaimed = entry.request.state === "admitting" && !entry.isClaimPending;
-      if (isClaimed) this.#claimFailed(entry, "external", now);
+      const isAdmitted = entry.request.state === "admitting" && !entry.isAdmissionPending;
+      if (isAdmitted) this.#admissionFailed(entry, "external", now);
     }
     this.retry(name, now);
   }
 
   /** Handles the result of an admission that returned `"later"`. */
-  admitted(what: QueueEntry | Conversion, result: Exclude<Admission, "later">, now: number): void {
-    if (what instanceof QueueEntry) this.#entryAdmitted(what, result, now);
-    else this.#conversionAdmitted(what, result, now);
+  admitted(candidate: Candidate, result: Exclude<Admission, "later">, now: number): void {
+    if (candidate instanceof QueueEntry) this.#entryAdmitted(candidate, result, now);
+    else this.#conversionAdmitted(candidate, result, now);
   }
 
   /** Refuses all waiters for a drain, except those of exempt sessions. Held locks are not affected. */
@@ -690,7 +700,7 @@ export class LockTable {
   #decide(
     request: LockRequest,
     entries: readonly QueueEntry[],
-    outcome: "granted" | "later" | Fault | QueueEntry | undefined,
+    outcome: ReserveOutcome | QueueEntry | undefined,
     now: number,
   ): void {
     const { session, id } = request;
@@ -698,7 +708,7 @@ export class LockTable {
       this.#grant(request, now);
       // The grant may mean that an external holder has just left, which could unblock other waiters too.
       for (const { resource } of entries) if (resource.waiting > 0) this.#reevaluate(resource, now);
-    } else if (outcome === "later") this.#awaitClaims(request, now);
+    } else if (outcome === "later") this.#awaitAdmissions(request, now);
     else if (outcome !== undefined && !(outcome instanceof QueueEntry)) {
       this.#responder.refused(session.id, id, outcome);
       this.observer?.onEnd(request, endingOf(outcome));
@@ -734,53 +744,55 @@ export class LockTable {
   }
 
   /**
-   * Claims every name of a request, reserving all or none. If another process blocks a name, returns the
-   * entry for that name.
+   * Requests admission for every name of a request, reserving all or none. If another process blocks a name,
+   * returns the entry for that name.
    */
-  #reserve(request: LockRequest, now: number): "granted" | "later" | Fault | QueueEntry {
+  #reserve(request: LockRequest, now: number): ReserveOutcome | QueueEntry {
     const { entries, hasWaited, requiredCount } = request;
     if (requiredCount < entries.length) return this.#reserveSome(request, now);
     const external = (hasWaited || entries.length > 1) &&
-      entries.find((entry) => this.#claims.isBlockedExternally(entry));
+      entries.find((entry) => this.#admitter.isBlockedExternally(entry));
     if (external) return external;
-    let later = false;
+    let outcome: ReserveOutcome = "granted";
     for (const entry of entries) {
       const { resource, mode } = entry;
-      const admission = this.#claims.admit(entry, union(resource.claimedModes | MODE_BIT[mode]), now);
+      const admission = this.#admitter.admit(entry, union(resource.admittedModes | MODE_BIT[mode]), now);
       if (typeof admission === "number") entry.token = admission;
-      else if (admission === "later") entry.isClaimPending = later = true;
-      else {
+      else if (admission === "later") {
+        entry.isAdmissionPending = true;
+        outcome = "later";
+      } else {
         this.#rollBack(request, now);
         return admission === "external" ? entry : admission;
       }
       resource.hold(entry);
     }
-    return later ? "later" : "granted";
+    return outcome;
   }
 
   /**
-   * The any-of variant of `#reserve`. Claims the required number of names and drops the other entries from
-   * the request, or returns a blocked entry if too few are free. `chosen` lists the leading entries that are
-   * already reserved.
+   * The any-of variant of `#reserve`. Requests admission for the required number of names and drops the other
+   * entries from the request, or returns a blocked entry if too few are free. `chosen` lists the leading
+   * entries that are already reserved.
    */
   #reserveSome(
     request: LockRequest,
     now: number,
     chosen: QueueEntry[] = [],
-  ): "granted" | "later" | Fault | QueueEntry {
+  ): ReserveOutcome | QueueEntry {
     const { requiredCount, command: { waitMs } } = request;
     const entries = request.entries.slice(chosen.length);
-    let external = entries.find((entry) => this.#claims.isBlockedExternally(entry)) ?? request.entry;
+    let external = entries.find((entry) => this.#admitter.isBlockedExternally(entry)) ?? request.entry;
     const free = entries.filter((entry) =>
-      entry.resource.canGrant(entry) && !this.#claims.isBlockedExternally(entry)
+      entry.resource.canGrant(entry) && !this.#admitter.isBlockedExternally(entry)
     );
     for (const [index, entry] of free.entries()) {
       if (chosen.length + free.length - index < requiredCount) break;
       const { resource, mode } = entry;
-      const admission = this.#claims.admit(entry, union(resource.claimedModes | MODE_BIT[mode]), now);
+      const admission = this.#admitter.admit(entry, union(resource.admittedModes | MODE_BIT[mode]), now);
       if (admission === "external") {
         external = entry;
-        if (waitMs > 0) this.#claims.awaitExternal(resource.name, mode, now);
+        if (waitMs > 0) this.#admitter.awaitExternal(resource.name, mode, now);
         continue;
       }
       if (typeof admission === "object") {
@@ -788,56 +800,59 @@ export class LockTable {
         return admission;
       }
       if (typeof admission === "number") entry.token = admission;
-      else entry.isClaimPending = true;
+      else entry.isAdmissionPending = true;
       resource.hold(entry);
-      if (chosen.push(entry) < requiredCount) continue;
+      chosen.push(entry);
+      if (chosen.length < requiredCount) continue;
       request.entries = chosen;
-      return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
+      return chosen.some(({ isAdmissionPending }) => isAdmissionPending) ? "later" : "granted";
     }
     this.#rollBack(request, now);
     return external;
   }
 
   /**
-   * The semaphore variant of `#reserve`. Claims the lowest free slots in `range` and makes them the request's
-   * entries, or returns undefined if too few are free. `chosen` lists the slots that are already reserved.
+   * The semaphore variant of `#reserve`. Requests admission for the lowest free slots in `range` and makes
+   * them the request's entries, or returns undefined if too few are free. `chosen` lists the slots that are
+   * already reserved.
    */
   #reserveSlots(
     request: LockRequest,
     range: SlotRange,
     now: number,
     chosen: QueueEntry[] = [],
-  ): "granted" | "later" | Fault | undefined {
+  ): ReserveOutcome | undefined {
     const { session, command, command: { mode }, requiredCount } = request;
     const candidates: string[] = [];
     let fault: Fault | undefined;
     for (const name of freeSlots(this.resources, command, range)) {
-      if (this.#claims.isBlockedExternally({ resource: { name }, mode, request })) continue;
-      // Claim nothing until there are enough candidates.
-      if (chosen.length + candidates.push(name) < requiredCount) continue;
+      if (this.#admitter.isBlockedExternally({ resource: { name }, mode, request })) continue;
+      candidates.push(name);
+      // Request no admission until there are enough candidates.
+      if (chosen.length + candidates.length < requiredCount) continue;
       fault = this.#refuseNames(session, candidates);
       for (const slot of candidates.splice(0)) {
         const result: QueueEntry | "external" | Fault = fault ?? this.#reserveSlot(request, slot, now);
         if (result instanceof QueueEntry) chosen.push(result);
         else if (result !== "external") fault = result;
-        else if (command.waitMs > 0) this.#claims.awaitExternal(slot, mode, now);
+        else if (command.waitMs > 0) this.#admitter.awaitExternal(slot, mode, now);
       }
       if (fault) break;
       if (chosen.length < requiredCount) continue;
       request.entries = chosen;
-      return chosen.some(({ isClaimPending }) => isClaimPending) ? "later" : "granted";
+      return chosen.some(({ isAdmissionPending }) => isAdmissionPending) ? "later" : "granted";
     }
     for (const entry of chosen) this.#unreserve(entry, now);
     return fault;
   }
 
-  /** Claims one slot, and returns its entry if the claim is granted or pending. */
+  /** Requests admission for one slot, and returns its entry if the admission is granted or pending. */
   #reserveSlot(request: LockRequest, name: string, now: number): QueueEntry | "external" | Fault {
     const resource = this.#resource(name, request.session.account);
     const entry = new QueueEntry(request, resource, request.command.mode);
-    const admission = this.#claims.admit(entry, entry.mode, now);
+    const admission = this.#admitter.admit(entry, entry.mode, now);
     if (typeof admission === "number") entry.token = admission;
-    else if (admission === "later") entry.isClaimPending = true;
+    else if (admission === "later") entry.isAdmissionPending = true;
     else {
       // Slot 0 has the queue, which the caller still needs.
       if (resource.slot > 0) this.#dropIfEmpty(resource);
@@ -847,12 +862,12 @@ export class LockTable {
     return entry;
   }
 
-  /** Gives up an entry's reservation. An entry with a pending claim stays behind as an orphan. */
+  /** Gives up an entry's reservation. An entry with a pending admission stays behind as an orphan. */
   #unreserve(entry: QueueEntry, now: number): void {
     const { resource } = entry;
-    if (entry.isClaimPending) entry.orphan = true;
+    if (entry.isAdmissionPending) entry.orphan = true;
     else resource.drop(entry);
-    this.#claims.settle(resource.name, union(resource.claimedModes), now);
+    this.#admitter.settle(resource.name, union(resource.admittedModes), now);
     if (resource.slot > 0) this.#dropIfEmpty(resource);
   }
 
@@ -875,14 +890,15 @@ export class LockTable {
     request.state = "held";
     request.sinceMs = now;
     for (const entry of request.entries) {
-      const passed = entry.mode === "NL" && entry.resource.holdersIn(MODE_BIT.EX).next().value;
-      // This NL lock is overtaking an EX request that has its token but is still claiming other names. A
-      // newer token would raise the EX token to one that the next CR lock also gets, so reuse the EX token.
-      if (passed && passed.request.state === "admitting" && !passed.isClaimPending) {
-        entry.token = passed.token;
+      const overtaken = entry.mode === "NL" && entry.resource.holdersIn(MODE_BIT.EX).next().value;
+      // This NL lock is overtaking an EX request that has its token but is still awaiting admission for other
+      // names. A newer token would raise the EX token to one that the next CR lock also gets, so reuse the EX
+      // token.
+      if (overtaken && overtaken.request.state === "admitting" && !overtaken.isAdmissionPending) {
+        entry.token = overtaken.token;
       }
       entry.token = entry.resource.newestToken(entry.token);
-      entry.value = this.#claims.value(entry.resource.name);
+      entry.value = this.#admitter.value(entry.resource.name);
     }
     request.session.add(request);
     this.lockCount++;
@@ -893,8 +909,8 @@ export class LockTable {
     if (request.command.yieldNotice) this.#yields.onHold([request]);
   }
 
-  /** → ADMITTING: the request keeps its reservations while its claims are pending. */
-  #awaitClaims(request: LockRequest, now: number): void {
+  /** → ADMITTING: the request keeps its reservations while its admissions are pending. */
+  #awaitAdmissions(request: LockRequest, now: number): void {
     request.state = "admitting";
     request.session.add(request);
     if (request.heapIndex !== -1) return;
@@ -909,7 +925,7 @@ export class LockTable {
     request.session.addWait(request);
     for (const entry of request.entries) entry.resource.enqueue(entry);
     if (request.dueMs !== Infinity && request.heapIndex === -1) this.#deadlines.add(request);
-    if (external) this.#claims.awaitExternal(external.resource.name, external.mode, now);
+    if (external) this.#admitter.awaitExternal(external.resource.name, external.mode, now);
     this.changed(request);
     if (request.hasWaited) return;
     request.hasWaited = true;
@@ -925,8 +941,8 @@ export class LockTable {
   }
 
   /**
-   * → ENDED: unlinks a request, leaving entries with a pending claim as orphans. A value that the holder has
-   * set stays valid only if the lock is released.
+   * → ENDED: unlinks a request, leaving entries with a pending admission as orphans. A value that the holder
+   * has set stays valid only if the lock is released.
    */
   #end(request: LockRequest, ending: Ending): void {
     const { session, entries, state, conversion } = request;
@@ -944,7 +960,7 @@ export class LockTable {
     if (state === "held") this.lockCount--;
     for (const entry of entries) {
       if (entry.valueOpen) this.#closeValue(entry, ending === RELEASED ? "released" : "died");
-      if (entry.isClaimPending) entry.orphan = true;
+      if (entry.isAdmissionPending) entry.orphan = true;
       else entry.resource.drop(entry);
     }
   }
@@ -964,7 +980,7 @@ export class LockTable {
   }
 
   /**
-   * Replaces a lock that has just ended by a kept lock (see `minimum_hold.ts`). Its claims are still in
+   * Replaces a lock that has just ended by a kept lock (see `minimum_hold.ts`). Its admissions are still in
    * place, because they are only released when a name is re-evaluated.
    */
   #keep(ended: LockRequest, now: number): void {
@@ -1013,7 +1029,7 @@ export class LockTable {
   /** Finalizes the value that the entry's holder has set. */
   #closeValue(entry: QueueEntry, how: "released" | "died"): void {
     entry.valueOpen = false;
-    this.#claims.closeValue(entry.resource.name, how);
+    this.#admitter.closeValue(entry.resource.name, how);
   }
 
   /** Handles the deadline of a wait or of a lock. */
@@ -1055,9 +1071,9 @@ export class LockTable {
   // Promotion of waiters
 
   /**
-   * Grants the conversions and waiters of a name that are no longer blocked, then downgrades the claim to the
-   * modes still held. Cascades to any other names that this affects. The `blocked` modes are skipped until
-   * the next {@link retry}.
+   * Grants the conversions and waiters of a name that are no longer blocked, then downgrades the admission to
+   * the modes still held. Cascades to any other names that this affects. The `blocked` modes are skipped
+   * until the next {@link retry}.
    */
   #reevaluate({ name }: Pick<Resource, "name">, now: number, blocked = NONE_BLOCKED, isBulk = false): void {
     const semaphore = withoutSlot(name);
@@ -1066,18 +1082,18 @@ export class LockTable {
       this.#reevaluate({ name: semaphore }, now, blocked, isBulk);
     }
     const resource = this.resources.get(name);
-    // An asynchronous claim may complete after the name has gone out of use.
-    if (!resource) return this.#claims.settle(name, "NL", now);
+    // An asynchronous admission may complete after the name has gone out of use.
+    if (!resource) return this.#admitter.settle(name, "NL", now);
     const touched = new Set([resource]);
     // Set iteration also visits the resources that the loop adds.
     for (const each of touched) {
       touched.delete(each);
-      const passed = each === resource ? blocked : NONE_BLOCKED;
-      if (each.conversions.size > 0) this.#promoteConversions(each, now, passed.modes);
+      const skipped = each === resource ? blocked : NONE_BLOCKED;
+      if (each.conversions.size > 0) this.#promoteConversions(each, now, skipped.modes);
       if (each.queue?.size && !canSkipSearch(each)) {
-        this.#promoteWaiters(each, { now, passed, touched });
+        this.#promoteWaiters(each, { now, skipped, touched });
       }
-      if (each.queue?.slotsMax && this.#promoteSlotWaiter(each, passed.exceptSlot, now)) {
+      if (each.queue?.slotsMax && this.#promoteSlotWaiter(each, skipped.exceptSlot, now)) {
         // The next waiter may be content with other slots.
         blocked = { modes: blocked.modes, request: blocked.request };
         touched.add(each);
@@ -1087,21 +1103,21 @@ export class LockTable {
     }
   }
 
-  /** Downgrades a name's claim to the modes still held, and forgets the name if it is unused. */
+  /** Downgrades a name's admission to the modes still held, and forgets the name if it is unused. */
   #settle(resource: Resource, now: number, isBulk = false): void {
-    this.#claims.settle(resource.name, union(resource.claimedModes), now, isBulk);
+    this.#admitter.settle(resource.name, union(resource.admittedModes), now, isBulk);
     this.#dropIfEmpty(resource);
   }
 
   /** Grants the next waiters of a name. Names that must be processed again are added to `touched`. */
   #promoteWaiters(
     resource: Resource,
-    { now, passed, touched }: { now: number; passed: Blocked; touched: Set<Resource> },
+    { now, skipped, touched }: { now: number; skipped: Blocked; touched: Set<Resource> },
   ): void {
-    let { modes } = passed;
-    const tried = new Set([passed.request]);
+    let { modes } = skipped;
+    const tried = new Set([skipped.request]);
     const isBlockedExternally = (entry: QueueEntry) =>
-      entry.request.entries.length > 1 && this.#claims.isBlockedExternally(entry);
+      entry.request.entries.length > 1 && this.#admitter.isBlockedExternally(entry);
     const isFree = (entry: QueueEntry) =>
       (entry.resource === resource || entry.resource.canGrant(entry)) && !isBlockedExternally(entry);
     // An any-of request that is externally blocked here is still found through its other names' queues.
@@ -1123,7 +1139,7 @@ export class LockTable {
       if (outcome instanceof QueueEntry) {
         for (const entry of request.entries) entry.resource.enqueue(entry);
         tried.add(request);
-        this.#claims.awaitExternal(outcome.resource.name, outcome.mode, now);
+        this.#admitter.awaitExternal(outcome.resource.name, outcome.mode, now);
         const needsAll = request.requiredCount === entries.length;
         const isRefusedHere = outcome.resource === resource && needsAll && isBlockedExternally(outcome);
         if (request.entries.length === 1 || isRefusedHere) modes |= MODE_BIT[head.mode];
@@ -1164,10 +1180,10 @@ export class LockTable {
   }
 
   /** WAITING → HELD, ADMITTING or ENDED, for a request that has left its queues. */
-  #endWait(request: LockRequest, outcome: "granted" | "later" | Fault, now: number): void {
+  #endWait(request: LockRequest, outcome: ReserveOutcome, now: number): void {
     request.session.removeWait(request);
     if (outcome === "granted") this.#grant(request, now);
-    else if (outcome === "later") this.#awaitClaims(request, now);
+    else if (outcome === "later") this.#awaitAdmissions(request, now);
     else {
       this.#responder.refused(request.session.id, request.id, outcome);
       this.#responder.gaveUp(request);
@@ -1175,20 +1191,20 @@ export class LockTable {
     }
   }
 
-  /** Handles the result of an entry's asynchronous claim. */
+  /** Handles the result of an entry's asynchronous admission. */
   #entryAdmitted(entry: QueueEntry, result: Exclude<Admission, "later">, now: number): void {
-    assert(entry.isClaimPending, "an admitted entry has a pending claim");
+    assert(entry.isAdmissionPending, "an admitted entry has a pending admission");
     const { request, resource } = entry;
-    entry.isClaimPending = false;
+    entry.isAdmissionPending = false;
     if (entry.orphan) resource.drop(entry);
     else if (typeof result !== "number") {
       resource.drop(entry);
       if (request.command.slots !== undefined) return this.#slotFailed(entry, result, now);
       const mayChoose = result === "external" && request.command.take !== undefined;
-      return mayChoose ? this.#chooseAnother(entry, now) : this.#claimFailed(entry, result, now);
+      return mayChoose ? this.#chooseAnother(entry, now) : this.#admissionFailed(entry, result, now);
     } else {
       entry.token = result;
-      if (!request.entries.some(({ isClaimPending }) => isClaimPending)) this.#grant(request, now);
+      if (!request.entries.some(({ isAdmissionPending }) => isAdmissionPending)) this.#grant(request, now);
     }
     this.#reevaluate(resource, now);
   }
@@ -1205,36 +1221,36 @@ export class LockTable {
     request.entries = [...chosen, ...rest];
     const outcome = rest.length > 0 ? this.#reserveSome(request, now, chosen) : blocked;
     if (typeof outcome === "object") {
-      return this.#claimFailed(blocked, outcome instanceof QueueEntry ? "external" : outcome, now);
+      return this.#admissionFailed(blocked, outcome instanceof QueueEntry ? "external" : outcome, now);
     }
     if (outcome === "granted") this.#grant(request, now);
     const waits = request.command.waitMs > 0;
-    if (waits) this.#claims.awaitExternal(resource.name, mode, now);
+    if (waits) this.#admitter.awaitExternal(resource.name, mode, now);
     if (resource.queue) resource.queue.isSearched = false;
     this.#reevaluate(resource, now, { modes: waits ? MODE_BIT[mode] : 0 });
     for (const entry of all) this.#dropIfEmpty(entry.resource);
   }
 
-  /** Handles a slot whose claim failed. If another process holds the slot, tries the higher slots. */
+  /** Handles a slot whose admission failed. If another process holds the slot, tries the higher slots. */
   #slotFailed(failed: QueueEntry, result: "external" | Fault, now: number): void {
     const { request, resource, mode } = failed;
     const { entries, command: { waitMs } } = request;
-    if (result !== "external") return this.#claimFailed(failed, result, now);
+    if (result !== "external") return this.#admissionFailed(failed, result, now);
     const uncontested = firstUncontestedSlot(this.resources.get(withoutSlot(resource.name)), request);
     const from = Math.max(uncontested, entries.at(-1)!.resource.slot + 1);
     const outcome = this.#reserveSlots(request, { from }, now, entries.filter((entry) => entry !== failed));
     if (typeof outcome !== "string") {
       // The other slots have been rolled back already.
       request.entries = [failed];
-      return this.#claimFailed(failed, outcome ?? "external", now);
+      return this.#admissionFailed(failed, outcome ?? "external", now);
     }
     if (outcome === "granted") this.#grant(request, now);
-    if (waitMs > 0) this.#claims.awaitExternal(resource.name, mode, now);
+    if (waitMs > 0) this.#admitter.awaitExternal(resource.name, mode, now);
     this.#reevaluate(resource, now, { modes: 0, exceptSlot: resource.slot });
   }
 
-  /** Rolls back an ADMITTING request after one of its claims failed, then requeues or refuses it. */
-  #claimFailed(entry: QueueEntry, result: "external" | Fault, now: number): void {
+  /** Rolls back an ADMITTING request after one of its admissions failed, then requeues or refuses it. */
+  #admissionFailed(entry: QueueEntry, result: "external" | Fault, now: number): void {
     const { request } = entry;
     const waits = result === "external" && request.command.waitMs > 0;
     this.#rollBack(request, now);
@@ -1295,9 +1311,9 @@ export class LockTable {
   }
 
   #admit(conversion: Conversion, now: number): Admission {
-    // The claim must still cover the old mode, which stays held until the conversion succeeds.
-    const modes = conversion.resource.claimedModes | MODE_BIT[conversion.mode];
-    return this.#claims.admit(conversion, union(modes), now);
+    // The admission must still cover the old mode, which stays held until the conversion succeeds.
+    const modes = conversion.resource.admittedModes | MODE_BIT[conversion.mode];
+    return this.#admitter.admit(conversion, union(modes), now);
   }
 
   /** Decides a WAITING conversion that no other session blocks. */
@@ -1306,7 +1322,7 @@ export class LockTable {
     if (admission === "later" || (admission === "external" && waitMs > 0)) {
       if (admission === "external") {
         this.#conversionWaits(conversion);
-        this.#claims.awaitExternal(resource.name, mode, now);
+        this.#admitter.awaitExternal(resource.name, mode, now);
       } else {
         resource.setState(conversion, "admitting");
         request.session.removeWait(conversion);
@@ -1322,7 +1338,7 @@ export class LockTable {
     this.observer?.onConvert?.(request, conversion);
     resource.change(entry, mode);
     entry.token = resource.newestToken(admission);
-    entry.value = this.#claims.value(resource.name);
+    entry.value = this.#admitter.value(resource.name);
     this.changed(request);
     this.#responder.converted(id, entry);
     this.#responder.publish("converted", request);
@@ -1331,17 +1347,17 @@ export class LockTable {
 
   /** Grants the conversions that are no longer blocked, skipping those to the `blocked` modes. */
   #promoteConversions(resource: Resource, now: number, blocked: number): void {
-    let passed = blocked;
+    let skipped = blocked;
     for (;;) {
-      const conversion = resource.nextConversion(passed);
+      const conversion = resource.nextConversion(skipped);
       if (!conversion) return;
       const admission = this.#admit(conversion, now);
-      if (admission === "external") passed |= MODE_BIT[conversion.mode];
+      if (admission === "external") skipped |= MODE_BIT[conversion.mode];
       this.#decideConversion(conversion, admission, now);
     }
   }
 
-  /** Handles the result of a conversion's asynchronous claim. */
+  /** Handles the result of a conversion's asynchronous admission. */
   #conversionAdmitted(conversion: Conversion, result: Exclude<Admission, "later">, now: number): void {
     const { state, mode, resource, request: { session } } = conversion;
     if (state === "admitting") {
@@ -1431,5 +1447,6 @@ function hasEnough(request: LockRequest, isFree: (entry: QueueEntry) => boolean)
   // Fast path: the entry that was blocked last time usually still is.
   const last = entries[request.blockedAt];
   if (last && !isFree(last)) return false;
-  return (request.blockedAt = entries.findIndex((entry) => !isFree(entry))) < 0;
+  request.blockedAt = entries.findIndex((entry) => !isFree(entry));
+  return request.blockedAt < 0;
 }

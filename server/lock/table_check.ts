@@ -7,7 +7,7 @@
 import { assert } from "../runtime/assert.ts";
 import { blockersAt, blockersOf } from "./wait_graph.ts";
 import { LockRequest, type QueueEntry, type Resource, type SessionLocks, type Waiter } from "./request.ts";
-import { compatible, MODE_BIT } from "./mode.ts";
+import { compatible, MODE_BIT } from "../../client/protocol/modes.ts";
 import { isAhead } from "./queue.ts";
 import { firstUncontestedSlot, freeSlots } from "./slots.ts";
 import type { LockTable } from "./table.ts";
@@ -138,7 +138,7 @@ function checkHeld(resource: Resource): number {
       entry.orphan || ["held", "admitting"].includes(entry.request.state),
       "the holder list contains only held, admitting and orphaned entries",
     );
-    assert(!entry.orphan || entry.isClaimPending, "an orphan has a pending claim");
+    assert(!entry.orphan || entry.isAdmissionPending, "an orphan has a pending admission");
     for (const other of held.slice(index + 1)) {
       assert(
         compatible(entry.mode, other.mode),
@@ -153,7 +153,7 @@ function checkHeld(resource: Resource): number {
     "convertingModes is the set of the conversions' target modes",
   );
   for (const { state, mode } of resource.conversions) if (state === "admitting") modes |= MODE_BIT[mode];
-  assert(modes === resource.claimedModes, "claimedModes has the modes that are held or being admitted");
+  assert(modes === resource.admittedModes, "admittedModes has the modes that are held or being admitted");
   return held.filter(({ orphan }) => !orphan).length;
 }
 

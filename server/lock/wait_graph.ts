@@ -13,9 +13,9 @@
  *
  * @module
  */
-import type { Mode } from "../../client/protocol/modes.ts";
+import { CONFLICTS, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { drop, getOrCreate } from "../runtime/portable.ts";
-import { anyConflict, CONFLICTS, MODE_BIT } from "./mode.ts";
+import { anyConflict } from "./mode.ts";
 import { isAhead } from "./queue.ts";
 import {
   Conversion,
@@ -46,8 +46,6 @@ type Actor = LockRequest | string;
 interface Search {
   /** The step limit. */
   readonly stepsMax?: number;
-  /** Selects waits to ignore because they are about to end. */
-  readonly isEnding?: ((waiter: Waiter) => boolean) | undefined;
   /** A new request that is not in the table yet, but is going to block the waiters that it passes. */
   readonly passing?: LockRequest | undefined;
 }
@@ -58,22 +56,15 @@ interface Search {
  * acquire holds nothing, so it never deadlocks. A conversion holds its lock, so it can deadlock even without
  * an owner.
  */
-export function findCycle(
-  newcomer: Waiter,
-  { stepsMax = SEARCH_STEPS_MAX, isEnding }: Search = {},
-): Cycle | undefined {
-  const { session, command: { owner = "" } } = requestOf(newcomer);
+export function findCycle(newcomer: Waiter): Cycle | undefined {
   if (isAnyOf(newcomer)) return undefined;
-  if (stepsMax < SEARCH_STEPS_MAX && (session.requestsOfOwner.get(owner)?.size ?? 0) > stepsMax) {
-    return "too long";
-  }
   const passing = !(newcomer instanceof Conversion) && passesWaiters(newcomer) ? newcomer : undefined;
   if (!passing && !canBeWaitedFor(newcomer)) return undefined;
   // Usually nobody waits behind a new request. If it passes others, any wait of its actor may lead back.
   const others = passing || newcomer instanceof Conversion ? waitsOf(requestOf(newcomer)) : [];
   const waits = new Set([newcomer, ...others]);
-  const frontier = [...waits].filter((each) => !isAnyOf(each) && !isEnding?.(each));
-  return searchFrom(frontier, actorOf(requestOf(newcomer)), { stepsMax, isEnding, passing });
+  const frontier = [...waits].filter((each) => !isAnyOf(each));
+  return searchFrom(frontier, actorOf(requestOf(newcomer)), { passing });
 }
 
 /** Whether a new request's priority puts it ahead of a waiter that it conflicts with. */
@@ -109,9 +100,9 @@ export function findCycleThrough(request: LockRequest): Cycle | undefined {
 function searchFrom(
   frontier: Waiter[],
   goal: Actor,
-  { stepsMax = SEARCH_STEPS_MAX, isEnding, passing }: Search = {},
+  { stepsMax = SEARCH_STEPS_MAX, passing }: Search = {},
 ): Cycle | undefined {
-  const seen = new Set<Actor>();
+  const visited = new Set<Actor>();
   const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>();
   const walk = new BlockerWalk();
   for (const waiter of frontier) {
@@ -122,10 +113,10 @@ function searchFrom(
       if (walk.count + frontier.length > stepsMax) return "too long";
       const actor = actorOf(blocker.request);
       if (actor === goal) return trace({ waiter, blocker }, steps);
-      if (seen.has(actor)) continue;
-      seen.add(actor);
+      if (visited.has(actor)) continue;
+      visited.add(actor);
       for (const next of waitsOf(blocker.request)) {
-        if (isAnyOf(next) || isEnding?.(next)) continue;
+        if (isAnyOf(next)) continue;
         steps.set(next, { from: waiter, blocker });
         if (frontier.push(next) > stepsMax) return "too long";
       }
@@ -149,7 +140,8 @@ function canBeWaitedFor(newcomer: Waiter): boolean {
   const { session, command: { owner } } = requestOf(newcomer);
   const requested = waitEntriesOf(newcomer);
   if (newcomer instanceof Conversion && isConversionContended(newcomer)) return true;
-  for (const { entries } of (owner === undefined ? undefined : session.requestsOfOwner.get(owner)) ?? []) {
+  if (owner === undefined) return false;
+  for (const { entries } of session.requestsOfOwner.get(owner) ?? []) {
     for (const entry of entries) {
       if (entry.request === newcomer || (newcomer instanceof Conversion && entry === newcomer.entry)) {
         continue;
@@ -279,10 +271,10 @@ class BlockerWalk {
   /** Yields a waiter's blockers, except those already yielded for the same name and mode. */
   *of(waiter: Waiter): Generator<QueueEntry> {
     if (waiter instanceof Conversion) yield* this.#ofConversion(waiter);
-    else for (const entry of waiter.entries) yield* this.#ofPlace(entry);
+    else for (const entry of waiter.entries) yield* this.#ofEntry(entry);
   }
 
-  *#ofPlace({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
+  *#ofEntry({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
     const walks = getOrCreate(this.#requests, resource, () => new Map());
     const isFirst = !walks.has(mode);
     const walk = getOrCreate(walks, mode, () => begin(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));

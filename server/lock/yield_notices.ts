@@ -4,10 +4,9 @@
  * @module
  */
 import type { Party } from "../../client/protocol/messages.ts";
-import type { Mode } from "../../client/protocol/modes.ts";
+import { compatible, CONFLICTS, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { getOrCreate, take } from "../runtime/portable.ts";
 import type { EffectSink } from "./commands.ts";
-import { compatible, CONFLICTS, MODE_BIT } from "./mode.ts";
 import { isSubtreeName, pathAt } from "./paths.ts";
 import {
   Conversion,
@@ -18,21 +17,17 @@ import {
   type Waiter,
 } from "./request.ts";
 import { partyOf } from "./responses.ts";
-import { withoutSlot } from "./slots.ts";
+import { withoutSlot } from "./slot_names.ts";
 
 /** Sends the yield notices of one store. */
 export class YieldNotices {
   readonly #emit: EffectSink;
   readonly #epochMs: () => number;
-  readonly #isLocal: (lock: LockRequest) => boolean;
 
-  /**
-   * `epochMs` returns the Unix time at monotonic zero. `isLocal` selects the locks that this daemon serves.
-   */
-  constructor(emit: EffectSink, epochMs: () => number, isLocal: (lock: LockRequest) => boolean = () => true) {
+  /** `epochMs` returns the Unix time at monotonic zero. */
+  constructor(emit: EffectSink, epochMs: () => number) {
     this.#emit = emit;
     this.#epochMs = epochMs;
-    this.#isLocal = isLocal;
   }
 
   /** Notifies the holders that block a new waiter. */
@@ -56,7 +51,7 @@ export class YieldNotices {
   }
 
   #notify(holder: QueueEntry, waiter: QueueEntry): void {
-    if (this.#isLocal(holder.request)) this.#send(holder, partyOf(waiter, this.#epochMs()));
+    this.#send(holder, partyOf(waiter, this.#epochMs()));
   }
 
   #send({ request: { session, id, command }, resource }: QueueEntry, by: Party): void {

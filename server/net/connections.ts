@@ -16,7 +16,7 @@ import type { Log } from "../runtime/log.ts";
 import type { OutputGate } from "../runtime/output_gate.ts";
 import type { Scheduler } from "../runtime/scheduler.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
-import { Admission, type Evictable } from "./admission.ts";
+import { ConnectionLimiter, type Evictable } from "./limiter.ts";
 import { type Liveness, LivenessMonitor } from "./liveness.ts";
 
 export interface Connection extends Evictable {
@@ -55,7 +55,7 @@ export class Connections {
   readonly log: Log;
   readonly clock: Clock;
   readonly scheduler: Scheduler;
-  readonly admission: Admission;
+  readonly limiter: ConnectionLimiter;
   readonly outputGate: OutputGate | undefined;
   /** Counters for metrics. */
   readonly counts = { taken: 0, refused: 0, slowReaders: 0, longFrames: 0, failedAccepts: 0 };
@@ -77,23 +77,23 @@ export class Connections {
     this.clock = options.clock;
     this.scheduler = options.scheduler;
     this.outputGate = options.outputGate;
-    this.admission = new Admission(options.limits, options.log);
+    this.limiter = new ConnectionLimiter(options.limits, options.log);
     this.#monitor = new LivenessMonitor(options.timers, options.limits.helloTimeoutMs);
   }
 
   /** The number of connections, including HTTP and closing ones. */
   get size(): number {
-    return this.admission.size;
+    return this.limiter.size;
   }
 
   /** Why new clients are currently refused, if they are [P-61]. */
   get refusal(): Fault<"LIMIT" | "DRAINING"> | undefined {
-    return this.#shutdown ? DRAINING : this.admission.refusal();
+    return this.#shutdown ? DRAINING : this.limiter.refusal();
   }
 
   /** Registers a new connection and starts its hello timeout. */
   add(connection: Connection): void {
-    this.admission.add(connection);
+    this.limiter.add(connection);
     this.#states.set(connection, "open");
     if (this.#shutdown) {
       this.counts.refused++;
@@ -104,9 +104,9 @@ export class Connections {
     connection.handler.onOpen?.();
   }
 
-  /** Implements `Wire.admit`. */
+  /** Implements `Channel.admit`. */
   admit(connection: Connection, account: string, isResume?: boolean): Fault | undefined {
-    const refusal = this.admission.activate(connection, account, isResume);
+    const refusal = this.limiter.activate(connection, account, isResume);
     if (refusal) this.counts.refused++;
     return refusal;
   }
@@ -120,7 +120,7 @@ export class Connections {
   beginClose(connection: Connection): void {
     if (this.#states.get(connection) !== "open") return;
     this.#states.set(connection, "closing");
-    this.admission.deactivate(connection);
+    this.limiter.deactivate(connection);
     this.#monitor.remove(connection.liveness);
     connection.handler.onClose();
   }
@@ -129,7 +129,7 @@ export class Connections {
   remove(connection: Connection): void {
     this.beginClose(connection);
     this.#states.delete(connection);
-    this.admission.remove(connection);
+    this.limiter.remove(connection);
     if (this.#states.size === 0) this.#shutdown?.resolve();
   }
 
@@ -145,6 +145,7 @@ export class Connections {
     for (const connection of this.#states.keys()) connection.abort?.(fault);
   }
 
+  /** Closes all connections without sending their buffered output. */
   destroyAll(): void {
     for (const connection of this.#states.keys()) connection.destroy();
   }

@@ -23,6 +23,7 @@ import {
   type Delivery,
   type ProtocolHandler,
 } from "../api/protocol_handler.ts";
+import { assert } from "../runtime/assert.ts";
 import { type OutputGate, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import type { Forwarding } from "../session/session.ts";
 import type { Connection, Connections } from "./connections.ts";
@@ -241,8 +242,10 @@ export abstract class FramedConnection implements Connection, Channel {
     const { connections, handler, inputFault } = this;
     let next = first;
     const gate = this.#gate;
-    if (frames.length > 0 && (handler.isHandshakeDone ? gate?.isClosed : gate?.isStalled)) {
-      this.abort(gate!.fault);
+    if (gate && frames.length > 0) {
+      // An established session waits for a stalled etcd, but a new client should try another daemon.
+      const isUnavailable = handler.isHandshakeDone ? gate.isClosed : gate.isStalled;
+      if (isUnavailable) this.abort(gate.fault);
     }
     while (next < frames.length && this.isOpen && !this.#isOutboxFull && !handler.backlog) {
       if (next > first && next % FRAMES_PER_BUDGET_CHECK === 0 && !connections.scheduler.hasTime) break;
@@ -290,6 +293,7 @@ export abstract class FramedConnection implements Connection, Channel {
   }
 
   #beginClose(code: CloseCode): void {
+    assert(this.#state === "open" || this.#state === "rejecting", "a connection begins to close once");
     this.#state = "closing";
     this.#closeCode = code;
     this.#destroyIn(CLOSE_TIMEOUT_MS);

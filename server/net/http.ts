@@ -54,9 +54,9 @@ export interface HttpServerOptions {
   readonly connections: Connections;
   readonly protocols: Protocols;
   readonly gate: Gate;
-  readonly pages: OriginGuard;
+  readonly originGuard: OriginGuard;
   /** Handles every request that is not a WebSocket upgrade. Never rejects. */
-  readonly answer: RequestHandler;
+  readonly handleRequest: RequestHandler;
   /** Returns the port to name in the error for TCP clients that connect to the HTTP port. */
   readonly tcpPort: () => number | undefined;
 }
@@ -129,7 +129,7 @@ export class HttpServer {
     const { connections } = this.#options;
     const relay = new Relay(client, connections);
     this.#relays.add(relay);
-    connections.batch(() => connections.admission.add(relay));
+    connections.batch(() => connections.limiter.add(relay));
     relay.setTimeout(connections.limits.requestTimeoutMs);
     await relay.run(async (first) => {
       hideH2cOffer(first);
@@ -181,9 +181,9 @@ export class HttpServer {
     return result instanceof Response ? result : await this.#respond(request, result, relay);
   }
 
-  async #respond(request: HttpRequest, answer: HttpResponse, relay: Relay): Promise<Response> {
-    const { connections, pages } = this.#options;
-    const { status, headers, body } = errorAsFalse(request.path, answer);
+  async #respond(request: HttpRequest, response: HttpResponse, relay: Relay): Promise<Response> {
+    const { connections, originGuard } = this.#options;
+    const { status, headers, body } = errorAsFalse(request.path, response);
     if (status === 401) {
       await new Promise((resolve) => setTimeout(resolve, connections.limits.refusalPauseMs));
     }
@@ -192,9 +192,9 @@ export class HttpServer {
     const coding = request.headers.get("transfer-encoding") ?? "chunked";
     const hasOffer = request.headers.has("upgrade") || request.headers.has(HIDDEN_UPGRADE);
     // A standby must get a new connection in order to forward the next request.
-    const isLast = relay.hasSentLastResponse = hasOffer || coding !== "chunked" ||
-      !!connections.outputGate?.isClosed;
-    const extra = { ...pages.corsHeaders(request.headers), ...isLast && { connection: "close" } };
+    const isLast = hasOffer || coding !== "chunked" || connections.outputGate?.isClosed === true;
+    relay.hasSentLastResponse = isLast;
+    const extra = { ...originGuard.corsHeaders(request.headers), ...isLast && { connection: "close" } };
     if (body instanceof ResponseStream) this.#stream(body, relay);
     else this.#awaitNextRequest(relay);
     const content = body instanceof ResponseStream ? body.readable : body || null;
@@ -203,19 +203,19 @@ export class HttpServer {
 
   /** Responds to invalid hosts, foreign web pages and CORS preflights. */
   #screen({ method, headers, peer }: HttpRequest): HttpResponse | undefined {
-    const { pages, connections } = this.#options;
+    const { originGuard, connections } = this.#options;
     // The runtime builds the URL from this header, so these characters would change the path.
     if (/[/?#]/.test(headers.get("host") ?? "")) {
       return problemResponse({ code: "BAD_REQUEST", message: "The Host header is invalid." });
     }
-    const denial = pages.refusal(headers);
+    const denial = originGuard.refusal(headers);
     if (denial) {
       // Browsers hide the response from the page, so the log is where a developer finds the reason.
       connections.log.warn("http.origin_refused", { peer, reason: denial.message });
       return problemResponse(denial);
     }
     const isPreflight = method === "OPTIONS" && headers.has("access-control-request-method");
-    return isPreflight && pages.corsHeaders(headers) ? PREFLIGHT_RESPONSE : undefined;
+    return isPreflight && originGuard.corsHeaders(headers) ? PREFLIGHT_RESPONSE : undefined;
   }
 
   /** Runs a request through the fair queue, and cancels it if the client disconnects. */
@@ -225,14 +225,14 @@ export class HttpServer {
     relay.onHangUp = () => request.abort();
     if (relay.hasHungUp) request.abort();
     this.#executing.add(request);
-    let answer = await new Promise<HttpResponse>((resolve) => {
+    let response = await new Promise<HttpResponse>((resolve) => {
       // Bound to the async context, so that queued work stays in the trace of its request.
       void connections.scheduler.run(AsyncLocalStorage.bind(() => resolve(this.#route(request, relay))));
     });
     this.#executing.delete(request);
     const { outputGate } = connections;
     if (outputGate && !isUngated(request.path)) {
-      answer = await this.#confirm(outputGate, request, answer);
+      response = await this.#confirm(outputGate, request, response);
     }
     relay.onHangUp = undefined;
     if (relay.hasHungUp) {
@@ -241,17 +241,17 @@ export class HttpServer {
       request.onUndelivered?.();
     }
     connections.batch(connections.commit);
-    return answer;
+    return response;
   }
 
   /** Holds a response until etcd has confirmed it, or replaces it by "unavailable". */
-  async #confirm(gate: OutputGate, request: HttpRequest, answer: HttpResponse): Promise<HttpResponse> {
+  async #confirm(gate: OutputGate, request: HttpRequest, response: HttpResponse): Promise<HttpResponse> {
     const { clock } = this.#options.connections;
     const sinceMs = clock.now();
-    const { body } = answer;
+    const { body } = response;
     if (body instanceof ResponseStream) body.confirm = async () => !await gate.confirmed(Infinity);
     const fault = await gate.confirmed(request.confirmWithinMs);
-    if (!fault) return answer.delayed?.(clock.now() - sinceMs) ?? answer;
+    if (!fault) return response.delayed?.(clock.now() - sinceMs) ?? response;
     if (body instanceof ResponseStream) body.abort();
     request.onReplaced?.();
     request.onUndelivered = undefined;
@@ -259,7 +259,7 @@ export class HttpServer {
   }
 
   #route(request: HttpRequest, relay: Relay): HttpResponse | Promise<HttpResponse> {
-    const { connections: { admission, outputGate }, answer } = this.#options;
+    const { connections: { limiter, outputGate }, handleRequest } = this.#options;
     const { method, path } = request;
     if (outputGate?.isClosed && !isUngated(path)) return problemResponse(outputGate.fault);
     if (WEBSOCKET_PATHS.has(path)) {
@@ -269,22 +269,21 @@ export class HttpServer {
     if (method !== "UNLOCK" && !EXEMPT_PATHS.test(path)) {
       // A program may exit right after sending a release, but must not acquire a lock that way.
       if (relay.hasHungUp) return problemResponse({ code: "CANCELLED", message: "The client disconnected." });
-      const refusal = admission.refusal(relay.peer);
+      const refusal = limiter.refusal(relay.peer);
       if (refusal) return problemResponse(refusal);
     }
-    const answered = answer(request);
+    const response = handleRequest(request);
     // An unauthenticated request, or one above a limit, leaves its connection open to eviction.
-    if (request.caller) admission.activate(relay, request.caller.account);
-    return answered;
+    if (request.caller) limiter.activate(relay, request.caller.account);
+    return response;
   }
 
   #upgrade(incoming: Request, request: HttpRequest, relay: Relay): HttpResponse | Response {
     const { connections, protocols, gate } = this.#options;
     const protocol = WEBSOCKET_PATHS.get(request.path);
     if (!protocol) {
-      const message = `No WebSocket endpoint at ${request.path}. Use ${
-        [...WEBSOCKET_PATHS.keys()].join(" or ")
-      }.`;
+      const paths = [...WEBSOCKET_PATHS.keys()].join(" or ");
+      const message = `No WebSocket endpoint at ${request.path}. Use ${paths}.`;
       return problemResponse({ code: "BAD_REQUEST", message }, { status: 404 });
     }
     let createHandler: HandlerFactory = protocols.native;
@@ -313,8 +312,8 @@ export class HttpServer {
 
   /** Starts the time in which the client has to read its response and send another request. */
   #awaitNextRequest(relay: Relay): void {
-    const { admission, limits } = this.#options.connections;
-    admission.deactivate(relay);
+    const { limiter, limits } = this.#options.connections;
+    limiter.deactivate(relay);
     relay.setTimeout(relay.hasSentLastResponse ? CLOSE_TIMEOUT_MS : limits.requestTimeoutMs);
   }
 }

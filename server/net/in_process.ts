@@ -7,7 +7,7 @@
  *
  * - OPEN: frames flow in both directions.
  * - CLOSING: `close` still delivers the daemon's buffered frames, and `destroy` drops them.
- * - CLOSED: the connection is unregistered and the client has been notified.
+ * - CLOSED: the protocol handler has stopped. The client is notified in the next microtask.
  *
  * Delivery is asynchronous, so neither side is ever called from inside the other. Frames have no size limit,
  * because the client shares this process's memory anyway. Promises stand in for `queueMicrotask`, which
@@ -18,6 +18,7 @@
 import { setImmediate } from "node:timers/promises";
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import { assert } from "../runtime/assert.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import type { Channel, CloseCode, HandlerFactory, ProtocolHandler } from "../api/protocol_handler.ts";
 import type { Connection, Connections } from "./connections.ts";
@@ -53,8 +54,7 @@ class InProcessConnection implements Connection, Channel {
   #inbox: string[] = [];
   #outbox: string[] = [];
   #yieldedAtMs = SYSTEM_CLOCK.now();
-  #isClosing = false;
-  #isEnding = false;
+  #state: "open" | "closing" | "closed" = "open";
 
   constructor(
     connections: Connections,
@@ -76,7 +76,7 @@ class InProcessConnection implements Connection, Channel {
 
   /** Queues a frame from the client. */
   enqueue(frame: string): void {
-    if (this.#isClosing) return;
+    if (this.#state !== "open") return;
     if (this.#inbox.length === 0) {
       void this.#yieldIfBusy().then(() => this.#connections.batch(() => this.#receive()));
     }
@@ -89,7 +89,7 @@ class InProcessConnection implements Connection, Channel {
   }
 
   send(frame: string): void {
-    if (this.#isClosing) return;
+    if (this.#state !== "open") return;
     if (this.#outbox.length === 0) this.#connections.requestFlush(this);
     this.#outbox.push(frame);
   }
@@ -104,8 +104,8 @@ class InProcessConnection implements Connection, Channel {
   }
 
   close(_code: CloseCode): void {
-    if (this.#isClosing) return;
-    this.#isClosing = true;
+    if (this.#state !== "open") return;
+    this.#state = "closing";
     this.#connections.requestFlush(this);
   }
 
@@ -125,13 +125,12 @@ class InProcessConnection implements Connection, Channel {
         for (const frame of written) this.#events.onMessage(frame);
       });
     }
-    if (this.#isClosing) this.#end();
+    if (this.#state === "closing") this.#end();
   }
 
   destroy(): void {
-    this.#isClosing = true;
     this.#outbox = [];
-    this.#end();
+    if (this.#state !== "closed") this.#end();
   }
 
   /**
@@ -148,7 +147,7 @@ class InProcessConnection implements Connection, Channel {
     const frames = this.#inbox;
     this.#inbox = [];
     for (const [index, frame] of frames.entries()) {
-      if (this.#isClosing) return;
+      if (this.#state !== "open") return;
       const { backlog } = this.handler;
       if (backlog) {
         this.#inbox = frames.slice(index);
@@ -160,8 +159,8 @@ class InProcessConnection implements Connection, Channel {
   }
 
   #end(): void {
-    if (this.#isEnding) return;
-    this.#isEnding = true;
+    assert(this.#state !== "closed", "a connection closes once");
+    this.#state = "closed";
     this.#connections.beginClose(this);
     void Promise.resolve().then(() => {
       this.#connections.batch(() => this.#connections.remove(this));

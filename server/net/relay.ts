@@ -5,10 +5,12 @@
  *
  * @module
  */
+import { assert } from "../runtime/assert.ts";
 import type { Forwarding } from "../session/session.ts";
-import type { Evictable } from "./admission.ts";
+import type { Evictable } from "./limiter.ts";
 import type { Connections } from "./connections.ts";
-import { isDisconnect, LINGER_MS, READ_BYTES, type Socket, writeAll } from "./socket.ts";
+import { writeAll } from "../runtime/write_all.ts";
+import { isDisconnect, LINGER_MS, READ_BYTES, type Socket } from "./socket.ts";
 import { DETECTION_BYTES } from "./wrong_port.ts";
 
 /** How long the server gets to work off pipelined requests before their client is disconnected. */
@@ -105,7 +107,7 @@ export class Relay implements Evictable {
     clearTimeout(this.#timer);
     this.#client.close();
     this.#closeInner();
-    this.#connections.admission.remove(this);
+    this.#connections.limiter.remove(this);
     this.#closed.resolve();
     this.#hangUp();
   }
@@ -113,7 +115,8 @@ export class Relay implements Evictable {
   /** While a response is pending, `Deno.serve` buffers pipelined requests without any limit [H-20]. */
   async #limitPipelining(bytes: number): Promise<void> {
     const bytesMax = 2 * this.#connections.limits.frameBytesMax;
-    if ((this.#pipelinedBytes += bytes) <= bytesMax) return;
+    this.#pipelinedBytes += bytes;
+    if (this.#pipelinedBytes <= bytesMax) return;
     await new Promise((resolve) => setTimeout(resolve, PIPELINE_PAUSE_MS));
     if (this.#pipelinedBytes > bytesMax) this.destroy();
   }
@@ -133,6 +136,7 @@ export class Relay implements Evictable {
     if (source instanceof Uint8Array) await writeAll(this.#client, source);
     else if (this.#state === "closed") return source.close();
     else {
+      assert(this.#inner === undefined, "a relay connects to the inner listener once");
       this.#inner = source;
       let buffer = new Uint8Array(READ_BYTES);
       // A server that closes with unread input resets the connection, which is still an orderly end here.

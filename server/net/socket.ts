@@ -4,7 +4,7 @@
  * @module
  */
 import type { Forwarding } from "../session/session.ts";
-import type { Admission } from "./admission.ts";
+import type { ConnectionLimiter } from "./limiter.ts";
 
 /** A connected byte stream. `Deno.TcpConn` is one. */
 export interface Socket {
@@ -30,10 +30,6 @@ export const LINGER_MS = 1_000;
 /** How long the peer of a closing connection has to read the remaining output. */
 export const CLOSE_TIMEOUT_MS = 5_000;
 
-export async function writeAll(socket: Socket, bytes: Uint8Array): Promise<void> {
-  for (let sent = 0; sent < bytes.length;) sent += await socket.write(bytes.subarray(sent));
-}
-
 /** Closes a socket that may already be closed. */
 export function closeQuietly(socket: Socket): void {
   try {
@@ -46,24 +42,24 @@ export function closeQuietly(socket: Socket): void {
 /** Runs `work` on a socket that nothing else owns yet. Meanwhile it can be evicted, and it times out. */
 export async function whileIdle<T>(
   socket: Socket,
-  admission: Admission,
+  limiter: ConnectionLimiter,
   timeoutMs: number,
   work: () => Promise<T>,
 ): Promise<T> {
   const idle = {
     peer: socket.remoteAddr.hostname,
     destroy() {
-      admission.remove(idle);
+      limiter.remove(idle);
       closeQuietly(socket);
     },
   };
-  admission.add(idle);
+  limiter.add(idle);
   const timer = setTimeout(idle.destroy, timeoutMs);
   try {
     return await work();
   } finally {
     clearTimeout(timer);
-    admission.remove(idle);
+    limiter.remove(idle);
   }
 }
 

@@ -11,7 +11,8 @@ import { GobDecoder, GobEncoder, isGob } from "../api/compat/original.ts";
 import { CLOSE, type ProtocolHandler, type Protocols } from "../api/protocol_handler.ts";
 import type { Connections } from "./connections.ts";
 import { FramedConnection } from "./framed_connection.ts";
-import { closeQuietly, READ_BYTES, type Socket, writeAll } from "./socket.ts";
+import { writeAll } from "../runtime/write_all.ts";
+import { closeQuietly, READ_BYTES, type Socket } from "./socket.ts";
 import { detectProtocol, wrongPortResponse } from "./wrong_port.ts";
 
 const OPENING_BRACE = 0x7b;

@@ -11,9 +11,11 @@ import { X509Certificate } from "node:crypto";
 import { nextTick } from "node:process";
 import { Duplex } from "node:stream";
 import { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
+import { assert } from "../runtime/assert.ts";
 import type { Log } from "../runtime/log.ts";
 import { TlsFilesError } from "../runtime/system_error.ts";
-import { READ_BYTES, type Socket, writeAll } from "./socket.ts";
+import { writeAll } from "../runtime/write_all.ts";
+import { READ_BYTES, type Socket } from "./socket.ts";
 import { TLS_HANDSHAKE } from "./wrong_port.ts";
 
 /** The runtime retains an unfinished write until the socket is garbage collected, so writes stay small. */
@@ -148,8 +150,9 @@ export class TlsSocket implements Socket {
   /** Runs a stream operation after the handshake, and waits for its callback. */
   async #send(operation: (tls: TLSSocket, done: (error?: Error | null) => void) => void): Promise<void> {
     await this.#until(() => this.#state !== "handshake" && this.#state !== "closed");
+    assert(this.#tls, "the handshake has created the TLS stream");
     let isDone = false;
-    operation(this.#tls!, (error) => {
+    operation(this.#tls, (error) => {
       if (error) return this.close(error);
       isDone = true;
       this.#notify();

@@ -67,8 +67,8 @@ class WebSocketConnection extends FramedConnection {
     this.#acceptsGob = acceptsGob;
     this.#deliveredMs = connections.clock.now();
     this.handler = createHandler(this);
-    // This connection takes over admission and timeouts from the relay.
-    connections.admission.remove(relay);
+    // This connection replaces the relay in the limiter, and has its own timeouts.
+    connections.limiter.remove(relay);
     relay.setTimeout(Infinity);
     relay.throttle = (bytes) => this.#throttle(bytes);
     socket.binaryType = "arraybuffer";
@@ -115,9 +115,9 @@ class WebSocketConnection extends FramedConnection {
     if (this.#fault || !this.isOpen) return;
     this.#usesGob = this.#acceptsGob && typeof data !== "string";
     if (Buffer.byteLength(data) > this.connections.limits.frameBytesMax) return this.#rejectOversized();
-    const frame = typeof data === "string"
-      ? data
-      : (this.#usesGob ? readGobRequest(new Uint8Array(data)) : undefined);
+    let frame: string | undefined;
+    if (typeof data === "string") frame = data;
+    else if (this.#usesGob) frame = readGobRequest(new Uint8Array(data));
     if (frame !== undefined) this.#inbox.push(frame);
     else {
       const message = `Invalid binary frame: expected ${this.#usesGob ? "a gob request" : "a text frame"}.`;

@@ -14,6 +14,7 @@ import { promisify } from "node:util";
 import type { Clock } from "../runtime/clock.ts";
 import { createLog, type LineWriter, type Log, type LogFields } from "../runtime/log.ts";
 import { withErrorContext } from "../runtime/system_error.ts";
+import { writeAllSync } from "../runtime/write_all.ts";
 
 /** A destination for audit records. */
 export interface Audit {
@@ -114,10 +115,12 @@ export class AuditFile implements Audit, AsyncDisposable {
 
   #write(line: string): void {
     const bytes = ENCODER.encode(this.#isTorn ? `\n${line}` : line);
-    for (let sent = 0; sent < bytes.length;) {
-      sent += this.#sink.writeSync(bytes.subarray(sent));
-      this.#isTorn = sent < bytes.length;
-    }
+    const writePart = (rest: Uint8Array) => {
+      const sent = this.#sink.writeSync(rest);
+      this.#isTorn = sent < rest.length;
+      return sent;
+    };
+    writeAllSync({ writeSync: writePart }, bytes);
     this.#unsynced.set(this.#sink, true);
     this.#syncing ??= this.#syncAll();
   }

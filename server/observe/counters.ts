@@ -20,7 +20,7 @@ import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { RestoredRequest } from "../lock/request.ts";
 import type { Observer } from "../session/sessions.ts";
-import type { Acquire, Convert, Effect, SessionId } from "../store/store.ts";
+import type { Acquire, Convert, Effect, SessionId } from "../lock/commands.ts";
 import { NameClasses } from "./name_classes.ts";
 
 /** The possible results of a lock request or a conversion. */
@@ -224,9 +224,9 @@ export class LockCounters implements Observer {
     }
   }
 
-  onSessionEnd(session: SessionId, now: number, livesOn: boolean): void {
+  onSessionEnd(session: SessionId, now: number, isResumable: boolean): void {
     for (const [request, { isHeld, cell }] of [...this.#requests.get(session) ?? []]) {
-      if (livesOn) {
+      if (isResumable) {
         (this.#countsOf(isHeld)[cell] as number)--;
         continue;
       }
@@ -313,9 +313,9 @@ export interface HistogramSnapshot {
  * ```ts
  * import { deepEqual } from "node:assert/strict";
  *
- * const waits = new Distribution([0.1, 1]);
- * waits.note(0, 0.05);
- * waits.note(0, 7);
+ * const waits = new Histogram([0.1, 1]);
+ * waits.record(0, 0.05);
+ * waits.record(0, 7);
  * deepEqual(waits.of(0), { cumulated: [1, 1, 2], sum: 7.05, count: 2 });
  * ```
  */

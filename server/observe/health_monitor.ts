@@ -132,18 +132,19 @@ export class HealthMonitor {
         text,
         fields: { findings },
       });
-    if (findings.length > 0) log.warn("health.alert", { findings });
-    else log.info("health.recovered");
-    if (cluster?.role === "standby") {
-      if (findings.length > 0) {
-        notify("server.unavailable", `${findings.join(" ")} Cause: ${cluster.outage()}`);
-      } else notify("server.available", `Server ${self().name} serves clients again.`);
-    } else if (findings.length > 0) {
-      notify("health.alert", `distrilock needs attention. ${findings.join(" ")}`);
-    } else notify("health.recovered", "distrilock is healthy again.");
+    const isStandby = cluster?.role === "standby";
+    if (findings.length === 0) {
+      log.info("health.recovered");
+      if (isStandby) notify("server.available", `Server ${self().name} serves clients again.`);
+      else notify("health.recovered", "distrilock is healthy again.");
+      return;
+    }
+    log.warn("health.alert", { findings });
+    if (isStandby) notify("server.unavailable", `${findings.join(" ")} Cause: ${cluster.outage()}`);
+    else notify("health.alert", `distrilock needs attention. ${findings.join(" ")}`);
   }
 
-  /** Returns whether the list has changed, in any way but its order. */
+  /** Saves a list, and returns whether it has changed in any way but its order. */
   #save(key: "servers" | "announced", list: readonly string[]): boolean {
     const { saved, batch } = this.#options;
     const sorted = list.toSorted();

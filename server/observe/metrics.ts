@@ -383,8 +383,9 @@ export const METRICS: readonly Metric[] = [
 
 function countSessions(sessions: Sessions): Sample[] {
   const counts = new Map<string, { labels: Labels; value: number }>();
-  for (const { transport, stage } of sessions.all()) {
-    const state = stage === "detached" ? "detached" : "connected";
+  for (const session of sessions.all()) {
+    const { transport } = session;
+    const state = session.state === "detached" ? "detached" : "connected";
     const count = counts.get(`${transport} ${state}`);
     if (count) count.value++;
     else counts.set(`${transport} ${state}`, { labels: { transport, state }, value: 1 });
@@ -466,5 +467,7 @@ function renderLine(name: string, labels: Labels, value: number): string {
 
 /** Formats a number for Go's `ParseFloat`. */
 function renderNumber(value: number): string {
-  return Number.isFinite(value) || Number.isNaN(value) ? String(value) : value > 0 ? "+Inf" : "-Inf";
+  if (value === Infinity) return "+Inf";
+  if (value === -Infinity) return "-Inf";
+  return String(value);
 }

@@ -8,7 +8,7 @@
 export const NAME_CLASSES_MAX = 50;
 
 /** The class of all names that match no rule. */
-export const OTHER_CLASS = "other";
+const OTHER_CLASS = "other";
 
 /** Assigns names that begin with `prefix` to a class. */
 export interface NameClassRule {

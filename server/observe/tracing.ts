@@ -16,7 +16,7 @@
 import type { Context, ContextAPI, Link, Span, SpanContext, Tracer } from "@opentelemetry/api";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Observer } from "../session/sessions.ts";
-import type { Acquire, Effect, SessionId } from "../store/store.ts";
+import type { Acquire, Effect, SessionId } from "../lock/commands.ts";
 import { NameClasses, type NameClassRule } from "./name_classes.ts";
 import { resultOf } from "./counters.ts";
 
@@ -44,6 +44,24 @@ export async function loadTracing(rules: readonly NameClassRule[]): Promise<Trac
   const within: TracingApi["within"] = (parent, work) =>
     context.with(trace.setSpanContext(context.active(), parent), work);
   return new Tracing({ tracer, context, within }, new NameClasses(rules));
+}
+
+/**
+ * Like `fetch`, but keeps the URL out of the traces.
+ *
+ * A runtime workaround: Deno 2.9 records the URL of every `fetch` in a span, and has no way to opt out. It
+ * starts that span before it reads the request's options, and adds the URL afterwards. A getter can therefore
+ * end the span while it is still empty.
+ */
+export async function fetchSecretUrl(url: string, init: RequestInit): Promise<Response> {
+  const { trace } = await import("@opentelemetry/api");
+  return await fetch(url, {
+    ...init,
+    get method() {
+      trace.getActiveSpan()?.end();
+      return init.method ?? "GET";
+    },
+  });
 }
 
 /** Version 0, trace, parent, flags: https://www.w3.org/TR/trace-context/#traceparent-header */

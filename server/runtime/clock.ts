@@ -48,7 +48,7 @@ function measureEpochMs(clock: Clock): number {
 }
 
 /** Returns another clock's reading at monotonic zero, in milliseconds. */
-export function zeroMsOf(clock: Clock, otherMs: () => number): number {
+function zeroMsOf(clock: Clock, otherMs: () => number): number {
   const running = runningOf(clock);
   // A stall between two readings can only lower the difference, so take the larger of two samples.
   return Math.max(otherMs() - running.now(), otherMs() - running.now());

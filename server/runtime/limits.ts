@@ -45,7 +45,7 @@ export const LIMIT_RULES = {
   jobsMax: [1_000, 0, COUNT_MAX, "Maximum scheduled jobs in the store"],
   /** With 0, a drain does not wait for holders [P-51]. */
   drainTimeoutMs: [30_000, 0, WAIT_MS_MAX, "How long shutdown waits for locks to be released"],
-  etcdLeaseMs: [
+  clusterValidityMs: [
     10_000,
     2_000,
     HEARTBEAT_MS_MAX,
@@ -101,7 +101,7 @@ export function completeLimits(configured: Pick<Limits, ConfigurableLimit>): Lim
     ...FIXED_LIMITS,
     detachedSessionsMax: Math.max(FIXED_LIMITS.detachedSessionsMax, configured.connectionsMax),
     idempotencyKeysMax: Math.max(FIXED_LIMITS.idempotencyKeysMax, configured.leasesMax),
-    etcdCallMs: Math.max(FIXED_LIMITS.etcdCallMs, Math.floor(configured.etcdLeaseMs / 5)),
+    etcdCallMs: Math.max(FIXED_LIMITS.etcdCallMs, Math.floor(configured.clusterValidityMs / 5)),
   };
 }
 

@@ -17,7 +17,7 @@ const REQUEST_TIMEOUT_MS = 10_000;
 /** How long shutdown waits for the queue to empty. */
 const FLUSH_TIMEOUT_MS = 1_000;
 
-/** Something that a person should hear about. */
+/** A change that an operator should know about. */
 export interface Notification {
   /** Identifies the change, so that a receiver can drop duplicates. */
   readonly id: string;
@@ -32,6 +32,8 @@ export interface NotifierOptions {
   readonly url: string;
   readonly serverName: string;
   readonly log: Log;
+  /** Replaces the global `fetch`, which reveals the URL if tracing is enabled. */
+  readonly fetch?: ((url: string, init: RequestInit) => Promise<Response>) | undefined;
   /** The pause before each retry. */
   readonly retryDelaysMs?: readonly number[];
 }
@@ -93,10 +95,11 @@ export class Notifier {
   }
 
   async #post(body: string): Promise<Failure | undefined> {
+    const { url, fetch = globalThis.fetch } = this.#options;
     const timeout = new AbortController();
     const timer = setTimeout(() => timeout.abort(), REQUEST_TIMEOUT_MS);
     try {
-      const response = await fetch(this.#options.url, {
+      const response = await fetch(url, {
         method: "POST",
         headers: { "content-type": "application/json" },
         body,

@@ -244,15 +244,15 @@ const DATE = /^\d{4}-\d\d-\d\d(T\d\d:\d\d(:\d\d)?Z)?$/;
  */
 export function parseAccessKeys(text: string): AccessKeyEntry[] {
   const entries: AccessKeyEntry[] = [];
-  const seen = new Map<string, number>();
+  const lineByKey = new Map<string, number>();
   for (const [index, line] of text.split(/\r?\n/).entries()) {
     const fields = line.match(FIELD_OR_COMMENT)?.filter((field) => !field.startsWith("#")) ?? [];
     if (fields.length === 0) continue;
     const entry = parseLine(fields, index + 1);
     const key = entry.digest?.toString("hex") ?? ANONYMOUS;
-    const before = seen.get(key);
+    const before = lineByKey.get(key);
     if (before !== undefined) throw lineError(index + 1, `duplicate of the access key on line ${before}`);
-    seen.set(key, index + 1);
+    lineByKey.set(key, index + 1);
     entries.push(entry);
   }
   return entries;
@@ -271,13 +271,13 @@ function parseLine(
   }
   const rules: Rule[] = [];
   let expiresWallMs = Infinity;
-  for (const [index, word] of fields.entries()) {
-    if (word.startsWith(EXPIRES)) {
+  for (const [index, field] of fields.entries()) {
+    if (field.startsWith(EXPIRES)) {
       if (expiresWallMs !== Infinity) throw lineError(number, `"${EXPIRES}" may appear only once`);
-      expiresWallMs = parseDate(word.slice(EXPIRES.length), number);
+      expiresWallMs = parseDate(field.slice(EXPIRES.length), number);
       continue;
     }
-    const parsed = parseRule(word);
+    const parsed = parseRule(field);
     if ("fault" in parsed) throw lineError(number, `invalid rule in field ${index + 3}: ${parsed.fault}`);
     rules.push(...parsed);
   }
@@ -355,7 +355,7 @@ export interface RuleFault {
  * ```ts
  * import { deepEqual } from "node:assert/strict";
  *
- * const rule = { right: "break", allows: false, pattern: "invoice/", whole: false };
+ * const rule = { permission: "break", allows: false, pattern: "invoice/", whole: false };
  * deepEqual(parseRule("!break:invoice/*"), [rule]);
  * ```
  */
@@ -374,10 +374,10 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
     return { fault: `the pattern must be a lock name, or a prefix followed by * (${fault})` };
   }
   const rules: Rule[] = [];
-  for (const word of permissions.split(",")) {
-    const permission = PERMISSIONS.find((known) => known === word);
+  for (const field of permissions.split(",")) {
+    const permission = PERMISSIONS.find((known) => known === field);
     if (!permission) {
-      return { fault: `unknown permission ${JSON.stringify(word)} (expected ${PERMISSIONS.join(", ")})` };
+      return { fault: `unknown permission ${JSON.stringify(field)} (expected ${PERMISSIONS.join(", ")})` };
     }
     if (permission === "admin" && shape !== "*") {
       return { fault: 'admin applies to the whole server, so its pattern must be "*"' };

@@ -163,16 +163,16 @@ export class Administrator {
   #describe(session: Session): SessionState {
     const { sessions, clock } = this.#options;
     const epochMs = epochMsOf(clock);
-    const { id, client, stage, transport, sinceMs, graceMs, dueMs, access: { subject } } = session;
+    const { id, client, state, transport, sinceMs, graceMs, dueMs, access: { subject } } = session;
     return {
       session: id,
       subject,
       ...(client ? { client } : {}),
-      state: stage === "detached" ? "detached" : "connected",
+      state: state === "detached" ? "detached" : "connected",
       transport,
       since: Math.round(epochMs + sinceMs),
       ...(graceMs > 0 ? { grace: graceMs } : {}),
-      ...(stage === "detached" ? { expires: Math.round(epochMs + dueMs) } : {}),
+      ...(state === "detached" ? { expires: Math.round(epochMs + dueMs) } : {}),
       ...sessions.store.countsOf(id),
     };
   }

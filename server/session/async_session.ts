@@ -6,7 +6,7 @@
 import type { ClientProfile, HeldLock } from "../../client/protocol/messages.ts";
 import { assert } from "../runtime/assert.ts";
 import { deferred } from "../runtime/portable.ts";
-import type { Effect } from "../store/store.ts";
+import type { Effect } from "../lock/commands.ts";
 import type { Access } from "./access.ts";
 import { Refusal } from "./refusal.ts";
 import type { Command, Session, SessionListener } from "./session.ts";
@@ -91,15 +91,15 @@ export class AsyncSession implements SessionListener {
 
   /**
    * Takes a lease session over from an exited daemon of a shared directory, and calls `done` in the same
-   * batch if there is one. The store may skip the search once `isWanted` returns false. Rejects with a {@link
-   * Refusal}.
+   * batch if there is one. The store may skip the search once `isAwaited` returns false. Rejects with a
+   * {@link Refusal}.
    */
   static adopt(
     context: SessionContext,
-    { id, access, isWanted }: {
+    { id, access, isAwaited }: {
       readonly id: string;
       readonly access: Access;
-      readonly isWanted: () => boolean;
+      readonly isAwaited: () => boolean;
     },
     done: (session: AsyncSession) => void,
   ): Promise<void> {
@@ -108,9 +108,16 @@ export class AsyncSession implements SessionListener {
     const { promise, resolve, reject } = deferred();
     // The id is derived from the lease key and so proves ownership. The secret is only a placeholder.
     const resume = { session: id, secret: crypto.randomUUID() };
-    const how = { attempt: 1, access, listener, transport: "lease", isConnected: isWanted, isVerified: true };
+    const options = {
+      attempt: 1,
+      access,
+      listener,
+      transport: "lease",
+      isConnected: isAwaited,
+      isVerified: true,
+    };
     batch(() => {
-      const isStarted = adoptSession(sessions, resume, how, (found) => {
+      const isStarted = adoptSession(sessions, resume, options, (found) => {
         if (found && "code" in found) return reject(new Refusal(found));
         resolve();
         if (!found) return;
@@ -141,8 +148,8 @@ export class AsyncSession implements SessionListener {
    */
   updateAccess(access: Access, repeated = 0): void {
     if (this.#session) this.#session.access = access;
-    const asked = this.#pending.get(repeated);
-    if (asked) asked.access = access;
+    const pending = this.#pending.get(repeated);
+    if (pending) pending.access = access;
   }
 
   accessOf(request: number): Access | undefined {
@@ -174,9 +181,11 @@ export class AsyncSession implements SessionListener {
       resolve: (effect) => resolve(read(effect as EffectOf<T>)),
       reject,
     });
-    const answered = () => kind && this.#lastOf.get(kind) === request && this.#lastOf.delete(kind);
+    const onSettled = () => {
+      if (kind && this.#lastOf.get(kind) === request) this.#lastOf.delete(kind);
+    };
     // This also prevents an unhandled rejection if the client has disconnected.
-    promise.then(answered, answered);
+    promise.then(onSettled, onSettled);
     this.#context.batch(() => this.#session?.execute({ ...command, id: request } as Command));
     return promise;
   }
@@ -220,12 +229,12 @@ export class AsyncSession implements SessionListener {
   onEffect(effect: Effect | WatchEffect): void {
     if (effect.type === "lost") return this.onLoss(effect.lock);
     if (!("request" in effect) || effect.type === "watching") return;
-    const asked = this.#pending.get(effect.request);
-    if (!asked) return;
+    const pending = this.#pending.get(effect.request);
+    if (!pending) return;
     this.#pending.delete(effect.request);
-    if (effect.type === "refused") return asked.reject(new Refusal(effect));
-    assert(effect.type === asked.expectedType, `the response has type ${asked.expectedType}`);
-    asked.resolve(effect);
+    if (effect.type === "refused") return pending.reject(new Refusal(effect));
+    assert(effect.type === pending.expectedType, `the response has type ${pending.expectedType}`);
+    pending.resolve(effect);
   }
 
   disconnect(reason?: string): void {
@@ -249,13 +258,13 @@ export class AsyncSession implements SessionListener {
 export async function executeOnce<T extends ResponseEffectType, R = EffectOf<T>>(
   context: SessionContext,
   caller: Caller,
-  ...asked: Parameters<typeof AsyncSession.prototype.execute<T, R>>
+  ...args: Parameters<typeof AsyncSession.prototype.execute<T, R>>
 ): Promise<R> {
   const session = AsyncSession.open(context, caller);
   caller.signal?.addEventListener("abort", () => session.end());
   if (caller.signal?.aborted) session.end();
   try {
-    return await session.execute(...asked);
+    return await session.execute(...args);
   } finally {
     session.end();
   }

@@ -18,16 +18,15 @@
  */
 import { createHash } from "node:crypto";
 import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
-import type { Mode } from "../../client/protocol/modes.ts";
-import { TRY_ADMISSION_MS } from "../lock/claims.ts";
-import { covers } from "../lock/mode.ts";
+import { covers, type Mode } from "../../client/protocol/modes.ts";
+import { TRY_ADMISSION_MS } from "../lock/admission.ts";
 import { isSubtreeName, publicGrants } from "../lock/paths.ts";
 import { assert } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
 import { type Deferred, deferred, find, getOrCreate } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
-import type { SessionId } from "../store/store.ts";
+import type { SessionId } from "../lock/commands.ts";
 import { type Access, checkPermission } from "./access.ts";
 import { AsyncSession, type Caller, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
@@ -83,7 +82,8 @@ export type LeaseSelector = Pick<Checked<"getLease">, "name" | "token">;
 /** A lease as its holder sees it. */
 export type LeaseState = Omit<LeaseResponse, "id" | "ok"> & Pick<HeldLock, "keptUntil">;
 
-interface Entry extends Lease {
+/** A lease with its bookkeeping. The module header describes the states. */
+interface TrackedLease extends Lease {
   state: "waiting" | "held" | "ended";
   /** The requested names or, for a restored lease, the granted ones. */
   readonly names: readonly string[];
@@ -100,7 +100,7 @@ interface Entry extends Lease {
   refusal?: unknown;
   /** The idempotency key of the request that began the lease, scoped to its subject. */
   idempotencyKey?: string | undefined;
-  /** The same, of the request that was told that the lease is new. */
+  /** The scoped idempotency key of the request whose response reported the lease as new. */
   reportedTo?: string | undefined;
   /**
    * The wake-up callbacks of the waiting requests. A shared promise would keep disconnected ones in memory.
@@ -116,7 +116,7 @@ interface Entry extends Lease {
 interface Holder {
   readonly id: string;
   readonly session: AsyncSession;
-  readonly leases: Map<number, Entry>;
+  readonly leases: Map<number, TrackedLease>;
 }
 
 /** The requests that wait for one journal search. */
@@ -128,9 +128,9 @@ export class Leases {
   /** By session id. */
   readonly #holders = new Map<string, Holder>();
   readonly #searches = new Map<string, Search>();
-  readonly #idempotencyKeys: IdempotencyKeys<Entry>;
+  readonly #idempotencyKeys: IdempotencyKeys<TrackedLease>;
   readonly #quotas: Quotas;
-  /** The request id before that of the latest lease whose key may have been used before. */
+  /** Keeps request ids rising across the sessions of reused keys, so that a lease id never repeats. */
   #lastRequest = 0;
 
   constructor(options: LeasesOptions) {
@@ -329,14 +329,14 @@ export class Leases {
     return savesSessions && !restoresSessions;
   }
 
-  #byId(id: string): Entry | undefined {
+  #byId(id: string): TrackedLease | undefined {
     const [sessionId = "", request] = id.split(".");
     const lease = this.#holders.get(sessionId)?.leases.get(Number(request));
     return lease?.id === id ? lease : undefined;
   }
 
   /** Returns the lease of an earlier request with the same idempotency key. */
-  #findOriginal(sessionId: string, command: LeaseCommand, key: string | undefined): Entry | undefined {
+  #findOriginal(sessionId: string, command: LeaseCommand, key: string | undefined): TrackedLease | undefined {
     const record = key && this.#idempotencyKeys.find(key, this.#options.sessions.clock.now());
     if (!record) return undefined;
     if (record.fingerprint !== fingerprintOf(sessionId, command)) {
@@ -349,7 +349,7 @@ export class Leases {
   }
 
   /** Returns the lease that the key already holds or awaits on the requested names. */
-  #findSame(sessionId: string, command: LeaseCommand, { access }: Caller): Entry | undefined {
+  #findSame(sessionId: string, command: LeaseCommand, { access }: Caller): TrackedLease | undefined {
     const { names, mode, tree = false, any = names.length } = command;
     for (const lease of this.#holders.get(sessionId)?.leases.values() ?? []) {
       const own = namesOf(lease);
@@ -370,7 +370,8 @@ export class Leases {
     return undefined;
   }
 
-  #begin(sessionId: string, command: LeaseCommand, requester: Requester): Entry {
+  /** Creates a WAITING lease, and sends its acquire to the store. */
+  #begin(sessionId: string, command: LeaseCommand, requester: Requester): TrackedLease {
     const { access: { account }, idempotencyKey } = requester;
     const refusal = this.#quotas.refusal(account);
     if (refusal) {
@@ -399,7 +400,9 @@ export class Leases {
     lease.idempotencyKey = idempotencyKey;
     if (idempotencyKey) this.#idempotencyKeys.begin(idempotencyKey, fingerprintOf(sessionId, command), lease);
     const granted = session.execute("granted", command, ({ fenced }) => {
-      Object.assign(lease, { state: "held", fenced, value: fenced[0].value });
+      lease.state = "held";
+      lease.fenced = fenced;
+      lease.value = fenced[0].value;
     });
     assert(session.lastRequest === lease.request, "a lease has the id of its acquire");
     void granted.catch((error) => {
@@ -410,7 +413,7 @@ export class Leases {
   }
 
   /** Waits until a lease is no longer WAITING. A lease that its last request has left is abandoned. */
-  async #awaitGrant(lease: Entry, { signal, pollConnection }: Requester): Promise<void> {
+  async #awaitGrant(lease: TrackedLease, { signal, pollConnection }: Requester): Promise<void> {
     const { promise: woken, resolve: wake } = deferred();
     const leave = () => {
       const isLast = lease.waiters.delete(wake) && lease.waiters.size === 0;
@@ -432,7 +435,7 @@ export class Leases {
   }
 
   /** Ends a lease that no client knows about. Its idempotency key can be used again. */
-  #abandon(lease: Entry): void {
+  #abandon(lease: TrackedLease): void {
     if (lease.state === "ended") return;
     if (lease.state === "held") lease.session.withdraw(lease.request);
     else if (lease.session.isPending(lease.request)) lease.session.cancel(lease.request);
@@ -452,11 +455,11 @@ export class Leases {
 
   #add(
     { id: sessionId, session, leases }: Holder,
-    terms: Pick<Entry, "request" | "names" | "mode" | "isTree" | "slotCount" | "ttlMs" | "account">,
-  ): Entry {
-    const lease: Entry = {
-      ...terms,
-      id: `${sessionId}.${terms.request}`,
+    params: Pick<TrackedLease, "request" | "names" | "mode" | "isTree" | "slotCount" | "ttlMs" | "account">,
+  ): TrackedLease {
+    const lease: TrackedLease = {
+      ...params,
+      id: `${sessionId}.${params.request}`,
       sessionId,
       session,
       state: "waiting",
@@ -482,14 +485,16 @@ export class Leases {
       const slotCount = held.slot === undefined ? 0 : held.all?.length ?? 1;
       const names = grantedNames(held);
       const lease = this.#add(holder, { request, names, mode, isTree, slotCount, ttlMs, account });
+      lease.state = "held";
+      lease.value = value;
       // The previous daemon may have sent the response.
-      Object.assign(lease, { state: "held", value, responses: 1 });
+      lease.responses = 1;
     }
     this.#closeIfEmpty(holder);
   }
 
-  /** → ENDED. */
-  #end(lease: Entry): void {
+  /** Moves a lease to ENDED, and frees its quota. Idempotent. */
+  #end(lease: TrackedLease): void {
     if (lease.state === "ended") return;
     lease.state = "ended";
     const { sessionId, idempotencyKey, account } = lease;
@@ -498,7 +503,8 @@ export class Leases {
     if (idempotencyKey && lease.responses > 0) this.#idempotencyKeys.end(idempotencyKey, { account, now });
     else if (idempotencyKey) this.#idempotencyKeys.forget(idempotencyKey);
     lease.onEnd?.();
-    const holder = this.#holders.get(sessionId)!;
+    const holder = this.#holders.get(sessionId);
+    assert(holder, "a key's session outlives its leases");
     holder.leases.delete(lease.request);
     this.#closeIfEmpty(holder);
   }
@@ -542,13 +548,13 @@ export class Leases {
     const end = () => {
       if (this.#searches.get(id) === search) this.#searches.delete(id);
     };
-    const isWanted = () => {
+    const isAwaited = () => {
       // Unregister a skipped search now, or a later request could join it and conclude "not found".
       if (search.size === 0) end();
       return search.size > 0;
     };
     const onFound = (session: AsyncSession) => this.#addRestored(id, session, access.account);
-    AsyncSession.adopt(this.#options, { id, access, isWanted }, onFound).finally(end).then(
+    AsyncSession.adopt(this.#options, { id, access, isAwaited }, onFound).finally(end).then(
       () => search.forEach(({ resolve }) => resolve()),
       (error) => search.forEach(({ reject }) => reject(error)),
     );
@@ -561,7 +567,7 @@ export function remainingWaitMs(waitMs: number, waitedMs: number): number {
 }
 
 /** Returns the names that a lease holds, which with `any` are fewer than it has waited for. */
-function namesOf({ session, request, names }: Entry): readonly string[] {
+function namesOf({ session, request, names }: TrackedLease): readonly string[] {
   const held = names.length > 1 && session.holding(request);
   return held ? grantedNames(held) : names;
 }
@@ -578,8 +584,8 @@ function grantedNames(held: HeldLock): string[] {
 function fingerprintOf(sessionId: string, command: LeaseCommand): string {
   // Sort the labels, because many languages randomize map order per process.
   const labels = Object.entries(command.labels ?? {}).sort(([a], [b]) => a < b ? -1 : 1);
-  const terms = { ...command, labels, id: undefined, wait: undefined };
-  return createHash("sha256").update(JSON.stringify([terms, sessionId])).digest("base64");
+  const params = { ...command, labels, id: undefined, wait: undefined };
+  return createHash("sha256").update(JSON.stringify([params, sessionId])).digest("base64");
 }
 
 /** Hashes an idempotency key with its subject. A lease key may be derived from it, so it is never stored. */

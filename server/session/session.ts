@@ -13,9 +13,16 @@ import { assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
-import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
+import {
+  type Acquire,
+  type Convert,
+  type Effect,
+  INTERNAL_REQUEST_ID,
+  type Renew,
+  type SessionId,
+} from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
-import type { Acquire, Convert, Effect, Renew, SessionId, Store } from "../store/store.ts";
+import type { Store } from "../store/store.ts";
 import { type Access, callerText, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
@@ -63,7 +70,7 @@ export interface SessionHost {
 const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock", who: "inspect" };
 
 /** See the state table in `sessions.ts`. */
-export type SessionStage = "open" | "detached" | "ended";
+export type LifecycleState = "open" | "detached" | "ended";
 
 /** The fields that are set when a session is created. */
 type SessionInit =
@@ -97,7 +104,7 @@ export class Session implements Timed {
    * requests are not tracked, or a busy client could prolong the drain forever.
    */
   responseDeadlineMs = Infinity;
-  stage: SessionStage = "open";
+  state: LifecycleState = "open";
   /** The reason, if the daemon terminated the session. */
   endReason: string | undefined = undefined;
   /** The ids of pending conversions whose wait was reduced to 0 because of a drain. */
@@ -116,7 +123,7 @@ export class Session implements Timed {
   /** The request id of the last `releaseAll`, or 0. */
   lastReleaseAll: number;
   /** The request being executed, until its response. Most never need to enter {@link pendingResponses}. */
-  #unanswered: number | undefined;
+  #executingRequest: number | undefined;
   readonly #sessions: SessionHost;
 
   constructor(known: SessionInit, sessions: SessionHost) {
@@ -139,7 +146,7 @@ export class Session implements Timed {
     const sessions = this.#sessions;
     const { op, id } = command;
     // A drain refuses waits itself, and a watch never completes.
-    this.#unanswered = op === "acquire" || op === "convert" || op === "watch" ? undefined : id;
+    this.#executingRequest = op === "acquire" || op === "convert" || op === "watch" ? undefined : id;
     const now = sessions.beginCommand();
     const acquire = command.op === "acquire" ? toAcquire(this.id, command) : undefined;
     if (acquire) sessions.observer?.onAcquire(acquire, now);
@@ -148,7 +155,7 @@ export class Session implements Timed {
     if (refusal && !(acquire && sessions.store.hasRequest(this.id, id))) this.#refuse(id, refusal);
     else if (acquire) sessions.store.acquire(acquire, now);
     else this.#dispatch(command as Exclude<Command, Checked<"acquire">>, now);
-    if (this.#unanswered !== undefined) this.trackResponse(id);
+    if (this.#executingRequest !== undefined) this.trackResponse(id);
     sessions.endCommand();
   }
 
@@ -173,7 +180,7 @@ export class Session implements Timed {
 
   /** Records the response to a request. */
   responded(request: number): void {
-    if (request === this.#unanswered) this.#unanswered = undefined;
+    if (request === this.#executingRequest) this.#executingRequest = undefined;
     if (this.pendingResponses.size > 0) this.pendingResponses.delete(request);
   }
 
@@ -271,8 +278,8 @@ export class Session implements Timed {
         return watches.begin(session, request, command.prefix, { isLate: request < this.lastAttempt });
       case "list": {
         const { prefix, after = "", limit } = command;
-        const shows = (name: string) => this.access.allows("read", name);
-        return store.list(session, request, { prefix, after, limit, isVisible: shows }, now);
+        const isVisible = (name: string) => this.access.allows("read", name);
+        return store.list(session, request, { prefix, after, limit, isVisible }, now);
       }
       default:
         return assertNever(command, "command");

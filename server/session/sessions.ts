@@ -39,22 +39,20 @@ import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
-import { type Ending, INTERNAL_REQUEST_ID } from "../lock/commands.ts";
+import {
+  type Acquire,
+  type Convert,
+  type Effect,
+  type Ending,
+  INTERNAL_REQUEST_ID,
+  type LockEvent,
+  type Refused,
+  type SessionId,
+} from "../lock/commands.ts";
 import { CLOSED, SERVER_STOPPED } from "../lock/observer.ts";
 import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
 import type { RestoredRequest } from "../lock/request.ts";
-import {
-  type Acquire,
-  type Adopted,
-  type Convert,
-  type Effect,
-  type LockEvent,
-  type Refused,
-  refuseStaleResume,
-  type RestoredSession,
-  type SessionId,
-  type Store,
-} from "../store/store.ts";
+import { type Adopted, refuseStaleResume, type RestoredSession, type Store } from "../store/store.ts";
 import { type Access, accessOfRestored, type Gate, OPEN_ACCESS } from "./access.ts";
 import {
   cancelWaits,
@@ -159,7 +157,7 @@ export class Sessions {
       accessOf: (session) => this.#sessions.get(session)?.access,
       store: options.store,
       resendYieldNotices: (session) => options.store.resendYieldNotices(session),
-      listen: (isWanted) => options.store.watch(isWanted ? this.#onEvent : undefined),
+      listen: (isEnabled) => options.store.watch(isEnabled ? this.#onEvent : undefined),
     });
     this.clock = options.clock;
     this.#scheduleKeyExpiry();
@@ -225,9 +223,9 @@ export class Sessions {
   refusal(listener: SessionListener, options: OpenOptions): Fault | undefined {
     const { access: { account }, transport, isQueryOnly } = options;
     const graceMs = this.graceFor(options.graceMs);
-    const isWelcome = (isQueryOnly && graceMs === 0) ||
+    const isAllowedDuringDrain = (isQueryOnly && graceMs === 0) ||
       (this.#isCluster && (graceMs > 0 || isConnectionless(transport)));
-    if (this.#hasDisconnected || (!isWelcome && this.drainsInMsFor(listener) !== undefined)) {
+    if (this.#hasDisconnected || (!isAllowedDuringDrain && this.drainsInMsFor(listener) !== undefined)) {
       return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
     }
     // The limit is only checked on open, because a granted grace period is always honored. Detached sessions
@@ -281,14 +279,14 @@ export class Sessions {
     if (this.drainsInMsFor(listener) !== undefined && isQueryOnly) this.#querySessions.add(session);
     this.counts.opened++;
     this.#sessions.set(session.id, session);
-    const terms = {
+    const params = {
       graceMs,
       digest: session.secret?.digest,
       subject: access.subject,
       account: access.account,
       isConnectionless: isConnectionless(transport),
     };
-    this.store.openSession(session.id, client, this.clock.now(), terms);
+    this.store.openSession(session.id, client, this.clock.now(), params);
     return session;
   }
 
@@ -313,7 +311,7 @@ export class Sessions {
     const before = session.listener;
     this.counts.resumed++;
     this.#cancelGracePeriod(session);
-    session.stage = "open";
+    session.state = "open";
     session.access = access;
     session.listener = listener;
     session.transport = transport;
@@ -371,7 +369,7 @@ export class Sessions {
       if (!isConnectionless) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
     }
     // Only a client that can resume still expects its waits. This also grants the waiters that are free.
-    const canResume = (session?: Session) => session?.stage === "detached" && session.graceMs > 0;
+    const canResume = (session?: Session) => session?.state === "detached" && session.graceMs > 0;
     this.store.drain(now, (id) => canResume(this.#sessions.get(id)));
     for (const session of [...this.all()]) {
       if (!canResume(session) && this.usedBy(session) === 0) this.end(session);
@@ -425,11 +423,11 @@ export class Sessions {
     // The most frequent responses reveal nothing about other clients.
     if (effect.type === "granted" || effect.type === "released") return session.listener?.onEffect(effect);
     const access = "request" in effect ? session.accessOf(effect.request) : session.access;
-    const told = redact(mapParties(effect, this.#withGrace), access);
-    if (told.type === "yield") return this.watches.notifyYield(told, this.clock.now());
-    const isBrief = told.type === "refused" &&
+    const visible = redact(mapParties(effect, this.#withGrace), access);
+    if (visible.type === "yield") return this.watches.notifyYield(visible, this.clock.now());
+    const isBrief = visible.type === "refused" &&
       this.#unsentBytes(session.id) > BRIEF_FRACTION * this.#options.limits.outputBytesMax;
-    session.listener?.onEffect(isBrief ? withoutBlockers(told) : told);
+    session.listener?.onEffect(isBrief ? withoutBlockers(visible) : visible);
   }
 
   /** See {@link Session.detach}. */
@@ -445,8 +443,8 @@ export class Sessions {
   }
 
   #startGracePeriod(session: Session, dueMs: number): void {
-    assert(session.stage === "open", "only an open session is detached");
-    session.stage = "detached";
+    assert(session.state === "open", "only an open session is detached");
+    session.state = "detached";
     session.listener = undefined;
     session.dueMs = dueMs;
     this.#detached.add(session);
@@ -486,13 +484,14 @@ export class Sessions {
       if (session.isConnectionless && (ended === undefined || access.isReplaced)) {
         const { locks, waiting } = this.store.holdingsOf(id);
         // These requests are authenticated individually, so cancel only the waits whose own key is invalid.
-        const over = waiting.filter((request) => session.accessOf(request).ended !== undefined);
-        if (ended === undefined || locks.length > 0 || over.length < waiting.length) {
-          for (const target of over) this.store.cancel(id, INTERNAL_REQUEST_ID, target, now);
+        const revoked = waiting.filter((request) => session.accessOf(request).ended !== undefined);
+        if (ended === undefined || locks.length > 0 || revoked.length < waiting.length) {
+          for (const target of revoked) this.store.cancel(id, INTERNAL_REQUEST_ID, target, now);
           continue;
         }
-      } else if (ended === undefined) continue;
-      else if (graceMs > 0 && access.isReplaced) {
+      } else if (ended === undefined) {
+        continue;
+      } else if (graceMs > 0 && access.isReplaced) {
         if (!listener) continue;
         session.detach(listener);
         listener.disconnect();
@@ -534,7 +533,7 @@ export class Sessions {
    */
   survivesDrain(session: Session): boolean {
     if (this.#isCluster) {
-      return session.graceMs > 0 || session.isConnectionless || session.stage === "detached";
+      return session.graceMs > 0 || session.isConnectionless || session.state === "detached";
     }
     const hasNext = !this.#isFinal || this.#adoptedDuringDrain.has(session);
     return session.graceMs > 0 && this.store.savesSessions && hasNext;
@@ -608,17 +607,19 @@ export class Sessions {
       else if (!survives || (this.#adoptedDuringDrain.has(session) && this.usedBy(session) > 0)) remaining++;
     }
     // A query session's break or kick may have released the last lock, and still needs its response.
-    const awaited = querySessions.filter((visitor) => !this.#isDone(visitor, { isIdle: remaining === 0 }));
+    const awaited = querySessions.filter((session) => !this.#isDone(session, { isIdle: remaining === 0 }));
     return remaining || awaited.length;
   }
 
   /** Whether the drain can stop waiting for a session. `isIdle` means that only responses may be pending. */
   #isDone(session: Session, { isIdle }: { readonly isIdle: boolean }): boolean {
+    if (!isIdle) {
+      session.responseDeadlineMs = Infinity;
+      return false;
+    }
     const now = this.clock.now();
-    const untilMs = session.responseDeadlineMs = isIdle
-      ? Math.min(session.responseDeadlineMs, now + DRAIN_RESPONSE_TIMEOUT_MS)
-      : Infinity;
-    if (!isIdle) return false;
+    const untilMs = Math.min(session.responseDeadlineMs, now + DRAIN_RESPONSE_TIMEOUT_MS);
+    session.responseDeadlineMs = untilMs;
     if (session.pendingResponses.size === 0 || now >= untilMs) return true;
     const scan = this.#nextScan;
     if (scan.heapIndex === -1 || untilMs < scan.dueMs) this.#options.timers.set(scan, untilMs);
@@ -629,14 +630,14 @@ export class Sessions {
   checkInvariants(): void {
     let detached = 0;
     for (const session of this.all()) {
-      const { id, stage, listener, heapIndex, dueMs, graceMs, secret } = session;
+      const { id, state, listener, heapIndex, dueMs, graceMs, secret } = session;
       assert(this.find(id) === session, "sessions are keyed by id");
-      assert(stage !== "ended", "ended sessions are removed");
-      assert((stage === "open") === (listener !== undefined), "exactly the open sessions have a listener");
-      assert((stage === "detached") === (heapIndex !== -1), "exactly the detached sessions have a deadline");
-      assert(stage === "open" || Number.isFinite(dueMs), "a detached session expires");
+      assert(state !== "ended", "ended sessions are removed");
+      assert((state === "open") === (listener !== undefined), "exactly the open sessions have a listener");
+      assert((state === "detached") === (heapIndex !== -1), "exactly the detached sessions have a deadline");
+      assert(state === "open" || Number.isFinite(dueMs), "a detached session expires");
       assert((graceMs > 0) === (secret !== undefined), "exactly the resumable sessions have a secret");
-      if (stage === "detached") detached++;
+      if (state === "detached") detached++;
     }
     assert(detached === this.detachedCount, "detached sessions are counted");
   }
@@ -678,8 +679,8 @@ export class Sessions {
 
   /** Adds `detachedUntil` to a holder or waiter. The store does not know which sessions are detached. */
   readonly #withGrace = (party: Party): Party => {
-    const { stage, dueMs = 0 } = this.#sessions.get(party.session as SessionId) ?? {};
-    if (stage !== "detached") return party;
+    const { state, dueMs = 0 } = this.#sessions.get(party.session as SessionId) ?? {};
+    if (state !== "detached") return party;
     return { ...party, detachedUntil: Math.round(epochMsOf(this.clock) + dueMs) };
   };
 
@@ -696,7 +697,7 @@ export class Sessions {
     this.watches.endSession(session.id);
     this.#sessions.delete(session.id);
     this.#cancelGracePeriod(session);
-    session.stage = "ended";
+    session.state = "ended";
     session.listener = undefined;
     this.observer?.onSessionEnd(session.id, this.clock.now(), isResumable);
     return true;
@@ -802,18 +803,22 @@ function mapParties(effect: Effect, change: (party: Party) => Party): Effect {
   switch (effect.type) {
     case "described": {
       const { state, paths } = effect;
-      return { ...effect, state: changed(state, change), ...(paths ? { paths: paths.map(change) } : {}) };
+      return {
+        ...effect,
+        state: mapNameParties(state, change),
+        ...(paths ? { paths: paths.map(change) } : {}),
+      };
     }
     case "explained":
-      return { ...effect, names: effect.names.map((state) => changed(state, change)) };
+      return { ...effect, names: effect.names.map((state) => mapNameParties(state, change)) };
     case "listed":
-      return { ...effect, names: effect.names.map((state) => changed(state, change)) };
+      return { ...effect, names: effect.names.map((state) => mapNameParties(state, change)) };
     default:
       return effect;
   }
 }
 
-function changed<S extends NameState>(state: S, change: (party: Party) => Party): S {
+function mapNameParties<S extends NameState>(state: S, change: (party: Party) => Party): S {
   return { ...state, held: state.held.map(change), waiting: state.waiting.map(change) };
 }
 
@@ -821,7 +826,7 @@ function changed<S extends NameState>(state: S, change: (party: Party) => Party)
  * Removes the holders and waiters of names for which `access` lacks the `read` permission. Does not modify
  * `effect`.
  */
-export function redact(effect: Effect, access: Access): Effect {
+function redact(effect: Effect, access: Access): Effect {
   if (access.allows === OPEN_ACCESS.allows) return effect;
   const mayRead = (name: string) => access.allows("read", name);
   switch (effect.type) {
@@ -949,14 +954,14 @@ export interface HandoverOptions extends ResumeOptions {
 export function adoptSession(
   sessions: Sessions,
   { session, secret: text }: Resume,
-  { attempt, access, listener, transport, isConnected, isVerified: isKnown = false }: HandoverOptions,
+  { attempt, access, listener, transport, isConnected, isVerified = false }: HandoverOptions,
   done: (session: Session | undefined | Fault) => void,
 ): boolean {
   const { store } = sessions;
   const id = session as SessionId;
   if (sessions.find(id)) return false;
   const isAuthentic = (digest: string, subject: string) =>
-    (isKnown || isDigestOf(digest, text)) && subject === access.subject;
+    (isVerified || isDigestOf(digest, text)) && subject === access.subject;
   store.adoptSession(
     id,
     { isAuthentic, isConnected, account: access.account },

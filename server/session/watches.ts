@@ -23,9 +23,9 @@
 import { assert } from "../runtime/assert.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import { getOrCreate } from "../runtime/portable.ts";
-import type { YieldNotice } from "../lock/commands.ts";
+import type { LockEvent, Refused, SessionId, YieldNotice } from "../lock/commands.ts";
 import { addTo, removeFrom } from "../lock/request.ts";
-import type { LockEvent, Refused, SessionId, Store } from "../store/store.ts";
+import type { Store } from "../store/store.ts";
 import type { Access } from "./access.ts";
 
 export interface WatchEvent {
@@ -37,7 +37,7 @@ export interface WatchEvent {
   readonly event: LockEvent;
 }
 
-/** Tells a watch that it missed events. */
+/** Notifies a watch that it missed events. */
 export interface WatchResync {
   readonly type: "resync";
   readonly session: SessionId;
@@ -172,7 +172,7 @@ export class Watches {
   }
 
   /** Schedules a resync for every watch, because their permissions have changed. */
-  missed(now: number): void {
+  resyncAll(now: number): void {
     for (const watch of this.#all()) this.#fallBehind(watch, now);
   }
 

@@ -6,7 +6,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Guarantee, Party } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Admission, Candidate, Claims } from "../lock/claims.ts";
+import type { Admission, Admitter, Candidate } from "../lock/admission.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
 import { displayName } from "../lock/paths.ts";
 import type { LockRequest, QueueEntry } from "../lock/request.ts";
@@ -44,16 +44,16 @@ export function unknownExternalLocks(name: string, why: string): ExternalLocks {
 export type Verdict = boolean | Fault;
 
 /** Receives the holders whose locks were broken, or a fault. */
-export type OnBroken = (left: readonly Party[] | Fault, now: number) => void;
+export type OnBroken = (abandoned: readonly Party[] | Fault, now: number) => void;
 
 /** The callbacks through which an arbiter reports to the lock table. */
 export interface ArbiterHost {
   /** Other processes' locks on the name may have changed. */
   retry(name: string, now: number): void;
-  /** The claim on the name was lost. */
+  /** The kernel lock on the name was lost. */
   lose(name: string, now: number): void;
   /** Delivers the result of an admission that returned `"later"`. */
-  admitted(candidate: Candidate, answer: Exclude<Admission, "later">, now: number): void;
+  admitted(candidate: Candidate, result: Exclude<Admission, "later">, now: number): void;
   /** Calls back, possibly synchronously, once the journal no longer contradicts a grant to the request. */
   beforeResponding(request: LockRequest, respond: () => void): void;
   /** Delivers the result of a value write that returned `"later"`. */
@@ -67,17 +67,17 @@ export interface ArbiterHost {
 }
 
 /**
- * Maintains the lock table's claims against other daemons, running or dead. The arbiters of a local directory
- * and of the standalone store are synchronous, while NFS goes through workers, so callbacks may run
- * synchronously or later. Times are monotonic milliseconds.
+ * Decides the lock table's admissions, and so excludes other daemons, running or dead. The arbiters of a
+ * local directory and of the standalone store are synchronous, while NFS goes through workers, so callbacks
+ * may run synchronously or later. Times are monotonic milliseconds.
  */
-export interface Arbiter extends Claims {
+export interface Arbiter extends Admitter {
   /** What enforces exclusion. */
   readonly guarantee: Guarantee;
   /** See {@link Store.problem}. */
   readonly problem?: string | undefined;
   /** Checks that the daemon still holds the lock, with its mode and token. */
-  verify(name: string, lock: QueueEntry, now: number, answer: (verdict: Verdict, now: number) => void): void;
+  verify(name: string, lock: QueueEntry, now: number, done: (verdict: Verdict, now: number) => void): void;
   /**
    * Breaks dead daemons' locks with the given name and token. Their clients receive the reason when they
    * resume.
@@ -95,8 +95,8 @@ export interface Arbiter extends Claims {
   /** See {@link Store.backlogOf}. */
   backlogOf?(session: SessionId): Promise<void> | undefined;
   /**
-   * Returns how long the claims on these names, and any later grants, stay valid if the NFS server stops
-   * responding now. Returns Infinity on a local directory.
+   * Returns how long the kernel locks on these names, and any later grants, stay valid if the NFS server
+   * stops responding now. Returns Infinity on a local directory.
    */
   validForMs(names: Iterable<string>, now: number): number;
   /**
@@ -107,7 +107,7 @@ export interface Arbiter extends Claims {
   /** Does all work that is due. */
   tick?(now: number): void;
   /**
-   * Acquires the claims for a session that is being restored, and calls `done` once {@link reclaim} can
+   * Acquires the kernel locks for a session that is being restored, and calls `done` once {@link readmit} can
    * return synchronously. `done` returns the ids of the requests that were not restored. Absent on a local
    * directory.
    */
@@ -115,10 +115,10 @@ export interface Arbiter extends Claims {
   /** See {@link LocalArbiter.clearPredecessorMarks}. Absent where {@link prepare} does that. */
   clearPredecessorMarks?(name: string): void;
   /**
-   * Releases all claims ahead of {@link close}, keeping the grace marks of held locks. Absent on NFS, where a
-   * worker also closes the journal.
+   * Releases all kernel locks ahead of {@link close}, keeping the grace marks of held locks. Absent on NFS,
+   * where a worker also closes the journal.
    */
   unlockAll?(): void;
-  /** Releases all claims. Resolves when all descriptors are closed, or cannot be. */
+  /** Releases all kernel locks. Resolves when all descriptors are closed, or cannot be. */
   close(): Promise<void>;
 }

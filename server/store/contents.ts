@@ -6,6 +6,7 @@
 import type { MemoryStore } from "./memory_store.ts";
 import type { ExportedValue } from "./values.ts";
 
+/** What a backup reads from a store. */
 export interface Contents {
   /** No fencing token has exceeded this. */
   readonly token: number;

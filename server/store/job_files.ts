@@ -13,6 +13,7 @@
 import { constants, open } from "node:fs/promises";
 import { dirname } from "node:path";
 import { isFields, parseObject } from "../../client/protocol/codec.ts";
+import { writeAll } from "../runtime/write_all.ts";
 import {
   type DamagedJob,
   damagedJobName,
@@ -45,6 +46,7 @@ interface JobFile extends Version {
   readonly content: unknown;
 }
 
+/** Keeps jobs as files in one folder, which several daemons may share. */
 export class JobFiles implements JobStore {
   readonly #folder: string;
   /** The contents that the last {@link list} has read, by path. */
@@ -92,7 +94,7 @@ export class JobFiles implements JobStore {
       using file = await Deno.open(`${path}.new`, { write: true, createNew: true, mode: 0o600 });
       await inheritOwner(`${path}.new`, 0o600);
       const bytes = new TextEncoder().encode(`${JSON.stringify(content)}\n`);
-      for (let at = 0; at < bytes.length;) at += await file.write(bytes.subarray(at));
+      await writeAll(file, bytes);
       await file.sync();
     } catch (error) {
       // An existing file belongs to another daemon, which is writing the same note.

@@ -60,6 +60,7 @@ export interface JobNotes {
   readonly alert?: JobAlert | undefined;
 }
 
+/** A job's record together with its notes. */
 export interface StoredJob extends JobNotes {
   readonly name: string;
   readonly record: JobRecord;

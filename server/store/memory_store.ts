@@ -7,11 +7,10 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Guarantee, ValueBlock } from "../../client/protocol/messages.ts";
-import type { Mode } from "../../client/protocol/modes.ts";
-import type { Admission, Candidate } from "../lock/claims.ts";
+import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
+import type { Admission, Candidate } from "../lock/admission.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
 import { isKeptSession } from "../lock/minimum_hold.ts";
-import { CONFLICTS } from "../lock/mode.ts";
 import type { LockRequest, QueueEntry } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -71,6 +70,7 @@ export interface MemoryStoreOptions
   readonly persistence?: Persistence;
 }
 
+/** A lock table that admits every grant itself, and optionally journals its state. */
 export class MemoryStore extends TableStore {
   readonly values: Values;
   readonly #persistence: Persistence | undefined;
@@ -165,9 +165,10 @@ export class MemoryStore extends TableStore {
   }
 
   override validForMs(session: SessionId): number {
-    // A takeover gives other sessions a full grace period, and HTTP locks their remaining TTL.
+    // A takeover gives other sessions a full grace period, and leases their remaining TTL.
     const { graceMs, isConnectionless } = this.sessions.get(session) ?? {};
-    return graceMs === 0 && !isConnectionless ? this.#persistence?.validForMs ?? Infinity : Infinity;
+    if (graceMs !== 0 || isConnectionless) return Infinity;
+    return this.#persistence?.validForMs ?? Infinity;
   }
 
   override commit(): void {
@@ -182,7 +183,10 @@ export class MemoryStore extends TableStore {
   }
 }
 
-/** Issues tokens and keeps values. There are no claims to take, so most other operations are trivial. */
+/**
+ * Issues tokens and keeps values. There are no other daemons to exclude, so most other operations are
+ * trivial.
+ */
 class MemoryArbiter implements Arbiter {
   readonly guarantee: Guarantee;
   readonly #persistence: Persistence | undefined;
@@ -217,7 +221,7 @@ class MemoryArbiter implements Arbiter {
   }
 
   /** Always succeeds, because nothing was granted between the journal's last record and the restore. */
-  reclaim({ resource, valueOpen }: QueueEntry): boolean {
+  readmit({ resource, valueOpen }: QueueEntry): boolean {
     if (valueOpen) this.#writing.add(resource.name);
     return true;
   }

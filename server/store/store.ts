@@ -1,7 +1,7 @@
 /**
  * The interface between sessions and the stores that enforce mutual exclusion. Commands are method calls, and
- * all results are emitted as effects. Only NFS responds
- * asynchronously. `docs/internals/design/0001-store-interface.md` has the rationale.
+ * all results are emitted as effects. Only NFS responds asynchronously.
+ * `docs/internals/design/0001-store-interface.md` has the rationale.
  *
  * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
  *   for the acquire, then `cancelled`.
@@ -36,10 +36,7 @@ import type {
 } from "../lock/commands.ts";
 import { isSubtreeName } from "../lock/paths.ts";
 import type { Resources, RestoredRequest } from "../lock/request.ts";
-import { withoutSlot } from "../lock/slots.ts";
-
-export type { Acquire, Break, Convert, LockCommand, Release, Renew, SetValue } from "../lock/commands.ts";
-export type { Effect, EffectSink, LockEvent, Refused, SessionId, SessionParams } from "../lock/commands.ts";
+import { withoutSlot } from "../lock/slot_names.ts";
 
 /** How often a delayed read checks {@link Store.isCongested} again, in milliseconds. */
 export const CONGESTION_POLL_MS = 10;
@@ -96,7 +93,12 @@ export interface Holdings {
   readonly waiting: readonly number[];
 }
 
-/** Stores locks and sessions. Times are monotonic milliseconds. */
+/**
+ * Stores locks and sessions. Times are monotonic milliseconds.
+ *
+ * `TableStore` is the only implementation. This interface hides what that class inherits from the lock table,
+ * such as its mutable queues and the arbiter's callbacks, from the session layer.
+ */
 export interface Store {
   /** The mechanism that enforces mutual exclusion. */
   readonly guarantee: Guarantee;
@@ -150,7 +152,7 @@ export interface Store {
     session: SessionId,
     client: ClientProfile | undefined,
     now: number,
-    terms?: SessionParams,
+    params?: SessionParams,
   ): void;
   /** Whether sessions that have a grace period are journaled, to survive a restart of this daemon. */
   readonly savesSessions: boolean;
@@ -173,7 +175,7 @@ export interface Store {
    */
   table<T>(name: string): Map<string, T>;
   /**
-   * Returns the remaining lease validity: how long the session's current and future locks stay safe if the
+   * Returns the remaining validity period: how long the session's current and future locks stay safe if the
    * store's server never responds again. Until then, none is granted elsewhere unless this session is
    * notified of the loss. Infinity if they are safe for as long as the session lasts.
    */

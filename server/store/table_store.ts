@@ -1,6 +1,6 @@
 /**
- * The common part of all stores. The lock table arbitrates between this daemon's
- * sessions, and an {@link Arbiter} accounts for the locks of other daemons.
+ * The common part of all stores. The lock table arbitrates between this daemon's sessions, and an
+ * {@link Arbiter} accounts for the locks of other daemons.
  *
  * @module
  */
@@ -30,7 +30,7 @@ import type {
   SessionId,
   SessionParams,
 } from "../lock/commands.ts";
-import { TRY_ADMISSION_MS } from "../lock/claims.ts";
+import { TRY_ADMISSION_MS } from "../lock/admission.ts";
 import { enclosingSubtrees, isRelated, publicGrants } from "../lock/paths.ts";
 import { findBreakTargets, publicName, refuseBreak, slotsElsewhere } from "../lock/slots.ts";
 import type { LockRequest, RestoredRequest, SessionLocks } from "../lock/request.ts";
@@ -77,7 +77,7 @@ export interface TableStoreOptions {
   readonly limits: LockTableLimits;
   /** This daemon's name in holder notes, e.g. `app3[4711]`. */
   readonly daemon: string;
-  /** Creates the arbiter that manages the claims. */
+  /** Creates the arbiter that decides admissions. */
   readonly arbiter: (host: ArbiterHost) => Arbiter;
 }
 
@@ -104,15 +104,15 @@ export class TableStore extends LockTable implements Store {
     const arbiter = makeArbiter({
       retry: (name, now) => table.retry(name, now),
       lose: (name, now) => table.lose(name, "store", now),
-      admitted: (candidate, answer, now) => table.admitted(candidate, answer, now),
-      beforeResponding: (request, tell) =>
-        table.recorder ? table.recorder.beforeResponding(request, tell) : tell(),
+      admitted: (candidate, result, now) => table.admitted(candidate, result, now),
+      beforeResponding: (request, respond) =>
+        table.recorder ? table.recorder.beforeResponding(request, respond) : respond(),
       valueSet: (command, refusal) => table.valueSet(command, refusal),
       holderOf: (name) => table.#holderOf(name),
       hasSession: (id) => table.sessions.has(id),
       awaited: (name, mode, now) => table.notifyExternalWait(name, mode, now),
     });
-    super({ claims: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });
+    super({ admitter: arbiter, effects, timers, limits, epochMs: () => epochMsOf(clock) });
     // deno-lint-ignore no-this-alias -- the arbiter's callbacks only run after construction
     const table = this;
     this.#emit = effects;
@@ -132,10 +132,10 @@ export class TableStore extends LockTable implements Store {
     id: SessionId,
     client?: ClientProfile,
     now = 0,
-    terms: Partial<SessionParams> = {},
+    params: Partial<SessionParams> = {},
   ): void {
-    super.openSession(id, client, now, terms);
-    this.recorder?.open(id, client, terms, now);
+    super.openSession(id, client, now, params);
+    this.recorder?.open(id, client, params, now);
   }
 
   override endSession(id: SessionId, now: number, how?: { mayResume?: boolean; ending?: Ending }): void {
@@ -172,10 +172,10 @@ export class TableStore extends LockTable implements Store {
     const refusal = refuseBreak(command, targets);
     if (refusal) return super.break(command, now, refusal);
     // Breaking a locally held lock must not wait for the NFS server or fail because of a journal.
-    const isHere = targets.length > 0;
-    if (isHere && this.guarantee === "nfs") return super.break(command, now);
-    this.arbiter.break(command, now, (left, then) => {
-      super.break(command, then, isHere && "code" in left ? [] : left);
+    const isHeldLocally = targets.length > 0;
+    if (isHeldLocally && this.guarantee === "nfs") return super.break(command, now);
+    this.arbiter.break(command, now, (abandoned, then) => {
+      super.break(command, then, isHeldLocally && "code" in abandoned ? [] : abandoned);
     });
   }
 
@@ -303,7 +303,8 @@ export class TableStore extends LockTable implements Store {
     if (this.guarantee !== "nfs") return Infinity;
     const names = new Set<string>();
     for (const { state, entries } of this.sessions.get(session)?.requests.values() ?? []) {
-      if (state === "held") { for (const { resource } of entries) names.add(resource.name); }
+      if (state !== "held") continue;
+      for (const { resource } of entries) names.add(resource.name);
     }
     return this.arbiter.validForMs(names, now);
   }
@@ -316,14 +317,14 @@ export class TableStore extends LockTable implements Store {
   verify(command: LockCommand, now: number): void {
     const held = this.lockOf(command);
     if (!held) return this.#notVerified(command, "this session does not hold it");
-    let open = held.entries.length;
+    let pendingCount = held.entries.length;
     let refusal: Fault | undefined;
     for (const entry of held.entries) {
       const { resource: { name } } = entry;
       this.arbiter.verify(name, entry, now, (verdict, then) => {
         if (verdict === false) this.lose(name, "store", then);
         else if (verdict !== true) refusal = verdict;
-        if (--open > 0) return;
+        if (--pendingCount > 0) return;
         if (held.state !== "held") {
           return this.#notVerified(command, "it was lost");
         }
@@ -335,14 +336,14 @@ export class TableStore extends LockTable implements Store {
   }
 
   who(session: SessionId, request: number, name: string, now: number): void {
-    const meetings = enclosingSubtrees(name);
-    const answer = this.#trackRead<ExternalLookup>(session, (externalOf) => {
+    const subtrees = enclosingSubtrees(name);
+    const respond = this.#trackRead<ExternalLookup>(session, (externalOf) => {
       const state = nameState(this.resources, name, WHO_PARTIES_MAX, this.#epochMs);
-      const [own, atMeetings] = [externalOf(name), meetings.map(externalOf)];
-      const fault = state.heldCount === 0 ? lookupFault([own, ...atMeetings]) : undefined;
+      const [own, inSubtrees] = [externalOf(name), subtrees.map(externalOf)];
+      const fault = state.heldCount === 0 ? lookupFault([own, ...inSubtrees]) : undefined;
       if (fault) return this.#emit({ type: "refused", session, request, ...fault });
       const { mode: external, holder } = own;
-      const externalPaths = atMeetings.flatMap(({ holder }) => holder ?? [])
+      const externalPaths = inSubtrees.flatMap(({ holder }) => holder ?? [])
         .filter(({ path }) => path !== undefined && isRelated(path, name));
       const paths = distinct([
         ...pathHolders(this.resources, name, { limit: WHO_PARTIES_MAX, epochMs: this.#epochMs }),
@@ -358,19 +359,19 @@ export class TableStore extends LockTable implements Store {
         ...(paths.length > 0 ? { paths } : {}),
       });
     });
-    this.#inspect(name, meetings, { session, now }, answer);
+    this.#inspect(name, subtrees, { session, now }, respond);
   }
 
   explain(session: SessionId, request: number, name: string, now: number): void {
     const names = this.#explain(name, () => NO_EXTERNAL_LOCKS).map((explained) => explained.name);
     const own = [name, ...enclosingSubtrees(name)];
-    const answer = this.#trackRead<ExternalLookup>(session, (externalOf) => {
+    const respond = this.#trackRead<ExternalLookup>(session, (externalOf) => {
       const explained = this.#explain(name, externalOf);
       const fault = explained[0]?.heldCount === 0 ? lookupFault(own.map(externalOf)) : undefined;
       if (fault) this.#emit({ type: "refused", session, request, ...fault });
       else this.#emit({ type: "explained", session, request, names: explained });
     });
-    this.#inspect(name, [...own, ...names], { session, now }, answer);
+    this.#inspect(name, [...own, ...names], { session, now }, respond);
   }
 
   /** Reads other processes' locks on `name`, its semaphore slots, and `others`. */
@@ -433,21 +434,21 @@ export class TableStore extends LockTable implements Store {
   }
 
   list(session: SessionId, request: number, query: ListQuery): void {
-    const answer = this.#trackRead<AbandonedNames>(session, (left) => {
-      const page = listNames(this.resources, query, this.#epochMs, left);
+    const respond = this.#trackRead<AbandonedNames>(session, (abandoned) => {
+      const page = listNames(this.resources, query, this.#epochMs, abandoned);
       this.#emit({ type: "listed", session, request, ...page });
     });
-    this.listAbandoned(answer);
+    this.listAbandoned(respond);
   }
 
   /** Lists the locks of dead daemons that are not in the table. */
-  protected listAbandoned(done: (left: AbandonedNames) => void): void {
+  protected listAbandoned(done: (abandoned: AbandonedNames) => void): void {
     done(new Map());
   }
 
-  drain(now: number, stays?: (session: SessionId) => boolean): void {
+  drain(now: number, isExempt?: (session: SessionId) => boolean): void {
     const message = "The server is shutting down. Retry, or use another server.";
-    this.refuseWaiters({ code: "DRAINING", message }, now, stays);
+    this.refuseWaiters({ code: "DRAINING", message }, now, isExempt);
   }
 
   tick(now: number): void {
@@ -457,7 +458,8 @@ export class TableStore extends LockTable implements Store {
   close(): Promise<void> {
     // Closing twice could close descriptors that have been reused.
     if (this.#closed) return this.#closed;
-    // Release the claims first: other daemons may start restoring the locks as soon as the journal is closed.
+    // Release the kernel locks first: other daemons may start restoring the locks as soon as the journal is
+    // closed.
     this.commit();
     this.arbiter.unlockAll?.();
     this.closeJournal();
@@ -468,8 +470,8 @@ export class TableStore extends LockTable implements Store {
     this.recorder?.close({ isTaking: false });
   }
 
-  #notVerified({ session, request, lock }: LockCommand, fault: string): void {
-    const message = `Cannot verify lock ${lock}: ${fault}.`;
+  #notVerified({ session, request, lock }: LockCommand, reason: string): void {
+    const message = `Cannot verify lock ${lock}: ${reason}.`;
     this.#emit({ type: "refused", session, request, code: "NOT_HELD", message });
   }
 

@@ -291,7 +291,7 @@ export class ServerClock {
    * Records a response's timing, in Unix milliseconds. `dateMs` is by the daemon's clock, and the other two
    * are by the browser's.
    *
-   * @param {{ readonly dateMs: number, readonly sentMs: number, readonly receivedMs: number }} answer
+   * @param {{ readonly dateMs: number, readonly sentMs: number, readonly receivedMs: number }} response
    */
   record({ dateMs, sentMs, receivedMs }) {
     if (!Number.isFinite(dateMs)) return;

@@ -288,29 +288,29 @@ function isTruncated({ held, heldCount, waiting, waitingCount }) {
 
 /**
  * @param {Entry} entry
- * @param {"held" | "waiting"} place
+ * @param {"held" | "waiting"} list
  * @param {Party} party
  */
-function add(entry, place, party) {
-  const index = entry[place].findIndex(sameAs(party));
+function add(entry, list, party) {
+  const index = entry[list].findIndex(sameAs(party));
   if (index !== -1) {
-    entry[place][index] = party;
+    entry[list][index] = party;
     return;
   }
-  entry[place].push(party);
-  entry[`${place}Count`]++;
+  entry[list].push(party);
+  entry[`${list}Count`]++;
 }
 
 /**
  * @param {Entry} entry
- * @param {"held" | "waiting"} place
+ * @param {"held" | "waiting"} list
  * @param {Party} party
  */
-function remove(entry, place, party) {
-  const index = entry[place].findIndex(sameAs(party));
+function remove(entry, list, party) {
+  const index = entry[list].findIndex(sameAs(party));
   if (index === -1) return;
-  entry[place].splice(index, 1);
-  entry[`${place}Count`]--;
+  entry[list].splice(index, 1);
+  entry[`${list}Count`]--;
 }
 
 /**
@@ -372,9 +372,9 @@ const FOLLOWED_MAX = 8;
  * @property {number} unknown The number of unlisted waiters queued behind this request.
  */
 /**
- * @typedef {object} Edge Records that `party` blocks the request `from` on the name `wanted`.
+ * @typedef {object} Edge Records that `party` blocks the request `from` on the name `requested`.
  * @property {Wait} from
- * @property {Readonly<Entry>} wanted
+ * @property {Readonly<Entry>} requested
  * @property {Party | undefined} party
  * @property {string} name The name that `party` holds or requested. Path locks can block other names.
  * @property {Wait | undefined} [to] The request that `party` is itself waiting on.
@@ -432,7 +432,7 @@ export function findBlockers(board, now) {
 function waitGraph(board, stuck) {
   /** @type {Map<string, Wait>} */
   const waits = new Map();
-  const places = stuck.flatMap((entry) => entry.waiting.map((party) => ({ entry, party })))
+  const waiters = stuck.flatMap((entry) => entry.waiting.map((party) => ({ entry, party })))
     .sort(({ party: a }, { party: b }) =>
       Number(!a.convertingTo) - Number(!b.convertingTo) || a.since - b.since
     )
@@ -444,9 +444,9 @@ function waitGraph(board, stuck) {
       return { entry, party, wait };
     });
   const flows = Map.groupBy(waits.values(), ({ party }) => ownerKey(party));
-  /** Holders and waiters by name and mode. @type {Map<string, Omit<Edge, "from" | "wanted">[]>} */
+  /** Holders and waiters by name and mode. @type {Map<string, Omit<Edge, "from" | "requested">[]>} */
   const takers = new Map();
-  /** @param {Omit<Edge, "from" | "wanted"> & { party: Party }} taker @param {Mode} mode */
+  /** @param {Omit<Edge, "from" | "requested"> & { party: Party }} taker @param {Mode} mode */
   const take = (taker, mode) => {
     for (const key of namesTaken(taker.name, taker.party, mode).map((taken) => taken.join(" "))) {
       const known = takers.get(key) ?? [];
@@ -456,7 +456,7 @@ function waitGraph(board, stuck) {
       }
     }
   };
-  const hasPaths = places.some(({ party }) => party.path !== undefined);
+  const hasPaths = waiters.some(({ party }) => party.path !== undefined);
   for (const { name, held } of hasPaths ? board.names.flatMap((name) => board.get(name) ?? []) : stuck) {
     for (const party of held) {
       take(
@@ -465,7 +465,7 @@ function waitGraph(board, stuck) {
       );
     }
   }
-  for (const { entry, party, wait } of places) {
+  for (const { entry, party, wait } of waiters) {
     const mode = party.convertingTo ?? party.mode;
     const found = namesTaken(entry.name, party, mode)
       .flatMap(([name, mode]) =>
@@ -474,7 +474,7 @@ function waitGraph(board, stuck) {
       .filter((other) => other.party && !sameAs(party)(other.party));
     if (found.every(({ isQueued }) => isQueued)) found.push(...externalHolders(entry, party));
     for (const { to, ...other } of found) {
-      wait.edges.push({ ...other, from: wait, wanted: entry, to: to === wait ? undefined : to });
+      wait.edges.push({ ...other, from: wait, requested: entry, to: to === wait ? undefined : to });
     }
     take({ name: entry.name, party, to: wait, isQueued: true }, mode);
   }
@@ -539,7 +539,7 @@ function blame(waits) {
   const ends = (/** @type {Edge} */ { to }) => !to || blamed.has(to);
   const best = (/** @type {Wait} */ from, /** @type {Edge[]} */ edges) =>
     edges.find(({ to }) => !to) ?? edges.find(({ isQueued }) => !isQueued) ?? edges[0] ??
-      { from, wanted: from.entry, name: from.entry.name, party: undefined };
+      { from, requested: from.entry, name: from.entry.name, party: undefined };
   const behind = Map.groupBy(waits.flatMap(({ edges }) => edges), ({ to }) => to);
   const pending = new Set(waits);
   for (const wait of pending) {
@@ -564,7 +564,7 @@ function blame(waits) {
  * @param {readonly Edge[]} edges
  */
 function canSpare({ entry, choices, party: { take = choices } }, edges) {
-  if (!entry.slots) return choices - new Set(edges.map(({ wanted }) => wanted)).size >= take;
+  if (!entry.slots) return choices - new Set(edges.map(({ requested }) => requested)).size >= take;
   return choices - edges.length >= take && !edges.some(({ isQueued }) => isQueued);
 }
 
@@ -584,7 +584,7 @@ function blockerOf(first, behind, cycle) {
   }
   /** @param {readonly Edge[]} all @returns {Queue[]} */
   const queuesOf = (all = [], depth = 1) =>
-    [...Map.groupBy(all, ({ wanted }) => wanted)].map(([{ name, slots }, edges]) => {
+    [...Map.groupBy(all, ({ requested }) => requested)].map(([{ name, slots }, edges]) => {
       const unknown = edges.reduce((sum, { from }) => sum + from.unknown, 0);
       const waits = edges.map(({ from }) => ({
         party: from.party,

@@ -95,7 +95,7 @@ export class BreakDialog {
   /** @type {Breakable | undefined} */
   #breakable;
 
-  /** @param {{ readonly api: Api, readonly onDone: (words: string) => void }} options */
+  /** @param {{ readonly api: Api, readonly onDone: (message: string) => void }} options */
   constructor({ api, onDone }) {
     this.#api = api;
     this.#onDone = onDone;
@@ -160,11 +160,11 @@ export class BreakDialog {
   }
 
   /**
-   * @param {string} words
+   * @param {string} message
    * @param {HTMLInputElement} [field] The invalid field.
    */
-  #fail(words, field) {
-    setText(this.#error, words);
+  #fail(message, field) {
+    setText(this.#error, message);
     for (const each of [this.#name, this.#reason]) each.setAttribute("aria-invalid", String(each === field));
     field?.focus();
   }

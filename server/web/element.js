@@ -73,9 +73,9 @@ export function setText(node, text) {
  * @param {readonly Element[]} children
  */
 export function reconcileChildren(parent, children) {
-  const wanted = new Set(children);
+  const kept = new Set(children);
   const hasFocus = parent.contains(document.activeElement);
-  for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
+  for (const child of [...parent.children]) if (!kept.has(child)) child.remove();
   for (const [index, child] of children.entries()) {
     const there = parent.children[index];
     if (there !== child) parent.insertBefore(child, there ?? null);

@@ -68,7 +68,7 @@ export class Follower {
   #records = new Set();
   /** @type {Promise<void> | undefined} */
   #loading;
-  #isLoadWanted = false;
+  #needsLoad = false;
   /** The name up to which detached holders were checked. */
   #checkedUpTo = "";
   #closeMessage = STREAM_ENDED;
@@ -167,7 +167,7 @@ export class Follower {
         const stream = await this.#options.api.events({ prefix: this.prefix, lastId: this.#lastId, signal });
         this.#isStreaming = true;
         this.#closeMessage = STREAM_ENDED;
-        if (this.#lastId === undefined || this.#isLoadWanted) this.#reload();
+        if (this.#lastId === undefined || this.#needsLoad) this.#reload();
         else this.#onResponse();
         retryMs = RETRY_MS_MIN;
         await this.#read(stream, signal);
@@ -215,21 +215,21 @@ export class Follower {
 
   /** Schedules a reload of the list. A call during a load causes one more load. */
   #reload() {
-    this.#isLoadWanted = true;
-    this.#loading ??= this.#loadWhileWanted().finally(() => this.#loading = undefined);
+    this.#needsLoad = true;
+    this.#loading ??= this.#loadWhileNeeded().finally(() => this.#loading = undefined);
   }
 
-  async #loadWhileWanted() {
-    while (this.#isLoadWanted && !this.#abort.signal.aborted) {
-      this.#isLoadWanted = false;
+  async #loadWhileNeeded() {
+    while (this.#needsLoad && !this.#abort.signal.aborted) {
+      this.#needsLoad = false;
       const { prefix } = this;
       try {
         await this.#load(prefix);
       } catch (error) {
-        this.#isLoadWanted = true;
+        this.#needsLoad = true;
         this.#failed(error);
       }
-      if (this.#isLoadWanted && prefix === this.prefix) await pause(RELOAD_INTERVAL_MS, this.#abort.signal);
+      if (this.#needsLoad && prefix === this.prefix) await pause(RELOAD_INTERVAL_MS, this.#abort.signal);
     }
   }
 
@@ -255,21 +255,21 @@ export class Follower {
    * Fetches and stores a snapshot, then replays the events that arrived during the request.
    *
    * @template T
-   * @param {() => Promise<T>} ask
-   * @param {(answer: T) => void} take
+   * @param {() => Promise<T>} fetchSnapshot
+   * @param {(snapshot: T) => void} take
    * @returns {Promise<T>}
    */
-  async #snapshot(ask, take) {
+  async #snapshot(fetchSnapshot, take) {
     const { board, onChange } = this.#options;
     /** @type {BoardEvent[]} */
     const record = [];
     this.#records.add(record);
     try {
-      const answer = await ask();
-      take(answer);
+      const snapshot = await fetchSnapshot();
+      take(snapshot);
       for (const event of record) board.apply(event);
       onChange();
-      return answer;
+      return snapshot;
     } finally {
       this.#records.delete(record);
     }

@@ -1,5 +1,5 @@
 /**
- * The health of the servers and etcd members. It fills `#health`, and `#health-trouble` in the summary.
+ * The health of the servers and etcd members. It fills `#health`, and `#health-problems` in the summary.
  *
  * @module
  */
@@ -18,7 +18,7 @@ export class HealthPanel {
   #isRefused = false;
   #drawn = "";
   #section = byId("health", HTMLElement);
-  #headline = byId("health-trouble", HTMLElement);
+  #headline = byId("health-problems", HTMLElement);
 
   /** @param {Api} api */
   constructor(api) {

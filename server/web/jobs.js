@@ -12,7 +12,7 @@ import { duration, formatCount, plural, shortDuration } from "./format.js";
 
 const STATUS_ORDER = ["failed", "damaged", "overdue", "running", "paused", "ok"];
 /**
- * The statuses that need attention, as the headline words them.
+ * The statuses that need attention, with their text in the headline.
  *
  * @type {Partial<Record<Job["status"], string>>}
  */

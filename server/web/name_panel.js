@@ -198,11 +198,11 @@ export class NamePanel {
  *
  * @param {Party} party
  */
-export function partyDetails(party) {
+function partyDetails(party) {
   const { mode, since, token, slot, keptUntil, owner, reason, session, request } = party;
   const ends = expiryOf(party);
   /** @type {[string, HTMLElement | string][]} */
-  const terms = [
+  const details = [
     [
       "Mode",
       element(
@@ -213,17 +213,17 @@ export function partyDetails(party) {
     ],
     ["Since", element("span", {}, `${clockTime(since)}, for `, element("time", { "data-since": since }))],
   ];
-  if (slot !== undefined) terms.push(["Slot", `${slot}`]);
+  if (slot !== undefined) details.push(["Slot", `${slot}`]);
   if (ends) {
-    terms.push(["Expires in", element("span", {}, element("time", { "data-until": ends.at }), ends.why)]);
-  } else if (token !== undefined) terms.push(["Expires", "when the session closes"]);
+    details.push(["Expires in", element("span", {}, element("time", { "data-until": ends.at }), ends.why)]);
+  } else if (token !== undefined) details.push(["Expires", "when the session closes"]);
   if (keptUntil !== undefined) {
-    terms.push(["Kept until", `${clockTime(keptUntil)}, even if released`]);
+    details.push(["Kept until", `${clockTime(keptUntil)}, even if released`]);
   }
-  if (reason !== undefined) terms.push(["Reason", reason]);
-  if (owner !== undefined) terms.push(["Owner", owner]);
-  if (party.labels) terms.push(["Labels", labelsOf(party)]);
-  terms.push(["Session", `${session}, request ${request}`]);
+  if (reason !== undefined) details.push(["Reason", reason]);
+  if (owner !== undefined) details.push(["Owner", owner]);
+  if (party.labels) details.push(["Labels", labelsOf(party)]);
+  details.push(["Session", `${session}, request ${request}`]);
   return [
     element(
       "p",
@@ -234,7 +234,7 @@ export function partyDetails(party) {
     element(
       "dl",
       {},
-      ...terms.flatMap((
+      ...details.flatMap((
         [term, value],
       ) => [element("dt", {}, term), element("dd", {}, element("bdi", {}, value))]),
     ),

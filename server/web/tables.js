@@ -110,7 +110,7 @@ export class LockTable {
     this.#empty.hidden = found.length > 0;
     setText(this.#empty, isLoaded ? emptyMessage(search, isPart) : "Not loaded yet.");
     this.#pager.show({
-      words: `${formatCount(start + 1)}–${formatCount(start + shown.length)} of ${formatCount(found.length)}${
+      label: `${formatCount(start + 1)}–${formatCount(start + shown.length)} of ${formatCount(found.length)}${
         isTruncated ? " or more; search by name prefix to find the rest" : ""
       }`,
       hasBack: this.#page > 0,
@@ -154,7 +154,7 @@ class LockRow {
   element;
   #mode = element("span", { class: "mode" });
   #holder = element("bdi", { class: "who" });
-  #place = element("bdi", { class: "hint" });
+  #location = element("bdi", { class: "hint" });
   #others = element("span", { class: "hint" });
   #reason = element("bdi");
   #age = element("span", { class: "num" });
@@ -171,7 +171,7 @@ class LockRow {
       element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen)),
       cell(
         "holder",
-        element("span", { dir: "ltr" }, this.#holder, " ", this.#mode, this.#others, this.#place),
+        element("span", { dir: "ltr" }, this.#holder, " ", this.#mode, this.#others, this.#location),
       ),
       cell("reason", this.#reason),
       cell("age", this.#age),
@@ -194,7 +194,7 @@ class LockRow {
     const more = heldCount > 1 ? ` and ${formatCount(heldCount - 1)} more` : "";
     setText(this.#holder, slots === undefined ? who : `${heldCount} of ${slots} slots`);
     setText(this.#others, slots === undefined ? more : ` ${who}${more}`);
-    setText(this.#place, holder ? ` ${locationOf(holder)}` : "");
+    setText(this.#location, holder ? ` ${locationOf(holder)}` : "");
     setText(this.#reason, holder?.reason ?? "");
     setText(this.#age, holder ? shortDuration(now - holder.since) : "");
     const longest = waiting.length === 0 ? "" : ` for ${shortDuration(now - sinceOf(waiting))}`;
@@ -332,7 +332,7 @@ export class SessionTable {
     }
     this.#rows = rows;
     reconcileChildren(this.#body, [...rows.values()].map((row) => row.element));
-    this.#pager.show({ words: `Page ${page}`, hasBack: page > 1, hasNext: this.#next !== null });
+    this.#pager.show({ label: `Page ${page}`, hasBack: page > 1, hasNext: this.#next !== null });
   }
 }
 
@@ -398,10 +398,10 @@ class Pager {
     nav.append(this.#back, this.#label, this.#next);
   }
 
-  /** @param {{ readonly words: string, readonly hasBack: boolean, readonly hasNext: boolean }} state */
-  show({ words, hasBack, hasNext }) {
+  /** @param {{ readonly label: string, readonly hasBack: boolean, readonly hasNext: boolean }} state */
+  show({ label, hasBack, hasNext }) {
     this.#nav.hidden = !hasBack && !hasNext;
-    setText(this.#label, words);
+    setText(this.#label, label);
     // Unlike `disabled`, `aria-disabled` lets a focused button keep the focus.
     this.#back.setAttribute("aria-disabled", String(!hasBack));
     this.#next.setAttribute("aria-disabled", String(!hasNext));

@@ -154,7 +154,7 @@ async function measureFailover(): Promise<string> {
     await using bed = new Testbed();
     const cluster = bed.use(new ManagedHosts(bed.directory(), 3, [], { isTuned: false }));
     await cluster.start("--bootstrap");
-    const host = await cluster.concentrate();
+    const host = await cluster.colocateLeaders();
     const otherPorts = cluster.hosts.filter((other) => other !== host).map(({ tcpPort }) => tcpPort);
     const server = { port: host.tcpPort, otherPorts, pids: [] };
     rows.push([title, ...await survive(bed, server, count, () => HOST_FAULTS[title](host))]);

@@ -3,7 +3,7 @@ import { randomBytes } from "node:crypto";
 import { gunzipSync, gzipSync } from "node:zlib";
 import { connect } from "../../client/mod.ts";
 import { TOKENS_PER_SECOND } from "../../server/store/token_floor.ts";
-import { checkRestored, fill, nextToken } from "../support/backup.ts";
+import { checkRestored, fillServer, nextToken } from "../support/backup.ts";
 import { ON_DIRECTORY, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 
@@ -52,7 +52,7 @@ for (const from of STORES) {
         edit((await source.administrator.backup()).file, { token: 2 ** 50 }),
       );
       await nextToken(target.client);
-      const jobs = await fill(source.client);
+      const jobs = await fillServer(source.client);
       const { file, ...summary } = await source.administrator.backup();
       deepEqual([summary.values, summary.jobs, summary.held], [3, 2, []]);
       const lastToken = await nextToken((await source.restart()).client);
@@ -81,7 +81,7 @@ for (const from of STORES) {
     await using source = await openStore("standalone");
     await using target = await openStore(from);
     const { client, administrator } = target;
-    await fill(source.client);
+    await fillServer(source.client);
     const file = edit((await source.administrator.backup()).file, { token: 2 ** 50 });
     const restore = () => administrator.restore(file, { force: true });
     await client.request("own", () => rejects(restore, { code: "BUSY", message: /in use: "own"/ }));
@@ -127,7 +127,7 @@ Deno.test("[P-141] a damaged file is refused, and a file of several chunks is no
 Deno.test("[P-141] an interrupted restore can be repeated, and a complete one cannot", async () => {
   await using source = await openStore("standalone");
   await using target = await openStore("directory");
-  const jobs = await fill(source.client);
+  const jobs = await fillServer(source.client);
   const { file } = await source.administrator.backup();
   const obstacle = `${target.path}/${encodeURIComponent("moved/größe")}.lck`;
   Deno.mkdirSync(obstacle);

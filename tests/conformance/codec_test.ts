@@ -203,7 +203,7 @@ const word = fc.string({ unit: "grapheme", maxLength: 20 }).filter((value) =>
   textFault(value, WORD_BYTES_MAX) === undefined
 );
 const life = fc.integer({ min: LIFE_MS_MIN, max: LIFE_MS_MAX });
-const wish = {
+const acquireFields = {
   id,
   op: fc.constant("acquire" as const),
   mode: modeName,
@@ -223,9 +223,9 @@ const request: fc.Arbitrary<Request> = fc.oneof(
     version: fc.constant(1),
     client: fc.record({ name: text, host: text, pid: id }, { requiredKeys: [] }),
   }),
-  fc.record({ ...wish, name: lockName }, { requiredKeys: ["id", "op", "name"] }),
+  fc.record({ ...acquireFields, name: lockName }, { requiredKeys: ["id", "op", "name"] }),
   fc.record({
-    ...wish,
+    ...acquireFields,
     names: fc.uniqueArray(lockName, { minLength: 1, maxLength: NAMES_PER_REQUEST_MAX }),
   }, { requiredKeys: ["id", "op", "names"] }),
   fc.record({ id, op: fc.constant("release" as const), lock: id }),
@@ -277,7 +277,7 @@ Deno.test("decodeRequest decodes every valid request and round-trips with encode
 });
 
 Deno.test("[P-8] decodeRequest echoes a readable id even if the rest of the request is invalid", () => {
-  const args = fc.constantFrom("acquire", "convert", "renew", "break", "list", "cancel", "__proto__");
+  const operations = fc.constantFrom("acquire", "convert", "renew", "break", "list", "cancel", "__proto__");
   const names = fc.constantFrom(
     "name",
     "mode",
@@ -295,7 +295,7 @@ Deno.test("[P-8] decodeRequest echoes a readable id even if the rest of the requ
     "token",
     "toString",
   );
-  fc.assert(fc.property(id, args, fc.dictionary(names, fc.jsonValue()), (number, op, rest) => {
+  fc.assert(fc.property(id, operations, fc.dictionary(names, fc.jsonValue()), (number, op, rest) => {
     equal(decodeRequest(JSON.stringify({ ...rest, id: number, op })).id, number);
   }));
 });

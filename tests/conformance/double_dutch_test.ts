@@ -61,10 +61,10 @@ for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) 
 
   testDutch(`[D-3] GET ${path} leaves no waiter after its client disconnects`, async (peer) => {
     await peer.request("GET /getLock/a");
-    const leaving = new AbortController();
-    const wait = peer.request(`GET ${path}`, { signal: leaving.signal }).catch(() => undefined);
+    const controller = new AbortController();
+    const wait = peer.request(`GET ${path}`, { signal: controller.signal }).catch(() => undefined);
     await peer.untilWaiting("a", 1);
-    leaving.abort();
+    controller.abort();
     await wait;
     await peer.untilWaiting("a", 0);
   });
@@ -72,7 +72,10 @@ for (const path of ["/getLock/a?timeout=60", "/getlock?lockname=a&timeout=60"]) 
 
 testDutch("[D-3] a lock expires after its lifetime and is no longer listed", async (peer) => {
   const { body: key } = await peer.request("GET /getLock/a/0.1");
-  await eventually("it has ended", async () => (await peer.request("GET /status")).body.locks.length === 0);
+  await eventually(
+    "the lock has expired",
+    async () => (await peer.request("GET /status")).body.locks.length === 0,
+  );
   equal((await peer.request(`GET /releaseLock/a/${key}`)).body, "false");
   notEqual((await peer.request("GET /getLock/a")).body, "false");
 });

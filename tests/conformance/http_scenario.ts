@@ -40,40 +40,40 @@ async function runScenario({ flags = [], limits, steps }: HttpVector): Promise<v
   const peer = new RestPeer(daemon);
   const known = new Map<string, string>();
   for (const step of steps) {
-    const [, request = "", status, wanted = ""] = /^(\S+ \S+) -> (\d+) (.*)$/.exec(step) ?? [];
+    const [, request = "", status, expected = ""] = /^(\S+ \S+) -> (\d+) (.*)$/.exec(step) ?? [];
     const response = await peer.request(
       request.replaceAll(/\{(\w+)\}/g, (hole, name) => known.get(name) ?? hole),
     );
-    const shown = `${step}, received ${response.status} ${JSON.stringify(response.body)}`;
-    equal(response.status, Number(status), shown);
-    const isJson = wanted.startsWith('{"');
-    compare(response.body ?? "", isJson ? JSON.parse(wanted) : wanted, { known, shown });
+    const label = `${step}, received ${response.status} ${JSON.stringify(response.body)}`;
+    equal(response.status, Number(status), label);
+    const isJson = expected.startsWith('{"');
+    compare(response.body ?? "", isJson ? JSON.parse(expected) : expected, { known, label });
   }
 }
 
 interface Comparison {
   readonly known: Map<string, string>;
-  readonly shown: string;
+  readonly label: string;
 }
 
-function compare(got: unknown, wanted: unknown, { known, shown }: Comparison): void {
-  if (typeof wanted === "string") {
-    if (wanted === "*") return;
-    const [, hole] = /^\{(\w+)\}$/.exec(wanted) ?? [];
-    ok(typeof got === "string", shown);
+function compare(actual: unknown, expected: unknown, { known, label }: Comparison): void {
+  if (typeof expected === "string") {
+    if (expected === "*") return;
+    const [, hole] = /^\{(\w+)\}$/.exec(expected) ?? [];
+    ok(typeof actual === "string", label);
     if (hole !== undefined) {
       // Check the key's format, so that a response such as `false` is not captured as a key.
-      ok(/^[A-Za-z0-9_-]{32}$/.test(got), shown);
-      equal(got, known.get(hole) ?? got, shown);
-      known.set(hole, got);
-    } else if (wanted.endsWith("*")) ok(got.startsWith(wanted.slice(0, -1)), shown);
-    else equal(got, wanted, shown);
+      ok(/^[A-Za-z0-9_-]{32}$/.test(actual), label);
+      equal(actual, known.get(hole) ?? actual, label);
+      known.set(hole, actual);
+    } else if (expected.endsWith("*")) ok(actual.startsWith(expected.slice(0, -1)), label);
+    else equal(actual, expected, label);
     return;
   }
-  if (typeof wanted !== "object" || wanted === null) return equal(got, wanted, shown);
-  ok(typeof got === "object" && got !== null, shown);
-  deepEqual(Object.keys(got), Object.keys(wanted), shown);
-  for (const [field, value] of Object.entries(wanted)) {
-    compare((got as Record<string, unknown>)[field], value, { known, shown });
+  if (typeof expected !== "object" || expected === null) return equal(actual, expected, label);
+  ok(typeof actual === "object" && actual !== null, label);
+  deepEqual(Object.keys(actual), Object.keys(expected), label);
+  for (const [field, value] of Object.entries(expected)) {
+    compare((actual as Record<string, unknown>)[field], value, { known, label });
   }
 }

@@ -74,7 +74,10 @@ test("[P-108] a run whose lock ends without an outcome has died, and is repeated
   deepEqual(await summary(other), ["running", "running app1"]);
   await rejects(other.removeJob("job"), { code: "BUSY" });
   await one.close();
-  await eventually("the death shows", async () => (await summary(other)).join() === "failed,died app1");
+  await eventually(
+    "the run is listed as died",
+    async () => (await summary(other)).join() === "failed,died app1",
+  );
   await other.once("job", YEARLY, work);
   deepEqual(await summary(other), ["ok", "succeeded app2", "died app1"]);
 });
@@ -123,24 +126,24 @@ test(
   "[P-124] [P-125] a job can start with the next period, and be paused during a run",
   async (one, other) => {
     // The period of this schedule began half a year ago.
-    const terms = { schedule: `0 0 1 ${(new Date().getMonth() + 6) % 12 + 1} *` };
-    equal(await skipOf(one.once("new", { ...terms, startNext: true }, never)), "deferred");
+    const params = { schedule: `0 0 1 ${(new Date().getMonth() + 6) % 12 + 1} *` };
+    equal(await skipOf(one.once("new", { ...params, startNext: true }, never)), "deferred");
     deepEqual(await summary(other), ["ok"]);
     ok(await other.removeJob("new"));
     deepEqual([await one.pauseJob("job"), await one.resumeJob("job")], [false, false]);
     await rejects(
-      one.once("job", terms, async () => fail(`paused: ${await other.pauseJob("job")}`)),
+      one.once("job", params, async () => fail(`paused: ${await other.pauseJob("job")}`)),
       /paused: true/,
     );
-    equal(await skipOf(one.once("job", terms, never)), "paused");
+    equal(await skipOf(one.once("job", params, never)), "paused");
     deepEqual(await summary(one), ["paused", "failed app1"]);
     match((await one.jobs())[0]!.pausedBy!, /@app2/);
     ok(await other.resumeJob("job"));
     deepEqual(await summary(one), ["ok", "failed app1"]);
-    equal(await skipOf(one.once("job", terms, work)), "ran");
+    equal(await skipOf(one.once("job", params, work)), "ran");
     await other.pauseJob("job");
     await other.removeJob("job");
-    equal(await skipOf(one.once("job", terms, work)), "ran", "removing a job ends its pause");
+    equal(await skipOf(one.once("job", params, work)), "ran", "removing a job ends its pause");
   },
 );
 
@@ -170,7 +173,7 @@ test(
       startJob(await one.acquire("silent", { maxHold: "1s" }), YEARLY, performance.now()),
     ]);
     const expected = Array(3).fill("failed,timed-out app1").join();
-    await eventually("all have timed out", async () => (await summary(other)).join() === expected);
+    await eventually("all three runs have timed out", async () => (await summary(other)).join() === expected);
   },
 );
 
@@ -198,7 +201,10 @@ for (const flags of [[], ["--standalone"]]) {
       deepEqual(await later.jobs({ prefix: name }), [{ name, status: "damaged", runs: [] }]);
       ok(await later.removeJob(name));
     }
-    ok(await later.removeJob((await later.jobs())[0]!.name), "the name under which it is listed");
+    ok(
+      await later.removeJob((await later.jobs())[0]!.name),
+      "a damaged job can be removed by its listed name",
+    );
     deepEqual(await statuses(), ["ok", "ok"]);
   });
 }
@@ -233,7 +239,7 @@ Deno.test("[P-108] a page of jobs with long errors stays small", async () => {
   for (let run = 0; run < 600; run++) {
     await rejects(client.once(`job${run % 60}`, { ...YEARLY, force: true }, () => fail("x".repeat(3_000))));
   }
-  const page = await client.jobClient.ask("jobs", {});
+  const page = await client.jobClient.request("jobs", {});
   ok(JSON.stringify(page).length < 250_000);
   equal((await client.jobs()).length, 60);
 });

@@ -34,17 +34,17 @@ function bytesOf({ hex }: Pick<GobVector, "hex">): Uint8Array<ArrayBuffer> {
 
 /** Returns the session's responses as Go would encode them. */
 function sessionResponses(): Uint8Array<ArrayBuffer> {
-  const answers = SESSION.messages.map((request, index) => ({
+  const responses = SESSION.messages.map((request, index) => ({
     ...request as object,
     ...SESSION_OUTCOMES[index],
   }));
-  return encoded(...answers);
+  return encoded(...responses);
 }
 
 /** Encodes responses as one gob stream. */
-function encoded(...answers: readonly unknown[]): Uint8Array<ArrayBuffer> {
+function encoded(...responses: readonly unknown[]): Uint8Array<ArrayBuffer> {
   const stream = new GobEncoder();
-  return Uint8Array.from(answers.flatMap((answer) => [...stream.encode(JSON.stringify(answer))]));
+  return Uint8Array.from(responses.flatMap((response) => [...stream.encode(JSON.stringify(response))]));
 }
 
 for (const vector of VECTORS.filter(({ kind }) => kind === "requests")) {
@@ -93,9 +93,13 @@ Deno.test("[L-14] the gob decoder rejects a length or type id of more than 8 byt
 });
 
 Deno.test("[L-13] the gob encoder echoes a name of any length", () => {
-  const answer = { ...SESSION.messages[0] as object, LockName: "a".repeat(500_000), ...SESSION_OUTCOMES[0] };
+  const response = {
+    ...SESSION.messages[0] as object,
+    LockName: "a".repeat(500_000),
+    ...SESSION_OUTCOMES[0],
+  };
   equal(
-    encoded(answer).filter((byte) => byte === 0x61).length > 500_000,
+    encoded(response).filter((byte) => byte === 0x61).length > 500_000,
     true,
   );
 });
@@ -131,7 +135,7 @@ Deno.test("[L-13] gob is detected on TCP regardless of the Go release", async ()
   const vector = VECTORS.find(({ name }) => name === "an acquire as Go 1.26 writes it")!;
   await socket.write(bytesOf(vector));
   const expected = encoded({ ...vector.messages[0]!, ...SESSION_OUTCOMES[0] });
-  deepEqual(await within("an answer", readCount(socket, expected.length)), expected);
+  deepEqual(await within("a response", readCount(socket, expected.length)), expected);
 });
 
 Deno.test("[P-89] a gob client on the HTTP port gets a gob error naming the correct port", async () => {
@@ -142,7 +146,7 @@ Deno.test("[P-89] a gob client on the HTTP port gets a gob error naming the corr
   const Reason = `This port speaks HTTP/1.1. TCP clients are served on port ${daemon.tcpPort}.`;
   const request = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
   const expected = encoded({ ...request, Result: 3, Reason, IsLocked: false });
-  deepEqual(await within("an answer", readCount(socket, expected.length + 1)), expected);
+  deepEqual(await within("a response", readCount(socket, expected.length + 1)), expected);
 });
 
 Deno.test("[L-13] a WebSocket responds in the encoding of each request, gob or JSON", async () => {
@@ -154,13 +158,13 @@ Deno.test("[L-13] a WebSocket responds in the encoding of each request, gob or J
   const { messages: [request] } = VECTORS.find(({ name }) => name === "the longest lock name")!;
   for (const Reason of ["", "no-op"]) {
     await peer.write(webSocketBytes({ opcode: OPCODE.binary, payload }));
-    const answer = { ...request as object, Result: 2, Reason, IsLocked: true };
+    const response = { ...request as object, Result: 2, Reason, IsLocked: true };
     const frame = await peer.receive();
     equal(frame?.opcode, OPCODE.binary);
-    deepEqual(frame.payload, encoded(answer));
+    deepEqual(frame.payload, encoded(response));
     await peer.sendText(JSON.stringify(request));
     const text = await peer.receive();
-    deepEqual(JSON.parse(new TextDecoder().decode(text?.payload)), { ...answer, Reason: "no-op" });
+    deepEqual(JSON.parse(new TextDecoder().decode(text?.payload)), { ...response, Reason: "no-op" });
   }
 });
 
@@ -188,8 +192,8 @@ Deno.test("[L-14] an invalid gob stream gets a bad request response and is close
   using socket = await Deno.connect({ port: daemon.tcpPort });
   await socket.write(Uint8Array.of(3, 0xff, 0x82, 0));
   const Reason = "Invalid gob message: expected a distrilock 0.1 LockRequest.";
-  const answer = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "", Result: 3, Reason };
-  const expected = encoded({ ...answer, IsLocked: false });
+  const response = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "", Result: 3, Reason };
+  const expected = encoded({ ...response, IsLocked: false });
   deepEqual(await readCount(socket, expected.length + 1), expected);
 });
 
@@ -219,12 +223,12 @@ for (
 }
 
 for (
-  const [what, { sent, answered }] of Object.entries({
+  const [what, { sent, expectedError }] of Object.entries({
     "a bad request": {
       sent: bytesOf(VECTORS.find(({ name }) => name === "a request of zeros")!),
-      answered: "UNAUTHENTICATED: ",
+      expectedError: "UNAUTHENTICATED: ",
     },
-    "a part of a request": { sent: bytesOf(SESSION).subarray(0, 20), answered: "TIMEOUT: " },
+    "a part of a request": { sent: bytesOf(SESSION).subarray(0, 20), expectedError: "TIMEOUT: " },
   })
 ) {
   Deno.test(`[L-15] [P-12] an unauthenticated gob client cannot keep its TCP connection open by ${what}`, async () => {
@@ -237,7 +241,7 @@ for (
     using socket = await Deno.connect({ port: daemon.tcpPort });
     await socket.write(sent);
     const bytes = await within("the end of the connection", readCount(socket, 4_096));
-    deepEqual(new TextDecoder("latin1").decode(bytes).match(/[A-Z]+: /g), [answered]);
+    deepEqual(new TextDecoder("latin1").decode(bytes).match(/[A-Z]+: /g), [expectedError]);
   });
 }
 
@@ -277,7 +281,10 @@ Deno.test("[L-16] both ports send TCP keepalives within 30 s and drop unresponsi
   await readCount(tcp, 1);
   using _webSocket = await RawWebSocket.connect(daemon, "/distrilock");
   for (const port of [daemon.tcpPort, daemon.httpPort]) {
-    const seconds = await eventually("all is acknowledged", () => secondsToKeepAlive(port));
+    const seconds = await eventually(
+      "the connection's keepalive timer is running",
+      () => secondsToKeepAlive(port),
+    );
     equal(seconds <= 30, true, `${port}: ${seconds}`);
     deepEqual(userTimeouts(port), [60_000, 60_000]);
   }
@@ -300,7 +307,7 @@ Deno.test("[L-10] [P-13] a WebSocket that disconnects while its upgrade is queue
     await socket.closeWrite();
     await readCount(socket, 1_000);
   });
-  await within("the daemon closes all", Promise.all(closed));
+  await within("the daemon closes every connection", Promise.all(closed));
   await eventually("no session is left", async () => {
     const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/status`);
     return (await response.json()).counts.sessions === 0;

@@ -11,11 +11,11 @@ import { withLimit } from "../support/limits.ts";
 
 testScenarios("legacy_json.json");
 
-async function connectTo(place: DaemonAddress): Promise<RawWebSocket> {
-  return await RawWebSocket.connect(place, "/distrilock");
+async function connectTo(address: DaemonAddress): Promise<RawWebSocket> {
+  return await RawWebSocket.connect(address, "/distrilock");
 }
 
-async function ask(
+async function send(
   peer: RawWebSocket,
   Command: number,
   LockName: string,
@@ -53,7 +53,7 @@ Deno.test("[L-1] a peer may stay idle indefinitely, even before its first reques
   using unauthenticated = await RawWebSocket.connect(daemon);
   // Once a native peer that connected later is dropped, the timeout has passed for both.
   equal((await unauthenticated.receiveAll()).status, 1008);
-  deepEqual(await ask(peer, COMMAND.acquire, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
+  deepEqual(await send(peer, COMMAND.acquire, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
 
 Deno.test("[L-10] a busy peer that ignores pings keeps its lock", async () => {
@@ -64,13 +64,13 @@ Deno.test("[L-10] a busy peer that ignores pings keeps its lock", async () => {
     withLimit("requestTimeoutMs", 1_000),
   ]);
   using peer = await connectTo(daemon);
-  equal((await ask(peer, COMMAND.acquire, "a")).Result, RESULT.success);
+  equal((await send(peer, COMMAND.acquire, "a")).Result, RESULT.success);
   await using native = await connectRaw(daemon, "tcp");
   using http = await Deno.connect({ port: daemon.httpPort });
   // Once idle peers that connected later are dropped, all daemon timeouts have passed.
   while (await native.receive() !== undefined);
   while (await http.read(new Uint8Array(1_024)) !== null);
-  deepEqual(await ask(peer, COMMAND.verify, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
+  deepEqual(await send(peer, COMMAND.verify, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
 });
 
 Deno.test("a silent native WebSocket peer keeps its lock as long as --heartbeat allows", async () => {
@@ -97,7 +97,7 @@ Deno.test("[L-5] locks are stored in <name>.lck, including the names . and ..", 
   await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
   using peer = await connectTo(daemon);
   for (const name of ["nightly", "A-b_c.9", ".", ".."]) {
-    equal((await ask(peer, COMMAND.acquire, name)).Result, RESULT.success);
+    equal((await send(peer, COMMAND.acquire, name)).Result, RESULT.success);
   }
   const files = await eventually("four files are locked", () => {
     const locked = lockedFiles(directory.path);
@@ -112,13 +112,17 @@ Deno.test("[L-6] a stale lock file is not a lock, whatever it contains", async (
   using peer = await connectTo(daemon);
   for (const [name, text] of [["empty", ""], ["pid", "4711\n"], ["noise", "\0\xff".repeat(5_000)]] as const) {
     Deno.writeTextFileSync(`${directory.path}/${name}.lck`, text);
-    deepEqual(await ask(peer, COMMAND.peek, name), { Result: RESULT.success, Reason: "", IsLocked: false });
-    deepEqual(await ask(peer, COMMAND.release, name), {
+    deepEqual(await send(peer, COMMAND.peek, name), { Result: RESULT.success, Reason: "", IsLocked: false });
+    deepEqual(await send(peer, COMMAND.release, name), {
       Result: RESULT.failed,
       Reason: REASON.notFound,
       IsLocked: false,
     });
-    deepEqual(await ask(peer, COMMAND.acquire, name), { Result: RESULT.success, Reason: "", IsLocked: true });
+    deepEqual(await send(peer, COMMAND.acquire, name), {
+      Result: RESULT.success,
+      Reason: "",
+      IsLocked: true,
+    });
   }
 });
 
@@ -128,18 +132,18 @@ Deno.test("[L-7] a lock granted by another daemon is reported as held by a diffe
   await using two = await startDaemon(directory.path, [ON_DIRECTORY]);
   using holder = await connectTo(one);
   using peer = await connectTo(two);
-  equal((await ask(holder, COMMAND.acquire, "a")).Result, RESULT.success);
+  equal((await send(holder, COMMAND.acquire, "a")).Result, RESULT.success);
   const refused = { Result: RESULT.failed, Reason: REASON.otherProcess, IsLocked: true };
-  deepEqual(await ask(peer, COMMAND.acquire, "a"), refused);
+  deepEqual(await send(peer, COMMAND.acquire, "a"), refused);
   // The result stays the same once the holder note identifies the holder.
   await using watcher = await connectRaw(two, "tcp");
   await eventually("the holder is known", async () => {
-    const answer = await watcher.request({ id: 2, op: "who", name: "a" });
-    return answer.externalHolder;
+    const response = await watcher.request({ id: 2, op: "who", name: "a" });
+    return response.externalHolder;
   });
-  deepEqual(await ask(peer, COMMAND.acquire, "a"), refused);
-  deepEqual(await ask(peer, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
-  deepEqual(await ask(peer, COMMAND.release, "a"), {
+  deepEqual(await send(peer, COMMAND.acquire, "a"), refused);
+  deepEqual(await send(peer, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
+  deepEqual(await send(peer, COMMAND.release, "a"), {
     Result: RESULT.failed,
     Reason: REASON.notFound,
     IsLocked: false,
@@ -150,10 +154,10 @@ Deno.test("[L-9] verify fails after the lock file is removed, and does not reacq
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
   using peer = await connectTo(daemon);
-  equal((await ask(peer, COMMAND.acquire, "a")).Result, RESULT.success);
+  equal((await send(peer, COMMAND.acquire, "a")).Result, RESULT.success);
   Deno.removeSync(`${directory.path}/a.lck`);
   const lost = { Result: RESULT.failed, Reason: REASON.notFound, IsLocked: false };
-  deepEqual(await ask(peer, COMMAND.verify, "a"), lost);
-  deepEqual(await ask(peer, COMMAND.verify, "a"), lost);
-  deepEqual(await ask(peer, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: false });
+  deepEqual(await send(peer, COMMAND.verify, "a"), lost);
+  deepEqual(await send(peer, COMMAND.verify, "a"), lost);
+  deepEqual(await send(peer, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: false });
 });

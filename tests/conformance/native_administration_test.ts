@@ -1,10 +1,10 @@
 // Administrative requests, over both transports.
 import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert/strict";
 import { eventually } from "../support/eventually.ts";
-import { detached, graceful, resumed } from "../support/graceful.ts";
+import { openResumable, resumeSession, untilDetached } from "../support/resumable_sessions.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
 import { ON_DIRECTORY, ONE_SERVER } from "../support/daemon.ts";
-import { rule } from "../support/stage.ts";
+import { rule } from "../support/protocol_fixture.ts";
 
 rule("[P-45] releaseAll releases every lock and leaves waits pending", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];
@@ -53,20 +53,20 @@ rule("[P-46] sessions returns a paginated list of sessions", async ({ connect, t
   await peer.request({ id: 2, op: "acquire", name: "x" });
   await peers[1]?.send({ id: 2, op: "acquire", name: "x" });
   await peers[1]?.request({ id: 3, op: "ping" });
-  const seen: RawMessage[] = [];
+  const listed: RawMessage[] = [];
   let after: string | null = "";
   for (let id = 3; after !== null; id++) {
     const page: RawMessage = await peer.request({ id, op: "sessions", after, limit: 2 });
     ok(page.sessions.length <= 2);
-    seen.push(...page.sessions);
+    listed.push(...page.sessions);
     after = page.next;
   }
-  deepEqual(seen.map(({ session }) => session), seen.map(({ session }) => session).toSorted());
+  deepEqual(listed.map(({ session }) => session), listed.map(({ session }) => session).toSorted());
   deepEqual(
-    seen.map(({ client, state, locks, waits }) => [client.name, state, locks, waits]).toSorted(),
+    listed.map(({ client, state, locks, waits }) => [client.name, state, locks, waits]).toSorted(),
     [["a", "connected", 1, 0], ["b", "connected", 0, 1], ["c", "connected", 0, 0]],
   );
-  for (const one of seen) {
+  for (const one of listed) {
     deepEqual([one.transport, one.subject], [transport, "anybody"]);
     ok(Math.abs(Date.now() - one.since) < 60_000);
     deepEqual([one.grace, one.expires, one.secret], [undefined, undefined, undefined]);
@@ -77,7 +77,7 @@ rule("[P-46] sessions returns a paginated list of sessions", async ({ connect, t
 rule(
   "[P-47] [P-54] kick terminates a session, sends the reason and releases its locks",
   async ({ connect }) => {
-    const { peer, resume, hello } = await graceful(connect);
+    const { peer, resume, hello } = await openResumable(connect);
     const admin = await connect();
     await peer.request({ id: 2, op: "acquire", name: "a" });
     const kick = { op: "kick", session: hello.session, reason: "it hangs" };
@@ -86,7 +86,7 @@ rule(
     deepEqual(await peer.receive(), { push: "closing", reason: "kicked: it hangs" });
     equal(await peer.receive(), undefined);
     equal((await admin.request({ id: 4, op: "acquire", name: "a", wait: 0 })).ok, true);
-    equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
+    equal((await resumeSession(connect, resume)).hello.error.code, "SESSION_GONE");
     equal((await admin.request({ id: 5, ...kick })).error.code, "SESSION_GONE");
   },
 );
@@ -94,16 +94,16 @@ rule(
 rule(
   "[P-47] kick works on the caller's session, and on detached sessions, which get the reason later",
   async ({ connect }) => {
-    const { peer, resume, hello } = await graceful(connect);
+    const { peer, resume, hello } = await openResumable(connect);
     const admin = await connect({ hello: false });
     const own = await admin.request({ id: 1, op: "hello", version: 1 });
     peer.end();
-    await detached(admin, hello.session, 100);
+    await untilDetached(admin, hello.session, 100);
     equal((await admin.request({ id: 2, op: "kick", session: hello.session, reason: "gone" })).ok, true);
-    const { error } = (await resumed(connect, resume)).hello;
+    const { error } = (await resumeSession(connect, resume)).hello;
     deepEqual([error.code, error.message], ["SESSION_GONE", "Cannot resume the session: kicked: gone."]);
     const guess = { ...resume, secret: "A".repeat(22) };
-    doesNotMatch((await resumed(connect, guess)).hello.error.message, /kicked/);
+    doesNotMatch((await resumeSession(connect, guess)).hello.error.message, /kicked/);
     equal((await admin.request({ id: 3, op: "sessions" })).sessions.length, 1);
     equal((await admin.request({ id: 4, op: "kick", session: own.session, reason: "enough" })).ok, true);
     equal((await admin.receive()).push, "closing");
@@ -134,9 +134,9 @@ rule("[P-48] status reports the daemon's state", async ({ connect, directory }) 
 
 rule(
   "[P-49] [P-51] drain shuts the daemon down but lets a disconnected holder resume",
-  async ({ connect, place }) => {
-    const { peer, resume } = await graceful(connect);
-    const idle = await graceful(connect);
+  async ({ connect, address }) => {
+    const { peer, resume } = await openResumable(connect);
+    const idle = await openResumable(connect);
     const admin = await connect();
     await peer.request({ id: 2, op: "acquire", name: "a" });
     peer.end();
@@ -145,8 +145,8 @@ rule(
     equal(closesIn, 30_000);
     deepEqual(await admin.receive(), { push: "draining", closesIn: 30_000 });
     equal(await admin.receive(), undefined);
-    equal((await resumed(connect, idle.resume)).hello.error.code, "SESSION_GONE");
-    const again = await resumed(connect, resume);
+    equal((await resumeSession(connect, idle.resume)).hello.error.code, "SESSION_GONE");
+    const again = await resumeSession(connect, resume);
     equal(again.hello.locks.length, 1);
     const { push, closesIn: left } = await again.peer.receive();
     equal(push, "draining");
@@ -155,7 +155,7 @@ rule(
     equal((await again.peer.request({ id: 4, op: "release", lock: 2 })).ok, true);
     equal(await again.peer.receive(), undefined);
     for (const left of [admin, again.peer]) left.end();
-    await eventually("nobody listens", () => isRefused(place.tcpPort));
+    await eventually("the daemon has closed its TCP port", () => isRefused(address.tcpPort));
   },
   [ONE_SERVER],
 );

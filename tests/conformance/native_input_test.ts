@@ -2,7 +2,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { input, overTcp, readToEnd } from "../support/hostile_input.ts";
+import { readToEnd, sendOverTcp, testHostileInput } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { OPCODE, RawWebSocket, webSocketBytes, type WebSocketFrame } from "../support/raw_web_socket.ts";
 import { runsOf, sampleOf } from "../support/short_run.ts";
@@ -15,15 +15,15 @@ function parseResponses(text: string): { id: number | null; error?: { code: stri
   return text.split("\n").filter((line) => line !== "").map((line) => JSON.parse(line));
 }
 
-input("random bytes are harmless on TCP, HTTP and WebSocket", async (daemon) => {
+testHostileInput("random bytes are harmless on TCP, HTTP and WebSocket", async (daemon) => {
   const random = randomFrom(SEED);
   for (let round = 0; round < runsOf(60); round++) {
     const bytes = Uint8Array.from({ length: 1 + random(3_000) }, () => random(256));
     const opening = [new Uint8Array(0), ENCODER.encode("{"), ENCODER.encode(HELLO)][round % 3]!;
-    const text = await overTcp(daemon, [opening, bytes]);
+    const text = await sendOverTcp(daemon, [opening, bytes]);
     // Garbage gets one error line from the text protocol, or a gob response from the gob protocol.
     const responses = text.startsWith("{") ? parseResponses(text) : [];
-    ok(responses.every(({ id, error }) => id === 1 || error), "noise is never carried out");
+    ok(responses.every(({ id, error }) => id === 1 || error), "random bytes are never executed as a request");
     using socket = await RawWebSocket.connect(daemon);
     await socket.sendText(HELLO);
     await socket.write(
@@ -43,7 +43,7 @@ const VALID = [
   '{"id":6,"op":"list","prefix":"other","limit":10}',
 ];
 
-input("each mutation of a valid frame gets a response or an error", async (daemon) => {
+testHostileInput("each mutation of a valid frame gets a response or an error", async (daemon) => {
   const random = randomFrom(SEED);
   const pieces = [
     "",
@@ -72,7 +72,7 @@ input("each mutation of a valid frame gets a response or an error", async (daemo
       frame !== ""
     );
     const responses = parseResponses(
-      await overTcp(daemon, [ENCODER.encode(HELLO + frames.join("\n") + "\n")]),
+      await sendOverTcp(daemon, [ENCODER.encode(HELLO + frames.join("\n") + "\n")]),
     );
     // Only an acquire that is still waiting at disconnect gets no response.
     ok(responses.length <= frames.length + 1);
@@ -82,12 +82,12 @@ input("each mutation of a valid frame gets a response or an error", async (daemo
   }
 });
 
-input("[P-6] a frame truncated by a disconnect is never executed", async (daemon) => {
+testHostileInput("[P-6] a frame truncated by a disconnect is never executed", async (daemon) => {
   const frame = '{"id":2,"op":"acquire","name":"half"}';
   for (let length = 1; length <= frame.length; length++) {
     // The longest prefix lacks only the newline.
     const [hello, ...more] = parseResponses(
-      await overTcp(daemon, [ENCODER.encode(HELLO + frame.slice(0, length))]),
+      await sendOverTcp(daemon, [ENCODER.encode(HELLO + frame.slice(0, length))]),
     );
     deepEqual([hello?.id, more], [1, []]);
   }
@@ -102,22 +102,22 @@ input("[P-6] a frame truncated by a disconnect is never executed", async (daemon
   }
 });
 
-input("[P-7] responses do not depend on packet boundaries", async (daemon) => {
+testHostileInput("[P-7] responses do not depend on packet boundaries", async (daemon) => {
   const stream = ENCODER.encode(
     `${HELLO}\r\n{"id":2,"op":"acquire","name":"cut","reason":"ä€😀"}\n[]\n{"id":3,"op":"who","name":"cut"}\r\n`,
   );
   const comparable = (text: string) => {
-    return parseResponses(text).map((answer) =>
-      JSON.stringify(answer).replaceAll(/"(session|token|since|now)":("[^"]*"|\d+)/g, '"$1":0')
+    return parseResponses(text).map((response) =>
+      JSON.stringify(response).replaceAll(/"(session|token|since|now)":("[^"]*"|\d+)/g, '"$1":0')
     );
   };
-  const whole = comparable(await overTcp(daemon, [stream]));
+  const whole = comparable(await sendOverTcp(daemon, [stream]));
   equal(whole.length, 4);
   match(whole[3]!, /ä€😀/);
   const cuts = stream.keys().map((at) => [stream.subarray(0, at), stream.subarray(at)]);
   const singly = Array.from(stream, (byte) => Uint8Array.of(byte));
   for (const parts of sampleOf([singly, ...cuts])) {
-    deepEqual(comparable(await overTcp(daemon, parts)), whole);
+    deepEqual(comparable(await sendOverTcp(daemon, parts)), whole);
     await eventually("the lock is free again", async () => {
       await using watcher = await connect(daemon.url);
       return (await watcher.who("cut")).heldCount === 0;
@@ -125,18 +125,18 @@ input("[P-7] responses do not depend on packet boundaries", async (daemon) => {
   }
 });
 
-input("[P-8] 100 requests in one packet each get one response, in order", async (daemon) => {
+testHostileInput("[P-8] 100 requests in one packet each get one response, in order", async (daemon) => {
   const requests = Array.from({ length: 100 }, (_, index) => {
     const id = index + 2;
     return index % 2 ? { id, op: "release", lock: id - 1 } : { id, op: "acquire", name: "same", wait: 0 };
   });
   const packet = HELLO + requests.map((request) => JSON.stringify(request)).join("\n") + "\n";
-  const responses = parseResponses(await overTcp(daemon, [ENCODER.encode(packet)]));
+  const responses = parseResponses(await sendOverTcp(daemon, [ENCODER.encode(packet)]));
   deepEqual(responses.map(({ id }) => id), [1, ...requests.map(({ id }) => id)]);
   ok(responses.every(({ error }) => error === undefined));
 });
 
-input(
+testHostileInput(
   "[P-15] a WebSocket is read from bye to its close frame, to avoid a connection reset",
   async (daemon) => {
     using socket = await RawWebSocket.connect(daemon);
@@ -162,31 +162,34 @@ function joined(frames: readonly WebSocketFrame[]): Uint8Array {
   return Uint8Array.from(frames.flatMap((frame) => [...webSocketBytes(frame)]));
 }
 
-input("[P-13] a half-closed connection is closed after its pending responses", async (daemon) => {
+testHostileInput("[P-13] a half-closed connection is closed after its pending responses", async (daemon) => {
   const responses = parseResponses(
-    await overTcp(daemon, [ENCODER.encode(`${HELLO}{"id":2,"op":"acquire","name":"a"}\n`)]),
+    await sendOverTcp(daemon, [ENCODER.encode(`${HELLO}{"id":2,"op":"acquire","name":"a"}\n`)]),
   );
   deepEqual(responses.map(({ id, error }) => [id, error]), [[1, undefined], [2, undefined]]);
   await using successor = await connect(daemon.url);
   ok(await successor.tryAcquire("a"));
 });
 
-input("[P-1] a connection whose first byte is not { does not use the native protocol", async (daemon) => {
-  const hello = HELLO.trimEnd();
-  for (
-    const opening of [
-      "hello\n",
-      `\n${hello}\n`,
-      ` ${hello}\n`,
-      "\uFEFF{}\n",
-    ]
-  ) {
-    const text = await overTcp(daemon, [ENCODER.encode(opening)]);
-    match(text, /^ERR - BAD_REQUEST .*\n$/);
-  }
-});
+testHostileInput(
+  "[P-1] a connection whose first byte is not { does not use the native protocol",
+  async (daemon) => {
+    const hello = HELLO.trimEnd();
+    for (
+      const opening of [
+        "hello\n",
+        `\n${hello}\n`,
+        ` ${hello}\n`,
+        "\uFEFF{}\n",
+      ]
+    ) {
+      const text = await sendOverTcp(daemon, [ENCODER.encode(opening)]);
+      match(text, /^ERR - BAD_REQUEST .*\n$/);
+    }
+  },
+);
 
-input("[P-4] invalid UTF-8 gets BAD_REQUEST and closes the connection", async (daemon) => {
+testHostileInput("[P-4] invalid UTF-8 gets BAD_REQUEST and closes the connection", async (daemon) => {
   const bytes = Uint8Array.of(
     ...ENCODER.encode('{"id":2,"op":"who","name":"'),
     0xff,
@@ -194,11 +197,13 @@ input("[P-4] invalid UTF-8 gets BAD_REQUEST and closes the connection", async (d
     ...ENCODER.encode('"}\n'),
   );
   const late = ENCODER.encode('{"id":3,"op":"acquire","name":"late"}\n');
-  const [, answer, ...more] = parseResponses(await overTcp(daemon, [ENCODER.encode(HELLO), bytes, late]));
-  deepEqual([answer?.id, answer?.error?.code, more], [null, "BAD_REQUEST", []]);
+  const [, response, ...more] = parseResponses(
+    await sendOverTcp(daemon, [ENCODER.encode(HELLO), bytes, late]),
+  );
+  deepEqual([response?.id, response?.error?.code, more], [null, "BAD_REQUEST", []]);
 });
 
-input(
+testHostileInput(
   "[P-4] invalid UTF-8 closes a WebSocket, and later messages are not executed",
   async (daemon) => {
     using socket = await RawWebSocket.connect(daemon);
@@ -208,32 +213,38 @@ input(
     await socket.write(
       Uint8Array.from(payloads.flatMap((payload) => [...webSocketBytes({ opcode: OPCODE.text, payload })])),
     );
-    deepEqual((await within("the end", socket.receiveAll())).messages, []);
+    deepEqual((await within("the WebSocket closes", socket.receiveAll())).messages, []);
   },
 );
 
-input("[P-2] a binary frame gets BAD_REQUEST and closes the WebSocket with 1003", async (daemon) => {
-  using socket = await RawWebSocket.connect(daemon);
-  await socket.sendText(HELLO);
-  await socket.write(
-    webSocketBytes({ opcode: OPCODE.binary, payload: ENCODER.encode('{"id":2,"op":"list"}') }),
-  );
-  const { messages, status } = await socket.receiveAll();
-  const [, answer, ...more] = messages.map((text) => JSON.parse(text));
-  deepEqual([answer?.id, answer?.error?.code, more, status], [null, "BAD_REQUEST", [], 1003]);
-});
+testHostileInput(
+  "[P-2] a binary frame gets BAD_REQUEST and closes the WebSocket with 1003",
+  async (daemon) => {
+    using socket = await RawWebSocket.connect(daemon);
+    await socket.sendText(HELLO);
+    await socket.write(
+      webSocketBytes({ opcode: OPCODE.binary, payload: ENCODER.encode('{"id":2,"op":"list"}') }),
+    );
+    const { messages, status } = await socket.receiveAll();
+    const [, response, ...more] = messages.map((text) => JSON.parse(text));
+    deepEqual([response?.id, response?.error?.code, more, status], [null, "BAD_REQUEST", [], 1003]);
+  },
+);
 
-input("[P-2] a WebSocket message may be fragmented, with a ping between fragments", async (daemon) => {
-  using socket = await RawWebSocket.connect(daemon);
-  const hello = ENCODER.encode(HELLO);
-  await socket.write(webSocketBytes({ opcode: OPCODE.text, payload: hello.slice(0, 9), last: false }));
-  await socket.write(webSocketBytes({ opcode: OPCODE.ping, payload: ENCODER.encode("still there?") }));
-  await socket.write(webSocketBytes({ opcode: OPCODE.continuation, payload: hello.slice(9) }));
-  const received = [await socket.receive(), await socket.receive()];
-  deepEqual(received.map((frame) => frame?.opcode).sort(), [OPCODE.text, OPCODE.pong]);
-});
+testHostileInput(
+  "[P-2] a WebSocket message may be fragmented, with a ping between fragments",
+  async (daemon) => {
+    using socket = await RawWebSocket.connect(daemon);
+    const hello = ENCODER.encode(HELLO);
+    await socket.write(webSocketBytes({ opcode: OPCODE.text, payload: hello.slice(0, 9), last: false }));
+    await socket.write(webSocketBytes({ opcode: OPCODE.ping, payload: ENCODER.encode("still there?") }));
+    await socket.write(webSocketBytes({ opcode: OPCODE.continuation, payload: hello.slice(9) }));
+    const received = [await socket.receive(), await socket.receive()];
+    deepEqual(received.map((frame) => frame?.opcode).sort(), [OPCODE.text, OPCODE.pong]);
+  },
+);
 
-input("an unsupported HTTP request gets a problem document", async (daemon) => {
+testHostileInput("an unsupported HTTP request gets a problem document", async (daemon) => {
   const origin = `http://127.0.0.1:${daemon.httpPort}`;
   for (
     const [path, status] of [["/web", 404], ["/v1/ws/", 404], ["/v1/ws", 426], ["/v1/lock/a", 404]] as const
@@ -248,28 +259,31 @@ input("an unsupported HTTP request gets a problem document", async (daemon) => {
   }
 });
 
-input("[P-89] a client on the wrong port is given the correct port in its own protocol", async (daemon) => {
-  const say = async (port: number, text: string) => {
-    using socket = await Deno.connect({ port });
-    await socket.write(ENCODER.encode(text));
-    return await within("the answer", readToEnd(socket));
-  };
-  const [answer] = parseResponses(await say(daemon.httpPort, `${HELLO}\n`));
-  deepEqual([answer?.id, answer?.error?.code], [null, "BAD_REQUEST"]);
-  match(answer?.error?.message ?? "", new RegExp(` port ${daemon.tcpPort}\\.$`));
-  match(
-    await say(daemon.httpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
-    new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.tcpPort}\\.\n$`, "s"),
-  );
-  // The preface of HTTP/2 (RFC 9113 section 3.4).
-  match(
-    await say(daemon.tcpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
-    new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.httpPort}\\.\n$`, "s"),
-  );
-  // Terraform uses custom HTTP methods.
-  for (const method of ["GET", "LOCK"]) {
-    const response = await fetch(`http://127.0.0.1:${daemon.tcpPort}/livez`, { method });
-    equal(response.status, 400);
-    match(await response.text(), new RegExp(` port ${daemon.httpPort}\\.$`, "m"));
-  }
-});
+testHostileInput(
+  "[P-89] a client on the wrong port is given the correct port in its own protocol",
+  async (daemon) => {
+    const send = async (port: number, text: string) => {
+      using socket = await Deno.connect({ port });
+      await socket.write(ENCODER.encode(text));
+      return await within("the response", readToEnd(socket));
+    };
+    const [response] = parseResponses(await send(daemon.httpPort, `${HELLO}\n`));
+    deepEqual([response?.id, response?.error?.code], [null, "BAD_REQUEST"]);
+    match(response?.error?.message ?? "", new RegExp(` port ${daemon.tcpPort}\\.$`));
+    match(
+      await send(daemon.httpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
+      new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.tcpPort}\\.\n$`, "s"),
+    );
+    // The preface of HTTP/2 (RFC 9113 section 3.4).
+    match(
+      await send(daemon.tcpPort, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
+      new RegExp(`^HTTP/1\\.1 400 .* port ${daemon.httpPort}\\.\n$`, "s"),
+    );
+    // Terraform uses custom HTTP methods.
+    for (const method of ["GET", "LOCK"]) {
+      const response = await fetch(`http://127.0.0.1:${daemon.tcpPort}/livez`, { method });
+      equal(response.status, 400);
+      match(await response.text(), new RegExp(` port ${daemon.httpPort}\\.$`, "m"));
+    }
+  },
+);

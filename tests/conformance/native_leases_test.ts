@@ -5,7 +5,7 @@ import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { GUARANTEE, ON_DIRECTORY, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw, type RawPeer } from "../support/raw_peer.ts";
-import { rule } from "../support/stage.ts";
+import { rule } from "../support/protocol_fixture.ts";
 
 const KEY = "key-of-the-export";
 const LEASE = { op: "lease", name: "a", ttl: 60_000, key: KEY };
@@ -111,10 +111,10 @@ rule("[P-112] a key is neither listed nor stored", async ({ connect, directory }
   equal(code, 1, "grep finds the key in no file");
 });
 
-rule("[P-114] another daemon on the directory reports that it does not know the key", async (stage) => {
-  await using other = await startDaemon(stage.directory, [ON_DIRECTORY]);
+rule("[P-114] another daemon on the directory reports that it does not know the key", async (fixture) => {
+  await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
   await using elsewhere = await connectRaw(other, "tcp");
-  await (await stage.connect()).request({ id: 2, ...LEASE });
+  await (await fixture.connect()).request({ id: 2, ...LEASE });
   const { error } = await elsewhere.request({ id: 2, op: "releaseLease", key: KEY });
   deepEqual([error.code, error.sessionUnknown], ["NOT_HELD", true]);
   equal((await elsewhere.request({ id: 3, ...LEASE, wait: 0 })).error.code, "BUSY");

@@ -1,12 +1,13 @@
 // Lock options other than the mode: minimum hold (`atLeast`) and semaphores. Tests
-// run against real daemons, over both transports or on both stores.
+// run against real daemons, over both transports or with one and two daemons.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { LOCK_NAME_BYTES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
-import { rule } from "../support/stage.ts";
+import { rule } from "../support/protocol_fixture.ts";
+import { alignSlotTokens } from "../support/slot_tokens.ts";
 
 rule("[P-100] a minimum hold keeps the name locked, and others see its deadline", async ({ connect }) => {
   const [holder, other] = [await connect(), await connect()];
@@ -20,14 +21,14 @@ rule("[P-100] a minimum hold keeps the name locked, and others see its deadline"
   ok((await other.request({ id: 4, op: "acquire", name: "a", wait: 0 })).ok);
 });
 
-/** Runs a test with two peers on one directory daemon, and with one peer on each of two etcd daemons. */
-function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Promise<void>): void {
-  Deno.test(`${title} (a directory)`, async () => {
+/** Runs a test with two peers on one daemon, and with one peer on each of two etcd daemons. */
+function testTwoPeers(title: string, run: (one: RawPeer, other: RawPeer) => Promise<void>): void {
+  Deno.test(`${title} (one daemon)`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemon(directory.path);
     await using one = await connectRaw(daemon, "tcp");
     await using other = await connectRaw(daemon, "tcp");
-    await play(one, other);
+    await run(one, other);
   });
   Deno.test(`${title} (two daemons of a cluster)`, async () => {
     const etcd = new FakeEtcd();
@@ -35,7 +36,7 @@ function onBothStores(title: string, play: (one: RawPeer, other: RawPeer) => Pro
     await using second = await startOnEtcd({ etcd });
     await using one = await connectRaw(first, "tcp");
     await using other = await connectRaw(second, "tcp");
-    await play(one, other);
+    await run(one, other);
   });
 }
 
@@ -50,16 +51,16 @@ async function pollWho(peer: RawPeer, name: string, fits: (state: RawMessage) =>
 }
 let lastId = 100;
 
-for (const [kind, terms] of Object.entries({ name: {}, path: { tree: true }, slot: { slots: 1 } })) {
-  onBothStores(
+for (const [kind, params] of Object.entries({ name: {}, path: { tree: true }, slot: { slots: 1 } })) {
+  testTwoPeers(
     `[P-100] [P-33] a released ${kind} in its minimum hold is not part of its owner's deadlock cycles`,
-    (one, other) => waitForMinimumHold(one, other, terms),
+    (one, other) => waitForMinimumHold(one, other, params),
   );
 }
 
 /** Queues the former owner for a lock in its minimum hold, then a second owner that the first waits for. */
-async function waitForMinimumHold(one: RawPeer, other: RawPeer, terms: object): Promise<void> {
-  const [a, b] = [{ op: "acquire", name: "a", ...terms }, { op: "acquire", name: "b" }];
+async function waitForMinimumHold(one: RawPeer, other: RawPeer, params: object): Promise<void> {
+  const [a, b] = [{ op: "acquire", name: "a", ...params }, { op: "acquire", name: "b" }];
   await one.request({ id: 2, ...a, owner: "x", atLeast: 600_000 });
   await other.request({ id: 2, ...b, owner: "y" });
   equal((await one.request({ id: 3, ...a, owner: "x" })).error.code, "DEADLOCK");
@@ -76,7 +77,7 @@ async function waitForMinimumHold(one: RawPeer, other: RawPeer, terms: object): 
   ok((await forB).ok);
 }
 
-onBothStores(
+testTwoPeers(
   "[P-100] [P-45] a wait behind the conversion of a lock with a minimum hold survives releaseAll",
   async (one, other) => {
     await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
@@ -92,7 +93,7 @@ onBothStores(
   },
 );
 
-onBothStores(
+testTwoPeers(
   "[P-100] a session that closes during a minimum hold has none of its waits granted",
   async (one, other) => {
     await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
@@ -114,7 +115,7 @@ onBothStores(
   },
 );
 
-onBothStores(
+testTwoPeers(
   "[P-100] [P-59] a dead writer's value is invalid during its minimum hold",
   async (one, other) => {
     await one.request({ id: 2, op: "acquire", name: "a", mode: "PW", atLeast: 600_000, owner: "x" });
@@ -126,15 +127,15 @@ onBothStores(
   },
 );
 
-onBothStores(
+testTwoPeers(
   "[P-100] [P-50] a released lock is not reported lost when it or its session expires with the minimum hold",
   async (one, other) => {
     const atLeast = 2_000;
     await one.request({ id: 2, op: "watch", prefix: "" });
     const locks = [[one, { ttl: atLeast }], [one, { maxHold: atLeast }], [other, {}]] as const;
-    for (const [index, [peer, terms]] of locks.entries()) {
+    for (const [index, [peer, params]] of locks.entries()) {
       const id = 3 + 2 * index;
-      await peer.request({ id, op: "acquire", name: `a${index}`, atLeast, ...terms });
+      await peer.request({ id, op: "acquire", name: `a${index}`, atLeast, ...params });
       ok((await peer.request({ id: id + 1, op: "release", lock: id })).ok);
     }
     other.end();
@@ -144,7 +145,7 @@ onBothStores(
 );
 
 for (const op of ["bye", "releaseAll"]) {
-  onBothStores(`[P-100] ${op} grants no conversion of a lock in its minimum hold`, async (one, other) => {
+  testTwoPeers(`[P-100] ${op} grants no conversion of a lock in its minimum hold`, async (one, other) => {
     await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
     for (const id of [2, 3, 4]) {
       await one.request({ id, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
@@ -163,7 +164,7 @@ for (const op of ["bye", "releaseAll"]) {
   });
 }
 
-onBothStores(
+testTwoPeers(
   "[P-55] [P-100] a session that ends during a minimum hold loses its other locks",
   async (one, other) => {
     await one.request({ id: 2, op: "acquire", name: "kept", atLeast: 600_000 });
@@ -181,7 +182,7 @@ onBothStores(
   },
 );
 
-onBothStores("[P-40] many NL locks do not hide a holder", async (one, other) => {
+testTwoPeers("[P-40] many NL locks do not hide a holder", async (one, other) => {
   const ids = Array.from({ length: WHO_PARTIES_MAX + 1 }, (_, index) => index + 2);
   await Promise.all(ids.map((id) => one.request({ id, op: "acquire", name: "a", mode: "NL" })));
   const { token } = await other.request({ id: 2, op: "acquire", name: "a" });
@@ -192,7 +193,7 @@ onBothStores("[P-40] many NL locks do not hide a holder", async (one, other) => 
   }
 });
 
-onBothStores("[P-103] many NL locks do not hide the holder of a path", async (one, other) => {
+testTwoPeers("[P-103] many NL locks do not hide the holder of a path", async (one, other) => {
   const ids = Array.from({ length: WHO_PARTIES_MAX }, (_, index) => index + 2);
   await Promise.all(
     ids.map((id) => one.request({ id, op: "acquire", name: `a/${id}`, mode: "NL", tree: true })),
@@ -224,17 +225,17 @@ rule("[P-104] each slot has a number and a token, and others see who holds it", 
   deepEqual(
     (await one.request({ id: 7, op: "who", name: "api" })).heldCount,
     1,
-    "it was one lock of two slots",
+    "the break releases both slots of the lock",
   );
 });
 
-onBothStores("[P-32] duplicate names are ignored, and 40 names fit", async (one) => {
+testTwoPeers("[P-32] duplicate names are ignored, and 40 names fit", async (one) => {
   const names = Array.from({ length: 40 }, (_, index) => `account/${10 + index}`);
   const { all } = await one.request({ id: 2, op: "acquire", names: [...names, ...names] });
   deepEqual(all.map(({ name }: RawMessage) => name), names);
 });
 
-onBothStores(
+testTwoPeers(
   "[P-53] [P-104] a semaphore waiter is blocked by the holders of its own slots",
   async (one, other) => {
     const acquire = { op: "acquire", name: "api" } as const;
@@ -261,7 +262,7 @@ rule("[P-3] [P-32] a request can have 256 names of the maximum length", async ({
   equal((await (await connect()).request({ id: 2, op: "acquire", names })).all.length, 256);
 });
 
-onBothStores("[P-44] [P-104] breaking a slot does not affect the holders of other slots", async (one) => {
+testTwoPeers("[P-44] [P-104] breaking a slot does not affect the holders of other slots", async (one) => {
   const { token } = await one.request({ id: 2, op: "acquire", name: "api", slots: 3 });
   const second = await one.request({ id: 3, op: "acquire", name: "api", slots: 3 });
   const breakIn = (slot: number) =>
@@ -274,26 +275,27 @@ onBothStores("[P-44] [P-104] breaking a slot does not affect the holders of othe
   deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
 });
 
-rule("[P-44] [P-104] a break without a slot is refused if two slots have its token", async ({ connect }) => {
-  const peer = await connect();
-  let id = 2;
-  const take = () => peer.request({ id: id++, op: "acquire", name: "api", slots: 2 });
-  let first = await take();
-  // New files start three tokens apart, and each grant adds two. A file in between lets the tokens meet.
-  await peer.request({ id: id++, op: "acquire", name: "between" });
-  const { token } = await take();
-  for (; first.token < token; first = await take()) {
-    await peer.request({ id: id++, op: "release", lock: first.lock });
-  }
-  const { error } = await peer.request({ id: id++, op: "break", name: "api", token, reason: "test" });
-  equal(
-    error?.message,
-    `Cannot break "api" with token ${token}: the token matches slots 0, 1. Specify the slot.`,
-  );
-  equal((await peer.request({ id: id++, op: "who", name: "api" })).heldCount, 2);
-}, [ON_DIRECTORY]);
+rule(
+  "[P-44] [P-104] a break without a slot is refused if two slots have its token",
+  async ({ connect, directory }) => {
+    const peer = await connect();
+    let id = 2;
+    const take = () => peer.request({ id: id++, op: "acquire", name: "api", slots: 2 });
+    const other = await peer.request({ id: id++, op: "acquire", name: "other" });
+    alignSlotTokens(directory, "api", 2, other.token);
+    const { token } = await take();
+    equal((await take()).token, token);
+    const { error } = await peer.request({ id: id++, op: "break", name: "api", token, reason: "test" });
+    equal(
+      error?.message,
+      `Cannot break "api" with token ${token}: the token matches slots 0, 1. Specify the slot.`,
+    );
+    equal((await peer.request({ id: id++, op: "who", name: "api" })).heldCount, 2);
+  },
+  [ON_DIRECTORY],
+);
 
-onBothStores("[P-104] status counts a semaphore wait or a conversion once", async (one) => {
+testTwoPeers("[P-104] status counts a semaphore wait or a conversion once", async (one) => {
   await one.request({ id: 2, op: "acquire", name: "api", slots: 3, take: 3 });
   for (const id of [3, 4]) await one.request({ id, op: "acquire", name: "a", mode: "PR" });
   const waits = [
@@ -301,7 +303,7 @@ onBothStores("[P-104] status counts a semaphore wait or a conversion once", asyn
     one.request({ id: 6, op: "convert", lock: 4, mode: "EX", wait: 60_000 }),
   ];
   const waiters = async () => (await one.request({ id: 7, op: "status" })).counts.waiters;
-  await eventually("both wait", async () => await waiters() === 2);
+  await eventually("both requests are waiting", async () => await waiters() === 2);
   for (const lock of [2, 3]) await one.request({ id: 8, op: "release", lock });
   await Promise.all(waits);
   equal(await waiters(), 0);
@@ -321,9 +323,9 @@ rule(
       [{ names: ["a", "b"], any: 3 }, /field "any": 3 exceeds the number of names \(2\)/],
       [{ name: "a", slots: 2, any: 1 }, /field "any": requires a lock with names/],
     ];
-    for (const [index, [wish, message]] of cases.entries()) {
-      const { error } = await peer.request({ id: index + 2, op: "acquire", ...wish });
-      equal(error?.code, "BAD_REQUEST", JSON.stringify(wish));
+    for (const [index, [params, message]] of cases.entries()) {
+      const { error } = await peer.request({ id: index + 2, op: "acquire", ...params });
+      equal(error?.code, "BAD_REQUEST", JSON.stringify(params));
       match(error.message, message);
     }
     const { name } = await peer.request({ id: 20, op: "acquire", names: ["b", "a"], any: 1 });

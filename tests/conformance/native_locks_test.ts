@@ -5,14 +5,14 @@ import { MODES } from "../../client/protocol/modes.ts";
 import { within } from "../support/eventually.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
 import { ON_DIRECTORY } from "../support/daemon.ts";
-import { rule } from "../support/stage.ts";
+import { rule } from "../support/protocol_fixture.ts";
 
 /** Summarizes a response as its id and outcome. */
 function summarize({ id, ok, error }: RawMessage): readonly [number, true | ErrorCode] {
   return [id, ok ? true : error.code];
 }
 
-async function heard(peer: RawPeer, count: number): Promise<RawMessage[]> {
+async function receiveMany(peer: RawPeer, count: number): Promise<RawMessage[]> {
   const messages: RawMessage[] = [];
   while (messages.length < count) messages.push(await within("the next message", peer.receive()));
   return messages;
@@ -22,11 +22,11 @@ rule(
   "[P-21] mode accepts aliases, defaults to EX and is returned in canonical form",
   async ({ connect }) => {
     const peer = await connect();
-    const wishes = [...MODES.map((mode) => [mode, mode]), ["shared", "PR"], ["update", "PW"], [
+    const cases = [...MODES.map((mode) => [mode, mode]), ["shared", "PR"], ["update", "PW"], [
       "exclusive",
       "EX",
     ], [undefined, "EX"]];
-    for (const [index, [mode, granted]] of wishes.entries()) {
+    for (const [index, [mode, granted]] of cases.entries()) {
       const response = await peer.request({ id: index + 2, op: "acquire", name: `m/${index}`, mode });
       equal(response.mode, granted);
       equal((await peer.request({ id: index + 102, op: "who", name: `m/${index}` })).held[0].mode, granted);
@@ -39,11 +39,11 @@ rule("[P-22] a name is shared only in compatible modes, within or across session
   const rows = ["YYYYYY", "YYYYY-", "YYY---", "YY-Y--", "YY----", "Y-----"];
   let id = 2;
   for (const [row, held] of MODES.entries()) {
-    for (const [column, wanted] of MODES.entries()) {
-      const name = `${held}/${wanted}`;
+    for (const [column, requested] of MODES.entries()) {
+      const name = `${held}/${requested}`;
       await first.request({ id: ++id, op: "acquire", name, mode: held });
       for (const peer of [second, first]) {
-        const response = await peer.request({ id: ++id, op: "acquire", name, mode: wanted, wait: 0 });
+        const response = await peer.request({ id: ++id, op: "acquire", name, mode: requested, wait: 0 });
         equal(response.ok ? "Y" : "-", rows[row]?.[column], name);
         if (response.ok) await peer.request({ id: ++id, op: "release", lock: response.lock });
         else equal(response.error.code, "BUSY");
@@ -65,12 +65,12 @@ rule(
     await holder.request({ id: 4, op: "release", lock: 2 });
     equal((await holder.request({ id: 5, op: "who", name: "a" })).waitingCount, 4);
     await holder.request({ id: 6, op: "release", lock: 3 });
-    deepEqual((await heard(peer, 1)).map(summarize), [[2, true]]);
+    deepEqual((await receiveMany(peer, 1)).map(summarize), [[2, true]]);
     await peer.request({ id: 7, op: "release", lock: 2 });
-    const together = await heard(peer, 2);
+    const together = await receiveMany(peer, 2);
     deepEqual(together.map(summarize), [[3, true], [4, true]]);
     for (const [id, lock] of [[8, 3], [9, 4]] as const) await peer.request({ id, op: "release", lock });
-    deepEqual((await heard(peer, 1)).map(summarize), [[5, true]]);
+    deepEqual((await receiveMany(peer, 1)).map(summarize), [[5, true]]);
   },
 );
 
@@ -120,7 +120,7 @@ rule("[P-30] release frees one lock, once, before later requests are processed",
   equal((await waiter.request({ id: 4, op: "release", lock: 2 })).error.code, "NOT_HELD");
   await peer.send({ id: 3, op: "release", lock: 2 });
   await peer.send({ id: 4, op: "acquire", name: "a", wait: 0 });
-  deepEqual((await heard(peer, 2)).map(summarize), [[3, true], [4, "BUSY"]]);
+  deepEqual((await receiveMany(peer, 2)).map(summarize), [[3, true], [4, "BUSY"]]);
   equal((await waiter.receive()).lock, 2);
   await waiter.request({ id: 5, op: "release", lock: 2 });
   await peer.request({ id: 5, op: "acquire", name: "a" });

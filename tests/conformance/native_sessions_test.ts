@@ -1,19 +1,19 @@
 // Resumable sessions and heartbeats, over both transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { eventually } from "../support/eventually.ts";
-import { detached, graceful, resumed } from "../support/graceful.ts";
-import { rule } from "../support/stage.ts";
+import { openResumable, resumeSession, untilDetached } from "../support/resumable_sessions.ts";
+import { rule } from "../support/protocol_fixture.ts";
 import { withLimit } from "../support/limits.ts";
 
 rule(
   "[P-15] hello returns a secret and a grace period capped at the server's maximum",
   async ({ connect }) => {
-    const { hello } = await graceful(connect, 60_000);
+    const { hello } = await openResumable(connect, 60_000);
     equal(hello.grace, 60_000);
     match(hello.secret, /^[A-Za-z0-9_-]{22}$/);
     equal(hello.resumed, undefined);
-    equal((await graceful(connect, 366 * 24 * 3_600_000)).hello.grace, 86_400_000);
-    const none = (await graceful(connect, 0)).hello;
+    equal((await openResumable(connect, 366 * 24 * 3_600_000)).hello.grace, 86_400_000);
+    const none = (await openResumable(connect, 0)).hello;
     deepEqual([none.grace, none.secret], [undefined, undefined]);
     const peer = await connect({ hello: false });
     equal((await peer.request({ id: 1, op: "hello", version: 1, grace: -1 })).error.code, "BAD_REQUEST");
@@ -21,15 +21,15 @@ rule(
 );
 
 rule("[P-15] a resumed session keeps its locks and accepts requests", async ({ connect }) => {
-  const { peer, resume, hello } = await graceful(connect);
+  const { peer, resume, hello } = await openResumable(connect);
   const grant = await peer.request({ id: 2, op: "acquire", name: "a" });
   const several = await peer.request({ id: 3, op: "acquire", names: ["c", "b"], mode: "PR", ttl: 60_000 });
   peer.end();
   const watcher = await connect();
-  const { locks, waits, expires, grace } = await detached(watcher, hello.session, 2);
+  const { locks, waits, expires, grace } = await untilDetached(watcher, hello.session, 2);
   deepEqual([locks, waits, grace], [2, 0, 60_000]);
   ok(expires > Date.now());
-  const again = await resumed(connect, resume);
+  const again = await resumeSession(connect, resume);
   equal(again.hello.resumed, true);
   equal(again.hello.session, hello.session);
   equal(again.hello.secret, undefined);
@@ -45,21 +45,21 @@ rule("[P-15] a resumed session keeps its locks and accepts requests", async ({ c
 });
 
 rule("[P-40] other clients see a detached session's resume deadline", async ({ connect }) => {
-  const { peer, resume, hello } = await graceful(connect);
+  const { peer, resume, hello } = await openResumable(connect);
   await peer.request({ id: 2, op: "acquire", name: "a" });
   const watcher = await connect();
-  const seen = async (firstId: number) => {
+  const deadlines = async (firstId: number) => {
     const { held: [described] } = await watcher.request({ id: firstId, op: "who", name: "a" });
     const { names: [explained] } = await watcher.request({ id: firstId + 1, op: "explain", name: "a" });
     const { names: [listed] } = await watcher.request({ id: firstId + 2, op: "list" });
     return [described, explained.held[0], listed.held[0]].map(({ detachedUntil }) => detachedUntil);
   };
-  deepEqual(await seen(2), [undefined, undefined, undefined]);
+  deepEqual(await deadlines(2), [undefined, undefined, undefined]);
   peer.end();
-  const { expires } = await detached(watcher, hello.session, 100);
-  deepEqual(await seen(1_000_000), [expires, expires, expires]);
-  await resumed(connect, resume);
-  deepEqual(await seen(2_000_000), [undefined, undefined, undefined]);
+  const { expires } = await untilDetached(watcher, hello.session, 100);
+  deepEqual(await deadlines(1_000_000), [expires, expires, expires]);
+  await resumeSession(connect, resume);
+  deepEqual(await deadlines(2_000_000), [undefined, undefined, undefined]);
 });
 
 rule(
@@ -67,12 +67,12 @@ rule(
   async ({ connect }) => {
     const holder = await connect();
     await holder.request({ id: 2, op: "acquire", name: "a" });
-    const { peer, resume, hello } = await graceful(connect);
+    const { peer, resume, hello } = await openResumable(connect);
     await peer.send({ id: 2, op: "acquire", name: "a" });
     await peer.request({ id: 3, op: "ping" });
     peer.end();
-    await detached(holder, hello.session, 100);
-    const again = await resumed(connect, resume);
+    await untilDetached(holder, hello.session, 100);
+    const again = await resumeSession(connect, resume);
     deepEqual([again.hello.locks, again.hello.waiting], [[], [2]]);
     await holder.request({ id: 3, op: "release", lock: 2 });
     const grant = await again.peer.receive();
@@ -83,27 +83,27 @@ rule(
 rule("[P-15] a lock granted to a detached session is kept", async ({ connect }) => {
   const holder = await connect();
   await holder.request({ id: 2, op: "acquire", name: "a" });
-  const { peer, resume, hello } = await graceful(connect);
+  const { peer, resume, hello } = await openResumable(connect);
   await peer.send({ id: 2, op: "acquire", name: "a" });
   await peer.request({ id: 3, op: "ping" });
   peer.end();
-  await detached(holder, hello.session, 100);
+  await untilDetached(holder, hello.session, 100);
   await holder.request({ id: 3, op: "release", lock: 2 });
   equal((await holder.request({ id: 4, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
-  const again = await resumed(connect, resume);
+  const again = await resumeSession(connect, resume);
   deepEqual(again.hello.waiting, []);
   const [{ token }] = again.hello.locks;
   equal((await again.peer.request({ id: 2, op: "acquire", name: "a" })).token, token);
 });
 
 rule("[P-15] a lock lost while detached is reported on resume", async ({ connect }) => {
-  const { peer, resume, hello } = await graceful(connect);
+  const { peer, resume, hello } = await openResumable(connect);
   const grant = await peer.request({ id: 2, op: "acquire", name: "a" });
   peer.end();
   const admin = await connect();
-  await detached(admin, hello.session, 100);
+  await untilDetached(admin, hello.session, 100);
   await admin.request({ id: 2, op: "break", name: "a", token: grant.token, reason: "nobody is there" });
-  const again = await resumed(connect, resume);
+  const again = await resumeSession(connect, resume);
   deepEqual([again.hello.locks, again.hello.lost], [
     [],
     [{ lock: 2, name: "a", token: grant.token, reason: "broken", why: "nobody is there" }],
@@ -115,17 +115,17 @@ rule(
   "[P-15] a session expires after its grace period, and its locks pass to waiters",
   async ({ connect }) => {
     const successor = await connect();
-    const { peer, resume } = await graceful(connect, 200);
+    const { peer, resume } = await openResumable(connect, 200);
     await peer.request({ id: 2, op: "acquire", name: "a" });
     peer.end();
     equal((await successor.request({ id: 2, op: "acquire", name: "a" })).ok, true);
-    equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
+    equal((await resumeSession(connect, resume)).hello.error.code, "SESSION_GONE");
   },
 );
 
 rule("[P-15] a session without locks also expires after its grace period", async ({ connect }) => {
   const watcher = await connect();
-  (await graceful(connect, 200)).peer.end();
+  (await openResumable(connect, 200)).peer.end();
   let id = 2;
   await eventually("one session is left", async () => {
     const { sessions } = await watcher.request({ id: id++, op: "sessions" });
@@ -137,7 +137,7 @@ rule("[P-15] a session without locks also expires after its grace period", async
 rule(
   "[P-15] an unknown session and a wrong secret get the same error and change nothing",
   async ({ connect }) => {
-    const { peer, resume, hello } = await graceful(connect);
+    const { peer, resume, hello } = await openResumable(connect);
     await peer.request({ id: 2, op: "acquire", name: "a" });
     const plain = await connect({ hello: false });
     const { session } = await plain.request({ id: 1, op: "hello", version: 1 });
@@ -166,38 +166,38 @@ rule(
 );
 
 rule("[P-15] bye closes a session immediately, regardless of its grace period", async ({ connect }) => {
-  const { peer, resume } = await graceful(connect);
+  const { peer, resume } = await openResumable(connect);
   await peer.request({ id: 2, op: "acquire", name: "a" });
   deepEqual(await peer.request({ id: 3, op: "bye" }), { id: 3, ok: true });
   equal(await peer.receive(), undefined);
   const successor = await connect();
   equal((await successor.request({ id: 2, op: "acquire", name: "a", wait: 0 })).ok, true);
-  equal((await resumed(connect, resume)).hello.error.code, "SESSION_GONE");
+  equal((await resumeSession(connect, resume)).hello.error.code, "SESSION_GONE");
 });
 
 rule(
   "[P-15] at the detached session limit, new sessions get no grace period and existing ones keep theirs",
   async ({ connect }) => {
-    const [one, two] = [await graceful(connect), await graceful(connect)];
+    const [one, two] = [await openResumable(connect), await openResumable(connect)];
     const watcher = await connect();
     // A detached session without locks would be evicted.
     await one.peer.request({ id: 2, op: "acquire", name: "a" });
     one.peer.end();
-    await detached(watcher, one.hello.session, 100);
+    await untilDetached(watcher, one.hello.session, 100);
     const peer = await connect({ hello: false });
     equal((await peer.request({ id: 1, op: "hello", version: 1, grace: 1_000 })).error.code, "LIMIT");
     equal((await peer.request({ id: 2, op: "hello", version: 1 })).ok, true);
     two.peer.end();
-    await detached(watcher, two.hello.session, 200);
-    equal((await resumed(connect, one.resume)).hello.resumed, true);
+    await untilDetached(watcher, two.hello.session, 200);
+    equal((await resumeSession(connect, one.resume)).hello.resumed, true);
   },
   [withLimit("detachedSessionsMax", 1)],
 );
 
 rule("[P-16] [P-54] a resume takes over from a connection that still appears open", async ({ connect }) => {
-  const { peer, resume } = await graceful(connect);
+  const { peer, resume } = await openResumable(connect);
   await peer.request({ id: 2, op: "acquire", name: "a" });
-  const again = await resumed(connect, resume);
+  const again = await resumeSession(connect, resume);
   equal(again.hello.locks.length, 1);
   const { push, reason } = await peer.receive();
   equal(push, "closing");
@@ -209,12 +209,12 @@ rule("[P-16] [P-54] a resume takes over from a connection that still appears ope
 rule(
   "[P-16] a resume has no effect unless its id exceeds that of the previous resume",
   async ({ connect }) => {
-    const { peer, resume } = await graceful(connect);
+    const { peer, resume } = await openResumable(connect);
     await peer.request({ id: 2, op: "acquire", name: "a" });
-    const again = await resumed(connect, resume, 9);
+    const again = await resumeSession(connect, resume, 9);
     equal(again.hello.locks.length, 1);
     for (const id of [9, 1]) {
-      const { error } = (await resumed(connect, resume, id)).hello;
+      const { error } = (await resumeSession(connect, resume, id)).hello;
       equal(error.code, "BAD_REQUEST");
       equal(error.lastResumeId, 9);
       match(
@@ -222,13 +222,13 @@ rule(
         new RegExp(`^Cannot resume the session: request id ${id} must be greater than 9, the last resume id`),
       );
       // A peer without the secret still learns nothing.
-      const intruder = await resumed(connect, { ...resume, secret: "guessed" }, id);
+      const intruder = await resumeSession(connect, { ...resume, secret: "guessed" }, id);
       equal(intruder.hello.error.code, "SESSION_GONE");
       equal(intruder.hello.error.sessionUnknown, true);
       equal(intruder.hello.error.lastResumeId, undefined);
     }
     equal((await again.peer.request({ id: 10, op: "release", lock: 2 })).ok, true);
-    equal((await resumed(connect, resume, 10)).hello.resumed, true);
+    equal((await resumeSession(connect, resume, 10)).hello.resumed, true);
   },
 );
 
@@ -257,17 +257,17 @@ rule(
 );
 
 rule("[P-17] a silent peer is pinged within half of its grace period", async ({ connect }) => {
-  const { peer } = await graceful(connect, 200);
+  const { peer } = await openResumable(connect, 200);
   deepEqual(await peer.receive(), { push: "ping" });
 }, ["--heartbeat", "1h"]);
 
 rule(
   "[P-17] a silent peer with a grace period loses its connection but not its session",
   async ({ connect }) => {
-    const { peer, resume } = await graceful(connect);
+    const { peer, resume } = await openResumable(connect);
     await peer.request({ id: 2, op: "acquire", name: "a" });
     while (await peer.receive());
-    equal((await resumed(connect, resume)).hello.locks.length, 1);
+    equal((await resumeSession(connect, resume)).hello.locks.length, 1);
   },
   ["--heartbeat", "50ms"],
 );
@@ -282,7 +282,7 @@ rule(
       await peer.request({ id: 2, op: "acquire", name: "a" });
       await waiter.send({ id: 2, op: "acquire", name: "a" });
       await eventually(
-        "the wait",
+        "the second request is waiting",
         async () => (await watcher.request({ id: 2, op: "who", name: "a" })).waitingCount,
       );
       // The grant is in flight when its recipient disconnects.

@@ -1,19 +1,19 @@
 // The server rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { GUARANTEE } from "../support/daemon.ts";
-import { rule } from "../support/stage.ts";
+import { rule } from "../support/protocol_fixture.ts";
 import { withLimit } from "../support/limits.ts";
 
 rule("[P-10] hello opens a session and returns the version, guarantee and limits", async ({ connect }) => {
   const peer = await connect({ hello: false });
-  const answer = await peer.request({
+  const response = await peer.request({
     id: 1,
     op: "hello",
     version: 1,
     client: { name: "a", host: "h", pid: 7 },
   });
-  match(answer.session, /^[A-Za-z0-9_-]{16}$/);
-  deepEqual({ ...answer, session: "", server: "", now: 0 }, {
+  match(response.session, /^[A-Za-z0-9_-]{16}$/);
+  deepEqual({ ...response, session: "", server: "", now: 0 }, {
     id: 1,
     ok: true,
     version: 1,
@@ -66,18 +66,18 @@ rule("[P-12] a connection without hello is closed with TIMEOUT", async ({ connec
 rule(
   "[P-13] a disconnect releases locks and cancels waits immediately",
   async ({ connect }) => {
-    const [holder, waiter, heir] = [await connect(), await connect(), await connect()];
+    const [holder, waiter, successor] = [await connect(), await connect(), await connect()];
     await holder.request({ id: 2, op: "acquire", name: "a" });
     await waiter.send({ id: 2, op: "acquire", name: "a" });
-    const inherits = heir.request({ id: 2, op: "acquire", name: "a" });
-    equal((await heir.request({ id: 3, op: "who", name: "a" })).waitingCount, 2);
+    const granted = successor.request({ id: 2, op: "acquire", name: "a" });
+    equal((await successor.request({ id: 3, op: "who", name: "a" })).waitingCount, 2);
     waiter.end();
     holder.end();
-    equal((await inherits).ok, true);
+    equal((await granted).ok, true);
     deepEqual(
-      (await heir.request({ id: 4, op: "list" })).names.map(({ waitingCount }: { waitingCount: number }) =>
-        waitingCount
-      ),
+      (await successor.request({ id: 4, op: "list" })).names.map((
+        { waitingCount }: { waitingCount: number },
+      ) => waitingCount),
       [0],
     );
   },
@@ -159,7 +159,7 @@ rule("[P-26] BUSY and TIMEOUT report the blocker, its mode and its reason", asyn
 rule(
   "[P-14] a client's host defaults to its address",
   async ({ connect }) => {
-    const seen = async (client: object) => {
+    const reportedClient = async (client: object) => {
       const peer = await connect({ hello: false });
       await peer.request({ id: 1, op: "hello", version: 1, ...client });
       await peer.request({ id: 2, op: "acquire", name: "a", mode: "NL" });
@@ -167,9 +167,9 @@ rule(
       await peer.request({ id: 4, op: "release", lock: 2 });
       return held[0].client;
     };
-    deepEqual(await seen({}), { host: "127.0.0.1" });
-    deepEqual(await seen({ client: { pid: 7 } }), { host: "127.0.0.1", pid: 7 });
-    deepEqual(await seen({ client: { name: "n", host: "app3" } }), { name: "n", host: "app3" });
+    deepEqual(await reportedClient({}), { host: "127.0.0.1" });
+    deepEqual(await reportedClient({ client: { pid: 7 } }), { host: "127.0.0.1", pid: 7 });
+    deepEqual(await reportedClient({ client: { name: "n", host: "app3" } }), { name: "n", host: "app3" });
   },
 );
 
@@ -209,7 +209,7 @@ rule("[P-41] list paginates names in order", async ({ connect }) => {
   for (const [index, name] of ["b/2", "a", "b/10", "b/1", "c"].entries()) {
     await peer.request({ id: 2 + index, op: "acquire", name });
   }
-  const names = (answer: { names: { name: string }[] }) => answer.names.map(({ name }) => name);
+  const names = (response: { names: { name: string }[] }) => response.names.map(({ name }) => name);
   const first = await peer.request({ id: 10, op: "list", prefix: "b/", limit: 2 });
   deepEqual([names(first), first.next], [["b/1", "b/10"], "b/10"]);
   const rest = await peer.request({ id: 11, op: "list", prefix: "b/", after: first.next, limit: 2 });

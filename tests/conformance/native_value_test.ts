@@ -3,20 +3,20 @@ import { deepEqual, equal, match } from "node:assert/strict";
 import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
-import { rule } from "../support/stage.ts";
+import { rule } from "../support/protocol_fixture.ts";
 
 rule(
   "[P-59] a released value is valid for later grants, including at other daemons",
-  async (stage) => {
-    const [writer, reader] = [await stage.connect(), await stage.connect()];
+  async (fixture) => {
+    const [writer, reader] = [await fixture.connect(), await fixture.connect()];
     equal((await writer.request({ id: 2, op: "acquire", name: "a", mode: "PW" })).value, undefined);
     equal((await writer.request({ id: 3, op: "set", lock: 2, value: "\ufeffpage 7 – done" })).ok, true);
     await writer.request({ id: 4, op: "release", lock: 2 });
     const value = { text: "\ufeffpage 7 – done", valid: true };
     deepEqual((await reader.request({ id: 2, op: "acquire", name: "a", mode: "CR" })).value, value);
     await reader.request({ id: 3, op: "release", lock: 2 });
-    await using other = await startDaemon(stage.directory, [ON_DIRECTORY]);
-    await using peer = await connectRaw(other, stage.transport);
+    await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
+    await using peer = await connectRaw(other, fixture.transport);
     const grant = await peer.request({ id: 2, op: "acquire", names: ["b", "a"], mode: "PR" });
     deepEqual([grant.value, grant.all[1]?.value], [value, undefined]);
   },
@@ -89,18 +89,21 @@ rule(
   },
 );
 
-rule("[P-40] who and BUSY name a holder at another daemon once its note is written", async (stage) => {
-  const peer = await stage.connect();
-  await using other = await startDaemon(stage.directory, [ON_DIRECTORY]);
-  await using holder = await connectRaw(other, stage.transport, { name: "elsewhere" });
+rule("[P-40] who and BUSY name a holder at another daemon once its note is written", async (fixture) => {
+  const peer = await fixture.connect();
+  await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
+  await using holder = await connectRaw(other, fixture.transport, { name: "elsewhere" });
   const { token } = await holder.request({ id: 2, op: "acquire", name: "a", reason: "rebill" });
   let id = 1;
-  const { external, externalHolder } = await eventually("the note", async () => {
-    const response = await peer.request({ id: ++id, op: "who", name: "a" });
-    return response.externalHolder ? response : undefined;
-  });
-  const { client, reason, token: told, daemon } = externalHolder;
-  deepEqual([external, client, reason, told], [
+  const { external, externalHolder } = await eventually(
+    "the other daemon reads the holder note",
+    async () => {
+      const response = await peer.request({ id: ++id, op: "who", name: "a" });
+      return response.externalHolder ? response : undefined;
+    },
+  );
+  const { client, reason, token: reportedToken, daemon } = externalHolder;
+  deepEqual([external, client, reason, reportedToken], [
     "EX",
     { host: "127.0.0.1", name: "elsewhere" },
     "rebill",
@@ -116,12 +119,12 @@ rule("[P-40] who and BUSY name a holder at another daemon once its note is writt
 
 rule(
   "[P-40] a former holder is not reported: a daemon ignores its own note and notes that the kernel contradicts",
-  async (stage) => {
-    const peer = await stage.connect();
-    await using other = await startDaemon(stage.directory, [ON_DIRECTORY]);
-    await using holder = await connectRaw(other, stage.transport, { name: "holder" });
+  async (fixture) => {
+    const peer = await fixture.connect();
+    await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
+    await using holder = await connectRaw(other, fixture.transport, { name: "holder" });
     await peer.request({ id: 2, op: "acquire", name: "a", reason: "gone" });
-    await eventually("the note", async () => {
+    await eventually("the other daemon reads the holder note", async () => {
       return (await holder.request({ id: 2, op: "who", name: "a" })).externalHolder;
     });
     await peer.request({ id: 3, op: "release", lock: 2 });
@@ -153,13 +156,13 @@ const FINAL_REQUESTS = {
 } as const;
 
 for (const store of ["a directory", "etcd"]) {
-  for (const [what, [terms, requests, found]] of Object.entries(FINAL_REQUESTS)) {
+  for (const [what, [params, requests, found]] of Object.entries(FINAL_REQUESTS)) {
     Deno.test(`[P-15] [P-30] a bye drops no request that was sent before it: ${what} (${store})`, async () => {
       using directory = temporaryDirectory();
       await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
       await using first = await connectRaw(daemon, "tcp");
       await using next = await connectRaw(daemon, "tcp");
-      await first.request({ id: 2, op: "acquire", name: "a", ...terms });
+      await first.request({ id: 2, op: "acquire", name: "a", ...params });
       const last = [...requests, { op: "bye" }].map((request, index) => ({ id: 3 + index, ...request }));
       await first.send(last.map((request) => JSON.stringify(request)).join("\n"));
       for (const { id } of last) {
@@ -170,7 +173,7 @@ for (const store of ["a directory", "etcd"]) {
         id: 2,
         op: "acquire",
         name: "a",
-        ...terms,
+        ...params,
         mode: "EX",
         wait: 0,
       });

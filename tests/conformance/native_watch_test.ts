@@ -1,20 +1,20 @@
 // The watch and explain rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { within } from "../support/eventually.ts";
-import { graceful, resumed } from "../support/graceful.ts";
+import { openResumable, resumeSession } from "../support/resumable_sessions.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
-import { rule } from "../support/stage.ts";
+import { rule } from "../support/protocol_fixture.ts";
 import { withLimit } from "../support/limits.ts";
 
 /** Reads the next watch events and summarizes each by type, name, client and request. */
 async function events(peer: RawPeer, count: number): Promise<string[]> {
-  const told: string[] = [];
-  while (told.length < count) {
+  const summaries: string[] = [];
+  while (summaries.length < count) {
     const push: RawMessage = await within("the next event", peer.receive());
     equal(push.push, "event");
-    told.push(`${push.seq} ${push.event} ${push.name} ${push.party.client.name}${push.party.request}`);
+    summaries.push(`${push.seq} ${push.event} ${push.name} ${push.party.client.name}${push.party.request}`);
   }
-  return told;
+  return summaries;
 }
 
 rule("[P-55] a watch receives numbered events for its names, in order", async ({ connect }) => {
@@ -65,7 +65,7 @@ rule(
     equal(
       (await watcher.request({ id: 2, op: "watch", prefix: "/a" })).ok,
       true,
-      "any end of a prefix will do",
+      "a prefix need not end at a slash",
     );
     equal((await watcher.request({ id: 3, op: "watch", prefix: "a\tb" })).error.code, "BAD_REQUEST");
     await peer.request({ id: 2, op: "acquire", name: "a" });
@@ -73,7 +73,7 @@ rule(
     deepEqual(
       await watcher.request({ id: 4, op: "watch", prefix: "" }),
       { id: 4, ok: true },
-      "the same watch",
+      "a repeated watch request is accepted",
     );
     equal((await watcher.request({ id: 4, op: "watch", prefix: "b" })).error.code, "BAD_REQUEST");
     // The watcher's own requests also produce events.
@@ -111,16 +111,16 @@ rule(
     let [seq, losses] = [0, 0];
     for (let isOver = false; !isOver;) {
       const push: RawMessage = await within("the next push", watcher.receive());
-      equal(push.seq, ++seq, "no number is missing");
+      equal(push.seq, ++seq, "sequence numbers are consecutive");
       equal(push.watch, 2);
       if (push.push === "event") losses++;
       isOver = push.push === "resync";
     }
-    ok(losses > 0 && losses < names, `${losses} losses were told`);
+    ok(losses > 0 && losses < names, `the watcher receives only some of the losses: ${losses}`);
     // Events after the resync are delivered, and `list` recovers the missed state.
     equal((await watcher.request({ id: 3, op: "list" })).names.length, 0);
     await watcher.request({ id: 4, op: "acquire", name: "after" });
-    const after: RawMessage = await within("the event after", watcher.receive());
+    const after: RawMessage = await within("the first event after the resync", watcher.receive());
     deepEqual([after.seq, after.event, after.name], [seq + 1, "granted", "after"]);
   },
   [withLimit("outputBytesMax", 65_536)],
@@ -176,9 +176,9 @@ rule("[P-57] explain reports who waits for whom at each name", async ({ connect 
 rule(
   "[P-56] [P-62] a watch resent after a resume continues, or restarts with a resync",
   async ({ connect }) => {
-    const { peer, resume } = await graceful(connect);
+    const { peer, resume } = await openResumable(connect);
     await peer.request({ id: 2, op: "watch", prefix: "in/" });
-    const { peer: again } = await resumed(connect, resume, 10);
+    const { peer: again } = await resumeSession(connect, resume, 10);
     // The last events may not have arrived.
     deepEqual(await within("the resync", again.receive()), { push: "resync", watch: 2, seq: 1 });
     deepEqual(await again.request({ id: 2, op: "watch", prefix: "in/" }), { id: 2, ok: true });

@@ -23,7 +23,7 @@ const RULES = {
 
 function testWithAccessKeys(
   name: string,
-  play: (stage: AuthFixture) => Promise<void>,
+  run: (fixture: AuthFixture) => Promise<void>,
   flags: readonly string[] = [],
 ): void {
   Deno.test(name, async () => {
@@ -40,7 +40,7 @@ function testWithAccessKeys(
       ...options,
       headers: { ...options.headers, ...headersOf(subject) },
     });
-    await play({
+    await run({
       port: daemon.httpPort,
       as: (subject) => (line, options) => peer.request(line, optionsOf(subject, options)),
       open: (subject, line, options) => peer.open(line, optionsOf(subject, options)),
@@ -81,10 +81,10 @@ const REQUESTS: readonly (readonly [line: string, body?: object])[] = [
 ];
 const DUTCH = ["GET /getLock/b%2F1/60", "GET /getlock?lockname=b/1&lifetime=60", "GET /status"];
 
-function requestAll(ask: ReturnType<AuthFixture["as"]>): Promise<RestResponse[]> {
+function requestAll(send: ReturnType<AuthFixture["as"]>): Promise<RestResponse[]> {
   return Promise.all(REQUESTS.map(([line, body]) => {
     const headers = line.startsWith("GET /v1/events") ? { accept: "text/event-stream" } : {};
-    return ask(line, { headers, ...(body ? { body } : {}) });
+    return send(line, { headers, ...(body ? { body } : {}) });
   }));
 }
 
@@ -186,8 +186,8 @@ testWithAccessKeys(
           [`PUT /v1/locks/${lock}/value`, { value: "v" }],
         ] as const
       ) {
-        const answer = await as(subject)(line, { key, ...(body ? { body } : {}) });
-        deepEqual([answer.status, answer.body.code], [403, "DENIED"], line);
+        const response = await as(subject)(line, { key, ...(body ? { body } : {}) });
+        deepEqual([response.status, response.body.code], [403, "DENIED"], line);
       }
       equal((await as(subject)("DELETE /v1/lease?name=a/1", { key })).body.code, "NOT_HELD");
       equal((await as(subject)("POST /v1/locks", { key, body: { name: "a/1" } })).body.code, "BUSY");
@@ -207,8 +207,8 @@ testWithAccessKeys(
     match(key, /^[\w-]{32}$/);
     equal((await as("bob")(`GET /releaseLock/a%2F1/${key}?auth=k`)).body, "false");
     deepEqual((await as("bob")("GET /status?auth=k")).body.locks, []);
-    const [seen] = (await as("ops")("GET /status?auth=k")).body.locks;
-    deepEqual([seen.lockname, seen.sessiontoken], ["a/1", ""]);
+    const [listed] = (await as("ops")("GET /status?auth=k")).body.locks;
+    deepEqual([listed.lockname, listed.sessiontoken], ["a/1", ""]);
     equal((await as("alice")("GET /status?auth=k")).body.locks[0].sessiontoken, key);
     equal((await as()("GET /status?auth=k")).status, 401);
     equal((await as("alice")("GET /status?auth=wrong")).status, 401);
@@ -240,15 +240,18 @@ testWithAccessKeys(
 
 testWithAccessKeys(
   "[P-84] an HTTP wait ends when its access key is revoked, even if the subject has another",
-  async (stage) => {
-    const { as, replace } = stage;
+  async (fixture) => {
+    const { as, replace } = fixture;
     const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
     await replace({ ...keys, alice: "acquire:a/*" });
     const { body: held } = await as("ops")("POST /v1/locks", { body: { name: "a/1" } });
     const { body: { lock, key } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
     const body = { name: "a/1", wait: 60_000 };
     const waits = [{ body }, { body, key }].map((how) => as("alice")("POST /v1/locks", how));
-    await eventually("they wait", async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2);
+    await eventually(
+      "both requests are waiting",
+      async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2,
+    );
     await replace(keys);
     await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });
     deepEqual((await Promise.all(waits)).map(({ body }) => body.code), ["SESSION_GONE", "CANCELLED"]);
@@ -259,8 +262,8 @@ testWithAccessKeys(
 for (const last of ["alice", "alice+2"]) {
   testWithAccessKeys(
     `[P-84] each HTTP wait is tied to its own access key (renewed by ${last})`,
-    async (stage) => {
-      const { as, replace } = stage;
+    async (fixture) => {
+      const { as, replace } = fixture;
       const keys = { ops: RULES.ops, "alice+2": "acquire:a/*" };
       await replace({ ...keys, alice: "acquire:a/*" });
       const { body: held } = await as("ops")("POST /v1/locks", { body: { names: ["a/1", "a/3"] } });
@@ -269,7 +272,7 @@ for (const last of ["alice", "alice+2"]) {
         as(who)("POST /v1/locks", { body: { name, wait: 60_000 }, key })
       );
       await eventually(
-        "both wait",
+        "both requests are waiting",
         async () => (await as("ops")("GET /v1/status")).body.counts.waiters === 2,
       );
       await as(last)(`POST /v1/locks/${lock}/renew`, { key, body: {} });
@@ -285,15 +288,15 @@ for (const last of ["alice", "alice+2"]) {
 
 testWithAccessKeys(
   "[P-81] an HTTP request does not inherit permissions from others in its session",
-  async (stage) => {
-    const { as, replace } = stage;
+  async (fixture) => {
+    const { as, replace } = fixture;
     await replace({ ops: RULES.ops, alice: "acquire:a/*", "alice+2": "read,acquire:*" });
     await as("ops")("POST /v1/locks", { body: { name: "a/1", reason: "secret" } });
     const { body: { lock, key } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
-    const ask = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50 }, key });
+    const send = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50 }, key });
     for (let round = 0; round < 5; round++) {
       await Promise.all(Array.from({ length: 30 }, async () => {
-        const [denied, late] = [ask("b/1"), ask("a/1")];
+        const [denied, late] = [send("b/1"), send("a/1")];
         await as("alice+2")(`POST /v1/locks/${lock}/renew`, { key, body: {} });
         equal((await denied).body.code, "DENIED");
         const { body } = await late;
@@ -305,8 +308,8 @@ testWithAccessKeys(
 
 testWithAccessKeys(
   "[P-84] a request is rejected if its access key is revoked before its body arrives",
-  async (stage) => {
-    const { as, replace, port } = stage;
+  async (fixture) => {
+    const { as, replace, port } = fixture;
     const { body: { lock, key } } = await as("alice")("POST /v1/locks", {
       body: { name: "a/1", mode: "NL" },
     });

@@ -8,11 +8,11 @@ import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { withLimit } from "../support/limits.ts";
 
 interface AuthFixture {
-  readonly place: DaemonAddress;
+  readonly address: DaemonAddress;
   /** Replaces the access key file and reloads it. */
   replace(rulesOf: Readonly<Record<string, string>>): Promise<void>;
   /** Connects and sends hello with the subject's access key, if any, and any extra fields. */
-  greet(subject?: string, more?: object): Promise<{ readonly peer: RawPeer; readonly hello: RawMessage }>;
+  connectAs(subject?: string, more?: object): Promise<{ readonly peer: RawPeer; readonly hello: RawMessage }>;
 }
 
 const RULES = {
@@ -23,7 +23,7 @@ const RULES = {
 
 function testWithAccessKeys(
   name: string,
-  play: (stage: AuthFixture) => Promise<void>,
+  run: (fixture: AuthFixture) => Promise<void>,
   rules: Readonly<Record<string, string>> = RULES,
 ) {
   for (const transport of TRANSPORTS) {
@@ -38,13 +38,13 @@ function testWithAccessKeys(
         withLimit("refusalPauseMs", 5),
       ]);
       await using peers = new AsyncDisposableStack();
-      await play({
-        place: daemon,
+      await run({
+        address: daemon,
         replace: async (rulesOf) => {
           writeAccessKeys(path, rulesOf);
           await daemon.daemon.reloads.get("access-keys")?.();
         },
-        greet: async (subject, more = {}) => {
+        connectAs: async (subject, more = {}) => {
           const peer = peers.use(await connectRaw(daemon, transport, { hello: false }));
           const accessKey = subject === undefined ? {} : { accessKey: testAccessKey(subject) };
           return {
@@ -59,57 +59,60 @@ function testWithAccessKeys(
 
 testWithAccessKeys(
   "[P-80] a hello without a valid access key is rejected and disconnected",
-  async ({ greet }) => {
+  async ({ connectAs }) => {
     const messages = new Set<string>();
     for (const subject of ["eve", "Alice"]) {
-      const { peer, hello } = await greet(subject);
+      const { peer, hello } = await connectAs(subject);
       equal(hello.error.code, "UNAUTHENTICATED");
       messages.add(hello.error.message);
       equal(await peer.receive(), undefined);
     }
     equal(messages.size, 1);
-    const { peer, hello } = await greet();
+    const { peer, hello } = await connectAs();
     equal(hello.error.code, "UNAUTHENTICATED");
     equal(await peer.receive(), undefined);
-    const { hello: good } = await greet("alice", { client: { name: "a" } });
+    const { hello: good } = await connectAs("alice", { client: { name: "a" } });
     equal(good.ok, true);
     equal(JSON.stringify(good).includes(testAccessKey("alice")), false);
   },
 );
 
-testWithAccessKeys("[P-80] requests after a rejected hello are not executed", async ({ greet, place }) => {
-  const { peer: alice } = await greet("alice");
-  await using eve = await connectRaw(place, "tcp", { hello: false });
-  for (const subject of ["eve", "alice"]) {
-    await eve.send({ id: 1, op: "hello", version: 1, accessKey: testAccessKey(subject) });
-  }
-  await eve.send({ id: 2, op: "acquire", name: "a/1" });
-  equal((await eve.receive()).error.code, "UNAUTHENTICATED");
-  equal(await eve.receive(), undefined);
-  equal((await alice.request({ id: 2, op: "who", name: "a/1" })).heldCount, 0);
-});
+testWithAccessKeys(
+  "[P-80] requests after a rejected hello are not executed",
+  async ({ connectAs, address }) => {
+    const { peer: alice } = await connectAs("alice");
+    await using eve = await connectRaw(address, "tcp", { hello: false });
+    for (const subject of ["eve", "alice"]) {
+      await eve.send({ id: 1, op: "hello", version: 1, accessKey: testAccessKey(subject) });
+    }
+    await eve.send({ id: 2, op: "acquire", name: "a/1" });
+    equal((await eve.receive()).error.code, "UNAUTHENTICATED");
+    equal(await eve.receive(), undefined);
+    equal((await alice.request({ id: 2, op: "who", name: "a/1" })).heldCount, 0);
+  },
+);
 
-testWithAccessKeys("[P-80] unauthenticated peers get the anonymous permissions", async ({ greet }) => {
-  const { peer, hello } = await greet();
+testWithAccessKeys("[P-80] unauthenticated peers get the anonymous permissions", async ({ connectAs }) => {
+  const { peer, hello } = await connectAs();
   equal(hello.ok, true);
   equal((await peer.request({ id: 2, op: "who", name: "x" })).ok, true);
   equal((await peer.request({ id: 3, op: "acquire", name: "x" })).error.code, "DENIED");
-  equal((await greet("eve")).hello.error.code, "UNAUTHENTICATED");
+  equal((await connectAs("eve")).hello.error.code, "UNAUTHENTICATED");
 }, { anonymous: "read:*" });
 
-testWithAccessKeys("[P-46] sessions reports each session's subject", async ({ greet }) => {
-  const { peer: ops } = await greet("ops");
-  await greet("alice", { client: { name: "ops" } });
+testWithAccessKeys("[P-46] sessions reports each session's subject", async ({ connectAs }) => {
+  const { peer: ops } = await connectAs("ops");
+  await connectAs("alice", { client: { name: "ops" } });
   const { sessions } = await ops.request({ id: 2, op: "sessions" });
   deepEqual(sessions.map(({ subject }: { subject: string }) => subject).toSorted(), ["alice", "ops"]);
 });
 
 testWithAccessKeys(
   "[I-10] [P-81] every request requires its permission and has no effect without it",
-  async ({ greet }) => {
-    const { peer: ops } = await greet("ops");
-    const { peer: alice } = await greet("alice");
-    const { peer: bob } = await greet("bob");
+  async ({ connectAs }) => {
+    const { peer: ops } = await connectAs("ops");
+    const { peer: alice } = await connectAs("alice");
+    const { peer: bob } = await connectAs("bob");
     const token = (await ops.request({ id: 2, op: "acquire", name: "b/1", mode: "PR" })).token;
     const session = (await ops.request({ id: 3, op: "sessions" })).sessions[0].session;
     const requests = [
@@ -147,8 +150,8 @@ testWithAccessKeys(
 
 testWithAccessKeys(
   "[P-81] a session can use what it already holds, regardless of its permissions",
-  async ({ greet, replace }) => {
-    const { peer } = await greet("alice");
+  async ({ connectAs, replace }) => {
+    const { peer } = await connectAs("alice");
     await peer.request({ id: 2, op: "acquire", name: "a/1", mode: "PR", ttl: 60_000 });
     await replace({ ...RULES, alice: "read:z" });
     const requests = [
@@ -168,58 +171,58 @@ testWithAccessKeys(
   },
 );
 
-testWithAccessKeys("[I-10] [P-82] activity on unreadable names is never revealed", async ({ greet }) => {
-  const { peer: ops } = await greet("ops", { client: { name: "top-secret" } });
-  const { peer: bob } = await greet("bob");
-  const heard: RawMessage[] = [];
-  heard.push(await bob.request({ id: 2, op: "watch" }));
+testWithAccessKeys("[I-10] [P-82] activity on unreadable names is never revealed", async ({ connectAs }) => {
+  const { peer: ops } = await connectAs("ops", { client: { name: "top-secret" } });
+  const { peer: bob } = await connectAs("bob");
+  const received: RawMessage[] = [];
+  received.push(await bob.request({ id: 2, op: "watch" }));
   for (const [index, name] of ["a/1", "b/1", "c/1"].entries()) {
     await ops.request({ id: index + 2, op: "acquire", name, reason: "top-secret" });
   }
-  heard.push(await bob.request({ id: 3, op: "acquire", name: "a/1", wait: 0 }));
-  heard.push(await bob.request({ id: 4, op: "acquire", name: "a/1", wait: 1 }));
-  equal(heard[1].error.code, "BUSY");
-  equal(heard[2].error.code, "TIMEOUT");
+  received.push(await bob.request({ id: 3, op: "acquire", name: "a/1", wait: 0 }));
+  received.push(await bob.request({ id: 4, op: "acquire", name: "a/1", wait: 1 }));
+  equal(received[1].error.code, "BUSY");
+  equal(received[2].error.code, "TIMEOUT");
   const { names } = await bob.request({ id: 5, op: "list" });
   deepEqual(names.map((one: RawMessage) => one.name), ["b/1"]);
   const event = await bob.receive();
   deepEqual([event.push, event.name, event.seq], ["event", "b/1", 1]);
-  equal(heard.some((message) => JSON.stringify(message).includes("top-secret")), false);
+  equal(received.some((message) => JSON.stringify(message).includes("top-secret")), false);
   match((await bob.request({ id: 6, op: "acquire", name: "b/1", wait: 0 })).error.message, /top-secret/);
 });
 
 testWithAccessKeys(
   "[P-83] a session secret works with any access key of its subject, but not for another subject",
-  async ({ greet, replace }) => {
-    const { peer, hello } = await greet("alice", { grace: 60_000 });
+  async ({ connectAs, replace }) => {
+    const { peer, hello } = await connectAs("alice", { grace: 60_000 });
     await peer.request({ id: 2, op: "acquire", name: "a/1" });
     const resume = { session: hello.session, secret: hello.secret };
     peer.end();
-    const { peer: ops } = await greet("ops");
+    const { peer: ops } = await connectAs("ops");
     await eventually("the session is detached", async () => {
       const { sessions } = await ops.request({ id: 2, op: "sessions" });
       return sessions.some((one: RawMessage) => one.state === "detached" && one.subject === "alice");
     });
     for (const subject of ["bob", "ops"]) {
-      const { hello: refused } = await greet(subject, { resume });
+      const { hello: refused } = await connectAs(subject, { resume });
       deepEqual(refused.error, {
         code: "SESSION_GONE",
         message: "Session not found. It has ended, or belongs to another server or store.",
         sessionUnknown: true,
       });
     }
-    equal((await greet(undefined, { resume })).hello.error.code, "UNAUTHENTICATED");
+    equal((await connectAs(undefined, { resume })).hello.error.code, "UNAUTHENTICATED");
     await replace({ ...RULES, alice: "read,acquire:a/*" });
-    const again = await greet("alice", { resume });
+    const again = await connectAs("alice", { resume });
     equal(again.hello.locks.length, 1);
   },
 );
 
 testWithAccessKeys(
   "[P-84] revoking an access key closes its sessions and releases their locks",
-  async ({ greet, replace }) => {
-    const { peer: alice } = await greet("alice");
-    const { peer: ops } = await greet("ops");
+  async ({ connectAs, replace }) => {
+    const { peer: alice } = await connectAs("alice");
+    const { peer: ops } = await connectAs("ops");
     await alice.request({ id: 2, op: "acquire", name: "a/1" });
     await ops.send({ id: 2, op: "acquire", name: "a/1" });
     const { bob, ops: opsRules } = RULES;
@@ -230,15 +233,15 @@ testWithAccessKeys(
     equal(await alice.receive(), undefined);
     const grant = await ops.receive();
     deepEqual([grant.id, grant.ok], [2, true]);
-    equal((await greet("alice")).hello.error.code, "UNAUTHENTICATED");
+    equal((await connectAs("alice")).hello.error.code, "UNAUTHENTICATED");
   },
 );
 
 testWithAccessKeys(
   "[P-25] [P-84] a retried acquire continues after its permission is removed",
-  async ({ greet, replace }) => {
-    const { peer: alice } = await greet("alice");
-    const { peer: ops } = await greet("ops");
+  async ({ connectAs, replace }) => {
+    const { peer: alice } = await connectAs("alice");
+    const { peer: ops } = await connectAs("ops");
     await ops.request({ id: 2, op: "acquire", name: "a/1" });
     const [waiting, held] = [{ id: 2, op: "acquire", name: "a/1" }, { id: 3, op: "acquire", name: "a/2" }];
     await alice.send(waiting);
@@ -256,25 +259,25 @@ testWithAccessKeys(
 
 testWithAccessKeys(
   "[P-84] reloading an invalid access key file changes nothing",
-  async ({ greet, replace }) => {
-    const { peer } = await greet("alice");
+  async ({ connectAs, replace }) => {
+    const { peer } = await connectAs("alice");
     let refused: unknown;
     await replace({ alice: "write:a/*" }).catch((error) => refused = error);
     ok(refused instanceof Error);
     equal((await peer.request({ id: 2, op: "acquire", name: "a/1" })).ok, true);
-    equal((await greet("bob")).hello.ok, true);
+    equal((await connectAs("bob")).hello.ok, true);
   },
 );
 
-testWithAccessKeys("[P-62] a watch gets a resync when rules change, not on every reload", async (stage) => {
-  await stage.replace({ alice: "read,acquire:*" });
-  const { peer } = await stage.greet("alice");
+testWithAccessKeys("[P-62] a watch gets a resync when rules change, not on every reload", async (fixture) => {
+  await fixture.replace({ alice: "read,acquire:*" });
+  const { peer } = await fixture.connectAs("alice");
   await peer.request({ id: 2, op: "watch" });
-  await stage.replace({ alice: "read,acquire:*", bob: "read:*" });
+  await fixture.replace({ alice: "read,acquire:*", bob: "read:*" });
   await peer.send({ id: 3, op: "acquire", name: "a" });
   deepEqual([await peer.receive(), await peer.receive()].flatMap(({ push }) => push ?? []), ["event"]);
   for (const rules of ["read:b", "read:*"]) {
-    await stage.replace({ alice: rules });
+    await fixture.replace({ alice: rules });
     equal((await peer.receive()).push, "resync");
   }
 });

@@ -1,30 +1,16 @@
 // The rules of docs/internals/http.md section 5: events, over real sockets against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
-import { slowTest } from "../support/short_run.ts";
-
-type Daemon = Awaited<ReturnType<typeof startDaemon>>;
-
-function testRest(
-  name: string,
-  run: (peer: RestPeer, daemon: Daemon) => Promise<void>,
-  flags: readonly string[] = [],
-  register: typeof slowTest = Deno.test,
-): void {
-  register(name, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, flags);
-    await run(new RestPeer(daemon), daemon);
-  });
-}
+import { IS_SHORT } from "../support/short_run.ts";
+import { testRest } from "./rest_fixture.ts";
 
 /** For tests that send enough events to fill the kernel's socket buffers. */
-const slowRest: typeof testRest = (name, run, flags) => testRest(name, run, flags, slowTest);
+const testSlowRest: typeof testRest = IS_SHORT ? () => {} : testRest;
 
 /** One server-sent events block: fields or a comment. */
 interface Block {
@@ -107,11 +93,11 @@ testRest("[H-16] a stream delivers events for its prefix, each with an id", asyn
   deepEqual([event, data.event, data.name], ["granted", "granted", "x/1"]);
   deepEqual([data.party.session, data.party.mode, data.party.reason], [grant.session, "PR", "look"]);
   match(id ?? "", /\.1$/);
-  const leaving = new AbortController();
+  const controller = new AbortController();
   const body = { name: "x/1", wait: 60_000 };
-  const wait = peer.request("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
+  const wait = peer.request("POST /v1/locks", { body, signal: controller.signal }).catch(() => undefined);
   equal(await events.nextLockEvent(), "waiting x/1");
-  leaving.abort();
+  controller.abort();
   await wait;
   equal(await events.nextLockEvent(), "gave-up x/1");
   const { lock, key, token } = grant;
@@ -150,14 +136,14 @@ testRest("[H-16] a reconnecting client resumes after its last event", async (pee
 testRest(
   "[H-16] [H-17] a client disconnected before the first event receives it on reconnect",
   async (peer) => {
-    const cutAfter = async (id: string) => {
+    const connectBriefly = async (id: string) => {
       await using events = await openEvents(peer, "?prefix=a", after(id));
       return events.lastId;
     };
-    await using events = await openEvents(peer, "?prefix=a", after(await cutAfter("x")));
+    await using events = await openEvents(peer, "?prefix=a", after(await connectBriefly("x")));
     equal(await events.nextLockEvent(), "resync");
     await peer.acquire({ name: "a" });
-    await using again = await openEvents(peer, "?prefix=a", after(await cutAfter(events.lastId)));
+    await using again = await openEvents(peer, "?prefix=a", after(await connectBriefly(events.lastId)));
     equal(await again.nextLockEvent(), "granted a");
   },
 );
@@ -218,12 +204,12 @@ testRest(
       "GET /v1/events HTTP/1.1\r\nhost: localhost\r\n\r\n",
       "POST /v1/locks HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\n{}",
     ];
-    const leavers = await Promise.all(
+    const sockets = await Promise.all(
       Array.from({ length: 100 }, () => Deno.connect({ port: daemon.httpPort })),
     );
-    await Promise.all(leavers.map(async (leaver, at) => {
-      await leaver.write(new TextEncoder().encode(requests[at % 2]));
-      leaver.close();
+    await Promise.all(sockets.map(async (socket, at) => {
+      await socket.write(new TextEncoder().encode(requests[at % 2]));
+      socket.close();
     }));
     await eventually("the streams have ended", async () => {
       const { body } = await peer.request("GET /v1/sessions");
@@ -238,7 +224,7 @@ testRest("[H-17] an idle stream sends periodic keepalive comments", async (peer)
   for (let beat = 0; beat < 3; beat++) equal((await events.next())?.comment, "");
 }, ["--heartbeat", "20ms"]);
 
-slowRest("[H-17] a slow reader is notified of a gap and uses bounded memory", async (peer, daemon) => {
+testSlowRest("[H-17] a slow reader is notified of a gap and uses bounded memory", async (peer, daemon) => {
   const slow = await openEvents(peer, "?prefix=a");
   await using native = await connectRaw(daemon, "tcp");
   const rounds = 6_000;
@@ -261,7 +247,7 @@ slowRest("[H-17] a slow reader is notified of a gap and uses bounded memory", as
   await slow[Symbol.asyncDispose]();
 }, [withLimit("outputBytesMax", 65_536)]);
 
-slowRest(
+testSlowRest(
   "[H-17] [I-11] resuming a stream leaks nothing for a lagging reader",
   async (peer, daemon) => {
     await using events = await openEvents(peer);
@@ -277,7 +263,7 @@ slowRest(
     }
     await using _again = await openEvents(peer, "", after(events.lastId));
     const received = await within("the end of the connection", readToEnd(nonReader));
-    ok(!received.endsWith("\r\n0\r\n\r\n"), "it is cut");
+    ok(!received.endsWith("\r\n0\r\n\r\n"), "the old stream is closed without its final chunk");
   },
 );
 
@@ -370,7 +356,7 @@ testRest(
     const ends = await Promise.all(sockets.map(async (socket) => {
       await socket.write(request);
       for (let [text, bytes] = ["", new Uint8Array(1_000)];;) {
-        const count = await within("an answer", socket.read(bytes));
+        const count = await within("a response", socket.read(bytes));
         ok(count, text);
         text += new TextDecoder().decode(bytes.subarray(0, count));
         const end = /retry:|LIMIT|\r\n0\r\n/.exec(text);

@@ -2,24 +2,11 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ERROR_CODES, type ErrorCode } from "../../client/protocol/codes.ts";
 import { problemResponse, STATUS_OF } from "../../server/api/rest/problem.ts";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { type DaemonAddress } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
-import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
+import { type RestOptions } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
-
-type Daemon = Awaited<ReturnType<typeof startDaemon>>;
-
-function testRest(
-  name: string,
-  run: (peer: RestPeer, daemon: Daemon) => Promise<void>,
-  flags: readonly string[] = [],
-): void {
-  Deno.test(name, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, flags);
-    await run(new RestPeer(daemon), daemon);
-  });
-}
+import { testRest } from "./rest_fixture.ts";
 
 const LOCKS = "POST /v1/locks";
 
@@ -72,9 +59,9 @@ testRest(
   async (peer) => {
     for (const [line, options, names] of BAD) {
       const { status, body, headers } = await peer.request(line, options);
-      const shown = `${line} ${JSON.stringify(options)}: ${JSON.stringify(body)}`;
-      deepEqual([status, body.code], [400, "BAD_REQUEST"], shown);
-      match(body.detail, names, shown);
+      const label = `${line} ${JSON.stringify(options)}: ${JSON.stringify(body)}`;
+      deepEqual([status, body.code], [400, "BAD_REQUEST"], label);
+      match(body.detail, names, label);
       equal(headers.get("content-type"), "application/problem+json");
     }
     const { body } = await peer.request("GET /v1/status");
@@ -98,13 +85,13 @@ testRest("[H-1] a body must be JSON, declare its content type and fit the frame 
   }
 }, [withLimit("frameBytesMax", 4_096)]);
 
-async function sendRaw({ httpPort }: Daemon, text: string): Promise<string> {
+async function sendRaw({ httpPort }: DaemonAddress, text: string): Promise<string> {
   using socket = await Deno.connect({ port: httpPort });
   await socket.write(new TextEncoder().encode(text));
   const [buffer, decoder] = [new Uint8Array(4_096), new TextDecoder()];
   let received = "";
   while (!received.includes("\r\n\r\n")) {
-    const count = await within("an answer", socket.read(buffer));
+    const count = await within("a response", socket.read(buffer));
     if (count === null) break;
     received += decoder.decode(buffer.subarray(0, count), { stream: true });
   }
@@ -154,15 +141,15 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
 
 testRest("[H-2] a full queue responds with Retry-After", async (peer) => {
   await peer.acquire({ name: "a" });
-  const leaving = new AbortController();
-  const wait = peer.request(LOCKS, { body: { name: "a", wait: 60_000 }, signal: leaving.signal }).catch(() =>
-    undefined
+  const controller = new AbortController();
+  const wait = peer.request(LOCKS, { body: { name: "a", wait: 60_000 }, signal: controller.signal }).catch(
+    () => undefined,
   );
   await peer.untilWaiting("a", 1);
   const full = await peer.request(LOCKS, { body: { name: "a", wait: 60_000 } });
   deepEqual([full.status, full.body.code], [429, "QUEUE_FULL"]);
   equal(full.headers.get("retry-after"), "1");
-  leaving.abort();
+  controller.abort();
   await wait;
   await peer.untilWaiting("a", 0);
 }, ["--waiters-per-session-max", "1", "--queue-length-max", "1"]);

@@ -1,28 +1,10 @@
 // The rules of docs/internals/http.md section 2, over real sockets against a real daemon.
 import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
-import { GUARANTEE, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { GUARANTEE } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
-import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
-
-type Daemon = Awaited<ReturnType<typeof startDaemon>>;
-
-function testRest(
-  name: string,
-  run: (peer: RestPeer, daemon: Daemon) => Promise<void>,
-  flags: readonly string[] = [],
-): void {
-  Deno.test(name, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, flags);
-    await run(new RestPeer(daemon), daemon);
-  });
-}
-
-function codeOf({ status, body }: RestResponse): [status: number, code: string] {
-  return [status, body.code];
-}
+import { codeOf, testRest } from "./rest_fixture.ts";
 
 testRest("[H-5] acquire returns the full grant, and others see the holder", async (peer) => {
   const response = await peer.request("POST /v1/locks", {
@@ -107,7 +89,7 @@ testRest("[H-6] renew extends a lock, but not beyond maxHold", async (peer) => {
   ok(renewed.body.expires >= expires + 25_000);
   equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).body.ttl, 90_000);
   const most = await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl: 1_000_000 } });
-  ok(most.body.expires <= expires + 60_000, "maxHold is the most");
+  ok(most.body.expires <= expires + 60_000, "a renewal does not extend the lock beyond maxHold");
 });
 
 testRest("[H-7] acquire tries once without wait, and a timeout reports the blocker", async (peer) => {
@@ -134,18 +116,21 @@ testRest("[H-7] a wait is limited to httpWaitMsMax", async (peer) => {
   ) {
     const body = key ? { mode: "PR", wait: 51 } : { name: "b", wait: 51 };
     const refused = await peer.request(line, { body, key });
-    deepEqual(codeOf(refused), [400, "BAD_REQUEST"], "to try the same again is no use");
+    deepEqual(codeOf(refused), [400, "BAD_REQUEST"], "an excessive wait is not a retryable error");
     match(refused.body.detail, /httpWaitMsMax/);
   }
 }, [withLimit("httpWaitMsMax", 50)]);
 
 testRest("[H-7] a client that disconnects leaves no waiter", async (peer) => {
   const grant = await peer.acquire({ name: "a" });
-  const leaving = new AbortController();
-  const wait = peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000 }, signal: leaving.signal });
+  const controller = new AbortController();
+  const wait = peer.request("POST /v1/locks", {
+    body: { name: "a", wait: 60_000 },
+    signal: controller.signal,
+  });
   const gone = wait.then(() => "answered", (error: Error) => error.name);
   await peer.untilWaiting("a", 1);
-  leaving.abort();
+  controller.abort();
   equal(await gone, "AbortError");
   await peer.untilWaiting("a", 0);
   await peer.release(grant);
@@ -159,21 +144,21 @@ testRest("[H-7] a client that disconnects during a conversion keeps the old mode
     await peer.acquire({ name: "a", mode: "PR" }),
     await peer.acquire({ name: "a", mode: "PR" }),
   ];
-  const leaving = new AbortController();
+  const controller = new AbortController();
   const line = `POST /v1/locks/${one.lock}/convert`;
   const wait = peer.request(line, {
     key: one.key,
     body: { mode: "EX", wait: 60_000 },
-    signal: leaving.signal,
+    signal: controller.signal,
   });
   const gone = wait.catch((error: Error) => error.name);
-  await eventually("it is converting", async () => {
+  await eventually("the conversion is waiting", async () => {
     const { body } = await peer.request("GET /v1/names/a");
     return body.held.some(({ convertingTo }: { convertingTo?: string }) => convertingTo === "EX");
   });
-  leaving.abort();
+  controller.abort();
   equal(await gone, "AbortError");
-  await eventually("nothing is converting", async () => {
+  await eventually("the conversion is cancelled", async () => {
     const { body } = await peer.request("GET /v1/names/a");
     return body.held.every(({ convertingTo }: { convertingTo?: string }) => convertingTo === undefined);
   });
@@ -283,7 +268,7 @@ testRest(
     ];
     const body = { mode: "EX", wait: 10_000 };
     const first = peer.request(`POST /v1/locks/${one.lock}/convert`, { key: one.key, body });
-    await eventually("it is converting", async () => {
+    await eventually("the conversion is waiting", async () => {
       const { body } = await peer.request("GET /v1/names/a");
       return body.held.some(({ convertingTo }: { convertingTo?: string }) => convertingTo === "EX");
     });
@@ -297,7 +282,7 @@ testRest(
 
 testRest("[H-40] `atLeast` keeps a name locked", async (peer) => {
   const least = await peer.acquire({ name: "a", atLeast: 600_000 });
-  ok(least.expiresIn > 30_000, "it lives as long at least");
+  ok(least.expiresIn > 30_000, "atLeast raises the default TTL");
   await peer.release(least);
   deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
 });

@@ -101,7 +101,7 @@ function operationOf(id: string): Operation {
 
 /** Validates responses and records which statuses each operation returned. */
 class ResponseValidator {
-  readonly seen = new Map<string, Set<number>>();
+  readonly statuses = new Map<string, Set<number>>();
   readonly #peer: RestPeer;
 
   constructor(peer: RestPeer) {
@@ -109,16 +109,16 @@ class ResponseValidator {
   }
 
   /** Calls a documented operation and validates the response. */
-  async ask(id: string, line: string, options: RestOptions = {}): Promise<RestResponse> {
-    const answer = await this.#peer.request(line, options);
-    this.judge(id, answer);
-    return answer;
+  async call(id: string, line: string, options: RestOptions = {}): Promise<RestResponse> {
+    const result = await this.#peer.request(line, options);
+    this.validate(id, result);
+    return result;
   }
 
-  judge(id: string, { status, headers, body }: RestResponse): void {
+  validate(id: string, { status, headers, body }: RestResponse): void {
     const { pointer, responses } = operationOf(id);
     const response = responses[status];
-    ok(response, `${id} is not documented to answer ${status}: ${JSON.stringify(body)}`);
+    ok(response, `${id} is not documented to return ${status}: ${JSON.stringify(body)}`);
     const type = headers.get("content-type") ?? "";
     ok(response.content && Object.hasOwn(response.content, type), `${id} ${status} has the type ${type}`);
     equal(
@@ -126,7 +126,7 @@ class ResponseValidator {
       "",
       `${id} ${status}: ${JSON.stringify(body)}`,
     );
-    this.seen.set(id, (this.seen.get(id) ?? new Set()).add(status));
+    this.statuses.set(id, (this.statuses.get(id) ?? new Set()).add(status));
   }
 }
 
@@ -138,23 +138,23 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
     withLimit("frameBytesMax", 4_096),
   ], { openHistory });
   const peer = new RestPeer(daemon);
-  const answers = new ResponseValidator(peer);
-  await exerciseLockRoutes(answers);
-  await exerciseLeaseRoutes(answers, peer);
-  await exerciseNameRoutes(answers, peer);
-  await sendInvalidRequests(answers, await peer.acquire({ name: "bad" }));
-  await requestMissingResources(answers);
-  await leave(answers, peer);
+  const validator = new ResponseValidator(peer);
+  await exerciseLockRoutes(validator);
+  await exerciseLeaseRoutes(validator, peer);
+  await exerciseNameRoutes(validator, peer);
+  await sendInvalidRequests(validator, await peer.acquire({ name: "bad" }));
+  await requestMissingResources(validator);
+  await exerciseDrain(validator, peer);
   await daemon.daemon.stopped;
   await using withoutHistory = await startDaemon(directory.path);
   const others = new ResponseValidator(new RestPeer(withoutHistory));
   for (const [id, line] of [["getHistory", "GET /v1/history"], ["getTop", "GET /v1/top"]] as const) {
-    answers.seen.get(id)!.add((await others.ask(id, line)).status);
+    validator.statuses.get(id)!.add((await others.call(id, line)).status);
   }
-  checkSeen(answers);
+  checkStatusCoverage(validator);
 });
 
-async function exerciseLockRoutes(answers: ResponseValidator): Promise<void> {
+async function exerciseLockRoutes(validator: ResponseValidator): Promise<void> {
   const body = {
     names: ["x", "a"],
     owner: "o",
@@ -162,75 +162,80 @@ async function exerciseLockRoutes(answers: ResponseValidator): Promise<void> {
     labels: { l: "v" },
     client: { name: "c", host: "h" },
   };
-  const { body: several } = await answers.ask("acquireLock", "POST /v1/locks", { body });
-  await answers.ask("getLock", `GET /v1/locks/${several.lock}`, { key: several.key });
-  const refused = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x" } });
+  const { body: several } = await validator.call("acquireLock", "POST /v1/locks", { body });
+  await validator.call("getLock", `GET /v1/locks/${several.lock}`, { key: several.key });
+  const refused = await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x" } });
   equal(refused.status, 423);
-  await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x", wait: 10 } });
-  await answers.ask("releaseLock", `DELETE /v1/locks/${several.lock}`, { key: several.key });
-  const { body: { lock, key } } = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x" } });
+  await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x", wait: 10 } });
+  await validator.call("releaseLock", `DELETE /v1/locks/${several.lock}`, { key: several.key });
+  const { body: { lock, key } } = await validator.call("acquireLock", "POST /v1/locks", {
+    body: { name: "x" },
+  });
   const path = `/v1/locks/${lock}`;
-  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "PR", wait: 10 } });
-  const other = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "x", mode: "PR" } });
-  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
-  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX", wait: 10 } });
-  await answers.ask("releaseLock", `DELETE /v1/locks/${other.body.lock}`, { key: other.body.key });
-  await answers.ask("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
-  await answers.ask("renewLock", `POST ${path}/renew`, { key });
-  await answers.ask("verifyLock", `POST ${path}/verify`, { key });
-  await answers.ask("setLockValue", `PUT ${path}/value`, { key, body: { value: "v" } });
-  await answers.ask("getLock", `GET ${path}`, { key });
-  const { body: work } = await answers.ask("acquireLock", "POST /v1/locks", {
+  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "PR", wait: 10 } });
+  const other = await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x", mode: "PR" } });
+  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
+  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX", wait: 10 } });
+  await validator.call("releaseLock", `DELETE /v1/locks/${other.body.lock}`, { key: other.body.key });
+  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
+  await validator.call("renewLock", `POST ${path}/renew`, { key });
+  await validator.call("verifyLock", `POST ${path}/verify`, { key });
+  await validator.call("setLockValue", `PUT ${path}/value`, { key, body: { value: "v" } });
+  await validator.call("getLock", `GET ${path}`, { key });
+  const { body: work } = await validator.call("acquireLock", "POST /v1/locks", {
     body: { name: "w" },
   });
   const workPath = `/v1/locks/${work.lock}`;
-  await answers.ask("startJob", `POST ${workPath}/start`, { key: work.key, body: { every: "1h" } });
-  await answers.ask("removeJob", "DELETE /v1/jobs?name=w");
-  await answers.ask("finishJob", `POST ${workPath}/finish`, {
+  await validator.call("startJob", `POST ${workPath}/start`, { key: work.key, body: { every: "1h" } });
+  await validator.call("removeJob", "DELETE /v1/jobs?name=w");
+  await validator.call("finishJob", `POST ${workPath}/finish`, {
     key: work.key,
     body: { outcome: "succeeded" },
   });
-  await answers.ask("listJobs", "GET /v1/jobs");
-  await answers.ask("jobPeriod", "POST /v1/jobs/period", { body: { schedule: "@daily" } });
-  await answers.ask("jobPeriod", "POST /v1/jobs/period", { body: { schedule: "soon" } });
-  await answers.ask("pauseJob", "POST /v1/jobs/pause?name=w");
-  await answers.ask("pauseJob", "POST /v1/jobs/pause");
-  await answers.ask("listJobs", "GET /v1/jobs");
-  await answers.ask("resumeJob", "POST /v1/jobs/resume?name=w");
-  await answers.ask("resumeJob", "POST /v1/jobs/resume");
-  await answers.ask("listJobs", "GET /v1/jobs?color=red");
-  await answers.ask("removeJob", "DELETE /v1/jobs?name=w");
-  await answers.ask("releaseLock", `DELETE ${workPath}`, { key: work.key });
-  for (const [id, line] of exerciseLock(lock)) {
+  await validator.call("listJobs", "GET /v1/jobs");
+  await validator.call("jobPeriod", "POST /v1/jobs/period", { body: { schedule: "@daily" } });
+  await validator.call("jobPeriod", "POST /v1/jobs/period", { body: { schedule: "soon" } });
+  await validator.call("pauseJob", "POST /v1/jobs/pause?name=w");
+  await validator.call("pauseJob", "POST /v1/jobs/pause");
+  await validator.call("listJobs", "GET /v1/jobs");
+  await validator.call("resumeJob", "POST /v1/jobs/resume?name=w");
+  await validator.call("resumeJob", "POST /v1/jobs/resume");
+  await validator.call("listJobs", "GET /v1/jobs?color=red");
+  await validator.call("removeJob", "DELETE /v1/jobs?name=w");
+  await validator.call("releaseLock", `DELETE ${workPath}`, { key: work.key });
+  for (const [id, line] of lockRoutes(lock)) {
     const body = id === "convertLock" ? { mode: "PR" } : id === "setLockValue" ? { value: "v" } : undefined;
-    await answers.ask(id, line, { key: "x", body });
-    await answers.ask(id, line.replace(lock, "gone.1"), { key: "x", body });
-    await answers.ask(id, line, { body });
+    await validator.call(id, line, { key: "x", body });
+    await validator.call(id, line.replace(lock, "gone.1"), { key: "x", body });
+    await validator.call(id, line, { body });
   }
 }
 
-async function exerciseLeaseRoutes(answers: ResponseValidator, peer: RestPeer): Promise<void> {
+async function exerciseLeaseRoutes(validator: ResponseValidator, peer: RestPeer): Promise<void> {
   const { key, token } = await peer.acquire({ name: "leased" });
   const body = { name: "leased", wait: 60_000, supersede: true };
-  const older = answers.ask("acquireLock", "POST /v1/locks", { body });
+  const older = validator.call("acquireLock", "POST /v1/locks", { body });
   await peer.untilWaiting("leased", 1);
-  const newer = answers.ask("acquireLock", "POST /v1/locks", { body });
+  const newer = validator.call("acquireLock", "POST /v1/locks", { body });
   equal((await older).status, 409);
   const [{ session }] = (await peer.request("GET /v1/names/leased")).body.waiting;
   await peer.request("POST /v1/kick", { body: { session, reason: "stuck" } });
   equal((await newer).status, 410);
   // A stale token, the right one, and the right one after the release.
   for (const each of [token - 1, token, token]) {
-    await answers.ask("getLease", `GET /v1/lease?name=leased&token=${each}`, { key });
-    await answers.ask("renewLease", "POST /v1/lease/renew", { key, body: { name: "leased", token: each } });
-    await answers.ask("releaseLease", `DELETE /v1/lease?name=leased&token=${each}`, { key });
+    await validator.call("getLease", `GET /v1/lease?name=leased&token=${each}`, { key });
+    await validator.call("renewLease", "POST /v1/lease/renew", {
+      key,
+      body: { name: "leased", token: each },
+    });
+    await validator.call("releaseLease", `DELETE /v1/lease?name=leased&token=${each}`, { key });
   }
   const cancelled = await peer.acquire({ name: "leased" });
-  await answers.ask("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
-  await answers.ask("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
+  await validator.call("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
+  await validator.call("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
 }
 
-function exerciseLock(lock: string): readonly [id: string, line: string][] {
+function lockRoutes(lock: string): readonly [id: string, line: string][] {
   return [
     ["getLock", `GET /v1/locks/${lock}`],
     ["releaseLock", `DELETE /v1/locks/${lock}`],
@@ -243,40 +248,42 @@ function exerciseLock(lock: string): readonly [id: string, line: string][] {
   ];
 }
 
-async function exerciseNameRoutes(answers: ResponseValidator, peer: RestPeer): Promise<void> {
-  const leaving = new AbortController();
+async function exerciseNameRoutes(validator: ResponseValidator, peer: RestPeer): Promise<void> {
+  const controller = new AbortController();
   const body = { name: "x", wait: 60_000, owner: "w" };
-  const wait = peer.request("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
+  const wait = peer.request("POST /v1/locks", { body, signal: controller.signal }).catch(() => undefined);
   await peer.untilWaiting("x", 1);
-  await answers.ask("getName", "GET /v1/names/x");
-  await answers.ask("getNameByQuery", "GET /v1/who?name=x");
-  await answers.ask("explainNameByQuery", "GET /v1/explain?name=x");
-  await answers.ask("explainName", "GET /v1/explain/x");
-  await answers.ask("listNames", "GET /v1/names?prefix=x&limit=1");
-  const { body: { sessions } } = await answers.ask("listSessions", "GET /v1/sessions?limit=10");
-  await answers.ask("getHistory", "GET /v1/history?limit=1000");
-  await answers.ask("getTop", "GET /v1/top");
-  await answers.ask("getStatus", "GET /v1/status");
-  await answers.ask("getStatistics", "GET /v1/statistics");
-  await answers.ask("getHealth", "GET /v1/health");
-  await answers.ask("getOpenApiDocument", "GET /v1/openapi.json");
-  leaving.abort();
+  await validator.call("getName", "GET /v1/names/x");
+  await validator.call("getNameByQuery", "GET /v1/who?name=x");
+  await validator.call("explainNameByQuery", "GET /v1/explain?name=x");
+  await validator.call("explainName", "GET /v1/explain/x");
+  await validator.call("listNames", "GET /v1/names?prefix=x&limit=1");
+  const { body: { sessions } } = await validator.call("listSessions", "GET /v1/sessions?limit=10");
+  await validator.call("getHistory", "GET /v1/history?limit=1000");
+  await validator.call("getTop", "GET /v1/top");
+  await validator.call("getStatus", "GET /v1/status");
+  await validator.call("getStatistics", "GET /v1/statistics");
+  await validator.call("getHealth", "GET /v1/health");
+  await validator.call("getOpenApiDocument", "GET /v1/openapi.json");
+  controller.abort();
   await wait;
   await peer.untilWaiting("x", 0);
   const reason = "stuck";
   const { token } = (await peer.request("GET /v1/names/x")).body.held[0];
-  await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token: token - 1, reason } });
-  await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
-  await answers.ask("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
-  const { body: { session } } = await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "k" } });
+  await validator.call("breakLock", "POST /v1/break", { body: { name: "x", token: token - 1, reason } });
+  await validator.call("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
+  await validator.call("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
+  const { body: { session } } = await validator.call("acquireLock", "POST /v1/locks", {
+    body: { name: "k" },
+  });
   for (let twice = 0; twice < 2; twice++) {
-    await answers.ask("kickSession", "POST /v1/kick", { body: { session, reason } });
+    await validator.call("kickSession", "POST /v1/kick", { body: { session, reason } });
   }
   ok(sessions.length > 0);
 }
 
 /** Calls every operation in ways that cause HTTP-level errors. */
-async function sendInvalidRequests(answers: ResponseValidator, { lock, key }: RestGrant): Promise<void> {
+async function sendInvalidRequests(validator: ResponseValidator, { lock, key }: RestGrant): Promise<void> {
   for (const { id, method, path, body } of REST_OPERATIONS) {
     const line = `${method.toUpperCase()} ${path.replace("{lock}", lock).replace("{name}", "a")}`;
     const ways: RestOptions[] = [
@@ -288,30 +295,30 @@ async function sendInvalidRequests(answers: ResponseValidator, { lock, key }: Re
       ways.push({ key, body: " ".repeat(5_000) });
       ways.push({ key, body: { dance: 1 } });
     }
-    for (const options of ways) await answers.ask(id, line, options);
-    await answers.ask(id, `${line}?dance=1`, body === undefined ? {} : { key, body: {} });
+    for (const options of ways) await validator.call(id, line, options);
+    await validator.call(id, `${line}?dance=1`, body === undefined ? {} : { key, body: {} });
   }
 }
 
-async function requestMissingResources(answers: ResponseValidator): Promise<void> {
+async function requestMissingResources(validator: ResponseValidator): Promise<void> {
   const idempotent = { headers: { "idempotency-key": "k" }, body: { name: "i" } };
-  const { body: { lock, key } } = await answers.ask("acquireLock", "POST /v1/locks", idempotent);
-  await answers.ask("releaseLock", `DELETE /v1/locks/${lock}`, { key });
-  equal((await answers.ask("acquireLock", "POST /v1/locks", idempotent)).status, 404);
+  const { body: { lock, key } } = await validator.call("acquireLock", "POST /v1/locks", idempotent);
+  await validator.call("releaseLock", `DELETE /v1/locks/${lock}`, { key });
+  equal((await validator.call("acquireLock", "POST /v1/locks", idempotent)).status, 404);
   equal(
-    (await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "i", wait: 60_001 } })).status,
+    (await validator.call("acquireLock", "POST /v1/locks", { body: { name: "i", wait: 60_001 } })).status,
     400,
   );
 }
 
-async function leave(answers: ResponseValidator, peer: RestPeer): Promise<void> {
+async function exerciseDrain(validator: ResponseValidator, peer: RestPeer): Promise<void> {
   // A drain waits for all holders, so leave only the last lock held.
   for (const { session } of (await peer.request("GET /v1/sessions?limit=1000")).body.sessions) {
     await peer.request("POST /v1/kick", { body: { session, reason: "leaving" } });
   }
   const grant = await peer.acquire({ name: "last" });
-  await answers.ask("drainServer", "POST /v1/drain");
-  await answers.ask("acquireLock", "POST /v1/locks", { body: { name: "b" } });
+  await validator.call("drainServer", "POST /v1/drain");
+  await validator.call("acquireLock", "POST /v1/locks", { body: { name: "b" } });
   for (
     const [id, line] of [
       ["getName", "GET /v1/names/a"],
@@ -323,18 +330,18 @@ async function leave(answers: ResponseValidator, peer: RestPeer): Promise<void> 
       ["drainServer", "POST /v1/drain"],
     ] as const
   ) {
-    await answers.ask(id, line);
+    await validator.call(id, line);
   }
-  await answers.ask("breakLock", "POST /v1/break", { body: { name: "a", token: 1, reason: "r" } });
+  await validator.call("breakLock", "POST /v1/break", { body: { name: "a", token: 1, reason: "r" } });
   await peer.release(grant);
 }
 
 /** Statuses that this test does not trigger, with their causes. */
 const UNTESTED_STATUSES: Readonly<Record<number, string>> = {
   401: "authentication, which no flag of this test turns on",
-  499: "its client has gone: nobody sees it",
-  500: "a broken rule of the daemon",
-  503: "a daemon that leaves, where [H-15] does not let it go on; a store that cannot arbitrate",
+  499: "the client has disconnected, so it cannot see the response",
+  500: "an internal error",
+  503: "a draining daemon [H-15], or an unavailable store",
   429: "connectionsMax: [H-20] has a test of its own",
   408: "a body that does not come: [H-1] has a test of its own",
 };
@@ -343,12 +350,12 @@ const RARE: Readonly<Record<string, readonly number[]>> = {
   convertLock: [409, 410],
 };
 
-function checkSeen({ seen }: ResponseValidator): void {
+function checkStatusCoverage({ statuses }: ResponseValidator): void {
   for (const { id, status, refusals, body } of REST_OPERATIONS) {
     const codes: ErrorCode[] = [...COMMON_ERRORS, ...refusals, ...(body === undefined ? [] : BODY_ERRORS)];
     const expected = new Set([status, 406, ...codes.map((code) => STATUS_OF[code])]);
     if (body !== undefined) { for (const one of [413, 415]) expected.add(one); }
-    const missing = [...expected].filter((one) => !seen.get(id)?.has(one));
+    const missing = [...expected].filter((one) => !statuses.get(id)?.has(one));
     const unexplained = missing.filter((one) =>
       !Object.hasOwn(UNTESTED_STATUSES, one) && !RARE[id]?.includes(one)
     );

@@ -8,24 +8,7 @@ import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { withLimit } from "../support/limits.ts";
-
-type Daemon = Awaited<ReturnType<typeof startDaemon>>;
-
-function testRest(
-  name: string,
-  run: (peer: RestPeer, daemon: Daemon) => Promise<void>,
-  flags: readonly string[] = [],
-): void {
-  Deno.test(name, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, flags);
-    await run(new RestPeer(daemon), daemon);
-  });
-}
-
-function codeOf({ status, body }: RestResponse): [status: number, code: string] {
-  return [status, body.code];
-}
+import { codeOf, testRest } from "./rest_fixture.ts";
 
 const IDEMPOTENT = { headers: { "idempotency-key": "7f1c-1" } };
 
@@ -33,7 +16,7 @@ testRest("[H-9] a retried acquire returns the same grant", async (peer) => {
   const { expiresIn: before, ...first } = await peer.acquire({ name: "a" }, IDEMPOTENT);
   const { expiresIn, ...again } = await peer.acquire({ name: "a" }, IDEMPOTENT);
   deepEqual(again, first);
-  ok(expiresIn <= before, "what is left, not what was");
+  ok(expiresIn <= before, "expiresIn is the remaining time");
   equal((await peer.request("GET /v1/names/a")).body.heldCount, 1);
   equal((await peer.request("GET /v1/sessions")).body.sessions.length, 1);
 });
@@ -56,15 +39,15 @@ testRest("[H-9] a retried acquire returns the lock's current state", async (peer
 testRest("[H-9] retrying a pending acquire joins the same wait", async (peer) => {
   const holder = await peer.acquire({ name: "a" });
   const body = { name: "a", wait: 60_000 };
-  const impatient = new AbortController();
-  const one = peer.request("POST /v1/locks", { ...IDEMPOTENT, body, signal: impatient.signal }).catch(() =>
+  const controller = new AbortController();
+  const one = peer.request("POST /v1/locks", { ...IDEMPOTENT, body, signal: controller.signal }).catch(() =>
     undefined
   );
   await peer.untilWaiting("a", 1);
   const two = peer.acquire(body, IDEMPOTENT);
   const three = peer.acquire(body, IDEMPOTENT);
   await peer.untilWaiting("a", 1);
-  impatient.abort();
+  controller.abort();
   equal(await one, undefined);
   await peer.release(holder);
   const [{ expiresIn: _two, ...grant }, { expiresIn: _three, ...same }] = [await two, await three];
@@ -74,12 +57,12 @@ testRest("[H-9] retrying a pending acquire joins the same wait", async (peer) =>
 testRest("[H-9] a wait can be retried after all its clients disconnect", async (peer) => {
   const holder = await peer.acquire({ name: "a" });
   const body = { name: "a", wait: 60_000 };
-  const leaving = new AbortController();
-  const wait = peer.request("POST /v1/locks", { ...IDEMPOTENT, body, signal: leaving.signal }).catch(() =>
+  const controller = new AbortController();
+  const wait = peer.request("POST /v1/locks", { ...IDEMPOTENT, body, signal: controller.signal }).catch(() =>
     undefined
   );
   await peer.untilWaiting("a", 1);
-  leaving.abort();
+  controller.abort();
   await wait;
   await peer.untilWaiting("a", 0);
   const again = peer.acquire(body, IDEMPOTENT);
@@ -204,8 +187,8 @@ testRest("[H-48] [P-112] a lease passes between the native protocol and REST", a
 
 testRest("[H-40] [P-110] [P-111] an acquire accepts priority and supersede", async (peer) => {
   const holder = await peer.acquire({ name: "a" });
-  const wait = (terms: object) =>
-    peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000, ...terms } });
+  const wait = (params: object) =>
+    peer.request("POST /v1/locks", { body: { name: "a", wait: 60_000, ...params } });
   const older = wait({ supersede: true });
   await peer.untilWaiting("a", 1);
   const newer = wait({ supersede: true });
@@ -232,7 +215,7 @@ testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
   equal((await peer.request("GET /v1/names/a")).body.free, false);
 });
 
-testRest("[H-12] a name held at another daemon on the directory is not free", async (peer, daemon) => {
+testRest("[H-12] a name held at another daemon on the directory is not free", async (peer) => {
   await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, [
     ON_DIRECTORY,
   ]);
@@ -241,7 +224,6 @@ testRest("[H-12] a name held at another daemon on the directory is not free", as
   deepEqual([body.free, body.external, body.heldCount], [false, "EX", 0]);
   await new RestPeer(other).release(grant);
   equal((await peer.request("GET /v1/names/a")).body.free, true);
-  ok(daemon);
 }, [ON_DIRECTORY]);
 
 testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
@@ -251,13 +233,13 @@ testRest("[H-12] list is paginated, and explain reports who waits for whom", asy
   deepEqual([names(first), first.body.next], [["x/1", "x/2"], "x/2"]);
   const rest = await peer.request("GET /v1/names?prefix=x/&limit=2&after=x/2");
   deepEqual([names(rest), rest.body.next], [["x/3"], null]);
-  const leaving = new AbortController();
+  const controller = new AbortController();
   const body = { name: "y", wait: 60_000 };
-  const wait = peer.request("POST /v1/locks", { body, signal: leaving.signal }).catch(() => undefined);
+  const wait = peer.request("POST /v1/locks", { body, signal: controller.signal }).catch(() => undefined);
   await peer.untilWaiting("y", 1);
   const { body: { names: [y] } } = await peer.request("GET /v1/explain/y");
   deepEqual([y.held.length, y.waiting[0].position, y.waiting[0].blockedBy.length], [1, 1, 1]);
-  leaving.abort();
+  controller.abort();
   await wait;
   await peer.untilWaiting("y", 0);
 });
@@ -303,8 +285,8 @@ testRest("[H-45] recent statistics are returned oldest first", async (peer, { st
   const { body: { step, samples } } = await peer.request("GET /v1/statistics");
   equal(step, 5_000);
   // On a busy machine the daemon's timer may have added a sample.
-  const told = samples.filter(({ locks, grants }: Record<string, number>) => locks! + grants! > 0);
-  deepEqual(told[0], { locks: 1, waiters: 0, grants: 1 });
+  const nonEmpty = samples.filter(({ locks, grants }: Record<string, number>) => locks! + grants! > 0);
+  deepEqual(nonEmpty[0], { locks: 1, waiters: 0, grants: 1 });
   deepEqual(samples.at(-1), { locks: 0, waiters: 0, grants: 0 });
 });
 
@@ -374,9 +356,9 @@ testRest("[H-20] a request is refused while connectionsMax connections are busy"
 
 Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", async () => {
   using directory = temporaryDirectory();
-  const tokens = `${directory.path}/access-keys`;
-  writeAccessKeys(tokens, { eve: "read:* acquire:*", ana: "read:* acquire:*" });
-  const flags = ["--access-keys", tokens, "--leases-max", "8", withLimit("eventStreamsMax", 8)];
+  const keysFile = `${directory.path}/access-keys`;
+  writeAccessKeys(keysFile, { eve: "read:* acquire:*", ana: "read:* acquire:*" });
+  const flags = ["--access-keys", keysFile, "--leases-max", "8", withLimit("eventStreamsMax", 8)];
   await using daemon = await startDaemon(directory.path, flags);
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();
@@ -393,12 +375,12 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
     streams.defer(() => response.body?.cancel());
     return "ok";
   };
-  for (const [ask, limit] of [[lock, "--leases-max"], [listen, "eventStreamsMax"]] as const) {
+  for (const [send, limit] of [[lock, "--leases-max"], [listen, "eventStreamsMax"]] as const) {
     const responses = [];
-    for (let count = 0; count < 8; count++) responses.push(await ask("eve"));
+    for (let count = 0; count < 8; count++) responses.push(await send("eve"));
     deepEqual(responses.slice(0, 7), Array(7).fill("ok"));
     match(responses[7], new RegExp(`eve has reached its quota \\(7 of 8, limit: ${limit}`));
-    equal(await ask("ana"), "ok");
+    equal(await send("ana"), "ok");
   }
 });
 
@@ -426,18 +408,18 @@ testRest(
 
 Deno.test("[H-30] locks recovered after a restart do not use other callers' quota", async () => {
   using directory = temporaryDirectory();
-  const tokens = `${directory.path}/access-keys`;
-  writeAccessKeys(tokens, { eve: "acquire:*", ana: "acquire:*" });
-  const flags = ["--access-keys", tokens, "--leases-max", "8"];
+  const keysFile = `${directory.path}/access-keys`;
+  writeAccessKeys(keysFile, { eve: "acquire:*", ana: "acquire:*" });
+  const flags = ["--access-keys", keysFile, "--leases-max", "8"];
   const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
-  const takeShare = (peer: RestPeer, prefix: string) =>
+  const fillQuota = (peer: RestPeer, prefix: string) =>
     Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));
   await using first = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
-  const old = await takeShare(new RestPeer(first), "old");
+  const old = await fillQuota(new RestPeer(first), "old");
   await first.daemon.stop();
   await using next = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
   const peer = new RestPeer(next);
-  await takeShare(peer, "new");
+  await fillQuota(peer, "new");
   for (const { lock, key } of old) {
     equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, ...as("eve") })).status, 200);
   }
@@ -446,9 +428,9 @@ Deno.test("[H-30] locks recovered after a restart do not use other callers' quot
 
 Deno.test("[H-30] a refused stream request does not evict another caller's resumable stream", async () => {
   using directory = temporaryDirectory();
-  const tokens = `${directory.path}/access-keys`;
-  writeAccessKeys(tokens, { eve: "read:*", ana: "read:*", bob: "acquire:*" });
-  const flags = ["--access-keys", tokens, withLimit("eventStreamsMax", 8)];
+  const keysFile = `${directory.path}/access-keys`;
+  writeAccessKeys(keysFile, { eve: "read:*", ana: "read:*", bob: "acquire:*" });
+  const flags = ["--access-keys", keysFile, withLimit("eventStreamsMax", 8)];
   await using daemon = await startDaemon(directory.path, flags);
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();

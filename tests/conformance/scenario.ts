@@ -52,15 +52,16 @@ export type Feed = "whole" | "byte by byte";
 export function testScenarios(file: string): void {
   const python = hasPython();
   if (!python) {
-    console.warn(`skipped: the scenarios of ${file} with other programs need python3, which is not here`);
+    console.warn(`skipped: the scenarios of ${file} with external programs require python3`);
   }
   const vectors = readVectors<ScenarioVector>(file);
   const fragmented = sampleOf(vectors);
   for (const vector of vectors) {
-    for (const feed of ["whole", "byte by byte"] as const) {
+    const feeds: Feed[] = fragmented.includes(vector) ? ["whole", "byte by byte"] : ["whole"];
+    for (const feed of feeds) {
       Deno.test({
         name: `${vector.name} (${feed})`,
-        ignore: (hasPrograms(vector) && !python) || (feed !== "whole" && !fragmented.includes(vector)),
+        ignore: hasPrograms(vector) && !python,
         fn: () => runScenario(vector, feed),
       });
     }
@@ -84,83 +85,83 @@ async function runScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
     withLimits(limits),
     ...(accessKeys ? ["--access-keys", accessKeysFile, withLimit("refusalPauseMs", 1)] : []),
   ]);
-  await using players = new AsyncDisposableStack();
+  await using resources = new AsyncDisposableStack();
   const peers = new Map<string, Peer>();
   const programs = new Map<string, ForeignLocker>();
   const known = new Map<string, string>([["guarantee", GUARANTEE]]);
   const drained: Promise<void>[] = [];
   const peerOf = async (name: string): Promise<Peer> => {
-    const peer = peers.get(name) ?? players.use(await connectPeer(name, daemon));
+    const peer = peers.get(name) ?? resources.use(await connectPeer(name, daemon));
     peers.set(name, peer);
     return peer;
   };
   for (const step of steps) {
-    const shown = JSON.stringify(step);
+    const label = JSON.stringify(step);
     if (typeof step !== "string") {
-      await (await peerOf(step.peer)).say(joinBytes(step.bytes), feed);
+      await (await peerOf(step.peer)).send(joinBytes(step.bytes), feed);
       continue;
     }
     const [, name = "", verb = "", rest = ""] = /^(\w+) (\S+) ?([^]*)$/.exec(step) ?? [];
     if (name === "D") drained.push(daemon.daemon.drain());
     else if (name.startsWith("F")) {
       const program = programs.get(name) ??
-        players.use(await ForeignLocker.open(`${directory.path}/${rest}.lck`));
+        resources.use(await ForeignLocker.open(`${directory.path}/${rest}.lck`));
       programs.set(name, program);
       if (verb === "dies") await program.kill();
-      else equal(await program.lock(verb === "locks" ? "exclusive" : "none"), "locked", shown);
+      else equal(await program.lock(verb === "locks" ? "exclusive" : "none"), "locked", label);
     } else {
       const peer = await peerOf(name);
-      if (verb === ">") await peer.say(peer.encode(fill(rest, known)), feed);
-      else if (verb === "<") check(name, await within(shown, peer.hear()), { rest, known, shown });
+      if (verb === ">") await peer.send(peer.encode(fill(rest, known)), feed);
+      else if (verb === "<") check(name, await within(label, peer.receive()), { rest, known, label });
       else if (verb === "ends") {
-        deepEqual([await within(shown, peer.hear()), peer.status], [
+        deepEqual([await within(label, peer.receive()), peer.status], [
           undefined,
           rest ? Number(rest) : undefined,
-        ], shown);
+        ], label);
       } else {
-        equal(verb, "leaves", shown);
-        peer.leave();
+        equal(verb, "leaves", label);
+        peer.disconnect();
       }
     }
   }
-  await within("the daemon has left", Promise.all(drained));
+  await within("the daemon has drained", Promise.all(drained));
 }
 
-interface Expected {
+interface StepContext {
   readonly rest: string;
   readonly known: Map<string, string>;
-  readonly shown: string;
+  readonly label: string;
 }
 
-function check(name: string, heard: string | undefined, { rest, known, shown }: Expected): void {
-  ok(heard !== undefined, `${shown}: the connection ended`);
-  if (name.startsWith("T")) return checkText(heard, { rest, known, shown });
-  const [wanted, got] = [JSON.parse(rest), JSON.parse(heard)];
-  if (name.startsWith("L")) deepEqual(Object.keys(got), Object.keys(wanted), shown);
-  checkValue(got, wanted, { rest, known, shown: `${shown}, heard ${heard}` });
+function check(name: string, received: string | undefined, { rest, known, label }: StepContext): void {
+  ok(received !== undefined, `${label}: the connection ended`);
+  if (name.startsWith("T")) return checkText(received, { rest, known, label });
+  const [expected, actual] = [JSON.parse(rest), JSON.parse(received)];
+  if (name.startsWith("L")) deepEqual(Object.keys(actual), Object.keys(expected), label);
+  checkValue(actual, expected, { rest, known, label: `${label}, received ${received}` });
 }
 
 /** Compares values, ignoring object fields that the expectation omits. */
-function checkValue(got: unknown, wanted: unknown, expected: Expected): void {
-  if (typeof wanted === "string") return checkText(String(got), { ...expected, rest: wanted });
-  if (typeof wanted !== "object" || wanted === null) return deepEqual(got, wanted, expected.shown);
-  equal(typeof got, "object", expected.shown);
-  for (const [field, value] of Object.entries(wanted)) {
-    checkValue((got as Record<string, unknown>)[field], value, expected);
+function checkValue(actual: unknown, expected: unknown, context: StepContext): void {
+  if (typeof expected === "string") return checkText(String(actual), { ...context, rest: expected });
+  if (typeof expected !== "object" || expected === null) return deepEqual(actual, expected, context.label);
+  equal(typeof actual, "object", context.label);
+  for (const [field, value] of Object.entries(expected)) {
+    checkValue((actual as Record<string, unknown>)[field], value, context);
   }
 }
 
-function checkText(heard: string, { rest, known, shown }: Expected): void {
+function checkText(received: string, { rest, known, label }: StepContext): void {
   const holes = [...rest.matchAll(/\{(\w+)(?:>(\w+))?\}/g)];
   const pattern = rest.split(/\{\w+(?:>\w+)?\}/).map((fixed) =>
     fixed.split("*").map(RegExp.escape).join("[^]*")
   );
-  const found = new RegExp(`^${pattern.join("(\\S+)")}$`).exec(heard);
-  ok(found, `${shown}, heard ${heard}`);
+  const found = new RegExp(`^${pattern.join("(\\S+)")}$`).exec(received);
+  ok(found, `${label}, received ${received}`);
   for (const [index, [, hole = "", lower]] of holes.entries()) {
     const value = found[index + 1] as string;
-    equal(value, known.get(hole) ?? value, `${shown}, heard ${heard}`);
-    if (lower !== undefined) ok(Number(value) > Number(known.get(lower)), `${shown}, heard ${heard}`);
+    equal(value, known.get(hole) ?? value, `${label}, received ${received}`);
+    if (lower !== undefined) ok(Number(value) > Number(known.get(lower)), `${label}, received ${received}`);
     known.set(hole, value);
   }
 }
@@ -171,9 +172,9 @@ function fill(text: string, known: ReadonlyMap<string, string>): string {
 
 interface Peer extends Disposable {
   encode(text: string): Uint8Array;
-  say(bytes: Uint8Array, feed: Feed): Promise<void>;
-  hear(): Promise<string | undefined>;
-  leave(): void;
+  send(bytes: Uint8Array, feed: Feed): Promise<void>;
+  receive(): Promise<string | undefined>;
+  disconnect(): void;
   readonly status: number | undefined;
 }
 
@@ -184,8 +185,8 @@ async function connectPeer(
   if (name.startsWith("L")) return new LegacyPeer(await RawWebSocket.connect({ httpPort }, "/distrilock"));
   const peer = new LinePeer(await Deno.connect({ port: tcpPort }));
   if (!name.startsWith("N")) return peer;
-  await peer.say(peer.encode(`{"id":1,"op":"hello","version":1,"client":{"name":"${name}"}}`), "whole");
-  await peer.hear();
+  await peer.send(peer.encode(`{"id":1,"op":"hello","version":1,"client":{"name":"${name}"}}`), "whole");
+  await peer.receive();
   return peer;
 }
 
@@ -205,19 +206,19 @@ export class LinePeer implements Peer {
     return new TextEncoder().encode(`${text}\n`);
   }
 
-  async say(bytes: Uint8Array, feed: Feed): Promise<void> {
+  async send(bytes: Uint8Array, feed: Feed): Promise<void> {
     const step = feed === "whole" ? Math.max(1, bytes.length) : 1;
     for (let sent = 0; sent < bytes.length;) {
       sent += await this.#socket.write(bytes.subarray(sent, sent + step));
     }
   }
 
-  async hear(): Promise<string | undefined> {
+  async receive(): Promise<string | undefined> {
     const [buffer, decoder] = [new Uint8Array(4_096), new TextDecoder()];
     while (!this.#unread.includes("\n")) {
       const count = await this.#socket.read(buffer);
       if (count === null) {
-        equal(this.#unread, "", "a line is ended");
+        equal(this.#unread, "", "the last line ends with a newline");
         return undefined;
       }
       this.#unread += decoder.decode(buffer.subarray(0, count), { stream: true });
@@ -228,13 +229,13 @@ export class LinePeer implements Peer {
     return line;
   }
 
-  leave(): void {
+  disconnect(): void {
     if (this.#open) this.#socket.close();
     this.#open = false;
   }
 
   [Symbol.dispose](): void {
-    this.leave();
+    this.disconnect();
   }
 }
 
@@ -251,7 +252,7 @@ class LegacyPeer implements Peer {
   }
 
   /** Sends one message, fragmented into one frame per byte for the "byte by byte" feed. */
-  async say(bytes: Uint8Array, feed: Feed): Promise<void> {
+  async send(bytes: Uint8Array, feed: Feed): Promise<void> {
     const step = feed === "whole" ? Math.max(1, bytes.length) : 1;
     for (let sent = 0; sent < bytes.length; sent += step) {
       const payload = bytes.slice(sent, sent + step);
@@ -260,18 +261,18 @@ class LegacyPeer implements Peer {
     }
   }
 
-  async hear(): Promise<string | undefined> {
+  async receive(): Promise<string | undefined> {
     const frame = await this.#socket.receive();
     if (frame?.opcode === OPCODE.text) return new TextDecoder().decode(frame.payload);
     if (frame?.opcode === OPCODE.close) this.status = new DataView(frame.payload.buffer).getUint16(0);
     return undefined;
   }
 
-  leave(): void {
+  disconnect(): void {
     this.#socket[Symbol.dispose]();
   }
 
   [Symbol.dispose](): void {
-    this.leave();
+    this.disconnect();
   }
 }

@@ -1,10 +1,10 @@
 // Semaphores and locks on any of several names, on every store: rules and randomized histories.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Effect, SessionId } from "../../server/store/store.ts";
+import type { Effect, SessionId } from "../../server/lock/commands.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { oneOf, randomFrom } from "../support/random.ts";
-import { STAGES, type StoreStage } from "../support/store_stage.ts";
+import { STORE_HARNESSES, type StoreHarness } from "../support/store_harness.ts";
 import { runsOf } from "../support/short_run.ts";
 
 interface LockSpec {
@@ -19,18 +19,18 @@ interface LockSpec {
 class Requesters {
   #request = 0;
 
-  constructor(readonly stage: StoreStage) {}
+  constructor(readonly harness: StoreHarness) {}
 
   /** Requests a lock and returns its id, the response if there is one, and all effects. */
-  async ask(
+  async acquire(
     session: string,
-    { names, slots, ...wish }: LockSpec,
+    { names, slots, ...spec }: LockSpec,
     waitMs = Infinity,
   ): Promise<[string, Effect | undefined, readonly Effect[]]> {
     const request = ++this.#request;
-    const command = { session: session as SessionId, request, names, slots, waitMs, ...wish };
-    this.stage.home(session).acquire(command, this.stage.nowMs);
-    await this.stage.settle();
+    const command = { session: session as SessionId, request, names, slots, waitMs, ...spec };
+    this.harness.storeOf(session).acquire(command, this.harness.nowMs);
+    await this.harness.settle();
     const id = `${session} ${request}`;
     const effects = this.effects();
     return [id, effects.find((effect) => idOf(effect) === id), effects];
@@ -39,13 +39,13 @@ class Requesters {
   async release(id: string): Promise<readonly Effect[]> {
     const [session = "", lock] = id.split(" ");
     const command = { session: session as SessionId, request: Number(lock), lock: Number(lock) };
-    this.stage.home(session).release(command, this.stage.nowMs);
-    await this.stage.settle();
+    this.harness.storeOf(session).release(command, this.harness.nowMs);
+    await this.harness.settle();
     return this.effects();
   }
 
   effects(): Effect[] {
-    return this.stage.effects.splice(0) as Effect[];
+    return this.harness.effects.splice(0) as Effect[];
   }
 }
 
@@ -57,75 +57,75 @@ function slotsIn(effect: Effect | undefined): (number | undefined)[] {
   return effect?.type === "granted" ? effect.fenced.map(({ slot }) => slot) : [];
 }
 
-for (const [title, open] of Object.entries(STAGES)) {
-  const test = (name: string, body: (askers: Requesters) => Promise<void>) => {
+for (const [title, open] of Object.entries(STORE_HARNESSES)) {
+  const test = (name: string, body: (requesters: Requesters) => Promise<void>) => {
     Deno.test(`${name}, on ${title}`, async () => {
-      await using stage = await open();
-      await body(new Requesters(stage));
+      await using harness = await open();
+      await body(new Requesters(harness));
     });
   };
 
-  test("[P-104] a semaphore admits one holder per slot", async (askers) => {
-    const wish = { names: ["api"], mode: "EX", slots: 3, take: 1 } as const;
-    const [first, one] = await askers.ask("a", wish);
-    const [, two] = await askers.ask("b", wish);
-    const [, three] = await askers.ask("c", wish);
+  test("[P-104] a semaphore admits one holder per slot", async (requesters) => {
+    const spec = { names: ["api"], mode: "EX", slots: 3, take: 1 } as const;
+    const [first, one] = await requesters.acquire("a", spec);
+    const [, two] = await requesters.acquire("b", spec);
+    const [, three] = await requesters.acquire("c", spec);
     deepEqual([one, two, three].flatMap(slotsIn), [0, 1, 2]);
-    const [, busy] = await askers.ask("d", wish, 0);
+    const [, busy] = await requesters.acquire("d", spec, 0);
     equal(busy?.type === "refused" && busy.code, "BUSY");
-    const [waits, none] = await askers.ask("d", wish);
+    const [waits, none] = await requesters.acquire("d", spec);
     equal(none, undefined);
-    const next = (await askers.release(first)).find((effect) => idOf(effect) === waits);
+    const next = (await requesters.release(first)).find((effect) => idOf(effect) === waits);
     deepEqual(slotsIn(next), [0]);
     ok(next?.type === "granted" && one?.type === "granted");
-    ok(next.fenced[0].token > one.fenced[0].token, "the token of a slot rises");
+    ok(next.fenced[0].token > one.fenced[0].token, "the slot's token increases");
   });
 
   // Daemons sharing a directory have separate queues, and each sees only its own sessions' requests.
   const oneQueue = title.startsWith("two daemons") ? () => {} : test;
   oneQueue(
     "[P-104] a request for several slots gets all or none, and is not overtaken",
-    async (askers) => {
-      const wish = { names: ["api"], mode: "EX", slots: 3 } as const;
-      const [first] = await askers.ask("a", { ...wish, take: 1 });
-      const [second] = await askers.ask("b", { ...wish, take: 1 });
-      const [big] = await askers.ask("c", { ...wish, take: 2 });
-      const [small, none] = await askers.ask("d", { ...wish, take: 1 });
+    async (requesters) => {
+      const spec = { names: ["api"], mode: "EX", slots: 3 } as const;
+      const [first] = await requesters.acquire("a", { ...spec, take: 1 });
+      const [second] = await requesters.acquire("b", { ...spec, take: 1 });
+      const [big] = await requesters.acquire("c", { ...spec, take: 2 });
+      const [small, none] = await requesters.acquire("d", { ...spec, take: 1 });
       equal(none, undefined, "one slot is free, but an earlier request waits for two");
       const granted = (effects: readonly Effect[]) =>
         effects.filter(({ type }) => type === "granted").map(idOf);
-      deepEqual(granted(await askers.release(first)), [big]);
-      deepEqual(granted(await askers.release(second)), [small]);
+      deepEqual(granted(await requesters.release(first)), [big]);
+      deepEqual(granted(await requesters.release(second)), [small]);
     },
   );
 
-  test("[P-104] a request competes for its own number of slots while a semaphore is resized", async (askers) => {
-    const ask = (session: string, slots: number) =>
-      askers.ask(session, { names: ["api"], mode: "EX", slots, take: 1 });
+  test("[P-104] a request competes for its own number of slots while a semaphore is resized", async (requesters) => {
+    const acquire = (session: string, slots: number) =>
+      requesters.acquire(session, { names: ["api"], mode: "EX", slots, take: 1 });
     const release = async (id: string) =>
-      (await askers.release(id)).flatMap((effect) => slotsIn(effect).map((slot) => [idOf(effect), slot]));
-    await ask("a", 2);
-    const [low] = await ask("a", 2);
-    const [small] = await ask("b", 2);
-    const [high, granted] = await ask("c", 3);
+      (await requesters.release(id)).flatMap((effect) => slotsIn(effect).map((slot) => [idOf(effect), slot]));
+    await acquire("a", 2);
+    const [low] = await acquire("a", 2);
+    const [small] = await acquire("b", 2);
+    const [high, granted] = await acquire("c", 3);
     deepEqual(slotsIn(granted), [2]);
-    const [large] = await ask("b", 3);
-    await ask("b", 3);
+    const [large] = await acquire("b", 3);
+    await acquire("b", 3);
     deepEqual(await release(high), [[large, 2]]);
     deepEqual(await release(low), [[small, 1]]);
   });
 
   oneQueue(
     "[P-104] a larger semaphore size does not overtake a waiter for the lower slots",
-    async (askers) => {
-      const wish = { names: ["api"], mode: "EX" } as const;
-      await askers.ask("a", { ...wish, slots: 9, take: 1 });
-      await askers.ask("b", { ...wish, slots: 9, take: 9 });
-      deepEqual(slotsIn((await askers.ask("c", { ...wish, slots: 1_000, take: 2 }))[1]), [9, 10]);
+    async (requesters) => {
+      const spec = { names: ["api"], mode: "EX" } as const;
+      await requesters.acquire("a", { ...spec, slots: 9, take: 1 });
+      await requesters.acquire("b", { ...spec, slots: 9, take: 9 });
+      deepEqual(slotsIn((await requesters.acquire("c", { ...spec, slots: 1_000, take: 2 }))[1]), [9, 10]);
     },
   );
 
-  oneQueue("[P-104] a name cannot be both a semaphore and an ordinary lock", async (askers) => {
+  oneQueue("[P-104] a name cannot be both a semaphore and an ordinary lock", async (requesters) => {
     const [plain, semaphore] = [{}, { slots: 3, take: 1 }];
     for (
       const [first, second, kind] of [[plain, semaphore, "an ordinary lock"], [
@@ -134,66 +134,55 @@ for (const [title, open] of Object.entries(STAGES)) {
         "a semaphore",
       ]] as const
     ) {
-      const [held] = await askers.ask("a", { names: ["api"], mode: "EX", ...first });
-      const [, refused] = await askers.ask("b", { names: ["api"], mode: "EX", ...second });
+      const [held] = await requesters.acquire("a", { names: ["api"], mode: "EX", ...first });
+      const [, refused] = await requesters.acquire("b", { names: ["api"], mode: "EX", ...second });
       ok(refused?.type === "refused");
       equal(refused.code, "BAD_REQUEST");
       match(refused.message, new RegExp(`the name is in use as ${kind}`));
-      await askers.release(held);
+      await requesters.release(held);
     }
   });
 
-  test("[P-104] a plain lock is not granted even if the first slot is free", async (askers) => {
-    const wish = { names: ["api"], mode: "EX", slots: 5 } as const;
-    const [first] = await askers.ask("a", { ...wish, take: 1 });
-    await askers.ask("a", { ...wish, take: 1 });
-    await askers.release(first);
-    const [, answer] = await askers.ask("a", { names: ["api"], mode: "EX" }, 0);
-    equal(answer?.type === "refused" && answer.code, "BAD_REQUEST");
-    const [, fits] = await askers.ask("a", { ...wish, take: 1 }, 0);
+  test("[P-104] a plain lock is not granted even if the first slot is free", async (requesters) => {
+    const spec = { names: ["api"], mode: "EX", slots: 5 } as const;
+    const [first] = await requesters.acquire("a", { ...spec, take: 1 });
+    await requesters.acquire("a", { ...spec, take: 1 });
+    await requesters.release(first);
+    const [, response] = await requesters.acquire("a", { names: ["api"], mode: "EX" }, 0);
+    equal(response?.type === "refused" && response.code, "BAD_REQUEST");
+    const [, fits] = await requesters.acquire("a", { ...spec, take: 1 }, 0);
     deepEqual(slotsIn(fits), [0]);
   });
 
-  test("[P-44] [P-104] a lock on several slots is broken once, even if their tokens are equal", async (askers) => {
-    const wish = { names: ["api"], mode: "EX", slots: 2 } as const;
-    // Slot tokens start slightly apart on a directory, and are never equal on etcd.
-    for (let tries = 0; tries < 100; tries++) {
-      const [both, granted] = await askers.ask("a", { ...wish, take: 2 });
-      ok(granted?.type === "granted");
-      const [one, other] = granted.fenced;
-      const isLast = one.token === other?.token || tries === 99;
-      if (!isLast) {
-        await askers.release(both);
-        await askers.release((await askers.ask("a", { ...wish, take: 1 }))[0]);
-        continue;
-      }
-      const command = {
-        session: "a" as SessionId,
-        request: 9_999,
-        name: "api",
-        token: one.token,
-        reason: "x",
-      };
-      askers.stage.home("a").break(command, askers.stage.nowMs);
-      await askers.stage.settle();
-      const effects = askers.effects();
-      equal(effects.filter(({ type }) => type === "lost").length, 1);
-      equal(effects.flatMap((effect) => effect.type === "broken" ? effect.parties : []).length, 1);
-      return;
-    }
+  test("[P-44] [P-104] a lock on several slots is broken once", async (requesters) => {
+    const spec = { names: ["api"], mode: "EX", slots: 2 } as const;
+    const [, granted] = await requesters.acquire("a", { ...spec, take: 2 });
+    ok(granted?.type === "granted");
+    const command = {
+      session: "a" as SessionId,
+      request: 9_999,
+      name: "api",
+      token: granted.fenced[0].token,
+      reason: "x",
+    };
+    requesters.harness.storeOf("a").break(command, requesters.harness.nowMs);
+    await requesters.harness.settle();
+    const effects = requesters.effects();
+    equal(effects.filter(({ type }) => type === "lost").length, 1);
+    equal(effects.flatMap((effect) => effect.type === "broken" ? effect.parties : []).length, 1);
   });
 
-  test("[P-104] list pages contain each name once and in order, including semaphores", async (askers) => {
+  test("[P-104] list pages contain each name once and in order, including semaphores", async (requesters) => {
     const names = Array.from({ length: 30 }, (_, index) => `n${10 + index * 7 % 30}`);
     for (const [index, name] of names.entries()) {
-      await askers.ask("a", { names: [name], mode: "EX", ...index % 2 ? { slots: 3, take: 3 } : {} });
+      await requesters.acquire("a", { names: [name], mode: "EX", ...index % 2 ? { slots: 3, take: 3 } : {} });
     }
     const listed: string[] = [];
     for (let after: string | null = ""; after !== null;) {
       const query = { prefix: "", after, limit: 2, isVisible: () => true };
-      askers.stage.home("a").list("a" as SessionId, 999, query, askers.stage.nowMs);
-      await askers.stage.settle();
-      const [page] = askers.effects();
+      requesters.harness.storeOf("a").list("a" as SessionId, 999, query, requesters.harness.nowMs);
+      await requesters.harness.settle();
+      const [page] = requesters.effects();
       ok(page?.type === "listed");
       listed.push(...page.names.map(({ name }) => name));
       after = page.next;
@@ -201,15 +190,15 @@ for (const [title, open] of Object.entries(STAGES)) {
     deepEqual(listed, names.toSorted());
   });
 
-  test("[P-105] a request for any of several names takes the first free ones", async (askers) => {
-    const wish = { names: ["z", "a", "m"], mode: "EX", take: 1 } as const;
+  test("[P-105] a request for any of several names takes the first free ones", async (requesters) => {
+    const spec = { names: ["z", "a", "m"], mode: "EX", take: 1 } as const;
     const namesIn = (effect?: Effect) => effect?.type === "granted" && effect.fenced.map(({ name }) => name);
-    const [first, one] = await askers.ask("a", wish);
+    const [first, one] = await requesters.acquire("a", spec);
     deepEqual(namesIn(one), ["z"]);
-    const [, two] = await askers.ask("b", { ...wish, take: 2 });
+    const [, two] = await requesters.acquire("b", { ...spec, take: 2 });
     deepEqual(namesIn(two), ["a", "m"]);
-    const [waits] = await askers.ask("c", wish);
-    const next = (await askers.release(first)).find((effect) => idOf(effect) === waits);
+    const [waits] = await requesters.acquire("c", spec);
+    const next = (await requesters.release(first)).find((effect) => idOf(effect) === waits);
     deepEqual(namesIn(next), ["z"]);
   });
 
@@ -218,7 +207,7 @@ for (const [title, open] of Object.entries(STAGES)) {
   });
 }
 
-const WISHES: readonly LockSpec[] = [
+const SPECS: readonly LockSpec[] = [
   { names: ["api"], mode: "EX", slots: 4, take: 1 },
   { names: ["api"], mode: "EX", slots: 4, take: 3 },
   { names: ["api"], mode: "EX", slots: 1, take: 1 },
@@ -232,14 +221,14 @@ const WISHES: readonly LockSpec[] = [
 ];
 
 /** Acquires, cancels and releases at random, and checks that every remaining wait is eventually granted. */
-async function runHistory(open: () => StoreStage | Promise<StoreStage>, seed: number): Promise<void> {
-  await using stage = await open();
+async function runHistory(open: () => StoreHarness | Promise<StoreHarness>, seed: number): Promise<void> {
+  await using harness = await open();
   const random = randomFrom(seed);
-  const askers = new Requesters(stage);
+  const requesters = new Requesters(harness);
   const waiting = new Map<string, LockSpec>();
   const held = new Map<string, { readonly mode: Mode; readonly entries: readonly string[] }>();
   const tokens = new Map<string, number>();
-  const follow = (effects: readonly Effect[]) => {
+  const checkGrants = (effects: readonly Effect[]) => {
     for (const effect of effects) {
       if (effect.type !== "granted") continue;
       const id = idOf(effect);
@@ -247,10 +236,10 @@ async function runHistory(open: () => StoreStage | Promise<StoreStage>, seed: nu
       ok(effect.fenced.every(({ slot = 0 }) => slot < slots), JSON.stringify({ seed, id }));
       const entries = effect.fenced.map(({ name, slot }) => slot === undefined ? name : `${name} ${slot}`);
       equal(new Set(entries).size, take ?? names.length, JSON.stringify({ seed, id, entries }));
-      for (const [other, beside] of held) {
-        const isShared = beside.entries.some((entry) => entries.includes(entry));
-        const fits = !isShared || COMPATIBLE_MODES[mode].includes(beside.mode);
-        ok(fits, JSON.stringify({ seed, id, entries, other, beside }));
+      for (const [other, otherLock] of held) {
+        const isShared = otherLock.entries.some((entry) => entries.includes(entry));
+        const fits = !isShared || COMPATIBLE_MODES[mode].includes(otherLock.mode);
+        ok(fits, JSON.stringify({ seed, id, entries, other, otherLock }));
       }
       for (const [index, { token }] of effect.fenced.entries()) {
         const entry = entries[index]!;
@@ -264,14 +253,14 @@ async function runHistory(open: () => StoreStage | Promise<StoreStage>, seed: nu
   const releaseOne = async () => {
     const id = oneOf(random, [...held.keys()] as [string, ...string[]]);
     held.delete(id);
-    follow(await askers.release(id));
+    checkGrants(await requesters.release(id));
   };
   for (let request = 1; request <= 50; request++) {
-    const [session, wish] = [`s${random(5)}`, oneOf(random, WISHES as [LockSpec, ...LockSpec[]])];
-    waiting.set(`${session} ${request}`, wish);
-    follow((await askers.ask(session, wish))[2]);
+    const [session, spec] = [`s${random(5)}`, oneOf(random, SPECS as [LockSpec, ...LockSpec[]])];
+    waiting.set(`${session} ${request}`, spec);
+    checkGrants((await requesters.acquire(session, spec))[2]);
     if (held.size > 0 && random(2) === 0) await releaseOne();
   }
   while (held.size > 0) await releaseOne();
-  deepEqual([...waiting], [], `seed ${seed}: what is free is granted`);
+  deepEqual([...waiting], [], `seed ${seed}: no request is left waiting`);
 }

@@ -1,5 +1,5 @@
-import { DirectoryStage } from "../support/store_stage.ts";
+import { DirectoryHarness } from "../support/store_harness.ts";
 import { storeSuite } from "./store_suite.ts";
 
-storeSuite("DirectoryStore", () => new DirectoryStage());
-storeSuite("DirectoryStore on NFS", () => new DirectoryStage({ over: "nfs" }));
+storeSuite("DirectoryStore", () => new DirectoryHarness());
+storeSuite("DirectoryStore on NFS", () => new DirectoryHarness({ over: "nfs" }));

@@ -1,5 +1,5 @@
-import { EtcdStage } from "../support/store_stage.ts";
+import { EtcdHarness } from "../support/store_harness.ts";
 import { storeSuite } from "./store_suite.ts";
 
-storeSuite("etcd", () => EtcdStage.open());
-storeSuite("etcd with a failover after every step", () => EtcdStage.open({ failsOver: true }));
+storeSuite("etcd", () => EtcdHarness.open());
+storeSuite("etcd with a failover after every step", () => EtcdHarness.open({ failsOver: true }));

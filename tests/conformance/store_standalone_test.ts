@@ -1,4 +1,4 @@
-import { StandaloneStage } from "../support/store_stage.ts";
+import { StandaloneHarness } from "../support/store_harness.ts";
 import { storeSuite } from "./store_suite.ts";
 
-storeSuite("standalone store", () => new StandaloneStage());
+storeSuite("standalone store", () => new StandaloneHarness());

@@ -1,14 +1,13 @@
 /**
- * Scenarios that every store must pass. See `tests/support/store_scenario.ts` for the syntax. On etcd, a
- * scenario's sessions are spread over several daemons.
+ * Scenarios that every store must pass. See `tests/support/store_scenario.ts` for the syntax.
  *
  * @module
  */
 import { deepEqual } from "node:assert/strict";
-import type { SessionId } from "../../server/store/store.ts";
-import { steps } from "../support/stage_steps.ts";
-import { playOnStores } from "../support/store_scenario.ts";
-import type { StoreStage } from "../support/store_stage.ts";
+import type { SessionId } from "../../server/lock/commands.ts";
+import { yieldMicrotasks } from "../support/event_loop.ts";
+import { runStoreScenario } from "../support/store_scenario.ts";
+import type { StoreHarness } from "../support/store_harness.ts";
 
 /** Scenarios by test title. */
 export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
@@ -157,7 +156,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a 2 EX y owner o ->
     b 2 EX z owner o ->
     c 2 EX x owner o -> -c2 DEADLOCK
-    d 1 EX x owner o ->              # is in no circle
+    d 1 EX x owner o ->              # is not part of a cycle
     c off 1    -> =c1, +b2
     b off 1    -> =b1, +a2`,
   "[P-33] [I-9] refuses an immediate conversion that would complete a cycle": `
@@ -320,22 +319,25 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
 };
 
 /** Runs every scenario on a fresh fixture. */
-export function storeSuite(what: string, stage: () => StoreStage | Promise<StoreStage>): void {
+export function storeSuite(what: string, openHarness: () => StoreHarness | Promise<StoreHarness>): void {
   for (const [name, scenario] of Object.entries(STORE_SCENARIOS)) {
     Deno.test(`${what}: ${name}`, async () => {
-      await using made = await stage();
-      await playOnStores(made, scenario);
+      await using harness = await openHarness();
+      await runStoreScenario(harness, scenario);
     });
   }
   Deno.test(`${what}: [P-43] a renewal grants a full TTL from its response, unless maxHold is near`, async () => {
-    await using made = await stage();
-    await playOnStores(made, "a 1 EX x ttl 3000 hold 60000 -> +a1");
+    await using harness = await openHarness();
+    await runStoreScenario(harness, "a 1 EX x ttl 3000 hold 60000 -> +a1");
     for (let request = 2; request < 22; request++) {
-      made.home("a").renew({ session: "a" as SessionId, request, lock: 1, ttlMs: undefined }, made.nowMs);
-      await steps(10);
-      made.nowMs += 71.3;
-      await made.settle();
-      deepEqual(made.effects.splice(0).map((effect) => effect.type === "renewed" && effect.expiresInMs), [
+      harness.storeOf("a").renew(
+        { session: "a" as SessionId, request, lock: 1, ttlMs: undefined },
+        harness.nowMs,
+      );
+      await yieldMicrotasks(10);
+      harness.nowMs += 71.3;
+      await harness.settle();
+      deepEqual(harness.effects.splice(0).map((effect) => effect.type === "renewed" && effect.expiresInMs), [
         3_000,
       ]);
     }

@@ -7,6 +7,7 @@ import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { rawHttp } from "../support/raw_http.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
+import { testRest } from "./rest_fixture.ts";
 
 const APPLY = {
   ID: "84dbd12c-b3b8-ca40-c278-2dabdf3eefeb",
@@ -29,19 +30,11 @@ const forced = (ID: string) => ({
   Path: "",
 });
 
-function testTerraform(name: string, run: (peer: RestPeer) => Promise<void>): void {
-  Deno.test(name, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path);
-    await run(new RestPeer(daemon));
-  });
-}
-
 async function holderOf(peer: RestPeer, name = "terraform/prod") {
   return (await peer.request(`GET /v1/names/${name}`)).body.held[0];
 }
 
-testTerraform(
+testRest(
   "[H-50] LOCK holds the name in its path until UNLOCK, and who shows the lock info",
   async (peer) => {
     equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 200);
@@ -57,7 +50,7 @@ testTerraform(
   },
 );
 
-testTerraform("[H-50] the ttl and wait query parameters work as for acquire", async (peer) => {
+testRest("[H-50] the ttl and wait query parameters work as for acquire", async (peer) => {
   equal((await peer.request("LOCK /terraform/prod?ttl=60000", { body: APPLY })).status, 200);
   const { since, expires } = await holderOf(peer);
   ok(Math.abs(expires - since - 60_000) < 1_000);
@@ -70,7 +63,7 @@ testTerraform("[H-50] the ttl and wait query parameters work as for acquire", as
   deepEqual([wrong.status, wrong.body.code], [400, "BAD_REQUEST"]);
 });
 
-testTerraform("[H-51] LOCK on a held name returns the holder's lock info", async (peer) => {
+testRest("[H-51] LOCK on a held name returns the holder's lock info", async (peer) => {
   await peer.request("LOCK /terraform/prod", { body: APPLY });
   for (const query of ["", "?wait=1"]) {
     const { status, body } = await peer.request(`LOCK /terraform/prod${query}`, { body: OTHER });
@@ -88,7 +81,7 @@ testTerraform("[H-51] LOCK on a held name returns the holder's lock info", async
   equal((await peer.request("LOCK /terraform/getLock", { body: OTHER })).body.Who, APPLY.Who);
 });
 
-testTerraform(
+testRest(
   "[H-52] a LOCK retried with the same ID finds its lock, and UNLOCK releases it",
   async (peer) => {
     await peer.request("LOCK /terraform/prod", { body: APPLY });
@@ -112,7 +105,7 @@ Deno.test("[H-51] [H-52] concurrent duplicates of a LOCK are all refused while t
   }
 });
 
-testTerraform("[H-1] malformed lock info is rejected as a bad request", async (peer) => {
+testRest("[H-1] malformed lock info is rejected as a bad request", async (peer) => {
   for (const odd of [{ toString: 1 }, [[]], 7, `${"@".repeat(60_000)}\n`]) {
     for (const field of ["ID", "Who", "Operation", "Version"]) {
       const { status } = await peer.request("LOCK /terraform/prod", { body: { ...APPLY, [field]: odd } });
@@ -123,7 +116,7 @@ testTerraform("[H-1] malformed lock info is rejected as a bad request", async (p
   }
 });
 
-testTerraform("[H-52] UNLOCK with the wrong ID or name releases nothing", async (peer) => {
+testRest("[H-52] UNLOCK with the wrong ID or name releases nothing", async (peer) => {
   await peer.request("LOCK /terraform/prod", { body: APPLY });
   equal((await peer.request("UNLOCK /terraform/prod", { body: OTHER })).status, 404);
   equal((await peer.request("UNLOCK /terraform/test", { body: APPLY })).status, 404);
@@ -138,7 +131,7 @@ testTerraform("[H-52] UNLOCK with the wrong ID or name releases nothing", async 
   }
 });
 
-testTerraform(
+testRest(
   "[H-53] force-unlock breaks a non-Terraform lock by its reported ID",
   async (peer) => {
     const { lock } = await peer.acquire({ name: "terraform/prod", client: { name: "backup", host: "app3" } });
@@ -149,7 +142,7 @@ testTerraform(
   },
 );
 
-testTerraform("[H-53] force-unlock skips older NL locks", async (peer) => {
+testRest("[H-53] force-unlock skips older NL locks", async (peer) => {
   await peer.acquire({ name: "terraform/prod", mode: "NL" });
   equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 200);
   equal((await peer.request("UNLOCK /terraform/prod", { body: "" })).status, 200);
@@ -178,38 +171,38 @@ Deno.test("[H-53] [H-54] the password is the access key, and unlocking another's
     },
   });
   const peer = new RestPeer(daemon);
-  const answerTo = (subject: string, line: string, body: object | string) => {
+  const requestAs = (subject: string, line: string, body: object | string) => {
     const credentials = Buffer.from(`any:${testAccessKey(subject)}`).toString("base64");
     return peer.request(line, { headers: { authorization: `Basic ${credentials}` }, body });
   };
-  const ask = async (...request: Parameters<typeof answerTo>) => (await answerTo(...request)).status;
+  const statusOf = async (...request: Parameters<typeof requestAs>) => (await requestAs(...request)).status;
   equal((await peer.request("LOCK /terraform/prod", { body: APPLY })).status, 401);
-  equal(await ask("eve", "LOCK /terraform/prod", APPLY), 401);
-  equal(await ask("ops", "LOCK /terraform/prod", APPLY), 403);
+  equal(await statusOf("eve", "LOCK /terraform/prod", APPLY), 401);
+  equal(await statusOf("ops", "LOCK /terraform/prod", APPLY), 403);
   // A caller needs no read permission to learn that its own lock has ended.
   for (const [method, status] of [["LOCK", 200], ["UNLOCK", 200], ["UNLOCK", 404]] as const) {
-    equal(await ask("tim", `${method} /terraform/test`, APPLY), status);
+    equal(await statusOf("tim", `${method} /terraform/test`, APPLY), status);
   }
-  equal(await ask("ana", "LOCK /terraform/prod", APPLY), 200);
-  deepEqual((await answerTo("tim", "LOCK /terraform/prod", OTHER)).body, { ID: "unknown" });
+  equal(await statusOf("ana", "LOCK /terraform/prod", APPLY), 200);
+  deepEqual((await requestAs("tim", "LOCK /terraform/prod", OTHER)).body, { ID: "unknown" });
   // Neither the lock's ID nor an empty body unlocks another subject's lock.
   for (const body of [APPLY, forced(APPLY.ID), ""]) {
-    equal(await ask("ben", "UNLOCK /terraform/prod", body), body === "" ? 403 : 404);
+    equal(await statusOf("ben", "UNLOCK /terraform/prod", body), body === "" ? 403 : 404);
   }
-  equal(await ask("tim", `UNLOCK /terraform/${"x".repeat(1_024)}`, ""), 400);
-  equal(await ask("tim", "UNLOCK /terraform/prod", ""), 403);
+  equal(await statusOf("tim", `UNLOCK /terraform/${"x".repeat(1_024)}`, ""), 400);
+  equal(await statusOf("tim", "UNLOCK /terraform/prod", ""), 403);
   deepEqual(audited.slice(-2), ["denied.break ben terraform/prod", "denied.break tim terraform/prod"]);
   // Nor does the ID reported to contenders, even for another job of the same subject.
-  const { body: { ID: told } } = await answerTo("ana", "LOCK /terraform/prod", OTHER);
+  const { body: { ID: reportedId } } = await requestAs("ana", "LOCK /terraform/prod", OTHER);
   for (const subject of ["ana", "ben"]) {
-    equal(await ask(subject, "LOCK /terraform/prod", { ...OTHER, ID: told }), 423);
-    equal(await ask(subject, "UNLOCK /terraform/prod", forced(told)), 403);
+    equal(await statusOf(subject, "LOCK /terraform/prod", { ...OTHER, ID: reportedId }), 423);
+    equal(await statusOf(subject, "UNLOCK /terraform/prod", forced(reportedId)), 403);
   }
-  equal(await ask("ops", "UNLOCK /terraform/prod", forced(OTHER.ID)), 404);
-  equal(await ask("ops", "UNLOCK /terraform/prod", ""), 200);
-  equal(await ask("ben", "LOCK /terraform/prod", OTHER), 200);
-  const { body: { ID: next } } = await answerTo("ana", "LOCK /terraform/prod", APPLY);
-  equal(await ask("ops", "UNLOCK /terraform/prod", forced(next)), 200);
-  equal(await ask("ana", "LOCK /terraform/prod", { ...APPLY, ID: "3" }), 200);
-  equal(await ask("ana", "UNLOCK /terraform/prod", { ...APPLY, ID: "3" }), 200);
+  equal(await statusOf("ops", "UNLOCK /terraform/prod", forced(OTHER.ID)), 404);
+  equal(await statusOf("ops", "UNLOCK /terraform/prod", ""), 200);
+  equal(await statusOf("ben", "LOCK /terraform/prod", OTHER), 200);
+  const { body: { ID: next } } = await requestAs("ana", "LOCK /terraform/prod", APPLY);
+  equal(await statusOf("ops", "UNLOCK /terraform/prod", forced(next)), 200);
+  equal(await statusOf("ana", "LOCK /terraform/prod", { ...APPLY, ID: "3" }), 200);
+  equal(await statusOf("ana", "UNLOCK /terraform/prod", { ...APPLY, ID: "3" }), 200);
 });

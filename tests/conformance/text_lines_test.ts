@@ -3,7 +3,7 @@ import { deepEqual, match } from "node:assert/strict";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { input, overTcp } from "../support/hostile_input.ts";
+import { sendOverTcp, testHostileInput } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { LinePeer, testScenarios } from "./scenario.ts";
 import { runsOf } from "../support/short_run.ts";
@@ -17,11 +17,11 @@ Deno.test("[T-11] IS returns the fence of another daemon's lock once it is known
   await using two = await startDaemon(directory.path, [ON_DIRECTORY]);
   using holder = new LinePeer(await Deno.connect({ port: one.tcpPort }));
   using other = new LinePeer(await Deno.connect({ port: two.tcpPort }));
-  await holder.say(holder.encode("TRY a 60000 n"), "whole");
-  const [, , fence] = (await holder.hear() ?? "").split(" ");
+  await holder.send(holder.encode("TRY a 60000 n"), "whole");
+  const [, , fence] = (await holder.receive() ?? "").split(" ");
   await eventually("the other daemon knows the fence", async () => {
-    await other.say(other.encode("IS a n"), "whole");
-    const line = await other.hear() ?? "";
+    await other.send(other.encode("IS a n"), "whole");
+    const line = await other.receive() ?? "";
     match(line, /^LOCK n \d+$/);
     return line === `LOCK n ${fence}`;
   });
@@ -38,12 +38,12 @@ Deno.test("[T-17] an access key revoked after AUTH opens no session", async () =
     withLimit("refusalPauseMs", 5),
   ]);
   using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
-  await peer.say(peer.encode(`AUTH ${testAccessKey("alice")} 1`), "whole");
-  deepEqual(await peer.hear(), "OK 1 alice");
+  await peer.send(peer.encode(`AUTH ${testAccessKey("alice")} 1`), "whole");
+  deepEqual(await peer.receive(), "OK 1 alice");
   writeAccessKeys(path, { bob: "read:*" });
   await daemon.daemon.reloads.get("access-keys")?.();
-  await peer.say(peer.encode("HELLO 1 2"), "whole");
-  deepEqual((await peer.hear())?.split(" ", 3), ["ERR", "2", "UNAUTHENTICATED"]);
+  await peer.send(peer.encode("HELLO 1 2"), "whole");
+  deepEqual((await peer.receive())?.split(" ", 3), ["ERR", "2", "UNAUTHENTICATED"]);
 });
 
 for (const store of ["a directory", "etcd"]) {
@@ -52,10 +52,10 @@ for (const store of ["a directory", "etcd"]) {
     await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
     using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     const commands = ["IS a 1", "TRY a 60000 2", "IS a 3", "OFF a 4", "TRY b 60000 5", "OFF b 6"];
-    await peer.say(peer.encode(commands.join("\n")), "whole");
+    await peer.send(peer.encode(commands.join("\n")), "whole");
     const responses = [];
     for (const _ of commands) {
-      const [word, nonce] = (await peer.hear())!.split(" ");
+      const [word, nonce] = (await peer.receive())!.split(" ");
       responses[Number(nonce) - 1] = word;
     }
     deepEqual(responses, ["NO", "GIVE", "LOCK", "NO", "GIVE", "NO"]);
@@ -66,14 +66,14 @@ for (const store of ["a directory", "etcd"]) {
     await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
     using one = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     using two = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
-    await one.say(one.encode("TRY a 60000 n1\nTRY a 60000 n2\nON a 60000 n3"), "whole");
-    const lines = [await one.hear(), await one.hear(), await one.hear()];
+    await one.send(one.encode("TRY a 60000 n1\nTRY a 60000 n2\nON a 60000 n3"), "whole");
+    const lines = [await one.receive(), await one.receive(), await one.receive()];
     const fence = lines[0]?.split(" ")[2];
     deepEqual(lines, ["n1", "n2", "n3"].map((nonce) => `GIVE ${nonce} ${fence}`));
-    await two.say(two.encode("TRY a 60000 n1\nON a 60000 n2\nIS a n3"), "whole");
-    deepEqual([await two.hear(), await two.hear()], ["NO n1", `LOCK n3 ${fence}`]);
-    await one.say(one.encode("OFF a n4"), "whole");
-    match(await two.hear() ?? "", /^GIVE n2 \d+$/);
+    await two.send(two.encode("TRY a 60000 n1\nON a 60000 n2\nIS a n3"), "whole");
+    deepEqual([await two.receive(), await two.receive()], ["NO n1", `LOCK n3 ${fence}`]);
+    await one.send(one.encode("OFF a n4"), "whole");
+    match(await two.receive() ?? "", /^GIVE n2 \d+$/);
   });
 }
 
@@ -87,39 +87,44 @@ const LINES = [
   "STATS n6",
 ];
 
-input("[T-3] a mutated text line gets a response, or one error line and a disconnect", async (daemon) => {
-  const random = randomFrom(20_260_801);
-  const pieces = [
-    "",
-    " ",
-    "  ",
-    "\t",
-    "\r",
-    "\n",
-    "-1",
-    "9007199254740992",
-    "..",
-    "/",
-    "\u0000",
-    "ü",
-    "{",
-    "ON",
-    "mine",
-  ];
-  const mutate = (line: string) => {
-    const at = random(line.length);
-    return line.slice(0, at) + pieces[random(pieces.length)] + line.slice(at + random(4));
-  };
-  for (let round = 0; round < runsOf(200); round++) {
-    const lines = Array.from({ length: 5 }, () => {
-      const line = LINES[random(LINES.length)]!;
-      return random(2) ? line : mutate(line);
-    });
-    const responses = await overTcp(daemon, [new TextEncoder().encode(`STATS n0\n${lines.join("\n")}\n`)]);
-    match(responses, /^STATS n0 version /);
-    match(
-      responses,
-      /^((GIVE|NO|LOCK|STATS|STATSEND) [^\n]*\n|ERR \S+ DEADLOCK [^\n]*\n)*(ERR \S+ BAD_REQUEST [^\n]*\n)?$/,
-    );
-  }
-});
+testHostileInput(
+  "[T-3] a mutated text line gets a response, or one error line and a disconnect",
+  async (daemon) => {
+    const random = randomFrom(20_260_801);
+    const pieces = [
+      "",
+      " ",
+      "  ",
+      "\t",
+      "\r",
+      "\n",
+      "-1",
+      "9007199254740992",
+      "..",
+      "/",
+      "\u0000",
+      "ü",
+      "{",
+      "ON",
+      "mine",
+    ];
+    const mutate = (line: string) => {
+      const at = random(line.length);
+      return line.slice(0, at) + pieces[random(pieces.length)] + line.slice(at + random(4));
+    };
+    for (let round = 0; round < runsOf(200); round++) {
+      const lines = Array.from({ length: 5 }, () => {
+        const line = LINES[random(LINES.length)]!;
+        return random(2) ? line : mutate(line);
+      });
+      const responses = await sendOverTcp(daemon, [
+        new TextEncoder().encode(`STATS n0\n${lines.join("\n")}\n`),
+      ]);
+      match(responses, /^STATS n0 version /);
+      match(
+        responses,
+        /^((GIVE|NO|LOCK|STATS|STATSEND) [^\n]*\n|ERR \S+ DEADLOCK [^\n]*\n)*(ERR \S+ BAD_REQUEST [^\n]*\n)?$/,
+      );
+    }
+  },
+);

@@ -33,7 +33,7 @@ Deno.test("[P-80] [P-84] a client locks with its access key, and reports denial 
     const lost = new Promise<void>((resolve) => lock.signal.addEventListener("abort", () => resolve()));
     writeAccessKeys(path, { bob: "read,acquire:*" });
     await daemon.daemon.reloads.get("access-keys")?.();
-    await within("the loss is told", lost);
+    await within("the client reports the loss", lost);
     await using other = await connect(url, { accessKey: testAccessKey("bob") });
     await (await other.acquire("a/1")).release();
     writeAccessKeys(path, { alice: "read,acquire:a/*", bob: "read,acquire:*" });
@@ -59,9 +59,10 @@ Deno.test("a wrong, insufficient or revoked access key does not look like an out
   writeAccessKeys(path, { rotated: "read,acquire:a/*" });
   Deno.writeTextFileSync(path, Deno.readTextFileSync(path).replace("rotated", "bob"));
   await daemon.daemon.reloads.get("access-keys")?.();
-  const calls = [idle, holder].flatMap((
-    client,
-  ) => [client.acquire("a/2", { wait: "1s" }), client.who("a/2")]);
+  const calls = [idle, holder].flatMap((client) => [
+    client.acquire("a/2", { wait: "1s" }),
+    client.who("a/2"),
+  ]);
   await Promise.all(calls.map((call) => rejects(call, denied)));
 });
 
@@ -75,11 +76,11 @@ Deno.test("commands report a rejected access key even if another daemon is down"
   Deno.writeTextFileSync(keyFile, "DISTRILOCK_KEY=session.secret\n");
   const release = ["release", "--connect-timeout", "2s", "--key-file", keyFile];
   const lock = ["lock", "a", "--connect-timeout", "2s", "--", "true"];
-  for (const words of [["ls"], lock, release]) {
+  for (const args of [["ls"], lock, release]) {
     for (
       const servers of [`distrilock://127.0.0.1:1,${daemon.url}`, `${daemon.url},distrilock://127.0.0.1:1`]
     ) {
-      const { code, errors } = await runCommand(servers, words);
+      const { code, errors } = await runCommand(servers, args);
       match(errors, /Authentication required: provide an access key/);
       equal(code, 77);
     }
@@ -99,19 +100,22 @@ Deno.test("waiting commands report a rejected access key regardless of -E", asyn
   ]);
   await using holder = await connect(daemon.url, { accessKey: testAccessKey("bob") });
   await holder.acquire("a");
-  const start = (...words: string[]) =>
-    startCommand(daemon.url, [...words, "--access-key-file", keyFile, "--", "true"]);
+  const start = (...args: string[]) =>
+    startCommand(daemon.url, [...args, "--access-key-file", keyFile, "--", "true"]);
   const untilWaiting = (count: number) =>
-    eventually("it waits", async () => (await holder.who("a")).waitingCount === count);
+    eventually("the request is queued", async () => (await holder.who("a")).waitingCount === count);
   await using lead = start("lead", "a");
   await untilWaiting(1);
   await using lock = start("lock", "a", "-w", "5", "-E", "0", "-q");
   await untilWaiting(2);
   writeAccessKeys(path, { bob: "read,acquire:*" });
   await daemon.daemon.reloads.get("access-keys")?.();
-  equal((await within("lock", lock.status)).code, 77);
+  equal((await within("the command exits", lock.status)).code, 77);
   for (const command of [lock, lead]) {
-    await eventually("it says why", () => /the access key is unknown/.test(command.errors));
+    await eventually(
+      "the CLI reports the unknown access key",
+      () => /the access key is unknown/.test(command.errors),
+    );
   }
 });
 
@@ -134,8 +138,8 @@ Deno.test("[P-84] a client with a grace period keeps its lock when its subject g
   name = "new";
   Deno.writeTextFileSync(path, newer);
   await daemon.daemon.reloads.get("access-keys")?.();
-  equal((await within("the end of the connection", status.next())).value?.type, "disconnected");
-  equal((await within("the next one", status.next())).value?.type, "connected");
+  equal((await within("the client reports the disconnect", status.next())).value?.type, "disconnected");
+  equal((await within("the client reconnects", status.next())).value?.type, "connected");
   equal(await lock.verify(), true);
 });
 
@@ -155,10 +159,10 @@ Deno.test("[P-84] a client reconnects with the new access key after rotation", a
   const status = client.status();
   writeAccessKeys(path, { new: "acquire:*" });
   await daemon.daemon.reloads.get("access-keys")?.();
-  equal((await within("the end of the session", status.next())).value?.type, "disconnected");
-  const refused = (await within("a refusal", status.next())).value;
+  equal((await within("the client reports the disconnect", status.next())).value?.type, "disconnected");
+  const refused = (await within("the client reports its rejected key", status.next())).value;
   ok(refused?.type === "retrying" && refused.error.code === "UNAUTHENTICATED");
   ok(lock.signal.aborted);
   name = "new";
-  ok((await within("the next lock", client.acquire("a"))).token > lock.token);
+  ok((await within("the lock is granted again", client.acquire("a"))).token > lock.token);
 });

@@ -32,7 +32,7 @@ async function untilListed(agent: McpAgent, pattern: RegExp): Promise<void> {
 }
 
 test(
-  "the first edit claims a file until its agent stops, across all three tools",
+  "[smoke:agents] the first edit claims a file until its agent stops, across all three tools",
   async (project, claude) => {
     const [codex, gemini] = [project.host("codex"), project.host("gemini")];
     deepEqual(await claude.edit(`${project.path}/${FILE}`), {});
@@ -293,7 +293,7 @@ Deno.test("a commit in a sandbox warns only about claimed files", { ignore: !HAS
 });
 
 test("a path's own repository is used, wherever the agent starts", async (project, a) => {
-  const outside = await project.mcp("external", "..", project.path);
+  const outside = await project.mcp("outside", "..", project.path);
   await a.edit(FILE);
   for (const path of [FILE, `${project.path}/${FILE}`]) {
     match(await outside.call("claim", { paths: [path], reason: "work" }), REFUSED);
@@ -319,7 +319,7 @@ test(
   },
 );
 
-test("a grant names the branch that has unmerged changes to the file", async (project, a, b) => {
+test("an agent is warned that another branch has unmerged changes to the file", async (project, a, b) => {
   await project.run("git worktree add -q ../feature");
   await b.edit(`../feature/${FILE}`);
   await b.hook("Stop");

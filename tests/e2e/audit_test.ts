@@ -30,7 +30,7 @@ Deno.test("the audit log records every break, kick, drain and reload, across rot
   await rejects(admin.break("a", { token: lock.token, reason: "again" }), { code: "NOT_HELD" });
   Deno.renameSync(path, `${path}.1`);
   daemon.kill("SIGHUP");
-  await eventually("a new audit file", () => {
+  await eventually("the daemon writes a new audit file", () => {
     try {
       return Deno.statSync(path).size > 0;
     } catch (error) {
@@ -46,16 +46,16 @@ Deno.test("the audit log records every break, kick, drain and reload, across rot
   await raw.write(new TextEncoder().encode(frames.map((frame) => JSON.stringify(frame)).join("\n") + "\n"));
   equal((await daemon.status).code, 0);
   raw.close();
-  const [start, asked, broken, again, ...before] = events(`${path}.1`);
-  deepEqual([start?.event, asked?.event, asked?.name, asked?.reason, before], [
+  const [start, requested, broken, again, ...before] = events(`${path}.1`);
+  deepEqual([start?.event, requested?.event, requested?.name, requested?.reason, before], [
     "daemon.start",
     "lock.break",
     "a",
     "test",
     [],
   ]);
-  const { holders, session, request, event } = broken as unknown as { holders: Party[] } & typeof asked;
-  deepEqual([event, session, request], ["lock.broken", asked?.session, asked?.request]);
+  const { holders, session, request, event } = broken as unknown as { holders: Party[] } & typeof requested;
+  deepEqual([event, session, request], ["lock.broken", requested?.session, requested?.request]);
   deepEqual(holders.map(({ client, token }) => [client?.name, token]), [["holder", lock.token]]);
   deepEqual([again?.event, again?.reason], ["lock.break", "again"]);
   deepEqual(events(path).map(({ event }) => event), ["config.reload", "daemon.drain", "daemon.stop"]);
@@ -67,7 +67,10 @@ Deno.test("without an audit file, audit records go to the main log", async () =>
   await using daemon = await startDaemonProcess(directory.path);
   daemon.kill("SIGTERM");
   equal((await daemon.status).code, 0);
-  await eventually("the last record", () => daemon.log.some(({ event }) => event === "audit.daemon.stop"));
+  await eventually(
+    "the stop is audited",
+    () => daemon.log.some(({ event }) => event === "audit.daemon.stop"),
+  );
   const audited = daemon.log.map(({ event }) => event).filter((event) => event.startsWith("audit."));
   deepEqual(audited, ["audit.daemon.start", "audit.daemon.signal", "audit.daemon.stop"]);
 });
@@ -112,7 +115,7 @@ Deno.test("denied requests are audited once per second, with a count", async () 
     record: (event: string, fields: LogFields) => void (event === "denied.break" && denied.push(fields)),
   };
   const count = 2_000;
-  const told = () => denied.reduce((sum, { count = 1 }) => sum + Number(count), 0);
+  const auditedCount = () => denied.reduce((sum, { count = 1 }) => sum + Number(count), 0);
   {
     await using daemon = await startDaemon(directory.path, ["--access-keys", accessKeysFile], { audit });
     await using peer = await connectRaw(daemon, "tcp");
@@ -120,9 +123,9 @@ Deno.test("denied requests are audited once per second, with a count", async () 
     await peer.send(Array.from({ length: count - 1 }, (_, index) => frame(index + 2)).join("\n"));
     const last = await peer.request({ id: count + 1, op: "break", name: "a", token: 1, reason: "no" });
     equal(last.error.code, "DENIED");
-    await eventually("all are told while the daemon runs", () => told() === count);
+    await eventually("the running daemon audits every denial", () => auditedCount() === count);
   }
-  equal(told(), count);
+  equal(auditedCount(), count);
   ok(denied.length < count / 10, `${denied.length} records`);
 });
 
@@ -178,21 +181,24 @@ function startAuditing(directory: string, ...before: string[]) {
 Deno.test("a record that cannot be written to stdout goes to the main log", async () => {
   using directory = temporaryDirectory();
   await using daemon = startAuditing(directory.path, "sh", "-c", 'exec "$@" >/dev/full', "sh");
-  await eventually("it says so", () => /"audit\.failed".*ENOSPC.*"daemon\.start"/.test(daemon.errors));
+  await eventually(
+    "the daemon logs the failed record",
+    () => /"audit\.failed".*ENOSPC.*"daemon\.start"/.test(daemon.errors),
+  );
 });
 
 const PYTHON = hasPython();
-if (!PYTHON) console.warn("skipped: a terminal that nobody reads: there is no python3");
+if (!PYTHON) console.warn("skipped: a terminal that nobody reads: python3 is not installed");
 
 Deno.test("an unread terminal does not block the daemon", { ignore: !PYTHON }, async () => {
   using directory = temporaryDirectory();
   const script = "import os, sys; far, near = os.openpty(); os.set_inheritable(far, True); " +
     "os.dup2(near, 1); os.execvp(sys.argv[1], sys.argv[1:])";
   await using daemon = startAuditing(directory.path, "python3", "-c", script);
-  const [, address] = await eventually("it is ready", () => /"tcp":"(.*?)"/.exec(daemon.errors));
+  const [, address] = await eventually("the daemon is ready", () => /"tcp":"(.*?)"/.exec(daemon.errors));
   await using client = await connect(`distrilock://${address}`);
   for (let count = 0; count < 500; count++) {
     const broken = client.break("a", { token: 1, reason: "x".repeat(200) });
-    await rejects(within("an answer", broken), { code: "NOT_HELD" });
+    await rejects(within("a response arrives", broken), { code: "NOT_HELD" });
   }
 });

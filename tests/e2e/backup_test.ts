@@ -4,17 +4,17 @@ import { moveSingleServer } from "../support/backup.ts";
 import { runCommand } from "../support/command.ts";
 import { startBehindStandby, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 
-Deno.test("[P-141] the CLI moves a single server into a cluster", async () => {
+Deno.test("[smoke:backup] [P-141] the CLI moves a single server into a cluster", async () => {
   await using cluster = await startBehindStandby();
   await using client = await connect(cluster.url);
-  await moveSingleServer({ client, run: (words) => runCommand(cluster.url, words) });
+  await moveSingleServer({ client, run: (args) => runCommand(cluster.url, args) });
 });
 
 Deno.test("backup keeps its file private and intact, and restore lists held locks", async () => {
   using directory = temporaryDirectory();
   await using server = await startDaemonProcess(directory.path);
   await using client = await connect(server.url);
-  const run = (...words: string[]) => runCommand(server.url, words);
+  const run = (...args: string[]) => runCommand(server.url, args);
   const file = `${directory.path}/locks.backup`;
   const saved = await client.request("deploy", () => run("backup", file));
   match(saved.output, /^Saved 0 values, 0 jobs and the token floor to .*\n.*held.*\n {2}deploy\n$/);

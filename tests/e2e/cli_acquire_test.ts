@@ -19,23 +19,23 @@ import { runTool } from "../support/tools.ts";
 
 /** Starts a daemon and provides a key file path. */
 async function setUp(
-  play: (daemon: DaemonProcess, keyFile: string, directory: string) => Promise<void>,
+  body: (daemon: DaemonProcess, keyFile: string, directory: string) => Promise<void>,
   flags: readonly string[] = [],
 ): Promise<void> {
   using directory = temporaryDirectory();
   using files = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, flags);
-  await play(daemon, `${files.path}/deploy.key`, directory.path);
+  await body(daemon, `${files.path}/deploy.key`, directory.path);
 }
 
 /** Runs a command and asserts its exit code. */
 async function run(
   server: string,
-  words: string,
-  wanted: number,
+  args: string,
+  expectedCode: number,
 ): Promise<{ output: string; errors: string }> {
-  const result = await runCommand(server, words.split(" "));
-  equal(result.code, wanted, `${words}: ${result.errors}`);
+  const result = await runCommand(server, args.split(" "));
+  equal(result.code, expectedCode, `${args}: ${result.errors}`);
   return result;
 }
 
@@ -113,7 +113,7 @@ for (const store of ["directory", "etcd"]) {
         const sinceMs = performance.now();
         await using client = await connect(url);
         equal(await client.tryAcquire("deploy"), null);
-        await using _next = await within("the next holder", client.acquire("deploy"));
+        await using _next = await within("the lease expires", client.acquire("deploy"));
         const heldMs = performance.now() - sinceMs;
         ok(heldMs > 1_500 && heldMs < 5_000, `${heldMs} ms`);
         await run(url, `release --key-file ${keyFile}`, 76);
@@ -169,7 +169,7 @@ Deno.test("release uses the name and token that came with its key, and so spares
     for (const name of ["other", "deploy"]) {
       await run(url, `acquire ${name} --ttl 1m --key run-7`, 0);
       await using command = startCommand(url, ["release"], { environment });
-      equal((await within("the exit", command.status)).code, 76, name);
+      equal((await within("the command exits", command.status)).code, 76, name);
     }
     await run(url, `release deploy --key-file ${keyFile}`, 76);
   }));
@@ -217,14 +217,14 @@ Deno.test("acquire leaves no lock or key when terminated while waiting", () =>
     await using held = await client.acquire("deploy");
     for (const [signal, code] of [["SIGTERM", 143], ["SIGKILL", 137]] as const) {
       await using waiting = startCommand(url, ["acquire", "deploy", "--ttl", "1h", "--key-file", keyFile]);
-      await eventually("the wait", async () => (await client.who("deploy")).waitingCount === 1);
+      await eventually("the request is queued", async () => (await client.who("deploy")).waitingCount === 1);
       waiting.kill(signal);
-      equal((await within("the end", waiting.status)).code, code);
+      equal((await within("the command exits", waiting.status)).code, code);
       if (signal === "SIGKILL") continue;
       equal((await client.who("deploy")).waitingCount, 0);
       ok(!(await Deno.stat(keyFile).catch(() => undefined)));
     }
-    await eventually("the end of the wait", async () => (await client.who("deploy")).waitingCount === 0);
+    await eventually("the wait ends", async () => (await client.who("deploy")).waitingCount === 0);
     await held.release();
     match(
       (await run(url, `release --key-file ${keyFile}`, 0)).errors,
@@ -238,8 +238,8 @@ Deno.test("acquire preserves the key of a held lock and replaces a stale key", (
     const again = `acquire deploy --ttl 1m --key-file ${keyFile}`;
     await run(url, again, 0);
     const key = Deno.readTextFileSync(keyFile);
-    for (const words of [again, `${again} -n -E 0`, again.replace("deploy", "other")]) {
-      match((await run(url, words, 75)).errors, /its lock is still held/);
+    for (const args of [again, `${again} -n -E 0`, again.replace("deploy", "other")]) {
+      match((await run(url, args, 75)).errors, /its lock is still held/);
     }
     daemon.kill("SIGSTOP");
     match(
@@ -261,15 +261,21 @@ Deno.test("a failed acquire preserves a key that another acquire wrote to the sa
   setUp(async ({ url }, keyFile) => {
     await using client = await connect(url);
     const held = await client.acquire("deploy");
-    const words = ["acquire", "deploy", "--ttl", "1m", "--key-file", keyFile];
-    await using first = startCommand(url, words);
-    await eventually("the first waits", async () => (await client.who("deploy")).waitingCount === 1);
-    await using second = startCommand(url, words);
-    await eventually("the second waits", async () => (await client.who("deploy")).waitingCount === 2);
+    const args = ["acquire", "deploy", "--ttl", "1m", "--key-file", keyFile];
+    await using first = startCommand(url, args);
+    await eventually(
+      "the first request is queued",
+      async () => (await client.who("deploy")).waitingCount === 1,
+    );
+    await using second = startCommand(url, args);
+    await eventually(
+      "the second request is queued",
+      async () => (await client.who("deploy")).waitingCount === 2,
+    );
     await held.release();
-    equal((await within("the first", first.status)).code, 0);
+    equal((await within("the first command exits", first.status)).code, 0);
     second.kill("SIGTERM");
-    equal((await within("the second", second.status)).code, 143);
+    equal((await within("the second command exits", second.status)).code, 143);
     await run(url, `release --key-file ${keyFile}`, 0);
     equal((await client.who("deploy")).heldCount, 0);
   }));
@@ -298,7 +304,7 @@ Deno.test("renew and release fail over when the first daemon is unresponsive", (
 Deno.test("acquire, renew and release reject invalid usage", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
-  const cases: readonly (readonly [words: string, code: number, says: RegExp])[] = [
+  const cases: readonly (readonly [args: string, code: number, message: RegExp])[] = [
     ["acquire deploy", 64, /--ttl is required/],
     ["acquire deploy --ttl 0", 64, /--ttl is required and must not be 0/],
     ["acquire deploy --ttl 1m --key secreté", 64, /Invalid --key: expected 1 to 255 printable/],
@@ -307,11 +313,11 @@ Deno.test("acquire, renew and release reject invalid usage", async () => {
     ["renew --key-file /etc/passwd", 64, /was not written by/],
     ["release --server distrilock://127.0.0.1:1 --connect-timeout 1s", 69, /Cannot connect to/],
   ];
-  for (const [words, code, says] of cases) {
-    const environment = words.includes("127.0.0.1:1") ? { DISTRILOCK_KEY: "hq2v.secret" } : {};
-    await using command = startCommand(daemon.url, words.split(" "), { environment });
-    equal((await within(words, command.status)).code, code, `${words}: ${command.errors}`);
-    match(command.errors, says);
+  for (const [args, code, message] of cases) {
+    const environment = args.includes("127.0.0.1:1") ? { DISTRILOCK_KEY: "hq2v.secret" } : {};
+    await using command = startCommand(daemon.url, args.split(" "), { environment });
+    equal((await within(args, command.status)).code, code, `${args}: ${command.errors}`);
+    match(command.errors, message);
     doesNotMatch(command.errors, /secret/);
   }
   await using client = await connect(daemon.url);
@@ -340,7 +346,7 @@ Deno.test("acquire writes its key even if the daemon starts draining at the gran
     const servers = `${daemon.url},${other.url}`;
     const acquired = run(servers, `acquire deploy --ttl 60s --key-file ${keyFile}`, 0);
     await eventually(
-      "it waits",
+      "the request is queued",
       async () => (await holder.request({ id: 3, op: "who", name: "deploy" })).waitingCount === 1,
     );
     await holder.send('{"id":4,"op":"release","lock":2}\n{"id":5,"op":"drain"}');
@@ -355,14 +361,14 @@ Deno.test("a command retries when its grant expires in transit", () =>
     await using client = await connect(url);
     const held = await client.acquire("a");
     await using waiting = startCommand(url, ["acquire", "a", "--ttl", "1h"]);
-    await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+    await eventually("the request is queued", async () => (await client.who("a")).waitingCount === 1);
     waiting.kill("SIGSTOP");
     // After a wait of over a second, the grant expires within 10 s unless it is renewed [P-113].
     await new Promise((resolve) => setTimeout(resolve, 1_100));
     await held.release();
     await (await client.acquire("a", { wait: 20_000 })).release();
     waiting.kill("SIGCONT");
-    equal((await within("the end", waiting.status)).code, 0);
+    equal((await within("the command exits", waiting.status)).code, 0);
   }));
 
 for (const [blocker, code] of [["another client", 0], ["its own earlier session", 69]] as const) {
@@ -370,14 +376,14 @@ for (const [blocker, code] of [["another client", 0], ["its own earlier session"
     setUp(async ({ url }) => {
       await using client = await connect(url);
       const held = await client.acquire("a");
-      const words = "lock a -w 3 -E 0 --grace 5 --at-least 1m -- false".split(" ");
-      await using waiting = startCommand(url, words);
-      await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+      const args = "lock a -w 3 -E 0 --grace 5 --at-least 1m -- false".split(" ");
+      await using waiting = startCommand(url, args);
+      await eventually("the request is queued", async () => (await client.who("a")).waitingCount === 1);
       waiting.kill("SIGSTOP");
       if (code !== 0) await held.release();
       await new Promise((resolve) => setTimeout(resolve, 6_000));
       waiting.kill("SIGCONT");
-      equal((await within("the end", waiting.status)).code, code);
+      equal((await within("the command exits", waiting.status)).code, code);
       equal(waiting.errors.includes("this command's previous session"), code !== 0, waiting.errors);
     }));
 }

@@ -2,19 +2,9 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { runCommand } from "../support/command.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
+import { hasTool } from "../support/tools.ts";
 
 const NOWHERE = "distrilock://127.0.0.1:1";
-
-function isMissing(shell: string): boolean {
-  try {
-    new Deno.Command(shell, { args: ["--version"], stdout: "null", stderr: "null" }).outputSync();
-    return false;
-  } catch (error) {
-    if (!(error instanceof Deno.errors.NotFound)) throw error;
-    console.warn(`completion of ${shell} is not tested: ${shell} is not installed`);
-    return true;
-  }
-}
 
 async function script(shell: string): Promise<string> {
   const { code, output } = await runCommand(NOWHERE, ["completion", shell]);
@@ -29,19 +19,19 @@ async function shellOutput(shell: string, args: readonly string[]): Promise<stri
 }
 
 Deno.test("completion bash completes commands, options, values, paths and the command after --", {
-  ignore: isMissing("bash"),
+  ignore: !hasTool("bash"),
 }, async () => {
   using directory = temporaryDirectory();
   Deno.writeTextFileSync(`${directory.path}/token-of-mine`, "");
   const text = await script("bash");
   const complete = async (...words: string[]) => {
     const quoted = ["distrilock", ...words].map((word) => `'${word}'`).join(" ");
-    const ask =
+    const completeScript =
       `COMP_WORDS=(${quoted}); COMP_CWORD=${words.length}; _distrilock 2>/dev/null; printf '%s\\n' "\${COMPREPLY[@]}"`;
-    return await shellOutput("bash", ["--norc", "-c", `${text}\n${ask}`]);
+    return await shellOutput("bash", ["--norc", "-c", `${text}\n${completeScript}`]);
   };
   deepEqual(await complete("lo"), ["lock"]);
-  deepEqual(await complete("se"), ["serve", "sessions"]);
+  deepEqual(await complete("se"), ["sessions", "serve"]);
   deepEqual(await complete("lock", "job", "--k"), ["--kill-after"]);
   deepEqual(await complete("lock", "-m", "P"), ["PR", "PW"]);
   deepEqual(await complete("lock", "job", "--on-lost", "k"), ["kill"]);
@@ -56,7 +46,7 @@ Deno.test("completion bash completes commands, options, values, paths and the co
 });
 
 Deno.test("completion zsh prints a valid script that covers every command", {
-  ignore: isMissing("zsh"),
+  ignore: !hasTool("zsh"),
 }, async () => {
   const text = await script("zsh");
   const lines = await shellOutput("zsh", [
@@ -69,7 +59,7 @@ Deno.test("completion zsh prints a valid script that covers every command", {
 
 Deno.test(
   "completion fish completes commands, options and values",
-  { ignore: isMissing("fish") },
+  { ignore: !hasTool("fish") },
   async () => {
     const text = await script("fish");
     const complete = async (line: string) => {

@@ -17,7 +17,7 @@ interface LossFixture {
   readonly daemon: DaemonProcess;
   readonly relay: Relay;
   readonly command: Command;
-  readonly family: HeartbeatTree;
+  readonly tree: HeartbeatTree;
   /** A client of the daemon that waits for the lock. */
   readonly successor: Client;
   /** Kills the daemon, and starts another one in its place. */
@@ -52,10 +52,10 @@ interface LossOptions {
   readonly isNested?: boolean;
 }
 
-function loss(
+function testLoss(
   name: string,
   { verb, options, heartbeat = "500ms", flags = [], isElsewhere, isBusy, isNested, ...kind }: LossOptions,
-  play: (stage: LossFixture) => Promise<number | void>,
+  body: (fixture: LossFixture) => Promise<number | void>,
 ): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
@@ -64,10 +64,10 @@ function loss(
       return startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", heartbeat, ...flags, ...more]);
     };
     const daemon = stack.use(await start());
-    const heirs = isElsewhere ? stack.use(await start()) : daemon;
+    const successorDaemon = isElsewhere ? stack.use(await start()) : daemon;
     const relay = stack.use(await Relay.open(daemon.tcpPort));
-    const family = new HeartbeatTree(directory.path, { isStubborn: true, ...kind });
-    const through = `distrilock://127.0.0.1:${relay.port}`;
+    const tree = new HeartbeatTree(directory.path, { isStubborn: true, ...kind });
+    const relayUrl = `distrilock://127.0.0.1:${relay.port}`;
     const inner = ["lock", "inner", "--grace", "60s", "--kill-after", "20s", "--"];
     const args = [
       verb ?? "lock",
@@ -75,27 +75,27 @@ function loss(
       ...options,
       "--",
       ...isNested ? commandArgv(inner) : [],
-      ...family.command,
+      ...tree.command,
     ];
     const environment = isBusy ? { PATH: slowPath(directory.path) } : {};
-    const command = stack.use(startCommand(through, args, { environment }));
-    await eventually("the family lives", () => family.hasStarted && family.hasSurvivors);
-    const successor = stack.use(await connect(heirs.url, { name: "heir" }));
+    const command = stack.use(startCommand(relayUrl, args, { environment }));
+    await eventually("the process tree is running", () => tree.hasStarted && tree.hasSurvivors);
+    const successor = stack.use(await connect(successorDaemon.url, { name: "successor" }));
     const restart = async () => {
       await daemon[Symbol.asyncDispose]();
       stack.use(await start("--address", `127.0.0.1:${daemon.tcpPort}`));
     };
-    const nextGrantMs = await play({ daemon, relay, command, family, successor, restart });
-    const { lastBeatMs } = family;
+    const nextGrantMs = await body({ daemon, relay, command, tree, successor, restart });
+    const { lastBeatMs } = tree;
     if (nextGrantMs !== undefined) {
       ok(
         lastBeatMs < nextGrantMs,
-        `the family lived until ${lastBeatMs}, the lock was the heir's from ${nextGrantMs}`,
+        `the process tree ran until ${lastBeatMs}, after the next grant at ${nextGrantMs}`,
       );
     }
     // A stopped process writes no heartbeats either, so check that all processes have exited.
-    await eventually("no process of the family is left", () => !family.hasSurvivors);
-    equal(family.lastBeatMs, lastBeatMs);
+    await eventually("the whole process tree has exited", () => !tree.hasSurvivors);
+    equal(tree.lastBeatMs, lastBeatMs);
   });
 }
 
@@ -109,132 +109,136 @@ function slowPath(directory: string): string {
 
 /** Waits until the waiter holds the lock, and returns the grant time in Unix milliseconds. */
 async function waitForNextGrant({ successor }: LossFixture): Promise<number> {
-  await within("the lock of the lost", successor.acquire("job"), LOSS_MS);
+  await within("the successor gets the lock", successor.acquire("job"), LOSS_MS);
   const { held: [holder] } = await successor.who("job");
-  equal(holder?.client?.name, "heir");
+  equal(holder?.client?.name, "successor");
   return holder!.since;
 }
 
-async function codeOf({ command }: LossFixture): Promise<number> {
-  return (await within("the end of the command", command.status, LOSS_MS)).code;
+async function exitCodeOf({ command }: LossFixture): Promise<number> {
+  return (await within("the command exits", command.status, LOSS_MS)).code;
 }
 
 const BUSY = { ...KINDS.ttl, isBusy: true };
-loss(
+testLoss(
   "[I-13] the guard kills the process tree in time when the CLI is stopped on a busy machine",
   BUSY,
-  async (stage) => {
-    stage.command.kill("SIGSTOP");
-    const nextGrantMs = await waitForNextGrant(stage);
-    stage.command.kill("SIGCONT");
-    equal(await codeOf(stage), 76);
+  async (fixture) => {
+    fixture.command.kill("SIGSTOP");
+    const nextGrantMs = await waitForNextGrant(fixture);
+    fixture.command.kill("SIGCONT");
+    equal(await exitCodeOf(fixture), 76);
     return nextGrantMs;
   },
 );
 
 for (const [kind, options] of Object.entries(KINDS)) {
-  loss(
+  testLoss(
     `[I-13] after a network failure, the process tree exits before the next grant (${kind})`,
     options,
-    async (stage) => {
-      stage.relay.mute();
-      stage.relay.freeze();
-      const nextGrantMs = await waitForNextGrant(stage);
-      equal(await codeOf(stage), 76);
-      match(stage.command.errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
+    async (fixture) => {
+      fixture.relay.mute();
+      fixture.relay.freeze();
+      const nextGrantMs = await waitForNextGrant(fixture);
+      equal(await exitCodeOf(fixture), 76);
+      match(fixture.command.errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
       return nextGrantMs;
     },
   );
 
-  loss(
+  testLoss(
     `[I-13] the guard kills the process tree in time when the CLI is stopped (${kind})`,
     options,
-    async (stage) => {
-      stage.command.kill("SIGSTOP");
-      const nextGrantMs = await waitForNextGrant(stage);
-      stage.command.kill("SIGCONT");
-      equal(await codeOf(stage), 76);
+    async (fixture) => {
+      fixture.command.kill("SIGSTOP");
+      const nextGrantMs = await waitForNextGrant(fixture);
+      fixture.command.kill("SIGCONT");
+      equal(await exitCodeOf(fixture), 76);
       return nextGrantMs;
     },
   );
 
-  loss(
+  testLoss(
     `[I-13] when the daemon stalls, the process tree exits before the daemon continues (${kind})`,
     options,
-    async (stage) => {
-      const inherited = waitForNextGrant(stage);
-      inherited.catch(() => {});
-      stage.daemon.kill("SIGSTOP");
-      equal(await codeOf(stage), 76);
-      stage.daemon.kill("SIGCONT");
-      return await inherited;
+    async (fixture) => {
+      const nextGrant = waitForNextGrant(fixture);
+      nextGrant.catch(() => {});
+      fixture.daemon.kill("SIGSTOP");
+      equal(await exitCodeOf(fixture), 76);
+      fixture.daemon.kill("SIGCONT");
+      return await nextGrant;
     },
   );
 }
 
-loss(
+testLoss(
   "[I-13] after a disconnect that only the daemon sees, the process tree exits before the next grant",
   KINDS.grace,
-  async (stage) => {
+  async (fixture) => {
     // The daemon starts the grace period now, while the client counts from its last heartbeat.
-    stage.relay.closeServerSide();
-    const nextGrantMs = await waitForNextGrant(stage);
-    equal(await codeOf(stage), 76);
+    fixture.relay.closeServerSide();
+    const nextGrantMs = await waitForNextGrant(fixture);
+    equal(await exitCodeOf(fixture), 76);
     return nextGrantMs;
   },
 );
 
-loss("[I-13] the guard kills the process tree in time when the CLI is killed", KINDS.grace, async (stage) => {
-  stage.command.kill("SIGKILL");
-  const nextGrantMs = await waitForNextGrant(stage);
-  equal(await codeOf(stage), 137);
-  match(
-    stage.command.errors,
-    /^distrilock: The process holding the lock died, so the command was terminated\.\n$/,
-  );
-  return nextGrantMs;
-});
+testLoss(
+  "[I-13] the guard kills the process tree in time when the CLI is killed",
+  KINDS.grace,
+  async (fixture) => {
+    fixture.command.kill("SIGKILL");
+    const nextGrantMs = await waitForNextGrant(fixture);
+    equal(await exitCodeOf(fixture), 137);
+    match(
+      fixture.command.errors,
+      /^distrilock: The process holding the lock died, so the command was terminated\.\n$/,
+    );
+    return nextGrantMs;
+  },
+);
 
 for (const killAfter of ["1s", "0"]) {
   const hidden = { options: ["--grace", "3s", "--kill-after", killAfter], isHidden: true };
   for (const fault of ["SIGKILL", "a disconnect"] as const) {
     const title =
       `[I-13] a process tree with a cleared environment is killed after ${fault} (--kill-after ${killAfter})`;
-    loss(title, hidden, async (stage) => {
-      if (fault === "a disconnect") stage.relay.closeServerSide();
-      else stage.command.kill(fault);
-      return await waitForNextGrant(stage);
+    testLoss(title, hidden, async (fixture) => {
+      if (fault === "a disconnect") fixture.relay.closeServerSide();
+      else fixture.command.kill(fault);
+      return await waitForNextGrant(fixture);
     });
   }
 }
 
 for (const [end, code] of [["a disconnect", 76], ["SIGTERM", 143]] as const) {
   const options = { ...KINDS.grace, isStubborn: false };
-  loss(`lock exits after ${end} even if its guard is stopped`, options, async (stage) => {
-    const isGuard = ({ parent, program }: ProcessInfo) => parent === stage.command.pid && program === "sh";
+  testLoss(`lock exits after ${end} even if its guard is stopped`, options, async (fixture) => {
+    const isGuard = ({ parent, program }: ProcessInfo) => parent === fixture.command.pid && program === "sh";
     const { pid } = allProcesses()!.find(isGuard)!;
     Deno.kill(pid, "SIGSTOP");
-    if (end === "a disconnect") stage.relay.closeServerSide();
-    else stage.command.kill(end);
-    equal(await codeOf(stage).finally(() => send(pid, "SIGCONT")), code);
+    if (end === "a disconnect") fixture.relay.closeServerSide();
+    else fixture.command.kill(end);
+    equal(await exitCodeOf(fixture).finally(() => send(pid, "SIGCONT")), code);
   });
 }
 
 /** Waits until the direct child has exited while its descendants still run. */
-async function orphaned({ command }: LossFixture): Promise<void> {
+async function untilOrphaned({ command }: LossFixture): Promise<void> {
   const isCommand = ({ parent, program }: ProcessInfo) => parent === command.pid && program === "bash";
-  await eventually("the parent has ended", () => !allProcesses()?.some(isCommand));
+  await eventually("the direct child has exited", () => !allProcesses()?.some(isCommand));
 }
 
 const SLOW_END = { options: ["--grace", "6s", "--kill-after", "3s"], isHidden: true };
-loss(
+testLoss(
   "[I-13] the guard kills orphans when the CLI is killed after sending SIGTERM",
   SLOW_END,
-  async (stage) => {
-    stage.relay.closeServerSide();
-    await orphaned(stage);
-    stage.command.kill("SIGKILL");
-    return await waitForNextGrant(stage);
+  async (fixture) => {
+    fixture.relay.closeServerSide();
+    await untilOrphaned(fixture);
+    fixture.command.kill("SIGKILL");
+    return await waitForNextGrant(fixture);
   },
 );
 
@@ -245,26 +249,26 @@ const LEADER = {
   flags: ["--drain-timeout", "4s"],
   isElsewhere: true,
 };
-loss(
+testLoss(
   "[I-13] lead keeps leadership until the process tree exits, even if signalled while terminating it",
   LEADER,
-  async (stage) => {
-    await drain(stage.daemon);
-    await orphaned(stage);
-    stage.command.kill("SIGTERM");
-    const nextGrantMs = await waitForNextGrant(stage);
-    equal(await codeOf(stage), 143);
+  async (fixture) => {
+    await drain(fixture.daemon);
+    await untilOrphaned(fixture);
+    fixture.command.kill("SIGTERM");
+    const nextGrantMs = await waitForNextGrant(fixture);
+    equal(await exitCodeOf(fixture), 143);
     return nextGrantMs;
   },
 );
 
 const NESTED = { ...KINDS.grace, isNested: true };
-loss(
+testLoss(
   "[I-13] a command under a nested lock is also killed in time when the CLI is killed",
   NESTED,
-  async (stage) => {
-    stage.command.kill("SIGKILL");
-    return await waitForNextGrant(stage);
+  async (fixture) => {
+    fixture.command.kill("SIGKILL");
+    return await waitForNextGrant(fixture);
   },
 );
 
@@ -288,15 +292,15 @@ for (const [verb, options] of [["lock", KINDS.grace.options], ["lead", ["--failo
     // A spawn attempt is visible here, whereas a real command might be killed before leaving a trace.
     const args = [verb, "job", ...options, "--", "/nowhere"];
     await using command = startCommand(daemon.url, args, { environment });
-    await eventually("it is stopped", () => command.output === "stopped\n");
+    await eventually("the CLI has stopped itself", () => command.output === "stopped\n");
     await using successor = await connect(daemon.url);
-    const lock = await within("the lock of the lost", successor.acquire("job"), LOSS_MS);
+    const lock = await within("the successor gets the lock", successor.acquire("job"), LOSS_MS);
     command.kill("SIGCONT");
-    await eventually("it has decided", () => command.errors.includes("/nowhere"));
+    await eventually("the CLI reports on its command", () => command.errors.includes("/nowhere"));
     match(command.errors, /The lock may have expired, so "\/nowhere" was not started/);
     await lock.release();
     // `lead` tries to spawn the command in its next term.
-    equal((await within("the end", command.status, LOSS_MS)).code, verb === "lock" ? 76 : 127);
+    equal((await within("the command exits", command.status, LOSS_MS)).code, verb === "lock" ? 76 : 127);
   });
 }
 
@@ -322,10 +326,10 @@ for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --fai
     const environment = { NODE_OPTIONS: `--require ${directory.path}/jumps.cjs` };
     const args = [...start.split(" "), "job", "--kill-after", "25s", "--", "/nowhere"];
     await using command = startCommand(daemon.url, args, { environment });
-    const { code } = await within("the end", command.status);
+    const { code } = await within("the command exits", command.status);
     // A ping response may arrive just in time for the command to start. `lead` retries in its next term.
-    const isLeftOut = args[0] === "lock" && command.errors.includes('"/nowhere" was not started');
-    equal(code, isLeftOut ? 76 : 127, command.errors);
+    const wasNotStarted = args[0] === "lock" && command.errors.includes('"/nowhere" was not started');
+    equal(code, wasNotStarted ? 76 : 127, command.errors);
   });
 }
 
@@ -349,9 +353,9 @@ Deno.test("lock explains terminating its command when the remaining daemon rejec
     "echo begun; exec cat",
   ]);
   stack.use(command);
-  await eventually("it runs", () => command.output === "begun\n");
+  await eventually("the command is running", () => command.output === "begun\n");
   first.kill("SIGKILL");
-  equal((await within("the end of the command", command.status, LOSS_MS)).code, 76);
+  equal((await within("the command exits", command.status, LOSS_MS)).code, 76);
   match(
     command.errors,
     /^distrilock: The lock could not be renewed\. .*: the access key is unknown.*\. Terminating the command\.$/m,
@@ -368,11 +372,11 @@ Deno.test("lock fails over even if its command has deleted the access key file",
   const script = `rm ${keyFile}; echo begun; exec cat`;
   const args = ["lock", "job", "--access-key-file", keyFile, "--", "sh", "-c", script];
   await using command = startCommand(`${first.url},${second.url}`, args);
-  await eventually("it runs", () => command.output === "begun\n");
+  await eventually("the command is running", () => command.output === "begun\n");
   first.kill("SIGKILL");
-  await eventually("it is back", () => command.errors.includes("The lock is still held"));
+  await eventually("the CLI has reconnected", () => command.errors.includes("The lock is still held"));
   await command.feed("");
-  equal((await within("the end of the command", command.status)).code, 0, command.errors);
+  equal((await within("the command exits", command.status)).code, 0, command.errors);
 });
 
 Deno.test("with the daemon down, lock exits after its command, immediately if signalled", async () => {
@@ -381,27 +385,27 @@ Deno.test("with the daemon down, lock exits after its command, immediately if si
   const end = `${directory.path}/end`;
   const script = `trap '' TERM; echo begun; until [ -e ${end} ]; do sleep 0.05; done`;
   await using command = startCommand(daemon.url, ["lock", "job", "--grace", "1h", "--", "sh", "-c", script]);
-  await eventually("it runs", () => command.output === "begun\n");
+  await eventually("the command is running", () => command.output === "begun\n");
   await daemon[Symbol.asyncDispose]();
-  await eventually("it knows", () => command.errors.includes("Lost the connection"));
+  await eventually("the CLI reports the disconnect", () => command.errors.includes("Lost the connection"));
   Deno.writeTextFileSync(end, "");
   // The command ignores an early signal, and a signal after the final message would kill the process.
   let killedMs = -Infinity;
-  await eventually("the signal comes while it releases", () => {
+  await eventually("a signal interrupts the release", () => {
     if (command.errors.includes('Cannot release "job": no server is responding')) return true;
     if (performance.now() - killedMs < 500) return false;
     command.kill("SIGTERM");
     killedMs = performance.now();
     return false;
   });
-  equal((await within("the end", command.status)).code, 0);
+  equal((await within("the command exits", command.status)).code, 0);
 });
 
-loss("[I-13] the process tree exits before the maximum hold expires", {
+testLoss("[I-13] the process tree exits before the maximum hold expires", {
   options: ["--max-hold", "3s", "--kill-after", "700ms"],
-}, async (stage) => {
-  const nextGrantMs = await waitForNextGrant(stage);
-  equal(await codeOf(stage), 76);
+}, async (fixture) => {
+  const nextGrantMs = await waitForNextGrant(fixture);
+  equal(await exitCodeOf(fixture), 76);
   return nextGrantMs;
 });
 
@@ -411,100 +415,111 @@ async function drain({ url }: DaemonProcess): Promise<void> {
   await client.administrator.drain();
 }
 
-loss("[I-13] during a drain, the process tree exits before the next grant", {
+testLoss("[I-13] during a drain, the process tree exits before the next grant", {
   options: ["--grace", "3s", "--kill-after", "1s"],
   flags: ["--drain-timeout", "4s"],
   isElsewhere: true,
-}, async (stage) => {
-  await drain(stage.daemon);
-  const nextGrantMs = await waitForNextGrant(stage);
-  equal(await codeOf(stage), 76);
+}, async (fixture) => {
+  await drain(fixture.daemon);
+  const nextGrantMs = await waitForNextGrant(fixture);
+  equal(await exitCodeOf(fixture), 76);
   match(
-    stage.command.errors,
+    fixture.command.errors,
     /is shutting down\. The command will be terminated and its lock released within 4s\.\n/,
   );
   return nextGrantMs;
 });
 
-loss("[I-13] after a disconnect during a drain, the process tree exits before the next grant", {
+testLoss("[I-13] after a disconnect during a drain, the process tree exits before the next grant", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   flags: ["--drain-timeout", "6s"],
   isElsewhere: true,
-}, async (stage) => {
-  await drain(stage.daemon);
-  await eventually("it knows", () => stage.command.errors.includes("is shutting down"));
-  stage.relay.cut();
-  const nextGrantMs = await waitForNextGrant(stage);
-  equal(await codeOf(stage), 76);
-  match(stage.command.errors, /Reconnected[^]*the server is shutting down\. Terminating the command\./);
+}, async (fixture) => {
+  await drain(fixture.daemon);
+  await eventually("the CLI reports the shutdown", () => fixture.command.errors.includes("is shutting down"));
+  fixture.relay.cut();
+  const nextGrantMs = await waitForNextGrant(fixture);
+  equal(await exitCodeOf(fixture), 76);
+  match(fixture.command.errors, /Reconnected[^]*the server is shutting down\. Terminating the command\./);
   return nextGrantMs;
 });
 
-loss("[I-18] a command keeps running when a draining daemon is killed and its successor recovers the lock", {
-  options: ["--grace", "20s", "--kill-after", "1s"],
-  flags: ["--drain-timeout", "10s"],
-  isStubborn: false,
-}, async (stage) => {
-  await drain(stage.daemon);
-  await eventually("it knows", () => stage.command.errors.includes("is shutting down"));
-  const overMs = Date.now() + 10_000;
-  await stage.restart();
-  await eventually("the family outlives the drain", () => stage.family.lastBeatMs > overMs, LOSS_MS);
-  stage.command.kill("SIGTERM");
-  equal(await codeOf(stage), 143);
-});
+testLoss(
+  "[I-18] a command keeps running when a draining daemon is killed and its successor recovers the lock",
+  {
+    options: ["--grace", "20s", "--kill-after", "1s"],
+    flags: ["--drain-timeout", "10s"],
+    isStubborn: false,
+  },
+  async (fixture) => {
+    await drain(fixture.daemon);
+    await eventually(
+      "the CLI reports the shutdown",
+      () => fixture.command.errors.includes("is shutting down"),
+    );
+    const drainEndMs = Date.now() + 10_000;
+    await fixture.restart();
+    await eventually(
+      "the process tree outlives the drain",
+      () => fixture.tree.lastBeatMs > drainEndMs,
+      LOSS_MS,
+    );
+    fixture.command.kill("SIGTERM");
+    equal(await exitCodeOf(fixture), 143);
+  },
+);
 
-loss("a command that finishes during a drain keeps its lock until it exits", {
+testLoss("a command that finishes during a drain keeps its lock until it exits", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   isStubborn: false,
-}, async (stage) => {
-  await drain(stage.daemon);
-  await eventually("it knows", () => stage.command.errors.includes("is shutting down"));
-  stage.command.kill("SIGTERM");
-  equal(await codeOf(stage), 143);
+}, async (fixture) => {
+  await drain(fixture.daemon);
+  await eventually("the CLI reports the shutdown", () => fixture.command.errors.includes("is shutting down"));
+  fixture.command.kill("SIGTERM");
+  equal(await exitCodeOf(fixture), 143);
   // The drain completes because no other holder remains.
-  await within("the end of the daemon", stage.daemon.status);
+  await within("the daemon exits", fixture.daemon.status);
 });
 
 for (const [what, isMuted] of [["is killed", false], ["dies silently", true]] as const) {
-  loss(`[I-13] when the daemon ${what}, the process tree exits before another daemon grants the lock`, {
+  testLoss(`[I-13] when the daemon ${what}, the process tree exits before another daemon grants the lock`, {
     options: ["--grace", "2s", "--kill-after", "700ms"],
     isElsewhere: true,
-  }, async (stage) => {
+  }, async (fixture) => {
     if (isMuted) {
-      stage.relay.mute();
-      stage.relay.freeze();
+      fixture.relay.mute();
+      fixture.relay.freeze();
     }
-    stage.daemon.kill("SIGKILL");
-    const nextGrantMs = await waitForNextGrant(stage);
-    equal(await codeOf(stage), 76);
-    if (!isMuted) match(stage.command.errors, /Lost the connection to .*\. Reconnecting\.\n/);
-    match(stage.command.errors, /^distrilock: .*\. Terminating the command\.$/m);
+    fixture.daemon.kill("SIGKILL");
+    const nextGrantMs = await waitForNextGrant(fixture);
+    equal(await exitCodeOf(fixture), 76);
+    if (!isMuted) match(fixture.command.errors, /Lost the connection to .*\. Reconnecting\.\n/);
+    match(fixture.command.errors, /^distrilock: .*\. Terminating the command\.$/m);
     return nextGrantMs;
   });
 }
 
-loss("a break hands over the lock and terminates the process tree immediately", {
+testLoss("a break hands over the lock and terminates the process tree immediately", {
   options: ["--grace", "60s", "--kill-after", "1s"],
-}, async (stage) => {
-  const { held: [party] } = await stage.successor.who("job");
-  await stage.successor.break("job", { token: party!.token!, reason: "needed" });
-  await within("the lock of the lost", stage.successor.acquire("job"));
-  equal(await codeOf(stage), 76);
+}, async (fixture) => {
+  const { held: [party] } = await fixture.successor.who("job");
+  await fixture.successor.break("job", { token: party!.token!, reason: "needed" });
+  await within("the successor gets the lock", fixture.successor.acquire("job"));
+  equal(await exitCodeOf(fixture), 76);
   match(
-    stage.command.errors,
+    fixture.command.errors,
     /^distrilock: Lock "job" was lost: an administrator broke it: needed\. Terminating the command\.\n$/,
   );
 });
 
-loss("a reconnect does not affect the command", {
+testLoss("a reconnect does not affect the command", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   isStubborn: false,
-}, async (stage) => {
-  stage.relay.freeze();
-  await eventually("it came back", () => stage.command.errors.includes("Reconnected"), LOSS_MS);
-  equal((await stage.successor.who("job")).heldCount, 1);
-  stage.command.kill("SIGTERM");
-  equal(await codeOf(stage), 143);
-  equal((await stage.successor.who("job")).heldCount, 0);
+}, async (fixture) => {
+  fixture.relay.freeze();
+  await eventually("the CLI has reconnected", () => fixture.command.errors.includes("Reconnected"), LOSS_MS);
+  equal((await fixture.successor.who("job")).heldCount, 1);
+  fixture.command.kill("SIGTERM");
+  equal(await exitCodeOf(fixture), 143);
+  equal((await fixture.successor.who("job")).heldCount, 0);
 });

@@ -17,33 +17,33 @@ interface Fixture {
   readonly daemon: DaemonProcess;
   readonly client: Client;
   readonly directory: string;
-  lock(words: readonly string[], options?: StartOptions): Command;
+  lock(args: readonly string[], options?: StartOptions): Command;
 }
 
-function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>): void {
+function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
     const daemon = stack.use(await startDaemonProcess(`${directory.path}/locks`));
     const client = stack.use(await connect(daemon.url));
-    const lock = (words: readonly string[], options?: StartOptions) =>
-      stack.use(startCommand(daemon.url, ["lock", ...words], options));
-    await play({ daemon, client, directory: directory.path, lock });
+    const lock = (args: readonly string[], options?: StartOptions) =>
+      stack.use(startCommand(daemon.url, ["lock", ...args], options));
+    await body({ daemon, client, directory: directory.path, lock });
   });
 }
 
-async function codeOf(command: Command): Promise<number> {
-  return (await within("the end of the command", command.status, 30_000)).code;
+async function exitCodeOf(command: Command): Promise<number> {
+  return (await within("the command exits", command.status, 30_000)).code;
 }
 
 testWithFixture("lock passes large input and output through", async ({ lock }) => {
   const bytes = 8_000_000;
   const writer = lock(["job", "--", "head", "-c", String(bytes), "/dev/zero"]);
-  equal(await codeOf(writer), 0);
+  equal(await exitCodeOf(writer), 0);
   equal(writer.output.length, bytes);
   const reader = lock(["job", "--", "wc", "-c"]);
   await reader.feed("x".repeat(bytes));
-  equal(await codeOf(reader), 0);
+  equal(await exitCodeOf(reader), 0);
   equal(Number(reader.output), bytes);
 });
 
@@ -81,10 +81,10 @@ testWithFixture(
   async ({ client, daemon, lock }) => {
     const to = (output: string) => ({ before: ["sh", "-c", `exec "$@" ${output}/dev/full`, "sh"] });
     await using status = startCommand(daemon.url, ["status"], to(">"));
-    equal(await codeOf(status), 64);
+    equal(await exitCodeOf(status), 64);
     match(status.errors, /^distrilock: Cannot write to standard output: ENOSPC\.\n/);
     await using _held = await client.acquire("job");
-    equal(await codeOf(lock(["job", "-n", "--", "true"], to("2>"))), 75);
+    equal(await exitCodeOf(lock(["job", "-n", "--", "true"], to("2>"))), 75);
   },
 );
 
@@ -94,36 +94,36 @@ const FULL_PIPE =
 
 testWithFixture("a guard blocked on stderr does not keep the lock", async ({ client, directory, lock }) => {
   const before = ["sh", "-c", FULL_PIPE, `${directory}/messages`];
-  const script = "exec 2>/dev/null; trap 'echo asked; exit' TERM; echo ready; sleep 20 & wait";
+  const script = "exec 2>/dev/null; trap 'echo signalled; exit' TERM; echo ready; sleep 20 & wait";
   const command = lock(["job", "--grace", "3s", "--kill-after", "1s", "--", "sh", "-c", script], { before });
-  await eventually("it runs", () => command.output === "ready\n");
+  await eventually("the command is running", () => command.output === "ready\n");
   await using messages = await Deno.open(`${directory}/messages`);
   command.kill("SIGSTOP");
-  await eventually("the guard ends it", () => command.output === "ready\nasked\n");
+  await eventually("the guard terminates the command", () => command.output === "ready\nsignalled\n");
   command.kill("SIGCONT");
   try {
-    await within("the lock", client.acquire("job"));
+    await within("the lock is granted", client.acquire("job"));
   } finally {
     await messages.read(new Uint8Array(65_536));
   }
-  equal(await codeOf(command), 76);
+  equal(await exitCodeOf(command), 76);
 });
 
-testWithFixture("a stalled stderr reader blocks neither lock nor its command", async (stage) => {
-  const { client, daemon, directory } = stage;
+testWithFixture("a stalled stderr reader blocks neither lock nor its command", async (fixture) => {
+  const { client, daemon, directory } = fixture;
   const relay = await Relay.open(daemon.tcpPort);
   const { port } = relay;
   const before = ["sh", "-c", FULL_PIPE, `${directory}/messages`];
-  const words = ["lock", "job", "--grace", "20s", "--", "cat"];
-  await using command = startCommand(`distrilock://127.0.0.1:${port}`, words, { before });
+  const args = ["lock", "job", "--grace", "20s", "--", "cat"];
+  await using command = startCommand(`distrilock://127.0.0.1:${port}`, args, { before });
   const holder = async () => (await client.who("job")).held[0];
-  await eventually("it has the lock", holder);
+  await eventually("the CLI holds the lock", holder);
   relay[Symbol.dispose]();
-  await eventually("its connection is lost", async () => (await holder())?.detachedUntil);
+  await eventually("the CLI's session is detached", async () => (await holder())?.detachedUntil);
   using _relay = await Relay.open(daemon.tcpPort, port);
-  await eventually("it is back", async () => (await holder())?.detachedUntil === undefined);
+  await eventually("the CLI has reconnected", async () => (await holder())?.detachedUntil === undefined);
   await command.feed("");
-  equal(await codeOf(command), 0);
+  equal(await exitCodeOf(command), 0);
 });
 
 testWithFixture("signals that are ignored stay ignored, as under nohup", async ({ lock }) => {
@@ -131,11 +131,11 @@ testWithFixture("signals that are ignored stay ignored, as under nohup", async (
   // The shell ignores INT and execs nohup, which ignores HUP. Shells drop variables with a dot in the name.
   const before = ["sh", "-c", "trap '' INT; exec nohup env dotted.name=1 \"$@\"", "sh"];
   const command = lock(["job", "--", "sh", "-c", script], { before });
-  await eventually("it lives", () => command.output === "dotted.name=1\n");
+  await eventually("the command survives its own signals", () => command.output === "dotted.name=1\n");
   command.kill("SIGHUP");
   command.kill("SIGINT");
   await command.feed("");
-  equal(await codeOf(command), 4);
+  equal(await exitCodeOf(command), 4);
 });
 
 testWithFixture(
@@ -149,7 +149,10 @@ testWithFixture(
         'echo "$DISTRILOCK_NAME|$DISTRILOCK_TOKEN|$DISTRILOCK_EXPIRES|$DISTRILOCK_SERVER"; cat',
       ],
     ]);
-    const line = await eventually("its words", () => /^.*\n/.exec(command.output)?.[0].trim());
+    const line = await eventually(
+      "the command prints its variables",
+      () => /^.*\n/.exec(command.output)?.[0].trim(),
+    );
     const [names, tokens, expires, server] = line.split("|");
     const held = await Promise.all(["a", "b"].map(async (name) => (await client.who(name)).held[0]));
     equal(names, "a\tb");
@@ -158,20 +161,20 @@ testWithFixture(
     equal(server, daemon.url);
     deepEqual([held[0]?.labels, held[0]?.reason], [{ team: "ops" }, "why"]);
     await command.feed("");
-    equal(await codeOf(command), 0);
+    equal(await exitCodeOf(command), 0);
   },
 );
 
 testWithFixture(
   "background processes outlive the command without delaying the release",
-  async (stage) => {
-    const { client, directory, lock } = stage;
+  async (fixture) => {
+    const { client, directory, lock } = fixture;
     const script =
       `(for i in $(seq 50); do sleep 0.02; done; echo late >${directory}/late) </dev/null >/dev/null 2>&1 & exit 2`;
     const command = lock(["job", "--", "sh", "-c", script]);
-    equal(await codeOf(command), 2);
+    equal(await exitCodeOf(command), 2);
     ok(await client.tryAcquire("job"));
-    await eventually("the late one ends", () => {
+    await eventually("the background process finishes", () => {
       try {
         return Deno.readTextFileSync(`${directory}/late`) === "late\n";
       } catch (error) {
@@ -210,7 +213,7 @@ testWithFixture(
       );
     }
     Deno.writeTextFileSync(empty, "s3cret\n");
-    const reported = [
+    const printKeyFile = [
       "lock",
       "job",
       "--access-key-file",
@@ -220,10 +223,10 @@ testWithFixture(
       "-c",
       'echo "$DISTRILOCK_ACCESS_KEY_FILE"',
     ];
-    equal((await runCommand(daemon.url, reported)).output, `${empty}\n`);
+    equal((await runCommand(daemon.url, printKeyFile)).output, `${empty}\n`);
     // The remaining cases are validated by the daemon.
-    const judged = await runCommand(daemon.url, ["ls", "--access-key-file", empty]);
-    doesNotMatch(judged.errors, /Cannot read|Invalid access key file/);
+    const result = await runCommand(daemon.url, ["ls", "--access-key-file", empty]);
+    doesNotMatch(result.errors, /Cannot read|Invalid access key file/);
   },
 );
 
@@ -238,12 +241,12 @@ Deno.test("lock reports a grace period that is too short for its command", async
     5,
     /^distrilock: The server allows no grace period\. /,
   ]] as const;
-  for (const [graceMax, wanted, words] of cases) {
+  for (const [graceMax, expectedCode, message] of cases) {
     await using daemon = await startDaemonProcess(`${directory.path}/locks`, ["--grace-max", graceMax]);
     const lock = ["lock", "job", "--kill-after", "4s", "--", "sh", "-c", "exit 5"];
     const { code, errors } = await runCommand(daemon.url, lock);
-    equal(code, wanted, errors);
-    match(errors, words);
+    equal(code, expectedCode, errors);
+    match(errors, message);
     await using client = await connect(daemon.url);
     equal((await client.who("job")).heldCount, 0);
   }
@@ -256,7 +259,7 @@ testWithFixture("lock reports an inaccessible working directory", async ({ direc
   const dropCapabilities = Deno.uid() === 0 ? ["setpriv", "--bounding-set=-all"] : [];
   const before = [...dropCapabilities, "sh", "-c", 'cd "$0" && chmod 0 . && exec "$@"', closed];
   const command = lock(["job", "--", "true"], { before });
-  equal(await codeOf(command), 126);
+  equal(await exitCodeOf(command), 126);
   equal(
     command.errors,
     `distrilock: Cannot run "true": permission denied for the working directory ${closed}. Change directory first (cd /).\n`,

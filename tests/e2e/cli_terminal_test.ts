@@ -20,27 +20,27 @@ interface Fixture {
   shows(text: RegExp): Promise<RegExpExecArray>;
 }
 
-function testWithFixture(name: string, play: (scene: Fixture) => Promise<void>): void {
+function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>): void {
   Deno.test(name, { ignore: missing !== undefined }, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
     const daemon = stack.use(await startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", "500ms"]));
     const client = stack.use(await connect(daemon.url));
     const terminal = stack.use(openTerminal({ DISTRILOCK_SERVER: daemon.url, NO_COLOR: "1" }));
-    let seen = 0;
+    let matchedLength = 0;
     const shows = async (text: RegExp) => {
       const found = await eventually(
         `${text} on the screen`,
-        () => text.exec(terminal.screen.slice(seen)),
+        () => text.exec(terminal.screen.slice(matchedLength)),
         20_000,
       )
         .catch((error) => {
           throw new Error(`${error.message}:\n${terminal.screen}`);
         });
-      seen += found.index + found[0].length;
+      matchedLength += found.index + found[0].length;
       return found;
     };
-    await play({ terminal, client, directory: directory.path, shows });
+    await body({ terminal, client, directory: directory.path, shows });
   });
 }
 
@@ -76,8 +76,7 @@ testWithFixture(
 
 testWithFixture(
   "a signal to the job, or to the CLI alone, reaches the command once",
-  async (testWithFixture) => {
-    const { terminal, shows } = testWithFixture;
+  async ({ terminal, shows }) => {
     const script =
       `count=0; trap 'count=$((count + 1)); echo "term-$count"' TERM; trap 'exit $((count + 4))' USR1
     echo "re""ady"; while :; do sleep 0.05 & wait $!; done`;
@@ -97,15 +96,15 @@ testWithFixture("Ctrl-C reaches a command in its own process group", async ({ te
   await terminal.type(line(`exec timeout 600 sh -c 'echo "re""ady"; exec sleep 600'`));
   await shows(/\nready/);
   await terminal.type("\x03");
-  await eventually("it is released", async () => !await isHeld(client));
+  await eventually("the lock is released", async () => !await isHeld(client));
 });
 
 testWithFixture("Ctrl-C cancels the wait", async ({ terminal, client, shows }) => {
   await using _lock = await client.acquire("job");
   await terminal.type(line("echo no"));
-  await eventually("it waits", async () => (await client.who("job")).waitingCount === 1);
+  await eventually("the request is queued", async () => (await client.who("job")).waitingCount === 1);
   await terminal.type("\x03");
-  await eventually("it does not wait", async () => (await client.who("job")).waitingCount === 0);
+  await eventually("the wait is cancelled", async () => (await client.who("job")).waitingCount === 0);
   await terminal.type("echo code-$?\n");
   await shows(/code-130\r/);
 });
@@ -130,24 +129,23 @@ testWithFixture(
 for (const [what, isHidden] of [["a command", false], ["a command without its environment", true]] as const) {
   testWithFixture(
     `[I-13] ${what} that is suspended too long is killed before its lock is granted again`,
-    async (testWithFixture) => {
-      const { terminal, client, directory, shows } = testWithFixture;
-      const family = new HeartbeatTree(directory, { isStubborn: true, isHidden });
+    async ({ terminal, client, directory, shows }) => {
+      const tree = new HeartbeatTree(directory, { isStubborn: true, isHidden });
       const args = [
         ...commandArgv(["lock", "job", "--grace", "2s", "--kill-after", "300ms", "--"]),
-        ...family.command,
+        ...tree.command,
       ];
       await terminal.type(args.map((word) => `'${word.replaceAll("'", "'\\''")}'`).join(" ") + "\n");
-      await eventually("the family lives", () => family.hasStarted);
+      await eventually("the process tree is running", () => tree.hasStarted);
       await terminal.type("\x1a");
       await shows(/Stopped/);
-      await within("the lock of the stopped", client.acquire("job"), 20_000);
+      await within("the successor gets the lock", client.acquire("job"), 20_000);
       const { held: [holder] } = await client.who("job");
       await terminal.type("fg\n");
       await shows(/the command was terminated|Terminating the command/);
       await terminal.type("echo code-$?\n");
       await shows(/code-76\r/);
-      ok(family.lastBeatMs < holder!.since);
+      ok(tree.lastBeatMs < holder!.since);
     },
   );
 }
@@ -174,13 +172,12 @@ testWithFixture("a daemon exits when its terminal closes", async ({ terminal, di
   const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
   await using client = await connect(url, { grace: 0, reconnect: false });
   await terminal[Symbol.asyncDispose]();
-  await within("the end of the daemon", client.closed);
+  await within("the daemon exits", client.closed);
 });
 
 testWithFixture(
   "on a terminal, a daemon prints its addresses and what its shutdown is waiting for",
-  async (testWithFixture) => {
-    const { terminal, directory, shows } = testWithFixture;
+  async ({ terminal, directory, shows }) => {
     const flags = [
       "--directory",
       `${directory}/own`,

@@ -3,7 +3,7 @@ import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { userInfo } from "node:os";
 import { allProcesses, processTreeOf, send } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
-import { LINE_BYTES, writeLine } from "../../server/store/directory/record.ts";
+import { LINE_BYTES, writeLine } from "../../server/store/format/record.ts";
 import { type Command, commandArgv, runCommand, startCommand } from "../support/command.ts";
 import {
   acquiresAfterSessions,
@@ -11,7 +11,7 @@ import {
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
-import { eventually, NEVER_MS, within } from "../support/eventually.ts";
+import { DEFAULT_TIMEOUT_MS, eventually, within } from "../support/eventually.ts";
 import { freePorts } from "../support/ports.ts";
 
 interface Fixture {
@@ -22,19 +22,19 @@ interface Fixture {
   /** A client of daemon A. */
   readonly client: Client;
   /** Starts `distrilock lock job …` at a daemon. */
-  lock(daemon: DaemonProcess, ...words: readonly string[]): Command;
+  lock(daemon: DaemonProcess, ...args: readonly string[]): Command;
 }
 
-function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>): void {
+function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
     const [a, b] = await Promise.all([1, 2].map(() => startDaemonProcess(directory.path)));
     for (const daemon of [a, b]) stack.use(daemon);
     const client = stack.use(await connect(a!.url));
-    const lock = ({ url }: DaemonProcess, ...words: readonly string[]) =>
-      stack.use(startCommand(url, ["lock", "job", ...words]));
-    await play({ a: a!, b: b!, path: directory.path, client, lock });
+    const lock = ({ url }: DaemonProcess, ...args: readonly string[]) =>
+      stack.use(startCommand(url, ["lock", "job", ...args]));
+    await body({ a: a!, b: b!, path: directory.path, client, lock });
   });
 }
 
@@ -46,8 +46,8 @@ async function printed(command: Command, line: string): Promise<void> {
   await eventually(`${line} in the output`, () => command.output.split("\n").includes(line));
 }
 
-async function codeOf(command: Command): Promise<number> {
-  return (await within("the end of the command", command.status)).code;
+async function exitCodeOf(command: Command): Promise<number> {
+  return (await within("the command exits", command.status)).code;
 }
 
 testWithFixture("lock finds its command without PATH, and sets none", async ({ a }) => {
@@ -60,7 +60,7 @@ testWithFixture(
   "lock exits with its command's code, or with its own code on failure",
   async ({ a, b, client }) => {
     await using _held = await client.acquire("held");
-    const cases: readonly (readonly [words: string, code: number])[] = [
+    const cases: readonly (readonly [args: string, code: number])[] = [
       ["lock free -- true", 0],
       ["lock free -- sh -c 'exit 7'", 7],
       ["lock free -- sh -c 'kill -TERM $$'", 143],
@@ -88,17 +88,17 @@ testWithFixture(
     // Background tests inherit ignored signals, in which case a shell would spawn the command and report
     // errors.
     const before = ["env", "--default-signal"];
-    for (const [index, [words, wanted]] of cases.entries()) {
-      const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, splitArguments(words), {
+    for (const [index, [args, expectedCode]] of cases.entries()) {
+      const { code, output, errors } = await runCommand(index % 2 ? a.url : b.url, splitArguments(args), {
         before,
       });
-      equal(code, wanted, `${words}: ${errors}`);
-      if (wanted === 0 || wanted === 7 || wanted === 143) continue;
-      equal(output, "", words);
-      match(errors, /^distrilock: \S/, `${words}: ${errors}`);
+      equal(code, expectedCode, `${args}: ${errors}`);
+      if (expectedCode === 0 || expectedCode === 7 || expectedCode === 143) continue;
+      equal(output, "", args);
+      match(errors, /^distrilock: \S/, `${args}: ${errors}`);
     }
     equal((await client.who("free")).heldCount + (await client.who("free")).waitingCount, 0);
-    ok(await client.tryAcquire("free"), "nothing is left of all these");
+    ok(await client.tryAcquire("free"), "no command left its lock behind");
   },
 );
 
@@ -115,12 +115,12 @@ testWithFixture("lock passes lock details and stdin to its command", async ({ a,
   await using command = startCommand(a.url, ["lock", "job", "-m", "update", "--", "sh", "-c", script], {
     environment,
   });
-  const [held] = await eventually("the lock", async () => {
+  const [held] = await eventually("the lock is granted", async () => {
     const { held } = await client.who("job");
     return held.length > 0 && held;
   });
   await command.feed("line one\nline two without end");
-  equal(await codeOf(command), 0);
+  equal(await exitCodeOf(command), 0);
   deepEqual(command.output.split("\n"), [
     "job PW",
     String(held?.token),
@@ -145,9 +145,9 @@ testWithFixture("non-UTF-8 arguments and variables reach the command unchanged",
     `tr '\\0' '\\n' </proc/$$/environ | grep dotted; shift 4000; printf "%s|%s|%s" "$ODD" "$1" "$2" | od -An -tx1`;
   // Exceed the size limit of a single argument in total, as xargs does.
   const many = Array.from({ length: 4_000 }, (_, index) => `somebody's "file" no. ${index} (copy).txt`);
-  const words = ["lock", "job", "--", "sh", "-c", script, "sh", ...many, "é\n"];
-  await using command = startCommand(a.url, words, { before });
-  equal(await codeOf(command), 0);
+  const args = ["lock", "job", "--", "sh", "-c", script, "sh", ...many, "é\n"];
+  await using command = startCommand(a.url, args, { before });
+  equal(await exitCodeOf(command), 0);
   equal(
     command.output.replaceAll(/\s+/g, " "),
     "dotted.name=1 61 e9 0a 80 2e 7c c3 a9 0a 7c 63 61 66 e9 2e 74 78 74 ",
@@ -159,34 +159,37 @@ testWithFixture(
   async ({ a, b, client, lock }) => {
     const script = ["--", "sh", "-c", 'echo "got $DISTRILOCK_TOKEN"; cat'];
     const first = lock(a, ...script);
-    await eventually("the first has it", () => first.output.startsWith("got "));
+    await eventually("the first command holds the lock", () => first.output.startsWith("got "));
     const second = lock(b, ...script);
     await using clientOfB = await connect(b.url);
-    await eventually("the second waits", async () => (await clientOfB.who("job")).waitingCount === 1);
+    await eventually(
+      "the second request is queued",
+      async () => (await clientOfB.who("job")).waitingCount === 1,
+    );
     equal(second.output, "");
     equal((await client.who("job")).heldCount, 1);
     await first.feed("bye\n");
-    equal(await codeOf(first), 0);
-    await eventually("the second has it", () => second.output.startsWith("got "));
+    equal(await exitCodeOf(first), 0);
+    await eventually("the second command holds the lock", () => second.output.startsWith("got "));
     const [one, other] = [first, second].map(({ output }) => Number(/\d+/.exec(output)?.[0]));
-    ok(one! < other!, "its token is greater");
+    ok(one! < other!, "the second holder has a greater token");
     await second.feed("");
-    equal(await codeOf(second), 0);
+    equal(await exitCodeOf(second), 0);
   },
 );
 
 testWithFixture("lock reports the blocker unless it is quiet", async ({ a, client, lock }) => {
   const held = await client.acquire("job", { reason: "rebill" });
   const [waiting, quiet] = [lock(a, "--", "true"), lock(a, "--quiet", "--", "true")];
-  await eventually("both wait", async () => (await client.who("job")).waitingCount === 2);
-  await eventually("it is told", () => waiting.errors !== "");
+  await eventually("both requests are queued", async () => (await client.who("job")).waitingCount === 2);
+  await eventually("the CLI prints a notice", () => waiting.errors !== "");
   match(waiting.errors, /^distrilock: Waiting for "job", held by .* for \ds \(rebill\)\.\n$/);
   // The name is free, but its first waiter is also waiting for another name.
   await using _site = await client.acquire("site");
   await using first = startCommand(a.url, ["lock", "deploy", "site", "--reason", "release7", "--", "true"]);
-  await eventually("it waits", async () => (await client.who("deploy")).waitingCount === 1);
+  await eventually("the request is queued", async () => (await client.who("deploy")).waitingCount === 1);
   await using behind = startCommand(a.url, ["lock", "deploy", "--", "true"]);
-  await eventually("both are told", () => behind.errors !== "" && first.errors !== "");
+  await eventually("both commands report their blockers", () => behind.errors !== "" && first.errors !== "");
   match(
     behind.errors,
     /^distrilock: Waiting for "deploy", behind .*, which has waited for \ds \(release7\)\.\n$/,
@@ -198,14 +201,14 @@ testWithFixture("lock reports the blocker unless it is quiet", async ({ a, clien
     lock(a, "-qn", "--", "false"),
     lock(a, "-n", "--", "false"),
   ];
-  deepEqual(await Promise.all(losers.map(codeOf)), [0, 75, 75]);
+  deepEqual(await Promise.all(losers.map(exitCodeOf)), [0, 75, 75]);
   deepEqual(losers.map(({ errors }) => errors === ""), [true, true, false]);
   // A command that can never run, because the daemon rejects its duration, is still reported.
   const never = lock(a, "-qn", "-E", "0", "--at-least", "2d", "--", "true");
-  equal(await codeOf(never), 69);
+  equal(await exitCodeOf(never), 69);
   match(never.errors, /^distrilock: The minimum hold of \d+ ms exceeds /);
   await held.release();
-  deepEqual(await Promise.all([waiting, quiet].map(codeOf)), [0, 0]);
+  deepEqual(await Promise.all([waiting, quiet].map(exitCodeOf)), [0, 0]);
   equal(quiet.errors, "");
 });
 
@@ -220,7 +223,7 @@ Deno.test("lock reports a full queue even with -E 0, with a different exit code 
   await using client = await connect(daemon.url);
   await using _held = await client.acquire("job");
   await using _waiting = startCommand(daemon.url, ["lock", "job", "--", "true"]);
-  await eventually("the wait", async () => (await client.who("job")).waitingCount === 1);
+  await eventually("the request is queued", async () => (await client.who("job")).waitingCount === 1);
   const { code, errors } = await runCommand(daemon.url, ["lock", "job", "-E", "0", "--", "false"]);
   equal(code, 69);
   match(errors, /^distrilock: Cannot /);
@@ -234,7 +237,7 @@ testWithFixture(
     await printed(command, "ready");
     const { held: [holder] } = await client.who("job");
     await client.break("job", { token: holder!.token!, reason: "app3 burnt down" });
-    equal(await codeOf(command), 76);
+    equal(await exitCodeOf(command), 76);
     match(
       command.errors,
       /^distrilock: Lock "job" was lost: an administrator broke it: app3 burnt down\. Terminating/,
@@ -247,9 +250,12 @@ testWithFixture("killing the CLI passes its lock to the next waiter", async ({ a
   await printed(first, "ready");
   const second = lock(b, "--", "echo", "mine");
   await using clientOfB = await connect(b.url);
-  await eventually("the second waits", async () => (await clientOfB.who("job")).waitingCount === 1);
+  await eventually(
+    "the second request is queued",
+    async () => (await clientOfB.who("job")).waitingCount === 1,
+  );
   first.kill("SIGKILL");
-  equal(await codeOf(second), 0);
+  equal(await exitCodeOf(second), 0);
   equal(second.output, "mine\n");
 });
 
@@ -265,7 +271,7 @@ testWithFixture(
     }
     equal((await client.who("job")).heldCount, 1);
     command.kill("SIGTERM");
-    equal(await codeOf(command), 9);
+    equal(await exitCodeOf(command), 9);
     equal((await client.who("job")).heldCount, 0);
   },
 );
@@ -287,27 +293,27 @@ testWithFixture("a signal for all processes of a unit reaches the command once",
   signalUnit(command, "SIGTERM");
   await printed(command, "term 1");
   command.kill("SIGUSR1");
-  equal(await codeOf(command), 1);
+  equal(await exitCodeOf(command), 1);
   equal(command.output, "ready\nterm 1\n");
 });
 
-for (const whom of ["lock alone", "all processes"]) {
+for (const target of ["lock alone", "all processes"]) {
   testWithFixture(
-    `[I-13] a signal for ${whom} terminates a shell, and its child keeps the lock during cleanup`,
-    async (stage) => {
-      const step = "trap 'echo asked; read line; exit' TERM; echo ready; read line";
-      const command = stage.lock(stage.a, "--", "sh", "-c", 'sh -c "$0"; echo next', step);
+    `[I-13] a signal for ${target} terminates a shell, and its child keeps the lock during cleanup`,
+    async (fixture) => {
+      const step = "trap 'echo signalled; read line; exit' TERM; echo ready; read line";
+      const command = fixture.lock(fixture.a, "--", "sh", "-c", 'sh -c "$0"; echo next', step);
       await printed(command, "ready");
-      if (whom === "lock alone") command.kill("SIGTERM");
+      if (target === "lock alone") command.kill("SIGTERM");
       else signalUnit(command, "SIGTERM");
       await eventually(
-        "it says why it waits",
+        "the CLI reports waiting for subprocesses",
         () => /Waiting for its subprocesses \d+,/.test(command.errors),
       );
-      equal((await stage.client.who("job")).heldCount, 1);
+      equal((await fixture.client.who("job")).heldCount, 1);
       await command.feed("\n");
-      equal(await codeOf(command), 143);
-      equal(command.output, "ready\nasked\n");
+      equal(await exitCodeOf(command), 143);
+      equal(command.output, "ready\nsignalled\n");
     },
   );
 }
@@ -320,7 +326,7 @@ testWithFixture(
       const command = lock(a, "--", "sh", "-c", `exec 3<&0; ${start} sh -c "$0" & wait`, server);
       await printed(command, "ready");
       command.kill(signal);
-      await eventually("it is released", async () => (await client.who("job")).heldCount === 0);
+      await eventually("the lock is released", async () => (await client.who("job")).heldCount === 0);
       await command.feed("alive\n");
       await printed(command, "alive");
     }
@@ -330,17 +336,20 @@ testWithFixture(
 testWithFixture(
   "a command with a signal handler controls what its children receive, until the next signal",
   async ({ a, lock }) => {
-    // The step is stopped, too.
-    const step = "trap 'echo asked; exit' TERM; echo ready; kill -STOP $$";
+    // The child stops itself, so the CLI must also continue it.
+    const step = "trap 'echo signalled; exit' TERM; echo ready; kill -STOP $$";
     const script = `trap 'exit 143' TERM; sh -c "$0" & wait`;
     const command = lock(a, "--", "sh", "-c", script, step);
     await printed(command, "ready");
     command.kill("SIGTERM");
-    await eventually("it says why it waits", () => command.errors.includes("Waiting for its subprocesses"));
+    await eventually(
+      "the CLI reports waiting for subprocesses",
+      () => command.errors.includes("Waiting for its subprocesses"),
+    );
     equal(command.output, "ready\n");
     command.kill("SIGTERM");
-    equal(await codeOf(command), 143);
-    equal(command.output, "ready\nasked\n");
+    equal(await exitCodeOf(command), 143);
+    equal(command.output, "ready\nsignalled\n");
   },
 );
 
@@ -351,7 +360,10 @@ testWithFixture(
     const command = lock(a, "--", "sh", "-c", `sh -c 'sh -c "$0"; :' "$0"; :`, step);
     await printed(command, "ready");
     command.kill("SIGHUP");
-    await eventually("it says why it waits", () => command.errors.includes("Waiting for its subprocesses"));
+    await eventually(
+      "the CLI reports waiting for subprocesses",
+      () => command.errors.includes("Waiting for its subprocesses"),
+    );
     equal((await client.who("job")).heldCount, 1);
   },
 );
@@ -363,7 +375,7 @@ testWithFixture(
     const command = lock(a, "--", "sh", "-c", script);
     await printed(command, "ready");
     send(-command.pid, "SIGTERM");
-    equal(await codeOf(command), 3);
+    equal(await exitCodeOf(command), 3);
     equal(command.output, "ready\ncleaned\n");
   },
 );
@@ -375,36 +387,36 @@ testWithFixture(
     await printed(command, "ready");
     send(-command.pid, "SIGSTOP");
     for (const signal of ["SIGCONT", "SIGTERM"] as const) command.kill(signal);
-    equal(await codeOf(command), 143);
+    equal(await exitCodeOf(command), 143);
   },
 );
 
 for (const problem of ["after a HUP for all processes", "with a PATH that has no tools"]) {
   testWithFixture(`[I-13] the guard terminates the command of a stopped CLI, ${problem}`, async ({ a }) => {
-    const script = "trap '' HUP; trap 'echo asked; exit' TERM; echo ready; read line";
+    const script = "trap '' HUP; trap 'echo signalled; exit' TERM; echo ready; read line";
     const environment = problem.includes("PATH") ? { PATH: "/nowhere" } : {};
-    const words = ["lock", "job", "--grace", "4", "--", "/bin/sh", "-c", script];
-    await using command = startCommand(a.url, words, { environment });
+    const args = ["lock", "job", "--grace", "4", "--", "/bin/sh", "-c", script];
+    await using command = startCommand(a.url, args, { environment });
     await printed(command, "ready");
     await eventually("the guard waits", () => unitOf(command).some(({ program }) => program === "timeout"));
     if (problem.includes("HUP")) signalUnit(command, "SIGHUP");
     command.kill("SIGSTOP");
-    await printed(command, "asked");
+    await printed(command, "signalled");
   });
 }
 
 testWithFixture("lead restarts a command killed by a SIGHUP sent only to the command", async ({ a }) => {
   await using command = startCommand(a.url, ["lead", "job", "--", "sh", "-c", "echo ran; exit 129"]);
-  await eventually("it ran twice", () => command.output.startsWith("ran\nran\n"));
+  await eventually("the command has run twice", () => command.output.startsWith("ran\nran\n"));
 });
 
 testWithFixture("a signal cancels the wait and leaves no waiter", async ({ a, client, lock }) => {
   const held = await client.acquire("job");
   for (const [signal, code] of [["SIGINT", 130], ["SIGTERM", 143]] as const) {
     const command = lock(a, "--", "echo", "no");
-    await eventually("it waits", async () => (await client.who("job")).waitingCount === 1);
+    await eventually("the request is queued", async () => (await client.who("job")).waitingCount === 1);
     command.kill(signal);
-    equal(await codeOf(command), code);
+    equal(await exitCodeOf(command), code);
     equal(command.output, "");
     equal((await client.who("job")).waitingCount, 0);
   }
@@ -415,31 +427,31 @@ testWithFixture("a signal cancels the wait and leaves no waiter", async ({ a, cl
 testWithFixture(
   "[I-13] a command gets one SIGTERM even if the CLI resumes while the guard is terminating it",
   async ({ a, lock }) => {
-    const script = `trap 'echo asked' TERM; echo ready; ${LOOP}`;
+    const script = `trap 'echo signalled' TERM; echo ready; ${LOOP}`;
     const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", "sh", "-c", script);
     await printed(command, "ready");
     command.kill("SIGSTOP");
-    await printed(command, "asked");
+    await printed(command, "signalled");
     command.kill("SIGCONT");
-    equal(await codeOf(command), 76);
-    equal(command.output, "ready\nasked\n");
+    equal(await exitCodeOf(command), 76);
+    equal(command.output, "ready\nsignalled\n");
   },
 );
 
 testWithFixture(
   "[I-13] a resumed CLI releases only after its guard has killed the orphans",
   async ({ a, b, lock }) => {
-    const orphan = `trap 'echo asked; sleep 1; date +%s%3N; exit' TERM; echo ready; ${LOOP}`;
-    const words = ["sh", "-c", 'env -i setsid sh -c "$0" & wait', orphan];
-    const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", ...words);
+    const orphan = `trap 'echo signalled; sleep 1; date +%s%3N; exit' TERM; echo ready; ${LOOP}`;
+    const args = ["sh", "-c", 'env -i setsid sh -c "$0" & wait', orphan];
+    const command = lock(a, "--grace", "6s", "--kill-after", "3s", "--", ...args);
     await printed(command, "ready");
     await using successor = await connect(b.url);
     const inherited = successor.acquire("job").then(() => Date.now());
     command.kill("SIGSTOP");
-    await printed(command, "asked");
+    await printed(command, "signalled");
     command.kill("SIGCONT");
-    equal(await codeOf(command), 76);
-    const [, lastMs] = /asked\n(\d+)/.exec(command.output) ?? [];
+    equal(await exitCodeOf(command), 76);
+    const [, lastMs] = /signalled\n(\d+)/.exec(command.output) ?? [];
     ok(Number(lastMs) <= await inherited, command.output);
   },
 );
@@ -449,7 +461,7 @@ testWithFixture("[I-13] the guard kills processes spawned just before its SIGKIL
   const command = lock(a, "--kill-after", "900ms", "--", "sh", "-c", script);
   await printed(command, "ready");
   command.kill("SIGKILL");
-  await codeOf(command);
+  await exitCodeOf(command);
   equal(command.output, "ready\n");
 });
 
@@ -462,13 +474,13 @@ testWithFixture("a command under nested locks sees only the inner lock", async (
 });
 
 testWithFixture("a command under nested locks gets one SIGTERM from the outer guard", async ({ a, lock }) => {
-  const script = `trap 'echo asked; left=25' TERM; echo ready; left=600
+  const script = `trap 'echo signalled; left=25' TERM; echo ready; left=600
     while [ $left -gt 0 ]; do sleep 0.02; left=$((left - 1)); done`;
   const command = lock(a, "--", ...commandArgv(["lock", "inner", "--", "sh", "-c", script]));
   await printed(command, "ready");
   command.kill("SIGKILL");
-  await codeOf(command);
-  equal(command.output, "ready\nasked\n");
+  await exitCodeOf(command);
+  equal(command.output, "ready\nsignalled\n");
 });
 
 testWithFixture(
@@ -490,7 +502,7 @@ testWithFixture(
       ...script("echo never"),
     );
     const brief = lock(a, "-m", "CR", "--grace", "3s", "--on-lost", "kill", "--", ...script("echo never"));
-    const careless = lock(
+    const ignoring = lock(
       a,
       "-m",
       "CR",
@@ -503,41 +515,44 @@ testWithFixture(
       "-c",
       "echo ready; cat; exit 4",
     );
-    const all = [polite, stubborn, brief, careless];
+    const all = [polite, stubborn, brief, ignoring];
     for (const command of all) await printed(command, "ready");
     a.kill("SIGKILL");
-    deepEqual(await Promise.all([polite, stubborn, brief].map(codeOf)), [76, 76, 76]);
+    deepEqual(await Promise.all([polite, stubborn, brief].map(exitCodeOf)), [76, 76, 76]);
     deepEqual(all.map(({ output }) => output), ["ready\ntidy\n", "ready\nnever\n", "ready\n", "ready\n"]);
     for (const { errors } of [polite, stubborn, brief]) {
       match(errors, /^distrilock: (The lock|Lock) .* Terminating the command\.$/m);
     }
-    await eventually("it is told", () => careless.errors.includes('distrilock: Lock "job" was lost: '));
-    await careless.feed("");
-    equal(await codeOf(careless), 4);
+    await eventually(
+      "the CLI prints a notice",
+      () => ignoring.errors.includes('distrilock: Lock "job" was lost: '),
+    );
+    await ignoring.feed("");
+    equal(await exitCodeOf(ignoring), 4);
     // The other daemon cannot know that the holders are gone, so it blocks conflicting requests for their
     // grace period.
-    equal(await codeOf(lock(b, "-n", "--", "true")), 75);
-    equal(await codeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
+    equal(await exitCodeOf(lock(b, "-n", "--", "true")), 75);
+    equal(await exitCodeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
   },
 );
 
 testWithFixture("ls and who list holders and waiters", async ({ a, b, client, lock }) => {
-  const lines = async (server: string, ...words: string[]) => {
-    const { code, output } = await runCommand(server, words);
+  const lines = async (server: string, ...args: string[]) => {
+    const { code, output } = await runCommand(server, args);
     equal(code, 0);
     return output.split("\n").slice(0, -1).map((line) => line.split(/  +/).slice(0, 3).join(" "));
   };
   deepEqual(await lines(a.url, "ls"), []);
   const held = await client.acquire("job", { reason: "because" });
   const waiting = lock(a, "-m", "PR", "--", "true");
-  await eventually("it waits", async () => (await client.who("job")).waitingCount === 1);
-  for (const words of [["ls"], ["ls", "jo"], ["who", "job"]]) {
-    deepEqual(await lines(a.webSocketUrl, ...words), ["NAME STATE MODE", "job held EX", "job waiting PR"]);
+  await eventually("the request is queued", async () => (await client.who("job")).waitingCount === 1);
+  for (const args of [["ls"], ["ls", "jo"], ["who", "job"]]) {
+    deepEqual(await lines(a.webSocketUrl, ...args), ["NAME STATE MODE", "job held EX", "job waiting PR"]);
   }
   deepEqual(await lines(a.url, "ls", "other"), []);
   deepEqual((await lines(b.url, "who", "job")).slice(1), ["job held EX"]);
   await held.release();
-  equal(await codeOf(waiting), 0);
+  equal(await exitCodeOf(waiting), 0);
 });
 
 Deno.test("every command waits for a restarting daemon", async () => {
@@ -547,13 +562,13 @@ Deno.test("every command waits for a restarting daemon", async () => {
   const { port } = early.addr as Deno.NetAddr;
   await using stack = new AsyncDisposableStack();
   const lines = [["lock", "job", "--", "true"], ["who", "job"], ["status"], ["sessions"], ["ls"]];
-  const commands = lines.map((words) =>
+  const commands = lines.map((args) =>
     stack.use(
       startCommand(`distrilock://127.0.0.1:${port}`, [
-        words[0]!,
+        args[0]!,
         "--connect-timeout",
         "1m",
-        ...words.slice(1),
+        ...args.slice(1),
       ]),
     )
   );
@@ -561,7 +576,7 @@ Deno.test("every command waits for a restarting daemon", async () => {
   early.close();
   stack.use(await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]));
   const codes = await Promise.all(
-    commands.map(async ({ status }) => (await within("its end", status, 60_000)).code),
+    commands.map(async ({ status }) => (await within("the command exits", status, 60_000)).code),
   );
   deepEqual(codes, lines.map(() => 0), commands.map(({ errors }) => errors).join(""));
 });
@@ -571,7 +586,7 @@ Deno.test("--help lists every command and works after each of them", async () =>
   for (const name of ["serve", "doctor", "access-key", "lock"]) match(output, new RegExp(`^  ${name} `, "m"));
   doesNotMatch(output, /client-only/);
   for (
-    const words of [
+    const args of [
       "serve",
       "doctor",
       "access-key",
@@ -581,14 +596,14 @@ Deno.test("--help lists every command and works after each of them", async () =>
       "completion",
     ]
   ) {
-    const { code, output } = await runCommand("", [...words.split(" "), "--help"]);
-    deepEqual([code, output.startsWith("Usage: distrilock ")], [0, true], words);
+    const { code, output } = await runCommand("", [...args.split(" "), "--help"]);
+    deepEqual([code, output.startsWith("Usage: distrilock ")], [0, true], args);
     // Example commands are not wrapped, so that they can be copied.
     const long = output.split("\n").filter((line) => line.length > 80 && !line.startsWith("  distrilock "));
-    deepEqual(long, [], words);
+    deepEqual(long, [], args);
   }
   const [one, other] = await Promise.all(
-    [["serve", "--help"], ["help", "serve"]].map((words) => runCommand("", words)),
+    [["serve", "--help"], ["help", "serve"]].map((args) => runCommand("", args)),
   );
   equal(one!.output, other!.output);
 });
@@ -601,14 +616,14 @@ testWithFixture(
     const commands = [1, 2, 3].map(() =>
       stack.use(startCommand(a.url, ["lock", "api", "--slots", "2", "--", "sh", "-c", script]))
     );
-    await eventually("two that run, and one that waits", async () => {
+    await eventually("two commands run and one waits", async () => {
       const { slots, heldCount, waitingCount } = await client.who("api");
       return slots === 2 && heldCount === 2 && waitingCount === 1;
     });
     const slots = () => commands.flatMap(({ output }) => /slot (\d)/.exec(output)?.[1] ?? []).sort().join();
-    await eventually("both slots", () => slots() === "0,1");
+    await eventually("both commands print their slots", () => slots() === "0,1");
     commands.find(({ output }) => output.includes("slot 1"))!.kill("SIGTERM");
-    await eventually("the third has the slot that is free", () => slots() === "0,1,1");
+    await eventually("the third command gets the freed slot", () => slots() === "0,1,1");
   },
 );
 
@@ -616,27 +631,29 @@ testWithFixture(
   "lock warns only about daemons that do not share its lock's store",
   async ({ a, b, path }) => {
     using directory = temporaryDirectory();
-    await using stranger = await startDaemonProcess(directory.path);
-    await using client = await connect(stranger.url);
+    await using unrelated = await startDaemonProcess(directory.path);
+    await using client = await connect(unrelated.url);
     // Daemons started in the same second can issue the same token. Force that collision.
     const record = new Uint8Array(LINE_BYTES);
     writeLine(record, 0, { letter: "T", number: 2 ** 50, mode: "NL", origin: "f" });
     for (const each of [path, directory.path]) Deno.writeFileSync(`${each}/taken.lck`, record);
     await using _taken = await client.acquire("taken");
     const down = "distrilock://127.0.0.1:1";
-    const servers = [a, b, stranger].map(({ url }) => url).concat(down).join();
+    const servers = [a, b, unrelated].map(({ url }) => url).concat(down).join();
     await using stack = new AsyncDisposableStack();
-    const commands = ["free", "taken", "readers -m CR", "tree/path --tree", "slots --slots 2"].map((words) =>
-      stack.use(startCommand(servers, ["lock", ...words.split(" "), "--", "cat"]))
+    const commands = ["free", "taken", "readers -m CR", "tree/path --tree", "slots --slots 2"].map((args) =>
+      stack.use(startCommand(servers, ["lock", ...args.split(" "), "--", "cat"]))
     );
-    for (const command of commands) await eventually("a warning", () => command.errors.endsWith("\n"));
+    for (const command of commands) {
+      await eventually("the CLI prints a warning", () => command.errors.endsWith("\n"));
+    }
     equal(await acquiresAfterSessions(b, commands.length), 0);
     for (const command of commands) {
       await command.feed("");
-      equal(await codeOf(command), 0);
+      equal(await exitCodeOf(command), 0);
       equal(
         command.errors,
-        `distrilock: ${stranger.url} cannot see this lock and could grant it to another client. ` +
+        `distrilock: ${unrelated.url} cannot see this lock and could grant it to another client. ` +
           "All servers in --server must share a directory or an etcd cluster.\n",
       );
     }
@@ -691,7 +708,11 @@ Deno.test("without a terminal, a command reports an unreachable daemon unless cr
   const quiet = ["lock a -q -- true", "acquire a -q --ttl 1m", "once a --every 1d -- true"].map(start);
   const loud = ["lock a -n -- true", "acquire a --ttl 1m", `acquire a --ttl 1m ${key}`, `release ${key}`];
   for (const command of loud.map(start)) {
-    await eventually("a word", () => command.errors.endsWith("\n"), 10_000 + NEVER_MS);
+    await eventually(
+      "the CLI prints a message",
+      () => command.errors.endsWith("\n"),
+      10_000 + DEFAULT_TIMEOUT_MS,
+    );
     equal(command.errors, `distrilock: No response yet from ${server}. Still trying.\n`);
   }
   deepEqual(quiet.map(({ errors }) => errors), ["", "", ""]);
@@ -711,7 +732,7 @@ Deno.test("lock reports why a lock file cannot be created instead of claiming to
   await using daemon = await startDaemonProcess(directory.path);
   Deno.symlinkSync("nowhere/x", `${directory.path}/job.lck`);
   await using command = startCommand(daemon.url, ["lock", "job", "--", "true"]);
-  await eventually("a word", () => command.errors.endsWith("\n"));
+  await eventually("the CLI prints a message", () => command.errors.endsWith("\n"));
   match(command.errors, /^distrilock: Cannot open .*job\.lck: .*\. Still trying\.\n$/);
 });
 
@@ -722,12 +743,12 @@ Deno.test("lock retries store failures, however long it has already waited for a
   const held = await client.acquire("a");
   Deno.symlinkSync("nowhere/x", `${directory.path}/b.lck`);
   await using command = startCommand(daemon.url, "lock a b --connect-timeout 3 -- true".split(" "));
-  await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+  await eventually("the request is queued", async () => (await client.who("a")).waitingCount === 1);
   await new Promise((resolve) => setTimeout(resolve, 3_000));
   await held.release();
-  await eventually("its refusal", async () => (await client.who("a")).waitingCount === 0);
+  await eventually("the store refuses the request", async () => (await client.who("a")).waitingCount === 0);
   Deno.removeSync(`${directory.path}/b.lck`);
-  equal((await within("the end", command.status)).code, 0, command.errors);
+  equal((await within("the command exits", command.status)).code, 0, command.errors);
 });
 
 Deno.test("serve --help lists common options first and leaves tuning to --help-all", async () => {

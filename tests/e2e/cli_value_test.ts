@@ -9,7 +9,7 @@ Deno.test("value prints the last holder's value, and sets one when the lock is f
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
-  const value = (...words: string[]) => runCommand(daemon.url, ["value", "job", ...words]);
+  const value = (...args: string[]) => runCommand(daemon.url, ["value", "job", ...args]);
   deepEqual([(await value()).code, (await value()).output], [1, ""]);
   equal((await value("page 7")).code, 0);
   deepEqual([(await value()).code, (await value()).output], [0, "page 7\n"]);
@@ -25,13 +25,13 @@ Deno.test("value prints the last holder's value, and sets one when the lock is f
   const invalid = await value();
   deepEqual([invalid.code, invalid.output], [76, "page 9\n"]);
   match(invalid.errors, /is invalid/);
-  for (const words of [["x".repeat(1_025)], ["a", "b"], ["-n"]]) equal((await value(...words)).code, 64);
+  for (const args of [["x".repeat(1_025)], ["a", "b"], ["-n"]]) equal((await value(...args)).code, 64);
 });
 
 Deno.test("value with an empty string clears the value", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  const value = (...words: string[]) => runCommand(daemon.url, ["value", "job", ...words]);
+  const value = (...args: string[]) => runCommand(daemon.url, ["value", "job", ...args]);
   equal((await value("page 7")).code, 0);
   equal((await value("")).code, 0);
   deepEqual([(await value()).code, (await value()).output], [1, ""]);
@@ -53,12 +53,12 @@ Deno.test("verify reports whether the same grant is still held", async () => {
   await using client = await connect(daemon.url);
   await using lock = await client.acquire(["a", "b"]);
   const [a, b] = [...lock.tokens.values()];
-  const verify = (...words: string[]) => runCommand(daemon.url, ["verify", ...words]);
+  const verify = (...args: string[]) => runCommand(daemon.url, ["verify", ...args]);
   equal((await verify("a", "--token", String(a))).code, 0);
   equal((await verify("a", "--token", String(a! + 1))).code, 76);
   equal((await verify("free", "--token", "7")).code, 76);
-  for (const words of [[], ["a"], ["--token", "7"], ["a", "b", "--token", "7"], ["a\tb", "--token", "7"]]) {
-    equal((await verify(...words)).code, 64, words.join(" "));
+  for (const args of [[], ["a"], ["--token", "7"], ["a", "b", "--token", "7"], ["a\tb", "--token", "7"]]) {
+    equal((await verify(...args)).code, 64, args.join(" "));
   }
   const under = async (session: string) => {
     const environment = {
@@ -78,9 +78,9 @@ Deno.test("[P-104] verify and break with --slot reject another slot's token", as
   await using client = await connect(daemon.url);
   const { token } = await client.acquire("api", { slots: 2 });
   match((await runCommand(daemon.url, ["explain", "api"])).output, new RegExp(`token ${token}, slot 0`));
-  for (const words of [["verify"], ["break", "--reason=test"]]) {
+  for (const args of [["verify"], ["break", "--reason=test"]]) {
     for (const [slot, code] of [["1", 76], ["1024", 64], ["0", 0]] as const) {
-      const run = await runCommand(daemon.url, [...words, "api", `--token=${token}`, `--slot=${slot}`]);
+      const run = await runCommand(daemon.url, [...args, "api", `--token=${token}`, `--slot=${slot}`]);
       equal(run.code, code, run.errors);
     }
   }
@@ -96,14 +96,14 @@ Deno.test("break, kick and drain report their result in every output format", as
     reconnect: false,
   });
   const lock = await client.acquire("job");
-  const run = (...words: string[]) => runCommand(daemon.url, words);
+  const run = (...args: string[]) => runCommand(daemon.url, args);
   const broken = await run("break", "job", "--token", String(lock.token), "--reason", "why", "-o", "json");
   deepEqual(JSON.parse(broken.output).map((party: { token: number }) => party.token), [lock.token]);
   match(broken.errors, /^distrilock: Broke lock "job" \(EX\), held by victim@app1\[\d+\] since /);
   equal((await run("break", "job", "--token", String(lock.token), "--reason", "why")).code, 76);
   const kicked = await run("kick", client.session, "--reason", "why", "-o", "jsonl");
   equal(kicked.output, `{"session":"${client.session}"}\n`);
-  await eventually("the kick", async () => (await client.closed) !== null);
+  await eventually("the kicked client closes", async () => (await client.closed) !== null);
   const drained = await run("drain", "-o", "json");
   equal(typeof JSON.parse(drained.output).closesIn, "number");
   equal((await daemon.status).code, 0);
@@ -115,25 +115,25 @@ Deno.test("break and kick find their target at any of the listed daemons", async
   await using home = await startDaemon(directory.path);
   await using client = await connect(home.url, { grace: 0, reconnect: false });
   const lock = await client.acquire("job");
-  const run = (...words: string[]) =>
-    runCommand(`${first.url},${home.url},distrilock://127.0.0.1:1`, [...words, "--reason=why"]);
+  const run = (...args: string[]) =>
+    runCommand(`${first.url},${home.url},distrilock://127.0.0.1:1`, [...args, "--reason=why"]);
   const missed = await run("break", "job", `--token=${lock.token + 1}`);
   equal(missed.code, 76);
   match(missed.errors, /Cannot connect to distrilock:\/\/127.0.0.1:1\b.*\n.*Cannot break "job"/);
   equal((await run("break", "job", `--token=${lock.token}`)).code, 0);
-  await eventually("the break", () => !lock.held);
+  await eventually("the holder loses its lock", () => !lock.held);
   equal((await run("kick", client.session)).code, 0);
-  await eventually("the kick", async () => (await client.closed) !== null);
+  await eventually("the kicked client closes", async () => (await client.closed) !== null);
 });
 
 Deno.test("every command has help, and usage errors are explained", async () => {
   const nowhere = "distrilock://127.0.0.1:1";
   const help = await runCommand(nowhere, ["--help"]);
   equal(help.code, 0);
-  const commands = [...help.output.matchAll(/^ {2}(\w+) {2,}\S/gm)].map(([, name = ""]) => name).filter((
-    name,
-  ) => name !== "help");
-  equal(commands.length, 31);
+  const commands = [...help.output.matchAll(/^ {2}(\w[\w-]*) {2,}\S/gm)]
+    .map(([, name = ""]) => name)
+    .filter((name) => name !== "help");
+  equal(commands.length, 34);
   for (const command of commands) {
     const requested = await runCommand(nowhere, [command, "--help"]);
     deepEqual([requested.code, requested.errors], [0, ""], command);

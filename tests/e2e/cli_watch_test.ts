@@ -15,7 +15,7 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
   await b.acquire("y", { reason: "slow" });
   const waits = [a.owner("job").acquire("y"), b.acquire("x")];
   for (const wait of waits) wait.catch(() => {});
-  await eventually("both wait", async () => {
+  await eventually("both requests are queued", async () => {
     const names = await Promise.all([a.who("x"), a.who("y")]);
     return names.every(({ waitingCount }) => waitingCount === 1);
   });
@@ -38,9 +38,9 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
   match((await runCommand(daemon.url, ["explain", "site/other"])).output, /held {2}EX on site\/assets /);
   equal((await runCommand(daemon.url, ["explain", "site/assets/img"])).errors, "");
   for (
-    const words of [["explain"], ["explain", "a", "b"], ["explain", "a\tb"], ["explain", "a", "-o", "yaml"]]
+    const args of [["explain"], ["explain", "a", "b"], ["explain", "a\tb"], ["explain", "a", "-o", "yaml"]]
   ) {
-    equal((await runCommand(daemon.url, words)).code, 64, words.join(" "));
+    equal((await runCommand(daemon.url, args)).code, 64, args.join(" "));
   }
 });
 
@@ -52,12 +52,12 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   await using table = startCommand(daemon.url, ["watch", "in/"]);
   await using lines = startCommand(daemon.url, ["watch", "-o", "jsonl"]);
   // Generate events until both watchers print one, which shows that they have started.
-  await eventually("both watch", async () => {
+  await eventually("both watches print events", async () => {
     await (await client.acquire("in/1", { reason: "why" })).release();
     return table.output.includes("released") && lines.output.includes("released");
   });
   await (await client.acquire("out/1")).release();
-  await eventually("the last event", () => lines.output.includes("out/1"));
+  await eventually("the last event is printed", () => lines.output.includes("out/1"));
   match(
     table.output,
     /^TIME +EVENT +NAME +MODE +CLIENT\n\d\d:\d\d:\d\d {2}(granted|released) +in\/1 +EX +a@app1\[\d+\] {2}why\n/,
@@ -71,15 +71,15 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   const { tcpPort } = daemon;
   await daemon[Symbol.asyncDispose]();
   daemon = await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${tcpPort}`]);
-  await eventually("it watches again", async () => {
+  await eventually("the watch resumes", async () => {
     await (await client.acquire("later")).release();
     return lines.output.includes("later");
   });
   match(lines.output, /"event":"resync"/);
   lines.kill("SIGTERM");
   equal((await lines.status).signal, "SIGTERM");
-  for (const words of [["watch", "a", "b"], ["watch", "a\tb"], ["watch", "-o", "json"]]) {
-    equal((await runCommand(daemon.url, words)).code, 64, words.join(" "));
+  for (const args of [["watch", "a", "b"], ["watch", "a\tb"], ["watch", "-o", "json"]]) {
+    equal((await runCommand(daemon.url, args)).code, 64, args.join(" "));
   }
 });
 
@@ -88,15 +88,15 @@ Deno.test("watch exits when its output pipe closes", async () => {
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
   const main = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
-  const words = ["-c", '"$0" run -A --quiet "$1" watch | head -n 1', Deno.execPath(), main];
+  const args = ["-c", '"$0" run -A --quiet "$1" watch | head -n 1', Deno.execPath(), main];
   const shell = new Deno.Command("sh", {
-    args: words,
+    args: args,
     env: { DISTRILOCK_SERVER: daemon.url },
     stderr: "null",
   });
   let isOver = false;
   const ended = shell.output().finally(() => isOver = true);
-  await eventually("the end of the pipeline", async () => {
+  await eventually("the pipeline exits", async () => {
     await (await client.acquire("a")).release();
     return isOver;
   });

@@ -26,17 +26,20 @@ Deno.test("[P-15] a client with a grace period keeps its lock, wait and watch ac
     const status = client.status();
     for (let round = 0; round < 3; round++) {
       relay.cut();
-      deepEqual((await within("the loss", status.next())).value?.type, "disconnected");
-      const event = (await within("the resumption", status.next())).value;
+      deepEqual(
+        (await within("the client reports the disconnect", status.next())).value?.type,
+        "disconnected",
+      );
+      const event = (await within("the client resumes its session", status.next())).value;
       ok(event?.type === "connected" && event.resumed);
     }
     ok(lock.held);
     equal(await other.tryAcquire("a"), null);
     await blocker.release();
-    ok((await within("the grant", waiting)).held);
+    ok((await within("the lock is granted", waiting)).held);
     const names: string[] = [];
     while (!names.includes("granted")) {
-      names.push((await within("an event", watch.next())).value?.event ?? "");
+      names.push((await within("an event arrives", watch.next())).value?.event ?? "");
     }
     await lock.release();
     ok((await other.tryAcquire("a"))?.held);
@@ -58,7 +61,7 @@ Deno.test("[I-12] a client with a grace period detects the loss before the next 
   const inherited = successor.acquire("a").then(() => order.push("granted"));
   relay.freeze();
   relay.mute();
-  await within("the grant", inherited);
+  await within("the lock is granted", inherited);
   deepEqual(order, ["lost", "granted"]);
   ok(lock.signal.reason instanceof LockLostError);
 });
@@ -79,7 +82,7 @@ Deno.test("when its daemon is killed, a client loses its lock and its wait is gr
   });
   ok(lock.signal.aborted);
   await blocker.release();
-  ok((await within("the grant", waiting)).held);
+  ok((await within("the lock is granted", waiting)).held);
 });
 
 Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock until release", async () => {
@@ -91,16 +94,16 @@ Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock 
   const lock = await client.acquire("a");
   const status = client.status();
   first.kill("SIGTERM");
-  equal((await within("the drain", status.next())).value?.type, "draining");
-  const moved = (await within("the move", status.next())).value;
+  equal((await within("the client reports the drain", status.next())).value?.type, "draining");
+  const moved = (await within("the client fails over", status.next())).value;
   ok(moved?.type === "connected" && moved.server.includes(String(second.tcpPort)));
   ok(lock.held);
   equal(await other.tryAcquire("a"), null);
   ok((await client.acquire("b")).held);
   const successor = other.acquire("a");
   await lock.release();
-  ok((await within("the grant", successor)).token > lock.token);
-  equal((await within("the exit", first.status)).code, 0);
+  ok((await within("the lock is granted", successor)).token > lock.token);
+  equal((await within("the daemon exits", first.status)).code, 0);
 });
 
 Deno.test("a client waits for a replacement daemon and reconnects", async () => {
@@ -113,7 +116,7 @@ Deno.test("a client waits for a replacement daemon and reconnects", async () => 
   await first[Symbol.asyncDispose]();
   const waiting = client.acquire("a");
   await using _second = await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]);
-  const next = await within("the grant", waiting);
+  const next = await within("the lock is granted", waiting);
   ok(next.token > lock.token);
   ok(lock.signal.aborted);
 });
@@ -154,7 +157,7 @@ for (const liveness of ["process", "event-loop"] as const) {
       const { token, end } = await startBusyProgram(url, `job/${index}`, liveness, "5000");
       const inherited = successor.acquire(`job/${index}`);
       const { heldAtOnce, heldLater, reason } = await end;
-      ok((await within("the grant", inherited)).token > token);
+      ok((await within("the lock is granted", inherited)).token > token);
       deepEqual([heldAtOnce, heldLater, reason === null], [isKept, isKept, isKept]);
     });
     await Promise.all(outcomes);
@@ -166,10 +169,10 @@ for (const liveness of ["process", "event-loop"] as const) {
     await using successor = await connect(daemon.url);
     const { token, pid, end } = await startBusyProgram(daemon.url, "job", liveness, "0");
     Deno.kill(pid, "SIGSTOP");
-    const next = await within("the grant", successor.acquire("job"));
+    const next = await within("the lock is granted", successor.acquire("job"));
     ok(next.token > token);
     Deno.kill(pid, "SIGCONT");
-    const { heldAtOnce, heldLater, reason } = await within("the end of the program", end);
+    const { heldAtOnce, heldLater, reason } = await within("the program exits", end);
     deepEqual([heldAtOnce, heldLater], [false, false]);
     ok(reason === "expired" || reason === "session", `${reason}`);
   });
@@ -185,7 +188,7 @@ Deno.test("[P-95] a program that stalls for over three heartbeats treats its loc
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_500);
   equal(lock.signal.aborted, true);
   throws(() => lock.assertHeld(), LockLostError);
-  ok((await within("the next lock", client.acquire("a"))).token > lock.token);
+  ok((await within("the lock is granted again", client.acquire("a"))).token > lock.token);
 });
 
 Deno.test("[P-95] a program treats its lock as lost after system sleep", async () => {
@@ -217,11 +220,11 @@ Deno.test("[I-6] a client with a grace period keeps its lock across a proxy rest
   const lock = await client.acquire("a");
   const status = client.status();
   before[Symbol.dispose]();
-  equal((await within("the loss", status.next())).value?.type, "disconnected");
-  // Nobody listens at the port.
-  equal((await within("a round in vain", status.next())).value?.type, "retrying");
+  equal((await within("the client reports the disconnect", status.next())).value?.type, "disconnected");
+  // The port is closed now.
+  equal((await within("a reconnect attempt fails", status.next())).value?.type, "retrying");
   using _after = await Relay.open(daemon.tcpPort, port);
-  const back = await within("the way back", nextConnected(status));
+  const back = await within("the client resumes its session", nextConnected(status));
   ok(back.resumed);
   ok(lock.held);
   ok(await lock.verify());
@@ -234,14 +237,14 @@ Deno.test("connect and distrilock lock wait for a restarting daemon", async () =
   relay[Symbol.dispose]();
   const url = `distrilock://127.0.0.1:${port}`;
   const connecting = connect(url, { connectTimeoutMs: 60_000 });
-  const words = ["lock", "job", "--connect-timeout", "60s", "--", "sh", "-c", "exit 5"];
-  const running = runCommand(url, words);
+  const args = ["lock", "job", "--connect-timeout", "60s", "--", "sh", "-c", "exit 5"];
+  const running = runCommand(url, args);
   // A client that does not retry would have failed by the end of this timeout.
   await rejects(connect(url, { connectTimeoutMs: 300 }), { code: "UNREACHABLE" });
   await using _daemon = await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]);
-  await using client = await within("the connection", connecting);
+  await using client = await within("the client connects", connecting);
   ok((await client.acquire("a")).held);
-  equal((await within("the command", running)).code, 5);
+  equal((await within("the command exits", running)).code, 5);
 });
 
 /** Waits for the client's next connection. */
@@ -303,7 +306,7 @@ Deno.test("[P-61] a client reports that the connection limit prevented its resum
   await using client = await connect([home.url, full.url], { grace: 4_000 });
   const lock = await client.acquire("a");
   home.kill("SIGKILL");
-  await eventually("it is lost", () => !lock.held);
+  await eventually("the lock is lost", () => !lock.held);
   throws(() => lock.assertHeld(), /--connections-per-address-max/);
 });
 

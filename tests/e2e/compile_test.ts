@@ -5,7 +5,7 @@ import { connect } from "../../client/mod.ts";
 import { BareHost, canFetchDenort, compileArgs, compileProgram } from "../support/compiled_program.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
-import { NEVER_MS } from "../support/eventually.ts";
+import { DEFAULT_TIMEOUT_MS } from "../support/eventually.ts";
 import { openToolbox, runProgram } from "./runtimes/toolbox.ts";
 import { PACKAGES } from "../tidy/imports.ts";
 
@@ -20,7 +20,8 @@ function* sources(path: string): Generator<string> {
 
 /** Fetches the web UI, its assets and the metrics. */
 async function checkPage(url: string): Promise<void> {
-  const get = (path: string) => fetch(new URL(path, url), { signal: AbortSignal.timeout(NEVER_MS) });
+  const get = (path: string) =>
+    fetch(new URL(path, url), { signal: AbortSignal.timeout(DEFAULT_TIMEOUT_MS) });
   const page = await (await get("")).text();
   const parts = [...page.matchAll(/(?:src|href)="([^"#:]+)"/g)].map(([, path = ""]) => path);
   ok(parts.length >= 3, page);
@@ -52,7 +53,7 @@ Deno.test("the compile task includes every Deno worker script", () => {
     /[_/]worker\.ts$/.test(path)
   );
   // These modules are not workers, but are loaded the same way.
-  const lazy = ["server/agents/mcp.ts", "server/agents/changes.ts"];
+  const lazy = ["server/agents/mcp.ts", "server/agents/changes.ts", "server/agents/init.ts"];
   const loaded = [...workers.filter((path) => !path.includes("/browser/")), ...lazy];
   deepEqual(loaded.toSorted(), included.toSorted());
   for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);
@@ -69,7 +70,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
     match(files, /^.*\bhono\//m);
     const others = Object.keys(PACKAGES).filter((name) =>
       // The MCP SDK depends on ajv.
-      name !== "ajv" && PACKAGES[name]?.every((place) => /^(?:tests|examples|tools)\//.test(place))
+      name !== "ajv" && PACKAGES[name]?.every((path) => /^(?:tests|examples|tools)\//.test(path))
     );
     deepEqual(others.filter((name) => files.includes(` ${name}/`)), []);
   });
@@ -165,8 +166,8 @@ async function fetchedBy(args: readonly string[]): Promise<(string | undefined)[
 for (const readme of ["README.md", "client/README.md"]) {
   Deno.test(`the quick start in ${readme} downloads only the packages that the daemon needs`, async () => {
     const text = Deno.readTextFileSync(new URL(readme, ROOT));
-    const [, words = ""] = /^npx -y deno@\S+ (.*(?:server\/main\.ts|task start))/m.exec(text) ?? [];
-    deepEqual(await fetchedBy([...words.split(" "), "--version"]), [
+    const [, commandLine = ""] = /^npx -y deno@\S+ (.*(?:server\/main\.ts|task start))/m.exec(text) ?? [];
+    deepEqual(await fetchedBy([...commandLine.split(" "), "--version"]), [
       "@bufbuild/protobuf",
       "@opentelemetry/api",
       "croner",

@@ -8,9 +8,11 @@ import { connectRaw } from "../support/raw_peer.ts";
 const PAGE_MS = 60_000;
 
 const chromium = findChromium();
-if (chromium === undefined) console.warn("skipped: pages of another site in Chromium, which is not here");
+if (chromium === undefined) {
+  console.warn("skipped: pages of another site in Chromium, which is not installed");
+}
 
-/** Returns a page that tries every kind of cross-site request and stores the results in `seen`. */
+/** Returns a page that tries every kind of cross-site request and stores the results in `results`. */
 function page(port: number): string {
   const tries = {
     socket: `new Promise((end) => {
@@ -18,18 +20,19 @@ function page(port: number): string {
       socket.onopen = () => end("open");
       socket.onerror = () => end("refused");
     })`,
-    fetched: `fetch("http://127.0.0.1:${port}/v1/names").then((answer) => answer.text(), () => "refused")`,
+    fetched:
+      `fetch("http://127.0.0.1:${port}/v1/names").then((response) => response.text(), () => "refused")`,
     posted: `fetch("http://127.0.0.1:${port}/v1/locks", {
       method: "POST", mode: "no-cors", headers: { "content-type": "text/plain" }, body: '{"name":"forged"}'
-    }).then((answer) => answer.type, () => "refused")`,
+    }).then((response) => response.type, () => "refused")`,
     dutch:
-      `fetch("http://127.0.0.1:${port}/getLock/forged/60", { mode: "no-cors" }).then((answer) => answer.type, () => "refused")`,
+      `fetch("http://127.0.0.1:${port}/getLock/forged/60", { mode: "no-cors" }).then((response) => response.type, () => "refused")`,
   };
   const all = Object.entries(tries).map(([name, code]) => `${name}: await ${code}`).join(",");
   return `<!doctype html><body><form method="post" enctype="text/plain" target="frame" action="http://127.0.0.1:${port}/v1/locks">
     <input name='{"name":"forged","x":"' value='"}'></form><iframe name="frame"></iframe><script>
     document.forms[0].submit();
-    globalThis.seen = (async () => ({${all}}))();
+    globalThis.results = (async () => ({${all}}))();
     </script>`;
 }
 
@@ -42,7 +45,11 @@ async function show(daemonPort: number): Promise<Record<string, string>> {
   await using browser = await openBrowser(chromium!);
   const shown = await browser.newPage();
   await shown.goto(`http://localhost:${site.addr.port}/`);
-  return await within("what the page saw", shown.evaluate<Record<string, string>>("seen"), PAGE_MS);
+  return await within(
+    "the page finishes its requests",
+    shown.evaluate<Record<string, string>>("results"),
+    PAGE_MS,
+  );
 }
 
 Deno.test({
@@ -53,8 +60,8 @@ Deno.test({
     await using daemon = await startDaemon(directory.path);
     await using peer = await connectRaw(daemon, "tcp");
     await peer.request({ id: 2, op: "acquire", name: "private" });
-    const { posted, dutch, ...seen } = await show(daemon.httpPort);
-    deepEqual(seen, { socket: "refused", fetched: "refused" });
+    const { posted, dutch, ...results } = await show(daemon.httpPort);
+    deepEqual(results, { socket: "refused", fetched: "refused" });
     // The responses are opaque, so the page cannot even see the rejection.
     deepEqual([posted, dutch], ["opaque", "opaque"]);
     equal((await peer.request({ id: 3, op: "who", name: "forged" })).heldCount, 0);

@@ -1,5 +1,5 @@
-// Checks the files in deploy/ against the daemon's flags, metrics and permissions. External validators also
-// run if they are installed.
+// Checks the files in deploy/ against the daemon's flags, metrics and permissions. The tests that use
+// external validators are skipped if those are not installed.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { parse } from "yaml";
@@ -8,7 +8,7 @@ import { readConfig } from "../../server/config/config.ts";
 import { configOptions } from "../../server/config/options.ts";
 import { metricName, METRICS } from "../../server/observe/metrics.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool, runTool } from "../support/tools.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const UNIT = `${ROOT}deploy/systemd/distrilock.service`;
@@ -79,23 +79,24 @@ Deno.test("every alert uses existing metrics, has a severity and is documented",
     ok(["page", "ticket"].includes(severity), alert);
     ok(summary.length > 0, alert);
   }
-  const described = [...read("docs/reference/alerts.md").matchAll(/^## (Distrilock\w+)$/gm)].map((
-    [, name],
-  ) => name);
+  const described = [...read("docs/reference/alerts.md").matchAll(/^## (Distrilock\w+)$/gm)]
+    .map(([, name]) => name);
   deepEqual(described, names);
 });
 
-Deno.test("promtool accepts the alert rules, the configuration and the /metrics output", async () => {
+Deno.test("promtool accepts the alert rules, the configuration and the /metrics output", {
+  ignore: !hasTool("promtool"),
+}, async () => {
   for (const path of ["deploy/prometheus/alerts.yml", "deploy/prometheus/prometheus.yml"]) {
     const kind = path.endsWith("alerts.yml") ? "rules" : "config";
     const checked = await runTool("promtool", ["check", kind, ROOT + path]);
-    equal(checked?.code ?? 0, 0, checked?.text);
+    equal(checked?.code, 0, checked?.text ?? "");
   }
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
   const linted = await runTool("promtool", ["check", "metrics"], metrics);
-  deepEqual([linted?.code ?? 0, linted?.text ?? ""], [0, ""]);
+  deepEqual([linted?.code, linted?.text], [0, ""]);
 });
 
 Deno.test("the dashboard shows exactly the existing metrics, in panels that do not overlap", () => {
@@ -156,7 +157,9 @@ Deno.test("the systemd unit uses valid settings, and its stop timeout exceeds th
   ok(Number(seconds) * 1_000 > limits.drainTimeoutMs + 15_000);
 });
 
-Deno.test("systemd accepts the unit and rates its exposure as low", async () => {
+Deno.test("systemd accepts the unit and rates its exposure as low", {
+  ignore: !hasTool("systemd-analyze"),
+}, async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/distrilock.service`;
   // systemd also verifies that the executable exists.
@@ -165,24 +168,22 @@ Deno.test("systemd accepts the unit and rates its exposure as low", async () => 
     Deno.readTextFileSync(UNIT).replaceAll("/usr/local/bin/distrilock", Deno.execPath()),
   );
   const verified = await runTool("systemd-analyze", ["verify", "--man=no", path]);
-  deepEqual([verified?.code ?? 0, verified?.text ?? ""], [0, ""]);
-  const judged = await runTool("systemd-analyze", [
+  deepEqual([verified?.code, verified?.text], [0, ""]);
+  const rated = await runTool("systemd-analyze", [
     "security",
     "--offline=true",
     "--threshold=20",
     "--no-pager",
     path,
   ]);
-  equal(judged?.code ?? 0, 0, judged?.text);
+  equal(rated?.code, 0, rated?.text ?? "");
 });
 
 Deno.test("the Compose files reference existing services, volumes, images and flags", () => {
   for (const path of ["deploy/compose/single.yml", "deploy/compose/cluster.yml"]) {
     const { services } = yaml<Compose>(path);
-    for (
-      const [name, { image, command = [], depends_on = [], volumes = [], stop_grace_period }] of Object
-        .entries(services)
-    ) {
+    for (const [name, service] of Object.entries(services)) {
+      const { image, command = [], depends_on = [], volumes = [], stop_grace_period } = service;
       match(image, /:v?\d+\.\d+\.\d+$/, `${name} of ${path} has an exact version`);
       deepEqual(depends_on.filter((other) => !(other in services)), []);
       for (const volume of volumes.filter((each) => each.startsWith("."))) {

@@ -1,5 +1,7 @@
 // `distrilock doctor` and the daemon's startup checks, on the locally available file systems.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { existsSync } from "node:fs";
+import { tmpdir } from "node:os";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import type { Finding } from "../../server/store/doctor/finding.ts";
@@ -11,6 +13,8 @@ import { eventually } from "../support/eventually.ts";
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const SHARED_MEMORY = "/dev/shm";
 const NOBODY = 65_534;
+/** Only root can change the owner of a file, or run as another user. */
+const IS_ROOT = Deno.uid() === 0;
 
 interface Report {
   readonly directory: string;
@@ -32,24 +36,12 @@ function verdictOf({ findings }: Report, check: string): string | undefined {
   return findings.find((finding) => finding.check === check)?.verdict;
 }
 
-/** Returns a directory on each available type of file system. */
-function directories(): string[] {
-  const places = [undefined, SHARED_MEMORY];
-  return places.flatMap((dir) => {
-    try {
-      return [Deno.makeTempDirSync({ ...(dir === undefined ? {} : { dir }), prefix: "distrilock-" })];
-    } catch (error) {
-      if (!(error instanceof Deno.errors.NotFound || error instanceof Deno.errors.PermissionDenied)) {
-        throw error;
-      }
-      console.log(`no directory in ${dir}: ${error.message}`);
-      return [];
-    }
-  });
-}
-
-Deno.test("doctor probes the directory, also from a second process, and reports as text and JSON", async () => {
-  for (const directory of directories()) {
+for (const parent of [tmpdir(), SHARED_MEMORY]) {
+  const where = parent === SHARED_MEMORY ? "shared memory" : "the temporary directory";
+  Deno.test(`doctor probes ${where}, also from a second process, and reports as text and JSON`, {
+    ignore: !existsSync(parent),
+  }, async () => {
+    const directory = Deno.makeTempDirSync({ dir: parent, prefix: "distrilock-" });
     const json = await run(["-A"], ["doctor", "--directory", directory, "-o", "json"]);
     equal(json.code, 0, json.stderr + json.stdout);
     const report: Report = JSON.parse(json.stdout);
@@ -62,8 +54,8 @@ Deno.test("doctor probes the directory, also from a second process, and reports 
     match(table.stdout, /^ok {4}two processes {2}a lock held by one process blocks another$/m);
     deepEqual([...Deno.readDirSync(directory)], []);
     Deno.removeSync(directory);
-  }
-});
+  });
+}
 
 Deno.test("doctor reports that a missing directory will be created, and probes it", async () => {
   using parent = temporaryDirectory();
@@ -82,8 +74,8 @@ async function diagnoseAndFix(directory: string, check: string): Promise<Finding
     return (JSON.parse(stdout) as Report).findings.find((finding) => finding.check === check)!;
   };
   const found = await examine();
-  const mended = await new Deno.Command("sh", { args: ["-c", found.advice ?? "false"] }).output();
-  ok(mended.success, found.advice);
+  const fixed = await new Deno.Command("sh", { args: ["-c", found.advice ?? "false"] }).output();
+  ok(fixed.success, found.advice);
   equal((await examine()).verdict, "ok");
   return found;
 }
@@ -118,8 +110,9 @@ Deno.test("a directory created in a public one such as /tmp denies group access"
   for (const file of ["", "job.lck"]) equal(Deno.statSync(`${parent.path}/locks/${file}`).mode! & 0o077, 0);
 });
 
-Deno.test("doctor never suggests joining root's group", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+Deno.test("doctor never suggests joining root's group", {
+  ignore: !IS_ROOT,
+}, async () => {
   using directory = temporaryDirectory();
   Deno.writeTextFileSync(`${directory.path}/job.lck`, "");
   Deno.chmodSync(`${directory.path}/job.lck`, 0o660);
@@ -129,8 +122,9 @@ Deno.test("doctor never suggests joining root's group", async () => {
   equal(advice, `chown -R ${NOBODY} '${directory.path}'/`);
 });
 
-Deno.test("doctor suggests group membership or chown for inaccessible files", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+Deno.test("doctor suggests group membership or chown for inaccessible files", {
+  ignore: !IS_ROOT,
+}, async () => {
   using directory = temporaryDirectory();
   const [file, others] = [`${directory.path}/job.lck`, `${directory.path}/others`];
   Deno.writeTextFileSync(file, "");
@@ -139,46 +133,54 @@ Deno.test("doctor suggests group membership or chown for inaccessible files", as
   Deno.chownSync(directory.path, 0, NOBODY);
   Deno.chmodSync(directory.path, 0o2770);
   Deno.chmodSync(file, 0o660);
-  const humbly = async (...words: string[]) => {
-    const args = ["--bounding-set=-all", Deno.execPath(), "run", "-A", "--quiet", MAIN, ...words];
+  const runWithoutCapabilities = async (...cliArgs: string[]) => {
+    const args = ["--bounding-set=-all", Deno.execPath(), "run", "-A", "--quiet", MAIN, ...cliArgs];
     const { stdout, stderr } = await new Deno.Command("setpriv", { args, stdin: "null" }).output();
     return new TextDecoder().decode(stdout) + new TextDecoder().decode(stderr);
   };
-  match(await humbly("doctor", "--directory", directory.path), /usermod -aG 65534 USER/);
+  match(await runWithoutCapabilities("doctor", "--directory", directory.path), /usermod -aG 65534 USER/);
   const managed = ["--etcd-managed", "127.0.0.1", "--bootstrap", "--etcd-data", others];
   for (const flags of [managed, ["--audit-log", `${others}/audit`, "--directory", directory.path]]) {
-    match(await humbly("serve", "--address=127.0.0.1:0", "--http-address=off", ...flags), /run chown\.\n/);
+    match(
+      await runWithoutCapabilities("serve", "--address=127.0.0.1:0", "--http-address=off", ...flags),
+      /run chown\.\n/,
+    );
   }
 });
 
-Deno.test("a daemon that cannot open a lock file suggests chown at startup and in /readyz, and serves other names", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
-  using directory = temporaryDirectory();
-  for (const name of ["job", `${"a/".repeat(99)}a`]) {
-    const path = `${directory.path}/${lockFileName(name)}`;
-    Deno.writeTextFileSync(path, "", { mode: 0o600 });
-    Deno.chownSync(path, NOBODY, NOBODY);
-  }
-  await using daemon = await startDaemonProcess(directory.path, [], {}, [], [
-    "setpriv",
-    "--bounding-set=-all",
-  ]);
-  match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
-  const ready = () => fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
-  await eventually(
-    "both are found unasked",
-    async () => /denied for 2 lock file/.test(await (await ready()).text()),
-  );
-  await using client = await connect(daemon.url);
-  await rejects(client.acquire("job"), {
-    code: "STORE_UNAVAILABLE",
-    message: /doctor" on the server to see what to chown/,
-  });
-  await client.acquire("other");
-  const response = await ready();
-  match(await response.text(), /store ok, but .*chown/);
-  equal(response.status, 200);
-});
+Deno.test(
+  "a daemon that cannot open a lock file suggests chown at startup and in /readyz, and serves other names",
+  {
+    ignore: !IS_ROOT,
+  },
+  async () => {
+    using directory = temporaryDirectory();
+    for (const name of ["job", `${"a/".repeat(99)}a`]) {
+      const path = `${directory.path}/${lockFileName(name)}`;
+      Deno.writeTextFileSync(path, "", { mode: 0o600 });
+      Deno.chownSync(path, NOBODY, NOBODY);
+    }
+    await using daemon = await startDaemonProcess(directory.path, [], {}, [], [
+      "setpriv",
+      "--bounding-set=-all",
+    ]);
+    match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
+    const ready = () => fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
+    await eventually(
+      "/readyz reports both files before any request",
+      async () => /denied for 2 lock file/.test(await (await ready()).text()),
+    );
+    await using client = await connect(daemon.url);
+    await rejects(client.acquire("job"), {
+      code: "STORE_UNAVAILABLE",
+      message: /doctor" on the server to see what to chown/,
+    });
+    await client.acquire("other");
+    const response = await ready();
+    match(await response.text(), /store ok, but .*chown/);
+    equal(response.status, 200);
+  },
+);
 
 /**
  * Script that prints doctor's findings. Root loads it, because other users may be unable to read the sources.
@@ -204,8 +206,9 @@ async function findingsAsNobody(directory: string): Promise<Finding[]> {
 for (const mode of [0o700, 0o755, 0o777]) {
   for (const isUsed of [false, true]) {
     const what = `root's directory of mode ${mode.toString(8)}${isUsed ? ", in which root has locked" : ""}`;
-    Deno.test(`another user can serve ${what}, when all advice is followed`, async () => {
-      if (Deno.uid() !== 0) return console.log("not tried: only root can be another user");
+    Deno.test(`another user can serve ${what}, when all advice is followed`, {
+      ignore: !IS_ROOT,
+    }, async () => {
       using directory = temporaryDirectory();
       Deno.chmodSync(directory.path, mode);
       if (isUsed) {
@@ -227,8 +230,9 @@ for (const mode of [0o700, 0o755, 0o777]) {
   }
 }
 
-Deno.test("root creates files for the directory's owner and detects files that the owner cannot access", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to another user");
+Deno.test("root creates files for the directory's owner and detects files that the owner cannot access", {
+  ignore: !IS_ROOT,
+}, async () => {
   using home = temporaryDirectory();
   Deno.chownSync(home.path, NOBODY, NOBODY);
   const path = `${home.path}/new/locks/`;
@@ -250,7 +254,7 @@ Deno.test("root creates files for the directory's owner and detects files that t
   equal(
     Deno.statSync(`${link.path}/of-root`).uid,
     0,
-    "the advice gives nothing away outside of the directory",
+    "the suggested chown does not follow symlinks out of the directory",
   );
   deepEqual([verdict, text.includes("old.lck")], ["warn", true]);
   equal(Deno.statSync(`${path}/old.lck`).uid, NOBODY);
@@ -262,8 +266,9 @@ Deno.test("root creates files for the directory's owner and detects files that t
   }
 });
 
-Deno.test("root detects files that the directory's group cannot access", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can give files to any group");
+Deno.test("root detects files that the directory's group cannot access", {
+  ignore: !IS_ROOT,
+}, async () => {
   using directory = temporaryDirectory();
   const { path } = directory;
   Deno.chownSync(path, 0, NOBODY);
@@ -277,19 +282,22 @@ Deno.test("root detects files that the directory's group cannot access", async (
   deepEqual(await findingsAsNobody(path), []);
 });
 
-Deno.test("root detects entries that chmod made inaccessible to the directory's owner or group", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
-  const closings = [[".", 0o660], [".distrilock", 0o660], [".distrilock", 0o550], [
-    ".distrilock/ledger",
-    0o440,
-  ]] as const;
+Deno.test("root detects entries that chmod made inaccessible to the directory's owner or group", {
+  ignore: !IS_ROOT,
+}, async () => {
+  const restrictions = [
+    [".", 0o660],
+    [".distrilock", 0o660],
+    [".distrilock", 0o550],
+    [".distrilock/ledger", 0o440],
+  ] as const;
   for (const [uid, open] of [[NOBODY, 0o700], [0, 0o2770]] as const) {
     using directory = temporaryDirectory();
     const { path } = directory;
     Deno.chownSync(path, uid, NOBODY);
     Deno.chmodSync(path, open);
     await (await startDaemon(path))[Symbol.asyncDispose]();
-    for (const [file, mode] of closings) {
+    for (const [file, mode] of restrictions) {
       Deno.chmodSync(`${path}/${file}`, mode & open);
       equal((await diagnoseAndFix(path, "owners")).verdict, "fail", file);
     }
@@ -305,8 +313,9 @@ Deno.test("doctor detects a directory, symlink or FIFO in place of a lock file",
   match(stdout, /not regular files, .*: [abc]\.lck \(3 in total\)/);
 });
 
-Deno.test("doctor detects a root-owned directory for ended runs", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can give files away");
+Deno.test("doctor detects a root-owned directory for ended runs", {
+  ignore: !IS_ROOT,
+}, async () => {
   using directory = temporaryDirectory();
   const { path } = directory;
   Deno.chownSync(path, NOBODY, NOBODY);
@@ -334,7 +343,7 @@ for (const folder of [".distrilock", ".distrilock/ended"]) {
 }
 
 for (
-  const [damage, alone, beside] of [
+  const [damage, errorWhenUnused, errorWhenInUse] of [
     ["true", undefined, undefined],
     ["rm ledger", undefined, undefined],
     ["truncate -s 0 ledger", undefined, /token floor is corrupt/],
@@ -347,7 +356,7 @@ for (
   ] as const
 ) {
   Deno.test(`doctor fails if and only if a daemon does not start, after: ${damage}`, async () => {
-    for (const [isUsed, reason] of [[false, alone], [true, beside]] as const) {
+    for (const [isUsed, reason] of [[false, errorWhenUnused], [true, errorWhenInUse]] as const) {
       using directory = temporaryDirectory();
       const { path } = directory;
       const serve = async () => await (await startDaemon(path))[Symbol.asyncDispose]();
@@ -419,20 +428,20 @@ Deno.test("a daemon refuses an unsupported directory and reports why", async () 
     `--directory=${directory.path}`,
   ];
   const { code, stderr } = await new Deno.Command("sh", { args, stdin: "null" }).output();
-  const said = new TextDecoder().decode(stderr);
-  equal(code, 69, said);
+  const errors = new TextDecoder().decode(stderr);
+  equal(code, 69, errors);
   ok(
-    said.startsWith(`distrilock: Cannot serve ${directory.path}: open files: a limit of 90 is too low`),
-    said,
+    errors.startsWith(`distrilock: Cannot serve ${directory.path}: open files: a limit of 90 is too low`),
+    errors,
   );
-  match(said, /--force/);
+  match(errors, /--force/);
 });
 
 Deno.test("any system error at startup is reported in one line", async () => {
   const directory = `/tmp/${"x".repeat(300)}`;
   const args = ["run", "-A", "--quiet", MAIN, "--address=127.0.0.1:0", `--directory=${directory}`];
   const { code, stderr } = await new Deno.Command(Deno.execPath(), { args, stdin: "null" }).output();
-  const said = new TextDecoder().decode(stderr);
-  equal(code, 69, said);
-  match(said, /^distrilock: Cannot create the directory .*: File name too long .*\n$/);
+  const errors = new TextDecoder().decode(stderr);
+  equal(code, 69, errors);
+  match(errors, /^distrilock: Cannot create the directory .*: File name too long .*\n$/);
 });

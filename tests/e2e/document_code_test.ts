@@ -5,7 +5,7 @@ import { fileURLToPath } from "node:url";
 import { runCommand } from "../support/command.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { codeBlocks } from "../support/document_code.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool, runTool } from "../support/tools.ts";
 
 const ROOT = new URL("../../", import.meta.url);
 const DOCUMENTS = [
@@ -72,57 +72,70 @@ Deno.test("TypeScript snippets in the documentation type-check", async () => {
 Deno.test("documented options of distrilock lock appear in its help", async () => {
   const { output, errors } = await runCommand("", ["lock", "--help"]);
   const help = output + errors;
-  let looked = 0;
+  let commandCount = 0;
   for (const document of DOCUMENTS) {
     for (const { line, text } of codeBlocks(read(document), "sh")) {
-      for (const [, words = ""] of text.matchAll(/^(?:.* )?distrilock lock (.*?) -- /gm)) {
-        looked++;
-        for (const [option] of words.matchAll(/(?<= )--?[a-z-]+/g)) {
+      for (const [, args = ""] of text.matchAll(/^(?:.* )?distrilock lock (.*?) -- /gm)) {
+        commandCount++;
+        for (const [option] of args.matchAll(/(?<= )--?[a-z-]+/g)) {
           ok(new RegExp(`(^|[ ,])${option}[ ,=]`, "m").test(help), `${document}:${line}: ${option}`);
         }
       }
     }
   }
-  ok(looked >= 3, `${looked} commands`);
+  ok(commandCount >= 3, `${commandCount} commands`);
 });
 
 /** Runnable examples, with their requirements and expected output. */
 const EXAMPLES = [
-  { document: "README.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
-  { document: "docs/internals/http.md", mark: "sh", needs: "jq", says: /"expiresIn":\d+\}\{"lock":"\S+"\}$/ },
-  { document: "docs/internals/http.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
-  { document: "docs/guides/python.md", mark: "python", needs: "python3", says: /^working with token \d+$/ },
+  { document: "README.md", language: "python", tool: "python3", expected: /^working with token \d+$/ },
+  {
+    document: "docs/internals/http.md",
+    language: "sh",
+    tool: "jq",
+    expected: /"expiresIn":\d+\}\{"lock":"\S+"\}$/,
+  },
+  {
+    document: "docs/internals/http.md",
+    language: "python",
+    tool: "python3",
+    expected: /^working with token \d+$/,
+  },
+  {
+    document: "docs/guides/python.md",
+    language: "python",
+    tool: "python3",
+    expected: /^working with token \d+$/,
+  },
   {
     document: "docs/reference/http-api.md",
-    mark: "sh",
-    needs: "jq",
-    says: /"expiresIn":\d+\}\{"lock":"\S+"\}$/,
+    language: "sh",
+    tool: "jq",
+    expected: /"expiresIn":\d+\}\{"lock":"\S+"\}$/,
   },
   {
     document: "docs/internals/protocol.md",
-    mark: "sh",
-    needs: "nc",
-    says: /\n\{"id":3,"ok":true,"lock":2\}$/,
+    language: "sh",
+    tool: "nc",
+    expected: /\n\{"id":3,"ok":true,"lock":2\}$/,
   },
 ];
 
-Deno.test("introductory examples run unmodified and leave no lock", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  for (const { document, mark, needs, says } of EXAMPLES) {
-    if ((await runTool("which", [needs]))?.code !== 0) {
-      console.log(`skipped: an example of ${document} needs ${needs}`);
-      continue;
-    }
-    const text = codeBlocks(read(document), mark)[0]?.text
+for (const { document, language, tool, expected } of EXAMPLES) {
+  Deno.test(`the first ${language} example in ${document} runs unmodified and leaves no lock`, {
+    ignore: !hasTool(tool),
+  }, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemon(directory.path);
+    const text = codeBlocks(read(document), language)[0]?.text
       .replaceAll("13123", `${daemon.tcpPort}`).replaceAll("13124", `${daemon.httpPort}`);
     const runners: Readonly<Record<string, readonly string[]>> = {
       sh: ["sh"],
       python: ["PYTHONDONTWRITEBYTECODE=1", `PYTHONPATH=${fileURLToPath(ROOT)}client/python`, "python3"],
     };
-    const run = await runTool("env", runners[mark] ?? [], text);
-    match(run?.text.trim() ?? "", says);
+    const run = await runTool("env", runners[language] ?? [], text);
+    match(run?.text.trim() ?? "", expected);
     const left = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/names`)).json();
     deepEqual(left, { names: [], next: null });
-  }
-});
+  });
+}

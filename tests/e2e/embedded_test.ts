@@ -37,7 +37,7 @@ Deno.test("openDirectory supports locks, waits, conversions and watches", async 
   await lock.setValue("seven");
   const waiting = locks.acquire("a");
   await lock.release();
-  const second = await within("the grant", waiting);
+  const second = await within("the lock is granted", waiting);
   ok(second.token > lock.token);
   equal(second.value?.text, "seven");
   const events: string[] = [];
@@ -57,11 +57,11 @@ Deno.test("openDirectory renews a lock with a TTL and reports an expired lock", 
   const left = await locks.acquire("left", { ttl: 150, renew: false });
   await eventually("a lock that nobody renews is lost", () => left.signal.aborted);
   ok(left.signal.reason instanceof LockLostError);
-  await eventually("the other was renewed", () => kept.expires! > first);
+  await eventually("the other lock is renewed", () => kept.expires! > first);
   ok(kept.held);
 });
 
-Deno.test("[I-1] openDirectory and a daemon on the same directory exclude each other", async () => {
+Deno.test("[smoke:embedded] [I-1] openDirectory and a daemon on the same directory exclude each other", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url, { name: "at the daemon" });
@@ -70,11 +70,11 @@ Deno.test("[I-1] openDirectory and a daemon on the same directory exclude each o
   equal(await client.tryAcquire("a"), null);
   const waiting = client.acquire("a");
   await mine.release();
-  const theirs = await within("the daemon's grant", waiting);
+  const theirs = await within("the daemon grants the lock", waiting);
   ok(theirs.token > mine.token);
   equal(await locks.tryAcquire("a"), null);
   const holder = async () => (await locks.who("a")).externalHolder?.client?.name;
-  await eventually("the holder is known", async () => await holder() === "at the daemon");
+  await eventually("the external holder is reported", async () => await holder() === "at the daemon");
   await theirs.release();
   await (await locks.acquire("a", { wait: 5_000 })).release();
 });
@@ -85,7 +85,10 @@ Deno.test("[P-26] a refusal does not name another process's lock on a sibling pa
   await using other = await openDirectory(directory.path);
   for (const path of ["repo/README.md", "repo/src"]) {
     await one.acquire(path, { tree: true });
-    await eventually("the holder is known", async () => (await other.who(path)).externalHolder !== undefined);
+    await eventually(
+      "the external holder is reported",
+      async () => (await other.who(path)).externalHolder !== undefined,
+    );
   }
   await rejects(other.acquire("repo/src/a.ts", { tree: true, wait: 0 }), ({ blockedBy }: LockError) => {
     deepEqual(blockedBy.map(({ path }) => path), ["repo/src"]);
@@ -101,7 +104,7 @@ Deno.test("[I-14] openDirectory's locks are released when its process exits", as
   equal(await client.tryAcquire("a"), null);
   const waiting = client.acquire("a");
   holder.kill();
-  const lock = await within("the grant", waiting);
+  const lock = await within("the lock is granted", waiting);
   ok(lock.token > holder.token);
 });
 
@@ -124,7 +127,7 @@ Deno.test("draining an embedded directory closes its client", async () => {
   using directory = temporaryDirectory();
   const locks = await openDirectory(directory.path);
   await locks.administrator.drain();
-  equal((await within("the end", locks.closed))?.code, "SESSION_GONE");
+  equal((await within("the client closes", locks.closed))?.code, "SESSION_GONE");
   await locks.close();
 });
 
@@ -154,7 +157,7 @@ Deno.test("openDirectory needs a daemon's permissions except network access, and
     args: ["run", "--no-prompt", "--quiet", ...permissions, EXAMPLE, directory.path],
     stdin: "null",
   });
-  const { code, stdout, stderr } = await within("the end of the process", command.output());
+  const { code, stdout, stderr } = await within("the process exits", command.output());
   equal(code, 0, new TextDecoder().decode(stderr));
   match(new TextDecoder().decode(stdout), /^holding nightly with token \d+\na second try gets null\n$/);
 });
@@ -186,7 +189,7 @@ Deno.test("[I-1] openDirectory is unaffected by a change of working directory", 
     Deno.chdir("other");
     console.log(await locks.tryAcquire("a") ? "granted" : "busy");`,
   );
-  equal(await within("the answer", new Response(program.stdout).text()), "busy\n");
+  equal(await within("the program prints its result", new Response(program.stdout).text()), "busy\n");
 });
 
 Deno.test("an unclosed directory keeps its process alive only while a request waits", async () => {
@@ -201,9 +204,9 @@ Deno.test("an unclosed directory keeps its process alive only while a request wa
     console.log("granted");`,
   );
   const output = program.stdout.pipeThrough(new TextDecoderStream()).values();
-  equal((await within("the first wait", output.next())).value, "TIMEOUT\n");
+  equal((await within("the first wait times out", output.next())).value, "TIMEOUT\n");
   await lock.release();
-  deepEqual(await within("the end of the process", Array.fromAsync(output)), ["granted\n"]);
+  deepEqual(await within("the process exits", Array.fromAsync(output)), ["granted\n"]);
   equal((await program.status).code, 0);
 });
 
@@ -236,10 +239,10 @@ Deno.test("[I-1] after a disk failure, openDirectory grants nothing unjournaled 
     console.log("held:", String(first.held), second);`,
   );
   const output = program.stdout.pipeThrough(new TextDecoderStream()).values();
-  equal((await within("the first lock", output.next())).value, "ready\n");
+  equal((await within("the first lock is granted", output.next())).value, "ready\n");
   using _failed = failDisk(program, directory.path);
   program.kill("SIGUSR2");
-  const reported = (await within("the end of the process", Array.fromAsync(output))).join("");
+  const reported = (await within("the process exits", Array.fromAsync(output))).join("");
   match(reported, /^held: false SESSION_GONE .*neither written nor deleted/);
   equal((await program.status).code, 0);
 });
@@ -257,11 +260,11 @@ Deno.test("openDirectory lets timers run during a loop that awaits nothing but l
 Deno.test("openDirectory keeps working with fake timers", async () => {
   using directory = temporaryDirectory();
   await using locks = await openDirectory(directory.path);
-  const rest = () => new Promise((resolve) => setTimeout(resolve, 50));
-  await rest();
+  const pause = () => new Promise((resolve) => setTimeout(resolve, 50));
+  await pause();
   mock.timers.enable({ apis: ["setTimeout"] });
   const acquired = locks.acquire("a");
   mock.timers.reset();
-  await rest();
-  await within("the release", (await acquired).release());
+  await pause();
+  await within("the lock is released", (await acquired).release());
 });

@@ -113,9 +113,8 @@ for (
   Deno.test(`${how} releases locks without waiting for the grace period`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemon(`${directory.path}/locks`);
-    const text = `const client = await connect("${daemon.url}", ${
-      JSON.stringify({ grace: 60_000, ...options })
-    });
+    const optionsJson = JSON.stringify({ grace: 60_000, ...options });
+    const text = `const client = await connect("${daemon.url}", ${optionsJson});
       await client.acquire("a");
       ${ending}`;
     await runScript(directory.path, text, {}, flag);

@@ -29,7 +29,7 @@ async function assertLostBeforeGrant(lock: Lock, next: Promise<Lock>): Promise<v
   const order = lock.signal.aborted ? ["lost"] : [];
   lock.signal.addEventListener("abort", () => order.push("lost"));
   const { token } = await within(
-    "the grant",
+    "the lock is granted",
     next.then((granted) => {
       order.push("granted");
       return granted;
@@ -54,7 +54,7 @@ for (
     await using successor = await connect(other.url);
     const lock = await client.acquire("a");
     const next = successor.acquire("a");
-    await eventually("it waits", async () => (await successor.who("a")).waiting.length === 1);
+    await eventually("the request is queued", async () => (await successor.who("a")).waiting.length === 1);
     isolate(relay);
     daemon.kill(signal);
     await assertLostBeforeGrant(lock, next);
@@ -87,8 +87,11 @@ Deno.test("after a drain, no waiter has to wait out a grace period", async () =>
   const lock = await client.acquire("a");
   const next = successor.acquire("a");
   await client.administrator.drain();
-  await eventually("it drains", () => daemon.log.some(({ event }) => event === "daemon.draining"));
+  await eventually(
+    "the daemon is draining",
+    () => daemon.log.some(({ event }) => event === "daemon.draining"),
+  );
   await lock.release();
-  ok((await within("the grant", next)).token > lock.token);
-  equal((await within("the exit", daemon.status)).code, 0);
+  ok((await within("the lock is granted", next)).token > lock.token);
+  equal((await within("the daemon exits", daemon.status)).code, 0);
 });

@@ -14,7 +14,7 @@ import {
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { countCalls } from "../support/stage_steps.ts";
+import { countCalls } from "../support/count_calls.ts";
 import { pause } from "../support/storm_workload.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { UPGRADE } from "../support/raw_http.ts";
@@ -43,22 +43,22 @@ async function assertNotStarved(
   greedy: Greedy,
   kind: keyof typeof RESPONSES_BETWEEN,
 ): Promise<void> {
-  await eventually("the greedy ones are at work", () => greedy.answers > 50);
+  await eventually("the greedy clients get responses", () => greedy.responses > 50);
   const between: number[] = [];
   while (between.length < RENEWALS) {
-    const before = greedy.answers;
+    const before = greedy.responses;
     await renew();
-    between.push(greedy.answers - before);
-    await eventually("the greedy ones go on", () => greedy.answers > before);
+    between.push(greedy.responses - before);
+    await eventually("the greedy clients make progress", () => greedy.responses > before);
   }
   const median = between.toSorted((a, b) => a - b)[RENEWALS >> 1] as number;
   // The daemon shares time, not requests, so the bound scales with the rate that this sample measures.
-  const [before, sinceMs] = [greedy.answers, performance.now()];
+  const [before, sinceMs] = [greedy.responses, performance.now()];
   await new Promise((resolve) => setTimeout(resolve, 300));
-  const per100Ms = 100 * (greedy.answers - before) / (performance.now() - sinceMs);
+  const per100Ms = 100 * (greedy.responses - before) / (performance.now() - sinceMs);
   ok(
     median < Math.max(RESPONSES_BETWEEN[kind], per100Ms),
-    `${between} answers of others between those of the polite client`,
+    `responses to greedy clients during each renewal: ${between}`,
   );
 }
 
@@ -87,14 +87,14 @@ Deno.test("[P-86] a connection flood does not starve connected clients", async (
   await using client = await connect(daemon.url);
   const lock = await client.acquire("polite", { ttl: 60_000 });
   using greedy = startGreedy(daemon, "connects");
-  let most = 0;
-  for (let before = 0; before < 20_000; before = greedy.answers) {
+  let maxBetween = 0;
+  for (let before = 0; before < 20_000; before = greedy.responses) {
     await lock.renew();
     // Pause, because a continuously active connection would be polled more often.
     await pause(50);
-    most = Math.max(most, greedy.answers - before);
+    maxBetween = Math.max(maxBetween, greedy.responses - before);
   }
-  ok(most < 5_000, `${most} connections before the answer to a renewal`);
+  ok(maxBetween < 5_000, `${maxBetween} connections were accepted during one renewal`);
 });
 
 Deno.test({
@@ -119,13 +119,13 @@ async function holdWithGrace(daemon: DaemonAddress & { ca?: string }, transport:
     const payload = new TextEncoder().encode(JSON.stringify(request) + "\n");
     return transport === "tcp" ? payload : webSocketBytes({ opcode: OPCODE.text, payload });
   };
-  const ask = async (bytes: string | Uint8Array, answer: RegExp) => {
+  const exchange = async (bytes: string | Uint8Array, expected: RegExp) => {
     socket.write(bytes);
-    match(String(await once(socket, "data")), answer);
+    match(String(await once(socket, "data")), expected);
   };
-  if (transport === "websocket") await ask(UPGRADE_REQUEST, /^HTTP\/1.1 101/);
-  await ask(frame({ id: 1, op: "hello", version: 1, grace: 600_000 }), /"ok":true/);
-  await ask(frame({ id: 2, op: "acquire", name }), /"ok":true/);
+  if (transport === "websocket") await exchange(UPGRADE_REQUEST, /^HTTP\/1.1 101/);
+  await exchange(frame({ id: 1, op: "hello", version: 1, grace: 600_000 }), /"ok":true/);
+  await exchange(frame({ id: 2, op: "acquire", name }), /"ok":true/);
   return () => {
     // More requests than fit in one batch.
     const before = Array.from({ length: 100 }, (_, index) => frame({ id: 3 + index, op: "who", name }));
@@ -147,11 +147,11 @@ for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [
       const names = Array.from({ length: 40 }, (_, index) => `last/${index}`);
       const releases = await Promise.all(names.map((name) => holdWithGrace(daemon, transport, name)));
       using greedy = startGreedy(daemon, "pairs", ca ? { caCerts: [ca] } : {});
-      await eventually("the greedy ones are at work", () => greedy.answers > 50);
+      await eventually("the greedy clients get responses", () => greedy.responses > 50);
       await Promise.all(releases.map((release) => release()));
       // The runtime closes a WebSocket without waiting for the requests that are still queued.
       const isReleased = async () => (await Array.fromAsync(client.list({ prefix: "last/" }))).length === 0;
-      ok(await (transport === "tcp" ? isReleased() : eventually("all releases", isReleased)));
+      ok(await (transport === "tcp" ? isReleased() : eventually("all locks are released", isReleased)));
     },
   });
 }
@@ -188,19 +188,19 @@ function webSocketWait(name: string): Buffer {
   return Buffer.concat([Buffer.from(UPGRADE_REQUEST), ...frames]);
 }
 
-const HANG_UPS = [
+const DISCONNECTS = [
   ["ws", "resetAndDestroy"],
   ["wss", "resetAndDestroy"],
   ["https", "destroy"],
   ["https", "resetAndDestroy"],
 ] as const;
-for (const [way, end] of HANG_UPS) {
+for (const [scheme, end] of DISCONNECTS) {
   Deno.test({
-    name: `[H-9] [P-13] a waiter that disconnects leaves no lock (${way}, ${end})`,
-    ignore: way !== "ws" && !hasOpenssl(),
+    name: `[H-9] [P-13] a waiter that disconnects leaves no lock (${scheme}, ${end})`,
+    ignore: scheme !== "ws" && !hasOpenssl(),
     async fn() {
       using directory = temporaryDirectory();
-      const tls = way !== "ws" ? makeCertificates(directory.path, "right") : undefined;
+      const tls = scheme !== "ws" ? makeCertificates(directory.path, "right") : undefined;
       const ca = tls && Deno.readTextFileSync(tls.ca);
       const flags = tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : [];
       await using daemon = await startDaemon(`${directory.path}/locks`, flags);
@@ -211,8 +211,8 @@ for (const [way, end] of HANG_UPS) {
       const socket = connectTcp({ host: "127.0.0.1", port: daemon.httpPort });
       await once(socket, "connect");
       const stream = ca ? connectTls({ socket, ca, host: "localhost" }).on("error", () => {}) : socket;
-      stream.resume().write(way === "https" ? httpWait("a") : webSocketWait("a"));
-      await eventually("it waits", async () => (await client.who("a")).waitingCount === 1);
+      stream.resume().write(scheme === "https" ? httpWait("a") : webSocketWait("a"));
+      await eventually("the request is queued", async () => (await client.who("a")).waitingCount === 1);
       socket[end]();
       for (let round = 0; round < 3; round++) await client.who("a");
       await lock.release();

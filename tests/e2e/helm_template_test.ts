@@ -2,11 +2,11 @@
 import { equal, match, notDeepEqual } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { parseAllDocuments } from "yaml";
-import { runTool, type ToolRun } from "../support/tools.ts";
+import { hasTool, runTool, type ToolRun } from "../support/tools.ts";
 
 const CHART = fileURLToPath(new URL("../../deploy/helm/distrilock", import.meta.url));
 const SUPPLIED = { tls: { existingSecret: "tls" }, accessKeys: { existingSecret: "keys" } };
-const ignore = await runTool("helm", ["version"]) === undefined;
+const ignore = !hasTool("helm");
 
 async function template(values: object): Promise<ToolRun> {
   const args = ["template", "locks", CHART, "--namespace=infra", "--values=-"];
@@ -36,7 +36,7 @@ Deno.test("a change of store changes the StatefulSet's immutable selector", { ig
   notDeepEqual(await selector({ externalEtcd: { endpoints: ["https://etcd1:2379"] } }), managed);
 });
 
-Deno.test("every resource is in the namespace of the pods' DNS names", { ignore }, async () => {
+Deno.test("[smoke:helm] every resource is in the namespace of the pods' DNS names", { ignore }, async () => {
   for (const { kind, metadata } of await resources({ preview: true, serviceMonitor: { enabled: true } })) {
     equal(metadata.namespace, "infra", kind);
   }

@@ -13,7 +13,7 @@ import {
   podEnvironment,
   SimulatedPod,
 } from "../support/kubernetes.ts";
-import { holding, Machines, NO_MACHINES } from "../support/machines.ts";
+import { holdCommand, Machines, NO_MACHINES } from "../support/machines.ts";
 
 const ignore = !HAS_KUBERNETES;
 const CHART = "deploy/helm/distrilock";
@@ -178,7 +178,7 @@ Deno.test("the chart's pods serve, load changed Secrets, and may lose one volume
   await three[0]!.exec(CHECK.replace("kubectl exec distrilock-0 -- ", ""));
 
   await mountClient("app", "distrilock-client-app");
-  const job = machines.run(`ssh root@app '${holding("job")}'`);
+  const job = machines.run(`ssh root@app '${holdCommand("job")}'`);
   await eventually(
     "the job runs",
     async () => (await machines.run("ssh root@app test -e /tmp/begun")).code === 0,

@@ -5,12 +5,12 @@ import { runCommand } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually } from "../support/eventually.ts";
-import { type Incident, stageIncident } from "../support/incident.ts";
+import { type Incident, simulateIncident } from "../support/incident.ts";
 import { openBrowser } from "./runtimes/browser.ts";
 import { chromium, Visit } from "./web/visit.ts";
 
 Deno.test("[smoke:history] [P-135] an incident can be investigated after a crash", async (test) => {
-  await using incident = await stageIncident(100);
+  await using incident = await simulateIncident(100);
   await test.step("with the CLI", () => investigateWithCli(incident));
   await test.step({ name: "with the web UI", ignore: !chromium, fn: () => investigateInBrowser(incident) });
 });
@@ -109,7 +109,10 @@ Deno.test("[P-135] a cluster's history spans a failover, and names a daemon that
 Deno.test("a daemon serves locks although its history cannot start", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, [], {}, ["--deny-read=server/history"]);
-  await eventually("a warning", () => daemon.log.some(({ event }) => event === "history.failed"));
+  await eventually(
+    "the daemon logs a warning",
+    () => daemon.log.some(({ event }) => event === "history.failed"),
+  );
   await using client = await connect(daemon.url);
   await client.request("a", () => {});
   match((await client.history()).gaps[0]!.message, /cannot read its history/);

@@ -18,14 +18,14 @@ import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool, runTool } from "../support/tools.ts";
 import { withLimit } from "../support/limits.ts";
 
 const HELLO = { id: 1, op: "hello", version: 1 };
 
 /** Acquires an HTTP lock, using a new connection for each request. */
 async function lockOverHttp({ httpPort }: DaemonAddress, name: string) {
-  const ask = async (method: string, path: string, { key = "", body = {} } = {}) => {
+  const request = async (method: string, path: string, { key = "", body = {} } = {}) => {
     const lines = [`${method} ${path} HTTP/1.1`, "Host: localhost", "Content-Type: application/json"];
     const { status, text } = await rawHttp(
       httpPort,
@@ -34,11 +34,13 @@ async function lockOverHttp({ httpPort }: DaemonAddress, name: string) {
     );
     return { status, body: text.slice(text.indexOf("\r\n\r\n") + 4) };
   };
-  const { lock, key } = JSON.parse((await ask("POST", "/v1/locks", { body: { name, ttl: 60_000 } })).body);
+  const { lock, key } = JSON.parse(
+    (await request("POST", "/v1/locks", { body: { name, ttl: 60_000 } })).body,
+  );
   return {
-    ask,
-    renew: async () => (await ask("POST", `/v1/locks/${lock}/renew`, { key })).status,
-    release: async () => (await ask("DELETE", `/v1/locks/${lock}`, { key })).status,
+    request,
+    renew: async () => (await request("POST", `/v1/locks/${lock}/renew`, { key })).status,
+    release: async () => (await request("DELETE", `/v1/locks/${lock}`, { key })).status,
   };
 }
 
@@ -63,15 +65,15 @@ Deno.test("[P-88] [I-11] thousands of idle connections block no client, because 
       ),
     );
   }
-  equal((await http.ask("GET", "/livez")).status, 200);
+  equal((await http.request("GET", "/livez")).status, 200);
   equal(await http.renew(), 200);
   await using late = await connectRaw(daemon, "tcp");
   equal((await late.request({ id: 2, op: "acquire", name: "late" })).ok, true);
   for (const [peer, name] of [[holder, "held"], [page, "on-page"]] as const) {
     equal((await peer.request({ id: 3, op: "who", name })).heldCount, 1);
   }
-  const cuts = daemon.log.filter(({ event }) => event === "connection.dropped");
-  ok(cuts.length > 0 && cuts.length < 1_000, "told, and not for each");
+  const dropLines = daemon.log.filter(({ event }) => event === "connection.dropped");
+  ok(dropLines.length > 0 && dropLines.length < 1_000, "evictions are logged, at a limited rate");
   for (const socket of silent) socket.close();
 });
 
@@ -87,7 +89,7 @@ Deno.test("[P-88] connections that never start or finish the TLS handshake block
   const held = await holder.acquire("held");
   // Each request has a new connection.
   using client = Deno.createHttpClient({ caCerts: [daemon.ca], poolMaxIdlePerHost: 0 });
-  const ask = async (path: string, init: RequestInit = {}) => {
+  const request = async (path: string, init: RequestInit = {}) => {
     const response = await fetch(`https://localhost:${daemon.httpPort}${path}`, { client, ...init });
     const text = await response.text();
     ok(response.ok, `${path}: ${text}`);
@@ -95,7 +97,7 @@ Deno.test("[P-88] connections that never start or finish the TLS handshake block
   };
   const headers = { "content-type": "application/json" };
   const body = JSON.stringify({ name: "over-http", ttl: 60_000 });
-  const { lock, key } = JSON.parse(await ask("/v1/locks", { method: "POST", headers, body }));
+  const { lock, key } = JSON.parse(await request("/v1/locks", { method: "POST", headers, body }));
   using silent = new DisposableStack();
   for (let count = 0; count < 2_000; count++) {
     const socket = silent.use(await Deno.connect({ port: count % 2 ? daemon.httpPort : daemon.tcpPort }));
@@ -106,10 +108,10 @@ Deno.test("[P-88] connections that never start or finish the TLS handshake block
   // same address can be evicted.
   await using late = await connect(daemon.url, { ca: daemon.ca });
   ok(await late.tryAcquire("late"));
-  await ask("/livez");
-  await ask(`/v1/locks/${lock}/renew`, { method: "POST", headers: { "distrilock-key": key } });
+  await request("/livez");
+  await request(`/v1/locks/${lock}/renew`, { method: "POST", headers: { "distrilock-key": key } });
   ok(await held.verify());
-  ok(daemon.log.some(({ event }) => event === "connection.dropped"), "they have made room");
+  ok(daemon.log.some(({ event }) => event === "connection.dropped"), "idle connections were evicted");
 });
 
 Deno.test("[P-88] clients that request assets endlessly without reading are evicted", async () => {
@@ -133,17 +135,17 @@ Deno.test("[H-23] a daemon at its connection limit still serves health checks, r
   await using daemon = await startDaemon(directory.path, ["--connections-max", "3"]);
   const http = await lockOverHttp(daemon, "a");
   const state = { body: { ID: "1" } };
-  equal((await http.ask("LOCK", "/terraform/prod", state)).status, 200);
+  equal((await http.request("LOCK", "/terraform/prod", state)).status, 200);
   await using _one = await connectRaw(daemon, "tcp");
   await using _two = await connectRaw(daemon, "websocket");
   await using _three = await connectRaw(daemon, "tcp");
   await using fourth = await connectRaw(daemon, "tcp", { hello: false });
   equal((await fourth.request(HELLO)).error.code, "LIMIT");
-  equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
-  equal((await http.ask("POST", "/v1/locks", { key: "any", body: { name: "b" } })).status, 429);
-  equal((await http.ask("UNLOCK", "/terraform/prod", state)).status, 200);
-  equal((await http.ask("GET", "/livez")).status, 200);
-  equal((await http.ask("GET", "/metrics")).status, 200);
+  equal((await http.request("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
+  equal((await http.request("POST", "/v1/locks", { key: "any", body: { name: "b" } })).status, 429);
+  equal((await http.request("UNLOCK", "/terraform/prod", state)).status, 200);
+  equal((await http.request("GET", "/livez")).status, 200);
+  equal((await http.request("GET", "/metrics")).status, 200);
   equal(await http.renew(), 200);
   equal(await http.release(), 200);
 });
@@ -154,11 +156,13 @@ Deno.test("[H-23] [P-88] waiting requests with lock keys cannot exceed the conne
   const http = await lockOverHttp(daemon, "a");
   const locks: { lock: string; key: string }[] = [];
   while (locks.length < 30) {
-    const { body } = await http.ask("POST", "/v1/locks", { body: { name: "a", mode: "NL", ttl: 60_000 } });
+    const { body } = await http.request("POST", "/v1/locks", {
+      body: { name: "a", mode: "NL", ttl: 60_000 },
+    });
     locks.push(JSON.parse(body));
   }
   const wait = JSON.stringify({ mode: "EX", wait: 600_000 });
-  let cut = 0;
+  let disconnected = 0;
   const waits: Deno.TcpConn[] = [];
   for (const { lock, key } of locks) {
     const socket = await Deno.connect({ port: daemon.httpPort });
@@ -166,12 +170,12 @@ Deno.test("[H-23] [P-88] waiting requests with lock keys cannot exceed the conne
     const type = ["Content-Type: application/json", `Content-Length: ${wait.length}`];
     await socket.write(new TextEncoder().encode([...head, ...type, "", wait].join("\r\n")));
     // Reads on the surviving sockets stay pending until they are closed below.
-    void readToEnd(socket).then(() => cut++, () => {});
+    void readToEnd(socket).then(() => disconnected++, () => {});
     waits.push(socket);
-    equal((await http.ask("GET", "/livez")).status, 200);
+    equal((await http.request("GET", "/livez")).status, 200);
   }
   // 16 connections beyond `connectionsMax` are reserved for these requests.
-  await eventually("the others are cut", () => cut >= 30 - 3 - 16);
+  await eventually("the excess connections are closed", () => disconnected >= 30 - 3 - 16);
   equal(await http.renew(), 200);
   for (const socket of waits) socket.close();
 });
@@ -183,9 +187,9 @@ Deno.test("[P-3] an oversized WebSocket message is refused before its end, and t
   // The header and the first 2.2 MB of a 60 MB message.
   await peer.write(Uint8Array.of(0x81, 0xff, 0, 0, 0, 0, 3, 0x93, 0x87, 0, 0, 0, 0, 0));
   await peer.write(new Uint8Array(2_200_000));
-  const { messages, status } = await within("a refusal", peer.receiveAll());
+  const { messages, status } = await within("the request is refused", peer.receiveAll());
   deepEqual([messages.map((text) => JSON.parse(text).error.code), status], [["LIMIT"], 1009]);
-  equal(await within("the disconnect", peer.receive()), undefined);
+  equal(await within("the daemon closes the connection", peer.receive()), undefined);
 });
 
 Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message", async () => {
@@ -200,7 +204,9 @@ Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message",
   }
 });
 
-Deno.test("[I-10] the inner listener refuses direct connections, even from the source port of a relay", async () => {
+Deno.test("[I-10] the inner listener refuses direct connections, even from the source port of a relay", {
+  ignore: !hasTool("ss"),
+}, async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using _relayed = await connectRaw(daemon, "websocket");
@@ -247,7 +253,7 @@ Deno.test("HttpServer closes connections with incomplete requests, but not activ
     for (const socket of slow) void socket.write(new TextEncoder().encode("x")).catch(() => {});
   }, 50);
   const ends = slow.map((socket) => readToEnd(socket));
-  for (const end of ends) equal(await within("a cut", end), "");
+  for (const end of ends) equal(await within("the daemon closes the connection", end), "");
   clearInterval(trickle);
   for (const socket of slow) socket.close();
   equal((await inUse.request({ id: 2, op: "acquire", name: "a" })).ok, true);
@@ -262,7 +268,10 @@ Deno.test("HttpServer closes connections that keep sending after a response with
   await send("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
   // Writes fail once the daemon has disconnected.
   const trickle = setInterval(() => void send("\r\n").catch(() => {}), 50);
-  match(await within("a cut", readToEnd(socket)).finally(() => clearInterval(trickle)), /^HTTP\/1.1 200 /);
+  match(
+    await within("the daemon closes the connection", readToEnd(socket)).finally(() => clearInterval(trickle)),
+    /^HTTP\/1.1 200 /,
+  );
 });
 
 /** Input that ends HTTP processing on a connection while the peer can still send. */
@@ -294,18 +303,18 @@ for (const isTls of [false, true]) {
         // The daemon may reset a rejected connection.
         return sockets.adopt(socket.on("error", () => {}), () => void socket.destroy());
       };
-      const ask = async (socket: Socket, text = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n") => {
+      const request = async (socket: Socket, text = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n") => {
         socket.write(text);
-        return String(await within("an answer", once(socket, "data"))).slice(0, 12);
+        return String(await within("a response arrives", once(socket, "data"))).slice(0, 12);
       };
       const bystander = open();
-      await ask(bystander);
-      for (const [what, words] of Object.entries(FINAL_REQUESTS)) {
-        const stranger = open();
-        stranger.write(words);
+      await request(bystander);
+      for (const [what, input] of Object.entries(FINAL_REQUESTS)) {
+        const rejected = open();
+        rejected.write(input);
         // The runtime closes the connection without a response to a malformed body.
         const refusal = new Promise((resolve) =>
-          stranger.once("data", resolve).once("end", () => resolve(""))
+          rejected.once("data", resolve).once("end", () => resolve(""))
         );
         match(
           String(await within(what, refusal)),
@@ -313,11 +322,11 @@ for (const isTls of [false, true]) {
           what,
         );
         const victim = open();
-        equal(await ask(victim), "HTTP/1.1 200", what);
+        equal(await request(victim), "HTTP/1.1 200", what);
         // The victim's first line would become the value of this header.
-        stranger.end("GET /nothing HTTP/1.1\r\nX: ");
-        for (let turn = 0; turn < 5; turn++) await ask(bystander);
-        equal(await ask(victim), "HTTP/1.1 200", what);
+        rejected.end("GET /nothing HTTP/1.1\r\nX: ");
+        for (let turn = 0; turn < 5; turn++) await request(bystander);
+        equal(await request(victim), "HTTP/1.1 200", what);
       }
     },
   });
@@ -332,12 +341,12 @@ Deno.test("[I-10] a disconnected peer's partial request never leaks into another
     using socket = await Deno.connect({ port: daemon.httpPort });
     await socket.write(new TextEncoder().encode(request.slice(0, length)));
     await socket.closeWrite();
-    await within("its end", readToEnd(socket));
+    await within("the daemon closes the connection", readToEnd(socket));
     equal((await rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"])).status, 200);
   }
 });
 
-Deno.test("HttpServer relays small and large requests and responses unchanged", async () => {
+Deno.test("[smoke:http] HttpServer relays small and large requests and responses unchanged", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   const large = await rawHttp(daemon.httpPort, [
@@ -371,7 +380,7 @@ Deno.test("[P-61] a connection over connectionsPerAddressMax gets an error and i
     equal(await third.receive(), undefined);
     equal((await first.request({ id: 2, op: "ping" })).ok, true);
     for (const peer of [first, second, third]) peer.end();
-    await eventually("they are gone", async () => {
+    await eventually("the daemon accepts a connection again", async () => {
       await using probe = await connectRaw(daemon, transport, { hello: false });
       return (await probe.request({ id: 1, op: "hello", version: 1 }))?.ok;
     });
@@ -397,7 +406,7 @@ Deno.test("[H-23] [P-88] an address at its connection quota can still renew and 
   deepEqual(await Promise.all([1, 2, 3, 4].map(() => http.renew())), [200, 200, 200, 200]);
   await using third = await connectRaw(daemon, "tcp", { hello: false });
   match((await third.request(HELLO)).error.message, /--connections-per-address-max/);
-  equal((await http.ask("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
+  equal((await http.request("POST", "/v1/locks", { body: { name: "b" } })).status, 429);
   await slow.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
   match(await readToEnd(slow), /^HTTP\/1.0 200 /);
 });
@@ -451,11 +460,11 @@ Deno.test("[P-61] a subject's connection quota applies on every interface", asyn
     "distrilock",
     `bearer.${testAccessKey("eve")}`,
   ]);
-  const heard: string[] = [];
+  const messages: string[] = [];
   // The connection counts toward the quota before its first request.
-  old.onmessage = ({ data }) => heard.push(data);
-  await within("the end of the WebSocket", new Promise((resolve) => old.onclose = resolve));
-  match(heard.join(), new RegExp(RegExp.escape(excess)));
+  old.onmessage = ({ data }) => messages.push(data);
+  await within("the WebSocket closes", new Promise((resolve) => old.onclose = resolve));
+  match(messages.join(), new RegExp(RegExp.escape(excess)));
 
   // An HTTP wait is accepted, but can be evicted.
   using waits = await Deno.connect({ port: daemon.httpPort });
@@ -468,14 +477,14 @@ Deno.test("[P-61] a subject's connection quota applies on every interface", asyn
   const type = ["Content-Type: application/json", `Content-Length: ${body.length}`];
   await waits.write(new TextEncoder().encode([...head, ...type, "", body].join("\r\n")));
   await eventually(
-    "it waits",
+    "the request is queued",
     async () => (await first.request({ id: 3, op: "who", name: "a" })).waitingCount > 0,
   );
   const ana = await hello("ana", "tcp");
   equal(ana.refusal, undefined);
 
   for (const peer of [first, ana.peer]) await peer.request({ id: 4, op: "bye" });
-  await eventually("room for eve", async () => (await hello("eve", "tcp")).refusal === undefined);
+  await eventually("eve can connect again", async () => (await hello("eve", "tcp")).refusal === undefined);
 });
 
 Deno.test("[H-7] a disconnect cancels a wait even with a WebSocket upgrade pipelined behind it", async () => {
@@ -490,10 +499,10 @@ Deno.test("[H-7] a disconnect cancels a wait even with a WebSocket upgrade pipel
     new TextEncoder().encode([...head, `Content-Length: ${body.length}`, "", body + upgrade].join("\r\n")),
   );
   await socket.closeWrite();
-  equal(await within("the end", readToEnd(socket)), "");
+  equal(await within("the daemon closes the connection", readToEnd(socket)), "");
   await eventually(
     "nobody waits",
-    async () => JSON.parse((await http.ask("GET", "/v1/names/a")).body).waitingCount === 0,
+    async () => JSON.parse((await http.request("GET", "/v1/names/a")).body).waitingCount === 0,
   );
 });
 
@@ -517,7 +526,7 @@ Deno.test("[P-86] [H-20] thousands of pipelined requests do not block other clie
   let renewals = 0;
   for (; !isDone; renewals++) equal(await http.renew(), 200);
   deepEqual(await all, readings.map(() => 1_700));
-  ok(renewals > 10, `${renewals} renewals were answered meanwhile`);
+  ok(renewals > 10, `only ${renewals} renewals succeeded during the flood`);
 });
 
 Deno.test("an upgrade on an unknown path gets an error and leaks no file descriptor", async () => {
@@ -527,7 +536,7 @@ Deno.test("an upgrade on an unknown path gets an error and leaks no file descrip
   using socket = await Deno.connect({ port: daemon.httpPort });
   const lines = ["GET /nowhere HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""];
   await socket.write(new TextEncoder().encode(lines.join("\r\n")));
-  match(await within("the answer", readToEnd(socket)), /^HTTP\/1.1 404 /);
+  match(await within("the response arrives", readToEnd(socket)), /^HTTP\/1.1 404 /);
   // The client has not closed its end.
   await waitForSocketCount(before, daemon.pid);
 });
@@ -540,7 +549,7 @@ Deno.test("a client that does not read its responses is disconnected and no long
   // Overflow the kernel's socket buffers.
   const requests = "GET /v1/openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(1_000);
   await nonReader.write(new TextEncoder().encode(requests));
-  await eventually("a connection", () => openSockets(daemon.pid) > before);
+  await eventually("the daemon accepts the connection", () => openSockets(daemon.pid) > before);
   await waitForSocketCount(before, daemon.pid);
 });
 
@@ -560,7 +569,7 @@ Deno.test("a request pipelined before a WebSocket upgrade gets its response firs
   await socket.write(new TextEncoder().encode([...lines, ...UPGRADE, "", ""].join("\r\n")));
   // Send both in one packet: the hello response must precede the close.
   await socket.write(new Uint8Array([...hello, ...bye]));
-  const text = await within("the end", readToEnd(socket));
+  const text = await within("the daemon closes the connection", readToEnd(socket));
   match(text, /^HTTP\/1.1 200 [^]*HTTP\/1.1 101 [^]*"id":1,"ok":true/);
 });
 
@@ -601,7 +610,7 @@ Deno.test("[I-10] [H-20] a request with ambiguous framing is the last on its con
     for (const rest of [post("/nothing", acquire), acquire]) {
       using socket = await Deno.connect({ port: daemon.httpPort });
       await socket.write(new TextEncoder().encode(first + rest));
-      const text = await within("the end of the connection", readToEnd(socket));
+      const text = await within("the daemon closes the connection", readToEnd(socket));
       equal(text.match(/HTTP\/1.1 \d+/g)?.length, 1, text);
       match(text, /^connection: close\r$/im);
     }
@@ -623,13 +632,16 @@ Deno.test("health checks that reset their connections log no warning", async () 
   const logged = daemon.log.length;
   for (const [port, text] of checks) {
     const socket = new Socket().connect(port, "127.0.0.1");
-    await eventually("it is accepted", () => openSockets(daemon.pid) > sockets);
+    await eventually("the daemon accepts the connection", () => openSockets(daemon.pid) > sockets);
     if (text) await Promise.all([once(socket, "data"), socket.write(text)]);
     await once(socket.resetAndDestroy(), "close");
     await waitForSocketCount(sockets, daemon.pid);
   }
   daemon.kill("SIGTERM");
-  await eventually("its last line", () => daemon.log.some(({ event }) => event === "daemon.stopped"));
+  await eventually(
+    "the daemon logs its stop",
+    () => daemon.log.some(({ event }) => event === "daemon.stopped"),
+  );
   deepEqual(daemon.log.slice(logged).filter(({ level }) => level !== "info"), []);
 });
 
@@ -651,9 +663,13 @@ Deno.test("a wait outlasts the idle timeout, even after a completed request on i
   };
   const waiters = [await send(health + wait), await send(health, wait)];
   // Once two later idle connections have timed out in sequence, all HTTP timeouts have passed.
-  for (const which of ["first", "second"]) await within(`the ${which} cut`, readToEnd(await send(health)));
+  for (const which of ["first", "second"]) {
+    await within(`the ${which} idle connection times out`, readToEnd(await send(health)));
+  }
   equal(await holder.release(), 200);
-  for (const socket of waiters) match(await within("its grant", readToEnd(socket)), /HTTP\/1.1 201 /);
+  for (const socket of waiters) {
+    match(await within("the waiter gets the lock", readToEnd(socket)), /HTTP\/1.1 201 /);
+  }
 });
 
 Deno.test("[P-61] one address cannot use all connections when the file descriptor limit lowers the maximum", async () => {
@@ -674,10 +690,14 @@ Deno.test("both ports recover from file descriptor exhaustion", async () => {
   };
   await limitFiles(3);
   const late = [await Deno.connect({ port: daemon.httpPort }), await Deno.connect({ port: daemon.tcpPort })];
-  await eventually("a failed accept", () => daemon.log.some(({ event }) => event === "tcp.accept_failed"));
+  await eventually(
+    "the daemon logs a failed accept",
+    () => daemon.log.some(({ event }) => event === "tcp.accept_failed"),
+  );
   await limitFiles(1_024);
   equal(
-    (await within("the health", rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"]))).status,
+    (await within("/livez responds", rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"])))
+      .status,
     200,
   );
   await using peer = await connectRaw(daemon, "tcp");
@@ -695,7 +715,10 @@ Deno.test("the HTTP port recovers when the inner listener runs out of descriptor
   await limitFiles([...Array(1_024).keys()].filter((fd) => !used.includes(fd))[2]!);
   const health = () => rawHttp(daemon.httpPort, ["GET /livez HTTP/1.1", "Host: localhost"]);
   const during = health();
-  await eventually("a failed accept", () => daemon.log.some(({ event }) => event === "http.accept_failed"));
+  await eventually(
+    "the daemon logs a failed accept",
+    () => daemon.log.some(({ event }) => event === "http.accept_failed"),
+  );
   await limitFiles(1_024);
   await during;
   equal((await health()).status, 200);

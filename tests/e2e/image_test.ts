@@ -6,7 +6,7 @@ import { startProcess } from "../support/command.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { NO_ETCD } from "../support/etcd_cluster.ts";
 import { NO_NAMESPACES } from "../support/net_namespaces.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool } from "../support/tools.ts";
 
 const BUILD = fileURLToPath(new URL("../support/build_image.sh", import.meta.url));
 /** No process or mount outlives a command with this prefix. */
@@ -63,7 +63,7 @@ distrilock claims
 distrilock guard
 { echo '${MCP_PING}'; sleep 5; } | distrilock mcp | grep result`;
 
-const hasTools = await runTool("buildah", ["--version"]) && await runTool("debootstrap", ["--version"]);
+const hasTools = hasTool("buildah") && hasTool("debootstrap");
 
 Deno.test("the image serves, passes its health check, and runs every command", {
   ignore: !hasTools || (NO_ETCD ?? NO_NAMESPACES) !== undefined,
@@ -94,8 +94,7 @@ Deno.test("the image serves, passes its health check, and runs every command", {
     [],
     "add new commands to this test",
   );
-  const script = `${
-    [...Entrypoint, ...Cmd].join(" ")
-  } &\ndistrilock status --connect-timeout 1m\n"$@"\n${COMMANDS}`;
+  const serve = [...Entrypoint, ...Cmd].join(" ");
+  const script = `${serve} &\ndistrilock status --connect-timeout 1m\n"$@"\n${COMMANDS}`;
   await runInImage("sh", "-exc", script, "sh", ...Healthcheck.Test.slice(1));
 });

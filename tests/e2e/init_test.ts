@@ -7,7 +7,7 @@ import { connect } from "../../client/mod.ts";
 import { commandArgv, runCommand, startProcess } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool, runTool } from "../support/tools.ts";
 
 const CLIENT = new URL("../../client/", import.meta.url);
 
@@ -34,7 +34,7 @@ async function serve(path: string) {
   return Object.assign(daemon, { tlsUrl: `distrilocks://localhost:${new URL(daemon.url).port}` });
 }
 
-Deno.test("init writes private files, and gives a server only its own secrets", async () => {
+Deno.test("[smoke:init] init writes private files, and gives a server only its own secrets", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/secrets`;
   const steps = await init(path, "--servers=a,10.0.0.2,fd00::3", "--clients=app", "--aliases=locks.example");
@@ -140,12 +140,11 @@ const PROGRAMS = {
   ],
   "Python": ["python3", "-c", "import distrilock\nwith distrilock.lock('job'): pass"],
 };
-const hasPython = await runTool("python3", ["--version"]) !== undefined;
 
 for (const [language, argv] of Object.entries(PROGRAMS)) {
   Deno.test(
     `${language} needs only a client config file`,
-    { ignore: language === "Python" && !hasPython },
+    { ignore: language === "Python" && !hasTool("python3") },
     async () => {
       using directory = temporaryDirectory();
       const { path } = directory;

@@ -8,20 +8,20 @@ import { lockedFiles } from "../support/kernel_locks.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { Relay } from "../support/relay.ts";
 
-async function withDaemon(play: (daemon: DaemonProcess, directory: string) => Promise<void>): Promise<void> {
+async function withDaemon(body: (daemon: DaemonProcess, directory: string) => Promise<void>): Promise<void> {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  await play(daemon, directory.path);
+  await body(daemon, directory.path);
 }
 
 /** Polls a count until it is stable. */
 async function settled(count: () => number): Promise<number> {
-  let [last, since] = [count(), 0];
-  await eventually("the number stays", () => {
+  let [last, stablePolls] = [count(), 0];
+  await eventually("the count is stable", () => {
     const now = count();
-    since = now === last ? since + 1 : 0;
+    stablePolls = now === last ? stablePolls + 1 : 0;
     last = now;
-    return since > 20;
+    return stablePolls > 20;
   });
   return last;
 }
@@ -36,7 +36,7 @@ Deno.test("[I-12] after a silent network failure, a lock's signal aborts before 
     lock.signal.addEventListener("abort", () => abortedAt = performance.now());
     const granted = next.acquire("a");
     relay.freeze();
-    const second = await within("the next grant", granted);
+    const second = await within("the waiter gets the lock", granted);
     const grantedAt = performance.now();
     ok(abortedAt <= grantedAt, `aborted ${abortedAt - grantedAt} ms after the next grant`);
     ok(lock.signal.reason instanceof LockLostError);
@@ -77,10 +77,10 @@ Deno.test("[I-19] no lock, wait, session, socket or kernel lock remains after al
         client.acquire("shared", { wait: 60_000 }).catch(() => {});
         client.acquire("shared").catch(() => {});
       }
-      ok(lockedFiles(directory).length >= 13, "the kernel knows the locks");
+      ok(lockedFiles(directory).length >= 13, "every name has a kernel lock");
     }
     await waitForSocketCount(before, daemon.pid);
-    await eventually("no kernel lock", () => lockedFiles(directory).length === 0);
+    await eventually("no kernel lock remains", () => lockedFiles(directory).length === 0);
     await using last = await connectRaw(daemon, "tcp");
     deepEqual((await last.request({ id: 2, op: "list" })).names, []);
     const { counts } = await last.request({ id: 3, op: "status" });

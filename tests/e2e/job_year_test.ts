@@ -4,7 +4,7 @@ import { berlin, DAY, HOUR, MINUTE, SimulatedJob } from "../support/job_calendar
 
 type Fires = (time: Temporal.ZonedDateTime) => boolean;
 
-const CASES: readonly [terms: object, periods: number, fires: Fires][] = [
+const CASES: readonly [options: object, periods: number, fires: Fires][] = [
   [{ schedule: "0 * * * *" }, 8_760, () => true],
   [{ every: HOUR }, 8_760, () => true],
   [{ schedule: "0 3 * * *" }, 365, ({ hour }) => hour === 3],
@@ -15,22 +15,23 @@ const CASES: readonly [terms: object, periods: number, fires: Fires][] = [
   [{ schedule: "0 0 1 * *" }, 12, ({ hour, day }) => hour === 0 && day === 1],
 ];
 
-for (const [terms, periods, fires] of CASES) {
-  Deno.test(`[P-107] a year has exactly one success per period: ${JSON.stringify(terms)}`, () => {
+for (const [options, periods, fires] of CASES) {
+  Deno.test(`[P-107] a year has exactly one success per period: ${JSON.stringify(options)}`, () => {
     const dues = hoursOfYear(fires);
     equal(dues.length, periods);
-    const job = new SimulatedJob(terms);
+    const job = new SimulatedJob(options);
     const succeeded = dues.flatMap((due, index) => {
       const starts = [-MINUTE, 0, MINUTE].map((skew, host) => {
         const now = due + index * (host + 3) % 11 * MINUTE;
         return { now, wallMs: now - skew };
       }).sort((a, b) => a.wallMs - b.wallMs);
       // In some periods the first host fails or dies, and in others the other two are down.
-      return starts.slice(0, index % 5 === 2 ? 1 : 3).flatMap(({ now, wallMs }, order) => {
-        const outcome = order === 0 && (["failed", "running"] as const)[index % 5] || "succeeded";
-        return job.invoke(wallMs, { now }, outcome) && outcome === "succeeded"
-          ? job.record!.lastSuccess!.due
-          : [];
+      const firstOutcome = (["failed", "running"] as const)[index % 5] ?? "succeeded";
+      const hostsUp = index % 5 === 2 ? 1 : 3;
+      return starts.slice(0, hostsUp).flatMap(({ now, wallMs }, order) => {
+        const outcome = order === 0 ? firstOutcome : "succeeded";
+        const ran = job.invoke(wallMs, { now }, outcome);
+        return ran && outcome === "succeeded" ? [job.record!.lastSuccess!.due] : [];
       });
     });
     deepEqual(succeeded, dues);
@@ -102,8 +103,8 @@ for (const [before, firesBefore, after, firesAfter] of EDITS) {
       const { failures, slowUntil } = behaviourIn(dues, index);
       const outcome = runs.filter(([due]) => due === dues[index]).length < failures ? "failed" : "succeeded";
       const durationMs = Math.max(MINUTE, slowUntil - grantMs);
-      const terms = { schedule: invoked < EDITED ? before : after, waited: grantMs - invoked };
-      if (!job.invoke(grantMs, terms, outcome, durationMs)) continue;
+      const options = { schedule: invoked < EDITED ? before : after, waited: grantMs - invoked };
+      if (!job.invoke(grantMs, options, outcome, durationMs)) continue;
       runs.push([job.start!.due, job.start!.attempt!, outcome]);
       lockFreeMs = grantMs + durationMs;
     }

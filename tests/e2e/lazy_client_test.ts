@@ -38,7 +38,7 @@ Deno.test("calls fail as unavailable while the server is down, and the client re
   ];
   // The server is down before the first use, and again after it.
   for (let round = 0; round < 2; round++) {
-    await within("the failures", Promise.all(calls.map((call) => rejects(call, ConnectionError))));
+    await within("every call fails", Promise.all(calls.map((call) => rejects(call, ConnectionError))));
     await using _daemon = await start();
     await client.request("a", () => {});
   }
@@ -49,7 +49,7 @@ Deno.test("a program whose client is unused, or has failed to connect, exits by 
     createClient("distrilock://127.0.0.1:1");
     const failing = createClient("distrilock://127.0.0.1:1", { connectTimeoutMs: 200 });
     await failing.acquire("a").catch((error) => console.log(error.code));`);
-  deepEqual([(await within("the exit", program.status)).code, program.output], [0, "UNREACHABLE\n"]);
+  deepEqual([(await within("the program exits", program.status)).code, program.output], [0, "UNREACHABLE\n"]);
 });
 
 Deno.test("a lock that is lost while its process is paused says so", async () => {
@@ -63,7 +63,7 @@ Deno.test("a lock that is lost while its process is paused says so", async () =>
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_500);
     await new Promise((resolve) => signal.addEventListener("abort", resolve));
     await client.close();`);
-  await within("the exit", program.status);
+  await within("the program exits", program.status);
   match(program.output, /this process was paused/i);
   ok(!program.output.includes("no response"), program.output);
 });

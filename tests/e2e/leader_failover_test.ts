@@ -97,7 +97,7 @@ Deno.test("the failover option sets the time until a takeover", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using leader = startCommand(daemon.url, ["lead", "a", "--failover", "6s", "--", "sh", "-c", SERVICE]);
-  await eventually("it leads", () => leader.output === "start\n");
+  await eventually("the candidate leads", () => leader.output === "start\n");
   await using successor = createClient(daemon.url);
   leader.kill("SIGSTOP");
   deepEqual(await successor.tryAcquire("a"), null);

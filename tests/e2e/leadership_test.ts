@@ -8,7 +8,7 @@ import { type Command, runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { countCalls } from "../support/stage_steps.ts";
+import { countCalls } from "../support/count_calls.ts";
 
 const EXAMPLE = fileURLToPath(new URL("../../examples/scheduler.ts", import.meta.url));
 
@@ -16,15 +16,15 @@ const EXAMPLE = fileURLToPath(new URL("../../examples/scheduler.ts", import.meta
 function follow(
   client: Client,
   signal: AbortSignal,
-): { readonly told: (string | null)[]; end: Promise<void> } {
-  const told: (string | null)[] = [];
+): { readonly leaders: (string | null)[]; end: Promise<void> } {
+  const leaders: (string | null)[] = [];
   const read = async () => {
-    for await (const found of client.leader("scheduler", { signal })) told.push(textOf(found));
+    for await (const found of client.leader("scheduler", { signal })) leaders.push(textOf(found));
   };
   const end = read();
   // Avoid an unhandled rejection if the test fails early.
   end.catch(() => {});
-  return { told, end };
+  return { leaders, end };
 }
 
 function textOf(found: Leader | null): string | null {
@@ -47,39 +47,49 @@ for (const store of ["directory", "etcd"]) {
       // The observer and the candidates use different daemons.
       await using daemon = await startDaemonProcess(directory.path, flags);
       await using other = await startDaemonProcess(directory.path, flags);
-      await using onlooker = await connect(other.url);
-      const ending = new AbortController();
-      const { told, end } = follow(onlooker, ending.signal);
-      await eventually("that nobody leads", () => told.length === 1);
+      await using observer = await connect(other.url);
+      const controller = new AbortController();
+      const { leaders, end } = follow(observer, controller.signal);
+      await eventually("the observer reports no leader", () => leaders.length === 1);
       const clients: Client[] = [];
       const tokens: number[] = [];
       const campaigns: Promise<void>[] = [];
       for (const name of ["app1", "app2"]) {
         const client = await connect(daemon.url, { name });
         clients.push(client);
-        const campaign = client.lead("scheduler", { value: `at ${name}`, signal: ending.signal }, (term) => {
-          tokens.push(term.token);
-          return untilTermEnds(term);
-        });
+        const campaign = client.lead(
+          "scheduler",
+          { value: `at ${name}`, signal: controller.signal },
+          (term) => {
+            tokens.push(term.token);
+            return untilTermEnds(term);
+          },
+        );
         // Avoid an unhandled rejection if the test fails early.
         campaign.catch(() => {});
         campaigns.push(campaign);
-        await eventually("the first leader", () => tokens.length > 0 && told.includes("app1 at app1"));
+        await eventually(
+          "the first candidate leads",
+          () => tokens.length > 0 && leaders.includes("app1 at app1"),
+        );
       }
       equal(tokens.length, 1);
       await clients[0]!.close();
-      await within("the end of the first campaign", campaigns[0]!);
+      await within("the first campaign ends", campaigns[0]!);
       // On etcd, the observer may be notified before the new leader.
-      await eventually("the next leader", () => tokens.length === 2 && told.at(-1) === "app2 at app2");
+      await eventually(
+        "the second candidate leads",
+        () => tokens.length === 2 && leaders.at(-1) === "app2 at app2",
+      );
       // An administrator breaks the lock: the leader loses it, and is elected again.
       await clients[1]!.break("scheduler", { token: tokens[1]!, reason: "a test" });
-      await eventually("another term", () => tokens.length === 3);
+      await eventually("the leader is re-elected", () => tokens.length === 3);
       ok(tokens[0]! < tokens[1]! && tokens[1]! < tokens[2]!, tokens.join(" "));
-      ending.abort();
-      await within("the end of all", Promise.all([...campaigns, end]));
+      controller.abort();
+      await within("the campaigns and the observer stop", Promise.all([...campaigns, end]));
       deepEqual((await clients[1]!.who("scheduler")).held, []);
       await clients[1]!.close();
-      equal(told[0], null);
+      equal(leaders[0], null);
     },
   });
 }
@@ -90,25 +100,25 @@ Deno.test("lead and leader fail over when their daemon dies", async () => {
   await using other = await startDaemonProcess(directory.path);
   const urls = [daemon.url, other.url];
   await using client = await connect(urls, { grace: 0, name: "app1" });
-  await using onlooker = await connect(urls, { grace: 0 });
-  const ending = new AbortController();
-  const { told, end } = follow(onlooker, ending.signal);
+  await using observer = await connect(urls, { grace: 0 });
+  const controller = new AbortController();
+  const { leaders, end } = follow(observer, controller.signal);
   const tokens: number[] = [];
-  const campaign = client.lead("scheduler", { signal: ending.signal }, async (term) => {
+  const campaign = client.lead("scheduler", { signal: controller.signal }, async (term) => {
     tokens.push(term.token);
     await untilTermEnds(term);
-    throw new Error("what stops when its signal aborts may fail");
+    throw new Error("an error after the term has ended is ignored");
   });
-  await eventually("the first term", () => told.at(-1) === "app1 undefined");
-  const before = told.length;
+  await eventually("the first term begins", () => leaders.at(-1) === "app1 undefined");
+  const before = leaders.length;
   daemon.kill("SIGKILL");
   await eventually(
-    "the second term",
-    () => tokens.length === 2 && told.length > before && told.at(-1) !== null,
+    "the second term begins",
+    () => tokens.length === 2 && leaders.length > before && leaders.at(-1) !== null,
   );
   ok(tokens[0]! < tokens[1]!, tokens.join(" "));
-  ending.abort();
-  await within("the end", Promise.all([campaign, end]));
+  controller.abort();
+  await within("the call settles", Promise.all([campaign, end]));
 });
 
 Deno.test("release and releaseAll end a term, and the candidate is re-elected", async () => {
@@ -120,9 +130,9 @@ Deno.test("release and releaseAll end a term, and the candidate is re-elected", 
     await (++terms === 1 ? client.releaseAll() : lock.release());
     equal(signal.reason?.code, "NOT_HELD");
     if (terms === 1) signal.throwIfAborted();
-    throw new Error("a fault of the body");
+    throw new Error("the callback failed");
   });
-  await rejects(campaign, { message: "a fault of the body" });
+  await rejects(campaign, { message: "the callback failed" });
   equal(terms, 2);
 });
 
@@ -139,7 +149,7 @@ Deno.test("leader reports each term once, even across a server clock step", asyn
   // End the term right after the next `who` call.
   const who = client.who.bind(client);
   client.who = (name) => who(name).finally(() => lock.release());
-  equal((await within("the end of the term", stream.next())).value, null);
+  equal((await within("the observer reports the end of the term", stream.next())).value, null);
   await stream.return();
 });
 
@@ -148,7 +158,7 @@ Deno.test("lead rejects if its callback throws or the name cannot be locked", as
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
   const failing = client.lead("scheduler", () => Promise.reject(new Error("disk full")));
-  await rejects(within("the end", failing), { message: "disk full" });
+  await rejects(within("the call settles", failing), { message: "disk full" });
   deepEqual((await client.who("scheduler")).held, []);
   await rejects(client.lead("a\tb", () => {}), { code: "BAD_REQUEST" });
   await rejects(client.leader("a\tb").next(), { code: "BAD_REQUEST" });
@@ -160,15 +170,15 @@ Deno.test("lead yields to other candidates when its callback returns", async () 
   await using one = await connect(daemon.url);
   await using two = await connect(daemon.url);
   const order: number[] = [];
-  const ending = new AbortController();
-  const { signal } = ending;
+  const controller = new AbortController();
+  const { signal } = controller;
   const campaigns = [one, two].map((client, index) =>
     client.lead("scheduler", { signal }, () => {
       order.push(index);
-      if (order.length === 4) ending.abort();
+      if (order.length === 4) controller.abort();
     })
   );
-  await within("four terms", Promise.all(campaigns));
+  await within("four terms complete", Promise.all(campaigns));
   deepEqual(order.toSorted(), [0, 0, 1, 1]);
 });
 
@@ -176,15 +186,15 @@ Deno.test("leader stops when its signal aborts or its client closes", async () =
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
-  const ending = new AbortController();
-  const stream = client.leader("scheduler", { signal: ending.signal });
+  const controller = new AbortController();
+  const stream = client.leader("scheduler", { signal: controller.signal });
   deepEqual(await stream.next(), { value: null, done: false });
   const next = stream.next();
-  ending.abort();
-  deepEqual(await within("the end", next), { value: undefined, done: true });
+  controller.abort();
+  deepEqual(await within("the call settles", next), { value: undefined, done: true });
   const other = client.leader("scheduler");
   await other.next();
-  const last = rejects(within("the end", other.next()), { name: "ConnectionError" });
+  const last = rejects(within("the call settles", other.next()), { name: "ConnectionError" });
   await client.close();
   await last;
 });
@@ -217,23 +227,29 @@ Deno.test("distrilock lead runs the command on one host at a time, and again aft
     startCommand(daemon.url, ["lead", "scheduler", "--value", `at ${name}`, "--", "sh", "-c", SERVICE]);
   const starts = ({ output }: Command) => output.match(/^start/gm)?.length ?? 0;
   await using first = start("app1");
-  await eventually("the first leader", () => starts(first) === 1);
+  await eventually("the first candidate leads", () => starts(first) === 1);
   await using second = start("app2");
-  await eventually("a candidate", async () => (await client.who("scheduler")).waitingCount === 1);
+  await eventually(
+    "the second candidate is queued",
+    async () => (await client.who("scheduler")).waitingCount === 1,
+  );
   const { held: [holder] } = await client.who("scheduler");
   equal(holder?.reason, "at app1");
   await client.break("scheduler", { token: holder!.token!, reason: "a test" });
-  await eventually("the second leader", () => starts(second) === 1);
-  await eventually("the end of the command", () => first.output.endsWith("end\n"));
-  // The command is ended without waiting for the message.
-  await eventually("the message", () => first.errors.includes("Terminating the command"));
+  await eventually("the second candidate leads", () => starts(second) === 1);
+  await eventually("the command exits", () => first.output.endsWith("end\n"));
+  // The CLI may terminate the command before it prints the message.
+  await eventually(
+    "the CLI reports the end of its term",
+    () => first.errors.includes("Terminating the command"),
+  );
   match(first.errors, /an administrator broke it: a test\. Terminating the command/);
   second.kill("SIGTERM");
-  equal((await within("the end of the second", second.status)).code, 0);
+  equal((await within("the second command exits", second.status)).code, 0);
   match(second.output, /^start \d+\nend\n$/);
-  await eventually("the first leads again", () => starts(first) === 2);
+  await eventually("the first candidate leads again", () => starts(first) === 2);
   first.kill("SIGTERM");
-  equal((await within("the end of the first", first.status)).code, 0);
+  equal((await within("the first command exits", first.status)).code, 0);
   deepEqual((await client.who("scheduler")).held, []);
 });
 
@@ -248,29 +264,36 @@ Deno.test("distrilock lead restarts a command that exits, and fails if the comma
     "-c",
     "echo ran; exit 3",
   ]);
-  await eventually("another run", () => crashing.output.startsWith("ran\nran\n"), 10_000);
+  await eventually("the command runs again", () => crashing.output.startsWith("ran\nran\n"), 10_000);
   match(crashing.errors, /The command exited with 3\. It will restart when this host is re-elected/);
   crashing.kill("SIGINT");
-  const { code } = await within("the end", crashing.status);
+  const { code } = await within("the command exits", crashing.status);
   ok(code === 130 || code === 3, String(code));
   equal((await runCommand(daemon.url, ["lead", "scheduler", "--", "/nowhere/to/be/found"])).code, 127);
   equal((await runCommand(daemon.url, ["lead", "scheduler"])).code, 64);
   await using holder = await connect(daemon.url);
   await using _lock = await holder.acquire("scheduler");
   await using waiting = startCommand(daemon.url, ["lead", "scheduler", "--", "true"]);
-  await eventually("the wait", async () => (await holder.who("scheduler")).waitingCount === 1);
-  await eventually("who is in the way", () => waiting.errors.includes('Waiting for "scheduler", held by'));
+  await eventually("the request is queued", async () => (await holder.who("scheduler")).waitingCount === 1);
+  await eventually(
+    "the CLI reports the blocker",
+    () => waiting.errors.includes('Waiting for "scheduler", held by'),
+  );
   waiting.kill("SIGTERM");
-  equal((await within("the end", waiting.status)).code, 143);
+  equal((await within("the command exits", waiting.status)).code, 143);
 });
 
 Deno.test("distrilock lead does not report its own exit code as that of a command it terminated", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using leader = startCommand(daemon.url, ["lead", "a", "--failover", "8", "--", "sh", "-c", SERVICE]);
-  await eventually("the start", () => leader.output.startsWith("start"));
+  await eventually("the command starts", () => leader.output.startsWith("start"));
   daemon.kill("SIGKILL");
-  await eventually("the message", () => leader.errors.includes("It will restart"), 20_000);
+  await eventually(
+    "the CLI reports the end of its term",
+    () => leader.errors.includes("It will restart"),
+    20_000,
+  );
   match(leader.errors, /The command exited\. It will restart/);
 });
 
@@ -278,14 +301,14 @@ Deno.test("lead aborts promptly during an outage, and the lock is released when 
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url, { grace: 60_000 });
-  const ending = new AbortController();
-  const campaign = client.lead("scheduler", { signal: ending.signal }, () => {
+  const controller = new AbortController();
+  const campaign = client.lead("scheduler", { signal: controller.signal }, () => {
     daemon.kill("SIGSTOP");
-    ending.abort();
+    controller.abort();
   });
-  await within("the end", campaign);
+  await within("the call settles", campaign);
   daemon.kill("SIGCONT");
-  await eventually("the release", async () => (await client.who("scheduler")).heldCount === 0);
+  await eventually("the lock is released", async () => (await client.who("scheduler")).heldCount === 0);
 });
 
 Deno.test("finished campaigns leak nothing, and a campaign on a closed client stops", async () => {
@@ -298,7 +321,7 @@ Deno.test("finished campaigns leak nothing, and a campaign on a closed client st
       await client.lead("a", { signal: AbortSignal.abort() }, () => {});
     }
   });
-  ok(waiting <= 1, `${waiting} wait for the end of the client`);
+  ok(waiting <= 1, `${waiting} callbacks remain on client.closed`);
   await client.close();
-  await within("it ends", client.lead("a", {}, () => {}));
+  await within("the campaign on the closed client ends", client.lead("a", {}, () => {}));
 });

@@ -13,7 +13,8 @@ for (const store of ["directory", "standalone", "etcd"]) {
     async fn() {
       using directory = temporaryDirectory();
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
-      const flags = cluster ? ["--etcd", cluster.urls] : store === "standalone" ? ["--standalone"] : [];
+      const flags = cluster ? ["--etcd", cluster.urls] : [];
+      if (store === "standalone") flags.push("--standalone");
       await using stack = new AsyncDisposableStack();
       const daemons: DaemonProcess[] = [];
       const start = async () => daemons.unshift(stack.use(await startDaemonProcess(directory.path, flags)));
@@ -21,7 +22,9 @@ for (const store of ["directory", "standalone", "etcd"]) {
       await using handler = startProgram(`
         const { key, token } = await createClient("${daemons[0]!.url}").lease("export", { ttl: "10m" });
         console.log(JSON.stringify({ key, token }));`);
-      const { key, token } = JSON.parse(await eventually("the lease", () => handler.output || undefined));
+      const { key, token } = JSON.parse(
+        await eventually("the handler prints its lease", () => handler.output || undefined),
+      );
       handler.kill("SIGKILL");
       for (const signal of ["SIGKILL", "SIGTERM"] as const) {
         daemons[0]!.kill(signal);
@@ -51,7 +54,7 @@ Deno.test("[P-114] a client finds a lease at whichever daemon of a directory has
   const lease = await worker.restoreLease("a", key);
   await rejects(worker.restoreLease("a", "wrong"), LockLostError);
   two.kill("SIGSTOP");
-  await within("the failure", rejects(lease.renew(), ConnectionError), 30_000);
+  await within("the renewal fails", rejects(lease.renew(), ConnectionError), 30_000);
   two.kill("SIGKILL");
   await two.status;
   await lease.release();
@@ -64,11 +67,11 @@ Deno.test("a wait for a lease continues through a server restart", async () => {
   await using client = createClient(first.url);
   const holder = await client.lease("a", { ttl: "10m" });
   const waiting = client.lease("a", { ttl: "10m" });
-  await eventually("the wait", async () => (await client.who("a")).waitingCount === 1);
+  await eventually("the request is queued", async () => (await client.who("a")).waitingCount === 1);
   first.kill("SIGTERM");
   await first.status;
   await using _second = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${first.tcpPort}`]);
   await holder.release();
-  const lease = await within("the grant", waiting);
+  const lease = await within("the lock is granted", waiting);
   ok(lease.remaining() > 500_000, "the lease has its whole TTL");
 });

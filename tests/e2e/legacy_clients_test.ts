@@ -9,48 +9,48 @@ import { type DaemonAddress, startDaemonProcess, temporaryDirectory } from "../s
 import { eventually } from "../support/eventually.ts";
 import { RawWebSocket } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool, runTool } from "../support/tools.ts";
 
 const TURNS = 5;
 
 /** Tries once to acquire `nightly` and runs `work` while holding it. Returns false if it was not acquired. */
-type Try = (place: DaemonAddress, work: () => Promise<void>) => Promise<boolean>;
+type Try = (daemon: DaemonAddress, work: () => Promise<void>) => Promise<boolean>;
 
 /** Reuses its connection between attempts until it is disconnected. */
 function textClient(): Try & Disposable {
   let peer: LinePeer | undefined;
-  const ask = async (line: string) => {
-    await peer!.say(peer!.encode(line), "whole");
-    const response = await peer!.hear();
+  const request = async (line: string) => {
+    await peer!.send(peer!.encode(line), "whole");
+    const response = await peer!.receive();
     if (response === undefined) throw new Deno.errors.UnexpectedEof();
     return response;
   };
   const tryOnce: Try = async ({ tcpPort }, work) => {
     peer ??= new LinePeer(await Deno.connect({ port: tcpPort }));
     try {
-      if (!(await ask("TRY nightly 60000 n")).startsWith("GIVE")) return false;
+      if (!(await request("TRY nightly 60000 n")).startsWith("GIVE")) return false;
       await work();
-      return await ask("OFF nightly n") === "NO n";
+      return await request("OFF nightly n") === "NO n";
     } catch (error) {
-      peer.leave();
+      peer.disconnect();
       peer = undefined;
       if (Object.values(Deno.errors).some((kind) => error instanceof kind)) return false;
       throw error;
     }
   };
-  return Object.assign(tryOnce, { [Symbol.dispose]: () => peer?.leave() });
+  return Object.assign(tryOnce, { [Symbol.dispose]: () => peer?.disconnect() });
 }
 
 /** Opens a connection per attempt and releases explicitly. */
-const jsonClient: Try = async (place, work) => {
-  using peer = await RawWebSocket.connect(place, "/distrilock");
-  const ask = async (Command: number) => {
+const jsonClient: Try = async (daemon, work) => {
+  using peer = await RawWebSocket.connect(daemon, "/distrilock");
+  const request = async (Command: number) => {
     await peer.sendText(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName: "nightly" }));
     return JSON.parse(new TextDecoder().decode((await peer.receive())?.payload)).Result === 2;
   };
-  if (!await ask(2)) return false;
+  if (!await request(2)) return false;
   await work();
-  return await ask(3);
+  return await request(3);
 };
 
 /** Releases by disconnecting. */
@@ -72,8 +72,8 @@ const gobClient: Try = async ({ tcpPort }, work) => {
   return true;
 };
 
-const dutchClient: Try = async (place, work) => {
-  const peer = new RestPeer(place);
+const dutchClient: Try = async (daemon, work) => {
+  const peer = new RestPeer(daemon);
   const { body: key } = await peer.request("GET /getLock/nightly");
   if (key === "false") return false;
   await work();
@@ -91,21 +91,23 @@ Deno.test("[T-1] [L-13] [D-1] legacy clients of all protocols exclude each other
     holders--;
     turns++;
   };
-  const playAll = (place: DaemonAddress) =>
+  const runAll = (daemon: DaemonAddress) =>
     Promise.all(clients.map(async ([kind, tryOnce]) => {
       for (let turn = 0; turn < TURNS; turn++) {
-        await eventually(`${kind} has its turn`, () => tryOnce(place, work));
+        await eventually(`the ${kind} client gets the lock`, () => tryOnce(daemon, work));
       }
     }));
-  for (let life = 1; life <= 2; life++) {
+  for (let round = 1; round <= 2; round++) {
     await using daemon = await startDaemonProcess(directory.path);
-    await playAll(daemon);
-    equal(turns, life * clients.length * TURNS);
+    await runAll(daemon);
+    equal(turns, round * clients.length * TURNS);
     daemon.kill("SIGKILL");
   }
 });
 
-Deno.test("[L-13] a Go client acquires locks and loses them on disconnect", async () => {
+Deno.test("[L-13] a Go client acquires locks and loses them on disconnect", {
+  ignore: !hasTool("go"),
+}, async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const program = fileURLToPath(new URL("../support/gob_client.go", import.meta.url));
@@ -115,10 +117,9 @@ Deno.test("[L-13] a Go client acquires locks and loses them on disconnect", asyn
       "run",
       program,
       `127.0.0.1:${daemon.tcpPort}`,
-      ...requested.flatMap((words) => words.split(" ")),
+      ...requested.flatMap((args) => args.split(" ")),
     ]);
-    if (!run) return;
-    deepEqual(run.text.trimEnd().split("\n"), [
+    deepEqual(run?.text.trimEnd().split("\n"), [
       "1 a 2  false",
       "2 a 2  true",
       "2 a 2 no-op true",

@@ -11,7 +11,7 @@ const WAITS_EACH = 500;
 /** Number of waits that each peer sends per batch. */
 const WAITS_AT_ONCE = 125;
 /** Peers that are disconnected midway, one per transport. */
-const CUT: readonly number[] = [4, 5];
+const DISCONNECTED_PEERS: readonly number[] = [4, 5];
 const TIMEOUT_MS = 40_000;
 /** Disables heartbeats, so that pings are not interleaved with the grants. */
 const NO_HEARTBEAT = ["--heartbeat", "0ms"];
@@ -25,7 +25,7 @@ function range(count: number, first = 0): number[] {
   return Array.from({ length: count }, (_, index) => first + index);
 }
 
-const stays = ({ peer }: { readonly peer: number }) => !CUT.includes(peer);
+const stays = ({ peer }: { readonly peer: number }) => !DISCONNECTED_PEERS.includes(peer);
 
 /** Pipelines requests without waiting for responses. */
 async function sendAll(peer: RawPeer, requests: readonly object[]): Promise<void> {
@@ -59,10 +59,10 @@ async function cancel(peers: readonly RawPeer[], waits: readonly Wait[]): Promis
   }
   for (const [peer, raw] of peers.entries()) {
     const ids = waits.filter((wait) => wait.peer === peer).map(({ id }) => id);
-    const heard = await Promise.all(range(2 * ids.length).map(() => raw.receive()));
-    const ended = heard.filter(({ error }) => error?.code === "CANCELLED").map(({ id }) => id);
+    const responses = await Promise.all(range(2 * ids.length).map(() => raw.receive()));
+    const ended = responses.filter(({ error }) => error?.code === "CANCELLED").map(({ id }) => id);
     deepEqual(ended, ids);
-    deepEqual(heard.filter(({ was }) => was === "waiting").map(({ request }) => request), ids);
+    deepEqual(responses.filter(({ was }) => was === "waiting").map(({ request }) => request), ids);
   }
 }
 
@@ -82,7 +82,7 @@ Deno.test("[I-16] [P-23] 10,000 waits are granted in FIFO order despite cancella
   const withdrawn = waits.filter((_, index) => index % 3 === 0);
   await cancel(peers, withdrawn);
 
-  const cutAt = Math.floor((waits.length - withdrawn.length) / 3);
+  const disconnectAt = Math.floor((waits.length - withdrawn.length) / 3);
   const granted: Wait[] = [];
   let token = 0;
   const serving = peers.map(async (raw, peer) => {
@@ -91,20 +91,20 @@ Deno.test("[I-16] [P-23] 10,000 waits are granted in FIFO order despite cancella
       ok(grant.token > token, "tokens of exclusive grants rise");
       token = grant.token;
       granted.push({ peer, id: grant.id });
-      if (granted.length === cutAt) CUT.forEach((cut) => peers[cut]?.end());
-      if (granted.length < cutAt || stays({ peer })) {
+      if (granted.length === disconnectAt) DISCONNECTED_PEERS.forEach((index) => peers[index]?.end());
+      if (granted.length < disconnectAt || stays({ peer })) {
         await raw.send({ id: 3_000_000 + grant.id, op: "release", lock: grant.id });
       }
     }
   });
   const last = holder.request({ id: 4, op: "acquire", name: NAME });
   await holder.request({ id: 5, op: "release", lock: 2 });
-  equal((await within("the last grant", last, TIMEOUT_MS)).ok, true);
+  equal((await within("the last waiter gets the lock", last, TIMEOUT_MS)).ok, true);
 
   const gone = new Set(withdrawn);
   const expected = waits.filter((wait) => !gone.has(wait));
   deepEqual(granted.filter(stays), expected.filter(stays));
-  deepEqual(granted.slice(0, cutAt), expected.slice(0, cutAt));
+  deepEqual(granted.slice(0, disconnectAt), expected.slice(0, disconnectAt));
   deepEqual((await holder.request({ id: 6, op: "who", name: NAME })).waitingCount, 0);
   for (const peer of peers) peer.end();
   await Promise.all(serving);
@@ -116,29 +116,29 @@ Deno.test("[P-13] a disconnect releases 5,000 locks immediately", async () => {
   await using other = await startDaemonProcess(directory.path, NO_HEARTBEAT);
   await using owner = await connectRaw(daemon, "tcp");
   await using successor = await connectRaw(daemon, "tcp");
-  await using stranger = await connectRaw(other, "tcp");
+  await using otherDaemonPeer = await connectRaw(other, "tcp");
   const ids = range(5_000, 2);
   const acquires = ids.map((id) => ({ id, op: "acquire", name: `many/${id}` }));
   const grantsOf = async (peer: RawPeer) => {
     for (const id of ids) equal((await peer.receive())?.lock, id);
   };
   await sendAll(owner, acquires);
-  await within("the grants", grantsOf(owner), TIMEOUT_MS);
+  await within("the owner gets every lock", grantsOf(owner), TIMEOUT_MS);
   await sendAll(successor, acquires);
   await barrier(successor, 10_000);
   const before = openSockets(daemon.pid);
   owner.end();
-  await within("the grants to the heir", grantsOf(successor), TIMEOUT_MS);
+  await within("the successor gets every lock", grantsOf(successor), TIMEOUT_MS);
   successor.end();
   await waitForSocketCount(before - 2, daemon.pid);
   // A leaked kernel lock would block these acquires forever. Grants may be out of order, because a request
   // waits briefly if the first daemon is removing its file.
-  await sendAll(stranger, acquires);
-  const heard: { readonly lock?: number }[] = [];
-  const hearAll = async () => {
-    for (const _ of ids) heard.push(await stranger.receive());
+  await sendAll(otherDaemonPeer, acquires);
+  const responses: { readonly lock?: number }[] = [];
+  const receiveAll = async () => {
+    for (const _ of ids) responses.push(await otherDaemonPeer.receive());
   };
-  await within("the grants of the other daemon", hearAll(), TIMEOUT_MS);
-  deepEqual(heard.filter(({ lock }) => lock === undefined), []);
-  deepEqual(heard.map(({ lock = 0 }) => lock).sort((a, b) => a - b), ids);
+  await within("the other daemon grants every lock", receiveAll(), TIMEOUT_MS);
+  deepEqual(responses.filter(({ lock }) => lock === undefined), []);
+  deepEqual(responses.map(({ lock = 0 }) => lock).sort((a, b) => a - b), ids);
 });

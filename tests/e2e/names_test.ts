@@ -2,7 +2,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
-import { overTcp } from "../support/hostile_input.ts";
+import { sendOverTcp } from "../support/hostile_input.ts";
 import { rawHttp } from "../support/raw_http.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket } from "../support/raw_web_socket.ts";
@@ -50,13 +50,13 @@ function below(folder: string): string[] {
 }
 
 Deno.test("no lock name creates or modifies a file outside the directory, in any protocol", async () => {
-  using external = temporaryDirectory();
-  const directory = `${external.path}/a/b/locks`;
+  using root = temporaryDirectory();
+  const directory = `${root.path}/a/b/locks`;
   Deno.mkdirSync(directory, { recursive: true });
   await using daemon = await startDaemon(directory);
   const ledger = () => Deno.statSync(`${directory}/.distrilock/ledger`).ino;
   const before = {
-    paths: below(external.path).filter((path) => !path.startsWith(directory)),
+    paths: below(root.path).filter((path) => !path.startsWith(directory)),
     ledger: ledger(),
   };
   await using peer = await connectRaw(daemon, "tcp");
@@ -67,7 +67,9 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
     if (response.ok) await peer.request({ id: id++, op: "release", lock: response.lock });
     else equal(response.error.code, "BAD_REQUEST", name);
     for (
-      const line of (await overTcp(daemon, [new TextEncoder().encode(`TRY ${name} 1000 n\n`)])).split("\n")
+      const line of (await sendOverTcp(daemon, [new TextEncoder().encode(`TRY ${name} 1000 n\n`)])).split(
+        "\n",
+      )
     ) {
       ok(/^(ERR .* BAD_REQUEST .*|GIVE n \d+|)$/.test(line), JSON.stringify(line));
     }
@@ -83,7 +85,7 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
       ok(status >= 200 && status < 500, `${status} ${path}`);
     }
   }
-  deepEqual(below(external.path).filter((path) => !path.startsWith(directory)), before.paths);
+  deepEqual(below(root.path).filter((path) => !path.startsWith(directory)), before.paths);
   equal(ledger(), before.ledger);
   deepEqual(
     [...Deno.readDirSync(directory)].filter(({ name, isFile }) =>

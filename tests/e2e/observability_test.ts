@@ -36,12 +36,14 @@ Deno.test("/metrics has exactly the documented metrics", async () => {
   await using daemon = await startDaemonProcess(directory.path);
   const { status, text, type } = await get(daemon.httpPort, "/metrics");
   deepEqual([status, type], [200, "text/plain; version=0.0.4; charset=utf-8"]);
-  const told = [...text.matchAll(/^# HELP (\S+) (.*)\n# TYPE \S+ (\S+)$/gm)].map(([, name, help, kind]) => ({
+  const exposed = [...text.matchAll(/^# HELP (\S+) (.*)\n# TYPE \S+ (\S+)$/gm)].map((
+    [, name, help, kind],
+  ) => ({
     name,
     kind,
     help,
   }));
-  deepEqual(told, documentedMetrics().map(({ name, kind, help }) => ({ name, kind, help })));
+  deepEqual(exposed, documentedMetrics().map(({ name, kind, help }) => ({ name, kind, help })));
 });
 
 Deno.test("every metric label is documented", async () => {
@@ -103,9 +105,9 @@ Deno.test("/metrics counts connections and watches rejected by a limit", async (
   equal((await third.request({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
   // Free a connection for the scrape.
   second.end();
-  const samples = await eventually("room for a scrape", async () => {
-    const told = await scrape(daemon.httpPort);
-    return told.has("distrilock_ready") && told;
+  const samples = await eventually("a scrape succeeds", async () => {
+    const scraped = await scrape(daemon.httpPort);
+    return scraped.has("distrilock_ready") && scraped;
   });
   ok((samples.get('distrilock_limit_refusals_total{limit="connections"}') ?? 0) >= 1);
   ok((samples.get('distrilock_connections_total{result="refused"}') ?? 0) >= 1);
@@ -180,7 +182,7 @@ Deno.test("a directory failure is logged with its path, which is hidden from cli
   const why = "ENOENT. If the lock directory was removed, restart the server.";
   await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message: `Cannot open a.lck: ${why}` });
   const line = await eventually(
-    "it is logged",
+    "the daemon logs the failure",
     () => daemon.log.find(({ event }) => event === "directory.failed"),
   );
   equal(line.error, `Cannot open ${directory}/a.lck: ${why}`);
@@ -207,14 +209,17 @@ Deno.test("[P-36] another daemon on the directory reports no expiry time, since 
   await using holder = await connect(one.url);
   await using other = await connect(two.url);
   const { token } = await holder.acquire("a", { ttl: 60_000 });
-  const seen = await eventually("the holder is known", async () => (await other.who("a")).externalHolder);
-  deepEqual([seen.token, seen.expires], [token, undefined]);
+  const externalHolder = await eventually(
+    "the external holder is reported",
+    async () => (await other.who("a")).externalHolder,
+  );
+  deepEqual([externalHolder.token, externalHolder.expires], [token, undefined]);
 });
 
 Deno.test("the event loop lag is measured while the daemon runs", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
-  await eventually("a beat of the event loop", async () => {
+  await eventually("the lag has been sampled", async () => {
     return ((await scrape(daemon.httpPort)).get("distrilock_event_loop_lag_seconds_count") ?? 0) > 0;
   });
 });
@@ -234,19 +239,10 @@ Deno.test("/metrics requires a read permission, while health checks are public",
     await response.body?.cancel();
     return response.status;
   };
-  deepEqual(
-    await Promise.all(
-      [testAccessKey("reader"), testAccessKey("writer"), testAccessKey("wrong"), undefined].map((accessKey) =>
-        statusFor("/metrics", accessKey)
-      ),
-    ),
-    [
-      200,
-      403,
-      401,
-      401,
-    ],
-  );
+  equal(await statusFor("/metrics", testAccessKey("reader")), 200);
+  equal(await statusFor("/metrics", testAccessKey("writer")), 403);
+  equal(await statusFor("/metrics", testAccessKey("wrong")), 401);
+  equal(await statusFor("/metrics"), 401);
   deepEqual([await statusFor("/livez"), await statusFor("/readyz")], [200, 200]);
 });
 
@@ -254,14 +250,8 @@ Deno.test("serve reports a port in use in one line and exits with 69", async () 
   using directory = temporaryDirectory();
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const taken = `127.0.0.1:${listener.addr.port}`;
-  for (
-    const ports of [["--address", taken, "--http-address", "off"], [
-      "--address",
-      "off",
-      "--http-address",
-      taken,
-    ]]
-  ) {
+  for (const [tcp, http] of [[taken, "off"], ["off", taken]] as const) {
+    const ports = ["--address", tcp, "--http-address", http];
     const { code, errors } = await runCommand("", ["serve", "--directory", directory.path, ...ports]);
     equal(code, 69, errors);
     match(errors, new RegExp(`^distrilock: Cannot listen on ${taken}: .*\n$`, "m"));
@@ -302,15 +292,15 @@ for (const store of ["directory", "etcd"]) {
       await using daemon = await startDaemon(directory.path, flags, { clock });
       await using client = await connect(daemon.url, { grace: 60_000 });
       await using _lock = await client.acquire("job", { ttl: 600_000 });
-      const told = async () => {
+      const timestamps = async () => {
         const state = JSON.parse((await get(daemon.httpPort, "/v1/names/job")).text);
         const { sessions } = JSON.parse((await get(daemon.httpPort, "/v1/sessions")).text);
         return [state.held[0].since, state.held[0].expires, sessions[0].since];
       };
-      const before = await told();
+      const before = await timestamps();
       // Step a day in each direction, as on a host without a battery-backed clock.
       for (aheadMs of [86_400_000, -86_400_000]) {
-        const after = await told();
+        const after = await timestamps();
         // A change of one second or more counts as a clock step.
         deepEqual(
           after.map((ms, index) => Math.round((ms - before[index]) / 10_000)),

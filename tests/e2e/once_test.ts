@@ -17,13 +17,15 @@ const WAYS: Readonly<Record<string, readonly string[]>> = {
 
 /** Simulates cron starting both jobs on several hosts. */
 async function runCronJobs(url: string, directory: string, hosts: number): Promise<void> {
-  const runs = Object.entries(WAYS).flatMap(([way, words]) =>
+  const runs = Object.entries(WAYS).flatMap(([way, args]) =>
     Array.from(
       { length: hosts },
-      () => runCommand(url, [...words, "--", "sh", "-c", `echo ran >> ${directory}/${way}`]),
+      () => runCommand(url, [...args, "--", "sh", "-c", `echo ran >> ${directory}/${way}`]),
     )
   );
-  for (const { code, errors } of await within("the night", Promise.all(runs), 60_000)) equal(code, 0, errors);
+  for (const { code, errors } of await within("all cron jobs exit", Promise.all(runs), 60_000)) {
+    equal(code, 0, errors);
+  }
 }
 
 for (const store of ["directory", "etcd"]) {
@@ -42,7 +44,7 @@ for (const store of ["directory", "etcd"]) {
         await runCronJobs(daemon.url, directory.path, 1);
         daemon.kill(signal);
         // Shutdown does not wait for minimum holds.
-        await within("the end of the daemon", daemon.status, 20_000);
+        await within("the daemon exits", daemon.status, 20_000);
         await using again = await startDaemonProcess(directory.path, flags);
         await runCronJobs(again.url, directory.path, 1);
         for (const way of Object.keys(WAYS)) {
@@ -55,21 +57,21 @@ for (const store of ["directory", "etcd"]) {
 
 Deno.test("[P-101] a job is due at its command's start time, even if no daemon was running then", async () => {
   using directory = temporaryDirectory();
-  const nobody = Deno.listen({ hostname: "127.0.0.1", port: 0 });
-  const { port } = nobody.addr;
+  const placeholder = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+  const { port } = placeholder.addr;
   await using command = startCommand(`distrilock://127.0.0.1:${port}`, [
     ...["once", "nightly", "--every", "100ms", "--connect-timeout", "1m"],
     ...["--", "true"],
   ]);
-  (await nobody.accept()).close();
-  nobody.close();
-  const askedMs = Date.now();
+  (await placeholder.accept()).close();
+  placeholder.close();
+  const invokedMs = Date.now();
   await using daemon = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${port}`]);
   equal((await command.status).code, 0, command.errors);
   await using client = await connect(daemon.url);
   const [job] = await client.jobs();
   // An invocation may be early by a twentieth of the period [P-107].
-  ok(job!.lastSuccess!.due <= askedMs + 5, "not when it reached the daemon");
+  ok(job!.lastSuccess!.due <= invokedMs + 5, "the due time does not depend on the connection time");
 });
 
 Deno.test("[P-101] a job retries an unavailable store for the configured time", async () => {
@@ -82,8 +84,8 @@ Deno.test("[P-101] a job retries an unavailable store for the configured time", 
   const once = (...options: readonly string[]) =>
     startCommand(daemon.url, ["once", `job${++count}`, "--schedule", "@yearly", ...options, "--", "true"]);
   await within(
-    "the refusal",
-    eventually("the store refuses", async () => {
+    "a job is refused",
+    eventually("the store is unavailable", async () => {
       await using impatient = once("-n", "--connect-timeout", "100ms");
       return (await impatient.status).code === 69;
     }),
@@ -91,18 +93,18 @@ Deno.test("[P-101] a job retries an unavailable store for the configured time", 
   );
   await using patient = once();
   Deno.renameSync(`${ledger}.away`, ledger);
-  equal((await within("its turn", patient.status, 30_000)).code, 0);
+  equal((await within("the command exits", patient.status, 30_000)).code, 0);
 });
 
 Deno.test("[P-102] [P-108] a failure shows on stderr, in the log, in metrics and in jobs", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
-  const run = (...words: string[]) => runCommand(daemon.url, words);
-  const once = (...words: string[]) => run("once", "nightly", "--schedule", "@yearly", ...words);
+  const run = (...args: string[]) => runCommand(daemon.url, args);
+  const once = (...args: string[]) => run("once", "nightly", "--schedule", "@yearly", ...args);
   const errors = 'distrilock: Job "nightly" failed with exit code 3.\n';
   deepEqual(await once("--", "sh", "-c", "exit 3"), { code: 3, output: "", errors });
   await eventually(
-    "the log",
+    "the daemon logs the failed job",
     () => daemon.log.some(({ event, exitCode }) => event === "job.failed" && exitCode === 3),
   );
   const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
@@ -136,7 +138,7 @@ Deno.test("[P-102] a job that traps SIGTERM and exits with 0 is interrupted, and
   deepEqual((await client.jobs())[0]?.runs.map(({ outcome }) => outcome), ["succeeded", "interrupted"]);
 });
 
-Deno.test("[P-101] once skips a completed job and waits for a running one", async () => {
+Deno.test("[smoke:jobs] [P-101] once skips a completed job and waits for a running one", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url, { name: "app1" });
@@ -180,7 +182,7 @@ async function openJob() {
     client,
     once: (flags: readonly string[], script: string, environment: Record<string, string> = {}) =>
       runCommand(daemon.url, ["once", "job", ...flags, "--", "sh", "-c", script], { environment }),
-    jobs: (...words: string[]) => runCommand(daemon.url, ["jobs", ...words]),
+    jobs: (...args: string[]) => runCommand(daemon.url, ["jobs", ...args]),
     latestRun: async () => (await client.jobs())[0]!.runs[0]!,
     [Symbol.asyncDispose]: () => resources.disposeAsync(),
   };
@@ -194,7 +196,7 @@ Deno.test("[P-120] once exits silently when its period ends behind a slow run", 
   const schedule = "* * * * * *";
   await job.client.once("job", { schedule }, async () => {
     deepEqual(
-      await within("the waiter", job.once(["--schedule", schedule], "echo ran"), 30_000),
+      await within("the waiting command exits", job.once(["--schedule", schedule], "echo ran"), 30_000),
       SILENT_SKIP,
     );
   });
@@ -245,9 +247,8 @@ Deno.test("[P-124] [P-125] a job can start with the next period, and be paused a
 Deno.test("[P-126] jobs shows the end of stderr, all of which still reaches the caller", async () => {
   await using job = await openJob();
   const script = "echo out; seq 50000 >&2; echo No space left on device >/dev/stderr; exit 3";
-  const stderr = `${
-    Array.from({ length: 50_000 }, (_, index) => index + 1).join("\n")
-  }\nNo space left on device\n`;
+  const numbers = Array.from({ length: 50_000 }, (_, index) => index + 1);
+  const stderr = `${numbers.join("\n")}\nNo space left on device\n`;
   const errors = `${stderr}distrilock: Job "job" failed with exit code 3.\n`;
   deepEqual(await job.once(YEARLY, script), { code: 3, output: "out\n", errors });
   equal((await job.latestRun()).error, stderr.slice(-2_048).trim());
@@ -265,7 +266,7 @@ Deno.test("[P-126] output keeps its order when stdout and stderr have one destin
   await using command = startCommand(daemon.url, ["once", "job", ...YEARLY, "--", "sh", "-c", script], {
     before,
   });
-  await within("the exit", command.status);
+  await within("the command exits", command.status);
   equal(command.output, Array.from({ length: 200 }, (_, index) => `${index + 1}\n`.repeat(2)).join(""));
 });
 
@@ -283,7 +284,7 @@ Deno.test("capturing stderr neither kills a background process nor waits for a d
   const awaitFile = `until [ -e ${job.path}/go ]; do sleep 0.1; done`;
   const flags = [...YEARLY, "--force"];
   const detached = job.once(flags, `(${awaitFile}) >/dev/null 2>&1 &`);
-  const result = await within("the end of the output", detached, 30_000)
+  const result = await within("the command's output closes", detached, 30_000)
     .finally(() => Deno.writeTextFileSync(`${job.path}/go`, ""));
   deepEqual(result, SILENT_SKIP);
   const afterCli = "while kill -0 $PPID 2>/dev/null; do sleep 0.1; done";
@@ -301,7 +302,11 @@ Deno.test({
     await using terminal = openTerminal({ DISTRILOCK_SERVER: job.daemon.url, NO_COLOR: "1" });
     const line = commandArgv(["once", "job", ...YEARLY]).join(" ");
     await terminal.type(`${line} -- sh -c 'echo secret >&2; test -t 2 && exit 5'\n`);
-    await eventually("the failure", () => terminal.screen.includes("failed with exit code 5"), 60_000);
+    await eventually(
+      "the terminal shows the failure",
+      () => terminal.screen.includes("failed with exit code 5"),
+      60_000,
+    );
     equal((await job.latestRun()).error, undefined);
   },
 });
@@ -313,7 +318,7 @@ Deno.test("[P-129] a job that --max-hold stops has timed out on stderr, in jobs 
   match(errors, /Job "job" timed out: it did not finish within --max-hold 4s\.\n$/);
   match((await job.jobs("job")).output, /failed .*timed out\n[^]*timed out [^]*copying/);
   const logged = await eventually(
-    "the log",
+    "the daemon logs the failed job",
     () => job.daemon.log.find(({ event }) => event === "job.failed"),
   );
   deepEqual([logged.outcome, "exitCode" in logged], ["timed-out", false]);

@@ -40,15 +40,15 @@ Deno.test("[P-85] cross-origin requests are rejected on every path and method", 
 
 Deno.test("[P-85] a rejected origin is logged, because the browser hides the reason", async () => {
   using directory = temporaryDirectory();
-  const told: unknown[] = [];
-  const warn = (event: string, fields?: LogFields) => void told.push(event, fields?.["reason"]);
+  const logged: unknown[] = [];
+  const warn = (event: string, fields?: LogFields) => void logged.push(event, fields?.["reason"]);
   await using daemon = await startDaemon(directory.path, [], { log: { ...SILENT_LOG, warn } });
-  const ask = ["GET /v1/ws HTTP/1.1", "Host: 127.0.0.1", "Origin: https://app.example", ...UPGRADE];
-  equal((await rawHttp(daemon.httpPort, ask)).status, 403);
-  equal((await rawHttp(daemon.httpPort, ["GET /v1/names HTTP/1.1", ...ask.slice(1, 3), ""])).status, 403);
-  equal(told.length, 2, "once a second");
-  equal(told[0], "http.origin_refused");
-  match(String(told[1]), /"https:\/\/app\.example" is not allowed\. Add it with --allow-origin/);
+  const request = ["GET /v1/ws HTTP/1.1", "Host: 127.0.0.1", "Origin: https://app.example", ...UPGRADE];
+  equal((await rawHttp(daemon.httpPort, request)).status, 403);
+  equal((await rawHttp(daemon.httpPort, ["GET /v1/names HTTP/1.1", ...request.slice(1, 3), ""])).status, 403);
+  equal(logged.length, 2, "only one refusal per second is logged");
+  equal(logged[0], "http.origin_refused");
+  match(String(logged[1]), /"https:\/\/app\.example" is not allowed\. Add it with --allow-origin/);
 });
 
 Deno.test("[P-85] DNS rebinding is rejected, and the daemon's own host names are accepted", async () => {
@@ -77,12 +77,12 @@ Deno.test("[L-12] the legacy WebSocket authenticates with a header or a subproto
     path,
     withLimit("refusalPauseMs", 1),
   ]);
-  const ask = (...lines: string[]) =>
+  const request = (...lines: string[]) =>
     rawHttp(daemon.httpPort, ["GET /distrilock HTTP/1.1", "Host: localhost", ...lines, ...UPGRADE]);
   const [good, bad] = [testAccessKey("alice"), testAccessKey("eve")];
-  equal((await ask(`Authorization: Bearer ${good}`)).status, 101);
-  equal((await ask(`authorization: bearer ${good}`)).status, 101);
-  const agreed = await ask(`Sec-WebSocket-Protocol: distrilock, bearer.${good}`);
+  equal((await request(`Authorization: Bearer ${good}`)).status, 101);
+  equal((await request(`authorization: bearer ${good}`)).status, 101);
+  const agreed = await request(`Sec-WebSocket-Protocol: distrilock, bearer.${good}`);
   equal(agreed.status, 101);
   match(agreed.text, /sec-websocket-protocol: distrilock\r\n/i);
   for (
@@ -98,7 +98,7 @@ Deno.test("[L-12] the legacy WebSocket authenticates with a header or a subproto
       ["Sec-WebSocket-Protocol: distrilock, bearer."],
     ]
   ) {
-    const response = await ask(...lines);
+    const response = await request(...lines);
     equal(response.status, 401, lines.join());
     match(response.text, /www-authenticate: bearer/i);
     ok(!response.text.includes(good) && !response.text.includes(bad));
@@ -124,7 +124,7 @@ Deno.test("[L-12] [P-84] an idle legacy WebSocket is closed when its access key 
   await new Promise((resolve) => idle.onopen = resolve);
   writeAccessKeys(path, { bob: "acquire:b*" });
   await daemon.daemon.reloads.get("access-keys")?.();
-  equal((await within("the end", closed)).wasClean, true);
+  equal((await within("the daemon closes the WebSocket", closed)).wasClean, true);
 });
 
 Deno.test("[P-85] an allowed origin can send requests and preflights, and read error responses", async () => {
@@ -135,9 +135,9 @@ Deno.test("[P-85] an allowed origin can send requests and preflights, and read e
   const origin = "https://app.example";
   const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1), "--allow-origin", origin];
   await using daemon = await startDaemon(directory.path, flags);
-  const ask = (line: string, ...lines: string[]) =>
+  const request = (line: string, ...lines: string[]) =>
     rawHttp(daemon.httpPort, [`${line} HTTP/1.1`, "Host: locks.example", `Origin: ${origin}`, ...lines]);
-  const preflight = await ask(
+  const preflight = await request(
     "OPTIONS /v1/locks",
     "Access-Control-Request-Method: POST",
     "Access-Control-Request-Headers: authorization,content-type",
@@ -145,7 +145,7 @@ Deno.test("[P-85] an allowed origin can send requests and preflights, and read e
   equal(preflight.status, 204);
   match(preflight.text, /access-control-allow-headers: .*authorization/i);
   for (const [accessKey, status] of [["alice", 200], ["eve", 401]] as const) {
-    const response = await ask("GET /v1/names", `Authorization: Bearer ${testAccessKey(accessKey)}`);
+    const response = await request("GET /v1/names", `Authorization: Bearer ${testAccessKey(accessKey)}`);
     equal(response.status, status);
     match(response.text, new RegExp(`access-control-allow-origin: ${origin}\r\n`, "i"));
     ok(!/access-control-allow-credentials/i.test(response.text));

@@ -13,11 +13,11 @@ import { DIE_WITH_PARENT } from "../support/tools.ts";
 const CLIENT = fileURLToPath(new URL("../../client/python/", import.meta.url));
 
 const python = hasPython();
-if (!python) console.warn("skipped: tests/e2e/python_test.ts needs python3, which is not here");
+if (!python) console.warn("skipped: tests/e2e/python_test.ts needs python3, which is not installed");
 
 Deno.test({
   name: "the Python client passes its tests against real daemons",
-  ignore: !python,
+  ignore: !python || !hasOpenssl(),
   fn: runPython,
 });
 
@@ -31,8 +31,8 @@ async function runPython(): Promise<void> {
   await using third = await startDaemonProcess(`${locks.path}/third`);
   await using fourth = await startDaemonProcess(`${locks.path}/fourth`);
   await using besidesFirst = await startDaemonProcess(`${locks.path}/first`);
-  const tls = hasOpenssl() ? makeCertificates(locks.path, "right") : undefined;
-  const flags = ["--access-keys", keys, ...(tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : [])];
+  const tls = makeCertificates(locks.path, "server");
+  const flags = ["--access-keys", keys, "--tls-cert", tls.cert, "--tls-key", tls.key];
   const mayRead = `--allow-read=${locks.path}`;
   await using guarded = await startDaemonProcess(`${locks.path}/guarded`, flags, {}, [mayRead]);
   using relay = await Relay.open(first.tcpPort);
@@ -44,8 +44,8 @@ async function runPython(): Promise<void> {
     env: {
       TEST_SERVERS: daemons.map(({ url }) => url).join(","),
       TEST_RELAY: `distrilock://127.0.0.1:${relay.port}`,
-      TEST_GUARDED: tls ? `distrilocks://localhost:${guarded.tcpPort}` : guarded.url,
-      TEST_CA: tls?.ca ?? "",
+      TEST_GUARDED: `distrilocks://localhost:${guarded.tcpPort}`,
+      TEST_CA: tls.ca,
       TEST_ACCESS_KEY: testAccessKey("alice"),
       TEST_DIRECTORY: directory.path,
       TEST_VERSION: SOFTWARE_VERSION,

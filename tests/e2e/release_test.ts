@@ -1,8 +1,8 @@
 // What a release needs besides the npm tarballs, which runtimes/server_package_test.ts covers.
 import { deepEqual } from "node:assert/strict";
-import { spawnSync } from "node:child_process";
 import { globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
+import { hasTool } from "../support/tools.ts";
 import { runProgram } from "./runtimes/toolbox.ts";
 
 const cwd = fileURLToPath(new URL("../../", import.meta.url));
@@ -15,9 +15,6 @@ Deno.test("deno publish --dry-run accepts the client, and publishes nothing else
   deepEqual([code, log.match(/(?<=Simulating publish of )@[^@]+/g)], [0, ["@distrilock/client"]], log);
 });
 
-const hasActionlint = spawnSync("actionlint", ["-version"]).status === 0;
-if (!hasActionlint) console.warn("skipped: workflow checks: actionlint is not installed");
-
-Deno.test("actionlint accepts the workflows", { ignore: !hasActionlint }, async () => {
+Deno.test("actionlint accepts the workflows", { ignore: !hasTool("actionlint") }, async () => {
   await runProgram("actionlint", globSync(".github/workflows/*.yml", { cwd }), { cwd });
 });

@@ -20,7 +20,7 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
   Deno.test(`[I-21] a changed byte in the journal of ${store} is reported, and can be repaired`, async () => {
     using directory = temporaryDirectory();
     const { path } = directory;
-    const run = (...words: string[]) => runCommand("", [...words, "--directory", path]);
+    const run = (...args: string[]) => runCommand("", [...args, "--directory", path]);
     const before = await startDaemonProcess(path, flags);
     const tokens = [];
     for (const name of "abc") tokens.push((await new RestPeer(before).acquire({ name, ttl: 600_000 })).token);
@@ -34,7 +34,7 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
     const refused = await run("serve", ...flags, "--address=127.0.0.1:0", "--http-address=off");
     equal(refused.code, 69);
     match(refused.errors, /is damaged: bad checksum .* Run "distrilock repair"/);
-    await rejects(startDaemonProcess(path, flags), /ended before it was ready/, "a restart does not hide it");
+    await rejects(startDaemonProcess(path, flags), /ended before it was ready/, "a second start fails too");
 
     match((await run("doctor", ...flags)).output, /fail +journal +the journal is damaged/);
 
@@ -50,3 +50,12 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
     deepEqual(locked, lockedAfterRepair);
   });
 }
+
+Deno.test("repair explains that managed etcd needs running servers", async () => {
+  using directory = temporaryDirectory();
+  // Nothing listens on port 1.
+  const flags = ["--etcd-managed", "127.0.0.1:1", "--etcd-data", directory.path];
+  const { code, errors } = await runCommand("", ["repair", ...flags]);
+  equal(code, 69, errors);
+  match(errors, /Cannot reach etcd .*ECONNREFUSED.* Start a majority of the servers/);
+});

@@ -48,13 +48,18 @@ async function restart(
 }
 
 /** Acquires, holds and releases locks until the test ends. */
-async function play(client: Client, random: Random, history: History, isOver: () => boolean): Promise<void> {
+async function runWorkload(
+  client: Client,
+  random: Random,
+  history: History,
+  isOver: () => boolean,
+): Promise<void> {
   while (!isOver()) {
     const [name, mode] = [oneOf(random, NAMES), oneOf(random, MODES)];
-    const ask = { what: `${mode} of ${name}`, outcomes: 0 };
-    history.asks.push(ask);
+    const request = { what: `${mode} of ${name}`, outcomes: 0 };
+    history.requests.push(request);
     const lock = await client.acquire(name, { mode });
-    ask.outcomes++;
+    request.outcomes++;
     const { token, signal } = lock;
     const hold = { name, mode, token, lives: [], fromMs: performance.now(), toMs: Infinity, lost: false };
     history.holds.push(hold);
@@ -69,35 +74,35 @@ async function play(client: Client, random: Random, history: History, isOver: ()
 for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 2]] as const) {
   Deno.test(`[I-1] [I-2] [I-6] [I-18] random locks on ${title} are neither lost nor granted twice across restarts`, async () => {
     const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
-    console.log(`restarts of seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
+    console.log(`restarts with seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
     using directory = temporaryDirectory();
     const daemons = await Promise.all(
       Array.from({ length: count }, () => startDaemonProcess(directory.path)),
     );
-    const history: History = { holds: [], asks: [] };
+    const history: History = { holds: [], requests: [] };
     let isOver = false;
     {
       await using clients = new AsyncDisposableStack();
-      const playing: Promise<void>[] = [];
+      const workloads: Promise<void>[] = [];
       for (let index = 0; index < CLIENTS; index++) {
         const servers = daemons.map(({ url }) => url);
         const client = clients.use(
           await connect(index % 2 === 0 ? servers : servers.toReversed(), { grace: 30_000 }),
         );
-        playing.push(play(client, randomFrom(seed + index), history, () => isOver));
+        workloads.push(runWorkload(client, randomFrom(seed + index), history, () => isOver));
       }
       for (let restarts = 0; restarts < RESTARTS; restarts++) {
         const before = history.holds.length;
         await eventually("locks are granted again", () => history.holds.length > before + CLIENTS);
-        const place = restarts % count;
-        daemons[place] = await restart(
-          daemons[place]!,
+        const index = restarts % count;
+        daemons[index] = await restart(
+          daemons[index]!,
           directory.path,
           restarts % 3 === 2 ? "SIGTERM" : "SIGKILL",
         );
       }
       isOver = true;
-      await Promise.all(playing);
+      await Promise.all(workloads);
     }
     for (const daemon of daemons) await daemon[Symbol.asyncDispose]();
     deepEqual(checkHistory(history), []);
@@ -118,10 +123,10 @@ Deno.test("[smoke:restart] [I-18] a job under distrilock lock keeps its fencing 
   };
   const { token } = await eventually("the job runs", async () => (await holderOf()).held[0]);
   await using next = startCommand(daemon.url, ["lock", "job", "--", "echo", "next"]);
-  await eventually("the next one waits", async () => (await holderOf()).waitingCount === 1);
+  await eventually("the second command is queued", async () => (await holderOf()).waitingCount === 1);
   for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
     daemon = await restart(daemon, directory.path, signal);
-    const report = await eventually("both are back", async () => {
+    const report = await eventually("the holder and the waiter have resumed", async () => {
       const report = await holderOf();
       return report.heldCount + report.waitingCount === 2 ? report : undefined;
     });
@@ -141,33 +146,33 @@ Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with 
   // This must work even when the detached session limit is reached.
   let daemon = await startDaemonProcess(directory.path, [withLimit("detachedSessionsMax", 0)]);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
-  const ask = async (method: string, path: string, key = "", body?: object) => {
+  const request = async (method: string, path: string, key = "", body?: object) => {
     const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`, {
       method,
       headers: { "distrilock-key": key, "content-type": "application/json" },
       body: body ? JSON.stringify(body) : null,
     });
-    return { status: response.status, answer: await response.json() };
+    return { status: response.status, json: await response.json() };
   };
-  const { answer: { lock, key, token } } = await ask("POST", "", undefined, { name: "a", ttl: 60_000 });
+  const { json: { lock, key, token } } = await request("POST", "", undefined, { name: "a", ttl: 60_000 });
   for (const signal of ["SIGKILL", "SIGTERM"] as const) {
     daemon = await restart(daemon, directory.path, signal);
-    const { status, answer } = await ask("POST", "", undefined, { name: "a", wait: 0 });
-    deepEqual([status, answer.code], [423, "BUSY"]);
-    equal((await ask("POST", `/${lock}/renew`, `${key}x`)).status, 404);
-    const verified = await ask("POST", `/${lock}/verify`, key);
-    deepEqual(verified, { status: 200, answer: { lock, token } });
-    ok((await ask("POST", `/${lock}/renew`, key)).answer.expires > Date.now() + 50_000);
+    const { status, json } = await request("POST", "", undefined, { name: "a", wait: 0 });
+    deepEqual([status, json.code], [423, "BUSY"]);
+    equal((await request("POST", `/${lock}/renew`, `${key}x`)).status, 404);
+    const verified = await request("POST", `/${lock}/verify`, key);
+    deepEqual(verified, { status: 200, json: { lock, token } });
+    ok((await request("POST", `/${lock}/renew`, key)).json.expires > Date.now() + 50_000);
   }
-  const { answer: { ttl } } = await ask("POST", `/${lock}/renew`, key);
+  const { json: { ttl } } = await request("POST", `/${lock}/renew`, key);
   equal(ttl, 60_000);
-  equal((await ask("DELETE", `/${lock}`, key)).status, 200);
-  equal((await ask("POST", "", undefined, { name: "a", wait: 0 })).status, 201);
-  const long = (await ask("POST", "", undefined, { name: "long", ttl: 7_200_000 })).answer;
+  equal((await request("DELETE", `/${lock}`, key)).status, 200);
+  equal((await request("POST", "", undefined, { name: "a", wait: 0 })).status, 201);
+  const long = (await request("POST", "", undefined, { name: "long", ttl: 7_200_000 })).json;
   daemon = await restart(daemon, directory.path, "SIGKILL");
-  const more = await ask("POST", "", long.key, { name: "more" });
+  const more = await request("POST", "", long.key, { name: "more" });
   equal(more.status, 201);
-  ok((await ask("POST", `/${long.lock}/renew`, long.key)).answer.expiresIn > 7_100_000);
+  ok((await request("POST", `/${long.lock}/renew`, long.key)).json.expiresIn > 7_100_000);
 });
 
 Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart", async () => {
@@ -200,7 +205,7 @@ Deno.test("[I-17] HTTP requests retry unreadable journals for the duration of th
   const searches: ((found: undefined) => void)[] = [];
   await using daemon = await startDaemon(directory.path, [], {
     createApp(parts) {
-      parts.sessions.store.adoptSession = (_id, _asker, done) => void searches.push(done);
+      parts.sessions.store.adoptSession = (_id, _client, done) => void searches.push(done);
       return createApp(parts);
     },
   });
@@ -208,17 +213,17 @@ Deno.test("[I-17] HTTP requests retry unreadable journals for the duration of th
   const grant = await peer.acquire({ name: "a" });
   await peer.release(grant);
   const { lock, key } = grant;
-  const ask = (wait: number) =>
+  const request = (wait: number) =>
     Promise.all([
       peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", wait } }),
       peer.request("POST /v1/locks", { key, body: { name: "b", wait } }),
       peer.request(`LOCK /terraform/c?wait=${wait}`, { body: { ID: "job" } }),
-    ].map(async (answer) => (await answer).status));
-  const patient = ask(60_000);
-  await eventually("both sessions are looked for", () => searches.length === 2);
-  deepEqual(await ask(0), [503, 503, 503]);
+    ].map(async (response) => (await response).status));
+  const waiting = request(60_000);
+  await eventually("the store searches for both sessions", () => searches.length === 2);
+  deepEqual(await request(0), [503, 503, 503]);
   for (const done of searches) done(undefined);
-  deepEqual(await patient, [404, 201, 200]);
+  deepEqual(await waiting, [404, 201, 200]);
 });
 
 Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", async () => {
@@ -270,18 +275,18 @@ Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and i
   await using peers = new AsyncDisposableStack();
   const hello = async (more: object) => {
     const peer = peers.use(await connectRaw(daemon, "tcp", { hello: false }));
-    return { peer, answer: await peer.request({ id: ++hellos, op: "hello", version: 1, ...more }) };
+    return { peer, json: await peer.request({ id: ++hellos, op: "hello", version: 1, ...more }) };
   };
   let hellos = 0;
-  const { peer: first, answer: { session, secret } } = await hello({ grace: 60_000 });
+  const { peer: first, json: { session, secret } } = await hello({ grace: 60_000 });
   await first.request({ id: 2, op: "acquire", name: "job" });
-  const ask = async (method: string, path: string, key = "", body = {}) => {
+  const request = async (method: string, path: string, key = "", body = {}) => {
     const headers = { "distrilock-key": key, "content-type": "application/json" };
     const url = `http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`;
     const response = await fetch(url, { method, headers, body: JSON.stringify(body) });
-    return { status: response.status, answer: await response.json() };
+    return { status: response.status, json: await response.json() };
   };
-  const { answer: { lock, key } } = await ask("POST", "", undefined, { name: "a", ttl: 60_000 });
+  const { json: { lock, key } } = await request("POST", "", undefined, { name: "a", ttl: 60_000 });
   daemon = await restart(daemon, directory.path, "SIGKILL");
   const { peer: plain } = await hello({});
   await plain.request({ id: 2, op: "acquire", name: "plain" });
@@ -289,26 +294,26 @@ Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and i
   equal((await plain.receive()).push, "draining");
   // The first resume recovers the dead daemon's session; the second resumes it from this daemon.
   for (const _ of [1, 2]) {
-    const { peer, answer } = await hello({ resume: { session, secret } });
-    deepEqual(answer.locks?.map(({ name }: { name: string }) => name), ["job"]);
+    const { peer, json } = await hello({ resume: { session, secret } });
+    deepEqual(json.locks?.map(({ name }: { name: string }) => name), ["job"]);
     await peer.send({ id: ++hellos, op: "acquire", name: "more", wait: 0 });
-    equal((await peer.receive()).ok, true, "no push came before it");
+    equal((await peer.receive()).ok, true, "no draining push precedes the response");
     await peer.request({ id: ++hellos, op: "release", lock: hellos - 1 });
     peer.end();
   }
-  equal((await ask("POST", `/${lock}/renew`, key)).status, 200);
-  equal((await ask("DELETE", `/${lock}`, key)).status, 200);
+  equal((await request("POST", `/${lock}/renew`, key)).status, 200);
+  equal((await request("DELETE", `/${lock}`, key)).status, 200);
   plain.end();
   equal((await daemon.status).code, 0);
   daemon = await startDaemonProcess(directory.path);
-  equal((await hello({ resume: { session, secret } })).answer.locks.length, 1);
+  equal((await hello({ resume: { session, secret } })).json.locks.length, 1);
 });
 
 Deno.test("[I-12] an HTTP lock granted after another client disconnects survives an immediate crash", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
-  const ask = (wait: number) =>
+  const request = (wait: number) =>
     fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks`, {
       method: "POST",
       headers: { "content-type": "application/json" },
@@ -316,8 +321,8 @@ Deno.test("[I-12] an HTTP lock granted after another client disconnects survives
     });
   const holder = await connect(daemon.url, { grace: 0 });
   await holder.acquire("a");
-  const granted = ask(10_000);
-  await eventually("it waits", async () => (await holder.who("a")).waitingCount === 1);
+  const granted = request(10_000);
+  await eventually("the request is queued", async () => (await holder.who("a")).waitingCount === 1);
   const over = granted.then(async ({ status, body }) => {
     daemon.kill("SIGKILL");
     await body?.cancel();
@@ -326,7 +331,7 @@ Deno.test("[I-12] an HTTP lock granted after another client disconnects survives
   await holder[Symbol.asyncDispose]();
   equal(await over, 201);
   daemon = await restart(daemon, directory.path, "SIGKILL");
-  const { status, body } = await ask(0);
+  const { status, body } = await request(0);
   await body?.cancel();
   equal(status, 423);
 });
@@ -355,8 +360,8 @@ for (const flags of [[], ["--standalone"]]) {
     const job = await one.acquire("job");
     await startJob(job, { schedule: "@yearly" }, performance.now());
     const kept = await other.acquire("kept", { atLeast: 60_000 });
-    const asked: string[] = [];
-    const yielding = await one.acquire("yielding", { onYield: ({ name }) => void asked.push(name) });
+    const yieldRequests: string[] = [];
+    const yielding = await one.acquire("yielding", { onYield: ({ name }) => void yieldRequests.push(name) });
     const valued = await one.acquire("valued");
     await valued.setValue("half");
     const reworked = await one.acquire("reworked", { mode: "PW" });
@@ -401,10 +406,10 @@ for (const flags of [[], ["--standalone"]]) {
     deepEqual((await third.acquire("reworked")).value, { text: "draft", valid: true });
     equal((await third.once("job", { schedule: "@yearly" }, () => {})).ran, false);
     const next = third.acquire("yielding");
-    await eventually("the holder is asked", () => asked.length > 0);
+    await eventually("onYield is called", () => yieldRequests.length > 0);
     await yielding.release();
     await next;
-    await eventually("its longest time is over", () => short.signal.aborted);
+    await eventually("the maximum hold expires", () => short.signal.aborted);
     equal(short.signal.reason.reason, "max-hold");
     ok(renewed.held);
   });
@@ -445,12 +450,12 @@ Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTT
   await peer.untilWaiting("terraform/a", 2);
   waits.push(convert());
   await eventually(
-    "a conversion",
+    "the conversion is queued",
     async () => (await peer.request("GET /v1/names/terraform/a")).body.held[1].convertingTo,
   );
   daemon.kill("SIGTERM");
-  const responses = await within("the refusals", Promise.all(waits));
-  responses.push(await within("a refusal", convert()));
+  const responses = await within("all waits are refused", Promise.all(waits));
+  responses.push(await within("the request is refused", convert()));
   responses.push(await peer.request("POST /v1/locks", { key, body: { name: "b" } }));
   deepEqual(responses.map(({ body }) => body.code), Array(5).fill("DRAINING"));
   equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
@@ -460,23 +465,23 @@ Deno.test("[H-52] [D-8] Terraform and DoubleDutch locks can be released after a 
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
-  const ask = async (method: string, path: string, body?: object) => {
+  const request = async (method: string, path: string, body?: object) => {
     const url = `http://127.0.0.1:${daemon.httpPort}/${path}`;
     const headers = { "content-type": "application/json" };
     const response = await fetch(url, { method, headers, body: body ? JSON.stringify(body) : null });
     return { status: response.status, text: await response.text() };
   };
   const [ours, theirs] = [{ ID: "1", Who: "ana@app1" }, { ID: "2", Who: "bob@app2" }];
-  equal((await ask("LOCK", "terraform/prod", ours)).status, 200);
-  const { text: key } = await ask("GET", "getLock/a");
+  equal((await request("LOCK", "terraform/prod", ours)).status, 200);
+  const { text: key } = await request("GET", "getLock/a");
   daemon = await restart(daemon, directory.path, "SIGKILL");
-  equal((await ask("LOCK", "terraform/prod", theirs)).status, 423);
-  equal((await ask("GET", "getLock/a")).text, "false");
-  equal((await ask("GET", `releaseLock/a/${key}`)).text, "released");
-  notEqual((await ask("GET", "getLock/a")).text, "false");
-  equal((await ask("UNLOCK", "terraform/prod", theirs)).status, 404);
-  equal((await ask("UNLOCK", "terraform/prod", ours)).status, 200);
-  equal((await ask("LOCK", "terraform/prod", theirs)).status, 200);
+  equal((await request("LOCK", "terraform/prod", theirs)).status, 423);
+  equal((await request("GET", "getLock/a")).text, "false");
+  equal((await request("GET", `releaseLock/a/${key}`)).text, "released");
+  notEqual((await request("GET", "getLock/a")).text, "false");
+  equal((await request("UNLOCK", "terraform/prod", theirs)).status, 404);
+  equal((await request("UNLOCK", "terraform/prod", ours)).status, 200);
+  equal((await request("LOCK", "terraform/prod", theirs)).status, 200);
 });
 
 Deno.test("[H-52] [H-53] after a restart, a Terraform state stays locked by its job unless forced", async () => {
@@ -518,7 +523,7 @@ for (const flags of [[], ["--standalone"]]) {
     const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });
     await rejects(breakIt(token - 1), { code: externalHolder ? "NOT_HELD" : "STALE_TOKEN" });
     const waiting = other.acquire("broken");
-    await eventually("it waits", async () => (await other.who("broken")).waitingCount === 1);
+    await eventually("the request is queued", async () => (await other.who("broken")).waitingCount === 1);
     deepEqual((await breakIt(token)).map((party) => party.session), [session]);
     await waiting;
     await rejects(breakIt(token), { code: "STALE_TOKEN" });
@@ -548,7 +553,7 @@ Deno.test("[I-18] a minimum hold expires on time across a restart", async () => 
   await other.acquire("kept", { wait: 8_000 });
   // Two daemons have rounded these times.
   const keptMs = await sinceOf(other) - firstMs;
-  ok(keptMs > 2_990, `the name was another's after ${keptMs} ms`);
+  ok(keptMs > 2_990, `the name was granted again after only ${keptMs} ms`);
 });
 
 Deno.test("[P-15] a closed session is gone after a restart, although its minimum hold remains", async () => {
@@ -583,8 +588,8 @@ Deno.test("[I-18] concurrent requests for one HTTP lock all get responses after 
       fetch(`${url()}/${lock}/${verb}`, { method: "POST", headers: own })
     ),
     fetch(url(), { method: "POST", headers: own, body: second }),
-  ].map(async (asked) => {
-    const response = await asked;
+  ].map(async (pending) => {
+    const response = await pending;
     await response.body?.cancel();
     return response.status;
   }));
@@ -617,10 +622,10 @@ Deno.test("[I-18] a waiter keeps its queue position even if the daemon was idle 
     // Avoid an unhandled rejection if the test fails early.
     wait.catch(() => {});
     waits.push(wait);
-    await eventually(`the ${reason} wait is written down`, () => isWritten(reason));
+    await eventually(`the ${reason} wait is in the journal`, () => isWritten(reason));
   }
   daemon = await restart(daemon, directory.path, "SIGKILL", flags);
-  await eventually("both wait", async () => (await holder.who("a")).waitingCount === 2);
+  await eventually("both requests are queued", async () => (await holder.who("a")).waitingCount === 2);
   await held.release();
   await Promise.all(waits);
   deepEqual(order, ["first", "second"]);
@@ -636,32 +641,38 @@ Deno.test("[P-56] a watch continues across a restart and reports the gap", async
   await watch.ready;
   daemon = await restart(daemon, directory.path, "SIGKILL");
   ok(await held.verify());
-  deepEqual((await within("the gap", watch.next())).value, { event: "resync" });
+  deepEqual((await within("the watch reports the gap", watch.next())).value, { event: "resync" });
   await using other = await connect(daemon.url);
   await other.acquire("w/1");
-  const { value } = await within("the next event", watch.next());
+  const { value } = await within("the next event arrives", watch.next());
   deepEqual(value?.event === "granted" && value.name, "w/1");
 });
 
-Deno.test("[I-18] locks and waits keep their remaining time when the daemon restarts in another time namespace", async () => {
-  if (Deno.uid() !== 0) return console.log("not tried: only root can make a time namespace");
-  using directory = temporaryDirectory();
-  await using before = await startDaemonProcess(directory.path);
-  await using one = await connect(before.url, { grace: 30_000 });
-  await using other = await connect(before.url, { grace: 30_000 });
-  const held = await one.acquire("held", { maxHold: 600_000 });
-  const expected = other.acquire("held", { wait: 600_000 });
-  await eventually("it waits", async () => (await one.who("held")).waitingCount === 1);
-  before.kill("SIGKILL");
-  await before.status;
-  // See time_namespaces(7).
-  const contained = ["unshare", "--time", "--monotonic", "3600", "--boottime", "7200"];
-  const address = `--address=127.0.0.1:${before.tcpPort}`;
-  await using _after = await startDaemonProcess(directory.path, [address], {}, [], contained);
-  ok(await within("the client is back", held.verify()));
-  await held.release();
-  ok((await within("the wait is granted", expected)).held);
-});
+Deno.test(
+  "[I-18] locks and waits keep their remaining time when the daemon restarts in another time namespace",
+  {
+    // Only root can create a time namespace.
+    ignore: Deno.uid() !== 0,
+  },
+  async () => {
+    using directory = temporaryDirectory();
+    await using before = await startDaemonProcess(directory.path);
+    await using one = await connect(before.url, { grace: 30_000 });
+    await using other = await connect(before.url, { grace: 30_000 });
+    const held = await one.acquire("held", { maxHold: 600_000 });
+    const waiting = other.acquire("held", { wait: 600_000 });
+    await eventually("the request is queued", async () => (await one.who("held")).waitingCount === 1);
+    before.kill("SIGKILL");
+    await before.status;
+    // See time_namespaces(7).
+    const contained = ["unshare", "--time", "--monotonic", "3600", "--boottime", "7200"];
+    const address = `--address=127.0.0.1:${before.tcpPort}`;
+    await using _after = await startDaemonProcess(directory.path, [address], {}, [], contained);
+    ok(await within("the client resumes its session", held.verify()));
+    await held.release();
+    ok((await within("the wait is granted", waiting)).held);
+  },
+);
 
 Deno.test("[I-18] a stopping daemon keeps its address while it waits for clients and owns their sessions", async () => {
   using directory = temporaryDirectory();
@@ -719,7 +730,7 @@ Deno.test("[P-51] [I-18] a draining daemon does not take over the session of a r
   await holder.request({ id: 4, op: "release", lock: 2 });
   while (await holder.receive());
   await guest.send({ id: 4, op: "verify", lock: 2 });
-  equal((await guest.receive())?.ok, true, "it is waited for, and not told to end its work");
+  equal((await guest.receive())?.ok, true, "the resumed session is served and gets no draining push");
   await leaving.daemon.stop();
   await using next = await startDaemon(directory.path);
   await using back = await connectRaw(next, "tcp", { hello: false });
@@ -737,7 +748,7 @@ Deno.test("[I-18] a job is not terminated by the drain of a daemon where it hold
   await using admin = await connect(other.url, { reconnect: false });
   void home.daemon.drain(true);
   await eventually(
-    "it has a second session",
+    "the job has connected to the other daemon",
     async () => (await Array.fromAsync(admin.administrator.sessions())).length === 2,
   );
   await other.daemon.drain(true);
@@ -752,24 +763,24 @@ for (const store of ["a directory", "etcd"]) {
     await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
     await using holder = await connectRaw(daemon, "tcp");
     const { token } = await holder.request({ id: 2, op: "acquire", name: "job" });
-    const run = async (...words: string[]) => {
-      await using command = startCommand(daemon.url, words);
+    const run = async (...args: string[]) => {
+      await using command = startCommand(daemon.url, args);
       return (await command.status).code;
     };
     equal(await run("drain"), 0);
-    const asks = [["verify", "job", `--token=${token}`], ["ls"], ["who", "job"], ["status"], ["drain"]];
-    deepEqual(await Promise.all(asks.map((words) => run(...words))), [0, 0, 0, 0, 0]);
+    const commands = [["verify", "job", `--token=${token}`], ["ls"], ["who", "job"], ["status"], ["drain"]];
+    deepEqual(await Promise.all(commands.map((args) => run(...args))), [0, 0, 0, 0, 0]);
     await using who = startCommand(daemon.url, ["who", "free"]);
     await who.status;
     equal(who.errors, 'distrilock: Lock "free" has no holders or waiters.\n');
     await using watch = startCommand(daemon.url, ["watch"]);
-    await eventually("it watches", () => watch.errors.includes("Watching"));
-    await using visitor = await connectRaw(daemon, "tcp", { hello: false });
-    equal((await visitor.request({ id: 1, op: "hello", version: 1, visit: true })).ok, true);
-    equal((await visitor.request({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
+    await eventually("the watch has started", () => watch.errors.includes("Watching"));
+    await using observer = await connectRaw(daemon, "tcp", { hello: false });
+    equal((await observer.request({ id: 1, op: "hello", version: 1, queryOnly: true })).ok, true);
+    equal((await observer.request({ id: 2, op: "acquire", name: "other" })).error.code, "DRAINING");
     equal(await run("break", "job", `--token=${token}`, "--reason=test"), 0);
-    await within("the end of the daemon", daemon.daemon.stopped);
-    await eventually("the watch has heard of it", () => watch.output.includes("broken"));
+    await within("the daemon exits", daemon.daemon.stopped);
+    await eventually("the watch reports the break", () => watch.output.includes("broken"));
   });
 
   Deno.test(`[P-51] a command without a grace period is terminated before the drain removes its lock (${store})`, async () => {
@@ -779,7 +790,7 @@ for (const store of ["a directory", "etcd"]) {
       await (store === "etcd" ? startOnEtcd({ flags }) : startDaemon(directory.path, flags));
     const script = ["sh", "-c", "echo runs; exec sleep 600"];
     await using job = startCommand(daemon.url, ["lock", "job", "--grace=0", "--", ...script]);
-    await eventually("it runs", () => job.output.includes("runs"));
+    await eventually("the command is running", () => job.output.includes("runs"));
     await daemon.daemon.drain();
     equal((await job.status).code, 76);
     ok(job.errors.includes("the server is shutting down. Terminating the command"), job.errors);
@@ -794,7 +805,7 @@ for (const store of ["a directory", "etcd"]) {
     await holder.request({ id: 3, op: "drain" });
     await using kick = startCommand(daemon.url, ["kick", session, "--reason=test"]);
     equal((await kick.status).code, 0, kick.errors);
-    await within("the end of the daemon", daemon.daemon.stopped);
+    await within("the daemon exits", daemon.daemon.stopped);
   });
 }
 
@@ -813,8 +824,8 @@ Deno.test("[I-18] verify waits for a restart and finds the lock of a client that
   equal((await verify.status).code, 0, verify.errors);
 });
 
-for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
-  Deno.test(`verify finds each of several holders at another daemon, even after it exits: ${JSON.stringify(terms)}`, async () => {
+for (const options of [{ mode: "PR" }, { slots: 3 }]) {
+  Deno.test(`verify finds each of several holders at another daemon, even after it exits: ${JSON.stringify(options)}`, async () => {
     using directory = temporaryDirectory();
     await using first = await startDaemon(directory.path);
     await using home = await startDaemon(directory.path);
@@ -825,7 +836,7 @@ for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
     );
     const locks = await Array.fromAsync(holders, async (holder) => {
       const { session } = await holder.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
-      const { token } = await holder.request({ id: 2, op: "acquire", name: "job", ...terms });
+      const { token } = await holder.request({ id: 2, op: "acquire", name: "job", ...options });
       return { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
     });
     const codes = (servers: string) =>
@@ -834,7 +845,7 @@ for (const terms of [{ mode: "PR" }, { slots: 3 }]) {
         return (await verify.status).code;
       }));
     await using watcher = await connect(first.url);
-    await eventually("one is noted", async () => (await watcher.who("job")).externalHolder);
+    await eventually("an external holder is reported", async () => (await watcher.who("job")).externalHolder);
     deepEqual(await codes(`${first.url},${home.url}`), [0, 0, 0]);
     await holders[0]!.request({ id: 3, op: "release", lock: 2 });
     deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
@@ -884,7 +895,10 @@ for (const request of ["renewal", "release", "grant over TCP", "grant over WebSo
       if (request.startsWith("grant")) shared = client.acquire("x", { mode: "PR" });
       else await rejects(request === "renewal" ? renew() : rest.release({ lock, key }), TypeError);
       const ended = daemon.status.then(({ code }) => code);
-      equal(await within("it ends", Promise.race([ended, shared?.then(() => "granted") ?? ended])), 70);
+      equal(
+        await within("the daemon exits", Promise.race([ended, shared?.then(() => "granted") ?? ended])),
+        70,
+      );
     }
     await using _next = await restart(daemon, directory.path);
     match(
@@ -901,8 +915,8 @@ Deno.test("[I-18] a lock whose file is busy during a resume is recovered later, 
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path);
   const url = `http://127.0.0.1:${first.httpPort}/v1/locks`;
-  const asked = { headers: { "Content-Type": "application/json" }, body: '{"name":"x","ttl":600000}' };
-  const { lock, key } = await (await fetch(url, { method: "POST", ...asked })).json();
+  const init = { headers: { "Content-Type": "application/json" }, body: '{"name":"x","ttl":600000}' };
+  const { lock, key } = await (await fetch(url, { method: "POST", ...init })).json();
   const renew = async () => {
     const response = await fetch(`${url}/${lock}/renew`, {
       method: "POST",
@@ -914,12 +928,15 @@ Deno.test("[I-18] a lock whose file is busy during a resume is recovered later, 
   {
     using stack = new DisposableStack();
     const fd = stack.adopt(LIBC.open(`${directory.path}/x.lck`, "existing"), (fd) => void LIBC.close(fd));
-    await eventually("the file is ours", () => LIBC.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END) === 0);
+    await eventually(
+      "the test holds the kernel lock",
+      () => LIBC.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END) === 0,
+    );
     deepEqual(await renew(), [503, "Cannot lock x.lck: another process has it locked. Retry later."]);
   }
   deepEqual(await renew(), [200, undefined]);
   const line = await eventually(
-    "it is logged",
+    "the daemon logs the failure",
     () => next.log.find(({ event }) => event === "directory.failed"),
   );
   equal(line.error, `Cannot lock ${directory.path}/x.lck: another process has it locked. Retry later.`);

@@ -35,7 +35,7 @@ Deno.test("[P-17] a paused client is detected and its lock passes to the next wa
   await using holder = await startHolderProcess(daemon.url, { name: "a" });
   await using successor = await connect(daemon.url);
   Deno.kill(holder.pid, "SIGSTOP");
-  const lock = await within("the lock of a paused client", successor.acquire("a"));
+  const lock = await within("the successor gets the paused client's lock", successor.acquire("a"));
   ok(lock.token > holder.token);
   Deno.kill(holder.pid, "SIGCONT");
 });
@@ -52,7 +52,7 @@ Deno.test("[P-15] [P-17] a session with a grace period survives a silent connect
   await peer.send({ id: 3, op: "acquire", name: "a" });
   await peer.request({ id: 4, op: "ping" });
   relay.freeze();
-  const state = await eventually("the daemon finds out", async () => {
+  const state = await eventually("the daemon detaches the session", async () => {
     for await (const session of holder.administrator.sessions()) {
       if (session.session === hello.session && session.state === "detached") return session;
     }
@@ -75,20 +75,21 @@ Deno.test("[P-15] [P-17] a session with a grace period survives a silent connect
 Deno.test("[P-15] a session resumes immediately, whether or not the daemon noticed the disconnect", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
+  const acquire = { id: 2, op: "acquire", name: "a" };
   let resume: object | undefined;
   let token: number | undefined;
   for (let round = 0; round < 20; round++) {
     const relay = await Relay.open(daemon.tcpPort);
-    const { peer, ...opened } = resume ? { peer: undefined, resume } : await connectWithGrace(relay, daemon);
-    resume = opened.resume;
-    const speaker = peer ?? await connectRaw({ ...daemon, tcpPort: relay.port }, "tcp", { hello: false });
-    await using _speaker = speaker;
-    if (!peer) {
-      const hello = await speaker.request({ id: round + 1, op: "hello", version: 1, resume });
-      deepEqual(hello.locks.map((lock: RawMessage) => [lock.lock, lock.token]), [[2, token]]);
+    await using peer = await connectRaw({ ...daemon, tcpPort: relay.port }, "tcp", { hello: false });
+    if (round === 0) {
+      const { session, secret } = await peer.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
+      resume = { session, secret };
+      token = (await peer.request(acquire)).token;
+    } else {
+      const { locks } = await peer.request({ id: round + 1, op: "hello", version: 1, resume });
+      deepEqual(locks.map((lock: RawMessage) => [lock.lock, lock.token]), [[2, token]]);
     }
-    token ??= (await speaker.request({ id: 2, op: "acquire", name: "a" })).token;
-    equal((await speaker.request({ id: 2, op: "acquire", name: "a" })).token, token);
+    equal((await peer.request(acquire)).token, token);
     relay[Symbol.dispose]();
   }
 });
@@ -102,7 +103,7 @@ Deno.test("[P-15] a paused client learns on waking that its lock is lost, and it
   await using _peer = peer;
   const grant = await peer.request({ id: 2, op: "acquire", name: "a", ttl: 500 });
   relay.freeze();
-  const lock = await within("the lock of a client that does not renew", successor.acquire("a"));
+  const lock = await within("the successor gets the expired lock", successor.acquire("a"));
   ok(lock.token > grant.token);
   await using again = await connectRaw(daemon, "tcp", { hello: false });
   const { locks, lost } = await again.request({ id: 1, op: "hello", version: 1, resume });
@@ -115,7 +116,7 @@ Deno.test("[P-17] a client disconnects from a stalled daemon", async () => {
   await using client = await connect(daemon.url, { grace: 0, reconnect: false });
   const lock = await client.acquire("a");
   daemon.kill("SIGSTOP");
-  const error = await within("the end of the session", client.closed);
+  const error = await within("the client closes", client.closed);
   match(error?.message ?? "", /no response from the server for 600 ms/);
   ok(lock.signal.aborted);
   daemon.kill("SIGCONT");
@@ -148,7 +149,7 @@ Deno.test("[P-49] a drain after SIGTERM also waits for holders with a grace peri
   equal((await plain.request({ id: 3, op: "release", lock: 2 })).ok, true);
   equal((await graced.receive())?.push, "draining");
   equal((await graced.request({ id: 3, op: "release", lock: 2 })).ok, true);
-  equal((await within("the end of the daemon", daemon.status)).code, 0);
+  equal((await within("the daemon exits", daemon.status)).code, 0);
 });
 
 Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without logging secrets", async () => {
@@ -171,7 +172,7 @@ Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without log
   const drain = await runCommand(daemon.url, ["drain"]);
   equal(drain.code, 0, drain.errors);
   // The detached session's lock delays shutdown only for its grace period.
-  const { code } = await within("the end of the daemon", daemon.status);
+  const { code } = await within("the daemon exits", daemon.status);
   equal(code, 0);
   const events = daemon.log.map(({ event }) => event);
   ok(events.includes("audit.session.kick") && events.includes("audit.daemon.drain"));

@@ -7,7 +7,7 @@ import {
   temporaryDirectory,
 } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { overTcp } from "../support/hostile_input.ts";
+import { sendOverTcp } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type RawMessage } from "../support/raw_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -17,7 +17,7 @@ const GOOD = testAccessKey("alice");
 const WRONG = ["wrong-access key-00000000000000000000", "short", "ü-not-ascii-ü", `long-${"l".repeat(600)}`];
 
 async function sendNative(daemon: DaemonProcess): Promise<string[]> {
-  const said: string[] = [];
+  const responses: string[] = [];
   for (const accessKey of [GOOD, ...WRONG, "two words", 7, { nested: WRONG[0] }]) {
     for (const transport of ["tcp", "websocket"] as const) {
       await using peer = await connectRaw(daemon, transport, { hello: false });
@@ -28,11 +28,11 @@ async function sendNative(daemon: DaemonProcess): Promise<string[]> {
         accessKey,
         grace: 1_000,
       });
-      said.push(JSON.stringify(hello));
+      responses.push(JSON.stringify(hello));
       peer.end();
     }
   }
-  return said;
+  return responses;
 }
 
 async function sendText(daemon: DaemonProcess): Promise<string[]> {
@@ -43,14 +43,14 @@ async function sendText(daemon: DaemonProcess): Promise<string[]> {
     `AUTH ${accessKey}\n`,
     `AUTH n ${accessKey} x\n`,
   ]);
-  const said = await Promise.all(lines.map((line) => overTcp(daemon, [encoder.encode(line)])));
+  const responses = await Promise.all(lines.map((line) => sendOverTcp(daemon, [encoder.encode(line)])));
   // Require a response despite the half-close, or the search for secrets would pass trivially.
-  for (const answer of said) notEqual(answer, "");
-  return said;
+  for (const response of responses) notEqual(response, "");
+  return responses;
 }
 
 async function sendHttp({ httpPort }: DaemonProcess): Promise<string[]> {
-  const said: string[] = [];
+  const responses: string[] = [];
   for (const accessKey of [GOOD, ...WRONG.filter((one) => !one.startsWith("ü"))]) {
     for (
       const lines of [
@@ -61,21 +61,21 @@ async function sendHttp({ httpPort }: DaemonProcess): Promise<string[]> {
         ["GET /v1/status HTTP/1.1", `Authorization: ${accessKey}`],
         ["POST /v1/status HTTP/1.1", `Authorization: Bearer ${accessKey}`],
       ]
-    ) said.push((await rawHttp(httpPort, [lines[0] ?? "", "Host: localhost", ...lines.slice(1)])).text);
+    ) responses.push((await rawHttp(httpPort, [lines[0] ?? "", "Host: localhost", ...lines.slice(1)])).text);
   }
-  return said;
+  return responses;
 }
 
 /** Resumes a session, and returns its secret and the daemon's responses. */
-async function resumeOnce(daemon: DaemonProcess): Promise<{ secret: string; said: string[] }> {
-  const said: string[] = [];
-  const ask = async (fields: object) => {
+async function resumeOnce(daemon: DaemonProcess): Promise<{ secret: string; responses: string[] }> {
+  const responses: string[] = [];
+  const sendHello = async (fields: object) => {
     const peer = await connectRaw(daemon, "tcp", { hello: false });
-    const answer = await peer.request({ id: 1, op: "hello", version: 1, accessKey: GOOD, ...fields });
-    return { peer, answer };
+    const response = await peer.request({ id: 1, op: "hello", version: 1, accessKey: GOOD, ...fields });
+    return { peer, response };
   };
-  const { peer, answer: { session, secret, ...rest } } = await ask({ grace: 60_000 });
-  said.push(JSON.stringify(rest));
+  const { peer, response: { session, secret, ...rest } } = await sendHello({ grace: 60_000 });
+  responses.push(JSON.stringify(rest));
   peer.end();
   await peer[Symbol.asyncDispose]();
   for (
@@ -87,11 +87,11 @@ async function resumeOnce(daemon: DaemonProcess): Promise<{ secret: string; said
       { session, secret, more: 1 },
     ]
   ) {
-    const again = await ask({ resume });
-    said.push(JSON.stringify(again.answer));
+    const again = await sendHello({ resume });
+    responses.push(JSON.stringify(again.response));
     await again.peer[Symbol.asyncDispose]();
   }
-  return { secret, said };
+  return { secret, responses };
 }
 
 Deno.test("[P-80] access keys and secrets never appear in responses, logs or audit records", async () => {
@@ -105,8 +105,8 @@ Deno.test("[P-80] access keys and secrets never appear in responses, logs or aud
     "--log-level",
     "debug",
   ]);
-  const { secret, said } = await resumeOnce(daemon);
-  said.push(...await sendNative(daemon), ...await sendText(daemon), ...await sendHttp(daemon));
+  const { secret, responses } = await resumeOnce(daemon);
+  responses.push(...await sendNative(daemon), ...await sendText(daemon), ...await sendHttp(daemon));
   Deno.writeTextFileSync(accessKeys, `alice ${GOOD} read:*\n`);
   daemon.kill("SIGHUP");
   await eventually(
@@ -114,7 +114,7 @@ Deno.test("[P-80] access keys and secrets never appear in responses, logs or aud
     () => daemon.log.find(({ event }) => event === "daemon.reload_failed"),
   );
   ok(daemon.log.some(({ event }) => event === "access.refused"));
-  const everything = [...said, ...daemon.log.map((line) => JSON.stringify(line))].join("\n");
+  const everything = [...responses, ...daemon.log.map((line) => JSON.stringify(line))].join("\n");
   // Session ids are public and nonces are echoed, so both are excluded. Search for prefixes, because messages
   // truncate long strings.
   const secrets = [GOOD, secret, ...WRONG.filter((accessKey) => accessKey !== "short")].map((accessKey) =>
@@ -140,8 +140,8 @@ Deno.test("peer input cannot inject fields or lines into logs or responses", asy
     equal(held.error?.code, /\p{Cc}/u.test(ending) ? "BAD_REQUEST" : undefined);
     if (broken.ok === false) equal(broken.error.code, "BAD_REQUEST");
     await admin.request({ id: id++, op: "releaseAll" });
-    const answer = await overTcp(daemon, [new TextEncoder().encode(`TRY x${ending}y 1000 n\n`)]);
-    for (const line of answer.split("\n")) ok(/^(ERR|GIVE|NO|$)/.test(line), JSON.stringify(line));
+    const response = await sendOverTcp(daemon, [new TextEncoder().encode(`TRY x${ending}y 1000 n\n`)]);
+    for (const line of response.split("\n")) ok(/^(ERR|GIVE|NO|$)/.test(line), JSON.stringify(line));
     await rawHttp(daemon.httpPort, [
       `GET /x${encodeURIComponent(ending)}${encodeURIComponent(forged)} HTTP/1.1`,
       "Host: localhost",

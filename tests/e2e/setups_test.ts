@@ -5,7 +5,7 @@ import { temporaryDirectory } from "../support/daemon.ts";
 import { NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually } from "../support/eventually.ts";
 import { commandsOf } from "../support/guides.ts";
-import { holding, Machines, NO_MACHINES } from "../support/machines.ts";
+import { holdCommand, Machines, NO_MACHINES } from "../support/machines.ts";
 
 const HOSTS = ["app1", "app2"];
 /** An external etcd that requires client certificates. */
@@ -71,7 +71,7 @@ Deno.test("one daemon for several hosts", { ignore }, async (test) => {
       );
     }
     match(await run(nightly(HOSTS, "ssh root@lock1 systemctl restart distrilock")), ONE_HOST);
-    equal(await run(nightly(HOSTS)), "", "nor do hosts whose clocks are behind");
+    equal(await run(nightly(HOSTS)), "", "later invocations do not repeat the job");
     match(await run("ssh root@app1 distrilock jobs nightly"), /nightly +ok[^]*succeeded +root@app/);
   });
 
@@ -145,12 +145,12 @@ Deno.test("three daemons: a job keeps its lock when one host dies and is replace
   match(await machines.must(`${packages}\n${setUp}`), /^alone$/m);
   await untilExit(machines, "ssh root@lock2 distrilock status --check");
 
-  const job = machines.run(`ssh root@app1 '${holding("job")}'`);
+  const job = machines.run(`ssh root@app1 '${holdCommand("job")}'`);
   await untilExit(machines, "ssh root@app1 test -e /tmp/begun");
   await machines.crash("lock1");
   // etcd is unavailable until the remaining members elect a leader.
   const rival = await machines.run("ssh root@lock2 distrilock lock job --wait 5s -- true");
-  equal(rival.code, 75, `app1 has it: ${rival.errors}`);
+  equal(rival.code, 75, `app1 still holds the lock: ${rival.errors}`);
 
   const [removeMember, replace = ""] = commandsOf("deployment/high-availability", "Replace a server");
   await machines.must(

@@ -15,7 +15,7 @@ import { eventually, within } from "../support/eventually.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
 import { RestPeer } from "../support/rest_peer.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool, runTool } from "../support/tools.ts";
 import { withLimit } from "../support/limits.ts";
 
 const { who: WHO, renew: RENEW } = DirectoryStore.prototype;
@@ -34,14 +34,14 @@ type Ports = Pick<DaemonProcess, "tcpPort" | "httpPort">;
 
 /** A TCP or WebSocket peer that sends requests and never reads. */
 interface NonReadingPeer extends Disposable {
-  say(frames: readonly string[]): Promise<void>;
+  send(frames: readonly string[]): Promise<void>;
 }
 
-const DEAF_PEERS: Readonly<Record<string, (daemon: Ports) => Promise<NonReadingPeer>>> = {
+const NON_READING_PEERS: Readonly<Record<string, (daemon: Ports) => Promise<NonReadingPeer>>> = {
   async tcp({ tcpPort }) {
     const socket = await Deno.connect({ port: tcpPort });
     return {
-      say: (frames) => writeAll(socket, ENCODER.encode(frames.map((frame) => `${frame}\n`).join(""))),
+      send: (frames) => writeAll(socket, ENCODER.encode(frames.map((frame) => `${frame}\n`).join(""))),
       [Symbol.dispose]: () => socket.close(),
     };
   },
@@ -49,7 +49,7 @@ const DEAF_PEERS: Readonly<Record<string, (daemon: Ports) => Promise<NonReadingP
     const peer = await RawWebSocket.connect(daemon);
     const frame = (text: string) => webSocketBytes({ opcode: OPCODE.text, payload: ENCODER.encode(text) });
     return {
-      say: async (frames) => {
+      send: async (frames) => {
         for (const text of frames) await peer.write(frame(text));
       },
       [Symbol.dispose]: () => peer[Symbol.dispose](),
@@ -80,17 +80,22 @@ function memoryOf(pid: number, field: "VmRSS" | "VmHWM" = "VmRSS"): number {
   return Number(kilobytes) * 1_024;
 }
 
-Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its container's memory", async () => {
-  const script = `mount -t tmpfs none /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory &&
-    echo ${
-    64 * 2 ** 20
-  } | tee /sys/fs/cgroup/memory.max >/sys/fs/cgroup/memory/memory.limit_in_bytes && exec "$@"`;
-  const contained = ["-rm", "sh", "-c", script, "sh"];
-  const tried = await runTool("unshare", [...contained, "true"]);
-  if (tried?.code !== 0) return console.log("not tried: mount namespaces cannot be made here");
+const FAKE_CGROUP_SCRIPT = [
+  "mount -t tmpfs none /sys/fs/cgroup",
+  "mkdir /sys/fs/cgroup/memory",
+  `echo ${64 * 2 ** 20} | tee /sys/fs/cgroup/memory.max >/sys/fs/cgroup/memory/memory.limit_in_bytes`,
+  'exec "$@"',
+].join(" && ");
+/** Arguments of `unshare` that make a program see a cgroup memory limit of 64 MiB. */
+const SMALL_CONTAINER = ["-rm", "sh", "-c", FAKE_CGROUP_SCRIPT, "sh"];
+const canFakeCgroup = (await runTool("unshare", [...SMALL_CONTAINER, "true"]))?.code === 0;
+
+Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its container's memory", {
+  ignore: !canFakeCgroup,
+}, async () => {
   using directory = temporaryDirectory();
   const start = (...flags: string[]) =>
-    startDaemonProcess(directory.path, flags, {}, [], ["unshare", ...contained]);
+    startDaemonProcess(directory.path, flags, {}, [], ["unshare", ...SMALL_CONTAINER]);
   await using daemon = await start();
   await using client = await connect(daemon.url);
   const hoard = async () => {
@@ -98,8 +103,8 @@ Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its contai
   };
   await rejects(hoard, { code: "LIMIT", message: /reached its quota \(\d+ of 1024, limit: locksMax/ });
   await using configured = await start("--connections-max=200");
-  const limitsOf = async (asked: DaemonProcess) => {
-    const { body: { limits } } = await new RestPeer(asked).request("GET /v1/status");
+  const limitsOf = async (server: DaemonProcess) => {
+    const { body: { limits } } = await new RestPeer(server).request("GET /v1/status");
     return [limits.connectionsMax, limits.connectionsPerAddressMax];
   };
   deepEqual(await limitsOf(daemon), [64, 48]);
@@ -126,12 +131,12 @@ Deno.test("a queued HTTP release is executed even if its client has disconnected
   await using daemon = await startDaemonProcess(directory.path);
   const peer = new RestPeer(daemon);
   const { lock, key } = await peer.acquire({ name: "a", ttl: 600_000 });
-  let answers = 0;
+  let responseCount = 0;
   const before = Array.from({ length: 100 }, async () => {
     await peer.request("DELETE /v1/locks/a.1", { headers: { accept: SLOW_ACCEPT } });
-    answers++;
+    responseCount++;
   });
-  await eventually("the first of the others are answered", () => answers > 20);
+  await eventually("the daemon is working on the backlog", () => responseCount > 20);
   await sendAndDisconnect(daemon, `DELETE /v1/locks/${lock}`, `Distrilock-Key: ${key}`);
   await Promise.all(before);
   await peer.acquire({ name: "a", wait: 10_000 });
@@ -167,35 +172,44 @@ Deno.test("[H-17] a client that does not read the end of its event stream is dis
 Deno.test("[P-60] a text protocol wait does not retain its whole input line", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startWithSmallHeap(directory.path);
-  await using polite = await connect(daemon.url);
+  await using client = await connect(daemon.url);
   const names = Array.from({ length: 2_500 }, (_, index) => `a-name-of-some-length-${index}`);
-  await Promise.all(names.map((name) => polite.acquire(name)));
+  await Promise.all(names.map((name) => client.acquire(name)));
   using peer = await Deno.connect({ port: daemon.tcpPort });
   await writeAll(peer, ENCODER.encode("HELLO 1 n\n"));
   for (const name of names) {
     await writeAll(peer, ENCODER.encode(`ON ${name} ${"0".repeat(60_000)}1000 a-nonce-of-some-length\n`));
   }
-  await eventually("all wait", async () => (await polite.who(names.at(-1)!)).waitingCount === 1);
+  await eventually(
+    "all requests are queued",
+    async () => (await client.who(names.at(-1)!)).waitingCount === 1,
+  );
 });
 
-for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
+for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`[P-60] a client that does not read is disconnected, and its lock passes on (${transport})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using client = await connect(daemon.url);
-    using nonReader = await connectDeaf(daemon);
-    await nonReader.say([HELLO, '{"id":2,"op":"acquire","name":"job"}']);
-    await eventually("the deaf peer has its lock", async () => (await client.who("job")).heldCount === 1);
+    using nonReader = await connectNonReader(daemon);
+    await nonReader.send([HELLO, '{"id":2,"op":"acquire","name":"job"}']);
+    await eventually(
+      "the non-reading peer holds its lock",
+      async () => (await client.who("job")).heldCount === 1,
+    );
     const waiter = client.acquire("job");
     // 30 MB of unread grants overflows the socket buffers on both sides.
     const configs = await Promise.all([..."01234"].map((digit) => client.acquire(`config${digit}`)));
     for (const config of configs) await config.setValue("\u0001".repeat(1_024));
-    await nonReader.say(Array.from({ length: 5_000 }, (_, index) => {
+    await nonReader.send(Array.from({ length: 5_000 }, (_, index) => {
       return `{"id":${index + 3},"op":"acquire","name":"config${index % 5}","mode":"PR"}`;
     }));
-    await eventually("its waits", async () => (await client.who("config4")).waitingCount === 1_000);
+    await eventually(
+      "the peer's requests are queued",
+      async () => (await client.who("config4")).waitingCount === 1_000,
+    );
     for (const config of configs) await config.release();
-    equal((await within("the grant", waiter)).held, true);
+    equal((await within("the lock is granted", waiter)).held, true);
     equal((await client.who("config0")).heldCount, 0);
     ok(daemon.log.some(({ event, reason }) => event === "connection.dropped" && reason === "slow reader"));
     const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
@@ -203,19 +217,25 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
   });
 }
 
-for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
+for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`others cannot take the lock of a client that does not read for a while (${transport})`, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
     await using _holders = await holdWithLongReasons(daemon, "busy");
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
-    using nonReader = await connectDeaf(daemon);
+    using nonReader = await connectNonReader(daemon);
     const waits = Array.from({ length: 1_500 }, (_, index) => {
       return `{"id":${index + 3},"op":"acquire","name":"busy","wait":${500 + index % 500}}`;
     });
-    await nonReader.say([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}', ...waits]);
-    await eventually("its waits begin", async () => (await client.who("busy")).waitingCount > 0);
-    await eventually("its waits are over", async () => (await client.who("busy")).waitingCount === 0);
+    await nonReader.send([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}', ...waits]);
+    await eventually(
+      "the peer's requests are queued",
+      async () => (await client.who("busy")).waitingCount > 0,
+    );
+    await eventually(
+      "the peer's waits have timed out",
+      async () => (await client.who("busy")).waitingCount === 0,
+    );
     await beginManyWaits(client, "job");
     equal((await client.who("job")).heldCount, 1);
     ok(daemon.log.every(({ event }) => event !== "connection.dropped"));
@@ -225,11 +245,14 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
-    using nonReader = await connectDeaf(daemon);
-    await nonReader.say([HELLO, '{"id":2,"op":"watch"}']);
+    using nonReader = await connectNonReader(daemon);
+    await nonReader.send([HELLO, '{"id":2,"op":"watch"}']);
     for (const id of [3, 4, 5]) {
-      await nonReader.say([`{"id":${id},"op":"acquire","name":"job${id}"}`]);
-      await eventually(`its lock ${id}`, async () => (await client.who(`job${id}`)).heldCount === 1);
+      await nonReader.send([`{"id":${id},"op":"acquire","name":"job${id}"}`]);
+      await eventually(
+        `the peer holds lock ${id}`,
+        async () => (await client.who(`job${id}`)).heldCount === 1,
+      );
       if (id === 3) await beginManyWaits(client, "job3");
     }
   });
@@ -245,13 +268,13 @@ for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
       await client.acquire("long", { mode: "CR", reason: LONG_TEXT, labels });
     }
     const next = await client.acquire("next");
-    using nonReader = await connectDeaf(daemon);
-    await nonReader.say([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}']);
-    await nonReader.say(['{"id":3,"op":"acquire","name":"next"}']);
-    await eventually("it waits", async () => (await client.who("next")).waitingCount === 1);
+    using nonReader = await connectNonReader(daemon);
+    await nonReader.send([HELLO, '{"id":2,"op":"acquire","name":"job","yield":true}']);
+    await nonReader.send(['{"id":3,"op":"acquire","name":"next"}']);
+    await eventually("the request is queued", async () => (await client.who("next")).waitingCount === 1);
     // Fill the socket buffers, so that the response is queued in the daemon.
     await beginManyWaits(client, "job");
-    await nonReader.say(['{"id":4,"op":"who","name":"long"}']);
+    await nonReader.send(['{"id":4,"op":"who","name":"long"}']);
     await waitForIdleDaemon(daemon);
     await next.release();
     equal((await client.who("next")).heldCount, 1, JSON.stringify(daemon.log.slice(-3)));
@@ -278,9 +301,9 @@ Deno.test("a WebSocket peer that resumes reading gets its buffered grant without
   for (const text of [HELLO, '{"id":2,"op":"who","name":"long"}', '{"id":3,"op":"acquire","name":"job"}']) {
     await peer.sendText(text);
   }
-  await eventually("its lock", async () => (await client.who("job")).heldCount === 1);
+  await eventually("the peer holds its lock", async () => (await client.who("job")).heldCount === 1);
   for (const id of [1, 2, 3]) {
-    const frame = await within(`answer ${id}`, peer.receive());
+    const frame = await within(`response ${id} arrives`, peer.receive());
     equal(JSON.parse(new TextDecoder().decode(frame?.payload)).id, id);
   }
 });
@@ -293,44 +316,45 @@ Deno.test("a peer that does not read gets backpressure and loses no responses", 
   const before = memoryOf(daemon.pid);
   const socket = await Deno.connect({ port: daemon.tcpPort });
   const ids = Array.from({ length: 10_000 }, (_, index) => index + 2);
-  const asks = ids.map((id) => `{"id":${id},"op":"who","name":"busy"}\n`).join("");
+  const requests = ids.map((id) => `{"id":${id},"op":"who","name":"busy"}\n`).join("");
   // The responses total 120 MB. Backpressure leaves requests in the socket buffers, so this write completes
   // only once the peer reads.
-  const saying = writeAll(socket, ENCODER.encode(`${HELLO}\n${asks}`));
-  const heardIds: number[] = [];
-  const { promise: heldUp, resolve: startReading } = Promise.withResolvers<void>();
+  const sending = writeAll(socket, ENCODER.encode(`${HELLO}\n${requests}`));
+  const receivedIds: number[] = [];
+  const { promise: mayRead, resolve: startReading } = Promise.withResolvers<void>();
   const reading = (async () => {
-    await heldUp;
+    await mayRead;
     let rest = "";
     const decoder = new TextDecoder();
     for (const buffer = new Uint8Array(1 << 20);;) {
       const count = await socket.read(buffer) ?? 0;
       const lines = (rest + decoder.decode(buffer.subarray(0, count), { stream: true })).split("\n");
       rest = lines.pop() ?? "";
-      heardIds.push(...lines.map((line) => JSON.parse(line).id));
-      if (count === 0 || heardIds.length === ids.length + 1) return;
+      receivedIds.push(...lines.map((line) => JSON.parse(line).id));
+      if (count === 0 || receivedIds.length === ids.length + 1) return;
     }
   })();
   await waitForIdleDaemon(daemon);
   await client.request("other", () => {});
-  ok(memoryOf(daemon.pid) - before < 64 * 2 ** 20, "the answers are not kept in the daemon's memory");
+  ok(memoryOf(daemon.pid) - before < 64 * 2 ** 20, "the daemon does not buffer the responses");
   startReading();
-  await within("all answers", reading, 30_000);
-  await saying;
-  deepEqual(heardIds, [1, ...ids]);
+  await within("all responses arrive", reading, 30_000);
+  await sending;
+  deepEqual(receivedIds, [1, ...ids]);
   socket.close();
 });
 
 /** Waits until the daemon stops using CPU, which means that backpressure is in effect. */
 async function waitForIdleDaemon({ pid }: DaemonProcess): Promise<void> {
+  // The utime and stime fields of proc_pid_stat(5).
   const ticks = () =>
     Deno.readTextFileSync(`/proc/${pid}/stat`).split(") ")[1]?.split(" ").slice(11, 13).join();
-  let [last, still] = [ticks(), 0];
-  await eventually("the daemon rests", () => {
+  let [last, idlePolls] = [ticks(), 0];
+  await eventually("the daemon is idle", () => {
     const now = ticks();
-    still = now === last ? still + 1 : 0;
+    idlePolls = now === last ? idlePolls + 1 : 0;
     last = now;
-    return still > 20;
+    return idlePolls > 20;
   }, 30_000);
 }
 
@@ -365,24 +389,24 @@ Deno.test("[P-60] a pipelining WebSocket gets backpressure and receives all resp
   await peer.write(new Uint8Array(frames.flat()));
   await waitForIdleDaemon(daemon);
   for (const id of [1, ...ids]) {
-    const frame = await within("the next answer", peer.receive());
+    const frame = await within("the next response arrives", peer.receive());
     equal(JSON.parse(new TextDecoder().decode(frame?.payload)).id, id);
   }
 });
 
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-86] too many pending requests throttle only their own client (${transport})`, async () => {
-    const answered = Promise.withResolvers<void>();
-    const asked: string[] = [];
-    let isHeldUp = true;
+    const backlogCleared = Promise.withResolvers<void>();
+    const whoCallers: string[] = [];
+    let isThrottled = true;
     const overrides: Partial<DirectoryStore> = {
-      who(this: DirectoryStore, ...command) {
-        asked.push(command[0]);
-        WHO.apply(this, command);
+      who(this: DirectoryStore, ...args) {
+        whoCallers.push(args[0]);
+        WHO.apply(this, args);
       },
       backlogOf(session: string): Promise<void> | undefined {
-        const isMuch = asked.filter((asker) => asker === session).length >= 3;
-        return isMuch && isHeldUp ? answered.promise : undefined;
+        const hasBacklog = whoCallers.filter((caller) => caller === session).length >= 3;
+        return hasBacklog && isThrottled ? backlogCleared.promise : undefined;
       },
     };
     await using daemon = await startWithSlowStore(overrides);
@@ -392,35 +416,36 @@ for (const transport of TRANSPORTS) {
     for (const id of ids) await peer.send({ id, op: "who", name: "x" });
     for (const id of ids.slice(0, 3)) equal((await peer.receive())?.id, id);
     for (const id of [2, 3]) equal((await other.request({ id, op: "who", name: "x" })).ok, true);
-    equal(asked.length, 5);
-    isHeldUp = false;
-    answered.resolve();
+    equal(whoCallers.length, 5);
+    isThrottled = false;
+    backlogCleared.resolve();
     for (const id of ids.slice(3)) equal((await peer.receive())?.id, id);
   });
 }
 
-for (const [transport, connectDeaf] of Object.entries(DEAF_PEERS)) {
+for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`[P-17] a paused client loses its lock even while under backpressure (${transport})`, async () => {
-    const asked: string[] = [];
+    const whoCallers: string[] = [];
     const delayed: (() => void)[] = [];
     const overrides: Partial<DirectoryStore> = {
-      who(this: DirectoryStore, ...command) {
-        asked.push(command[0]);
+      who(this: DirectoryStore, ...args) {
+        whoCallers.push(args[0]);
         // The store responds only after all requests have been read.
-        if (delayed.push(() => WHO.apply(this, command)) === 50) delayed.forEach((respond) => respond());
+        delayed.push(() => WHO.apply(this, args));
+        if (delayed.length === 50) delayed.forEach((respond) => respond());
       },
       backlogOf(session: string): Promise<void> | undefined {
-        return asked[49] === session ? answered.promise : undefined;
+        return whoCallers[49] === session ? backlogCleared.promise : undefined;
       },
     };
-    const answered = Promise.withResolvers<void>();
+    const backlogCleared = Promise.withResolvers<void>();
     await using daemon = await startWithSlowStore(overrides, ["--heartbeat=500ms"]);
-    using _atLast = { [Symbol.dispose]: answered.resolve };
+    using _clearBacklog = { [Symbol.dispose]: backlogCleared.resolve };
     await using _holders = await holdWithLongReasons(daemon, "busy", 80);
-    using peer = await connectDeaf(daemon);
+    using peer = await connectNonReader(daemon);
     const whos = Array.from({ length: 50 }, (_, index) => `{"id":${index + 3},"op":"who","name":"busy"}`);
-    await peer.say([HELLO, '{"id":2,"op":"acquire","name":"job"}', ...whos]);
-    await eventually("it is held up", () => asked.length === whos.length);
+    await peer.send([HELLO, '{"id":2,"op":"acquire","name":"job"}', ...whos]);
+    await eventually("the peer is throttled", () => whoCallers.length === whos.length);
     await using successor = await connect(daemon.url);
     await successor.acquire("job", { wait: 10_000 });
   });
@@ -430,9 +455,9 @@ Deno.test("[I-11] [H-23] renewals from disconnected clients neither accumulate n
   const begun: (() => void)[] = [];
   let isSlow = true;
   const overrides: Partial<DirectoryStore> = {
-    renew(this: DirectoryStore, ...command) {
-      if (isSlow) begun.push(() => RENEW.apply(this, command));
-      else RENEW.apply(this, command);
+    renew(this: DirectoryStore, ...args) {
+      if (isSlow) begun.push(() => RENEW.apply(this, args));
+      else RENEW.apply(this, args);
     },
     backlogOf(): Promise<void> | undefined {
       return begun.length >= 300 ? Promise.resolve() : undefined;
@@ -448,8 +473,8 @@ Deno.test("[I-11] [H-23] renewals from disconnected clients neither accumulate n
   }
   isSlow = false;
   deepEqual([await renew(a), await renew(b)], [429, 200]);
-  for (const goOn of begun) goOn();
-  await eventually("it is renewed again", async () => await renew(a) === 200);
+  for (const resume of begun) resume();
+  await eventually("a renewal succeeds again", async () => await renew(a) === 200);
 });
 
 for (const transport of TRANSPORTS) {
@@ -464,18 +489,18 @@ for (const transport of TRANSPORTS) {
   });
 
   Deno.test(`[P-15] a disconnect during a pending resume is detected (${transport})`, async () => {
-    const asked = Promise.withResolvers<Parameters<DirectoryStore["adoptSession"]>[1]>();
+    const adoption = Promise.withResolvers<Parameters<DirectoryStore["adoptSession"]>[1]>();
     const overrides: Partial<DirectoryStore> = {
       adoptSession(...[, client]): void {
-        asked.resolve(client);
+        adoption.resolve(client);
       },
     };
     await using daemon = await startWithSlowStore(overrides, [withLimit("helloTimeoutMs", 3_600_000)]);
     await using peer = await connectRaw(daemon, transport, { hello: false });
     await peer.send(RESUME);
-    const { isConnected } = await asked.promise;
+    const { isConnected } = await adoption.promise;
     peer.end();
-    await eventually("its session is left where it is", () => isConnected?.() === false);
+    await eventually("the store sees the disconnect", () => isConnected?.() === false);
   });
 }
 
@@ -489,8 +514,10 @@ for (const transport of TRANSPORTS) {
     await Promise.all(ids.map((id) => peer.send({ id, op: "who", name: "busy" })));
     for (const id of ids) {
       let message;
-      // The daemon pings a client that has been silent for half of the etcd lease.
-      do message = await within("the next response", peer.receive()); while (message?.push === "ping");
+      // The daemon pings a client that has been silent for half of `--cluster-validity`.
+      do message = await within("the next response arrives", peer.receive()); while (
+        message?.push === "ping"
+      );
       equal(message?.id, id, JSON.stringify(message)?.slice(0, 200));
     }
   });
@@ -502,17 +529,17 @@ Deno.test("a drain is not blocked by peers that neither read nor disconnect", as
   const holders = await holdWithLongReasons(daemon, "busy");
   const whos = Array.from({ length: 3_000 }, (_, index) => `{"id":${index + 2},"op":"who","name":"busy"}`);
   using tcp = await Deno.connect({ port: daemon.tcpPort });
-  const saying = writeAll(tcp, ENCODER.encode(`${HELLO}\n${whos.join("\n")}\n`));
+  const sending = writeAll(tcp, ENCODER.encode(`${HELLO}\n${whos.join("\n")}\n`));
   using webSocket = await RawWebSocket.connect(daemon);
   await webSocket.sendText(HELLO);
-  using _stranger = await Deno.connect({ port: daemon.tcpPort });
+  using _unauthenticated = await Deno.connect({ port: daemon.tcpPort });
   using halfHttp = await Deno.connect({ port: daemon.httpPort });
   await halfHttp.write(ENCODER.encode("GET /v1/ws HTTP/1.1\r\nHost: "));
   await waitForIdleDaemon(daemon);
   await holders[Symbol.asyncDispose]();
   daemon.kill("SIGTERM");
-  equal((await within("the exit", daemon.status)).code, 0);
-  await saying.catch((error) => match(error.name, /ConnectionReset|BrokenPipe/));
+  equal((await within("the daemon exits", daemon.status)).code, 0);
+  await sending.catch((error) => match(error.name, /ConnectionReset|BrokenPipe/));
 });
 
 Deno.test("[P-61] closed connections leak nothing, whether or not their peers notice", async () => {
@@ -529,7 +556,7 @@ Deno.test("[P-61] closed connections leak nothing, whether or not their peers no
   using halfClosed = await Deno.connect({ port: daemon.tcpPort });
   await writeAll(halfClosed, ENCODER.encode(`${HELLO}\n${waits.join("\n")}\n`));
   await eventually("the waits begin", async () => (await client.who("busy")).waitingCount > 0);
-  await eventually("the waits are over", async () => (await client.who("busy")).waitingCount === 0);
+  await eventually("the waits have timed out", async () => (await client.who("busy")).waitingCount === 0);
   await halfClosed.closeWrite();
   using faulty = await Deno.connect({ port: daemon.tcpPort });
   await writeAll(faulty, ENCODER.encode("faulty\n"));
@@ -543,15 +570,16 @@ Deno.test("[P-61] closed connections leak nothing, whether or not their peers no
   await waitForSocketCount(before, daemon.pid);
 });
 
-Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", async () => {
+Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", {
+  ignore: !hasTool("ss"),
+}, async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   for (const [scheme, port] of [["distrilock", daemon.tcpPort], ["ws", daemon.httpPort]]) {
     await using client = await connect(`${scheme}://127.0.0.1:${port}`);
     await Promise.all(Array.from({ length: 10_000 }, () => client.who("n".repeat(200))));
     const run = await runTool("ss", ["-Htm", "state", "established", `sport = :${port}`]);
-    if (!run) return;
-    ok(/\brb131072,.*\btb131072,/.test(run.text), run.text);
+    match(run?.text ?? "", /\brb131072,.*\btb131072,/);
   }
 });
 

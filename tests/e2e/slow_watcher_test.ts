@@ -24,8 +24,8 @@ Deno.test("[P-62] a stalled watcher stays connected and gets a resync when it re
   const decoder = new TextDecoder();
   const read = async () => {
     const buffer = new Uint8Array(1 << 20);
-    const count = await within("more to read", socket.read(buffer));
-    ok(count !== null, "the connection was not cut");
+    const count = await within("more data arrives", socket.read(buffer));
+    ok(count !== null, "the watcher is still connected");
     const lines = (rest + decoder.decode(buffer.subarray(0, count), { stream: true })).split("\n");
     rest = lines.pop() ?? "";
     return lines.map((line) => JSON.parse(line));
@@ -45,7 +45,7 @@ Deno.test("[P-62] a stalled watcher stays connected and gets a resync when it re
     for (const push of await read()) {
       // On a slow machine the daemon may send a ping in between.
       if (push.push === "ping") continue;
-      equal(push.seq, ++seq, "no number is missing");
+      equal(push.seq, ++seq, "sequence numbers have no gaps");
       if (push.push === "resync") resyncs++;
       else isOver = push.name.startsWith("after/");
     }

@@ -5,7 +5,7 @@ import { openDirectory } from "../../server/embedded.ts";
 import { runCommand } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory, WITHOUT_FFI } from "../support/daemon.ts";
 
-Deno.test("[I-1] [I-2] the two kinds exclude each other, and pass on values and token order after kill -9", async () => {
+Deno.test("[smoke:standalone] [I-1] [I-2] standalone and directory stores exclude each other, and pass on values and token order after kill -9", async () => {
   using directory = temporaryDirectory();
   let token = 0;
   for (const store of ["standalone", "directory", "standalone"]) {
@@ -18,7 +18,8 @@ Deno.test("[I-1] [I-2] the two kinds exclude each other, and pass on values and 
     await using lock = await client.acquire("a");
     ok(lock.token > token);
     equal(lock.value?.text, token === 0 ? undefined : `${token}`);
-    await lock.setValue(`${token = lock.token}`);
+    token = lock.token;
+    await lock.setValue(`${token}`);
   }
 });
 
@@ -44,7 +45,7 @@ Deno.test("100,000 names leave five files, apart from the history", async () => 
   deepEqual(namesIn(`${directory.path}/.distrilock`), ["ledger", "owner", "secret", "sessions", "values"]);
 });
 
-Deno.test("[I-2] raise-tokens raises the tokens of both kinds, never lowers them, and needs a stopped server", async () => {
+Deno.test("[I-2] raise-tokens raises the tokens of both stores, never lowers them, and needs a stopped server", async () => {
   using directory = temporaryDirectory();
   const raise = (token: number) =>
     runCommand("", ["raise-tokens", `${token}`, "--directory", directory.path]);

@@ -8,12 +8,12 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { MODES } from "../../client/protocol/modes.ts";
 import { CLEANUP_INTERVAL_MS, IDLE_FILE_MS } from "../../server/store/directory/local_arbiter.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
-import { GRACED } from "../support/mark_scenario.ts";
+import { WITH_GRACE } from "../support/mark_scenario.ts";
 import { type FixtureDaemon, StoreFixture } from "../support/store_fixture.ts";
 
 const python = hasPython();
 if (!python) {
-  console.warn("skipped: tests/e2e/store_foreign_test.ts needs python3, which is not here");
+  console.warn("skipped: tests/e2e/store_foreign_test.ts needs python3, which is not installed");
 }
 
 /** Returns the modes that the daemon can currently acquire. */
@@ -61,8 +61,8 @@ foreignTest(
   "after a restart, only the lock whose file a foreign program took is lost",
   async (fixture, foreign) => {
     const one = fixture.daemon({ saves: true });
-    const token = one.grant(1, "EX", GRACED);
-    one.grant(2, "EX", { ...GRACED, name: "y" });
+    const token = one.grant(1, "EX", WITH_GRACE);
+    one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
     one.kill();
     equal(await foreign.lock("shared"), "locked");
     const next = fixture.daemon({ saves: true });
@@ -75,7 +75,7 @@ foreignTest(
   "each resume waits briefly for a foreign lock, even after an earlier resume timed out",
   async (fixture, foreign) => {
     const one = fixture.daemon({ saves: true });
-    for (const session of ["first", "second"]) one.grant(1, "PR", { ...GRACED, session });
+    for (const session of ["first", "second"]) one.grant(1, "PR", { ...WITH_GRACE, session });
     one.kill();
     equal(await foreign.lock("exclusive"), "locked");
     const next = fixture.daemon({ saves: true });
@@ -83,7 +83,10 @@ foreignTest(
     using _ = { [Symbol.dispose]: () => void (Atomics.wait = wait) };
     for (const session of ["first", "second"]) {
       let hasWaited = false;
-      Atomics.wait = () => (hasWaited = true, "timed-out");
+      Atomics.wait = () => {
+        hasWaited = true;
+        return "timed-out";
+      };
       fixture.nowMs++;
       deepEqual([next.adopt(session)?.lost.length, hasWaited], [1, true]);
     }
@@ -145,5 +148,9 @@ foreignTest("a file created by a foreign program is not removed while in use", a
   daemon.close();
   deepEqual(fixture.lockFiles(), ["x.lck"]);
   equal(await foreign.lock("exclusive"), "locked");
-  equal(fixture.daemon().refusal(1, "EX"), "BUSY", "both still mean the same file");
+  equal(
+    fixture.daemon().refusal(1, "EX"),
+    "BUSY",
+    "the daemon and the foreign program still lock the same file",
+  );
 });

@@ -1,7 +1,7 @@
 /**
  * Processes race for locks whose files are unlinked on every release, a classic way to lose mutual exclusion.
- * The test was seen to fail without the `links` check after a claim, and with files unlinked without an EX
- * claim.
+ * The test was seen to fail without the `links` check after a kernel lock, and with files unlinked without an
+ * EX kernel lock.
  *
  * @module
  */
@@ -35,14 +35,14 @@ Deno.test("[P-22] [P-24] three processes that keep unlinking lock files never ho
     for (const name of ["a", "b"]) {
       const lines = Deno.readTextFileSync(`${directory}/.distrilock/tokens-${name}`).trim().split("\n");
       const tokens = lines.map((line) => Number(line.split(" ")[0]));
-      tokens.reduce(
-        (last, token) => (ok(token > last, `[P-24] ${token} after ${last} of ${name}`), token),
-        0,
-      );
-      const changes = lines.filter((line, index) =>
-        line.split(" ")[1] !== lines[index - 1]?.split(" ")[1]
-      ).length;
-      ok(changes > 50, `the racers did race: the lock ${name} changed hands ${changes} times`);
+      let previous = 0;
+      for (const token of tokens) {
+        ok(token > previous, `[P-24] token ${token} of ${name} follows ${previous}`);
+        previous = token;
+      }
+      const holders = lines.map((line) => line.split(" ")[1]);
+      const changes = holders.filter((holder, index) => holder !== holders[index - 1]).length;
+      ok(changes > 50, `too little contention: lock ${name} changed holders only ${changes} times`);
       held += lines.length;
     }
     equal(held, RACERS * ROUNDS);

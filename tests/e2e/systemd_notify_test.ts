@@ -2,6 +2,7 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
+import { hasTool } from "../support/tools.ts";
 
 /** Script that binds a Unix datagram socket, which the runtime cannot do. */
 const LISTENER = `
@@ -13,16 +14,9 @@ while True:
     print(listener.recv(4096).decode(), flush=True)
 `;
 
-function listen(path: string): (AsyncDisposable & { readonly messages: readonly string[] }) | undefined {
-  let child: Deno.ChildProcess;
-  try {
-    child = new Deno.Command("python3", { args: ["-c", LISTENER, path], stdin: "null", stdout: "piped" })
-      .spawn();
-  } catch (error) {
-    if (!(error instanceof Deno.errors.NotFound)) throw error;
-    console.log("skipped: python3 is not installed");
-    return undefined;
-  }
+function listen(path: string): AsyncDisposable & { readonly messages: readonly string[] } {
+  const args = ["-c", LISTENER, path];
+  const child = new Deno.Command("python3", { args, stdin: "null", stdout: "piped" }).spawn();
   const messages: string[] = [];
   const reading = (async () => {
     for await (const text of child.stdout.pipeThrough(new TextDecoderStream())) {
@@ -39,20 +33,21 @@ function listen(path: string): (AsyncDisposable & { readonly messages: readonly 
 }
 
 for (const kind of ["a path", "an abstract name"] as const) {
-  Deno.test(`the daemon sends ready, watchdog and stopping notifications to ${kind}`, async () => {
+  Deno.test(`the daemon sends ready, watchdog and stopping notifications to ${kind}`, {
+    ignore: !hasTool("python3"),
+  }, async () => {
     using directory = temporaryDirectory();
     const path = `${directory.path}/notify`;
     const name = kind === "a path" ? path : `@${path}`;
     await using listener = listen(name);
-    if (!listener) return;
-    await eventually("the socket", () => listener.messages.includes("bound"));
+    await eventually("the listener has bound its socket", () => listener.messages.includes("bound"));
     const environment = { NOTIFY_SOCKET: name, WATCHDOG_USEC: "100000" };
     const permission = "--allow-env=NOTIFY_SOCKET,WATCHDOG_USEC";
     await using daemon = await startDaemonProcess(directory.path, [], environment, [permission]);
-    await eventually("a sign of life", () => listener.messages.includes("WATCHDOG=1"));
+    await eventually("the watchdog notification arrives", () => listener.messages.includes("WATCHDOG=1"));
     daemon.kill("SIGTERM");
     equal((await daemon.status).code, 0);
-    await eventually("the word that it leaves", () => listener.messages.includes("STOPPING=1"));
+    await eventually("the stopping notification arrives", () => listener.messages.includes("STOPPING=1"));
     deepEqual(listener.messages.slice(0, 3), ["bound", "READY=1", "WATCHDOG=1"]);
     deepEqual(daemon.log.filter(({ event }) => event === "systemd.failed"), []);
   });
@@ -65,7 +60,7 @@ Deno.test("an unreachable systemd socket is logged and otherwise ignored", async
     "--allow-env=NOTIFY_SOCKET,WATCHDOG_USEC",
   ]);
   const failed = await eventually(
-    "the word in the log",
+    "the daemon logs the failure",
     () => daemon.log.find(({ event }) => event === "systemd.failed"),
   );
   deepEqual([failed.message, failed.fault], ["READY=1", "ENOENT"]);

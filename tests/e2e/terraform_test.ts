@@ -1,10 +1,10 @@
 // Runs Terraform and OpenTofu, if installed, with the `http` backend locking at a daemon with access keys and
 // storing its state on a separate server.
-import { deepEqual, equal, notEqual, ok } from "node:assert/strict";
+import { deepEqual, equal, notEqual } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { RestPeer } from "../support/rest_peer.ts";
-import { runTool } from "../support/tools.ts";
+import { hasTool, runTool } from "../support/tools.ts";
 
 const OTHER = { ID: "9db590f1-b6fe-c5f2-2678-8804f089deba", Operation: "OperationTypePlan", Who: "ana@app3" };
 
@@ -22,10 +22,11 @@ function startStateServer(onWrite: () => Promise<void>): Deno.HttpServer<Deno.Ne
 }
 
 for (const program of ["terraform", "tofu"]) {
-  Deno.test(`[H-50] [H-51] [H-53] [H-54] ${program} locks, is refused, and forces an unlock`, async () => {
+  Deno.test(`[H-50] [H-51] [H-53] [H-54] ${program} locks, is refused, and forces an unlock`, {
+    ignore: !hasTool(program),
+  }, async () => {
     // Disable the update check.
     Deno.env.set("CHECKPOINT_DISABLE", "1");
-    if (!await runTool(program, ["version"])) return;
     using directory = temporaryDirectory();
     using files = temporaryDirectory();
     const keys = `${files.path}/access-keys`;
@@ -34,9 +35,9 @@ for (const program of ["terraform", "tofu"]) {
     const peer = new RestPeer(daemon);
     const headers = { authorization: `Bearer ${testAccessKey("ana")}` };
     const holders = async () => (await peer.request("GET /v1/names/terraform/prod", { headers })).body.held;
-    const seen: string[] = [];
+    const reasons: string[] = [];
     await using states = startStateServer(async () => {
-      for (const { reason } of await holders()) seen.push(reason);
+      for (const { reason } of await holders()) reasons.push(reason);
     });
     const lock = `http://127.0.0.1:${daemon.httpPort}/terraform/prod`;
     Deno.writeTextFileSync(
@@ -56,20 +57,20 @@ for (const program of ["terraform", "tofu"]) {
       await runTool(program, [`-chdir=${files.path}`, ...args]) ?? { code: -1, text: "" };
     const apply = () => run("apply", "-auto-approve", "-input=false", "-no-color");
 
-    const begun = await run("init", "-input=false", "-no-color");
-    equal(begun.code, 0, begun.text);
+    const initialized = await run("init", "-input=false", "-no-color");
+    equal(initialized.code, 0, initialized.text);
     const applied = await apply();
     equal(applied.code, 0, applied.text);
-    deepEqual(seen, ["OperationTypeApply"], "the lock was held while the state was written");
+    deepEqual(reasons, ["OperationTypeApply"], "the lock was held while the state was written");
     deepEqual(await holders(), []);
 
     equal((await peer.request("LOCK /terraform/prod", { headers, body: OTHER })).status, 200);
     const refused = await apply();
     equal(refused.code, 1);
-    const [, told = ""] = /already locked:\s+ID=(\S+)/.exec(refused.text) ?? [];
-    notEqual(told, "", refused.text);
-    const forced = await run("force-unlock", "-force", told);
+    const [, lockId = ""] = /already locked:\s+ID=(\S+)/.exec(refused.text) ?? [];
+    notEqual(lockId, "", refused.text);
+    const forced = await run("force-unlock", "-force", lockId);
     equal(forced.code, 0, forced.text);
-    ok((await apply()).code === 0);
+    equal((await apply()).code, 0);
   });
 }

@@ -21,7 +21,7 @@ import {
 } from "../support/certificates.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { overTcp } from "../support/hostile_input.ts";
+import { sendOverTcp } from "../support/hostile_input.ts";
 import { UPGRADE } from "../support/raw_http.ts";
 import { OPCODE, webSocketBytes } from "../support/raw_web_socket.ts";
 import { withLimit } from "../support/limits.ts";
@@ -34,14 +34,14 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const { cert, key } = makeCertificates(files.path, "permission");
+    const { cert, key } = makeCertificates(files.path, "trusted");
     await using daemon = await startDaemon(directory.path, ["--tls-cert", cert, "--tls-key", key]);
-    const entry = `localhost:${daemon.tcpPort}`;
+    const address = `localhost:${daemon.tcpPort}`;
     await rejects(
-      connect(`distrilocks://${entry}`),
+      connect(`distrilocks://${address}`),
       /provide the CA certificate \(--ca-file, ca\)\.$/,
     );
-    await rejects(connect(`distrilock://${entry}`), /requires TLS. Connect with distrilocks:\/\/\.$/);
+    await rejects(connect(`distrilock://${address}`), /requires TLS. Connect with distrilocks:\/\/\.$/);
     await using plain = await startDaemon(`${directory.path}/plain`);
     const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
     const hint = /check that this is the server's HTTP port, and check the scheme \(ws or wss\)/;
@@ -61,35 +61,37 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const { cert, key } = makeCertificates(files.path, "permission");
+    const { cert, key } = makeCertificates(files.path, "trusted");
     const logged: unknown[] = [];
     const warn = (event: string, fields?: LogFields) => void logged.push([event, fields?.["speaks"]]);
     const log = { ...SILENT_LOG, warn };
     const flags = ["--tls-cert", cert, "--tls-key", key];
     await using withTls = await startDaemon(`${directory.path}/tls`, flags, { log });
     await using plain = await startDaemon(`${directory.path}/plain`, [], { log });
-    for (
-      const [port, scheme, use] of [[withTls.tcpPort, "distrilocks://", "TCP"], [
-        withTls.httpPort,
-        "https://",
-        "HTTP",
-      ]] as const
-    ) {
+    const tlsPorts = [
+      [withTls.tcpPort, "distrilocks://", "TCP"],
+      [withTls.httpPort, "https://", "HTTP"],
+    ] as const;
+    for (const [port, scheme, protocol] of tlsPorts) {
       const response = await fetch(`http://127.0.0.1:${port}/livez`);
       equal(response.status, 400);
       match(
         await response.text(),
-        new RegExp(`This ${use} port requires TLS. Connect with ${scheme}`),
+        new RegExp(`This ${protocol} port requires TLS. Connect with ${scheme}`),
       );
       const { id, error } = JSON.parse(await responseTo(port, `${JSON.stringify(HELLO)}\n`));
       deepEqual([id, error.code], [null, "BAD_REQUEST"]);
-      match(await responseTo(port, "\x4b\x7f\x03\x01"), /LockResponse.*requires TLS/s, "in gob");
-      match(error.message, new RegExp(`This ${use} port requires TLS. Connect with ${scheme}`));
+      match(
+        await responseTo(port, "\x4b\x7f\x03\x01"),
+        /LockResponse.*requires TLS/s,
+        "a gob client gets a gob response",
+      );
+      match(error.message, new RegExp(`This ${protocol} port requires TLS. Connect with ${scheme}`));
     }
     for (const port of [plain.tcpPort, plain.httpPort]) {
       // The start of a ClientHello record gets a fatal protocol_version alert.
-      const answer = await responseTo(port, "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03");
-      equal(answer.trimEnd(), "\x15\x03\x01\x00\x02\x02\x46");
+      const response = await responseTo(port, "\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03");
+      equal(response.trimEnd(), "\x15\x03\x01\x00\x02\x02\x46");
     }
     // The start of a gob stream. Gob clients cannot display the response.
     await using other = await startDaemon(`${directory.path}/other`, [], { log });
@@ -123,7 +125,7 @@ Deno.test({
     const lock = await client.acquire("a");
     await before[Symbol.asyncDispose]();
     await using _after = await start("after", before.tcpPort);
-    equal(await within("the client is back", lock.verify()), true);
+    equal(await within("the client resumes its session", lock.verify()), true);
   },
 });
 
@@ -132,20 +134,23 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    const permission = makeCertificates(files.path, "permission");
-    const [ca, key] = [Deno.readTextFileSync(permission.ca), Deno.readTextFileSync(permission.key)];
-    for (const cert of forgeCertificates(files.path, "permission", permission)) {
-      let heard = "";
+    const trusted = makeCertificates(files.path, "trusted");
+    const [ca, key] = [Deno.readTextFileSync(trusted.ca), Deno.readTextFileSync(trusted.key)];
+    for (const cert of forgeCertificates(files.path, "trusted", trusted)) {
+      let received = "";
       await using server = createServer({ cert, key, ALPNProtocols: ["h2"] }, (socket) => {
-        socket.on("error", () => {}).on("data", (bytes) => (heard += bytes, socket.destroy()));
+        socket.on("error", () => {}).on("data", (bytes) => {
+          received += bytes;
+          socket.destroy();
+        });
       });
       await once(server.listen(0, "127.0.0.1"), "listening");
-      const entry = `localhost:${(server.address() as AddressInfo).port}`;
-      await rejects(connect(`distrilocks://${entry}`, { ca }), /invalid peer certificate/);
-      const calls = new GrpcCalls({ endpoints: [`https://${entry}`], callMs: 5_000, tls: () => ({ ca }) });
+      const address = `localhost:${(server.address() as AddressInfo).port}`;
+      await rejects(connect(`distrilocks://${address}`, { ca }), /invalid peer certificate/);
+      const calls = new GrpcCalls({ endpoints: [`https://${address}`], callMs: 5_000, tls: () => ({ ca }) });
       await rejects(calls.list({ key: "a", end: "b", limit: 1 }), /invalid peer certificate/);
       calls.close();
-      equal(heard, "");
+      equal(received, "");
     }
   },
 });
@@ -155,7 +160,7 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    const made = makeCertificates(files.path, "permission");
+    const made = makeCertificates(files.path, "trusted");
     const cert = selfSigned(files.path, made);
     await using daemon = await startDaemon(`${files.path}/locks`, [
       "--tls-cert",
@@ -193,7 +198,7 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(files.path, "permission");
+    const { ca, cert, key } = makeCertificates(files.path, "trusted");
     const start = async (...flags: string[]) => {
       await using _daemon = await startDaemon(`${files.path}/locks`, flags);
     };
@@ -211,27 +216,27 @@ async function responseTo(port: number, text: string): Promise<string> {
   using socket = await Deno.connect({ port });
   await socket.write(new TextEncoder().encode(text));
   const buffer = new Uint8Array(1_000);
-  let answer = "";
+  let response = "";
   for (;;) {
-    const count = await within("the answer", socket.read(buffer));
-    if (count === null) return answer;
-    answer += new TextDecoder().decode(buffer.subarray(0, count));
+    const count = await within("the response arrives", socket.read(buffer));
+    if (count === null) return response;
+    response += new TextDecoder().decode(buffer.subarray(0, count));
   }
 }
 
 /** Opens a channel that records incoming messages. */
 async function open(port: number, ca: string, host = "localhost") {
-  const heard: string[] = [];
+  const received: string[] = [];
   const { promise: ended, resolve: onClose } = Promise.withResolvers<Error | undefined>();
-  let news = Promise.withResolvers<void>();
+  let nextMessage = Promise.withResolvers<void>();
   const onMessage = (text: string) => {
-    heard.push(text);
-    news.resolve();
-    news = Promise.withResolvers();
+    received.push(text);
+    nextMessage.resolve();
+    nextMessage = Promise.withResolvers();
   };
-  const authority = Deno.readTextFileSync(ca);
+  const caPem = Deno.readTextFileSync(ca);
   const transport: Transport = await socketOpener(new URL(`distrilocks://${host}:${port}`), {
-    ca: authority,
+    ca: caPem,
     signal: new AbortController().signal,
   })({
     onMessage,
@@ -239,10 +244,10 @@ async function open(port: number, ca: string, host = "localhost") {
   });
   return {
     ended,
-    async ask(request: object) {
+    async request(request: object) {
       transport.send(JSON.stringify(request));
-      while (heard.length === 0) await within("an answer", news.promise);
-      return JSON.parse(heard.shift() ?? "");
+      while (received.length === 0) await within("a response arrives", nextMessage.promise);
+      return JSON.parse(received.shift() ?? "");
     },
     async [Symbol.asyncDispose]() {
       transport.close();
@@ -264,21 +269,21 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const [permission, wrong] = [
-      makeCertificates(files.path, "permission"),
+    const [trusted, wrong] = [
+      makeCertificates(files.path, "trusted"),
       makeCertificates(files.path, "wrong"),
     ];
     await using daemon = await startDaemon(directory.path, [
       "--tls-cert",
-      permission.cert,
+      trusted.cert,
       "--tls-key",
-      permission.key,
+      trusted.key,
     ]);
     for (const host of ["localhost", "127.0.0.1"]) {
-      await using channel = await open(daemon.tcpPort, permission.ca, host);
-      equal((await channel.ask(HELLO)).ok, true);
-      equal((await channel.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
-      equal((await channel.ask({ id: 3, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
+      await using channel = await open(daemon.tcpPort, trusted.ca, host);
+      equal((await channel.request(HELLO)).ok, true);
+      equal((await channel.request({ id: 2, op: "acquire", name: "a" })).ok, true);
+      equal((await channel.request({ id: 3, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
     }
     await rejects(open(daemon.tcpPort, wrong.ca));
     await rejects(open(daemon.httpPort, wrong.ca));
@@ -291,21 +296,21 @@ Deno.test({
   async fn() {
     using files = temporaryDirectory();
     using directory = temporaryDirectory();
-    const [permission, wrong] = [
-      makeCertificates(files.path, "permission"),
+    const [trusted, wrong] = [
+      makeCertificates(files.path, "trusted"),
       makeCertificates(files.path, "wrong"),
     ];
     await using daemon = await startDaemon(directory.path, [
       "--tls-cert",
-      permission.cert,
+      trusted.cert,
       "--tls-key",
-      permission.key,
+      trusted.key,
     ]);
     const url = `distrilocks://localhost:${daemon.tcpPort}`;
     for (const liveness of ["event-loop", "process"] as const) {
       // Allow time for Deno to type-check the worker script at startup.
       const options = { liveness, connectTimeoutMs: 60_000 };
-      await using client = await connect(url, { ...options, ca: Deno.readTextFileSync(permission.ca) });
+      await using client = await connect(url, { ...options, ca: Deno.readTextFileSync(trusted.ca) });
       ok((await client.acquire(liveness)).held);
       const untrusted = { name: "ConnectionError", code: "UNSUPPORTED" };
       await rejects(connect(url, { ...options, ca: Deno.readTextFileSync(wrong.ca) }), untrusted);
@@ -334,8 +339,8 @@ Deno.test({
     copy(old, used);
     await using daemon = await startDaemon(directory.path, ["--tls-cert", used.cert, "--tls-key", used.key]);
     await using before = await open(daemon.tcpPort, old.ca);
-    await before.ask(HELLO);
-    equal((await before.ask({ id: 2, op: "acquire", name: "a" })).ok, true);
+    await before.request(HELLO);
+    equal((await before.request({ id: 2, op: "acquire", name: "a" })).ok, true);
     using trusting = Deno.createHttpClient({
       caCerts: [old, renewed].map(({ ca }) => Deno.readTextFileSync(ca)),
     });
@@ -343,28 +348,28 @@ Deno.test({
     const messages: string[] = [];
     const closed = Promise.withResolvers<void>();
     socket.onclose = () => closed.resolve();
-    let reported = Promise.withResolvers<void>();
+    let nextMessage = Promise.withResolvers<void>();
     socket.onmessage = ({ data }) => {
       messages.push(data);
-      reported.resolve();
-      reported = Promise.withResolvers();
+      nextMessage.resolve();
+      nextMessage = Promise.withResolvers();
     };
-    await within("the WebSocket", new Promise((resolve) => socket.onopen = resolve));
-    const say = async (request: object) => {
-      const heard = reported.promise;
+    await within("the WebSocket opens", new Promise((resolve) => socket.onopen = resolve));
+    const requestOverWebSocket = async (request: object) => {
+      const received = nextMessage.promise;
       socket.send(JSON.stringify(request));
-      await within("a message", heard);
+      await within("a response arrives", received);
       return JSON.parse(messages.pop() ?? "");
     };
-    await say(HELLO);
+    await requestOverWebSocket(HELLO);
     copy(renewed, used);
     await daemon.daemon.reloads.get("tls")?.();
     await using after = await open(daemon.tcpPort, renewed.ca);
     await rejects(open(daemon.tcpPort, old.ca));
-    equal((await after.ask(HELLO)).ok, true);
-    equal((await after.ask({ id: 2, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
-    equal((await before.ask({ id: 3, op: "release", lock: 2 })).ok, true);
-    equal((await say({ id: 2, op: "acquire", name: "b" })).ok, true);
+    equal((await after.request(HELLO)).ok, true);
+    equal((await after.request({ id: 2, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
+    equal((await before.request({ id: 3, op: "release", lock: 2 })).ok, true);
+    equal((await requestOverWebSocket({ id: 2, op: "acquire", name: "b" })).ok, true);
     using newOnly = Deno.createHttpClient({
       caCerts: [Deno.readTextFileSync(renewed.ca)],
       poolMaxIdlePerHost: 0,
@@ -385,7 +390,7 @@ Deno.test({
     const [good, other] = [makeCertificates(files.path, "good"), makeCertificates(files.path, "other")];
     const [cert, key] = [Deno.readTextFileSync(good.cert), Deno.readTextFileSync(good.key)];
     await using daemon = await startDaemon(directory.path, ["--tls-cert", good.cert, "--tls-key", good.key]);
-    const spoil: (() => void)[] = [
+    const corruptions: (() => void)[] = [
       () => Deno.writeTextFileSync(good.cert, "no certificate"),
       () => Deno.copyFileSync(other.key, good.key),
       () => Deno.writeTextFileSync(good.key, Deno.readTextFileSync(other.key), { append: true }),
@@ -397,19 +402,19 @@ Deno.test({
       },
     ];
     const failures: string[] = [];
-    for (const act of spoil) {
+    for (const corrupt of corruptions) {
       Deno.writeTextFileSync(good.cert, cert);
       Deno.writeTextFileSync(good.key, key);
-      act();
+      corrupt();
       await rejects(async () => await daemon.daemon.reloads.get("tls")?.(), (error: Error) => {
         failures.push(error.name);
         ok(!error.message.includes("PRIVATE KEY"));
         return true;
       });
       await using channel = await open(daemon.tcpPort, good.ca);
-      equal((await channel.ask(HELLO)).ok, true);
+      equal((await channel.request(HELLO)).ok, true);
     }
-    deepEqual(failures, spoil.map(() => "TlsFilesError"));
+    deepEqual(failures, corruptions.map(() => "TlsFilesError"));
   },
 });
 
@@ -431,7 +436,10 @@ Deno.test({
     await using daemon = await startDaemon(directory.path, flags);
     for (const port of [daemon.tcpPort, daemon.httpPort]) {
       using silent = await Deno.connect({ port });
-      const count = await within("an end", silent.read(new Uint8Array(1)).catch(() => null));
+      const count = await within(
+        "the daemon closes the connection",
+        silent.read(new Uint8Array(1)).catch(() => null),
+      );
       equal(count, null);
     }
   },
@@ -443,7 +451,7 @@ for (const transport of ["tcp", "websocket"]) {
     ignore,
     async fn() {
       await using daemon = await startTlsDaemon();
-      await using polite = await connect(daemon.url, { ca: daemon.ca });
+      await using client = await connect(daemon.url, { ca: daemon.ca });
       const port = transport === "tcp" ? daemon.tcpPort : daemon.httpPort;
       using nonReader = await Deno.connectTls({ hostname: "localhost", port, caCerts: [daemon.ca] });
       const encode = (text: string) => new TextEncoder().encode(text);
@@ -470,9 +478,9 @@ for (const transport of ["tcp", "websocket"]) {
       // Loop until the daemon accepts no more data while it serves many requests from another client.
       for (let before = -1; sent > before;) {
         before = sent;
-        for (let count = 0; count < 200; count++) await polite.who("a");
+        for (let count = 0; count < 200; count++) await client.who("a");
       }
-      ok(sent < BYTES_MAX / 2, `${sent} bytes were taken`);
+      ok(sent < BYTES_MAX / 2, `the daemon accepted ${sent} bytes`);
       daemon.kill("SIGKILL");
       await rejects(sending);
     },
@@ -487,15 +495,15 @@ Deno.test({
     await using client = await connect(daemon.url, { ca: daemon.ca });
     const lock = await client.acquire("a");
     for (let count = 0; count < 40; count++) {
-      await overTcp({ tcpPort: count % 2 ? daemon.tcpPort : daemon.httpPort }, [
+      await sendOverTcp({ tcpPort: count % 2 ? daemon.tcpPort : daemon.httpPort }, [
         Uint8Array.of(0x16, ...new Uint8Array(20).fill(0x78)),
       ]);
     }
     equal(await lock.verify(), true);
-    const entry = { hostname: "localhost", port: daemon.httpPort, caCerts: [daemon.ca] };
-    const old = await Deno.connectTls({ ...entry, alpnProtocols: ["http/1.0"] });
+    const address = { hostname: "localhost", port: daemon.httpPort, caCerts: [daemon.ca] };
+    const old = await Deno.connectTls({ ...address, alpnProtocols: ["http/1.0"] });
     await old.write(new TextEncoder().encode("GET /livez HTTP/1.0\r\n\r\n"));
-    match(await within("the answer", new Response(old.readable).text()), /^HTTP\/1.0 200 /);
+    match(await within("the response arrives", new Response(old.readable).text()), /^HTTP\/1.0 200 /);
   },
 });
 
@@ -509,7 +517,7 @@ Deno.test({
     ]);
     for (const port of [daemon.tcpPort, daemon.httpPort]) {
       const peer = connectTcp(port, "127.0.0.1").end(Uint8Array.of(0x16, 3, 1, 2, 0, 1));
-      await within("its end", once(peer.resume(), "close"));
+      await within("the daemon closes the connection", once(peer.resume(), "close"));
     }
   },
 });
@@ -522,10 +530,10 @@ Deno.test({
       withLimit("helloTimeoutMs", 3_600_000),
       withLimit("requestTimeoutMs", 3_600_000),
     ]);
-    const requests = [[daemon.tcpPort, `${JSON.stringify(HELLO)}\n`], [
-      daemon.httpPort,
-      "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
-    ]] as const;
+    const requests = [
+      [daemon.tcpPort, `${JSON.stringify(HELLO)}\n`],
+      [daemon.httpPort, "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"],
+    ] as const;
     for (const [port, request] of requests) {
       // Use a relay to access the TCP stream beneath TLS.
       using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
@@ -540,7 +548,7 @@ Deno.test({
       await secure.write(new TextEncoder().encode(request));
       await secure.read(new Uint8Array(4_096));
       await far.write(Uint8Array.of(0x17, 3, 3, 0, 32, ...new Uint8Array(32)));
-      await within("the daemon hangs up", down);
+      await within("the daemon closes the connection", down);
       secure.close();
       await up;
     }
@@ -567,9 +575,9 @@ Deno.test({
           secure.write(webSocketBytes({ opcode: OPCODE.text, payload: new TextEncoder().encode(line) }));
         }
       }
-      await eventually("it is held", async () => (await next.who("a")).held.length === 1);
+      await eventually("the lock is held", async () => (await next.who("a")).held.length === 1);
       await once(plain.resetAndDestroy(), "close");
-      await (await within("the lock", next.acquire("a"))).release();
+      await (await within("the lock is granted", next.acquire("a"))).release();
       secure.destroy();
     }
   },

@@ -1,8 +1,9 @@
 // Checks the spans that a daemon exports to a test collector, as OTLP/HTTP JSON.
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect } from "../../mod.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
+import { startWebhook } from "../support/webhook.ts";
 
 interface SpanMessage {
   readonly traceId: string;
@@ -105,4 +106,24 @@ Deno.test("an HTTP lock joins the trace of its request", async () => {
     () => collector.spans.find(({ name }) => name === "lock.wait"),
   );
   equal(wait.traceId, traceId);
+});
+
+Deno.test("traces do not contain the URL of --notify-url, even if a request fails", async () => {
+  await using collector = startCollector();
+  const statuses = [503, 200];
+  await using webhook = startWebhook(() => statuses.shift()!);
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--notify-url", webhook.url], {
+    OTEL_DENO: "true",
+    OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
+    OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
+    OTEL_BSP_SCHEDULE_DELAY: "20",
+  });
+  await using client = await connect(daemon.url);
+  await rejects(client.once("job", { every: "1h" }, () => Promise.reject(new Error("failed"))), /failed/);
+  await webhook.received(2);
+  // If Deno stops exporting these spans, `fetchSecretUrl` is no longer needed.
+  const requestSpans = () => collector.spans.filter(({ name }) => !name.startsWith("lock."));
+  await eventually("both webhook requests have a span", () => requestSpans().length === 2);
+  ok(!JSON.stringify(collector.spans).includes("secret"));
 });

@@ -22,7 +22,7 @@ interface Fixture {
   connect(url: string): Promise<Client>;
 }
 
-function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>): void {
+function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>): void {
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
@@ -31,39 +31,45 @@ function testWithFixture(name: string, play: (stage: Fixture) => Promise<void>):
     const [a, b] = await Promise.all([start(), start()]);
     const open = async (url: string) => stack.use(await connect(url, { grace: 0, reconnect: false }));
     const [clientOfA, clientOfB] = [await open(a.url), await open(b.webSocketUrl)];
-    await play({ directory: directory.path, a, b, clientOfA, clientOfB, start, connect: open });
+    await body({ directory: directory.path, a, b, clientOfA, clientOfB, start, connect: open });
   });
 }
 
 /** Waits until the daemon reports `count` waiters for `name`. */
 async function waiting(client: Client, name: string, count = 1): Promise<void> {
-  await eventually(`${count} wait for ${name}`, async () => (await client.who(name)).waitingCount === count);
+  await eventually(
+    `${name} has ${count} waiters`,
+    async () => (await client.who(name)).waitingCount === count,
+  );
 }
 
 testWithFixture(
   "[P-22] two daemons agree on all pairs of modes, through the kernel",
   async ({ clientOfA, clientOfB }) => {
     for (const held of MODES) {
-      for (const wanted of MODES) {
-        const name = `pairs/${held}-${wanted}`;
+      for (const requested of MODES) {
+        const name = `pairs/${held}-${requested}`;
         await using first = await clientOfA.acquire(name, { mode: held });
-        await using second = await clientOfB.tryAcquire(name, { mode: wanted });
-        equal(second !== null, COMPATIBLE_MODES[held].includes(wanted), `${wanted} beside ${held}`);
+        await using second = await clientOfB.tryAcquire(name, { mode: requested });
+        equal(second !== null, COMPATIBLE_MODES[held].includes(requested), `${requested} beside ${held}`);
         if (second) ok(second.token >= first.token);
       }
     }
   },
 );
 
-testWithFixture("[P-40] who reports other processes as outside holders", async ({ clientOfA, clientOfB }) => {
-  for (const mode of MODES) {
-    await using _lock = await clientOfA.acquire(`outside/${mode}`, { mode });
-    const { held, external } = await clientOfB.who(`outside/${mode}`);
-    deepEqual(held, []);
-    equal(external, mode === "NL" ? null : mode);
-    equal((await clientOfA.who(`outside/${mode}`)).external, null);
-  }
-});
+testWithFixture(
+  "[P-40] who reports other processes as external holders",
+  async ({ clientOfA, clientOfB }) => {
+    for (const mode of MODES) {
+      await using _lock = await clientOfA.acquire(`outside/${mode}`, { mode });
+      const { held, external } = await clientOfB.who(`outside/${mode}`);
+      deepEqual(held, []);
+      equal(external, mode === "NL" ? null : mode);
+      equal((await clientOfA.who(`outside/${mode}`)).external, null);
+    }
+  },
+);
 
 testWithFixture(
   "[I-15] a waiter gets the lock that is released at another daemon",
@@ -72,7 +78,7 @@ testWithFixture(
     const waiter = clientOfB.acquire("job");
     await waiting(clientOfB, "job");
     await lock.release();
-    const next = await within("the grant", waiter);
+    const next = await within("the lock is granted", waiter);
     ok(next.token > lock.token);
   },
 );
@@ -84,8 +90,8 @@ testWithFixture(
     const waiter = clientOfB.acquire("job");
     await waiting(clientOfB, "job");
     a.kill("SIGKILL");
-    ok((await within("the grant", waiter)).token > lock.token);
-    await within("the end of the connection", clientOfA.closed);
+    ok((await within("the lock is granted", waiter)).token > lock.token);
+    await within("the client is disconnected", clientOfA.closed);
     equal(lock.held, false);
     ok(lock.signal.reason instanceof LockLostError);
   },
@@ -97,7 +103,7 @@ testWithFixture("a waiter gets the lock of a client process that is killed", asy
     const waiter = clientOfB.acquire("job");
     await waiting(clientOfB, "job");
     holder.kill();
-    const lock = await within("the grant", waiter);
+    const lock = await within("the lock is granted", waiter);
     ok(lock.token > holder.token);
     await lock.release();
   }
@@ -107,24 +113,26 @@ testWithFixture(
   "[P-24] tokens increase across daemons, kills and restarts",
   async ({ a, b, clientOfA, clientOfB, start, connect }) => {
     const tokens: number[] = [];
-    const visit = async (client: Client) => {
-      await using lock = await within("the grant", client.acquire("ledger/1"));
+    const recordToken = async (client: Client) => {
+      await using lock = await within("the lock is granted", client.acquire("ledger/1"));
       tokens.push(lock.token);
     };
-    for (let round = 0; round < 5; round++) for (const client of [clientOfA, clientOfB]) await visit(client);
+    for (let round = 0; round < 5; round++) {
+      for (const client of [clientOfA, clientOfB]) await recordToken(client);
+    }
     const killed = await clientOfA.acquire("ledger/1");
     tokens.push(killed.token);
     a.kill("SIGKILL");
-    await visit(clientOfB);
+    await recordToken(clientOfB);
     const c = await start();
     const clientOfC = await connect(c.url);
-    for (const client of [clientOfC, clientOfB, clientOfC]) await visit(client);
+    for (const client of [clientOfC, clientOfB, clientOfC]) await recordToken(client);
     for (const daemon of [b, c]) daemon.kill("SIGKILL");
     await Promise.all([b.status, c.status]);
     // All daemons are dead, so the next token must come from the disk.
     const d = await start();
     const clientOfD = await connect(d.url);
-    await visit(clientOfD);
+    await recordToken(clientOfD);
     deepEqual(tokens, [...new Set(tokens)].sort((one, other) => one - other));
 
     const shared = await Promise.all([1, 2, 3].map(() => clientOfD.acquire("ledger/1", { mode: "PR" })));
@@ -148,9 +156,12 @@ testWithFixture(
     await waiting(clientOfA, "job");
 
     a.kill("SIGTERM");
-    equal((await within("the refusal", waits)).error.code, "DRAINING");
+    equal((await within("the wait is refused", waits)).error.code, "DRAINING");
     for (const peer of [holder, waiter]) {
-      deepEqual(await within("the push", peer.receive()), { push: "draining", closesIn: 30_000 });
+      deepEqual(await within("the draining push arrives", peer.receive()), {
+        push: "draining",
+        closesIn: 30_000,
+      });
     }
     deepEqual([(await idle.receive()).push, await idle.receive()], ["draining", undefined]);
     equal(idle.closeCode, 1001);
@@ -165,12 +176,12 @@ testWithFixture(
     equal((await holder.request({ id: 5, op: "release", lock: 2 })).ok, true);
     equal((await holder.request({ id: 6, op: "who", name: "other" })).heldCount, 1);
     equal((await holder.request({ id: 7, op: "release", lock: 3 })).ok, true);
-    equal(await within("the close", holder.receive()), undefined);
+    equal(await within("the daemon closes the connection", holder.receive()), undefined);
     holder.end();
     equal((await waiter.request({ id: 4, op: "who", name: "third" })).heldCount, 1);
     await waiter.request({ id: 5, op: "release", lock: 2 });
-    equal(await within("the close", waiter.receive()), undefined);
-    deepEqual(await within("the exit", a.status), { success: true, code: 0, signal: null });
+    equal(await within("the daemon closes the connection", waiter.receive()), undefined);
+    deepEqual(await within("the daemon exits", a.status), { success: true, code: 0, signal: null });
   },
 );
 
@@ -183,10 +194,10 @@ testWithFixture(
     const waiter = clientOfB.acquire("job");
     await waiting(clientOfB, "job");
     daemon.kill("SIGINT");
-    ok((await within("the grant", waiter)).token > lock.token);
-    await within("the end of the connection", client.closed);
+    ok((await within("the lock is granted", waiter)).token > lock.token);
+    await within("the client is disconnected", client.closed);
     ok(lock.signal.aborted);
-    equal((await within("the exit", daemon.status)).code, 0);
+    equal((await within("the daemon exits", daemon.status)).code, 0);
   },
 );
 
@@ -201,11 +212,11 @@ testWithFixture(
       await pause(SAME_SIGNAL_MS);
       equal(lock.held, true);
     }
-    equal((await within("the exit", a.status)).code, 0);
+    equal((await within("the daemon exits", a.status)).code, 0);
     equal(countOf(a, "daemon.stopped"), 0);
     await clientOfA.closed;
     equal(lock.held, false);
-    ok((await within("the grant", clientOfB.acquire("job"))).token > lock.token);
+    ok((await within("the lock is granted", clientOfB.acquire("job"))).token > lock.token);
   },
 );
 
@@ -213,11 +224,11 @@ testWithFixture("two simultaneous signals, as from a wrapper, count as one", asy
   const lock = await clientOfA.acquire("job");
   // Use different signals, because the kernel would coalesce identical ones.
   for (const signal of ["SIGSTOP", "SIGINT", "SIGTERM", "SIGCONT"] as const) a.kill(signal);
-  await eventually("both arrived", () => countOf(a, "daemon.signal") === 2);
+  await eventually("the daemon logs both signals", () => countOf(a, "daemon.signal") === 2);
   equal(await lock.verify(), true);
   await lock.release();
-  equal((await within("the exit", a.status)).code, 0);
-  await eventually("it has stopped in order", () => countOf(a, "daemon.stopped") === 1);
+  equal((await within("the daemon exits", a.status)).code, 0);
+  await eventually("the daemon logs a clean stop", () => countOf(a, "daemon.stopped") === 1);
 });
 
 /** How often a daemon logged an event. */

@@ -1,5 +1,5 @@
 // WebLocks behaviour that the standard does not cover, or that differs in a distributed setting.
-import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
 import { type Client, connect, LockBusyError, LockLostError, WebLock, WebLocks } from "../../client/mod.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -78,13 +78,7 @@ Deno.test("WebLocks with a prefix sees and locks only names with that prefix", (
       ]);
     });
     for (const prefix of ["a\n", "x".repeat(1_024)]) {
-      let error: unknown;
-      try {
-        new WebLocks(client, { prefix });
-      } catch (thrown) {
-        error = thrown;
-      }
-      ok(error instanceof TypeError, prefix);
+      throws(() => new WebLocks(client, { prefix }), TypeError, prefix);
     }
     equal(elsewhere.held, true);
   }));
@@ -112,7 +106,7 @@ Deno.test("WebLocks.request rejects with AbortError on any loss, and includes th
   const error = await errorOf(holder.result);
   ok(error instanceof DOMException && error.name === "AbortError");
   ok(error.cause instanceof LockLostError && error.cause.reason === "session");
-  holder.letGo();
+  holder.release();
   await rejects(new WebLocks(client).request("a", () => {}), { code: "SESSION_GONE" });
 });
 
@@ -123,14 +117,14 @@ Deno.test("WebLocks.request with steal waits for a holder at another daemon, the
   await using far = await connect(there.url, { name: "far" });
   await using near = await connect(here.url, { name: "near" });
   const holder = await far.acquire("a", { reason: "a long job" });
-  await eventually("the other daemon says who holds it", async () => (await near.who("a")).externalHolder);
+  await eventually("the other daemon reports the holder", async () => (await near.who("a")).externalHolder);
   const error = await errorOf(new WebLocks(near, { stealMs: 200 }).request("a", { steal: true }, () => {}));
   ok(error instanceof LockBusyError);
   equal(error.blockedBy[0]?.client?.name, "far");
   equal(holder.held, true);
   const stolen = new WebLocks(near).request("a", { steal: true }, () => "mine");
   await holder.release();
-  equal(await within("the steal", stolen), "mine");
+  equal(await within("the lock is stolen", stolen), "mine");
   deepEqual((await near.who("a")).held, []);
 });
 

@@ -11,18 +11,18 @@ import { CLIENTS_CASES, QUERY_CASES } from "../support/web_locks/query_cases.ts"
 const { locks: own } = navigator as unknown as { readonly locks?: Locks };
 
 for (
-  const { title, run, runtimeInstead } of [
+  const { title, run, runtimeDeviation } of [
     ...ARGUMENT_CASES,
     ...HOLDING_CASES,
     ...ENDING_CASES,
     ...QUERY_CASES,
   ]
 ) {
-  const missing = own === undefined ? "not there in this version" : runtimeInstead;
-  const skipped = missing === undefined ? "" : ` (skipped: ${missing})`;
-  Deno.test(`navigator.locks of the runtime: ${title}${skipped}`, { ignore: skipped !== "" }, async () => {
-    await within("the case ends", run(own!, crypto.randomUUID()));
-  });
+  if (runtimeDeviation === undefined) {
+    Deno.test(`navigator.locks of the runtime: ${title}`, { ignore: own === undefined }, async () => {
+      await within("the case ends", run(own!, crypto.randomUUID()));
+    });
+  }
 
   for (const transport of ["url", "webSocketUrl"] as const) {
     Deno.test(`WebLocks over ${transport === "url" ? "TCP" : "WebSocket"}: ${title}`, async () => {

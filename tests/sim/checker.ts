@@ -13,7 +13,7 @@ import type { Process, World } from "./world.ts";
 
 /**
  * Mild faults are brief and come one at a time, so sessions with a grace period must keep their locks. Severe
- * faults overlap and outlast leases, so only safety and eventual progress are required.
+ * faults overlap and outlast etcd and NFS leases, so only safety and eventual progress are required.
  */
 export type Severity = "none" | "mild" | "severe";
 
@@ -87,7 +87,7 @@ export class Checker {
     this.#world = cluster.world;
   }
 
-  /** Updates what the current process believes. A paused process could not be asked later. */
+  /** Records how long the current process considers its locks held. It cannot be queried while paused. */
   observe(): void {
     const { current, nowMs } = this.#world;
     for (const hold of this.holds) {
@@ -178,7 +178,7 @@ export class Checker {
     if (this.severity === "severe") return;
     const { id, lock, options, queuedAtMs = Infinity } = hold;
     const { world, hasOneQueue, store } = this.cluster;
-    // A grant can expire before its disconnected client hears of it. The client then queues again.
+    // A grant can expire before its disconnected client receives it. The client then queues again.
     const survivesFaults = store === "etcd" && !this.#mayExpire(hold);
     const keepsPosition = hasOneQueue && !this.revoked.has(hold.queuedIn ?? "") && this.#mustSurvive(hold) &&
       (this.severity === "none" || survivesFaults);

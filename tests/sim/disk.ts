@@ -166,7 +166,7 @@ export class Disk implements FileCalls {
   }
 
   /** Drops the locks of a host whose NFS lease has expired. */
-  expireLease(host: Host): void {
+  expireNfsLease(host: Host): void {
     this.world.log(`the NFS lease of ${host.name} expires`);
     for (const [fd, descriptor] of this.descriptors) {
       const { process, inode } = descriptor;

@@ -95,7 +95,7 @@ export const FAULTS: readonly Fault[] = [
     inject({ cluster: { world, disk, store }, server: { host }, untilMs }) {
       host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);
       if (store !== "nfs" || untilMs < world.nowMs + disk.nfsLeaseMs) return;
-      world.root.after(disk.nfsLeaseMs, () => disk.expireLease(host));
+      world.root.after(disk.nfsLeaseMs, () => disk.expireNfsLease(host));
     },
   },
   {
@@ -196,8 +196,14 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
     checker.mayLoseValues = world.mayRepeatJobs = true;
     const repair = () =>
       store === "etcd" ? repairEtcd(etcd.connect(2_000), keys, SYSTEM_CLOCK) : runRepair(config);
-    while (await repair().then(() => false, (error) => (world.log(`repair fails: ${error}`), true))) {
-      await world.sleep(1_000);
+    for (;;) {
+      try {
+        await repair();
+        break;
+      } catch (error) {
+        world.log(`repair fails: ${error}`);
+        await world.sleep(1_000);
+      }
     }
     world.log("the journal is repaired");
   });

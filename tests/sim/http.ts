@@ -5,7 +5,8 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { closeQuietly, type Socket, writeAll } from "../../server/net/socket.ts";
+import { writeAll } from "../../server/runtime/write_all.ts";
+import { closeQuietly, type Socket } from "../../server/net/socket.ts";
 import type { RestBody } from "../support/rest_peer.ts";
 import type { World } from "./world.ts";
 

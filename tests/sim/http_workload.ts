@@ -65,7 +65,7 @@ export class HttpLock implements ObservedLock {
     ({ token: this.token, key: this.#key, session: this.session } = grant.body);
     this.values.set(name, grant.body.value);
     this.#path = `/v1/locks/${grant.body.lock}`;
-    this.#promise(grant);
+    this.#recordExpiry(grant);
     if (!this.held) return;
     checker.granted({ id, process, hasGrace: true, isNested: false, names: [name], options, sentAtMs }, this);
     for (let renewals = random.below(3); renewals > 0 && this.held; renewals--) {
@@ -79,14 +79,14 @@ export class HttpLock implements ObservedLock {
 
   async #renew(id: string): Promise<void> {
     const result = await this.#send(`POST ${this.#path}/renew`, { "distrilock-key": this.#key });
-    if (result?.status === 200) return this.#promise(result);
+    if (result?.status === 200) return this.#recordExpiry(result);
     if (!result) return;
     const isExcused = result.sentAtMs > this.#promisedUntilMs || this.checker.mayLoseValues ||
       this.checker.isRevoked(this) || this.checker.cluster.disk.hasFailed;
     this.process.world.check(isExcused, `[I-20] ${id} cannot be renewed: ${JSON.stringify(result.body)}`);
   }
 
-  #promise({ sentAtMs, body }: HttpResult): void {
+  #recordExpiry({ sentAtMs, body }: HttpResult): void {
     // Allow for the drift of the daemon's clock, and for the time that the simulator's clock reads take.
     this.#promisedUntilMs = Math.max(this.#promisedUntilMs, sentAtMs + 0.99 * body.expiresIn - 5);
   }

@@ -17,7 +17,7 @@ import { World } from "./world.ts";
 /** The total length of the rounds. */
 const WORK_MS = 10_000;
 const APPLICATIONS = 4;
-/** Enough for heartbeats, leases and grace periods to expire one after the other. */
+/** Enough for heartbeats, etcd or NFS leases and grace periods to expire one after the other. */
 const RECOVERY_MS = 150_000;
 
 export interface Result {

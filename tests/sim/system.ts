@@ -8,7 +8,7 @@ import { dirname } from "node:path";
 import { ERRNO, errnoName } from "../../ffi/errno.ts";
 import { LOCK_READ, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
-import "../../server/store/directory/nfs/claim_worker.ts";
+import "../../server/store/directory/nfs/nfs_worker.ts";
 import { type Disk, Inode } from "./disk.ts";
 import { Channel, type Host, type World } from "./world.ts";
 
@@ -66,7 +66,7 @@ function kernelText(
   path: string,
   { name, bootAtMs }: Host,
   isNfs: boolean,
-  leaseMs: number,
+  nfsLeaseMs: number,
 ): string | undefined {
   if (path.startsWith("/proc/self/fdinfo/")) return "mnt_id: 1";
   const mount = isNfs ? `nfs4 s:/ rw,vers=4.2,hard,local_lock=none,clientaddr=${name}` : "ext4 /dev/sda rw";
@@ -74,7 +74,7 @@ function kernelText(
     "/proc/sys/kernel/hostname": name,
     "/proc/sys/kernel/random/boot_id": `${name}-${Math.round(bootAtMs)}`,
     "/proc/self/mountinfo": `1 0 0:0 / / rw - ${mount}`,
-    "/proc/self/mountstats": `device s:/ mounted on / with fstype nfs4 lease_time=${leaseMs / 1_000}`,
+    "/proc/self/mountstats": `device s:/ mounted on / with fstype nfs4 lease_time=${nfsLeaseMs / 1_000}`,
     "/sys/module/nfs/parameters/recover_lost_locks": "N",
   }[path];
 }
@@ -103,11 +103,11 @@ function libcOf(world: World, disk: Disk, isNfs: boolean): object {
 function orThrow(result: number): number {
   if (result >= 0) return result;
   const code = errnoName(-result);
-  const kind = code === "ENOENT"
-    ? Deno.errors.NotFound
-    : code === "EEXIST"
-    ? Deno.errors.AlreadyExists
-    : Error;
+  const kinds: Record<string, typeof Deno.errors.NotFound> = {
+    ENOENT: Deno.errors.NotFound,
+    EEXIST: Deno.errors.AlreadyExists,
+  };
+  const kind = kinds[code] ?? Error;
   throw Object.assign(new kind(code), { code });
 }
 

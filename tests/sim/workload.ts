@@ -215,7 +215,7 @@ export class Application {
     if (!isNested && this.#uses("nest", 4)) {
       await this.#attempt(task, "lock", () => this.#useLock(task, true));
     }
-    // Some holders outlast the current faults, and with them the leases that they depend on.
+    // Some holders outlast the current faults, and with them the etcd or NFS leases that they depend on.
     const faultMs = this.checker.faultsUntilMs - this.#world.nowMs;
     if (oneIn(faultMs > 5_000 ? 2 : 8)) await this.#world.sleep(Math.max(0, faultMs) + ms(5_000));
     await this.#release(task, () => hold.lock.release());

@@ -16,7 +16,7 @@ const SCHEDULE = { schedule: "0 0 1 1 *", tz: "UTC" };
 const HIGH_TOKEN = 2 ** 50;
 
 /** Stores values, a job that has run and a paused job. Resolves to the jobs. */
-export async function fill(client: Client): Promise<Job[]> {
+export async function fillServer(client: Client): Promise<Job[]> {
   for (const [name, text] of Object.entries(VALUES)) {
     await client.request(name, (lock) => lock.setValue(text));
   }
@@ -30,7 +30,7 @@ export function nextToken(client: Client): Promise<number> {
   return client.request("moved/plain", ({ token }) => token);
 }
 
-/** Checks that a server has the data of {@link fill}, and issues tokens above `lastToken`. */
+/** Checks that a server has the data of {@link fillServer}, and issues tokens above `lastToken`. */
 export async function checkRestored(client: Client, jobs: readonly Job[], lastToken: number): Promise<void> {
   ok(await nextToken(client) > lastToken, "the token of a name without a value has increased");
   for (const [name, text] of Object.entries(VALUES)) {
@@ -48,8 +48,8 @@ export async function checkRestored(client: Client, jobs: readonly Job[], lastTo
 export interface MoveTarget {
   /** Connected to the target, with the read and acquire permissions for `moved/*`. */
   readonly client: Client;
-  /** Runs `distrilock WORDS…` against the target, with the admin permission and this user's files. */
-  run(words: readonly string[]): Promise<{ readonly code: number; readonly errors?: string }>;
+  /** Runs `distrilock ARGS…` against the target, with the admin permission and this user's files. */
+  run(args: readonly string[]): Promise<{ readonly code: number; readonly errors?: string }>;
 }
 
 /**
@@ -65,7 +65,7 @@ export async function moveSingleServer(target: MoveTarget): Promise<void> {
   await using source = new AsyncDisposableStack();
   const { url } = source.use(await startDaemonProcess(directory.path));
   const client = source.use(await connect(url));
-  const jobs = await fill(client);
+  const jobs = await fillServer(client);
   const saved = await runCommand(url, ["backup", file]);
   equal(saved.code, 0, saved.errors);
   const lastToken = await nextToken(client);

@@ -120,7 +120,7 @@ export class ClusterLab extends AsyncDisposableStack {
   }
 
   /** Makes the active daemon's member the etcd leader, and returns their host. */
-  async concentrate(): Promise<LabHost> {
+  async colocateLeaders(): Promise<LabHost> {
     const active = await eventually("a daemon is active", async () => {
       for (const host of this.hosts) {
         const { text } = await this.request("GET /metrics", { base: `https://${host.space.host}:13124` });

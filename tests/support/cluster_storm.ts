@@ -11,32 +11,32 @@ import { StormWorkload } from "./storm_workload.ts";
 import { Relay } from "./relay.ts";
 import { withLimit } from "./limits.ts";
 
-/** The daemons' etcd lease duration. */
-const STORM_LEASE_MS = 3_000;
+/** The daemons' `--cluster-validity`. */
+const STORM_VALIDITY_MS = 3_000;
 /** The clients' grace period, long enough for a heavily loaded machine. */
 export const GRACE_MS = 15_000;
 const FLAGS = [
-  ...["--etcd-lease", `${STORM_LEASE_MS}ms`, withLimit("etcdCallMs", 1_000)],
+  ...["--cluster-validity", `${STORM_VALIDITY_MS}ms`, withLimit("etcdCallMs", 1_000)],
   ...["--heartbeat", "500ms", "--drain-timeout", "5s"],
 ];
 
 /** A daemon that restarts on the same port and reaches etcd through partitionable proxies. */
 export class RestartableDaemon {
   daemon: DaemonProcess;
-  readonly wires: readonly Relay[];
+  readonly etcdProxies: readonly Relay[];
   readonly #directory: string;
 
-  private constructor(daemon: DaemonProcess, wires: readonly Relay[], directory: string) {
+  private constructor(daemon: DaemonProcess, etcdProxies: readonly Relay[], directory: string) {
     this.daemon = daemon;
-    this.wires = wires;
+    this.etcdProxies = etcdProxies;
     this.#directory = directory;
   }
 
   static async open(cluster: EtcdCluster, directory: string): Promise<RestartableDaemon> {
     const ports = cluster.members.map(({ url }) => Number(new URL(url).port));
-    const wires = await Promise.all(ports.map((port) => Relay.open(port)));
-    const daemon = await startDaemonProcess(directory, flagsFor(wires));
-    return new RestartableDaemon(daemon, wires, directory);
+    const etcdProxies = await Promise.all(ports.map((port) => Relay.open(port)));
+    const daemon = await startDaemonProcess(directory, flagsFor(etcdProxies));
+    return new RestartableDaemon(daemon, etcdProxies, directory);
   }
 
   /** Restarts the daemon after it has exited. */
@@ -44,46 +44,46 @@ export class RestartableDaemon {
     const { tcpPort } = this.daemon;
     await this.daemon[Symbol.asyncDispose]();
     this.daemon = await startDaemonProcess(this.#directory, [
-      ...flagsFor(this.wires),
+      ...flagsFor(this.etcdProxies),
       ...["--address", `127.0.0.1:${tcpPort}`],
     ]);
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.daemon[Symbol.asyncDispose]();
-    for (const wire of this.wires) wire[Symbol.dispose]();
+    for (const proxy of this.etcdProxies) proxy[Symbol.dispose]();
   }
 }
 
 /** The cluster and its workload. */
 export class ClusterStorm implements AsyncDisposable {
   readonly cluster: EtcdCluster;
-  readonly places: readonly RestartableDaemon[];
-  readonly players: StormWorkload;
+  readonly daemons: readonly RestartableDaemon[];
+  readonly workload: StormWorkload;
 
-  private constructor(cluster: EtcdCluster, places: readonly RestartableDaemon[], random: Random) {
+  private constructor(cluster: EtcdCluster, daemons: readonly RestartableDaemon[], random: Random) {
     this.cluster = cluster;
-    this.places = places;
-    this.players = new StormWorkload(random);
+    this.daemons = daemons;
+    this.workload = new StormWorkload(random);
   }
 
   static async open(directory: string, random: Random): Promise<ClusterStorm> {
     const cluster = await EtcdCluster.start();
     const open = () => RestartableDaemon.open(cluster, directory);
     // The first daemon becomes active.
-    const places = [await open(), ...await Promise.all([open(), open()])];
-    return new ClusterStorm(cluster, places, random);
+    const daemons = [await open(), ...await Promise.all([open(), open()])];
+    return new ClusterStorm(cluster, daemons, random);
   }
 
   /** Returns the daemon URLs, starting at index `first`. */
   servers(first: number): string[] {
-    return [0, 1, 2].map((index) => this.places[(first + index) % 3]!.daemon.url);
+    return [0, 1, 2].map((index) => this.daemons[(first + index) % 3]!.daemon.url);
   }
 
   /** Runs a random client, initially on daemon `index`, until the test ends. */
   async play(index: number): Promise<void> {
     await using client = await connect(this.servers(index), { name: `player-${index}`, grace: GRACE_MS });
-    await this.players.play(client);
+    await this.workload.play(client);
   }
 
   /** Passes a lock back and forth between two clients until the test ends. */
@@ -91,15 +91,15 @@ export class ClusterStorm implements AsyncDisposable {
     const open = (at: number) => connect(this.servers(at), { name: `runner-${at}`, grace: GRACE_MS });
     await using one = await open(index);
     await using other = await open(index + 1);
-    await this.players.relay(one, other, `relay/${index}`);
+    await this.workload.relay(one, other, `relay/${index}`);
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    for (const place of this.places) await place[Symbol.asyncDispose]();
+    for (const daemon of this.daemons) await daemon[Symbol.asyncDispose]();
     await this.cluster[Symbol.asyncDispose]();
   }
 }
 
-function flagsFor(wires: readonly Relay[]): string[] {
-  return ["--etcd", wires.map(({ port }) => `http://127.0.0.1:${port}`).join(","), ...FLAGS];
+function flagsFor(etcdProxies: readonly Relay[]): string[] {
+  return ["--etcd", etcdProxies.map(({ port }) => `http://127.0.0.1:${port}`).join(","), ...FLAGS];
 }

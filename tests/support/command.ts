@@ -29,14 +29,14 @@ export interface StartOptions {
 }
 
 /** Returns the full argv that runs the CLI with the given arguments. */
-export function commandArgv(words: readonly string[]): readonly [string, ...string[]] {
-  return [Deno.execPath(), "run", "--no-prompt", "--quiet", "-A", MAIN, ...words];
+export function commandArgv(args: readonly string[]): readonly [string, ...string[]] {
+  return [Deno.execPath(), "run", "--no-prompt", "--quiet", "-A", MAIN, ...args];
 }
 
 /** Starts the CLI without a terminal, passing `server` through the environment. */
-export function startCommand(server: string, words: readonly string[], options: StartOptions = {}): Command {
+export function startCommand(server: string, args: readonly string[], options: StartOptions = {}): Command {
   const environment = { DISTRILOCK_SERVER: server, ...options.environment };
-  return startProcess(commandArgv(words), { ...options, environment });
+  return startProcess(commandArgv(args), { ...options, environment });
 }
 
 /** Starts any program without a terminal. */
@@ -106,10 +106,10 @@ export function startProcess(
 /** Runs the CLI to completion with empty input. */
 export async function runCommand(
   server: string,
-  words: readonly string[],
+  args: readonly string[],
   options?: StartOptions,
 ): Promise<{ readonly code: number; readonly output: string; readonly errors: string }> {
-  await using command = startCommand(server, words, options);
+  await using command = startCommand(server, args, options);
   const { code } = await command.status;
   return { code, output: command.output, errors: command.errors };
 }

@@ -22,16 +22,15 @@ export function compileArgs(): readonly string[] {
 
 /** Compiles `program` to `output`. Returns the compiler's list of embedded files, or throws its output. */
 export async function compileProgram(output: string, program = "server/main.ts"): Promise<string> {
-  const words = compileArgs().map((word) =>
-    word === "dist/distrilock" ? output : word === "server/main.ts" ? program : word
-  );
-  if (await canFetchDenort()) return await compile(Deno.execPath(), words);
+  const replacements: Record<string, string> = { "dist/distrilock": output, "server/main.ts": program };
+  const taskArgs = compileArgs().map((arg) => replacements[arg] ?? arg);
+  if (await canFetchDenort()) return await compile(Deno.execPath(), taskArgs);
   const { compiler } = await openToolbox();
   if (!compiler) throw new Error(`Cannot compile: ${SITE} cannot be reached, and the toolbox has no denort`);
   const denort = `${output}.denort`;
   await Deno.writeFile(denort, stripPayload(await Deno.readFile(compiler.compiled)), { mode: 0o755 });
   // The older release needs flags for behaviour that is now the default.
-  const [task = "", ...rest] = words;
+  const [task = "", ...rest] = taskArgs;
   const args = [task, "--unstable-raw-imports", "--frozen", ...rest];
   const files = await compile(compiler.deno, args, { DENORT_BIN: denort });
   await Deno.remove(denort);

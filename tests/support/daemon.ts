@@ -36,9 +36,9 @@ export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "directory") as
  * A flag for {@link startDaemon}, in tests of the directory store itself. It overrides {@link TEST_STORE}.
  */
 export const ON_DIRECTORY = "directory store";
-/** Likewise in tests in which the whole service shuts down, which a cluster does not do. */
+/** A flag for {@link startDaemon}, in tests that need a single server. It rules out the cluster. */
 export const ONE_SERVER = "one server";
-/** What `guarantee` is with {@link TEST_STORE}. */
+/** The `guarantee` that a daemon reports on {@link TEST_STORE}. */
 export const GUARANTEE = TEST_STORE === "standby" ? "quorum" : "local";
 /** Daemons that would share a directory share an etcd instead. */
 const ETCD_BY_DIRECTORY = new Map<string, FakeEtcd>();
@@ -99,13 +99,13 @@ async function startOne(
   options: Partial<DaemonOptions>,
 ): Promise<StartedDaemon> {
   const config = readTestConfig([...ANY_PORTS, ...storeFlags(directory, flags)]);
-  const remembered: Statistics[] = [];
+  const allStatistics: Statistics[] = [];
   // With a real clock, short hello timeouts would be flaky under load.
   const clock = config.limits.helloTimeoutMs <= 200 ? steppingClock() : undefined;
   const daemon = await Daemon.start(config, {
     clock: clock ?? SYSTEM_CLOCK,
     createApp(parts) {
-      remembered.push(parts.statistics);
+      allStatistics.push(parts.statistics);
       return createApp(parts);
     },
     joinCluster,
@@ -116,8 +116,8 @@ async function startOne(
   const { tcp, http } = daemon.addresses;
   return {
     daemon,
-    statistics: { sample: () => remembered.forEach((statistics) => statistics.sample()) },
-    ...entry(tcp?.port ?? 0, http?.port ?? 0),
+    statistics: { sample: () => allStatistics.forEach((statistics) => statistics.sample()) },
+    ...addressOf(tcp?.port ?? 0, http?.port ?? 0),
     [Symbol.asyncDispose]: () => daemon.stop().finally(clock?.[Symbol.dispose]),
   };
 }
@@ -133,7 +133,7 @@ export function steppingClock(): Clock & Disposable {
 export interface FakeClusterOptions extends Partial<DaemonOptions>, Pick<ClusterOptions, "sizes"> {
   readonly flags?: readonly string[];
   readonly etcd?: FakeEtcd;
-  /** Identifies the daemon to {@link FakeEtcd.fate}. */
+  /** Identifies the daemon to {@link FakeEtcd.faultFor}. */
   readonly name?: string;
 }
 
@@ -231,7 +231,7 @@ export async function startDaemonProcess(
     pid: child.pid,
     status: child.status,
     log,
-    ...entry(portOf(tcp), portOf(http)),
+    ...addressOf(portOf(tcp), portOf(http)),
     kill: (signal) => child.kill(signal),
     [Symbol.asyncDispose]: async () => {
       try {
@@ -268,7 +268,7 @@ function portOf(address: string): number {
   return Number(address.slice(address.lastIndexOf(":") + 1));
 }
 
-function entry(tcpPort: number, httpPort: number): DaemonAddress {
+function addressOf(tcpPort: number, httpPort: number): DaemonAddress {
   const url = `distrilock://127.0.0.1:${tcpPort}`;
   return { url, webSocketUrl: `ws://127.0.0.1:${httpPort}/v1/ws`, tcpPort, httpPort };
 }
@@ -285,7 +285,7 @@ export async function scrape(httpPort: number): Promise<ReadonlyMap<string, numb
 
 /** Waits until `count` sessions have opened and closed, and returns how many locks they requested. */
 export async function acquiresAfterSessions({ httpPort }: DaemonAddress, count: number): Promise<number> {
-  const samples = await eventually(`${count} sessions, which have ended`, async () => {
+  const samples = await eventually(`${count} sessions have opened and closed`, async () => {
     const samples = await scrape(httpPort);
     const isOver = samples.get("distrilock_sessions_opened_total") === count &&
       !samples.get('distrilock_sessions{transport="tcp",state="connected"}');

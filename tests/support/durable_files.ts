@@ -12,19 +12,19 @@ export type DiskSnapshot = ReadonlyMap<string, Uint8Array<ArrayBuffer>>;
 
 /** Reads all files recursively. */
 export function snapshotDirectory(directory: string, under = ""): Map<string, Uint8Array<ArrayBuffer>> {
-  const picture = new Map<string, Uint8Array<ArrayBuffer>>();
+  const snapshot = new Map<string, Uint8Array<ArrayBuffer>>();
   for (const { name, isDirectory } of Deno.readDirSync(`${directory}/${under}`)) {
     const path = `${under}${name}`;
-    if (!isDirectory) picture.set(path, Deno.readFileSync(`${directory}/${path}`));
-    else for (const [inner, bytes] of snapshotDirectory(directory, `${path}/`)) picture.set(inner, bytes);
+    if (!isDirectory) snapshot.set(path, Deno.readFileSync(`${directory}/${path}`));
+    else for (const [inner, bytes] of snapshotDirectory(directory, `${path}/`)) snapshot.set(inner, bytes);
   }
-  return picture;
+  return snapshot;
 }
 
 /** Replaces a directory's files with the snapshot. Subdirectories are kept. */
-export function restoreDirectory(directory: string, picture: DiskSnapshot): void {
+export function restoreDirectory(directory: string, snapshot: DiskSnapshot): void {
   for (const path of snapshotDirectory(directory).keys()) Deno.removeSync(`${directory}/${path}`);
-  for (const [path, bytes] of picture) Deno.writeFileSync(`${directory}/${path}`, bytes);
+  for (const [path, bytes] of snapshot) Deno.writeFileSync(`${directory}/${path}`, bytes);
 }
 
 /** Forwards file calls and takes a snapshot after each fsync. */

@@ -79,7 +79,7 @@ export class EtcdCluster implements AsyncDisposable {
   }
 
   leader(): Promise<EtcdMember> {
-    return eventually("a member leads", async () => {
+    return eventually("etcd has a leader", async () => {
       for (const member of this.members) {
         if (member.isRunning && await member.leads()) return member;
       }

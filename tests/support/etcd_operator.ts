@@ -81,14 +81,18 @@ export async function replaceMember(cluster: EtcdCluster, gone: EtcdMember): Pro
   await eventually("the member is removed", async () => !await find() || change("remove", { ID }), LONG_MS);
   await gone.kill();
   await eventually(
-    "a new one is let in",
+    "the replacement member is added",
     async () => await find() ?? change("add", { peerURLs: [peer] }),
     LONG_MS,
   );
   const next = `${name}-next`;
   const peers = cluster.members.map(({ plan }) => `${plan === gone.plan ? next : plan.name}=${plan.peer}`);
   const member = new EtcdMember({
-    ...{ ...gone.plan, name: next, directory, cluster: peers.join(","), state: "existing" },
+    ...gone.plan,
+    name: next,
+    directory,
+    cluster: peers.join(","),
+    state: "existing",
   });
   cluster.members[cluster.members.indexOf(gone)] = member;
   member.start();

@@ -6,7 +6,7 @@
 import { AssertionError } from "node:assert/strict";
 
 /** The default timeout. */
-export const NEVER_MS = 10_000;
+export const DEFAULT_TIMEOUT_MS = 10_000;
 const POLL_INTERVAL_MS = 5;
 
 /**
@@ -16,23 +16,29 @@ const POLL_INTERVAL_MS = 5;
 export async function eventually<T>(
   what: string,
   probe: () => T | Promise<T>,
-  limitMs: number = NEVER_MS,
+  limitMs: number = DEFAULT_TIMEOUT_MS,
 ): Promise<Exclude<T, false | null | undefined>> {
   for (const endMs = performance.now() + limitMs;;) {
     const value = await probe();
     if (value !== false && value !== null && value !== undefined) {
       return value as Exclude<T, false | null | undefined>;
     }
-    if (performance.now() > endMs) throw new AssertionError({ message: `never in ${limitMs} ms: ${what}` });
+    if (performance.now() > endMs) {
+      throw new AssertionError({ message: `Timed out after ${limitMs} ms waiting for: ${what}` });
+    }
     await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   }
 }
 
 /** Fails with `what` if the promise does not settle in time. */
-export async function within<T>(what: string, promise: Promise<T>, limitMs: number = NEVER_MS): Promise<T> {
+export async function within<T>(
+  what: string,
+  promise: Promise<T>,
+  limitMs: number = DEFAULT_TIMEOUT_MS,
+): Promise<T> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const late = new Promise<never>((_resolve, reject) => {
-    const message = `never in ${limitMs} ms: ${what}`;
+    const message = `Timed out after ${limitMs} ms waiting for: ${what}`;
     timer = setTimeout(() => reject(new AssertionError({ message })), limitMs);
   });
   try {

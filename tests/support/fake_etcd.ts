@@ -29,7 +29,7 @@ const REQUEST_BYTES_MAX = 1.5 * 2 ** 20;
 export class FakeEtcd {
   revision = 1;
   /** Chooses the fault for each transaction. `client` is the argument of {@link calls}. */
-  fate: (transaction: Transaction, client: string) => TransactionFault = () => "fine";
+  faultFor: (transaction: Transaction, client: string) => TransactionFault = () => "fine";
   /** Makes the cluster unavailable. */
   isDown = false;
   /** While "filling", the next put is applied but reported as failed. Then puts are rejected. */
@@ -44,13 +44,13 @@ export class FakeEtcd {
     return {
       transact: async (transaction) => {
         await this.#travel();
-        const fate = this.fate(transaction, client);
-        if (fate === "denied") throw fault("permission denied", { reason: "denied" });
-        if (fate === "late") this.#late.push(transaction);
-        if (fate === "late" || fate === "request-lost") throw fault(fate, { ambiguous: true });
+        const injected = this.faultFor(transaction, client);
+        if (injected === "denied") throw fault("permission denied", { reason: "denied" });
+        if (injected === "late") this.#late.push(transaction);
+        if (injected === "late" || injected === "request-lost") throw fault(injected, { ambiguous: true });
         const outcome = this.transact(transaction);
         await this.#travel();
-        if (fate === "response-lost") throw fault(fate, { ambiguous: true });
+        if (injected === "response-lost") throw fault(injected, { ambiguous: true });
         return outcome;
       },
       list: async (query) => {

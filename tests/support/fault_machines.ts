@@ -25,16 +25,20 @@ export interface Machine {
 
 /** Injects a fault into each machine. */
 export async function injectFault(machines: readonly Machine[], how: FaultKind): Promise<void> {
-  if (how === "kill -9") await Promise.all(machines.map((machine) => machine.kill()));
-  else if (how === "SIGSTOP") { for (const machine of machines) machine.signal("SIGSTOP"); }
-  else for (const { space } of machines) space.cut();
+  await Promise.all(machines.map((machine) => {
+    if (how === "kill -9") return machine.kill();
+    if (how === "SIGSTOP") return machine.signal("SIGSTOP");
+    return machine.space.cut();
+  }));
 }
 
 /** Reverts the fault on each machine. */
 export async function heal(machines: readonly Machine[], how: FaultKind): Promise<void> {
-  if (how === "kill -9") await Promise.all(machines.map((machine) => machine.start()));
-  else if (how === "SIGSTOP") { for (const machine of machines) machine.signal("SIGCONT"); }
-  else for (const { space } of machines) space.heal();
+  await Promise.all(machines.map((machine) => {
+    if (how === "kill -9") return machine.start();
+    if (how === "SIGSTOP") return machine.signal("SIGCONT");
+    return machine.space.heal();
+  }));
 }
 
 /** A member of etcd. */

@@ -19,7 +19,7 @@ export interface Fault {
 export type Pair = readonly [Fault, Fault];
 
 /** The measured impact of a fault pair. */
-export interface PairMeasure {
+export interface PairResult {
   /** Locks that were granted meanwhile. */
   readonly locks: number;
   /** The longest time without any grant. */
@@ -58,7 +58,9 @@ export function formatFault({ how, who }: Fault): string {
 export function parsePairs(text: string): Pair[] {
   const find = (name: string) => {
     const fault = FAULTS.find((one) => formatFault(one) === name.trim());
-    if (!fault) throw new RangeError(`Cannot play ${name}: faults are ${FAULTS.map(formatFault).join(", ")}`);
+    if (!fault) {
+      throw new RangeError(`Unknown fault "${name}": expected one of ${FAULTS.map(formatFault).join(", ")}`);
+    }
     return fault;
   };
   return text.split(";").map((pair) => {
@@ -68,7 +70,7 @@ export function parsePairs(text: string): Pair[] {
 }
 
 /** Formats a triangular table of outages in seconds, with the handover time for client faults. */
-export function pairTable(played: readonly (readonly [Pair, PairMeasure])[]): string {
+export function pairTable(played: readonly (readonly [Pair, PairResult])[]): string {
   const cells = new Map(played.map(([[one, other], measure]) => [key(one, other), measure]));
   const cell = (one: Fault, other: Fault) => {
     const measure = cells.get(key(one, other));

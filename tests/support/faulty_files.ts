@@ -96,8 +96,8 @@ export class FaultyFiles implements FileCalls {
   close(fd: number): number {
     const fault = this.#next("close");
     this.#open.delete(fd);
-    const answer = this.#files.close(fd);
-    return fault === undefined ? answer : -fault.errno;
+    const result = this.#files.close(fd);
+    return fault === undefined ? result : -fault.errno;
   }
 
   tryLock(fd: number, type: LockType, start: number, length: number): number {

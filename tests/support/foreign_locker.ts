@@ -93,7 +93,7 @@ export class ForeignLocker implements AsyncDisposable {
 
   async #end(): Promise<void> {
     await this.#child.status;
-    await this.#input.close().catch(() => undefined); // the pipe broke with the program
+    await this.#input.close().catch(() => undefined); // The process is gone, so the pipe is broken.
     while (!(await this.#output.read()).done);
   }
 

@@ -39,8 +39,8 @@ func main() {
 		command, err := strconv.Atoi(rest[0])
 		check(err)
 		check(encoder.Encode(LockRequest{VersionMinor: 1, Command: uint8(command), LockName: rest[1]}))
-		var answer LockResponse
-		check(decoder.Decode(&answer))
-		fmt.Println(answer.Command, answer.LockName, answer.Result, answer.Reason, answer.IsLocked)
+		var response LockResponse
+		check(decoder.Decode(&response))
+		fmt.Println(response.Command, response.LockName, response.Result, response.Reason, response.IsLocked)
 	}
 }

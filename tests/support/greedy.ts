@@ -71,17 +71,17 @@ const KINDS = {
 export type GreedyKind = keyof typeof KINDS;
 
 interface Workload {
-  readonly place: Pick<DaemonAddress, "tcpPort" | "httpPort">;
+  readonly ports: Pick<DaemonAddress, "tcpPort" | "httpPort">;
   readonly kind: GreedyKind;
   readonly clients: number;
-  readonly answers: Int32Array<SharedArrayBuffer>;
+  readonly responses: Int32Array<SharedArrayBuffer>;
   readonly caCerts: string[] | undefined;
 }
 
 /** Running greedy clients. */
 export interface Greedy extends Disposable {
   /** The number of responses received. */
-  readonly answers: number;
+  readonly responses: number;
 }
 
 /** Starts greedy clients, over TLS if `caCerts` is given. */
@@ -90,12 +90,12 @@ export function startGreedy(
   kind: GreedyKind,
   { clients = 8, caCerts }: { readonly clients?: number; readonly caCerts?: string[] } = {},
 ): Greedy {
-  const answers = new Int32Array(new SharedArrayBuffer(4));
+  const responses = new Int32Array(new SharedArrayBuffer(4));
   const worker = new Worker(import.meta.url, { type: "module" });
-  worker.postMessage({ place: { tcpPort, httpPort }, kind, clients, answers, caCerts } satisfies Workload);
+  worker.postMessage({ ports: { tcpPort, httpPort }, kind, clients, responses, caCerts } satisfies Workload);
   return {
-    get answers() {
-      return Atomics.load(answers, 0);
+    get responses() {
+      return Atomics.load(responses, 0);
     },
     [Symbol.dispose]: () => worker.terminate(),
   };
@@ -129,28 +129,34 @@ function joined(parts: readonly Uint8Array[]): Uint8Array<ArrayBuffer> {
 }
 
 /** One greedy client; never returns. */
-async function runClient({ place, kind, answers, caCerts }: Workload, client: number): Promise<void> {
+async function runClient({ ports, kind, responses, caCerts }: Workload, client: number): Promise<void> {
   const { port, upgrade, opening, requests, encode, mark, connects }: Kind = KINDS[kind];
-  const address = { hostname: "localhost", port: place[port] };
-  const comeAndGo = async () => {
-    for (;; Atomics.add(answers, 0, 1)) (await Deno.connect({ ...address, hostname: "127.0.0.1" })).close();
+  const address = { hostname: "localhost", port: ports[port] };
+  const reconnectForever = async () => {
+    for (;;) {
+      (await Deno.connect({ ...address, hostname: "127.0.0.1" })).close();
+      Atomics.add(responses, 0, 1);
+    }
   };
-  if (connects !== undefined) await Promise.all(Array.from({ length: connects }, comeAndGo));
+  if (connects !== undefined) await Promise.all(Array.from({ length: connects }, reconnectForever));
   using socket = caCerts ? await Deno.connectTls({ ...address, caCerts }) : await Deno.connect(address);
   const write = async (bytes: Uint8Array) => {
     for (let sent = 0; sent < bytes.length;) {
       sent += await socket.write(bytes.subarray(sent));
     }
   };
-  let [id, owed, saying] = [2, 0, Promise.resolve()];
-  const sayMore = () => {
-    const piece: string[] = [];
+  let [id, outstanding, writing] = [2, 0, Promise.resolve()];
+  const sendBatch = () => {
+    const batch: string[] = [];
     for (let length = 0; length < BATCH_LENGTH; id += 2) {
-      for (const request of requests(id, client)) length += piece.push(request) && request.length;
+      for (const request of requests(id, client)) {
+        batch.push(request);
+        length += request.length;
+      }
     }
-    owed += piece.length;
-    saying = saying.then(() => write(encode(piece)));
-    return piece.length;
+    outstanding += batch.length;
+    writing = writing.then(() => write(encode(batch)));
+    return batch.length;
   };
   const [buffer, decoder] = [new Uint8Array(1 << 18), new TextDecoder("latin1")];
   if (upgrade) {
@@ -158,16 +164,16 @@ async function runClient({ place, kind, answers, caCerts }: Workload, client: nu
     await socket.read(buffer);
   }
   await write(opening);
-  const pieceLength = sayMore();
-  sayMore();
+  const batchLength = sendBatch();
+  sendBatch();
   for (let rest = "";;) {
     const count = await socket.read(buffer);
-    if (count === null) throw new Error(`a greedy client of ${kind} was hung up on`);
+    if (count === null) throw new Error(`the daemon disconnected a greedy client (${kind})`);
     const parts = (rest + decoder.decode(buffer.subarray(0, count))).split(mark);
     rest = (parts.at(-1) as string).slice(1 - mark.length || Infinity);
-    owed -= parts.length - 1;
-    Atomics.add(answers, 0, parts.length - 1);
-    if (owed < pieceLength) sayMore();
+    outstanding -= parts.length - 1;
+    Atomics.add(responses, 0, parts.length - 1);
+    if (outstanding < batchLength) sendBatch();
   }
 }
 

@@ -41,12 +41,12 @@ export interface RequestRecord {
 
 export interface History {
   readonly holds: Hold[];
-  readonly asks: RequestRecord[];
+  readonly requests: RequestRecord[];
 }
 
 /** Returns the violations in a history. */
-export function checkHistory({ holds, asks }: History): string[] {
-  const wrong = asks.filter(({ outcomes }) => outcomes !== 1);
+export function checkHistory({ holds, requests }: History): string[] {
+  const wrong = requests.filter(({ outcomes }) => outcomes !== 1);
   return [
     ...wrong.map(({ what, outcomes }) => `${what} has ${outcomes} outcomes`),
     ...holds.filter(({ toMs }) => toMs === Infinity).map((hold) => `${formatHold(hold)} has no end`),
@@ -58,7 +58,9 @@ export function checkHistory({ holds, asks }: History): string[] {
 function checkLoss(hold: Hold): string[] {
   const endedMs = Math.min(...hold.lives.map((life) => life.endedMs));
   if (hold.lost && endedMs === Infinity) return [`${formatHold(hold)} was lost for no reason`];
-  if (isVoid(hold) && !hold.lost) return [`${formatHold(hold)} was granted by the dead and not lost`];
+  if (isVoid(hold) && !hold.lost) {
+    return [`${formatHold(hold)} was granted after its daemon or connection died, but not lost`];
+  }
   return [];
 }
 

@@ -22,7 +22,7 @@ export interface HolderProcess extends AsyncDisposable {
 
 /** Starts a process that takes a lock, at a daemon or in a directory, and waits until it has it. */
 export async function startHolderProcess(
-  place: string,
+  target: string,
   { name, mode = "EX", graceMs = 0, through = [] }: {
     readonly name: string;
     readonly mode?: string;
@@ -33,7 +33,7 @@ export async function startHolderProcess(
 ): Promise<HolderProcess> {
   const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
   const child = new Deno.Command(program, {
-    args: [...before, "run", "--no-prompt", "--quiet", "-A", PROGRAM, place, name, mode, `${graceMs}`],
+    args: [...before, "run", "--no-prompt", "--quiet", "-A", PROGRAM, target, name, mode, `${graceMs}`],
     stdin: "null",
     stdout: "piped",
     stderr: "inherit",

@@ -7,17 +7,17 @@
 import { Libc } from "../../ffi/libc.ts";
 import { connect, type ModeName, openDirectory } from "../../mod.ts";
 
-const [place = "", name = "", mode, graceMs] = Deno.args;
+const [target = "", name = "", mode, graceMs] = Deno.args;
 const grace = Number(graceMs);
 const libc = Libc.open();
-const client = place.includes("://")
-  ? await connect(place.split(","), {
+const client = target.includes("://")
+  ? await connect(target.split(","), {
     grace,
     name: "holder",
     pid: Deno.pid,
     ...grace === 0 && { reconnect: false },
   })
-  : await openDirectory(place, { name: "holder" });
+  : await openDirectory(target, { name: "holder" });
 const lock = await client.acquire(name, { mode: mode as ModeName });
 console.log(`${lock.token}`);
 lock.signal.addEventListener("abort", () => console.log(`${libc.bootMs()}`));

@@ -6,12 +6,14 @@
  */
 import { deepEqual, equal } from "node:assert/strict";
 import { connect, type Lock } from "../../client/mod.ts";
-import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./daemon.ts";
+import { type DaemonProcess, startDaemonProcess, temporaryDirectory, TEST_STORE } from "./daemon.ts";
 import { openSockets, waitForSocketCount } from "./descriptors.ts";
 import { within } from "./eventually.ts";
 
 /** Registers a test that sends input while another client holds the lock `mine`. */
-export function input(name: string, send: (daemon: DaemonProcess) => Promise<void>): void {
+export function testHostileInput(name: string, send: (daemon: DaemonProcess) => Promise<void>): void {
+  // `--store` does not apply to a daemon subprocess.
+  if (TEST_STORE !== "directory") return;
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);
@@ -20,13 +22,13 @@ export function input(name: string, send: (daemon: DaemonProcess) => Promise<voi
     const before = openSockets(daemon.pid);
     await send(daemon);
     await waitForSocketCount(before, daemon.pid);
-    await stillAlone(daemon, lock);
+    await checkLockIsIntact(daemon, lock);
     deepEqual(daemon.log.filter(({ level }) => level === "error"), []);
   });
 }
 
 /** Sends bytes on a new connection and reads lines until EOF. */
-export async function overTcp(
+export async function sendOverTcp(
   daemon: Pick<DaemonProcess, "tcpPort">,
   parts: readonly Uint8Array[],
 ): Promise<string> {
@@ -43,7 +45,7 @@ export async function overTcp(
     const { BrokenPipe, ConnectionReset, NotConnected } = Deno.errors;
     if (![BrokenPipe, ConnectionReset, NotConnected].some((kind) => error instanceof kind)) throw error;
   }
-  return await within("the daemon's last word", reading);
+  return await within("the daemon closes the connection", reading);
 }
 
 export async function readToEnd(socket: Deno.TcpConn): Promise<string> {
@@ -59,7 +61,7 @@ export async function readToEnd(socket: Deno.TcpConn): Promise<string> {
   return text;
 }
 
-async function stillAlone(daemon: DaemonProcess, lock: Lock): Promise<void> {
+async function checkLockIsIntact(daemon: DaemonProcess, lock: Lock): Promise<void> {
   for (const url of [daemon.url, daemon.webSocketUrl]) {
     await using other = await connect(url);
     equal(await other.tryAcquire("mine", { mode: "CR" }), null);

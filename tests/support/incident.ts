@@ -1,5 +1,5 @@
 /**
- * Stages an incident with real processes: a convoy behind a slow holder, a killed holder, a break, and a
+ * Simulates an incident with real processes: a convoy behind a slow holder, a killed holder, a break, and a
  * crash of the server, among routine work. It takes about 25 steps.
  *
  * To investigate one by hand, run `deno run -A tests/support/incident.ts`.
@@ -22,42 +22,42 @@ export interface Incident extends AsyncDisposable {
   readonly brokenToken: number;
 }
 
-interface Stage {
+interface Scenario {
   readonly url: string;
   client(name: string, host: string): Promise<Client>;
   pause(steps: number): Promise<void>;
 }
 
-export async function stageIncident(stepMs: number): Promise<Incident> {
+export async function simulateIncident(stepMs: number): Promise<Incident> {
   await using stack = new AsyncDisposableStack();
   const { path } = stack.use(temporaryDirectory());
   const flags = [`--address=127.0.0.1:${freePorts(1)[0]}`, "--server-name=locks1"];
   const first = stack.use(await startDaemonProcess(path, flags));
   await using clients = new AsyncDisposableStack();
-  const stage: Stage = {
+  const scenario: Scenario = {
     url: first.url,
     client: async (name, host) => clients.use(await connect(first.url, { name, host, grace: "1m" })),
     pause: (steps) => sleep(steps * stepMs),
   };
-  const routine = routineWork(stage);
-  const convoyMs = await convoy(stage);
-  await killHolder(stage);
-  const brokenToken = await breakHolder(stage);
+  const routine = routineWork(scenario);
+  const convoyMs = await convoy(scenario);
+  await killHolder(scenario);
+  const brokenToken = await breakHolder(scenario);
   await routine;
-  const reports = await stage.client("reports", "app1");
+  const reports = await scenario.client("reports", "app1");
   const survivor = await reports.acquire("ledger/eu", { reason: "daily totals" });
-  await stage.pause(1);
+  await scenario.pause(1);
   await reports.history();
   await first[Symbol.asyncDispose]();
-  await stage.pause(1);
+  await scenario.pause(1);
   const daemon = stack.use(await startDaemonProcess(path, flags));
-  await stage.pause(2);
+  await scenario.pause(2);
   await survivor.release();
   const started = stack.move();
   return { daemon, convoyMs, brokenToken, [Symbol.asyncDispose]: () => started.disposeAsync() };
 }
 
-async function routineWork({ client, pause }: Stage): Promise<void> {
+async function routineWork({ client, pause }: Scenario): Promise<void> {
   const shop = await client("shop", "shop-7d9f8b6c5d-x2x9k");
   for (let order = 4_100; order < 4_220; order++) {
     await shop.request(`order/${order}`, () => pause(0.02));
@@ -65,7 +65,7 @@ async function routineWork({ client, pause }: Stage): Promise<void> {
   }
 }
 
-async function convoy({ client, pause }: Stage): Promise<number> {
+async function convoy({ client, pause }: Scenario): Promise<number> {
   const slow = await (await client("export", "batch1")).acquire("ledger/eu", { reason: "year-end export" });
   const waits = [];
   for (const host of ["app1", "app2", "app3"]) {
@@ -83,7 +83,7 @@ async function convoy({ client, pause }: Stage): Promise<number> {
   return convoyMs;
 }
 
-async function killHolder({ url, client, pause }: Stage): Promise<void> {
+async function killHolder({ url, client, pause }: Scenario): Promise<void> {
   const program = `
     import { connect } from "${LIBRARY}";
     const client = await connect("${url}", { name: "import", host: "batch2", grace: "2s" });
@@ -94,7 +94,7 @@ async function killHolder({ url, client, pause }: Stage): Promise<void> {
   await (await client("billing", "app1")).request("ledger/eu", { reason: "post" }, () => pause(1));
 }
 
-async function breakHolder({ client, pause }: Stage): Promise<number> {
+async function breakHolder({ client, pause }: Scenario): Promise<number> {
   const { token } = await (await client("reconcile", "batch1")).acquire("ledger/eu", {
     reason: "matching payments",
   });
@@ -107,7 +107,7 @@ async function breakHolder({ client, pause }: Stage): Promise<number> {
 }
 
 if (import.meta.main) {
-  await using incident = await stageIncident(1_000);
+  await using incident = await simulateIncident(1_000);
   const { daemon, convoyMs, brokenToken } = incident;
   console.log(
     `Requests were slow at ${new Date(convoyMs).toISOString()}, and token ${brokenToken} was rejected.`,

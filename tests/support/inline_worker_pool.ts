@@ -6,12 +6,12 @@
 import { ERRNO } from "../../ffi/errno.ts";
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
-import { ClaimHost } from "../../server/store/directory/nfs/claim_host.ts";
+import { WorkerHost } from "../../server/store/directory/nfs/worker_host.ts";
 import type { Job, Operation, Reply, WorkerPool } from "../../server/store/directory/nfs/worker_pool.ts";
-import { newRun, RUNS, slotOf } from "../../server/store/directory/grace_marks.ts";
-import { slotsOfJournals } from "../../server/store/directory/journal.ts";
+import { cellOf, newRun, RUNS } from "../../server/store/directory/grace_marks.ts";
+import { cellsOfJournals } from "../../server/store/directory/journal.ts";
 import type { DirectCalls } from "../../server/store/directory/nfs/direct_files.ts";
-import { MARK_SLOTS } from "../../server/store/directory/record.ts";
+import { MARK_CELLS } from "../../server/store/format/record.ts";
 
 export interface InlineWorkerPoolOptions {
   readonly calls: FileCalls;
@@ -20,9 +20,9 @@ export interface InlineWorkerPoolOptions {
   readonly wallMs: () => number;
   readonly limits: { readonly lockFilesMax: number; readonly idleFilesMax: number };
   /** The number of workers. Default: 1. */
-  readonly lanes?: number | undefined;
+  readonly workerCount?: number | undefined;
   /** Revalidates a directory. Only needed on real NFS. */
-  readonly lookAt?: ((path: string) => void) | undefined;
+  readonly revalidate?: ((path: string) => void) | undefined;
 }
 
 const LIBC = Libc.open();
@@ -55,12 +55,12 @@ export function forwarded(calls: FileCalls): FileCalls {
 /** Emulates an NFS host's file calls on a local file system. */
 export function directCalls(
   calls: FileCalls,
-  { bootMs, lookAt }: Pick<InlineWorkerPoolOptions, "bootMs" | "lookAt">,
+  { bootMs, revalidate }: Pick<InlineWorkerPoolOptions, "bootMs" | "revalidate">,
 ): DirectCalls {
   return {
     ...forwarded(calls),
     openDirect: (path, mode) => calls.open(path, mode),
-    openForReading: (path) => (lookAt?.(path), NO_DESCRIPTOR),
+    openForReading: (path) => (revalidate?.(path), NO_DESCRIPTOR),
     close: (fd) => fd === NO_DESCRIPTOR ? 0 : calls.close(fd),
     // Also go through `calls`, so the call is counted and can have a fault injected.
     linksAt: (fd, path) => Math.min(LIBC.linksAt(fd, path), calls.links(fd)),
@@ -69,46 +69,51 @@ export function directCalls(
   };
 }
 
-/** Prefer only a few slots, so that daemons starting together often collide. */
-const PREFERRED_SLOTS = 6;
-let couriers = 0;
+/** Prefer only a few cells, so that daemons starting together often collide. */
+const PREFERRED_CELLS = 6;
+let poolCount = 0;
 
-/** Picks a run id. With so few slots, fully random ids would often be duplicates. */
+/** Picks a run id. With so few cells, fully random ids would often be duplicates. */
 function nextRunId(directory: string): number {
   const unwanted = Array.from(
-    { length: MARK_SLOTS - PREFERRED_SLOTS },
-    (_, index) => PREFERRED_SLOTS + index,
+    { length: MARK_CELLS - PREFERRED_CELLS },
+    (_, index) => PREFERRED_CELLS + index,
   );
-  const slot = slotOf(newRun(new Set([...slotsOfJournals(directory), ...unwanted])));
-  return slot + MARK_SLOTS * (couriers++ % (RUNS / MARK_SLOTS));
+  const cell = cellOf(newRun(new Set([...cellsOfJournals(directory), ...unwanted])));
+  return cell + MARK_CELLS * (poolCount++ % (RUNS / MARK_CELLS));
 }
 
 /** Queues jobs until the test runs them. */
 export class InlineWorkerPool implements WorkerPool {
   readonly workerCount: number;
-  onReply: (lane: number, reply: Reply) => void = () => {};
+  onReply: (workerIndex: number, reply: Reply) => void = () => {};
   /** Simulates an unreachable file server: no job runs. */
   cutOff = false;
   /** The executed operations, in order. */
   readonly performed: Operation[] = [];
-  readonly #hosts: readonly ClaimHost[];
-  #waiting: (Job & { readonly lane: number })[] = [];
+  readonly #hosts: readonly WorkerHost[];
+  #waiting: (Job & { readonly workerIndex: number })[] = [];
 
-  constructor({ calls, directory, bootMs, wallMs, limits, lookAt, lanes = 1 }: InlineWorkerPoolOptions) {
+  constructor(
+    { calls, directory, bootMs, wallMs, limits, revalidate, workerCount = 1 }: InlineWorkerPoolOptions,
+  ) {
     const common = {
-      calls: directCalls(calls, { bootMs, lookAt }),
+      calls: directCalls(calls, { bootMs, revalidate }),
       directory,
       run: nextRunId(directory),
       wallMs,
       limits,
     };
-    this.workerCount = lanes;
-    this.#hosts = Array.from({ length: lanes }, (_, lane) => new ClaimHost({ ...common, workerIndex: lane }));
+    this.workerCount = workerCount;
+    this.#hosts = Array.from(
+      { length: workerCount },
+      (_, workerIndex) => new WorkerHost({ ...common, workerIndex }),
+    );
   }
 
-  send(lane: number, job: Job): void {
+  send(workerIndex: number, job: Job): void {
     // Unlike in production, heartbeats have no dedicated worker.
-    this.#waiting.push({ ...job, lane: lane % this.workerCount });
+    this.#waiting.push({ ...job, workerIndex: workerIndex % this.workerCount });
     if (job.operation.op === "close") this.work();
   }
 
@@ -120,19 +125,19 @@ export class InlineWorkerPool implements WorkerPool {
   /** Runs up to `limit` pending jobs, and returns whether any ran. */
   work(limit = Infinity): boolean {
     if (!this.hasPendingJobs) return false;
-    for (const job of this.#waiting.splice(0, limit)) this.#perform(job.lane, job);
+    for (const job of this.#waiting.splice(0, limit)) this.#perform(job.workerIndex, job);
     return true;
   }
 
   /** Runs one worker's next job, ahead of the other workers. */
-  step(lane: number): void {
-    const index = this.#waiting.findIndex((job) => job.lane === lane);
-    if (index >= 0) this.#perform(lane, this.#waiting.splice(index, 1)[0]!);
+  step(workerIndex: number): void {
+    const index = this.#waiting.findIndex((job) => job.workerIndex === workerIndex);
+    if (index >= 0) this.#perform(workerIndex, this.#waiting.splice(index, 1)[0]!);
   }
 
-  #perform(lane: number, { id, operation }: Job): void {
+  #perform(workerIndex: number, { id, operation }: Job): void {
     this.performed.push(operation);
-    this.onReply(lane, { id, answer: this.#hosts[lane]!.perform(operation) });
+    this.onReply(workerIndex, { id, result: this.#hosts[workerIndex]!.perform(operation) });
   }
 
   end(): void {

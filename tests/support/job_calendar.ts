@@ -9,7 +9,7 @@ import type { JobPause, JobRecord } from "../../server/store/job_store.ts";
 
 export const [MINUTE, HOUR, DAY] = [60_000, 3_600_000, 86_400_000];
 
-type Terms = Parameters<typeof startRun>[1];
+type JobParams = Parameters<typeof startRun>[1];
 
 /** Converts a local time in Berlin, where the clocks change on 28 March and 31 October 2027. */
 export function berlin(time: string): number {
@@ -21,23 +21,23 @@ export class SimulatedJob {
   pause: JobPause | undefined;
   /** The response to the latest invocation. */
   start: JobStart | undefined;
-  readonly #terms: Terms;
+  readonly #params: JobParams;
   #token = 0;
 
-  constructor(terms: Terms) {
-    this.#terms = { tz: "Europe/Berlin", ...terms };
+  constructor(params: JobParams) {
+    this.#params = { tz: "Europe/Berlin", ...params };
   }
 
   /** Returns whether the job ran. `wallMs` is the daemon's clock. */
   invoke(
     wallMs: number,
-    terms: Terms = {},
+    params: JobParams = {},
     outcome: JobOutcome | "running" = "succeeded",
     durationMs = 0,
   ): boolean {
     const holder = { name: "job", token: ++this.#token, id: `s.${this.#token}`, by: "cron", host: "app1" };
     const stored = this.record && { name: "job", record: this.record, pause: this.pause };
-    const { record, start } = startRun(stored, { ...this.#terms, ...terms }, holder, wallMs);
+    const { record, start } = startRun(stored, { ...this.#params, ...params }, holder, wallMs);
     this.record = start.run && outcome !== "running"
       ? finishRun(record, { outcome }, holder, wallMs + durationMs)
       : record;

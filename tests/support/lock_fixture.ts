@@ -1,5 +1,5 @@
 /**
- * A lock table with scripted claims and recorded effects. `lock_scenario.ts` runs scenarios on it.
+ * A lock table with scripted admissions and recorded effects. `lock_scenario.ts` runs scenarios on it.
  *
  * @module
  */
@@ -7,51 +7,51 @@ import { Timers } from "../../server/runtime/deadlines.ts";
 import { equal, ok } from "node:assert/strict";
 import type { ErrorCode } from "../../client/protocol/codes.ts";
 import type { CancelledState, Party, ValueBlock } from "../../client/protocol/messages.ts";
-import { type Mode, MODES } from "../../client/protocol/modes.ts";
-import type { Admission, Candidate, Claims } from "../../server/lock/claims.ts";
+import { covers, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
+import type { Admission, Admitter, Candidate } from "../../server/lock/admission.ts";
 import type { Acquire, Convert, Effect, LockEvent, SessionId } from "../../server/lock/commands.ts";
 import { Conversion } from "../../server/lock/request.ts";
-import { covers, MODE_BIT, union } from "../../server/lock/mode.ts";
+import { union } from "../../server/lock/mode.ts";
 import type { LockTableLimits } from "../../server/lock/responses.ts";
 import { LockTable } from "../../server/lock/table.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 
-/** The scripted result of a claim. */
-export type ScriptedAnswer = "yes" | "external" | "later" | ErrorCode;
+/** The scripted result of an admission. */
+export type ScriptedResult = "yes" | "external" | "later" | ErrorCode;
 
-/** A fake `Claims` that returns scripted results and validates its calls. */
-export class ScriptedClaims implements Claims {
+/** A fake `Admitter` that returns scripted results and validates its calls. */
+export class ScriptedAdmitter implements Admitter {
   available = true;
   /** Chooses the result of each admission. */
-  answer: (candidate: Candidate) => ScriptedAnswer = () => "yes";
-  /** The claimed mode per name, excluding NL. */
-  readonly claimed = new Map<string, Mode>();
+  resultFor: (candidate: Candidate) => ScriptedResult = () => "yes";
+  /** The admitted mode per name, excluding NL. */
+  readonly admitted = new Map<string, Mode>();
   /** Candidates with a deferred (`later`) result. */
   readonly pending: Candidate[] = [];
   /** Names awaiting a retry. */
   readonly awaited = new Set<string>();
   /** How often each method was called. */
   readonly count = { admit: 0, settle: 0, awaitExternal: 0 };
-  readonly #asked = new WeakMap<Candidate, Mode>();
+  readonly #requestedModes = new WeakMap<Candidate, Mode>();
   #token = 0;
 
   admit(candidate: Candidate, mode: Mode): Admission {
     this.count.admit++;
     const modes = candidate.resource.heldModes | MODE_BIT[candidate.mode];
     for (const held of MODES.filter((one) => modes & MODE_BIT[one])) {
-      ok(covers(mode, held), "the claim asked for covers the candidate and what is held");
+      ok(covers(mode, held), "the requested admission covers the candidate and all holders");
     }
-    this.#asked.set(candidate, mode);
-    const answer = this.answer(candidate);
-    if (answer !== "later") return this.toAdmission(candidate, answer);
+    this.#requestedModes.set(candidate, mode);
+    const result = this.resultFor(candidate);
+    if (result !== "later") return this.toAdmission(candidate, result);
     this.pending.push(candidate);
     return "later";
   }
 
   settle(name: string, mode: Mode): void {
     this.count.settle++;
-    if (mode === "NL") this.claimed.delete(name);
-    else this.claimed.set(name, mode);
+    if (mode === "NL") this.admitted.delete(name);
+    else this.admitted.set(name, mode);
   }
 
   isBlockedExternally(): boolean {
@@ -75,13 +75,13 @@ export class ScriptedClaims implements Claims {
     this.awaited.add(name);
   }
 
-  /** Converts a scripted result to an admission. `yes` raises the claim to the requested mode. */
-  toAdmission(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): Exclude<Admission, "later"> {
-    if (answer === "external") return answer;
-    if (answer !== "yes") return { code: answer, message: "Cannot claim: told so" };
+  /** Converts a scripted result to an admission. `yes` raises the admission to the requested mode. */
+  toAdmission(candidate: Candidate, result: Exclude<ScriptedResult, "later">): Exclude<Admission, "later"> {
+    if (result === "external") return result;
+    if (result !== "yes") return { code: result, message: "Cannot admit: scripted failure" };
     const { name } = candidate.resource;
-    const mode = this.#asked.get(candidate) ?? "NL";
-    if (!covers(this.claimed.get(name) ?? "NL", mode)) this.claimed.set(name, mode);
+    const mode = this.#requestedModes.get(candidate) ?? "NL";
+    if (!covers(this.admitted.get(name) ?? "NL", mode)) this.admitted.set(name, mode);
     return ++this.#token;
   }
 }
@@ -98,9 +98,9 @@ export type AcquireOverrides = Partial<Omit<Acquire, "session" | "request" | "mo
   readonly name?: string;
 };
 
-/** A lock table with scripted claims and a manual clock. */
+/** A lock table with scripted admissions and a manual clock. */
 export class LockFixture {
-  readonly claims = new ScriptedClaims();
+  readonly admitter = new ScriptedAdmitter();
   readonly timers = new Timers(() => this.runningMs());
   readonly table: LockTable;
   /** Effects that the test has not consumed yet. */
@@ -113,7 +113,7 @@ export class LockFixture {
 
   constructor(limits: Partial<LockTableLimits> = {}) {
     this.table = new LockTable({
-      claims: this.claims,
+      admitter: this.admitter,
       timers: this.timers,
       effects: (effect) => this.effects.push(effect),
       limits: { ...HIGH_LIMITS, ...limits },
@@ -127,28 +127,35 @@ export class LockFixture {
 
   /** Counts accesses to locks, waits and conversions during `work`, as a deterministic measure of cost. */
   countAccesses(work: () => void): number {
-    let looks = 0;
+    let accesses = 0;
     for (const { requests, conversions } of this.table.sessions.values()) {
       for (const one of [...requests.values().flatMap(({ entries }) => entries), ...conversions.values()]) {
         for (const [key, value] of Object.entries(one)) {
           if (key === "mode" || key === "resource") {
-            Object.defineProperty(one, key, { get: () => (looks++, value) });
+            Object.defineProperty(one, key, { get: () => (accesses++, value) });
           }
         }
       }
     }
     work();
-    return looks;
+    return accesses;
   }
 
   open(...sessions: string[]): void {
     for (const session of sessions) this.table.openSession(session as SessionId, { name: session });
   }
 
-  acquire(session: string, request: number, mode: Mode, wish: AcquireOverrides = {}): void {
-    const { name = "x", ...more } = wish;
-    const asked = { session: session as SessionId, request, mode, names: [name], waitMs: Infinity, ...more };
-    this.table.acquire(asked, this.now);
+  acquire(session: string, request: number, mode: Mode, overrides: AcquireOverrides = {}): void {
+    const { name = "x", ...more } = overrides;
+    const command = {
+      session: session as SessionId,
+      request,
+      mode,
+      names: [name],
+      waitMs: Infinity,
+      ...more,
+    };
+    this.table.acquire(command, this.now);
   }
 
   release(session: string, lock: number, request = lock): void {
@@ -158,47 +165,52 @@ export class LockFixture {
   /** Cancels a request or conversion, and returns its previous state. */
   cancel(session: string, target: number): CancelledState {
     this.table.cancel(session as SessionId, 0, target, this.now);
-    const answer = this.effects.pop();
-    ok(answer?.type === "cancelled", "a cancel is answered last");
-    return answer.was;
+    const result = this.effects.pop();
+    ok(result?.type === "cancelled", "the response to a cancel is its last effect");
+    return result.was;
   }
 
   convert(session: string, lock: number, mode: Mode, { request, waitMs = Infinity }: {
     request: number;
     waitMs?: number;
   }): void {
-    const wanted: Convert = { session: session as SessionId, request, lock, mode, waitMs };
-    this.table.convert(wanted, this.now);
+    const command: Convert = { session: session as SessionId, request, lock, mode, waitMs };
+    this.table.convert(command, this.now);
   }
 
   /** Delivers a deferred admission result. */
-  admitted(candidate: Candidate, answer: Exclude<ScriptedAnswer, "later">): void {
-    const { pending } = this.claims;
+  admitted(candidate: Candidate, result: Exclude<ScriptedResult, "later">): void {
+    const { pending } = this.admitter;
     pending.splice(pending.indexOf(candidate), 1);
-    this.table.admitted(candidate, this.claims.toAdmission(candidate, answer), this.now);
+    this.table.admitted(candidate, this.admitter.toAdmission(candidate, result), this.now);
   }
 
   /** Finds the first pending candidate of a request or conversion, optionally for one name. */
   pendingOf(session: string, id: number, name?: string): Candidate | undefined {
-    return this.claims.pending.find((one) => {
+    return this.admitter.pending.find((one) => {
       const request = one instanceof Conversion ? one : one.request;
       return request.id === id && one.request.session.id === session &&
         (name === undefined || one.resource.name === name);
     });
   }
 
-  /** Checks the table's invariants, and that each claim has the required mode. */
+  /** Checks the table's invariants, and that each admission has the required mode. */
   check(): void {
-    const { awaited, claimed, pending } = this.claims;
+    const { awaited, admitted, pending } = this.admitter;
     checkInvariants(this.table, (name) => awaited.has(name));
     for (const [name, resource] of this.table.resources) {
-      const claim = claimed.get(name) ?? "NL";
+      const admission = admitted.get(name) ?? "NL";
       for (const { mode, token } of resource.held) {
-        ok(token === 0 || covers(claim, mode), `${name} is held in ${mode}, which its claim ${claim} covers`);
+        ok(
+          token === 0 || covers(admission, mode),
+          `${name} is held in ${mode}, which its admission ${admission} covers`,
+        );
       }
       if (pending.some((candidate) => candidate.resource.name === name)) continue;
-      equal(claim, union(resource.claimedModes), `the claim on ${name}`);
+      equal(admission, union(resource.admittedModes), `the admission on ${name}`);
     }
-    for (const name of claimed.keys()) ok(this.table.resources.has(name), `${name} is claimed in vain`);
+    for (const name of admitted.keys()) {
+      ok(this.table.resources.has(name), `${name} has an admission, but no holder or waiter`);
+    }
   }
 }

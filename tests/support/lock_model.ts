@@ -9,7 +9,7 @@
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 import {
-  type Answer,
+  type AdmissionResult,
   type ModelLimits,
   ModelTransitions,
   until,
@@ -47,7 +47,7 @@ export class LockModel extends ModelTransitions {
   }
 
   find(session: string, id: number): ModelRequest | undefined {
-    return this.requests.find(({ wish }) => wish.session === session && wish.id === id);
+    return this.requests.find(({ command }) => command.session === session && command.id === id);
   }
 
   open(session: string): void {
@@ -56,40 +56,40 @@ export class LockModel extends ModelTransitions {
 
   end(session: string): void {
     this.#highest.delete(session);
-    const ended = this.requests.filter(({ wish }) => wish.session === session);
+    const ended = this.requests.filter(({ command }) => command.session === session);
     for (const one of ended) this.remove(one);
     for (const name of new Set(ended.flatMap(({ names }) => names))) this.settle(name);
   }
 
-  acquire(wish: ModelAcquire): void {
-    const { session, id, mode, wait } = wish;
+  acquire(command: ModelAcquire): void {
+    const { session, id, mode, wait } = command;
     const refuse = (code: string) => void this.effects.push(`-${session}${id} ${code}`);
     const highest = this.#highest.get(session);
     if (highest === undefined) return refuse("SESSION_GONE");
     this.#highest.set(session, Math.max(highest, id));
     const known = this.find(session, id);
     if (known) {
-      const same = known.wish.mode === mode && known.names.join() === [...wish.names].sort().join();
-      return same ? void (known.state === "held" && this.sayGrant(known)) : refuse("BAD_REQUEST");
+      const same = known.command.mode === mode && known.names.join() === [...command.names].sort().join();
+      return same ? void (known.state === "held" && this.emitGrant(known)) : refuse("BAD_REQUEST");
     }
     if (this.#conversion(session, id)) return refuse("BAD_REQUEST");
     if (id <= highest) return refuse("NOT_HELD");
-    const mine = this.requests.filter((one) => one.wish.session === session);
+    const mine = this.requests.filter((one) => one.command.session === session);
     // All sessions share one account, whose quota is three quarters of a queue.
     const { locksPerSessionMax, queueLengthMax } = this.#limits;
-    if (mine.flatMap(({ names }) => names).length + wish.names.length > locksPerSessionMax) {
+    if (mine.flatMap(({ names }) => names).length + command.names.length > locksPerSessionMax) {
       return refuse("LIMIT");
     }
-    const request = new ModelRequest(wish, ++this.#arrivals, this.now);
-    const answer = this.requestBlockers(request).length > 0 ? undefined : this.claimAll(request);
-    if (typeof answer === "object" && answer.answer === "broken") return refuse("STORE_UNAVAILABLE");
-    if (answer === "later") this.admitting(request);
-    else if (answer === "yes") {
+    const request = new ModelRequest(command, ++this.#arrivals, this.now);
+    const result = this.requestBlockers(request).length > 0 ? undefined : this.admitAll(request);
+    if (typeof result === "object" && result.result === "broken") return refuse("STORE_UNAVAILABLE");
+    if (result === "later") this.admitting(request);
+    else if (result === "yes") {
       this.grant(request);
       for (const name of request.names) if (this.queue(name).length > 0) this.settle(name);
     } else if (wait === 0) return refuse(`BUSY ${this.by(request)}`);
-    else if (this.#waits(session) + wish.names.length > this.#limits.waitersPerSessionMax) refuse("LIMIT");
-    else if (wish.names.some((name) => this.queue(name).length > queueLengthMax * 3 / 4)) {
+    else if (this.#waits(session) + command.names.length > this.#limits.waitersPerSessionMax) refuse("LIMIT");
+    else if (command.names.some((name) => this.queue(name).length > queueLengthMax * 3 / 4)) {
       refuse("QUEUE_FULL");
     } else if (this.#closesCycle(request)) refuse("DEADLOCK");
     else this.wait(request);
@@ -103,8 +103,8 @@ export class LockModel extends ModelTransitions {
     this.finish(held);
   }
 
-  convert(session: string, wanted: { id: number; lock: number; mode: Mode; wait: number }): void {
-    const { id, lock, mode } = wanted;
+  convert(session: string, params: { id: number; lock: number; mode: Mode; wait: number }): void {
+    const { id, lock, mode } = params;
     const refuse = (code: string) => void this.effects.push(`-${session}${id} ${code}`);
     const held = this.#held(session, id, lock);
     if (!held) return;
@@ -113,10 +113,10 @@ export class LockModel extends ModelTransitions {
     if (held.names.length > 1 || held.conversion || inUse) return refuse("BAD_REQUEST");
     if (isNoStronger(mode, held.mode)) {
       const changes = held.mode !== mode;
-      this.sayConverted(held, id, mode);
+      this.emitConverted(held, id, mode);
       return changes ? this.settle(held.names[0] ?? "") : undefined;
     }
-    this.#convert(held, wanted);
+    this.#convert(held, params);
   }
 
   renew(session: string, request: number, { lock, ttl }: { lock: number; ttl?: number | undefined }): void {
@@ -128,15 +128,17 @@ export class LockModel extends ModelTransitions {
   }
 
   /** Breaks the given holders' locks on a name. Does nothing if there are none. */
-  break(name: string, meant: ModelRequest[]): void {
+  break(name: string, targets: ModelRequest[]): void {
     const held = this.requests.filter((one) =>
       one.state === "held" && one.names.includes(name) && one.mode !== "NL"
     );
-    if (meant.length === 0) {
+    if (targets.length === 0) {
       return void this.effects.push(`-z0 ${held.length > 0 ? "STALE_TOKEN" : "NOT_HELD"}`);
     }
-    this.effects.push(`broke ${meant.map(({ wish }) => `${wish.session}${wish.id}`).sort().join(" ")}`);
-    this.loseAll(meant, " broken why");
+    this.effects.push(
+      `broke ${targets.map(({ command }) => `${command.session}${command.id}`).sort().join(" ")}`,
+    );
+    this.loseAll(targets, " broken why");
   }
 
   cancel(session: string, target: number): string {
@@ -153,7 +155,7 @@ export class LockModel extends ModelTransitions {
       return "ended";
     }
     const was = request.state === "held" ? "held" : "waiting";
-    if (was === "waiting") this.say(request, target, "CANCELLED");
+    if (was === "waiting") this.emitRefusal(request, target, "CANCELLED");
     else this.abort(request);
     this.finish(request);
     return was;
@@ -179,42 +181,42 @@ export class LockModel extends ModelTransitions {
     this.settle(name);
   }
 
-  /** Delivers a deferred claim result for one name of a request. */
-  answer(request: ModelRequest, name: string, answer: Answer): void {
-    request.asked = request.asked.filter((one) => one !== name);
-    if (answer !== "yes") return this.setBack(request, name, answer);
-    request.given.push(name);
-    if (request.asked.length === 0) this.grant(request);
+  /** Delivers a deferred admission result for one name of a request. */
+  completeAdmission(request: ModelRequest, name: string, result: AdmissionResult): void {
+    request.pendingNames = request.pendingNames.filter((one) => one !== name);
+    if (result !== "yes") return this.requeueOrFail(request, name, result);
+    request.admittedNames.push(name);
+    if (request.pendingNames.length === 0) this.grant(request);
     this.settle(name);
   }
 
-  /** Delivers a deferred claim result for a conversion. */
-  answerConversion(conversion: ModelConversion, answer: Answer): void {
+  /** Delivers a deferred admission result for a conversion. */
+  completeConversion(conversion: ModelConversion, result: AdmissionResult): void {
     conversion.state = "waiting";
-    this.decideConversion(conversion, answer);
-    const waits = answer === "external" && conversion.wait > 0;
+    this.decideConversion(conversion, result);
+    const waits = result === "external" && conversion.wait > 0;
     this.settle(conversion.request.names[0] ?? "", { modes: waits ? [conversion.mode] : [] });
   }
 
-  /** Delivers a deferred claim result whose request no longer exists. */
-  answerOrphan({ key, name, mode }: Orphan): void {
+  /** Delivers a deferred admission result whose request no longer exists. */
+  completeOrphan({ key, name, mode }: Orphan): void {
     const index = this.orphans.findIndex((one) => one.key === key && one.name === name && one.mode === mode);
     if (index >= 0) this.orphans.splice(index, 1);
     this.settle(name);
   }
 
   lose(name: string): void {
-    const given = this.requests.filter((one) => one.given.includes(name));
-    const admitting = given.filter((one) => one.state === "admitting");
-    this.loseAll(given.filter((one) => one.state === "held"), "");
-    for (const one of admitting) this.setBack(one, name, "external");
+    const admittedNames = this.requests.filter((one) => one.admittedNames.includes(name));
+    const admitting = admittedNames.filter((one) => one.state === "admitting");
+    this.loseAll(admittedNames.filter((one) => one.state === "held"), "");
+    for (const one of admitting) this.requeueOrFail(one, name, "external");
     this.settle(name);
   }
 
   drain(): void {
     for (const one of [...this.conversions]) this.endConversion(one, "DRAINING");
     for (const one of this.requests.filter(({ state }) => state !== "held")) {
-      this.say(one, one.wish.id, "DRAINING");
+      this.emitRefusal(one, one.command.id, "DRAINING");
       this.remove(one);
     }
   }
@@ -227,14 +229,14 @@ export class LockModel extends ModelTransitions {
   }
 
   #conversion(session: string, id: number): ModelConversion | undefined {
-    return this.conversions.find((one) => one.request.wish.session === session && one.id === id);
+    return this.conversions.find((one) => one.request.command.session === session && one.id === id);
   }
 
   /** How many names a session waits for. */
   #waits(session: string): number {
-    const waiting = this.requests.filter((one) => one.state === "waiting" && one.wish.session === session);
+    const waiting = this.requests.filter((one) => one.state === "waiting" && one.command.session === session);
     const converting = this.conversions.filter((one) =>
-      one.state === "waiting" && one.request.wish.session === session
+      one.state === "waiting" && one.request.command.session === session
     );
     return waiting.flatMap(({ names }) => names).length + converting.length;
   }
@@ -245,24 +247,24 @@ export class LockModel extends ModelTransitions {
     const arrival = ++this.#arrivals;
     const conversion: ModelConversion = { request: held, id, mode, wait, due, arrival, state: "waiting" };
     const blocked = this.conversionBlockers(conversion).length > 0;
-    const full = this.#waits(held.wish.session) >= this.#limits.waitersPerSessionMax;
-    if (blocked && wait === 0) return this.say(held, id, `BUSY ${this.by(conversion)}`);
-    if (blocked && full) return this.say(held, id, "LIMIT");
+    const full = this.#waits(held.command.session) >= this.#limits.waitersPerSessionMax;
+    if (blocked && wait === 0) return this.emitRefusal(held, id, `BUSY ${this.by(conversion)}`);
+    if (blocked && full) return this.emitRefusal(held, id, "LIMIT");
     held.conversion = conversion;
     this.conversions.push(conversion);
     if (this.refuseCycle(conversion)) return;
     if (blocked) return this.notify(held, name, mode);
-    const answer = this.claimConversion(conversion);
-    if (answer === "external" && full && wait > 0) this.endConversion(conversion, "LIMIT");
-    else this.decideConversion(conversion, answer);
+    const result = this.admitConversion(conversion);
+    if (result === "external" && full && wait > 0) this.endConversion(conversion, "LIMIT");
+    else this.decideConversion(conversion, result);
     if (held.conversion !== conversion) this.settle(name);
   }
 
   /** Whether a new request would deadlock. Requests without an owner are exempt. */
   #closesCycle(newcomer: ModelRequest): boolean {
     this.requests.push(newcomer);
-    const closes = newcomer.wish.owner !== undefined && this.isInCycle(newcomer.actor);
-    if (closes) this.graphs.set(`${newcomer.wish.session}${newcomer.wish.id}`, this.graph());
+    const closes = newcomer.command.owner !== undefined && this.isInCycle(newcomer.actor);
+    if (closes) this.graphs.set(`${newcomer.command.session}${newcomer.command.id}`, this.graph());
     this.requests.pop();
     return closes;
   }
@@ -272,9 +274,9 @@ export class LockModel extends ModelTransitions {
       this.endConversion(due, `${due.wait === 0 ? "BUSY" : "TIMEOUT"} ${this.by(due)}`);
       return this.settle(due.request.names[0] ?? "");
     }
-    const { session, id, wait, maxHold = Infinity } = due.wish;
+    const { session, id, wait, maxHold = Infinity } = due.command;
     if (due.state !== "held") {
-      this.say(due, id, `${wait === 0 ? "BUSY" : "TIMEOUT"} ${this.by(due)}`);
+      this.emitRefusal(due, id, `${wait === 0 ? "BUSY" : "TIMEOUT"} ${this.by(due)}`);
       return this.finish(due);
     }
     if (due.warn < due.ends) {

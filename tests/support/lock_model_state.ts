@@ -34,10 +34,10 @@ export class ModelRequest {
   readonly names: readonly string[];
   mode: Mode;
   state: "waiting" | "admitting" | "held" = "waiting";
-  /** Names with a pending claim. */
-  asked: string[] = [];
-  /** Names with a granted claim. */
-  given: string[] = [];
+  /** Names with a pending admission. */
+  pendingNames: string[] = [];
+  /** Names with a granted admission. */
+  admittedNames: string[] = [];
   conversion: ModelConversion | undefined = undefined;
   hasWaited = false;
   due: number;
@@ -46,26 +46,26 @@ export class ModelRequest {
   ends = Infinity;
   warn = Infinity;
 
-  constructor(readonly wish: ModelAcquire, readonly arrival: number, now: number) {
-    this.names = [...wish.names].sort();
-    this.mode = wish.mode;
-    this.due = now + wish.wait;
-    this.ttl = wish.ttl ?? Infinity;
+  constructor(readonly command: ModelAcquire, readonly arrival: number, now: number) {
+    this.names = [...command.names].sort();
+    this.mode = command.mode;
+    this.due = now + command.wait;
+    this.ttl = command.ttl ?? Infinity;
   }
 
   /** The unit of deadlock detection: an owner, or the request alone. */
   get actor(): string {
-    const { session, id, owner } = this.wish;
+    const { session, id, owner } = this.command;
     return owner === undefined ? `${session}#${id}` : `${session} ${owner}`;
   }
 
   reserves(name: string): boolean {
-    return this.asked.includes(name) || this.given.includes(name);
+    return this.pendingNames.includes(name) || this.admittedNames.includes(name);
   }
 
   /** Starts or restarts the TTL. */
   live(now: number): void {
-    const { maxHold = Infinity } = this.wish;
+    const { maxHold = Infinity } = this.command;
     this.ends = Math.min(now + this.ttl, this.since + maxHold);
     this.warn = Math.max(now, this.ends - Math.min(this.ttl, maxHold) / 3);
   }
@@ -82,7 +82,7 @@ export interface ModelConversion {
   state: "waiting" | "admitting";
 }
 
-/** A pending claim whose request has ended. It blocks others until it completes. */
+/** A pending admission whose request has ended. It blocks others until it completes. */
 export interface Orphan {
   readonly key: string;
   readonly name: string;
@@ -95,7 +95,7 @@ export class ModelState {
   conversions: ModelConversion[] = [];
   orphans: Orphan[] = [];
 
-  /** Returns a request's blockers: holders, conversions, earlier waiters and orphaned claims. */
+  /** Returns a request's blockers: holders, conversions, earlier waiters and orphaned admissions. */
   requestBlockers(request: ModelRequest): (ModelRequest | Orphan)[] {
     const { names, mode, arrival } = request;
     return names.flatMap((name) => [

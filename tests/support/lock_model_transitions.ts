@@ -6,7 +6,7 @@
 import type { Mode } from "../../client/protocol/modes.ts";
 import { areCompatible, type ModelConversion, ModelRequest, ModelState } from "./lock_model_state.ts";
 
-/** The simulated state outside the daemon, which determines claim results. */
+/** The simulated state outside the daemon, which determines admission results. */
 export interface World {
   /** The mode that other processes hold on each name. NL or absent means none. */
   readonly external: Map<string, Mode>;
@@ -23,10 +23,10 @@ export interface ModelLimits {
   readonly queueLengthMax: number;
 }
 
-/** The result of a claim. */
-export type Answer = "yes" | "external" | "broken";
+/** The result of an admission. */
+export type AdmissionResult = "yes" | "external" | "broken";
 
-/** Claims refused during the current step. */
+/** Admissions refused during the current step. */
 interface Refused {
   readonly modes: Mode[];
   readonly request?: ModelRequest;
@@ -40,19 +40,19 @@ export class ModelTransitions extends ModelState {
   readonly #world: World;
   readonly #tryMs: number;
 
-  /** `tryMs` limits how long a `wait: 0` request waits for a deferred claim. */
+  /** `tryMs` limits how long a `wait: 0` request waits for a deferred admission. */
   constructor(world: World, tryMs: number) {
     super();
     this.#world = world;
     this.#tryMs = tryMs;
   }
 
-  protected say(request: ModelRequest, id: number, what: string): void {
-    this.effects.push(`-${request.wish.session}${id} ${what}`);
+  protected emitRefusal(request: ModelRequest, id: number, what: string): void {
+    this.effects.push(`-${request.command.session}${id} ${what}`);
   }
 
-  protected sayGrant(request: ModelRequest): void {
-    const { wish: { session, id }, names, ends } = request;
+  protected emitGrant(request: ModelRequest): void {
+    const { command: { session, id }, names, ends } = request;
     this.effects.push(`+${session}${id} ${names.join()}${until(ends)}`);
     this.#notifyOfFirstWaiter(request);
   }
@@ -64,33 +64,33 @@ export class ModelTransitions extends ModelState {
 
   /** Formats the blockers for a BUSY or TIMEOUT. */
   protected by(waiter: ModelRequest | ModelConversion): string {
-    const inTheWay = waiter instanceof ModelRequest
+    const blockers = waiter instanceof ModelRequest
       ? this.requestBlockers(waiter)
       : this.conversionBlockers(waiter);
-    const named = inTheWay.filter((one) => one instanceof ModelRequest);
-    return formatBlockers(named.map(({ wish }) => `${wish.session}${wish.id}`));
+    const named = blockers.filter((one) => one instanceof ModelRequest);
+    return formatBlockers(named.map(({ command }) => `${command.session}${command.id}`));
   }
 
-  /** Claims all names or none. On an immediate refusal, returns the refused name. */
-  protected claimAll(
+  /** Requests admission for all names or none. On an immediate refusal, returns the refused name. */
+  protected admitAll(
     request: ModelRequest,
-  ): "yes" | "later" | { name: string; answer: "external" | "broken" } {
+  ): "yes" | "later" | { name: string; result: "external" | "broken" } {
     for (const name of request.names) {
-      const answer = this.#ask(name, request.mode);
-      if (answer === "later") request.asked.push(name);
-      else if (answer === "yes") request.given.push(name);
+      const result = this.#admit(name, request.mode);
+      if (result === "later") request.pendingNames.push(name);
+      else if (result === "yes") request.admittedNames.push(name);
       else {
-        this.#releaseClaims(request);
-        return { name, answer };
+        this.#releaseAdmissions(request);
+        return { name, result };
       }
     }
-    return request.asked.length > 0 ? "later" : "yes";
+    return request.pendingNames.length > 0 ? "later" : "yes";
   }
 
   protected admitting(request: ModelRequest): void {
     this.#live(request);
     request.state = "admitting";
-    if (request.wish.wait === 0) request.due = this.now + this.#tryMs;
+    if (request.command.wait === 0) request.due = this.now + this.#tryMs;
   }
 
   protected grant(request: ModelRequest): void {
@@ -98,13 +98,13 @@ export class ModelTransitions extends ModelState {
     request.state = "held";
     request.since = this.now;
     request.live(this.now);
-    this.sayGrant(request);
+    this.emitGrant(request);
   }
 
   /** Sends a new holder a yield notice for its first waiter, if requested. Conversions come first. */
   #notifyOfFirstWaiter(holder: ModelRequest): void {
-    const { wish } = holder;
-    for (const name of wish.yields ? holder.names : []) {
+    const { command } = holder;
+    for (const name of command.yields ? holder.names : []) {
       const waiters = [
         ...this.conversions,
         ...this.requests.map((request) => ({ request, mode: request.mode, state: request.state })),
@@ -112,9 +112,9 @@ export class ModelTransitions extends ModelState {
       const first = waiters.find(({ request, mode, state }) =>
         state === "waiting" && request !== holder && request.names.includes(name) &&
         !areCompatible(holder.mode, mode)
-      )?.request.wish;
+      )?.request.command;
       if (first) {
-        return void this.effects.push(`%${wish.session}${wish.id} ${name} ${first.session}${first.id}`);
+        return void this.effects.push(`%${command.session}${command.id} ${name} ${first.session}${first.id}`);
       }
     }
   }
@@ -128,19 +128,22 @@ export class ModelTransitions extends ModelState {
   }
 
   /** Sends yield notices for a new waiter to the holders that requested them. */
-  protected notify({ wish: { session, id } }: ModelRequest, name: string, mode: Mode): void {
+  protected notify({ command: { session, id } }: ModelRequest, name: string, mode: Mode): void {
     for (const holder of this.requests.filter((one) => one.state === "held" && one.names.includes(name))) {
-      const { wish } = holder;
-      if (!wish.yields || (wish.session === session && wish.id === id) || areCompatible(holder.mode, mode)) {
+      const { command } = holder;
+      if (
+        !command.yields || (command.session === session && command.id === id) ||
+        areCompatible(holder.mode, mode)
+      ) {
         continue;
       }
-      this.effects.push(`%${wish.session}${wish.id} ${name} ${session}${id}`);
+      this.effects.push(`%${command.session}${command.id} ${name} ${session}${id}`);
     }
   }
 
-  /** Removes a request. Its pending claims keep blocking others until they complete. */
+  /** Removes a request. Its pending admissions keep blocking others until they complete. */
   protected remove(request: ModelRequest): void {
-    this.#releaseClaims(request);
+    this.#releaseAdmissions(request);
     if (request.conversion) this.#dropConversion(request.conversion);
     this.requests = this.requests.filter((one) => one !== request);
   }
@@ -158,17 +161,17 @@ export class ModelTransitions extends ModelState {
   protected loseAll(lost: ModelRequest[], reason: string): void {
     for (const one of lost) {
       this.abort(one);
-      this.effects.push(`!${one.wish.session}${one.wish.id}${reason}`);
+      this.effects.push(`!${one.command.session}${one.command.id}${reason}`);
       this.remove(one);
     }
     for (const name of new Set(lost.flatMap(({ names }) => names))) this.settle(name);
   }
 
-  /** Requeues or fails a request after one of its claims was refused. */
-  protected setBack(request: ModelRequest, refusing: string, answer: "external" | "broken"): void {
-    const { id, wait } = request.wish;
-    const waits = answer === "external" && wait > 0;
-    this.#releaseClaims(request);
+  /** Requeues or fails a request after one of its admissions was refused. */
+  protected requeueOrFail(request: ModelRequest, refusing: string, result: "external" | "broken"): void {
+    const { id, wait } = request.command;
+    const waits = result === "external" && wait > 0;
+    this.#releaseAdmissions(request);
     request.state = "waiting";
     if (waits) {
       this.wait(request);
@@ -178,7 +181,7 @@ export class ModelTransitions extends ModelState {
         }
       }
     } else {
-      this.say(request, id, answer === "broken" ? "STORE_UNAVAILABLE" : `BUSY ${this.by(request)}`);
+      this.emitRefusal(request, id, result === "broken" ? "STORE_UNAVAILABLE" : `BUSY ${this.by(request)}`);
       this.remove(request);
     }
     for (const name of request.names) {
@@ -198,52 +201,52 @@ export class ModelTransitions extends ModelState {
         !modes.includes(one.mode) && !tried.includes(one) && this.requestBlockers(one).length === 0
       );
       if (!next) return;
-      const answer = this.claimAll(next);
-      if (answer === "later") this.admitting(next);
-      else if (answer === "yes") this.grant(next);
-      else if (answer.answer === "external") {
+      const result = this.admitAll(next);
+      if (result === "later") this.admitting(next);
+      else if (result === "yes") this.grant(next);
+      else if (result.result === "external") {
         tried.push(next);
         if (next.names.length === 1) modes.push(next.mode);
       } else {
-        this.say(next, next.wish.id, "STORE_UNAVAILABLE");
+        this.emitRefusal(next, next.command.id, "STORE_UNAVAILABLE");
         this.remove(next);
         for (const other of next.names.filter((one) => one !== name)) this.settle(other);
       }
     }
   }
 
-  /** Claims the mode for a conversion that has no local blockers. */
-  protected claimConversion({ request, mode }: ModelConversion): Answer | "later" {
-    return this.#ask(request.names[0] ?? "", mode);
+  /** Requests admission for the mode for a conversion that has no local blockers. */
+  protected admitConversion({ request, mode }: ModelConversion): AdmissionResult | "later" {
+    return this.#admit(request.names[0] ?? "", mode);
   }
 
-  protected decideConversion(conversion: ModelConversion, answer: Answer | "later"): void {
+  protected decideConversion(conversion: ModelConversion, result: AdmissionResult | "later"): void {
     const { request, id, mode, wait } = conversion;
-    if (answer === "later") {
+    if (result === "later") {
       conversion.state = "admitting";
       if (wait === 0) conversion.due = this.now + this.#tryMs;
-    } else if (answer === "yes") {
+    } else if (result === "yes") {
       this.#dropConversion(conversion);
-      this.sayConverted(request, id, mode);
+      this.emitConverted(request, id, mode);
       this.#notifyOfFirstWaiter(request);
-    } else if (answer === "broken") this.endConversion(conversion, "STORE_UNAVAILABLE");
+    } else if (result === "broken") this.endConversion(conversion, "STORE_UNAVAILABLE");
     else if (wait === 0) this.endConversion(conversion, `BUSY ${this.by(conversion)}`);
   }
 
-  protected sayConverted(request: ModelRequest, id: number, mode: Mode): void {
+  protected emitConverted(request: ModelRequest, id: number, mode: Mode): void {
     request.mode = mode;
-    this.effects.push(`~${request.wish.session}${id} ${mode}`);
+    this.effects.push(`~${request.command.session}${id} ${mode}`);
   }
 
   protected endConversion(conversion: ModelConversion, code: string): void {
-    this.say(conversion.request, conversion.id, code);
+    this.emitRefusal(conversion.request, conversion.id, code);
     this.#dropConversion(conversion);
   }
 
   /** Rejects a conversion that would deadlock. */
   protected refuseCycle(conversion: ModelConversion): boolean {
     if (!this.isInCycle(conversion.request.actor)) return false;
-    this.graphs.set(`${conversion.request.wish.session}${conversion.id}`, this.graph());
+    this.graphs.set(`${conversion.request.command.session}${conversion.id}`, this.graph());
     this.endConversion(conversion, "DEADLOCK");
     return true;
   }
@@ -255,13 +258,13 @@ export class ModelTransitions extends ModelState {
         this.conversionBlockers(one).length === 0
       );
       if (!next) return;
-      const answer = this.claimConversion(next);
-      if (answer === "external") modes.push(next.mode);
-      this.decideConversion(next, answer);
+      const result = this.admitConversion(next);
+      if (result === "external") modes.push(next.mode);
+      this.decideConversion(next, result);
     }
   }
 
-  #ask(name: string, mode: Mode): Answer | "later" {
+  #admit(name: string, mode: Mode): AdmissionResult | "later" {
     if (this.#world.delayed.has(name)) return "later";
     if (this.#world.broken.has(name)) return "broken";
     return areCompatible(this.#world.external.get(name) ?? "NL", mode) ? "yes" : "external";
@@ -271,11 +274,11 @@ export class ModelTransitions extends ModelState {
     if (!this.requests.includes(request)) this.requests.push(request);
   }
 
-  #releaseClaims(request: ModelRequest): void {
-    const { wish: { session, id }, mode } = request;
-    for (const name of request.asked) this.orphans.push({ key: `${session}${id}`, name, mode });
-    request.asked = [];
-    request.given = [];
+  #releaseAdmissions(request: ModelRequest): void {
+    const { command: { session, id }, mode } = request;
+    for (const name of request.pendingNames) this.orphans.push({ key: `${session}${id}`, name, mode });
+    request.pendingNames = [];
+    request.admittedNames = [];
   }
 
   #dropConversion(conversion: ModelConversion): void {

@@ -10,7 +10,7 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import { Conversion } from "../../server/lock/request.ts";
 import { nameState } from "../../server/lock/responses.ts";
 import type { Effect } from "../../server/lock/commands.ts";
-import { TRY_ADMISSION_MS } from "../../server/lock/claims.ts";
+import { TRY_ADMISSION_MS } from "../../server/lock/admission.ts";
 import { LockFixture } from "./lock_fixture.ts";
 import { LockModel } from "./lock_model.ts";
 import { formatBlockers, type ModelLimits, type World } from "./lock_model_transitions.ts";
@@ -30,11 +30,11 @@ export class LockPair {
   readonly fixture: LockFixture;
   readonly model: LockModel;
   /** Counts of request and conversion outcomes. */
-  readonly said: Record<string, number> = {};
+  readonly outcomes: Record<string, number> = {};
   readonly #ended = new Set<string>();
   readonly #grants = new Map<string, { mode: Mode; token: number }[]>();
   readonly #tokens = new Map<string, number>();
-  readonly #answered = new Set<string>();
+  readonly #responded = new Set<string>();
   /** Conversion ids, which an acquire may reuse after the conversion finishes. */
   readonly #converts = new Set<string>();
   /** A trace of commands and effects for failure messages. */
@@ -44,7 +44,7 @@ export class LockPair {
     this.fixture = new LockFixture(limits);
     this.model = new LockModel(this.world, limits, TRY_ADMISSION_MS);
     const { delayed, broken, external } = this.world;
-    this.fixture.claims.answer = ({ resource: { name }, mode }) => {
+    this.fixture.admitter.resultFor = ({ resource: { name }, mode }) => {
       if (delayed.has(name)) return "later";
       if (broken.has(name)) return "STORE_UNAVAILABLE";
       return areCompatible(external.get(name) ?? "NL", mode) ? "yes" : "external";
@@ -63,7 +63,7 @@ export class LockPair {
 
   open(session: string): void {
     // Session names are reused on purpose, to expose state left over from the previous session.
-    for (const keys of [this.#ended, this.#answered, this.#converts]) {
+    for (const keys of [this.#ended, this.#responded, this.#converts]) {
       for (const key of keys) if (key.startsWith(session)) keys.delete(key);
     }
     for (const key of this.#tokens.keys()) if (key.startsWith(session)) this.#tokens.delete(key);
@@ -71,21 +71,21 @@ export class LockPair {
     this.model.open(session);
   }
 
-  acquire(wish: ModelAcquire): void {
-    const { session, id, names, mode, wait, owner, ttl, maxHold, yields } = wish;
+  acquire(command: ModelAcquire): void {
+    const { session, id, names, mode, wait, owner, ttl, maxHold, yields } = command;
     this.step(`acquire ${session}${id} ${names} ${mode} wait ${wait} owner ${owner}`, (fixture, model) => {
       const life = { ttlMs: ttl, maxHoldMs: maxHold, yieldNotice: yields };
       fixture.acquire(session, id, mode, { names, waitMs: wait, owner, ...life });
-      model.acquire(wish);
+      model.acquire(command);
     });
   }
 
-  convert(session: string, wish: { id: number; lock: number; mode: Mode; wait: number }): void {
-    const { id, lock, mode, wait } = wish;
+  convert(session: string, command: { id: number; lock: number; mode: Mode; wait: number }): void {
+    const { id, lock, mode, wait } = command;
     this.#converts.add(`${session}${id}`);
     this.step(`convert ${session}${lock} to ${mode} as ${id}`, (fixture, model) => {
       fixture.convert(session, lock, mode, { request: id, waitMs: wait });
-      model.convert(session, wish);
+      model.convert(session, command);
     });
   }
 
@@ -111,32 +111,32 @@ export class LockPair {
   }
 
   /** The token of a lock on one of its names. */
-  tokenOf({ wish: { session, id } }: ModelRequest, name: string): number {
+  tokenOf({ command: { session, id } }: ModelRequest, name: string): number {
     return this.#tokens.get(`${session}${id} ${name}`) ?? 0;
   }
 
-  /** Delivers a candidate's deferred claim result. */
-  answerLate(index: number, answer: "yes" | "external" | "broken"): void {
-    const candidate = this.fixture.claims.pending[index];
+  /** Delivers a candidate's deferred admission result. */
+  completeAdmission(index: number, result: "yes" | "external" | "broken"): void {
+    const candidate = this.fixture.admitter.pending[index];
     if (!candidate) return;
     const { resource: { name }, request: { session } } = candidate;
     const { id } = candidate instanceof Conversion ? candidate : candidate.request;
-    const wanted = candidate instanceof Conversion ? candidate.state !== "ended" : !candidate.orphan;
+    const isAwaited = candidate instanceof Conversion ? candidate.state !== "ended" : !candidate.orphan;
     const key = `${session.id}${id}`;
-    this.step(`late ${key} ${name} ${answer}${wanted ? "" : ", unwanted"}`, (fixture, model) => {
-      fixture.admitted(candidate, answer === "broken" ? "STORE_UNAVAILABLE" : answer);
-      if (!wanted) {
-        return model.answerOrphan({
+    this.step(`late ${key} ${name} ${result}${isAwaited ? "" : ", unwanted"}`, (fixture, model) => {
+      fixture.admitted(candidate, result === "broken" ? "STORE_UNAVAILABLE" : result);
+      if (!isAwaited) {
+        return model.completeOrphan({
           key: candidate instanceof Conversion ? "" : key,
           name,
           mode: candidate.mode,
         });
       }
       if (!(candidate instanceof Conversion)) {
-        return model.answer(found(model.find(session.id, id)), name, answer);
+        return model.completeAdmission(found(model.find(session.id, id)), name, result);
       }
-      const same = (one: ModelConversion) => one.id === id && one.request.wish.session === session.id;
-      model.answerConversion(found(model.conversions.find(same)), answer);
+      const same = (one: ModelConversion) => one.id === id && one.request.command.session === session.id;
+      model.completeConversion(found(model.conversions.find(same)), result);
     });
   }
 
@@ -147,37 +147,37 @@ export class LockPair {
     model.at(fixture.now);
     act(fixture, model);
     const { effects } = fixture;
-    const words = effects.map(formatModelEffect).sort();
-    this.#trace.push(`  -> ${words.join(", ")}`);
-    deepEqual(words, model.takeEffects());
+    const formatted = effects.map(formatModelEffect).sort();
+    this.#trace.push(`  -> ${formatted.join(", ")}`);
+    deepEqual(formatted, model.takeEffects());
     for (const effect of effects) this.#checkEffect(effect);
     fixture.effects = [];
     fixture.check();
     this.#compareNames();
-    deepEqual(model.deadlockedActors(), [], "[P-33] nobody waits for itself");
+    deepEqual(model.deadlockedActors(), [], "[P-33] no owner is deadlocked");
   }
 
   /** Checks that holders and waiters match, and that multi-name locks are all-or-nothing. */
   #compareNames(): void {
     const { model, fixture } = this;
-    const inWords = ({ session, request, mode }: Party) => `${session}${request} ${mode}`;
-    const places = new Map<string, number>();
+    const formatParty = ({ session, request, mode }: Party) => `${session}${request} ${mode}`;
+    const heldNames = new Map<string, number>();
     for (const name of fixture.table.resources.keys()) {
       const { held, waiting } = nameState(fixture.table.resources, name, Infinity, 0);
       const known = model.requests.filter((one) => one.names.includes(name));
-      const words = (list: ModelRequest[]) =>
-        list.map(({ wish, mode }) => `${wish.session}${wish.id} ${mode}`);
+      const formatted = (list: ModelRequest[]) =>
+        list.map(({ command, mode }) => `${command.session}${command.id} ${mode}`);
       const holders = known.filter(({ state }) => state === "held");
       const waiters = known.filter(({ state }) => state !== "held");
-      deepEqual(held.map(inWords).sort(), words(holders).sort(), `who holds ${name}`);
-      deepEqual(waiting.map(inWords), words(waiters), `who waits for ${name}`);
+      deepEqual(held.map(formatParty).sort(), formatted(holders).sort(), `who holds ${name}`);
+      deepEqual(waiting.map(formatParty), formatted(waiters), `who waits for ${name}`);
       for (const { session, request } of held) {
-        places.set(`${session}${request}`, (places.get(`${session}${request}`) ?? 0) + 1);
+        heldNames.set(`${session}${request}`, (heldNames.get(`${session}${request}`) ?? 0) + 1);
       }
     }
-    for (const { state, names, wish: { session, id } } of model.requests) {
+    for (const { state, names, command: { session, id } } of model.requests) {
       equal(
-        places.get(`${session}${id}`) ?? 0,
+        heldNames.get(`${session}${id}`) ?? 0,
         state === "held" ? names.length : 0,
         "[P-32] all names or none",
       );
@@ -187,13 +187,13 @@ export class LockPair {
   /** Checks the invariants of a single effect. */
   #checkEffect(effect: Effect): void {
     const { session } = effect;
-    const word = effect.type === "refused" ? effect.code : effect.type;
-    this.said[word] = (this.said[word] ?? 0) + 1;
+    const outcome = effect.type === "refused" ? effect.code : effect.type;
+    this.outcomes[outcome] = (this.outcomes[outcome] ?? 0) + 1;
     if (effect.type === "granted") {
       const key = `${session}${effect.request}`;
       ok(!this.#ended.has(key), `[P-27] ${key} is not granted after its end`);
       for (const { name, token } of effect.fenced) this.#checkToken(key, { name, token, mode: effect.mode });
-      this.#answered.add(key);
+      this.#responded.add(key);
     } else if (effect.type === "converted") {
       const [name = ""] = this.model.find(session, effect.lock)?.names ?? [];
       this.#checkToken(`${session}${effect.lock}`, { name, token: effect.token, mode: effect.mode });
@@ -209,8 +209,8 @@ export class LockPair {
     if (code === "NOT_HELD" || code === "BAD_REQUEST" || code === "STALE_TOKEN") return;
     const key = `${session}${request}`;
     if (!this.#converts.has(key)) {
-      ok(!this.#answered.has(key), `[P-8] one answer for ${key}`);
-      this.#answered.add(key);
+      ok(!this.#responded.has(key), `[P-8] ${key} gets only one response`);
+      this.#responded.add(key);
       this.#ended.add(key);
     }
     if (code !== "DEADLOCK") return;
@@ -227,8 +227,8 @@ export class LockPair {
   }
 
   #checkToken(key: string, { name, token, mode }: { name: string; token: number; mode: Mode }): void {
-    const place = `${key} ${name}`;
-    const known = this.#tokens.get(place);
+    const entryKey = `${key} ${name}`;
+    const known = this.#tokens.get(entryKey);
     if (known === token) return;
     const earlier = this.#grants.get(name) ?? [];
     for (const one of earlier) {
@@ -238,7 +238,7 @@ export class LockPair {
         "[P-24] a conflicting grant has a greater token",
       );
     }
-    this.#tokens.set(place, token);
+    this.#tokens.set(entryKey, token);
     this.#grants.set(name, [...earlier, { mode, token }]);
   }
 }
@@ -248,7 +248,7 @@ function byKey(one: Party, other: Party): number {
 }
 
 function found<T>(one: T | undefined): T {
-  ok(one, "the model waits for that answer as well");
+  ok(one, "the model has the same pending admission");
   return one;
 }
 
@@ -262,7 +262,9 @@ function formatModelEffect(effect: Effect): string {
   }
   if (effect.type === "broken") return formatEffect({ ...effect, parties: [...effect.parties].sort(byKey) });
   if (effect.type !== "refused") return formatEffect(effect);
-  const words = `-${session}${effect.request} ${effect.code}`;
-  if (!effect.blockedBy) return words;
-  return `${words} ${formatBlockers(effect.blockedBy.map((party) => `${party.session}${party.request}`))}`;
+  const formatted = `-${session}${effect.request} ${effect.code}`;
+  if (!effect.blockedBy) return formatted;
+  return `${formatted} ${
+    formatBlockers(effect.blockedBy.map((party) => `${party.session}${party.request}`))
+  }`;
 }

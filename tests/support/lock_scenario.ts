@@ -13,13 +13,13 @@
  * c break x 1 why    -> broke a1, !a1 broken why   the lock of x with token 1
  * a end              ->                %b1 x a2: lock b1 should yield x to a2
  * at 100             -> -b1 TIMEOUT    sets the clock and processes deadlines
- * world outside      ->                claim result: yes, outside, later or a code; world y outside: y only
- * late a 1 yes       -> +a1            delivers a deferred claim result; late a 1 yes y: for name y
+ * world external     ->                admission: yes, external, later or a code; world y external: y only
+ * late a 1 yes       -> +a1            delivers a deferred admission result; late a 1 yes y: for name y
  * retry | lose | drain                 calls that table method for x, or for another name: lose y
  * ```
  *
  * `!a1` means the lock was lost with reason `store`; other reasons are spelled out. After each command, the
- * runner checks the table's invariants and that the claims match the held locks.
+ * runner checks the table's invariants and that the admissions match the held locks.
  *
  * @module
  */
@@ -28,41 +28,41 @@ import type { CycleParty } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Effect, LockEvent, SessionId } from "../../server/lock/commands.ts";
 import type { LockTableLimits } from "../../server/lock/responses.ts";
-import { LockFixture, type ScriptedAnswer } from "./lock_fixture.ts";
+import { LockFixture, type ScriptedResult } from "./lock_fixture.ts";
 
 /** Runs a scenario on a new table. */
-export function play(scenario: string, limits: Partial<LockTableLimits> = {}): LockFixture {
+export function runScenario(scenario: string, limits: Partial<LockTableLimits> = {}): LockFixture {
   const fixture = new LockFixture(limits);
-  playOn(fixture, scenario);
+  runScenarioOn(fixture, scenario);
   return fixture;
 }
 
 /** Runs a scenario on an existing table. */
-export function playOn(fixture: LockFixture, scenario: string): void {
+export function runScenarioOn(fixture: LockFixture, scenario: string): void {
   const lines = scenario.split("\n").map((line) => line.replace(/#.*/, "").trim()).filter(Boolean);
   for (const line of lines) {
     const [command = "", expected = ""] = line.split("->").map((part) => part.trim());
-    const said = run(fixture, command.split(/\s+/));
-    const words = [...takeFormattedEffects(fixture), ...said].join(", ");
-    deepEqual(words, expected, line);
+    const results = run(fixture, command.split(/\s+/));
+    const formatted = [...takeFormattedEffects(fixture), ...results].join(", ");
+    deepEqual(formatted, expected, line);
     fixture.check();
   }
 }
 
 /** Returns and clears the recorded effects, in scenario notation. */
 export function takeFormattedEffects(fixture: LockFixture): string[] {
-  const words = fixture.effects.map(formatEffect);
+  const formatted = fixture.effects.map(formatEffect);
   fixture.effects = [];
-  return words;
+  return formatted;
 }
 
 /** Returns and clears the recorded lock events, such as `granted a1 x`. */
 export function takeLockEvents(fixture: LockFixture): string[] {
-  const words = fixture.lockEvents.map(({ what, name, party, reason }: LockEvent) =>
+  const formatted = fixture.lockEvents.map(({ what, name, party, reason }: LockEvent) =>
     `${what} ${party.session}${party.request} ${name}${reason === undefined ? "" : ` ${reason}`}`
   );
   fixture.lockEvents = [];
-  return words;
+  return formatted;
 }
 
 /** Formats a deadlock cycle. */
@@ -71,42 +71,44 @@ export function formatCycle(cycle: readonly CycleParty[]): string {
 }
 
 function run(fixture: LockFixture, [who = "", verb = "", ...rest]: string[]): string[] {
-  const { table, claims } = fixture;
+  const { table, admitter } = fixture;
   if (who === "at") fixture.timers.run(fixture.now = Number(verb));
   else if (who === "world") {
-    tell(fixture, rest.length > 0 ? verb : undefined, (rest[0] ?? verb) as ScriptedAnswer);
-  } else if (who === "retry") claims.awaited.delete(verb || "x"), table.retry(verb || "x", fixture.now);
-  else if (who === "lose") table.lose(verb || "x", "store", fixture.now);
+    scriptResult(fixture, rest.length > 0 ? verb : undefined, (rest[0] ?? verb) as ScriptedResult);
+  } else if (who === "retry") {
+    admitter.awaited.delete(verb || "x");
+    table.retry(verb || "x", fixture.now);
+  } else if (who === "lose") table.lose(verb || "x", "store", fixture.now);
   else if (who === "drain") table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, fixture.now);
   else if (who === "late") {
     const candidate = fixture.pendingOf(verb, Number(rest[0]), rest[2]);
-    ok(candidate, "somebody waits for that answer");
-    fixture.admitted(candidate, rest[1] as Exclude<ScriptedAnswer, "later">);
+    ok(candidate, "the request has a pending admission");
+    fixture.admitted(candidate, rest[1] as Exclude<ScriptedResult, "later">);
   } else return runFor(fixture, who as SessionId, [verb, ...rest]);
   return [];
 }
 
-function tell(fixture: LockFixture, name: string | undefined, answer: ScriptedAnswer): void {
-  const before = fixture.claims.answer;
-  fixture.claims.answer = (candidate) =>
-    name === undefined || candidate.resource.name === name ? answer : before(candidate);
+function scriptResult(fixture: LockFixture, name: string | undefined, result: ScriptedResult): void {
+  const before = fixture.admitter.resultFor;
+  fixture.admitter.resultFor = (candidate) =>
+    name === undefined || candidate.resource.name === name ? result : before(candidate);
 }
 
-function runFor(fixture: LockFixture, session: SessionId, words: string[]): string[] {
+function runFor(fixture: LockFixture, session: SessionId, args: string[]): string[] {
   const { table, now } = fixture;
-  const [verb = "", ...rest] = words;
+  const [verb = "", ...rest] = args;
   const lock = Number(rest[0]);
   if (verb === "end") table.endSession(session, now);
   else if (verb === "off") fixture.release(session, lock, Number(rest[1] ?? lock));
   else if (verb === "cancel") return [`was ${fixture.cancel(session, lock)}`];
   else if (verb === "conv") {
-    const request = Number(option(rest, "as") ?? lock);
+    const request = Number(optionValue(rest, "as") ?? lock);
     fixture.convert(session, lock, rest[1] as Mode, {
       request,
-      waitMs: Number(option(rest, "wait") ?? Infinity),
+      waitMs: Number(optionValue(rest, "wait") ?? Infinity),
     });
   } else if (verb === "renew") {
-    const ttl = option(rest, "ttl");
+    const ttl = optionValue(rest, "ttl");
     table.renew({ session, request: lock, lock, ttlMs: ttl === undefined ? undefined : Number(ttl) }, now);
   } else if (verb === "break") {
     const [name = "", token, reason = ""] = rest;
@@ -125,19 +127,19 @@ export function parseAcquire(rest: string[]) {
   const names = rest[0] === undefined || OPTIONS.includes(rest[0]) ? "x" : rest[0];
   return {
     names: names.split(","),
-    waitMs: Number(option(rest, "wait") ?? Infinity),
-    owner: option(rest, "owner"),
-    reason: option(rest, "reason"),
-    ttlMs: rest.includes("ttl") ? Number(option(rest, "ttl")) : undefined,
-    maxHoldMs: rest.includes("hold") ? Number(option(rest, "hold")) : undefined,
+    waitMs: Number(optionValue(rest, "wait") ?? Infinity),
+    owner: optionValue(rest, "owner"),
+    reason: optionValue(rest, "reason"),
+    ttlMs: rest.includes("ttl") ? Number(optionValue(rest, "ttl")) : undefined,
+    maxHoldMs: rest.includes("hold") ? Number(optionValue(rest, "hold")) : undefined,
     yieldNotice: rest.includes("yield"),
   };
 }
 
-/** The word after `key`, if that is there. */
-export function option(words: string[], key: string): string | undefined {
-  const at = words.indexOf(key);
-  return at < 0 ? undefined : words[at + 1];
+/** Returns the argument that follows `key`, if any. */
+export function optionValue(args: string[], key: string): string | undefined {
+  const at = args.indexOf(key);
+  return at < 0 ? undefined : args[at + 1];
 }
 
 /** Formats an effect in scenario notation. */
@@ -168,7 +170,7 @@ export function formatEffect(effect: Effect): string {
       return [`!${session}${effect.lock}`, effect.reason === "store" ? "" : effect.reason, effect.why ?? ""]
         .join(" ").trimEnd();
     default:
-      throw new Error(`a lock table does not say ${effect.type}`);
+      throw new Error(`Unexpected effect from a lock table: ${effect.type}`);
   }
 }
 

@@ -124,7 +124,7 @@ chmod +x dist/distrilock
 };
 
 /** Returns a command that takes a lock, creates /tmp/begun, and runs until /tmp/end exists. */
-export function holding(name: string): string {
+export function holdCommand(name: string): string {
   return `distrilock lock ${name} -- sh -c "touch /tmp/begun; until [ -e /tmp/end ]; do sleep 0.1; done"`;
 }
 
@@ -143,18 +143,18 @@ export class Machines implements AsyncDisposable {
     this.#spaces = new NetNamespaces(names.length);
     const hosts = names.map((name, index) => `${this.#spaces.all[index]?.host} ${name}\n`);
     Deno.writeTextFileSync(`${directory}/hosts`, `127.0.0.1 localhost\n${hosts.join("")}`);
-    for (const place of ["tools", "project"]) Deno.mkdirSync(`${directory}/${place}`);
+    for (const folder of ["tools", "project"]) Deno.mkdirSync(`${directory}/${folder}`);
     for (const [name, text] of Object.entries(TOOLS)) {
       Deno.writeTextFileSync(`${directory}/tools/${name}`, text, { mode: 0o755 });
     }
     Deno.symlinkSync(`${ROOT}deploy`, `${directory}/project/deploy`);
     for (const [index, name] of names.entries()) {
-      const place = `${directory}/${name}`;
-      Deno.mkdirSync(place);
+      const folder = `${directory}/${name}`;
+      Deno.mkdirSync(folder);
       const first = services.includes(name) ? `${SYSTEMD} --unit=basic.target` : "sleep infinity";
       const [program = "", ...through] = this.#spaces.all[index]?.through ?? [];
-      const words = [BOOT, place, name, Deno.execPath(), packagesDirectory(), first];
-      const args = [...through, "sh", "-c", SUPERVISOR, "carry", ...words];
+      const bootArgs = [BOOT, folder, name, Deno.execPath(), packagesDirectory(), first];
+      const args = [...through, "sh", "-c", SUPERVISOR, "carry", ...bootArgs];
       const options = { args, stdin: "piped", stdout: "null", stderr: "null" } as const;
       this.#supervisors.set(name, new Deno.Command(program, options).spawn());
     }
@@ -209,10 +209,10 @@ export class Machines implements AsyncDisposable {
 
   /** Simulates a power failure. */
   async crash(name: string): Promise<void> {
-    const carrier = this.#supervisors.get(name);
+    const supervisor = this.#supervisors.get(name);
     this.#supervisors.delete(name);
-    await carrier?.stdin.close();
-    await carrier?.status;
+    await supervisor?.stdin.close();
+    await supervisor?.status;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

@@ -7,13 +7,13 @@ import { GrpcMembership } from "../../server/store/etcd/grpc_calls.ts";
 import { type DaemonProcess, scrape, startDaemonProcess } from "./daemon.ts";
 import { moveLeader } from "./etcd_operator.ts";
 import { eventually, within } from "./eventually.ts";
-import { freePairs } from "./ports.ts";
+import { freePortPairs } from "./ports.ts";
 import { withLimit } from "./limits.ts";
 
 /** Fast elections. Settings that the daemon does not manage are passed through etcd's own variables. */
 const ENVIRONMENT = { ETCD_HEARTBEAT_INTERVAL: "50", ETCD_ELECTION_TIMEOUT: "500" };
 const FLAGS = [
-  "--etcd-lease",
+  "--cluster-validity",
   "3s",
   withLimit("etcdCallMs", 1_000),
   "--heartbeat",
@@ -64,7 +64,7 @@ export class ManagedHost implements AsyncDisposable {
   }
 
   get daemon(): DaemonProcess {
-    if (!this.#daemon) throw new Error("it runs no daemon");
+    if (!this.#daemon) throw new Error("the host's daemon has not been started");
     return this.#daemon;
   }
 
@@ -95,7 +95,7 @@ export class ManagedHost implements AsyncDisposable {
   /** Waits until the starting daemon reports, on its member's address, that it has no data. */
   async untilAwaitingBootstrap(): Promise<void> {
     const [host, port] = this.self.split(":");
-    await eventually("it waits for others to found a cluster with", async () => {
+    await eventually("the daemon waits for its peers to bootstrap the cluster", async () => {
       try {
         const members = await (await fetch(`http://${host}:${Number(port) + 1}/members`)).json();
         return Array.isArray(members) && members.length === 0;
@@ -170,7 +170,7 @@ export class ManagedHosts implements AsyncDisposable {
 
   /** Allocates ports and directories without starting anything. Tuned hosts have short timeouts. */
   constructor(directory: string, count: number, flags: readonly string[] = [], { isTuned = true } = {}) {
-    const ports = freePairs(2 * count);
+    const ports = freePortPairs(2 * count);
     const members = ports.slice(count).map((port) => `127.0.0.1:${port}`);
     this.members = members.join(",");
     const all = [...flags, "--etcd-managed", this.members];
@@ -184,7 +184,7 @@ export class ManagedHosts implements AsyncDisposable {
   }
 
   /** Makes the active daemon's member the etcd leader, and returns their host. */
-  async concentrate(): Promise<ManagedHost> {
+  async colocateLeaders(): Promise<ManagedHost> {
     const active = await eventually("a daemon is active", async () => {
       const samples = await Promise.all(this.hosts.map(({ daemon }) => scrape(daemon.httpPort)));
       return this.hosts[samples.findIndex((sample) => sample.get("distrilock_active") === 1)];

@@ -18,11 +18,11 @@ const GIVEN_PORTS = "PORTS_OF_TESTS";
 
 /** Allocates unused ports. */
 export function freePorts(count: number): number[] {
-  return freePairs(Math.ceil(count / 2)).flatMap((port) => [port, port + 1]).slice(0, count);
+  return freePortPairs(Math.ceil(count / 2)).flatMap((port) => [port, port + 1]).slice(0, count);
 }
 
 /** Allocates pairs of consecutive ports, and returns the first of each. */
-export function freePairs(count: number): number[] {
+export function freePortPairs(count: number): number[] {
   const listeners: Deno.Listener[] = [];
   const ports: number[] = [];
   while (ports.length < count) {

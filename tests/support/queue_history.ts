@@ -19,7 +19,7 @@ export interface QueuedRequest extends RequestRecord {
   readonly mode: Mode;
   readonly sentMs: number;
   /** Infinity until the response arrives. */
-  answeredMs: number;
+  respondedMs: number;
   /** The granted token for each name. */
   tokens?: ReadonlyMap<string, number>;
   /** For a request that timed out or was aborted, the earliest time it could have left the queue. */
@@ -28,7 +28,7 @@ export interface QueuedRequest extends RequestRecord {
    * When the wait timeout elapses and the request may be dequeued. If its daemon dies before reporting the
    * timeout, the client retries elsewhere and joins the back of the queue.
    */
-  patienceEndsMs?: number;
+  waitDeadlineMs?: number;
   /** Why it was not granted. */
   error?: string;
   /** When the release or the rejection was confirmed. */
@@ -41,14 +41,14 @@ export interface Observation {
   readonly id: string;
   /** Set for grants. */
   readonly token?: number | undefined;
-  readonly seenMs: number;
+  readonly observedMs: number;
 }
 
 export interface QueueHistory {
-  readonly wishes: QueuedRequest[];
-  readonly sightings: Observation[];
+  readonly requests: QueuedRequest[];
+  readonly observations: Observation[];
   /** Intervals with injected faults, during which latency is not guaranteed. */
-  readonly troubles: { readonly fromMs: number; toMs: number }[];
+  readonly faultIntervals: { readonly fromMs: number; toMs: number }[];
 }
 
 /** Waiting this long for a free lock, excluding fault intervals, counts as a lost wake-up. */
@@ -57,19 +57,17 @@ const FORGOTTEN_MS = 10_000;
 /** Returns the violations in a history that ends at `nowMs`. */
 export function checkQueues(history: QueueHistory, nowMs: number): string[] {
   const queued = new Map<string, number>();
-  for (const { what, id, seenMs } of history.sightings) {
-    if (what === "waiting" && !queued.has(id)) queued.set(id, seenMs);
+  for (const { what, id, observedMs } of history.observations) {
+    if (what === "waiting" && !queued.has(id)) queued.set(id, observedMs);
   }
   const byName = new Map<string, QueuedRequest[]>();
-  for (const wish of history.wishes) {
-    for (const name of wish.names) {
-      const others = byName.get(name);
-      if (others) others.push(wish);
-      else byName.set(name, [wish]);
+  for (const record of history.requests) {
+    for (const name of record.names) {
+      byName.getOrInsert(name, []).push(record);
     }
   }
   return [
-    ...[...byName].flatMap(([name, wishes]) => checkOrder(name, wishes, queued)),
+    ...[...byName].flatMap(([name, requests]) => checkOrder(name, requests, queued)),
     ...checkPhantoms(history),
     ...checkLostWakeups(history, byName, { queued, nowMs }),
   ];
@@ -78,21 +76,23 @@ export function checkQueues(history: QueueHistory, nowMs: number): string[] {
 /** Checks that no request overtakes an earlier conflicting request. */
 function checkOrder(
   name: string,
-  wishes: readonly QueuedRequest[],
+  requests: readonly QueuedRequest[],
   queued: ReadonlyMap<string, number>,
 ): string[] {
-  const sent = wishes.filter(({ tokens }) => tokens).sort((one, other) => one.sentMs - other.sentMs);
-  return wishes.flatMap((first) => {
+  const sent = requests.filter(({ tokens }) => tokens).sort((one, other) => one.sentMs - other.sentMs);
+  return requests.flatMap((first) => {
     const queuedMs = queued.get(first.id);
     if (queuedMs === undefined) return [];
     const token = first.tokens?.get(name);
-    const { answeredMs, patienceEndsMs = Infinity } = first;
-    const mayHaveLeftMs = answeredMs > patienceEndsMs ? patienceEndsMs : Infinity;
-    const passed = (later: QueuedRequest) =>
-      later.answeredMs <= mayHaveLeftMs &&
-      (token === undefined
-        ? later.answeredMs < (first.leftMs ?? (first.answeredMs === Infinity ? Infinity : 0))
-        : (later.tokens?.get(name) ?? Infinity) < token);
+    const { respondedMs, waitDeadlineMs = Infinity } = first;
+    const mayHaveLeftMs = respondedMs > waitDeadlineMs ? waitDeadlineMs : Infinity;
+    const passed = (later: QueuedRequest) => {
+      if (later.respondedMs > mayHaveLeftMs) return false;
+      if (token !== undefined) return (later.tokens?.get(name) ?? Infinity) < token;
+      // The first request was never granted, so it counts only for as long as it was certainly queued.
+      const queuedUntilMs = first.leftMs ?? (respondedMs === Infinity ? Infinity : 0);
+      return later.respondedMs < queuedUntilMs;
+    };
     return sent.slice(after(sent, queuedMs)).filter((later) => conflict(first, later) && passed(later))
       .map((later) => `${formatRequest(later)} passed ${formatRequest(first)}`);
   });
@@ -102,43 +102,47 @@ function checkOrder(
  * Checks that no request is granted after its rejection. A grant is provably later if its token exceeds that
  * of a request sent after the rejection.
  */
-function checkPhantoms({ wishes, sightings, troubles }: QueueHistory): string[] {
-  const byId = new Map(wishes.map((wish) => [wish.id, wish]));
-  const sent = wishes.filter(({ tokens }) => tokens).sort((one, other) => one.sentMs - other.sentMs);
+function checkPhantoms({ requests, observations, faultIntervals }: QueueHistory): string[] {
+  const byId = new Map(requests.map((record) => [record.id, record]));
+  const sent = requests.filter(({ tokens }) => tokens).sort((one, other) => one.sentMs - other.sentMs);
   // Suffix minimum of the tokens, in send order.
   const least = new Array<number>(sent.length + 1).fill(Infinity);
   for (let index = sent.length - 1; index >= 0; index--) {
     least[index] = Math.min(least[index + 1] ?? Infinity, ...sent[index]?.tokens?.values() ?? []);
   }
-  return sightings.flatMap(({ what, id, token }) => {
-    const wish = byId.get(id);
-    if (what !== "granted" || !wish || wish.leftMs === undefined || token === undefined) return [];
+  return observations.flatMap(({ what, id, token }) => {
+    const record = byId.get(id);
+    if (what !== "granted" || !record || record.leftMs === undefined || token === undefined) return [];
     // During a fault, an unreachable client may be granted an abandoned request, and releases it on
     // reconnect.
-    const isTroubled = troubles.some(({ fromMs, toMs }) => fromMs <= wish.answeredMs && wish.sentMs <= toMs);
-    const isLater = (least[after(sent, wish.answeredMs)] ?? Infinity) < token;
-    return isLater && !isTroubled ? [`${formatRequest(wish)} was granted token ${token} after that`] : [];
+    const overlapsFault = faultIntervals.some(({ fromMs, toMs }) =>
+      fromMs <= record.respondedMs && record.sentMs <= toMs
+    );
+    const isLater = (least[after(sent, record.respondedMs)] ?? Infinity) < token;
+    return isLater && !overlapsFault
+      ? [`${formatRequest(record)} was granted token ${token} after that`]
+      : [];
   });
 }
 
 /** Checks that a waiter is granted once every request that could be ahead of it has finished. */
 function checkLostWakeups(
-  { wishes, troubles }: QueueHistory,
+  { requests, faultIntervals }: QueueHistory,
   byName: ReadonlyMap<string, readonly QueuedRequest[]>,
   { queued, nowMs }: { readonly queued: ReadonlyMap<string, number>; readonly nowMs: number },
 ): string[] {
-  return wishes.flatMap((wish) => {
-    const queuedMs = queued.get(wish.id);
+  return requests.flatMap((record) => {
+    const queuedMs = queued.get(record.id);
     if (queuedMs === undefined) return [];
-    const ahead = wish.names.flatMap((name) => byName.get(name) ?? [])
-      .filter((other) => other !== wish && other.sentMs <= queuedMs && conflict(other, wish));
+    const ahead = record.names.flatMap((name) => byName.get(name) ?? [])
+      .filter((other) => other !== record && other.sentMs <= queuedMs && conflict(other, record));
     const turnMs = Math.max(queuedMs, ...ahead.map(({ freeMs }) => freeMs));
-    const endMs = Math.min(wish.leftMs ?? wish.answeredMs, nowMs);
-    const troubledMs = troubles.reduce((sum, { fromMs, toMs }) => {
+    const endMs = Math.min(record.leftMs ?? record.respondedMs, nowMs);
+    const faultMs = faultIntervals.reduce((sum, { fromMs, toMs }) => {
       return sum + Math.max(0, Math.min(toMs, endMs) - Math.max(fromMs, turnMs));
     }, 0);
-    if (endMs - turnMs - troubledMs <= FORGOTTEN_MS) return [];
-    return [`${formatRequest(wish)} was forgotten from ${turnMs.toFixed(1)} to ${endMs.toFixed(1)} ms`];
+    if (endMs - turnMs - faultMs <= FORGOTTEN_MS) return [];
+    return [`${formatRequest(record)} was forgotten from ${turnMs.toFixed(1)} to ${endMs.toFixed(1)} ms`];
   });
 }
 
@@ -157,7 +161,7 @@ function conflict(one: QueuedRequest, other: QueuedRequest): boolean {
   return !COMPATIBLE_MODES[one.mode].includes(other.mode);
 }
 
-function formatRequest({ id, what, tokens, sentMs, answeredMs }: QueuedRequest): string {
-  const came = tokens ? `tokens ${[...tokens.values()]}` : "no lock";
-  return `request ${id} (${what}; ${sentMs.toFixed(1)} to ${answeredMs.toFixed(1)} ms, ${came})`;
+function formatRequest({ id, what, tokens, sentMs, respondedMs }: QueuedRequest): string {
+  const outcome = tokens ? `tokens ${[...tokens.values()]}` : "no lock";
+  return `request ${id} (${what}; ${sentMs.toFixed(1)} to ${respondedMs.toFixed(1)} ms, ${outcome})`;
 }

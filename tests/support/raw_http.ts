@@ -35,7 +35,7 @@ export async function rawHttp(port: number, lines: readonly string[], body = "")
       throw error;
     }
   }
-  const text = await within("an answer", isUpgrade ? readHead(socket) : readToEnd(socket));
+  const text = await within("a response", isUpgrade ? readHead(socket) : readToEnd(socket));
   return { status: Number(/^HTTP\/1\.1 (\d+)/.exec(text)?.[1] ?? 0), text };
 }
 

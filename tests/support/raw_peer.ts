@@ -36,20 +36,20 @@ export const TRANSPORTS: readonly Transport[] = ["tcp", "websocket"];
 
 /** Connects and sends a hello, unless `hello` is false. */
 export async function connectRaw(
-  place: DaemonAddress,
+  address: DaemonAddress,
   transport: Transport,
   { hello = true, name }: { hello?: boolean; name?: string } = {},
 ): Promise<RawPeer> {
   const peer = transport === "tcp"
-    ? await connectTcp(place.tcpPort)
-    : await connectWebSocket(place.webSocketUrl);
+    ? await connectTcp(address.tcpPort)
+    : await connectWebSocket(address.webSocketUrl);
   if (hello) await peer.request({ id: 1, op: "hello", version: 1, ...(name ? { client: { name } } : {}) });
   return peer;
 }
 
 class Inbox {
   readonly #messages: RawMessage[] = [];
-  #news = Promise.withResolvers<void>();
+  #changed = Promise.withResolvers<void>();
   #ended = false;
 
   put(text: string): void {
@@ -62,18 +62,18 @@ class Inbox {
     this.#notify();
   }
 
-  async take(wanted: (message: RawMessage) => boolean): Promise<RawMessage | undefined> {
+  async take(matches: (message: RawMessage) => boolean): Promise<RawMessage | undefined> {
     for (;;) {
-      const index = this.#messages.findIndex(wanted);
+      const index = this.#messages.findIndex(matches);
       if (index >= 0) return this.#messages.splice(index, 1)[0];
       if (this.#ended) return undefined;
-      await within("the next message", this.#news.promise, SILENCE_MS);
+      await within("the next message", this.#changed.promise, SILENCE_MS);
     }
   }
 
   #notify(): void {
-    this.#news.resolve();
-    this.#news = Promise.withResolvers<void>();
+    this.#changed.resolve();
+    this.#changed = Promise.withResolvers<void>();
   }
 }
 
@@ -145,13 +145,13 @@ function makePeer(
     code(): number | undefined;
   },
 ): RawPeer {
-  const say = (frame: unknown) => write(typeof frame === "string" ? frame : JSON.stringify(frame));
+  const send = (frame: unknown) => write(typeof frame === "string" ? frame : JSON.stringify(frame));
   const response = (id: number) => inbox.take((message) => message.id === id);
   return {
-    send: say,
+    send: send,
     receive: () => inbox.take(() => true),
     async request(request) {
-      await say(request);
+      await send(request);
       return await response(request.id);
     },
     response,

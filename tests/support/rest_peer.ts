@@ -76,20 +76,20 @@ export class RestPeer {
 
   /** Acquires a lock and asserts success. */
   async acquire(body: object, options: RestOptions = {}): Promise<RestGrant> {
-    const answer = await this.request("POST /v1/locks", { ...options, body });
-    equal(answer.status, 201, JSON.stringify(answer.body));
-    return answer.body;
+    const response = await this.request("POST /v1/locks", { ...options, body });
+    equal(response.status, 201, JSON.stringify(response.body));
+    return response.body;
   }
 
   /** Releases a lock and asserts success. */
   async release({ lock, key }: Pick<RestGrant, "lock" | "key">): Promise<void> {
-    const answer = await this.request(`DELETE /v1/locks/${lock}`, { key });
-    equal(answer.status, 200, JSON.stringify(answer.body));
+    const response = await this.request(`DELETE /v1/locks/${lock}`, { key });
+    equal(response.status, 200, JSON.stringify(response.body));
   }
 
   /** Waits until the name has `count` waiters. */
   async untilWaiting(name: string, count: number): Promise<void> {
-    await eventually(`${count} wait for ${name}`, async () => {
+    await eventually(`${name} has ${count} waiters`, async () => {
       const { body } = await this.request(`GET /v1/names/${name}`);
       return body.waitingCount === count;
     });

@@ -6,9 +6,9 @@
 import { Timers } from "../../server/runtime/deadlines.ts";
 import { ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Effect, SessionId } from "../../server/store/store.ts";
+import type { Effect, SessionId } from "../../server/lock/commands.ts";
 import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
-import { leaseValidityOf } from "../../server/store/directory/nfs/lease_validity.ts";
+import { nfsLeaseTimingOf } from "../../server/store/directory/nfs/nfs_lease.ts";
 import type {
   Job,
   Operation,
@@ -16,42 +16,42 @@ import type {
   Reply,
   WorkerPool,
 } from "../../server/store/directory/nfs/worker_pool.ts";
-import { NfsClaims } from "../../server/store/directory/nfs/nfs_claims.ts";
+import { NfsArbiter } from "../../server/store/directory/nfs/nfs_arbiter.ts";
 import { operatorLog } from "./inline_nfs_store.ts";
 
 /** The timing derived from a 10 s NFS lease. */
-export const LEASE_TIMING = leaseValidityOf(10_000);
+export const NFS_LEASE_TIMING = nfsLeaseTimingOf(10_000);
 export const SESSION = "s" as SessionId;
 
 /** Holds jobs until the test responds to them. */
 class ScriptedWorkerPool implements WorkerPool {
   readonly workerCount = 2;
-  onReply: (lane: number, reply: Reply) => void = () => {};
-  readonly open: { lane: number; job: Job }[] = [];
+  onReply: (workerIndex: number, reply: Reply) => void = () => {};
+  readonly open: { workerIndex: number; job: Job }[] = [];
   ended = false;
 
-  send(lane: number, job: Job): void {
-    this.open.push({ lane, job });
+  send(workerIndex: number, job: Job): void {
+    this.open.push({ workerIndex, job });
   }
 
   /** Finds the first pending job of a kind. */
-  find(op: Operation["op"]): { lane: number; job: Job } {
+  find(op: Operation["op"]): { workerIndex: number; job: Job } {
     const found = this.open.find(({ job }) => job.operation.op === op);
     ok(found, `${op} among ${this.open.map(({ job }) => job.operation.op)}`);
     return found;
   }
 
-  answer(op: Operation["op"], answer: OperationResult): void {
+  respond(op: Operation["op"], result: OperationResult): void {
     const found = this.find(op);
     this.open.splice(this.open.indexOf(found), 1);
-    this.onReply(found.lane, { id: found.job.id, answer });
+    this.onReply(found.workerIndex, { id: found.job.id, result });
   }
 
   /** Completes jobs that return no result, which unblocks later jobs. */
   completeVoidJobs(): void {
     for (const { job: { operation: { op } } } of [...this.open]) {
       if (["note", "drop", "settle", "await", "clear-wait-note"].includes(op)) {
-        this.answer(op, { type: "done" });
+        this.respond(op, { type: "done" });
       }
     }
   }
@@ -68,11 +68,11 @@ export class ScriptedNfsStore {
   readonly timers = new Timers();
   readonly store: DirectoryStore;
   nowMs = 0;
-  /** Time spent suspended. It counts against lease validity, but not on the daemon's clock. */
+  /** Time spent suspended. It counts against the validity period, but not on the daemon's clock. */
   sleptMs = 0;
   readonly reports: string[] = [];
   woken = 0;
-  claims: NfsClaims | undefined;
+  arbiter: NfsArbiter | undefined;
 
   constructor() {
     const clock = { now: () => this.nowMs, wallMs: () => this.nowMs };
@@ -87,10 +87,10 @@ export class ScriptedNfsStore {
       limits: { locksPerSessionMax: 9, waitersPerSessionMax: 9, queueLengthMax: 9 },
       daemon: "d",
     }, (host) =>
-      this.claims = new NfsClaims(
+      this.arbiter = new NfsArbiter(
         {
           pool,
-          validity: LEASE_TIMING,
+          validity: NFS_LEASE_TIMING,
           clock,
           timers: this.timers,
           bootMs: () => this.bootMs,
@@ -115,10 +115,10 @@ export class ScriptedNfsStore {
     return { type: "granted", descriptor: 7, token, value: undefined, provenMs };
   }
 
-  /** The claim's remaining lease validity. */
-  get leaseValidityMs(): number {
-    const claim = this.claims?.get("x");
-    return claim?.isGranted ? this.claims!.expiryOf(claim) - this.bootMs : -Infinity;
+  /** The kernel lock's remaining validity period. */
+  get remainingValidityMs(): number {
+    const file = this.arbiter?.get("x");
+    return file?.isGranted ? this.arbiter!.expiryOf(file) - this.bootMs : -Infinity;
   }
 
   release(lock: number): void {
@@ -136,7 +136,7 @@ export class ScriptedNfsStore {
     this.store.tick(this.nowMs);
   }
 
-  said(): string[] {
+  takeEffects(): string[] {
     return this.effects.splice(0).map((one) =>
       `${one.type} ${"request" in one ? one.request : one.lock} ${"code" in one ? one.code : ""}`.trim()
     );

@@ -11,7 +11,7 @@ import type { Session, SessionListener } from "../../server/session/session.ts";
 import { LockCounters } from "../../server/observe/counters.ts";
 import { NameClasses } from "../../server/observe/name_classes.ts";
 import type { TableStore } from "../../server/store/table_store.ts";
-import type { Effect } from "../../server/store/store.ts";
+import type { Effect } from "../../server/lock/commands.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 import { FIXTURE_START_MS, StoreFixture } from "./store_fixture.ts";
 
@@ -34,7 +34,7 @@ export class SessionFixture implements Disposable {
   /** What was written to the audit log. */
   readonly audited: (readonly [event: string, fields: object])[] = [];
   /** Collects lock metrics. */
-  readonly tally = new LockCounters(new NameClasses([{ prefix: "job/", className: "jobs" }]));
+  readonly counters = new LockCounters(new NameClasses([{ prefix: "job/", className: "jobs" }]));
   nowMs = 1_000;
   /** The wall clock when `nowMs` is 0. */
   epochMs = FIXTURE_START_MS;
@@ -71,7 +71,7 @@ export class SessionFixture implements Disposable {
       newSecret: () => `secret of s${this.#ids + 1}`,
       limits: { ...HIGH_LIMITS, ...limits },
       audit: (event, fields) => this.audited.push([event, fields]),
-      observer: observers(this.tally, ...extraObservers),
+      observer: observers(this.counters, ...extraObservers),
     });
   }
 
@@ -82,7 +82,7 @@ export class SessionFixture implements Disposable {
     return session;
   }
 
-  /** Returns why a session with these terms cannot be opened, if that is the case. */
+  /** Returns why a session with these parameters cannot be opened, if that is the case. */
   refusal(graceMs = 0, account = OPEN_ACCESS.account): Fault | undefined {
     return this.sessions.refusal(new RecordingListener(), { access: { ...OPEN_ACCESS, account }, graceMs });
   }
@@ -109,7 +109,7 @@ export class SessionFixture implements Disposable {
   check(): void {
     this.sessions.checkInvariants();
     checkInvariants(this.store);
-    this.tally.checkInvariants();
+    this.counters.checkInvariants();
   }
 
   [Symbol.dispose](): void {
@@ -122,7 +122,7 @@ export class SessionFixture implements Disposable {
 export class RecordingListener implements SessionListener {
   readonly effects: Effect[] = [];
   /** The disconnect reason: null if none was given, undefined while connected. */
-  hungUp: string | null | undefined;
+  disconnectReason: string | null | undefined;
   drainedMs: number | undefined;
   /** Simulates output that the client has not read. */
   unsentBytes = 0;
@@ -136,7 +136,7 @@ export class RecordingListener implements SessionListener {
   }
 
   disconnect(reason?: string): void {
-    this.hungUp = reason ?? null;
+    this.disconnectReason = reason ?? null;
   }
 
   /** The types of the recorded effects. */

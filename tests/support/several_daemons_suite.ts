@@ -6,9 +6,14 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { CLEANUP_INTERVAL_MS } from "../../server/store/directory/local_arbiter.ts";
-import { leaseValidityOf } from "../../server/store/directory/nfs/lease_validity.ts";
+import { nfsLeaseTimingOf } from "../../server/store/directory/nfs/nfs_lease.ts";
 import { areCompatible } from "./lock_model_state.ts";
-import { FIXTURE_LEASE_MS, type FixtureDaemon, type FixtureOptions, StoreFixture } from "./store_fixture.ts";
+import {
+  FIXTURE_NFS_LEASE_MS,
+  type FixtureDaemon,
+  type FixtureOptions,
+  StoreFixture,
+} from "./store_fixture.ts";
 import { runsOf } from "./short_run.ts";
 
 /** The kind of store that the suite runs over. */
@@ -48,7 +53,7 @@ function possible(daemon: FixtureDaemon, firstId: number): Mode[] {
 function noticeMs({ options }: StoreKind): number {
   return 1 +
     (options.over === "nfs"
-      ? 1.2 * leaseValidityOf(FIXTURE_LEASE_MS).heartbeatIntervalMs
+      ? 1.2 * nfsLeaseTimingOf(FIXTURE_NFS_LEASE_MS).heartbeatIntervalMs
       : CLEANUP_INTERVAL_MS);
 }
 
@@ -57,20 +62,23 @@ const CASES: Readonly<Record<string, Case>> = {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const held of MODES) {
-      for (const wanted of MODES) {
+      for (const requested of MODES) {
         id++;
         one.grant(id, held);
-        const answer = other.acquire(id, wanted);
-        equal(answer?.type === "granted", areCompatible(held, wanted), `${wanted} beside ${held}`);
-        if (answer?.type === "granted") other.release(id);
-        else equal(answer?.type === "refused" && answer.code, "BUSY");
+        const response = other.acquire(id, requested);
+        equal(response?.type === "granted", areCompatible(held, requested), `${requested} beside ${held}`);
+        if (response?.type === "granted") other.release(id);
+        else equal(response?.type === "refused" && response.code, "BUSY");
         one.release(id);
       }
     }
     equal(id, 36);
   },
 
-  "[P-22] after any mode change, a claim excludes exactly the conflicting modes": (_fixture, daemon) => {
+  "[P-22] after any mode change, a kernel lock excludes exactly the conflicting modes": (
+    _fixture,
+    daemon,
+  ) => {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const first of MODES) {
@@ -124,14 +132,14 @@ const CASES: Readonly<Record<string, Case>> = {
     const [one, other] = [daemon(), daemon()];
     let id = 0;
     for (const held of MODES) {
-      for (const wanted of MODES.filter((mode) => !areCompatible(held, mode))) {
+      for (const requested of MODES.filter((mode) => !areCompatible(held, mode))) {
         const token = one.grant(++id, held);
-        other.wait(id, wanted);
+        other.wait(id, requested);
         fixture.pass(60);
         ok(!other.holds(id));
         one.release(id);
         fixture.until(() => other.holds(id), handOverMs);
-        ok((other.grants().at(-1)?.token ?? 0) > token, `${wanted} after ${held}`);
+        ok((other.grants().at(-1)?.token ?? 0) > token, `${requested} after ${held}`);
         other.release(id);
         // Let the wait note and its bookkeeping expire.
         fixture.pass(2_000);
@@ -158,9 +166,9 @@ const CASES: Readonly<Record<string, Case>> = {
     fixture.pass(600);
     equal(other.acquire(1, "EX", { waitMs: 700 }), undefined);
     fixture.pass(700);
-    const answer = other.answer(1);
-    ok(answer?.type === "refused" && answer.code === "TIMEOUT");
-    deepEqual(answer.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
+    const response = other.responseTo(1);
+    ok(response?.type === "refused" && response.code === "TIMEOUT");
+    deepEqual(response.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
     one.release(1);
     fixture.pass(2_000);
     deepEqual(other.grants(), []);
@@ -173,9 +181,9 @@ const CASES: Readonly<Record<string, Case>> = {
     fixture.pass(600);
     equal(other.acquire(1, "PR", { waitMs: 5_000 }), undefined);
     fixture.pass(700);
-    const answer = other.acquire(2, "EX", { waitMs: 0 });
-    ok(answer?.type === "refused" && answer.code === "BUSY");
-    deepEqual(answer.blockedBy?.map(({ mode }) => mode), ["EX", "PR"]);
+    const response = other.acquire(2, "EX", { waitMs: 0 });
+    ok(response?.type === "refused" && response.code === "BUSY");
+    deepEqual(response.blockedBy?.map(({ mode }) => mode), ["EX", "PR"]);
   },
 
   "[P-40] who reports the strongest mode held by other daemons": (_fixture, daemon) => {
@@ -184,7 +192,7 @@ const CASES: Readonly<Record<string, Case>> = {
     MODES.forEach((mode, index) => {
       one.grant(index + 1, mode);
       equal(observer.external(), mode === "NL" ? null : mode);
-      equal(one.external(), null, "a daemon's own locks are not outside of it");
+      equal(one.external(), null, "a daemon does not report its own locks as external");
       one.release(index + 1);
       equal(observer.external(), null);
     });
@@ -265,10 +273,10 @@ const CASES: Readonly<Record<string, Case>> = {
     one.grant(1, "EX", { name: "a" });
     one.grant(2, "EX", { name: "c" });
     const taken = [1, 2, 3, 4].map((take) => {
-      const answer = other.acquireAll(take, ["a", "b", "c", "d", "e"], 0, { take });
-      if (answer?.type !== "granted") return answer?.type === "refused" && answer.code;
+      const response = other.acquireAll(take, ["a", "b", "c", "d", "e"], 0, { take });
+      if (response?.type !== "granted") return response?.type === "refused" && response.code;
       other.release(take);
-      return answer.fenced.map(({ name }) => name).join("");
+      return response.fenced.map(({ name }) => name).join("");
     });
     deepEqual(taken, ["b", "bd", "bde", "BUSY"]);
     equal(other.store.resources.size, 0);
@@ -287,7 +295,7 @@ const CASES: Readonly<Record<string, Case>> = {
       Deno.removeSync(`${directory}/${name}.lck`);
       const next = other.grant(id + 1, "EX", { name });
       ok(next > token);
-      equal(one.refusal(id + 2, "EX", { name }), "BUSY", "the daemon that had it open looks at the new file");
+      equal(one.refusal(id + 2, "EX", { name }), "BUSY", "the first daemon checks the recreated file");
       other.release(id + 1);
       ok(one.grant(id + 3, "EX", { name }) > next);
       one.release(id + 3);
@@ -297,7 +305,7 @@ const CASES: Readonly<Record<string, Case>> = {
     }
   },
 
-  "a lock file that was deleted while a daemon waits for it costs nobody the lock": (fixture, daemon) => {
+  "a waiter gets the lock even if its file is deleted during the wait": (fixture, daemon) => {
     const [one, other] = [daemon(), daemon()];
     const token = one.grant(1, "EX");
     other.wait(1, "EX");
@@ -325,7 +333,7 @@ const CASES: Readonly<Record<string, Case>> = {
     ok(one.holds(2, "t") && one.holds(3, "t"));
     ok(one.grants().slice(1).every((grant) => grant.token > token));
     deepEqual(fixture.lockFiles(), ["x.lck"]);
-    equal(other.refusal(1, "EX"), "BUSY", "other daemons see the claim of those who waited");
+    equal(other.refusal(1, "EX"), "BUSY", "other daemons see the kernel lock of those who waited");
     one.release(2, "t");
     one.release(3, "t");
     other.grant(2, "EX");

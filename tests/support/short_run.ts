@@ -1,15 +1,17 @@
 /**
  * `deno task test` sets `SHORT=1`, as in `go test -short`: sweeps run a sample of their cases, and slow
- * tests are skipped. Every other command runs everything.
+ * tests are left out. Every other command runs everything.
+ *
+ * Tests that are left out are not registered, because CI treats an ignored test as a sign of a missing tool.
  *
  * @module
  */
 
 export const IS_SHORT = Deno.env.get("SHORT") === "1";
 
-/** Registers an exhaustive or high-volume test that cannot be sampled. A short run reports it as ignored. */
+/** Registers an exhaustive or high-volume test that cannot be sampled. A short run leaves it out. */
 export function slowTest(name: string, fn: () => void | Promise<void>): void {
-  Deno.test({ name, ignore: IS_SHORT, fn });
+  if (!IS_SHORT) Deno.test(name, fn);
 }
 
 /** A short run samples one case in this many. Prime, so that every value of a nested loop is covered. */

@@ -11,11 +11,12 @@ import { existsSync } from "node:fs";
 import type { FileCalls } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Acquire, Effect, Fenced, Granted, SessionId } from "../../server/lock/commands.ts";
+import type { Fenced } from "../../client/protocol/messages.ts";
+import type { Acquire, Effect, Granted, SessionId } from "../../server/lock/commands.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 import { openStandaloneStore } from "../../server/store/standalone/open_store.ts";
 import { DirectoryStore, type LocalStoreOptions } from "../../server/store/directory/directory_store.ts";
-import { PRIVATE_DIRECTORY } from "../../server/store/directory/lock_files.ts";
+import { PRIVATE_DIRECTORY } from "../../server/store/format/private_directory.ts";
 import type { Adopted } from "../../server/store/store.ts";
 import { MemoryStore } from "../../server/store/memory_store.ts";
 import type { TableStore } from "../../server/store/table_store.ts";
@@ -41,11 +42,13 @@ export interface FixtureOptions {
   /** The kind of directory. Default: local. NFS jobs run on the calling thread. */
   readonly over?: "local" | "nfs";
   /** The number of workers over NFS. Default: 1. */
-  readonly lanes?: number;
+  readonly workerCount?: number;
   /** Intercepts the daemon's file calls. */
   readonly wrap?: (calls: FileCalls) => FileCalls;
   /** Connects the store to an enclosing fixture, which then drives it. */
   readonly wiring?: Pick<LocalStoreOptions, "effects" | "clock" | "timers" | "limits" | "daemon">;
+  /** On a standalone store: opens the journal and the value file. */
+  readonly openRecordFile?: (path: string) => Deno.FsFile;
 }
 
 /** Overrides for the default acquire: name `x`, no waiting, session `s`. */
@@ -57,14 +60,14 @@ export interface FixtureAcquire {
   readonly graceMs?: number;
   /** The account, if the session is new. By default all sessions share one account. */
   readonly account?: string;
-  readonly terms?: Partial<Pick<Acquire, "reason" | "ttlMs" | "yieldNotice" | "names" | "slots" | "take">>;
+  readonly params?: Partial<Pick<Acquire, "reason" | "ttlMs" | "yieldNotice" | "names" | "slots" | "take">>;
 }
 
 /** The initial wall clock time: 2026-06-01T00:00:00Z. */
 export const FIXTURE_START_MS = 1_780_272_000_000;
 
 /** The simulated NFS server's lease time. */
-export const FIXTURE_LEASE_MS = 10_000;
+export const FIXTURE_NFS_LEASE_MS = 10_000;
 
 /** Shared, because a sweep creates thousands of fixtures. */
 export const LIBC = Libc.open();
@@ -141,7 +144,7 @@ export class StoreFixture implements Disposable {
       if (holds()) return ms;
       this.pass(1);
     }
-    throw new Error(`it was not so within ${withinMs} ms`);
+    throw new Error(`the condition was not met within ${withinMs} ms`);
   }
 
   [Symbol.dispose](): void {
@@ -209,7 +212,8 @@ export class FixtureDaemon {
     if (isStandalone) {
       const boot = { id: fixture.boot, uptimeMs: () => fixture.nowMs };
       const onBroken = () => void this.reports.push("broken");
-      this.store = openStandaloneStore({ ...common, log, boot, onBroken });
+      const { openRecordFile } = options;
+      this.store = openStandaloneStore({ ...common, log, boot, onBroken, openRecordFile });
       return;
     }
     if (options.over !== "nfs") {
@@ -220,25 +224,25 @@ export class FixtureDaemon {
         calls,
         libc,
         keepFiles,
-        onSlotsExhausted: onUnmarked,
+        onCellsExhausted: onUnmarked,
         onBroken,
         saving,
       });
       return;
     }
-    const lookAt = (path: string) => void (mounts && libc.close(libc.openForReading(path)));
-    const leaseMs = FIXTURE_LEASE_MS;
-    const made = inlineNfsStore({
+    const revalidate = (path: string) => void (mounts && libc.close(libc.openForReading(path)));
+    const nfsLeaseMs = FIXTURE_NFS_LEASE_MS;
+    const nfs = inlineNfsStore({
       ...options,
       ...common,
       calls,
-      leaseMs,
+      nfsLeaseMs,
       saving,
       reports: this.reports,
-      lookAt,
+      revalidate,
     });
-    this.pool = made.courier;
-    this.store = made.store;
+    this.pool = nfs.pool;
+    this.store = nfs.store;
   }
 
   async restore(): Promise<void> {
@@ -271,24 +275,31 @@ export class FixtureDaemon {
   acquire(request: number, mode: Mode, overrides: FixtureAcquire = {}): Effect | undefined {
     const { name = "x", waitMs = 0, session = "s", graceMs = 0, account } = overrides;
     this.#open(session, graceMs, account);
-    const asked = { session: session as SessionId, request, names: [name], mode, waitMs, ...overrides.terms };
-    this.store.acquire(asked, this.#fixture.nowMs);
+    const command = {
+      session: session as SessionId,
+      request,
+      names: [name],
+      mode,
+      waitMs,
+      ...overrides.params,
+    };
+    this.store.acquire(command, this.#fixture.nowMs);
     this.work();
-    return this.answer(request, session);
+    return this.responseTo(request, session);
   }
 
   /** Requests a lock, asserts a grant, and returns the token. */
   grant(request: number, mode: Mode, overrides: FixtureAcquire = {}): number {
-    const answer = this.acquire(request, mode, overrides);
-    ok(answer?.type === "granted", `request ${request} in ${mode} is granted: ${JSON.stringify(answer)}`);
-    return answer.fenced[0].token;
+    const response = this.acquire(request, mode, overrides);
+    ok(response?.type === "granted", `request ${request} in ${mode} is granted: ${JSON.stringify(response)}`);
+    return response.fenced[0].token;
   }
 
   /** Requests a lock, asserts a refusal, and returns the error code. */
   refusal(request: number, mode: Mode, overrides: FixtureAcquire = {}): string {
-    const answer = this.acquire(request, mode, overrides);
-    ok(answer?.type === "refused", `request ${request} in ${mode} is refused: ${JSON.stringify(answer)}`);
-    return answer.code;
+    const response = this.acquire(request, mode, overrides);
+    ok(response?.type === "refused", `request ${request} in ${mode} is refused: ${JSON.stringify(response)}`);
+    return response.code;
   }
 
   /** Requests a lock and asserts that the request waits. */
@@ -316,15 +327,15 @@ export class FixtureDaemon {
     const overrides = { session: "s" as SessionId, request, names, mode: "EX", waitMs, take, slots } as const;
     this.store.acquire(overrides, this.#fixture.nowMs);
     this.work();
-    return this.answer(request);
+    return this.responseTo(request);
   }
 
   setValue(lock: number, value: string, session = "s"): void {
     const request = 2_000_000 + lock;
     this.store.setValue({ session: session as SessionId, request, lock, value });
     this.work();
-    const said = this.effects.findLast((one) => "request" in one && one.request === request);
-    equal(said?.type, "value-set");
+    const response = this.effects.findLast((one) => "request" in one && one.request === request);
+    equal(response?.type, "value-set");
   }
 
   /** Verifies a lock. Returns its token, or undefined on failure. */
@@ -332,9 +343,9 @@ export class FixtureDaemon {
     const request = 3_000_000 + lock;
     this.store.verify({ session: session as SessionId, request, lock }, this.#fixture.nowMs);
     this.work();
-    const said = this.effects.findLast((one) => "request" in one && one.request === request);
-    ok(said?.type === "verified" || said?.type === "refused");
-    return said.type === "verified" ? said.token : undefined;
+    const response = this.effects.findLast((one) => "request" in one && one.request === request);
+    ok(response?.type === "verified" || response?.type === "refused");
+    return response.type === "verified" ? response.token : undefined;
   }
 
   end(session = "s"): void {
@@ -344,7 +355,7 @@ export class FixtureDaemon {
   }
 
   /** Finds the response to an acquire. */
-  answer(request: number, session = "s"): Effect | undefined {
+  responseTo(request: number, session = "s"): Effect | undefined {
     return this.effects.findLast((one) =>
       (one.type === "granted" || one.type === "refused") && one.session === session && one.request === request
     );
@@ -366,9 +377,9 @@ export class FixtureDaemon {
   external(name = "x"): Mode | null {
     this.store.who("s" as SessionId, 999_999, name, this.#fixture.nowMs);
     this.work();
-    const said = this.effects.pop();
-    ok(said?.type === "described");
-    return said.external;
+    const response = this.effects.pop();
+    ok(response?.type === "described");
+    return response.external;
   }
 
   tick(): void {

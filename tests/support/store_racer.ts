@@ -59,18 +59,20 @@ if (failed) Deno.exit(1);
 /** Acquires, waiting for the other racers if `waitMs` says so; undefined when the lock is busy. */
 function take(name: string, waitMs: number): number | undefined {
   effects.length = 0;
-  const wanted = {
+  const requested = {
     session: SESSION,
     request: ++request,
     names: [name],
     mode: "EX",
     waitMs,
   } as const;
-  store.acquire(wanted, now());
+  store.acquire(requested, now());
   while (effects.length === 0) timers.run(now());
-  const [answer] = effects;
-  if (answer?.type === "granted") return answer.fenced[0].token;
-  if (answer?.type !== "refused" || answer.code !== "BUSY") report(`${name}: ${JSON.stringify(answer)}`);
+  const [response] = effects;
+  if (response?.type === "granted") return response.fenced[0].token;
+  if (response?.type !== "refused" || response.code !== "BUSY") {
+    report(`${name}: ${JSON.stringify(response)}`);
+  }
   return undefined;
 }
 

@@ -13,36 +13,36 @@
  */
 import { deepEqual, ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Effect, SessionId } from "../../server/store/store.ts";
-import { formatEffect, option, parseAcquire } from "./lock_scenario.ts";
-import type { StoreStage } from "./store_stage.ts";
+import type { Effect, SessionId } from "../../server/lock/commands.ts";
+import { formatEffect, optionValue, parseAcquire } from "./lock_scenario.ts";
+import type { StoreHarness } from "./store_harness.ts";
 
-export async function playOnStores(stage: StoreStage, scenario: string): Promise<void> {
+export async function runStoreScenario(harness: StoreHarness, scenario: string): Promise<void> {
   const lines = scenario.split("\n").map((line) => line.replace(/#.*/, "").trim()).filter(Boolean);
   const tokens = new Map<string, number>();
   for (const line of lines) {
     const [command = "", expected = ""] = line.split("->").map((part) => part.trim());
-    stage.effects = [];
-    await execute(stage, command.split(/\s+/), tokens);
-    await stage.settle();
-    for (const effect of stage.effects) {
+    harness.effects = [];
+    await execute(harness, command.split(/\s+/), tokens);
+    await harness.settle();
+    for (const effect of harness.effects) {
       if (effect.type === "granted") tokens.set(`${effect.session}${effect.request}`, effect.fenced[0].token);
       if (effect.type === "converted") tokens.set(`${effect.session}${effect.lock}`, effect.token);
     }
-    const words = stage.effects.map(formatStoreEffect).sort();
-    stage.effects = [];
-    deepEqual(words, expected.split(", ").filter(Boolean).sort(), line);
+    const formatted = harness.effects.map(formatStoreEffect).sort();
+    harness.effects = [];
+    deepEqual(formatted, expected.split(", ").filter(Boolean).sort(), line);
   }
 }
 
-async function execute(stage: StoreStage, words: string[], tokens: Map<string, number>): Promise<void> {
-  const [who = "", verb = "", ...rest] = words;
-  if (who === "at") return await stage.at(Number(verb));
+async function execute(harness: StoreHarness, args: string[], tokens: Map<string, number>): Promise<void> {
+  const [who = "", verb = "", ...rest] = args;
+  if (who === "at") return await harness.at(Number(verb));
   const session = who as SessionId;
-  const store = stage.home(who);
-  const now = stage.nowMs;
+  const store = harness.storeOf(who);
+  const now = harness.nowMs;
   const number = Number(rest[0]);
-  const request = Number(option(rest, "as") ?? number);
+  const request = Number(optionValue(rest, "as") ?? number);
   switch (verb) {
     case "off":
       return store.release({ session, request, lock: number }, now);
@@ -50,15 +50,15 @@ async function execute(stage: StoreStage, words: string[], tokens: Map<string, n
       return store.releaseAll(session, request, now);
     case "end":
       store.endSession(session, now);
-      return stage.forget(who);
+      return harness.forget(who);
     case "cancel":
       return store.cancel(session, 99, number, now);
     case "conv": {
-      const waitMs = Number(option(rest, "wait") ?? Infinity);
+      const waitMs = Number(optionValue(rest, "wait") ?? Infinity);
       return store.convert({ session, request, lock: number, mode: rest[1] as Mode, waitMs }, now);
     }
     case "renew":
-      return store.renew({ session, request, lock: number, ttlMs: Number(option(rest, "ttl")) }, now);
+      return store.renew({ session, request, lock: number, ttlMs: Number(optionValue(rest, "ttl")) }, now);
     case "set":
       return store.setValue({ session, request, lock: number, value: rest[1] ?? "" }, now);
     case "verify":

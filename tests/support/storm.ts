@@ -27,39 +27,39 @@ const WAIT_MS_MAX = 30;
 /** Short, because a proxy to a killed daemon stays dead even after the daemon is replaced. */
 const CONNECT_MS = 500;
 /** On average, one request in this many ends with a closed or dropped connection. */
-const REQUESTS_A_CONNECTION = 25;
+const REQUESTS_PER_CONNECTION = 25;
 
 /** Daemons on one directory, which are killed and started again. */
 export class StormDaemons implements AsyncDisposable {
-  readonly #start: (place: number) => Promise<DaemonProcess>;
+  readonly #start: (index: number) => Promise<DaemonProcess>;
   readonly #running: { daemon: DaemonProcess; life: Lifetime }[] = [];
   /** How many were killed. */
   killed = 0;
 
   /** `start` launches the daemon with a given index on the shared directory. */
-  constructor(start: (place: number) => Promise<DaemonProcess>) {
+  constructor(start: (index: number) => Promise<DaemonProcess>) {
     this.#start = start;
   }
 
   /** The current daemons, possibly including one that was just killed. */
-  get places(): readonly { readonly daemon: DaemonProcess; readonly life: Lifetime }[] {
+  get running(): readonly { readonly daemon: DaemonProcess; readonly life: Lifetime }[] {
     return this.#running;
   }
 
   /** Starts a daemon at a new or existing index. */
-  async start(place: number = this.#running.length): Promise<void> {
-    const daemon = await this.#start(place);
-    this.#running[place] = { daemon, life: { what: `daemon ${daemon.pid}`, endedMs: Infinity } };
+  async start(index: number = this.#running.length): Promise<void> {
+    const daemon = await this.#start(index);
+    this.#running[index] = { daemon, life: { what: `daemon ${daemon.pid}`, endedMs: Infinity } };
   }
 
   /** Kills and replaces a daemon. */
-  async replace(place: number): Promise<void> {
-    const { daemon, life } = this.#running[place]!;
+  async replace(index: number): Promise<void> {
+    const { daemon, life } = this.#running[index]!;
     life.endedMs = performance.now();
     daemon.kill("SIGKILL");
     await daemon[Symbol.asyncDispose]();
     this.killed++;
-    await this.start(place);
+    await this.start(index);
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -72,19 +72,21 @@ export class StormClient implements AsyncDisposable {
   readonly #daemons: StormDaemons;
   readonly #random: Random;
   readonly #history: History;
-  readonly #mayRefuse: readonly ErrorCode[];
-  #line: { client: Client; lives: readonly [Lifetime, Lifetime]; relay: Relay; ended: boolean } | undefined;
+  readonly #toleratedCodes: readonly ErrorCode[];
+  #connection:
+    | { client: Client; lives: readonly [Lifetime, Lifetime]; relay: Relay; ended: boolean }
+    | undefined;
 
-  /** `mayRefuse` lists tolerated error codes, in addition to those expected from the wait option. */
+  /** `toleratedCodes` lists tolerated error codes, in addition to those expected from the wait option. */
   constructor(
     daemons: StormDaemons,
-    { random, history, mayRefuse = [] }: {
+    { random, history, toleratedCodes = [] }: {
       random: Random;
       history: History;
-      mayRefuse?: readonly ErrorCode[];
+      toleratedCodes?: readonly ErrorCode[];
     },
   ) {
-    this.#mayRefuse = mayRefuse;
+    this.#toleratedCodes = toleratedCodes;
     this.#daemons = daemons;
     this.#random = random;
     this.#history = history;
@@ -101,28 +103,31 @@ export class StormClient implements AsyncDisposable {
 
   async #request(): Promise<void> {
     const random = this.#random;
-    const line = await this.#connected();
+    const connection = await this.#connected();
     const [name, mode, kind] = [oneOf(random, NAMES), oneOf(random, MODES), oneOf(random, KINDS)];
-    const ask: RequestRecord = { what: `${kind} ${name} in ${mode} at ${line.lives[0].what}`, outcomes: 0 };
-    this.#history.asks.push(ask);
-    const lock = await acquireBy(line.client, {
+    const request: RequestRecord = {
+      what: `${kind} ${name} in ${mode} at ${connection.lives[0].what}`,
+      outcomes: 0,
+    };
+    this.#history.requests.push(request);
+    const lock = await acquireBy(connection.client, {
       name,
       mode,
       kind,
       ms: 1 + random(WAIT_MS_MAX),
-      mayRefuse: this.#mayRefuse,
+      toleratedCodes: this.#toleratedCodes,
     });
-    ask.outcomes++;
-    const ending = random(REQUESTS_A_CONNECTION) === 0;
+    request.outcomes++;
+    const ending = random(REQUESTS_PER_CONNECTION) === 0;
     if (lock) {
-      const hold = this.#hold(lock, line.lives);
+      const hold = this.#hold(lock, connection.lives);
       await pause(random(HOLD_MS_MAX));
       if (ending) await this.#end(oneOf(random, ["close", "cut"]));
       hold.toMs = Math.min(hold.toMs, performance.now());
       await lock.release().catch(() => {});
       // A disconnect fails an in-flight release. Yield so that the client's closure is reported too.
       await pause(0);
-      hold.lost = lock.signal.aborted || line.ended;
+      hold.lost = lock.signal.aborted || connection.ended;
     } else if (ending) await this.#end(oneOf(random, ["close", "cut"]));
   }
 
@@ -135,21 +140,21 @@ export class StormClient implements AsyncDisposable {
 
   /** Returns the current connection, or connects to a random daemon. */
   async #connected() {
-    while (!this.#line || this.#line.ended) {
+    while (!this.#connection || this.#connection.ended) {
       await this.#end("close");
-      const { daemon, life } = oneOf(this.#random, this.#daemons.places as [StormDaemons["places"][0]]);
+      const { daemon, life } = oneOf(this.#random, this.#daemons.running as [StormDaemons["running"][0]]);
       const overTcp = this.#random(2) === 0;
       const relay = await Relay.open(overTcp ? daemon.tcpPort : daemon.httpPort);
       try {
         const url = overTcp ? `distrilock://127.0.0.1:${relay.port}` : `ws://127.0.0.1:${relay.port}`;
-        const line = {
+        const connection = {
           client: await connect(url, { grace: 0, reconnect: false, connectTimeoutMs: CONNECT_MS }),
           lives: [life, newConnection()] as const,
           relay,
           ended: false,
         };
-        void line.client.closed.then(() => line.ended = true);
-        this.#line = line;
+        void connection.client.closed.then(() => connection.ended = true);
+        this.#connection = connection;
       } catch (error) {
         relay[Symbol.dispose]();
         // The daemon is being replaced.
@@ -157,30 +162,30 @@ export class StormClient implements AsyncDisposable {
         await pause(5);
       }
     }
-    return this.#line;
+    return this.#connection;
   }
 
   async #end(how: "close" | "cut"): Promise<void> {
-    if (!this.#line) return;
-    const { client, lives: [, connection], relay } = this.#line;
-    connection.endedMs = Math.min(connection.endedMs, performance.now());
+    if (!this.#connection) return;
+    const { client, lives: [, life], relay } = this.#connection;
+    life.endedMs = Math.min(life.endedMs, performance.now());
     if (how === "cut") relay[Symbol.dispose]();
     else await client.close();
     await client.closed;
     relay[Symbol.dispose]();
-    this.#line = undefined;
+    this.#connection = undefined;
   }
 }
 
 /** Acquires a lock in the given way. Returns null on an expected refusal. */
 async function acquireBy(
   client: Client,
-  { name, mode, kind, ms, mayRefuse }: {
+  { name, mode, kind, ms, toleratedCodes }: {
     name: string;
     mode: Mode;
     kind: typeof KINDS[number];
     ms: number;
-    mayRefuse: readonly ErrorCode[];
+    toleratedCodes: readonly ErrorCode[];
   },
 ): Promise<Lock | null> {
   const controller = new AbortController();
@@ -191,7 +196,7 @@ async function acquireBy(
     return await client.acquire(name, { mode, signal: controller.signal });
   } catch (error) {
     const aborted = controller.signal.aborted && error === controller.signal.reason;
-    if (error instanceof LockError && mayRefuse.includes(error.code)) return null;
+    if (error instanceof LockError && toleratedCodes.includes(error.code)) return null;
     if (aborted || error instanceof LockBusyError || error instanceof ConnectionError) return null;
     throw error;
   } finally {

@@ -43,8 +43,8 @@ interface Request {
 
 /** Runs the workload until it is stopped. */
 export class StormWorkload {
-  readonly history: History = { holds: [], asks: [] };
-  readonly queues: QueueHistory = { wishes: [], sightings: [], troubles: [] };
+  readonly history: History = { holds: [], requests: [] };
+  readonly queues: QueueHistory = { requests: [], observations: [], faultIntervals: [] };
   /** Failure counts by error code. */
   readonly failures = new Map<string, number>();
   isOver = false;
@@ -78,18 +78,18 @@ export class StormWorkload {
     for await (const event of client.watch(PREFIX, { signal })) {
       if (event.event !== "waiting" && event.event !== "granted") continue;
       const { reason: id = "", token } = event.party;
-      this.queues.sightings.push({ what: event.event, id, token, seenMs: performance.now() });
+      this.queues.observations.push({ what: event.event, id, token, observedMs: performance.now() });
     }
   }
 
   /** Records a fault interval around `work`, which must resolve only after recovery. */
-  async trouble<T>(work: () => Promise<T>): Promise<T> {
-    const trouble = { fromMs: performance.now(), toMs: Infinity };
-    this.queues.troubles.push(trouble);
+  async duringFault<T>(work: () => Promise<T>): Promise<T> {
+    const interval = { fromMs: performance.now(), toMs: Infinity };
+    this.queues.faultIntervals.push(interval);
     try {
       return await work();
     } finally {
-      trouble.toMs = performance.now();
+      interval.toMs = performance.now();
     }
   }
 
@@ -121,31 +121,40 @@ export class StormWorkload {
   async #take(client: Client, request: Request): Promise<Held | undefined> {
     const { names, mode, kind } = request;
     const { history, queues } = this;
-    const wish: QueuedRequest = {
-      id: `${history.asks.length}`,
+    const record: QueuedRequest = {
+      id: `${history.requests.length}`,
       what: `${kind} ${names} in ${mode}`,
-      ...{ outcomes: 0, names, mode, sentMs: performance.now(), answeredMs: Infinity, freeMs: Infinity },
+      outcomes: 0,
+      names,
+      mode,
+      sentMs: performance.now(),
+      respondedMs: Infinity,
+      freeMs: Infinity,
     };
-    history.asks.push(wish);
-    queues.wishes.push(wish);
-    const lock = await this.#acquire(client, request, wish);
-    wish.outcomes++;
-    wish.answeredMs = performance.now();
+    history.requests.push(record);
+    queues.requests.push(record);
+    const lock = await this.#acquire(client, request, record);
+    record.outcomes++;
+    record.respondedMs = performance.now();
     if (!lock) {
-      wish.freeMs = wish.answeredMs;
+      record.freeMs = record.respondedMs;
       return undefined;
     }
-    wish.tokens = lock.tokens;
-    delete wish.leftMs;
-    return { lock, wish, holds: [...lock.tokens].map(([name, token]) => this.#hold(lock, name, { token })) };
+    record.tokens = lock.tokens;
+    delete record.leftMs;
+    return {
+      lock,
+      record,
+      holds: [...lock.tokens].map(([name, token]) => this.#hold(lock, name, { token })),
+    };
   }
 
-  async #release({ lock, wish, holds }: Held): Promise<void> {
+  async #release({ lock, record, holds }: Held): Promise<void> {
     for (const hold of holds) hold.toMs = Math.min(hold.toMs, performance.now());
     // Only count losses that occur before the release.
     for (const hold of holds) hold.lost = lock.signal.aborted;
     await this.#tolerate(() => lock.release());
-    wish.freeMs = performance.now();
+    record.freeMs = performance.now();
   }
 
   async #convert({ lock, holds }: Held): Promise<void> {
@@ -163,8 +172,13 @@ export class StormWorkload {
   #hold(lock: Lock, name: string, of: Pick<Hold, "token" | "before">): Hold {
     const { mode, signal } = lock;
     const hold: Hold = {
-      ...{ name, mode, ...of, lives: [] },
-      ...{ fromMs: performance.now(), toMs: Infinity, lost: false },
+      name,
+      mode,
+      ...of,
+      lives: [],
+      fromMs: performance.now(),
+      toMs: Infinity,
+      lost: false,
     };
     signal.addEventListener("abort", () => hold.toMs = Math.min(hold.toMs, performance.now()));
     if (signal.aborted) hold.toMs = hold.fromMs;
@@ -175,27 +189,27 @@ export class StormWorkload {
   async #acquire(
     client: Client,
     { names, mode, kind }: Request,
-    wish: QueuedRequest,
+    record: QueuedRequest,
   ): Promise<Lock | null | undefined> {
     const controller = new AbortController();
     const ms = 1 + this.#random(WAIT_MS_MAX);
     const { signal } = controller;
     const abort = () => {
-      wish.leftMs = performance.now();
+      record.leftMs = performance.now();
       controller.abort();
     };
     const timer = kind === "abort" ? setTimeout(abort, ms) : undefined;
-    const options = { mode, reason: wish.id };
-    if (kind === "wait") wish.patienceEndsMs = wish.sentMs + ms;
+    const options = { mode, reason: record.id };
+    if (kind === "wait") record.waitDeadlineMs = record.sentMs + ms;
     try {
       return await this.#tolerate(() => {
         if (kind === "try") return client.tryAcquire(names[0], options);
         if (kind === "wait") return client.acquire(names[0], { ...options, wait: ms });
         return client.acquire(names.length > 1 ? names : names[0] as string, { ...options, signal });
       }, (error) => {
-        wish.error = String(error);
-        if (error instanceof LockBusyError) wish.leftMs = wish.sentMs + ms;
-        else if (error !== signal.reason) delete wish.leftMs;
+        record.error = String(error);
+        if (error instanceof LockBusyError) record.leftMs = record.sentMs + ms;
+        else if (error !== signal.reason) delete record.leftMs;
         return signal.aborted && error === signal.reason;
       });
     } finally {
@@ -206,16 +220,16 @@ export class StormWorkload {
   /** Returns undefined on an expected failure. */
   async #tolerate<T>(
     work: () => Promise<T>,
-    isWished: (error: unknown) => boolean = () => false,
+    isExpected: (error: unknown) => boolean = () => false,
   ): Promise<T | undefined> {
     try {
       return await work();
     } catch (error) {
-      if (isWished(error)) return undefined;
+      if (isExpected(error)) return undefined;
       const code = error instanceof LockError ? error.code : "";
-      const mayBe = error instanceof LockBusyError || error instanceof ConnectionError ||
+      const isTolerated = error instanceof LockBusyError || error instanceof ConnectionError ||
         FAILURES.has(code);
-      if (!mayBe) throw error;
+      if (!isTolerated) throw error;
       this.failures.set(code, (this.failures.get(code) ?? 0) + 1);
       if (code === "STORE_UNAVAILABLE" || error instanceof ConnectionError) await pause(20);
       return undefined;
@@ -225,7 +239,7 @@ export class StormWorkload {
 
 interface Held {
   readonly lock: Lock;
-  readonly wish: QueuedRequest;
+  readonly record: QueuedRequest;
   readonly holds: Hold[];
 }
 

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { spawnSync } from "node:child_process";
 
 /**
  * A command prefix that signals the program when the test process dies, even by SIGKILL (prctl(2),
@@ -37,4 +38,9 @@ export async function runTool(
   const [{ code, stdout, stderr }] = await Promise.all([child.output(), written]);
   const decoder = new TextDecoder();
   return { code, text: decoder.decode(stdout) + decoder.decode(stderr) };
+}
+
+/** Whether a program is on the PATH. Use it in a test's `ignore` option. */
+export function hasTool(program: string): boolean {
+  return spawnSync("sh", ["-c", 'command -v "$0"', program]).status === 0;
 }

@@ -15,9 +15,9 @@ console.log(lock.name);
 
 using libc = Libc.open();
 const setup = { directory, libc: libc.path, run: 1, limits: { lockFilesMax: 10, idleFilesMax: 10 } };
-const answered = Promise.withResolvers<string>();
-const courier = new ThreadPool(setup, { workerCount: 1, onBroken: answered.reject, onCall() {} });
-courier.onReply = (_lane, { answer }) => answered.resolve(answer.type);
-courier.send(0, { id: 1, operation: { op: "drop", name: "x" } });
-console.log(await answered.promise);
-courier.end();
+const replied = Promise.withResolvers<string>();
+const pool = new ThreadPool(setup, { workerCount: 1, onBroken: replied.reject, onCall() {} });
+pool.onReply = (_lane, { result: result }) => replied.resolve(result.type);
+pool.send(0, { id: 1, operation: { op: "drop", name: "x" } });
+console.log(await replied.promise);
+pool.end();

@@ -5,8 +5,8 @@ function imports(text: string): string[] {
   return readFacts("x.ts", text).imports.map(({ what, line }) => `${line} ${what}`);
 }
 
-function words(text: string, ...wanted: string[]): string[] {
-  return readFacts("x.ts", text).words.filter(({ what }) => wanted.includes(what)).map(({ what, line }) =>
+function words(text: string, ...selected: string[]): string[] {
+  return readFacts("x.ts", text).words.filter(({ what }) => selected.includes(what)).map(({ what, line }) =>
     `${line} ${what}`
   );
 }

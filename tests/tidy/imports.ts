@@ -9,11 +9,13 @@ import type { SourceFile } from "./source_file.ts";
 /** The import rule for one layer. */
 export interface Layer {
   /** A file, a folder with its subfolders (`client/`), or a folder's direct children (`server/*`). */
-  readonly place: string;
+  readonly scope: string;
   /** The files and folders that the layer may import. */
-  readonly may: readonly string[];
+  readonly mayImport: readonly string[];
 }
 
+const UNDER_STORE = ["server/lock/", "ffi/", "server/runtime/", "client/protocol/"];
+const SHARED_BY_STORES = ["server/store/*", "server/store/format/", "server/store/journal/"];
 const UNDER_SESSION = [
   "server/session/",
   "server/store/",
@@ -24,33 +26,42 @@ const UNDER_SESSION = [
 
 /** Ordered from most to least specific. The first match applies. */
 export const LAYERS: readonly Layer[] = [
-  { place: "client/protocol/", may: ["client/protocol/"] },
-  { place: "client/", may: ["client/"] },
-  { place: "ffi/", may: ["ffi/", "server/runtime/"] },
-  { place: "server/runtime/", may: ["server/runtime/", "client/protocol/"] },
-  { place: "server/lock/", may: ["server/lock/", "server/runtime/", "client/protocol/"] },
+  { scope: "client/protocol/", mayImport: ["client/protocol/"] },
+  { scope: "client/", mayImport: ["client/"] },
+  { scope: "ffi/", mayImport: ["ffi/", "server/runtime/"] },
+  { scope: "server/runtime/", mayImport: ["server/runtime/", "client/protocol/"] },
+  { scope: "server/lock/", mayImport: ["server/lock/", "server/runtime/", "client/protocol/"] },
   {
-    // Builds the etcd client from the configuration.
-    place: "server/store/etcd/connect.ts",
-    may: ["server/store/", "server/config/", "ffi/", "server/runtime/"],
+    // Converts between the files of the directory store and those of the standalone store.
+    scope: "server/store/standalone/migration.ts",
+    mayImport: ["server/store/", ...UNDER_STORE],
   },
+  {
+    scope: "server/store/standalone/",
+    mayImport: ["server/store/standalone/", ...SHARED_BY_STORES, ...UNDER_STORE],
+  },
+  { scope: "server/store/format/", mayImport: [...SHARED_BY_STORES, ...UNDER_STORE] },
+  { scope: "server/store/journal/", mayImport: [...SHARED_BY_STORES, ...UNDER_STORE] },
   {
     // Reuses the client's certificate verification for etcd members.
-    place: "server/store/etcd/grpc_channel.ts",
-    may: ["client/transport/deno_tls.ts", "server/store/", "server/runtime/"],
+    scope: "server/store/etcd/grpc_channel.ts",
+    mayImport: ["client/transport/deno_tls.ts", "server/store/", "server/runtime/"],
   },
   {
-    place: "server/store/",
-    may: ["server/store/", "server/lock/", "ffi/", "server/runtime/", "client/protocol/"],
+    scope: "server/store/",
+    mayImport: ["server/store/", ...UNDER_STORE],
   },
-  { place: "server/backup/", may: ["server/backup/", ...UNDER_SESSION] },
-  { place: "server/jobs/", may: ["server/jobs/", ...UNDER_SESSION] },
-  { place: "server/history/open.ts", may: ["server/history/", "server/config/", "ffi/", ...UNDER_SESSION] },
-  { place: "server/history/", may: ["server/history/", ...UNDER_SESSION] },
-  { place: "server/session/", may: UNDER_SESSION },
+  { scope: "server/backup/", mayImport: ["server/backup/", ...UNDER_SESSION] },
+  { scope: "server/jobs/", mayImport: ["server/jobs/", ...UNDER_SESSION] },
   {
-    place: "server/api/",
-    may: [
+    scope: "server/history/open.ts",
+    mayImport: ["server/history/", "server/config/", "ffi/", ...UNDER_SESSION],
+  },
+  { scope: "server/history/", mayImport: ["server/history/", ...UNDER_SESSION] },
+  { scope: "server/session/", mayImport: UNDER_SESSION },
+  {
+    scope: "server/api/",
+    mayImport: [
       "server/api/",
       "server/history/",
       "server/jobs/",
@@ -61,21 +72,21 @@ export const LAYERS: readonly Layer[] = [
     ],
   },
   // Runs in browsers, and refers to the daemon's response types only in JSDoc.
-  { place: "server/web/", may: ["server/web/"] },
+  { scope: "server/web/", mayImport: ["server/web/"] },
   {
     // An in-process connection implements both the client transport and the server side.
-    place: "server/net/in_process.ts",
-    may: ["client/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
+    scope: "server/net/in_process.ts",
+    mayImport: ["client/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
   },
-  { place: "server/net/", may: ["server/net/", "server/config/", "server/api/", ...UNDER_SESSION] },
+  { scope: "server/net/", mayImport: ["server/net/", "server/config/", "server/api/", ...UNDER_SESSION] },
   {
     // Observes sessions and stores, so it sits above both and below the API.
-    place: "server/observe/",
-    may: ["server/observe/", "ffi/", ...UNDER_SESSION],
+    scope: "server/observe/",
+    mayImport: ["server/observe/", "ffi/", ...UNDER_SESSION],
   },
   {
-    place: "server/config/",
-    may: [
+    scope: "server/config/",
+    mayImport: [
       "server/config/",
       "server/store/etcd/managed/",
       "server/observe/",
@@ -84,25 +95,34 @@ export const LAYERS: readonly Layer[] = [
       "client/cli/command.ts",
     ],
   },
-  { place: "server/cluster/", may: ["server/", "client/protocol/", "ffi/"] },
-  { place: "server/*", may: ["server/", "client/", "ffi/"] },
+  { scope: "server/cluster/", mayImport: ["server/", "client/protocol/", "ffi/"] },
+  { scope: "server/*", mayImport: ["server/", "client/", "ffi/"] },
   {
-    place: "server/testing/",
-    may: ["server/", "client/clock.ts", "client/protocol/", "client/transport/transport.ts"],
+    scope: "server/testing/",
+    mayImport: ["server/", "client/clock.ts", "client/protocol/", "client/transport/transport.ts"],
   },
-  { place: "server/cli/", may: ["server/", "client/", "ffi/", "deploy/systemd/"] },
+  { scope: "server/cli/", mayImport: ["server/", "client/", "ffi/", "deploy/systemd/"] },
   {
-    place: "server/agents/",
-    may: ["server/agents/", "server/lock/paths.ts", "server/net/socket.ts", "server/runtime/", "client/"],
+    scope: "server/agents/",
+    mayImport: [
+      "server/agents/",
+      "server/lock/paths.ts",
+      "server/net/socket.ts",
+      "server/runtime/",
+      "client/",
+    ],
   },
-  { place: "mod.ts", may: ["server/", "client/", "ffi/"] },
+  { scope: "mod.ts", mayImport: ["server/", "client/", "ffi/"] },
   // Uses the test helpers to set up screenshots.
-  { place: "tools/pictures.ts", may: ["server/", "client/", "tests/", "mod.ts"] },
-  { place: "tools/npm/", may: ["tools/npm/", "client/cli/", "server/main.ts", "server/agents/hook.ts"] },
-  { place: "tools/", may: ["tools/", "client/protocol/version.ts"] },
-  { place: "examples/", may: ["examples/", "mod.ts"] },
+  { scope: "tools/pictures.ts", mayImport: ["server/", "client/", "tests/", "mod.ts"] },
+  {
+    scope: "tools/npm/",
+    mayImport: ["tools/npm/", "client/cli/", "server/main.ts", "server/agents/hook.ts"],
+  },
+  { scope: "tools/", mayImport: ["tools/", "client/protocol/version.ts"] },
+  { scope: "examples/", mayImport: ["examples/", "mod.ts"] },
   // Tests also cover the examples and tools.
-  { place: "tests/", may: ["server/", "client/", "ffi/", "tests/", "tools/", "examples/", "mod.ts"] },
+  { scope: "tests/", mayImport: ["server/", "client/", "ffi/", "tests/", "tools/", "examples/", "mod.ts"] },
 ];
 
 /** Approved packages by import map name, with the paths that may import them. */
@@ -128,6 +148,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "hono": ["server/api/rest/"],
   "hono/router/reg-exp-router": ["server/api/rest/"],
   "@opentelemetry/api": ["server/observe/tracing.ts", "tests/"],
+  "smol-toml": ["server/agents/toml.ts"],
   "unbash": ["server/agents/shell.ts"],
   "yaml": ["tests/"],
   "@modelcontextprotocol/sdk": ["server/agents/mcp.ts"],
@@ -143,17 +164,17 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
 /** Reports imports that violate the layers. */
 export function checkLayers(files: readonly SourceFile[]): string[] {
   return files.filter(({ isTypeScript }) => isTypeScript).flatMap((file) => {
-    const layer = LAYERS.find(({ place }) => isIn(file.path, place));
+    const layer = LAYERS.find(({ scope }) => isIn(file.path, scope));
     if (layer === undefined) {
       return [
         `${file.path}: a file outside all layers is not allowed; use a folder of the table in tests/tidy/imports.ts`,
       ];
     }
     return relativeImports(file)
-      .filter(({ path }) => !layer.may.some((place) => isIn(path, place)))
+      .filter(({ path }) => !layer.mayImport.some((scope) => isIn(path, scope)))
       .map(({ path, line }) =>
-        `${file.at(line)}: import of ${path} is not allowed; use what ${layer.place} may import: ${
-          layer.may.join(" ")
+        `${file.at(line)}: import of ${path} is not allowed; use what ${layer.scope} may import: ${
+          layer.mayImport.join(" ")
         }`
       );
   });
@@ -200,7 +221,7 @@ export function checkPackages(files: readonly SourceFile[]): string[] {
 function isApproved(importer: string, specifier: string): boolean {
   if (/^(\.{1,2}\/|node:|new URL\("\.)/.test(specifier)) return true;
   if (!Object.hasOwn(PACKAGES, specifier)) return false;
-  return PACKAGES[specifier]?.some((place) => isIn(importer, place)) ?? false;
+  return PACKAGES[specifier]?.some((scope) => isIn(importer, scope)) ?? false;
 }
 
 function checkImportMap(file: SourceFile): string[] {
@@ -234,10 +255,10 @@ function pythonImports({ path, text }: SourceFile): string[] {
   return imports.map(([, module]) => path.replace(/[^/]+$/, `${module}.py`));
 }
 
-function isIn(path: string, place: string): boolean {
-  if (place.endsWith("/")) return path.startsWith(place);
-  if (place.endsWith("/*")) {
-    return path.startsWith(place.slice(0, -1)) && !path.slice(place.length - 1).includes("/");
+function isIn(path: string, scope: string): boolean {
+  if (scope.endsWith("/")) return path.startsWith(scope);
+  if (scope.endsWith("/*")) {
+    return path.startsWith(scope.slice(0, -1)) && !path.slice(scope.length - 1).includes("/");
   }
-  return path === place;
+  return path === scope;
 }

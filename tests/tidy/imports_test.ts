@@ -17,8 +17,8 @@ const IMPORTS: readonly [importer: string, specifier: string, isAllowed: boolean
   ["server/lock/table.ts", "../runtime/assert.ts", true],
   ["server/lock/table.ts", "../store/store.ts", false],
   ["server/lock/table.ts", "../../ffi/libc.ts", false],
-  ["server/store/directory/claim.ts", "../../lock/table.ts", true],
-  ["server/store/directory/claim.ts", "../../../ffi/libc.ts", true],
+  ["server/store/directory/kernel_locks.ts", "../../lock/table.ts", true],
+  ["server/store/directory/kernel_locks.ts", "../../../ffi/libc.ts", true],
   ["server/store/store.ts", "../session/sessions.ts", false],
   ["server/session/sessions.ts", "../store/store.ts", true],
   ["server/session/sessions.ts", "../api/native.ts", false],
@@ -100,7 +100,7 @@ Deno.test("checkCycles allows diamond dependencies", () => {
 });
 
 /** Importer, specifier, and whether the import is approved. */
-const PACKAGES: readonly [importer: string, specifier: string, isAgreed: boolean][] = [
+const PACKAGES: readonly [importer: string, specifier: string, isApproved: boolean][] = [
   ["server/daemon.ts", "node:net", true],
   ["tests/unit/x_test.ts", "fast-check", true],
   ["server/daemon.ts", "fast-check", false],
@@ -113,11 +113,11 @@ const PACKAGES: readonly [importer: string, specifier: string, isAgreed: boolean
 ];
 
 Deno.test("checkPackages enforces the allowlist", async (t) => {
-  for (const [importer, specifier, isAgreed] of PACKAGES) {
+  for (const [importer, specifier, isApproved] of PACKAGES) {
     await t.step(`${importer} imports ${specifier}`, () => {
       const message =
         `${importer}:1: import of ${specifier} is not allowed; use a relative path, node:, or what docs/internals/design/dependencies.md names`;
-      deepEqual(checkPackages(plant({ [importer]: `import "${specifier}";` })), isAgreed ? [] : [message]);
+      deepEqual(checkPackages(plant({ [importer]: `import "${specifier}";` })), isApproved ? [] : [message]);
     });
   }
 });

@@ -6,14 +6,14 @@
  */
 import type { SourceFile } from "./source_file.ts";
 
-const DIALECTS = "docs/internals/compatibility.md";
+const COMPATIBILITY = "docs/internals/compatibility.md";
 
 /** The defining document for each rule prefix. */
 const DOCUMENTS: Readonly<Record<string, string>> = {
   P: "docs/internals/protocol.md",
-  T: DIALECTS,
-  L: DIALECTS,
-  D: DIALECTS,
+  T: COMPATIBILITY,
+  L: COMPATIBILITY,
+  D: COMPATIBILITY,
   H: "docs/internals/http.md",
   I: "docs/internals/guarantees.md",
 };
@@ -55,8 +55,8 @@ function documentOf(id: string): string {
   return DOCUMENTS[id.slice(0, 1)] ?? "no document";
 }
 
-function textOf(files: readonly SourceFile[], wanted: string): string {
-  return files.find(({ path }) => path === wanted)?.text ?? "";
+function textOf(files: readonly SourceFile[], selected: string): string {
+  return files.find(({ path }) => path === selected)?.text ?? "";
 }
 
 /** Returns possible test titles. For test vector files, returns the whole content. */

@@ -66,21 +66,24 @@ Deno.test("checkRulesExist finds a rule that is defined twice", () => {
   ]);
 });
 
-const DIALECTS = {
+const COMPATIBILITY = {
   ...PROTOCOL,
   "docs/internals/compatibility.md": "* **[T-1]** Text.\n* **[L-2]** Legacy.\n* **[P-99]** Misplaced.\n",
 };
 
 Deno.test("the rule checks read T and L rules from the compatibility specification", () => {
   const tests = { "tests/one_test.ts": 'Deno.test("[P-1] [P-12] [T-1] f does", f);' };
-  deepEqual(checkRulesHaveTests(plant({ ...DIALECTS, ...tests })), [
+  deepEqual(checkRulesHaveTests(plant({ ...COMPATIBILITY, ...tests })), [
     "docs/internals/compatibility.md: untested rule; cite [L-2] in a test title",
   ]);
-  deepEqual(checkRulesExist(plant({ ...DIALECTS, "server/a.ts": "// [T-1] [L-2] [T-2] [P-99] [X-1]" })), [
-    "docs/internals/compatibility.md: P-99 is not defined in docs/internals/protocol.md",
-    "server/a.ts: T-2 is not defined in docs/internals/compatibility.md",
-    "server/a.ts: P-99 is not defined in docs/internals/protocol.md",
-  ]);
+  deepEqual(
+    checkRulesExist(plant({ ...COMPATIBILITY, "server/a.ts": "// [T-1] [L-2] [T-2] [P-99] [X-1]" })),
+    [
+      "docs/internals/compatibility.md: P-99 is not defined in docs/internals/protocol.md",
+      "server/a.ts: T-2 is not defined in docs/internals/compatibility.md",
+      "server/a.ts: P-99 is not defined in docs/internals/protocol.md",
+    ],
+  );
   deepEqual(checkRulesExist(plant({ "docs/internals/compatibility.md": "**[T-1]** A.\n**[T-1]** B." })), [
     "docs/internals/compatibility.md: T-1 is defined twice; assign a new number",
   ]);

@@ -32,7 +32,7 @@ GRACE_SECONDS = 10.0
 FAILOVER_SECONDS = 15.0  # as long as the default of a Kubernetes Lease
 FAILOVER_SECONDS_MIN = 1.5
 RENEWALS_PER_FAILOVER = 15
-VISIT_SECONDS = 2.0  # the connect timeout for a single request to another server
+OTHER_SERVER_CONNECT_SECONDS = 2.0  # the connect timeout for a single request to another server
 TERM_SECONDS_MIN = 1.0  # prevents a busy loop if a leader's work returns immediately
 DEFAULT_SCOPE = object()  # shared by the temporary clients of the `lock` functions, so that their blocks nest
 _PERMANENT_CODES = {"BAD_REQUEST", "DENIED", "UNAUTHENTICATED", "UNSUPPORTED", "DEADLOCK"}  # end a campaign
@@ -87,7 +87,7 @@ class BaseClient(Generic[LockT]):
             self._tls = lambda: tls_context(pem=config().get("ca"))
         self._connect_timeout = to_seconds("connect_timeout", connect_timeout)
         self._is_closed = False
-        self._is_visit = False  # declares that the client takes no locks, so a draining server accepts it
+        self._is_query_only = False  # declares that the client takes no locks, so a draining server accepts it
         self._reset()
         # During the first connect, other exceptions (from the access key callback, say) propagate to the
         # caller.
@@ -129,46 +129,50 @@ class BaseClient(Generic[LockT]):
             raise invalid(f"Invalid failover={failover!r}: expected at least {FAILOVER_SECONDS_MIN} s.")
         renew_every = seconds / RENEWALS_PER_FAILOVER
         ttl = seconds - renew_every
-        return self._fork(self._grace and ttl), {"ttl": ttl, "renew_every": renew_every}
+        return self._fork(ttl if self._grace else 0), {"ttl": ttl, "renew_every": renew_every}
 
-    def _ask_about_lease(self, op: str, fields: Message, on_repeat: Callable[[], object] = bool) -> Steps[Message]:
+    def _lease_request(
+        self, op: str, fields: Message, on_repeat: Callable[[], object] = lambda: None
+    ) -> Steps[Message]:
         """
         Sends a request about a held lease. Where daemons share a directory, only one of them knows the lease,
-        so this asks them in turn, and repeats that for `connect_timeout` while one is unreachable.
+        so this tries them in turn, and repeats that for `connect_timeout` while one is unreachable.
         """
         until, rounds = clock.now() + self._offline_timeout(), 0
         while True:
             try:
-                return (yield from self._ask_repeating(op, fields, on_repeat))
+                return (yield from self._request_with_retry(op, fields, on_repeat))
             except LockLostError as error:
                 if not error._session_unknown:
                     raise
                 failure: LockError = error
             current = self._current()
             for address in [one for one in self._servers if not current or one != current._address]:
-                visit = self._fork(0)
-                visit._servers, visit._connect_timeout, visit._is_visit = [address], VISIT_SECONDS, True
+                other = self._fork(0)
+                other._servers = [address]
+                other._connect_timeout = OTHER_SERVER_CONNECT_SECONDS
+                other._is_query_only = True
                 try:
-                    return (yield from visit._ask_repeating(op, fields, on_repeat))
+                    return (yield from other._request_with_retry(op, fields, on_repeat))
                 except ConnectionError as error:
                     failure = error
                 except LockLostError as error:
                     if not error._session_unknown:
                         raise
                 finally:
-                    self._drop_fork(visit)
+                    self._drop_fork(other)
             if isinstance(failure, LockLostError) or clock.now() >= until:
                 raise failure
             yield from sleep(clock.backoff(rounds))
             rounds += 1
 
-    def _ask_repeating(self, op: str, fields: Message, on_repeat: Callable[[], object]) -> Steps[Message]:
+    def _request_with_retry(self, op: str, fields: Message, on_repeat: Callable[[], object]) -> Steps[Message]:
         """Sends a lease request, again if its session ends. Calls `on_repeat` if it was sent twice."""
         while True:
             session = yield from self._any_session()
             resumes = session.resumes
             try:
-                return (yield from session.ask(op, fields, offline_timeout=self._offline_timeout()))
+                return (yield from session.request(op, fields, offline_timeout=self._offline_timeout()))
             except LockError as error:
                 if is_interrupt(error):
                     raise
@@ -202,11 +206,11 @@ class BaseClient(Generic[LockT]):
     def _offline_timeout(self) -> float:
         return max(self._connect_timeout, 0.1)
 
-    def _ask(self, op: str, fields: Message) -> Steps[Message]:
+    def _request(self, op: str, fields: Message) -> Steps[Message]:
         if op in ("releaseAll", "release", "cancel", "convert", "renew"):
-            raise invalid(f"ask() does not support {op}. Use the Lock methods or close().")
+            raise invalid(f"raw_request() does not support {op}. Use the Lock methods or close().")
         session = yield from self._any_session()
-        return (yield from session.ask(op, fields, offline_timeout=self._offline_timeout()))
+        return (yield from session.request(op, fields, offline_timeout=self._offline_timeout()))
 
     def _any_session(self) -> Steps[Session]:
         # A draining daemon rejects new sessions but still serves sessions that hold locks.
@@ -217,12 +221,12 @@ class BaseClient(Generic[LockT]):
         jobs: List[Message] = []
         page: Message = {"next": ""}
         while page["next"] is not None:
-            page = yield from self._ask("jobs", {"prefix": prefix, "after": page["next"]})
+            page = yield from self._request("jobs", {"prefix": prefix, "after": page["next"]})
             jobs += page["jobs"]
         return jobs
 
     def _leader(self, name: str) -> Steps[Optional[Message]]:
-        report = yield from self._ask("who", {"name": name})
+        report = yield from self._request("who", {"name": name})
         for party in (*report["held"], report.get("externalHolder")):
             if party and party["mode"] == "EX":
                 leader = {key: party.get(key) for key in ("token", "since", "client")}
@@ -267,7 +271,6 @@ class BaseClient(Generic[LockT]):
         options["renew_every"] = renew_every
         if wait != 0:
             check_self_deadlock(self._scope, names, options)
-        due = clock.now()
         if options.get("on_yield"):
             fields["yield"] = True
 
@@ -275,13 +278,13 @@ class BaseClient(Generic[LockT]):
             taken.append(create_lock(session, options, grant, sent))
 
         has_failed_over, failures = False, 0
-        deadline = due + clock.RESPONSE_SECONDS if wait == 0 else until
+        deadline = clock.now() + clock.RESPONSE_SECONDS if wait == 0 else until
         while True:
             session = yield from self._session(deadline)
             left = None if wait is None else max(until - clock.now(), 0)
             granted = functools.partial(on_grant, session)
             try:
-                yield from session.ask("acquire", fields, left, granted)
+                yield from session.request("acquire", fields, left, granted)
                 yield from taken[-1]._confirm(until)
                 return taken[-1]
             except LockBusyError as error:
@@ -301,9 +304,9 @@ class BaseClient(Generic[LockT]):
                 session.is_draining |= error.code == "DRAINING"
                 is_unknown = error.code == "NOT_HELD" and not taken
                 # After a process stall, the session may have expired and taken the new lock with it.
-                is_past = session.end is not None or clock.now() >= session.alive_until
+                has_expired = session.end is not None or clock.now() >= session.alive_until
                 is_unconfirmed = bool(taken) and error.code == "STORE_UNAVAILABLE"
-                is_over = is_past and (is_unconfirmed or isinstance(error, (NoSessionError, LockLostError)))
+                is_over = has_expired and (is_unconfirmed or isinstance(error, (NoSessionError, LockLostError)))
                 if self._is_closed or not (session.is_draining or is_over or is_unknown):
                     raise
                 if options.get("supersede"):

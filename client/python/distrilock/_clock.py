@@ -1,4 +1,4 @@
-"""The clock, timeouts and lease arithmetic."""
+"""The clock, timeouts and expiry arithmetic."""
 from __future__ import annotations
 
 import random
@@ -26,11 +26,12 @@ def now() -> float:
 
 def deadline_of(since: float, life: float, left: Optional[float] = None) -> float:
     """
-    Returns the local deadline of a lease. The safety margin is 2% of the time `left` for clock drift, plus 3%
+    Returns the local time of expiry. The safety margin is 2% of the time `left` for clock drift, plus 3%
     of the full duration (at most 1 s) for the holder to stop.
     """
     return since + (life if left is None else left) * 0.98 - min(life * 0.03, 1.0)
 
 
 def backoff(attempt: int) -> float:
+    """Returns the seconds to wait after a zero-based attempt: exponential, capped and with jitter."""
     return min(RESUME_SECONDS_MAX, 0.1 * 2.0 ** min(attempt, 30)) * random.uniform(0.5, 1)

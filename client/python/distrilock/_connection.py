@@ -26,7 +26,7 @@ def rereading(read: Callable[[str], Any], path: str) -> Callable[[], Any]:
     """
     path, last = os.path.abspath(path), None
 
-    def again() -> Any:
+    def reread() -> Any:
         nonlocal last
         try:
             if last is None or os.path.isfile(path):
@@ -38,8 +38,8 @@ def rereading(read: Callable[[str], Any], path: str) -> Callable[[], Any]:
 
     # Read once now, so that concurrent connection attempts do not race on a pipe. They report any error.
     with contextlib.suppress(OSError, ValueError):
-        again()
-    return again
+        reread()
+    return reread
 
 
 def tls_context(ca_file: Optional[str] = None, pem: Optional[str] = None) -> ssl.SSLContext:
@@ -54,6 +54,7 @@ def tls_context(ca_file: Optional[str] = None, pem: Optional[str] = None) -> ssl
 
 
 def dial(address: SplitResult, timeout: float, tls: Callable[[], ssl.SSLContext]) -> socket.socket:
+    """Connects to the first IP address of the host that accepts, within `timeout` seconds in total."""
     context = tls() if address.scheme == "distrilocks" else None
     addresses = socket.getaddrinfo(address.hostname, address.port or PORT, 0, socket.SOCK_STREAM)
     until = clock.now() + timeout

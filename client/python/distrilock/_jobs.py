@@ -43,7 +43,7 @@ class JobCall:
         if schedule is not None and not isinstance(schedule, str):
             schedule = ";".join(schedule)
         self._schedule = to_fields(schedule=schedule, every=every, tz=tz and str(tz), local_tz=local_zone())
-        self._terms = to_fields(attempts=attempts, start_next=start_next, force=force)
+        self._params = to_fields(attempts=attempts, start_next=start_next, force=force)
         self._capture = capture
         self._invoked = self._granted = time.monotonic()
         self._waits_for_period = False
@@ -52,12 +52,12 @@ class JobCall:
         """Returns whether a failed wait for the lock only means that the period has ended."""
         return self._waits_for_period and not is_interrupt(error)
 
-    def limit_wait(self, ask: Callable[[str, Message], Steps[Message]], options: OnceOptions) -> Steps[None]:
+    def limit_wait(self, send: Callable[[str, Message], Steps[Message]], options: OnceOptions) -> Steps[None]:
         """Sets a default `wait` that ends with the period, so that callers do not pile up behind a slow run."""
-        if options.get("wait") is not None or self._terms["force"]:
+        if options.get("wait") is not None or self._params["force"]:
             return
         try:
-            period = yield from ask("jobPeriod", self._period_fields())
+            period = yield from send("jobPeriod", self._period_fields())
         except LockError as error:
             # The request for the lock knows how to handle an outage.
             if is_interrupt(error) or error.code not in ("STORE_UNAVAILABLE", "DRAINING", "SESSION_GONE"):
@@ -69,7 +69,7 @@ class JobCall:
     def start(self, lock: BaseLock) -> Steps[Optional[JobContext]]:
         """Returns None if the caller should skip the job."""
         self._granted = time.monotonic()
-        response = yield from _send(lock, "startJob", lambda: {**self._period_fields(), **self._terms})
+        response = yield from _send(lock, "startJob", lambda: {**self._period_fields(), **self._params})
         if "warning" in response:
             warnings.warn(response["warning"], RuntimeWarning, stacklevel=4)  # the caller of `once`
         lock.check()
@@ -129,19 +129,19 @@ def _report(lock: BaseLock, result: Message) -> Steps[None]:
     """Never raises a LockError, which would hide the run's own. An unrecorded run still shows up as a failure."""
     with ignoring(LockError):
         fields = {"lock": lock._id, **result}
-        yield from lock._session.ask("finishJob", fields, offline_timeout=clock.RESPONSE_SECONDS)
+        yield from lock._session.request("finishJob", fields, offline_timeout=clock.RESPONSE_SECONDS)
 
 
 def _send(lock: BaseLock, op: str, fields: Callable[[], Message]) -> Steps[Message]:
     """Sends a request about a held lock, and retries for 30 s while the store is unavailable."""
     response: Message = {}
 
-    def ask() -> Steps[None]:
-        response.update((yield from lock._session.ask(op, {"lock": lock._id, **fields()})))
+    def attempt() -> Steps[None]:
+        response.update((yield from lock._session.request(op, {"lock": lock._id, **fields()})))
 
     lock.check()
     try:
-        yield from lock._retry_on_outage(ask)
+        yield from lock._retry_on_outage(attempt)
     except LockError:
         lock.check()
         raise

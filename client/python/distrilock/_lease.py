@@ -24,7 +24,7 @@ class LeaseClient(Protocol):
 
     def _session(self, until: float = ...) -> Steps[Session]: ...
 
-    def _ask_about_lease(
+    def _lease_request(
         self, op: str, fields: Message, on_repeat: Callable[[], object] = ...
     ) -> Steps[Message]: ...
 
@@ -33,16 +33,16 @@ class BaseLease:
     """The part of a lease that the synchronous and asyncio interfaces share."""
 
     def __init__(self, client: LeaseClient, key: str, state: Message, sent: float) -> None:
-        every = state.get("all", [state])
+        parts = state.get("all", [state])
         self.key = key
         self.is_new: bool = state.get("new", False)
         self.name: str = state["name"]
         self.mode: str = state["mode"]
         self.token: int = state["token"]
-        self.tokens: Dict[str, int] = {one["name"]: one["token"] for one in reversed(every)}
+        self.tokens: Dict[str, int] = {part["name"]: part["token"] for part in reversed(parts)}
         self.slot: Optional[int] = state.get("slot")
-        self.slots: Dict[int, int] = {one["slot"]: one["token"] for one in every if "slot" in one}
-        self.values: Dict[str, Message] = {one["name"]: one["value"] for one in every if "value" in one}
+        self.slots: Dict[int, int] = {part["slot"]: part["token"] for part in parts if "slot" in part}
+        self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
         self._client = client
         self._is_released = False
         self._update(state, sent)
@@ -66,12 +66,12 @@ class BaseLease:
     def _renew(self, ttl: Optional[Duration], at_least: Optional[Duration] = None) -> Steps[None]:
         if ttl is not None:  # A shorter TTL may take effect although its response never arrives.
             self._until = min(self._until, clock.deadline_of(clock.now(), to_seconds("ttl", ttl)))
-        yield from self._ask("renewLease", to_fields(ttl=ttl, at_least=at_least))
+        yield from self._request("renewLease", to_fields(ttl=ttl, at_least=at_least))
 
-    def _ask(self, op: str, fields: Message) -> Steps[None]:
+    def _request(self, op: str, fields: Message) -> Steps[None]:
         sent = clock.now()
         try:
-            self._update((yield from self._client._ask_about_lease(op, {**self._reference(), **fields})), sent)
+            self._update((yield from self._client._lease_request(op, {**self._reference(), **fields})), sent)
         except LockLostError:
             self._until = -math.inf
             raise
@@ -82,7 +82,7 @@ class BaseLease:
         try:
             if not self._is_released:
                 fields = self._reference()
-                yield from self._client._ask_about_lease("releaseLease", fields, lambda: repeats.append(True))
+                yield from self._client._lease_request("releaseLease", fields, lambda: repeats.append(True))
         except LockLostError as error:
             if is_interrupt(error):
                 raise
@@ -102,7 +102,7 @@ def restore_lease(
     client: LeaseClient, create: Callable[..., LeaseT], name: str, key: str, token: Optional[int]
 ) -> Steps[LeaseT]:
     sent = clock.now()
-    state = yield from client._ask_about_lease("getLease", to_fields(key=key, name=name, token=token))
+    state = yield from client._lease_request("getLease", to_fields(key=key, name=name, token=token))
     return create(client, key, state, sent)
 
 
@@ -126,7 +126,7 @@ def acquire_lease(
         session = yield from client._session(deadline)
         sent = clock.now()
         try:
-            state = yield from session.ask("lease", fields, None if wait is None else max(until - sent, 0))
+            state = yield from session.request("lease", fields, None if wait is None else max(until - sent, 0))
             lease = create(client, key, {**state, "new": state["new"] or not is_key_shared}, sent)
             try:
                 # After a wait, the server may require a renewal [P-113], and the time of the grant is unknown.
@@ -134,7 +134,7 @@ def acquire_lease(
                 if lease.is_new and (is_late or state["expiresIn"] < 0.9 * state["ttl"]):
                     yield from lease._renew(None)
                 elif is_late:
-                    yield from lease._ask("getLease", {})
+                    yield from lease._request("getLease", {})
             except BaseException as error:
                 if not is_key_shared and (not isinstance(error, LockError) or is_interrupt(error)):
                     session.release_lease(lease._reference())

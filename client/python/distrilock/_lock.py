@@ -24,15 +24,15 @@ class BaseLock:
     """The part of a lock that the synchronous and asyncio interfaces share."""
 
     def __init__(self, session: Session, options: Message, grant: Message, sent: float) -> None:
-        every = grant.get("all", [grant])
+        parts = grant.get("all", [grant])
         self.name: str = grant["name"]
         self.tokens: Dict[str, int] = {}
-        for one in every:  # the slots of a semaphore share one name
-            self.tokens.setdefault(one["name"], one["token"])
+        for part in parts:  # the slots of a semaphore share one name
+            self.tokens.setdefault(part["name"], part["token"])
         self.slot: Optional[int] = grant.get("slot")  # zero-based; the first if several were taken
-        self.slots: Dict[int, int] = {one["slot"]: one["token"] for one in every if "slot" in one}
+        self.slots: Dict[int, int] = {part["slot"]: part["token"] for part in parts if "slot" in part}
         # Values stored by previous holders: `text`, and `valid` (False if the writer died without releasing).
-        self.values: Dict[str, Message] = {one["name"]: one["value"] for one in every if "value" in one}
+        self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
         self.mode: str = grant["mode"]
         self._lost = Latch()
         self._block_owner: object = None  # the thread or task whose `lock()` block is running
@@ -114,12 +114,12 @@ class BaseLock:
         self.check()
         yield from self._request("set", {"lock": self._id, "value": text})
 
-    def _retry_on_outage(self, ask: Callable[[], Steps[None]], until: float = math.inf) -> Steps[None]:
+    def _retry_on_outage(self, attempt: Callable[[], Steps[None]], until: float = math.inf) -> Steps[None]:
         """Retries on STORE_UNAVAILABLE while the lock is held. Raises the last error."""
         until = min(until, clock.now() + clock.STORE_RETRY_SECONDS)
         while True:
             try:
-                return (yield from ask())
+                return (yield from attempt())
             except LockError as error:
                 if error.code != "STORE_UNAVAILABLE" or clock.now() >= until or is_interrupt(error):
                     raise
@@ -128,7 +128,7 @@ class BaseLock:
                     raise
 
     def _request(self, *request: Any) -> Steps[None]:
-        return self._detect_loss(self._session.ask(*request))
+        return self._detect_loss(self._session.request(*request))
 
     def _detect_loss(self, request: Steps[Message]) -> Steps[None]:
         """Runs a request, and reports the end of the session as LockLostError."""

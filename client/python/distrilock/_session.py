@@ -111,7 +111,7 @@ class SessionOwner(Protocol):
     _connect_timeout: float
     _connect_until: float
     _retryable: Tuple[Type[Exception], ...]
-    _is_visit: bool
+    _is_query_only: bool
     _is_closed: bool
     _sessions: Set[Session]
 
@@ -163,7 +163,7 @@ class Session:
         self.failures: Dict[SplitResult, Exception] = {}  # connection errors by server
         self.end: Optional[LockError] = None
         self.is_draining = self.is_closing = False
-        self.alive_until = -math.inf  # end of the session lease [P-95]
+        self.alive_until = -math.inf  # when the session expires locally [P-95]
         self.valid_until = -math.inf  # the server guarantees the locks until this time [P-18]
         self.due = math.inf  # the next timer deadline
         self.callbacks: List[threading.Thread] = []  # callback threads that have not been started
@@ -230,7 +230,7 @@ class Session:
             self._output += frame
             request.was_written = True
 
-    def ask(
+    def request(
         self,
         op: str,
         fields: Message,
@@ -292,7 +292,7 @@ class Session:
     def release_lease(self, reference: Message) -> None:
         """Releases a lease that its caller will never receive, without waiting for the response."""
         request = Request("releaseLease", add_prefix(self._client._prefix, "releaseLease", reference))
-        self.run(functools.partial(self.put, request))
+        self.send(request)
 
     def describe_pause(self) -> Optional[str]:
         """Blames an expiry on this process if it was paused since the last successful ping. Thread-safe."""
@@ -308,7 +308,7 @@ class Session:
         self._wake_by = now
 
     def ping(self) -> Request:
-        request = Request("ping", {}, self._extend_leases)
+        request = Request("ping", {}, self._extend_deadlines)
         self._ping_at = clock.now() + self._beat
         self.send(request)
         return request
@@ -388,8 +388,8 @@ class Session:
         io_threads.add(threading.get_ident())
         try:
             profile = to_fields(name=self._client._name, host=self._client._host, pid=os.getpid())
-            visit = self._client._is_visit or None
-            self._connect(to_fields(client=profile, grace=self._client._grace, visit=visit))
+            query_only = self._client._is_query_only or None
+            self._connect(to_fields(client=profile, grace=self._client._grace, query_only=query_only))
             while self.end is None:
                 try:
                     self._poll()
@@ -538,12 +538,12 @@ class Session:
             times += [silent_at, self._ping_at]
         self.due = min(time for time in times if time > now)
 
-    def _extend_leases(self, response: Message, sent: float) -> None:
-        """Extends the session's leases after a successful ping or hello that was sent at `sent`."""
+    def _extend_deadlines(self, response: Message, sent: float) -> None:
+        """Extends the session and its validity after a successful ping or hello that was sent at `sent`."""
         self.alive_until = max(self.alive_until, clock.deadline_of(sent, self._life))
         if sent > self._pause[0]:
             self._pause = (-math.inf, 0.0)
-        valid_for = response.get("validFor", self._valid) / 1000
+        valid_for = response.get("validFor", self._valid_for_default) / 1000
         self.valid_until = max(self.valid_until, clock.deadline_of(sent, valid_for))
         if response.get("validFor"):  # Shrinks while the server's store is unavailable.
             self._ping_at = min(self._ping_at, sent + max(response["validFor"] / 3000, 0.1))
@@ -560,7 +560,7 @@ class Session:
         if is_cluster and clock.now() >= self._received_at + MISSED_BEATS_MAX * self._beat:
             addresses.append(addresses.pop(0))  # Try the server that timed out last.
         attempts: List[_Attempt] = []
-        count, next_at, slow = 0, 0.0, 0.0
+        count, next_at, slow_timeout = 0, 0.0, 0.0
         try:
             while True:
                 self._run_timers()
@@ -582,7 +582,7 @@ class Session:
                         # Each hello cancels the previous one, so double the timeout to let a slow cluster
                         # finish.
                         if is_cluster and isinstance(error, TimeoutError) and error is not attempt.error:
-                            slow = 2 * attempt.timeout
+                            slow_timeout = 2 * attempt.timeout
                         attempt.abandon()
                         if self._is_final(attempt.address, error):
                             # Not an expiry: a kick, for example.
@@ -600,7 +600,7 @@ class Session:
                         share = max(share, min(clock.HEAD_START_SECONDS, until - clock.now()))
                     if is_cluster and len(addresses) == 1:  # A balancer sends the next attempt to another daemon.
                         share = min(share, clock.HEAD_START_SECONDS)
-                    timeout = max(min(share, client._connect_timeout), min(slow, (until - clock.now()) * 2 / 3))
+                    timeout = max(min(share, client._connect_timeout), min(slow_timeout, (until - clock.now()) * 2 / 3))
                     attempt = _Attempt(self, addresses[count % len(addresses)], timeout)
                     count += 1
                     next_at = clock.now() + clock.backoff(count // len(addresses))
@@ -731,45 +731,59 @@ class Session:
         self._ping_at = sent + self._beat
         if self.valid_until == -math.inf:
             # If the first hello has `validFor`, a later response without it guarantees nothing.
-            self._valid = 0.0 if "validFor" in response else math.inf
-        self._extend_leases(response, sent)
+            self._valid_for_default = 0.0 if "validFor" in response else math.inf
+        self._extend_deadlines(response, sent)
         waiting = set(response.get("waiting", []))
-        # Do not resend a request that could overwrite the effect of a later request [P-42].
-        changes = [one for one in self._requests.values() if "lock" in one.fields]
-        changes = [one for one in changes if one.fields.keys() & {"mode", "ttl", "value"}]
-        last = {(one.op, one.fields["lock"]): one for one in changes}
-        for one in changes:
-            # A later convert also supersedes a set: another client may have written between two conversions.
-            later = [last.get((op, one.fields["lock"]), one) for op in (one.op, one.op.replace("set", "convert"))]
-            if one.id not in waiting and any(other.id > one.id for other in later):
-                del self._requests[one.id]
-                one.settle({}, LockError(f"The {one.op} was superseded by a later request.", "CANCELLED"))
         alive = {lock["lock"] for lock in response.get("locks", [])} | waiting
-        cancelled = {one.fields["request"] for one in self._requests.values() if one.op == "cancel"}
-        self.resumes += bool(self.hello)
-        for one in list(self._requests.values()):
-            if one.op == "lease" and one.was_written and one.fields.get("supersede"):
-                del self._requests[one.id]
-                one.settle({}, ConnectionError(QUEUE_POSITION_LOST, "UNREACHABLE"))
-            one.was_written = True
-            # Do not resend a cancelled acquire: it could be granted, and a minimum hold would outlast the
-            # cancel.
-            if one.op == "acquire" and one.id in cancelled and one.id not in alive:
-                del self._requests[one.id]
+        self._reject_superseded(waiting)
+        if self.hello:
+            self.resumes += 1
+        self._drop_unrepeatable(alive)
         # Resending with the same id is idempotent [P-25, P-30, P-42]. Skip requests that are still waiting: a
         # rejection may be in flight, and a resent convert would then start a second conversion.
-        again = [request.resend_frame() for request in self._requests.values() if request.id not in waiting]
+        frames = [request.resend_frame() for request in self._requests.values() if request.id not in waiting]
         self._output = bytearray()
         lost = {loss["lock"]: _loss(loss) for loss in response.get("lost", [])}
         for lock_id in alive - (self._locks.keys() - lost.keys()) - self._requests.keys():
             # Cancel what was abandoned while disconnected, or it would block a retry for the same name.
             self.put(Request("cancel", {"request": lock_id}))
-        self._output += b"".join(again)
+        self._output += b"".join(frames)
         for lock_id, known in self._locks.copy().items():
             if lock_id in lost or lock_id not in alive:
                 known._lose(*lost.get(lock_id, ("it ended while the client was disconnected", True, None)))
+        self._reconcile_modes(response.get("locks", []))
+
+    def _reject_superseded(self, waiting: Set[int]) -> None:
+        """Rejects the requests that, if resent, could overwrite the effect of a later request [P-42]."""
+        changes = [
+            request for request in self._requests.values()
+            if "lock" in request.fields and request.fields.keys() & {"mode", "ttl", "value"}
+        ]
+        last_ids = {(request.op, request.fields["lock"]): request.id for request in changes}
+        for request in changes:
+            # A later convert also supersedes a set: another client may have written between two conversions.
+            ops = ["set", "convert"] if request.op == "set" else [request.op]
+            is_superseded = any(last_ids.get((op, request.fields["lock"]), 0) > request.id for op in ops)
+            if is_superseded and request.id not in waiting:
+                del self._requests[request.id]
+                request.settle({}, LockError(f"The {request.op} was superseded by a later request.", "CANCELLED"))
+
+    def _drop_unrepeatable(self, alive: Set[int]) -> None:
+        """Drops the waits that must not be resent. `alive` has the ids that the server holds or has queued."""
+        cancelled = {request.fields["request"] for request in self._requests.values() if request.op == "cancel"}
+        for request in list(self._requests.values()):
+            if request.op == "lease" and request.was_written and request.fields.get("supersede"):
+                del self._requests[request.id]
+                request.settle({}, ConnectionError(QUEUE_POSITION_LOST, "UNREACHABLE"))
+            request.was_written = True
+            # A cancelled acquire could be granted, and a minimum hold would outlast the cancel.
+            if request.op == "acquire" and request.id in cancelled and request.id not in alive:
+                del self._requests[request.id]
+
+    def _reconcile_modes(self, held_locks: List[Message]) -> None:
+        """Makes the client and the server agree on each lock's mode and token after a resume."""
         converting = {one.fields["lock"] for one in self._requests.values() if one.op == "convert"}
-        for held in response.get("locks", []):
+        for held in held_locks:
             lock = self._locks.get(held["lock"])
             if lock is None:
                 continue
@@ -875,4 +889,5 @@ class _Attempt(threading.Thread):
 def _loss(push: Message) -> Tuple[str, bool, Optional[str]]:
     """Returns the description of a loss, whether it was an expiry, and the reason code."""
     reason = str(push["reason"])
-    return f"{reason}: {push['why']}" if "why" in push else reason, reason in ("expired", "max-hold"), reason
+    description = f"{reason}: {push['why']}" if "why" in push else reason
+    return description, reason in ("expired", "max-hold"), reason

@@ -173,8 +173,8 @@ class Client(BaseClient[Lock]):
     - `grace`: how long locks and queue positions survive a disconnect (default 10 s). With 0, they end with
       the connection. `connect` warns if the server grants less than you specify.
     - `connect_timeout`: how long to keep trying the servers, initially and whenever a request needs a new
-      session (2 s with `wait=0`). During a resume it also limits `who` and `ask`, whereas lock requests wait
-      for the resume if the session holds or awaits any lock.
+      session (2 s with `wait=0`). During a resume it also limits `who` and `raw_request`, whereas lock
+      requests wait for the resume if the session holds or awaits any lock.
 
     Raises InvalidRequestError for an invalid address or duration.
     """
@@ -252,7 +252,7 @@ class Client(BaseClient[Lock]):
             schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
             force=force,
         )
-        run(job.limit_wait(self._ask, options))
+        run(job.limit_wait(self._request, options))
         with contextlib.ExitStack() as stack:
             try:
                 lock = stack.enter_context(self.lock(name, reentrant=False, **options))
@@ -277,17 +277,17 @@ class Client(BaseClient[Lock]):
 
     def pause_job(self, name: str) -> bool:
         """Makes every client skip a job, without alerts. Returns whether the job exists."""
-        response = run(self._ask("pauseJob", {"name": name}))
+        response = run(self._request("pauseJob", {"name": name}))
         return bool(response["found"])
 
     def resume_job(self, name: str) -> bool:
         """Ends a job's pause, and returns whether the job exists."""
-        response = run(self._ask("resumeJob", {"name": name}))
+        response = run(self._request("resumeJob", {"name": name}))
         return bool(response["found"])
 
     def remove_job(self, name: str) -> bool:
         """Deletes a retired job's record, and returns whether it existed."""
-        response = run(self._ask("removeJob", {"name": name}))
+        response = run(self._request("removeJob", {"name": name}))
         return bool(response["removed"])
 
     def acquire(self, names: Names, **options: Unpack[AcquireOptions]) -> Lock:
@@ -340,18 +340,18 @@ class Client(BaseClient[Lock]):
         Returns a dict with the lists `held` and `waiting` for a name. For locks held through another daemon
         on the same directory, `external` gives the mode (or None) and `externalHolder` the holder.
         """
-        return self.ask("who", name=name)
+        return self.raw_request("who", name=name)
 
-    def ask(self, op: str, **fields: Any) -> Message:
+    def raw_request(self, op: str, **fields: Any) -> Message:
         """
         Sends a raw protocol request and returns the response. Durations here are in milliseconds.
 
-            client.ask("break", name="a", token=7, reason="host is down")
+            client.raw_request("break", name="a", token=7, reason="host is down")
 
         Raises LockError if the request is rejected, and InvalidRequestError for operations that would change this
         client's locks without updating their Lock objects.
         """
-        return run(self._ask(op, fields))
+        return run(self._request(op, fields))
 
     def lead(
         self, name: str, work: Callable[[Lock], object], *, value: Optional[str] = None,

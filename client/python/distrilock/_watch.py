@@ -67,7 +67,7 @@ class BaseWatch:
     def _subscribe(self) -> Steps[None]:
         session = yield from self._client._session()
         subscription = Subscription(session)
-        yield from session.ask("watch", self._fields, None, subscription.start, self._client._offline_timeout())
+        yield from session.request("watch", self._fields, None, subscription.start, self._client._offline_timeout())
         self._subscription = subscription
 
     def _next(self) -> Steps[Optional[Message]]:

@@ -243,7 +243,7 @@ class Client(BaseClient[Lock]):
             schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
             force=force,
         )
-        await _run(job.limit_wait(self._ask, options))
+        await _run(job.limit_wait(self._request, options))
         async with contextlib.AsyncExitStack() as stack:
             try:
                 lock = await stack.enter_async_context(self.lock(name, reentrant=False, **options))
@@ -268,26 +268,26 @@ class Client(BaseClient[Lock]):
 
     async def pause_job(self, name: str) -> bool:
         """Makes every client skip a job, without alerts. Returns whether the job exists."""
-        response = await _run(self._ask("pauseJob", {"name": name}))
+        response = await _run(self._request("pauseJob", {"name": name}))
         return bool(response["found"])
 
     async def resume_job(self, name: str) -> bool:
         """Ends a job's pause, and returns whether the job exists."""
-        response = await _run(self._ask("resumeJob", {"name": name}))
+        response = await _run(self._request("resumeJob", {"name": name}))
         return bool(response["found"])
 
     async def remove_job(self, name: str) -> bool:
         """Deletes a retired job's record, and returns whether it existed."""
-        response = await _run(self._ask("removeJob", {"name": name}))
+        response = await _run(self._request("removeJob", {"name": name}))
         return bool(response["removed"])
 
     async def who(self, name: str) -> Message:
         """Returns a dict with the lists `held` and `waiting` for a name."""
-        return await self.ask("who", name=name)
+        return await self.raw_request("who", name=name)
 
-    async def ask(self, op: str, **fields: Any) -> Message:
+    async def raw_request(self, op: str, **fields: Any) -> Message:
         """Sends a raw protocol request and returns the response. Durations here are in milliseconds."""
-        return await _run(self._ask(op, fields))
+        return await _run(self._request(op, fields))
 
     async def lead(
         self, name: str, work: Callable[[Lock], Awaitable[object]], *, value: Optional[str] = None,

@@ -92,7 +92,7 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         lost: asyncio.Future[aio.Lock] = asyncio.Future()
         with self.assertRaises(distrilock.LockLostError):
             async with self.client.lock("a", on_lost=lost.set_result) as lock:
-                await self.other.ask("break", name="a", token=lock.token, reason="test")
+                await self.other.raw_request("break", name="a", token=lock.token, reason="test")
                 await lock.lost.wait()
         self.assertIs(await lost, lock)
 
@@ -124,7 +124,7 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual([run["outcome"] for run in job["runs"]], ["succeeded", "interrupted"])
         self.assertTrue(await self.client.remove_job("aio-job"))
 
-    async def test_job_knows_its_attempt_leaves_with_its_period_and_can_be_paused(self) -> None:
+    async def test_job_receives_its_attempt_stops_waiting_after_its_period_and_can_be_paused(self) -> None:
         async def work(_: aio.Lock, context: distrilock.JobContext) -> None:
             self.assertFalse(await self.other.once("aio-slow", mock.AsyncMock(), every="300ms"))
             raise ValueError(f"attempt {context.attempt}")
@@ -148,7 +148,7 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
             held_during_cleanup.append(lock.held)
 
         task = asyncio.create_task(self.client.lead("boss", work, value="app1"))
-        await self.other.ask("break", name="boss", token=(await terms.get()).token, reason="test")
+        await self.other.raw_request("break", name="boss", token=(await terms.get()).token, reason="test")
         self.assertEqual((await terms.get()).token, (await self.other.leader("boss"))["token"])
         task.cancel()
         await asyncio.wait([task])

@@ -59,9 +59,9 @@ class ApiTest(unittest.TestCase):
             self.assertEqual([next(events)["name"] for _ in range(2)], ["a", "app/b"])
             report = client.who("a")
             self.assertEqual((report["name"], report["held"][0]["client"]["name"]), ("a", "app/1"))
-            page = client.ask("list", after=client.ask("list", limit=1)["next"])
+            page = client.raw_request("list", after=client.raw_request("list", limit=1)["next"])
             self.assertEqual([one["name"] for one in page["names"]], ["app/b"])
-            self.assertTrue(client.ask("status")["ok"])
+            self.assertTrue(client.raw_request("status")["ok"])
         self.assertRaises(distrilock.InvalidRequestError, client.acquire, "")
 
     def test_durations_can_be_strings_or_timedeltas(self) -> None:
@@ -115,10 +115,10 @@ class ApiTest(unittest.TestCase):
 
     def test_lost_lock_cannot_be_reentered(self) -> None:
         with self.assertRaises(distrilock.LockLostError), self.client.lock("a") as lock:
-            self.other.ask("break", name="a", token=lock.token, reason="test")
+            self.other.raw_request("break", name="a", token=lock.token, reason="test")
             lock.lost.wait(TIMEOUT)
             with self.client.lock("a", reentrant=True):
-                self.fail("entered")
+                self.fail("the block must not run under a lost lock")
         self.assertTrue(is_free(self.client, "a", reentrant=True))
 
     def test_other_threads_and_requests_do_not_reenter(self) -> None:

@@ -42,8 +42,9 @@ CA = os.environ["TEST_CA"] or None
 TIMEOUT = 20.0
 
 
-def command(words: str) -> None:
-    print(f"!{words}", flush=True)
+def command(line: str) -> None:
+    """Sends a command to the harness, and waits until the harness has executed it."""
+    print(f"!{line}", flush=True)
     assert sys.stdin.readline() == "done\n"
 
 
@@ -51,7 +52,7 @@ def until_waiting(client: distrilock.Client, name: str, count: int = 1) -> None:
     """Blocks until the name has the given number of waiters."""
     end = time.monotonic() + TIMEOUT
     while client.who(name)["waitingCount"] != count:
-        assert time.monotonic() < end, f"{count} do not wait for {name}"
+        assert time.monotonic() < end, f"expected {count} waiters for {name}"
         time.sleep(0.01)
 
 
@@ -66,19 +67,19 @@ def is_free(client: distrilock.Client, name: str, **options: Any) -> bool:
 def refuse_a_thread(name: str) -> Any:
     """Makes the first thread with this name fail to start, as at the thread limit."""
     refusals = [RuntimeError("can't start new thread")]
-    really = threading.Thread.start
+    original = threading.Thread.start
 
     def start(thread: threading.Thread) -> None:
         if thread.name == name and refusals:
             raise refusals.pop()
-        really(thread)
+        original(thread)
 
     return mock.patch("threading.Thread.start", start)
 
 
-def run(program: str, *words: str) -> Tuple[int, str]:
+def run(program: str, *args: str) -> Tuple[int, str]:
     """Runs a program, and returns its exit code and what it wrote to standard error."""
-    command = [sys.executable, "-c", program, *words]
+    command = [sys.executable, "-c", program, *args]
     ended = subprocess.run(command, stderr=subprocess.PIPE, text=True)
     return ended.returncode, ended.stderr
 
@@ -89,6 +90,20 @@ def succeed(*_: object) -> None:
 
 def never(*_: object) -> None:
     raise AssertionError("the job must not run")
+
+
+class SkippingClock:
+    """A replacement for `_clock.now` that can jump ahead, as if the process had stalled."""
+
+    def __init__(self) -> None:
+        self._real_now = _clock.now
+        self._skipped = 0.0
+
+    def now(self) -> float:
+        return self._real_now() + self._skipped
+
+    def skip(self, seconds: float) -> None:
+        self._skipped += seconds
 
 
 class Garbage:
@@ -121,7 +136,7 @@ class ClientTest(unittest.TestCase):
         self.assertTrue(is_free(self.other, "a"))
 
     def test_server_with_another_protocol_is_reported(self) -> None:
-        def answer(server: socket.socket, line: bytes) -> None:
+        def respond(server: socket.socket, line: bytes) -> None:
             with contextlib.suppress(OSError):
                 while True:
                     with server.accept()[0] as connection:
@@ -130,7 +145,7 @@ class ClientTest(unittest.TestCase):
 
         for line in (b"HTTP/1.1 400 Bad Request\r\n", b"7\n", b"{}\n"):
             with self.subTest(line), socket.create_server(("127.0.0.1", 0)) as server:
-                threading.Thread(target=answer, args=(server, line), daemon=True).start()
+                threading.Thread(target=respond, args=(server, line), daemon=True).start()
                 with self.assertRaisesRegex(distrilock.ConnectionError, "does not speak this protocol"):
                     distrilock.connect(f"distrilock://127.0.0.1:{server.getsockname()[1]}", connect_timeout=1)
                 server.shutdown(socket.SHUT_RDWR)
@@ -196,26 +211,26 @@ class ClientTest(unittest.TestCase):
                 self.other.acquire("a", wait=0)
 
     def test_break_is_reported_by_event_callback_and_block_exit(self) -> None:
-        told: List[distrilock.Lock] = []
+        lost_locks: List[distrilock.Lock] = []
         called = threading.Event()
 
         def on_lost(lock: distrilock.Lock) -> None:
-            told.append(lock)
+            lost_locks.append(lock)
             called.set()
 
         with self.assertRaises(distrilock.LockLostError) as caught:
             with self.client.lock("a", on_lost=on_lost) as lock:
-                self.other.ask("break", name="a", token=lock.token, reason="host is gone")
+                self.other.raw_request("break", name="a", token=lock.token, reason="host is gone")
                 self.assertTrue(lock.lost.wait(TIMEOUT))
                 self.assertTrue(called.wait(TIMEOUT))
         self.assertIn("host is gone", str(caught.exception))
-        self.assertEqual(told, [lock])
+        self.assertEqual(lost_locks, [lock])
         self.assertFalse(lock.release())
 
     def test_exception_of_the_block_is_not_hidden_by_a_loss(self) -> None:
         with self.assertRaises(ZeroDivisionError):
             with self.client.lock("a") as lock:
-                self.other.ask("break", name="a", token=lock.token, reason="test")
+                self.other.raw_request("break", name="a", token=lock.token, reason="test")
                 lock.lost.wait(TIMEOUT)
                 raise ZeroDivisionError
         with self.assertRaises(ZeroDivisionError):
@@ -234,7 +249,7 @@ class ClientTest(unittest.TestCase):
         thread.start()
         with self.assertRaises(KeyboardInterrupt):
             with self.client.lock("a"):
-                self.fail("granted")
+                self.fail("the interrupted wait must not be granted")
         thread.join()
         # This round trip ensures that the cancel was processed.
         self.assertEqual(self.client.who("a")["waitingCount"], 0)
@@ -269,7 +284,7 @@ class ClientTest(unittest.TestCase):
                     pass
             finally:
                 sys.settrace(None)
-        self.assertIsNone(error.__traceback__, "it was swallowed")
+        self.assertIsNone(error.__traceback__, "the client must not swallow the interrupt")
         self.assertGreater(line, 0)
 
     def test_child_forked_in_a_signal_handler_continues_the_wait(self) -> None:
@@ -308,7 +323,7 @@ class ClientTest(unittest.TestCase):
                 if frame.f_code.co_name not in ("wait", "block"):
                     return None
                 if event == "line" and next(lines) == line:
-                    self.other.ask("break", name="a", token=lock.token, reason="test")
+                    self.other.raw_request("break", name="a", token=lock.token, reason="test")
                     self.client.who("a")
                 return trace
 
@@ -328,13 +343,13 @@ class ClientTest(unittest.TestCase):
             self.client.close()
 
         self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
-        really = json.dumps
+        original = json.dumps
 
         def dumps(message: Any, **options: Any) -> str:
             # The signal comes while a request is made.
             if message["op"] == "who":
                 signal.raise_signal(signal.SIGUSR1)
-            return really(message, **options)
+            return original(message, **options)
 
         with mock.patch("json.dumps", dumps):
             self.assertRaises(distrilock.ConnectionError, self.client.who, "b")
@@ -493,13 +508,13 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(self.client.jobs("hangs")[0]["runs"][0]["outcome"], "timed-out")
 
     def test_once_retries_while_the_store_is_unavailable(self) -> None:
-        faults = [distrilock.LockError("etcd does not answer", "STORE_UNAVAILABLE")]
+        faults = [distrilock.LockError("etcd is unavailable", "STORE_UNAVAILABLE")]
 
         def work(lock: distrilock.Lock, _: distrilock.JobContext) -> None:
-            really = lock._session.send
+            original = lock._session.send
 
             def send(request: Any) -> Any:
-                return request.settle({}, faults.pop()) if faults else really(request)
+                return request.settle({}, faults.pop()) if faults else original(request)
 
             lock._session.send = send
 
@@ -554,8 +569,8 @@ class ClientTest(unittest.TestCase):
             self.assertRaisesRegex(distrilock.LockLostError, "the vault is sealed", lock.check)
 
     def test_missing_permissions_are_rejected(self) -> None:
-        away = "distrilock://127.0.0.1:1"
-        for servers in ([GUARDED], [GUARDED, away], [away, GUARDED]):
+        unreachable = "distrilock://127.0.0.1:1"
+        for servers in ([GUARDED], [GUARDED, unreachable], [unreachable, GUARDED]):
             with self.subTest(servers), self.assertRaises(distrilock.AccessDeniedError) as caught:
                 distrilock.connect(servers, ca_file=CA, access_key="x" * 32, connect_timeout=2)
             self.assertEqual(caught.exception.code, "UNAUTHENTICATED")
@@ -567,8 +582,8 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(denied.exception.code, "DENIED")
 
     def test_short_lived_connection_triggers_backoff(self) -> None:
-        soon = mock.patch("distrilock._clock.RESUME_SECONDS_MAX", TIMEOUT)
-        with soon, distrilock.connect(RELAY, grace=30) as client, client.lock("a"):
+        always_short_lived = mock.patch("distrilock._clock.RESUME_SECONDS_MAX", TIMEOUT)
+        with always_short_lived, distrilock.connect(RELAY, grace=30) as client, client.lock("a"):
             with mock.patch("distrilock._clock.backoff", return_value=0) as backoff:
                 command("cut")
                 client.who("a")
@@ -638,11 +653,11 @@ class ClientTest(unittest.TestCase):
                 self.assertGreater(second.token, lock.token)
 
     def test_loss_is_reported_despite_a_thread_start_failure(self) -> None:
-        told: "queue.SimpleQueue[distrilock.Lock]" = queue.SimpleQueue()
+        lost_locks: "queue.SimpleQueue[distrilock.Lock]" = queue.SimpleQueue()
         with distrilock.connect(RELAY, grace=0) as client, refuse_a_thread("on_lost"):
-            locks = [client.acquire(name, on_lost=told.put) for name in "ab"]
+            locks = [client.acquire(name, on_lost=lost_locks.put) for name in "ab"]
             command("cut")
-            self.assertEqual([told.get(timeout=TIMEOUT) for _ in locks], locks)
+            self.assertEqual([lost_locks.get(timeout=TIMEOUT) for _ in locks], locks)
             self.assertEqual([lock.held for lock in locks], [False, False])
 
     def test_access_key_and_thread_start_failures_are_retried(self) -> None:
@@ -663,11 +678,11 @@ class ClientTest(unittest.TestCase):
                 self.assertEqual(lock.held, grace > 0)
 
     def test_wait_survives_a_temporary_access_key_rejection(self) -> None:
-        right = os.environ["TEST_ACCESS_KEY"]
-        with distrilock.connect(GUARDED, access_key=right, ca_file=CA) as other, other.lock("a/rotated") as lock:
-            key = mock.Mock(return_value=right)
+        valid_key = os.environ["TEST_ACCESS_KEY"]
+        with distrilock.connect(GUARDED, access_key=valid_key, ca_file=CA) as other, other.lock("a/rotated") as lock:
+            key = mock.Mock(return_value=valid_key)
             with distrilock.connect(GUARDED, access_key=key, ca_file=CA, grace=0) as client:
-                key.side_effect = itertools.chain(["wrong", "wrong"], itertools.repeat(right))
+                key.side_effect = itertools.chain(["wrong", "wrong"], itertools.repeat(valid_key))
                 client._current()._socket.shutdown(socket.SHUT_RDWR)
                 threading.Timer(1, lock.release).start()
                 client.acquire("a/rotated", wait=TIMEOUT)
@@ -675,7 +690,7 @@ class ClientTest(unittest.TestCase):
 
     def test_wait_survives_temporary_plaintext_proxy_responses(self) -> None:
         address = _connection.parse_address(GUARDED)
-        right = socket.getaddrinfo(address.hostname, address.port, 0, socket.SOCK_STREAM)
+        resolved = socket.getaddrinfo(address.hostname, address.port, 0, socket.SOCK_STREAM)
         with socket.create_server(("127.0.0.1", 0)) as proxy:
             def refuse() -> None:
                 for _ in range(2):
@@ -688,23 +703,23 @@ class ClientTest(unittest.TestCase):
             thread.start()
             with distrilock.connect(GUARDED, access_key=os.environ["TEST_ACCESS_KEY"], ca_file=CA, grace=0) as client:
                 wrong = socket.getaddrinfo(*proxy.getsockname(), 0, socket.SOCK_STREAM)
-                places = itertools.chain([wrong, wrong], itertools.repeat(right))
-                with mock.patch("socket.getaddrinfo", side_effect=places):
+                lookups = itertools.chain([wrong, wrong], itertools.repeat(resolved))
+                with mock.patch("socket.getaddrinfo", side_effect=lookups):
                     client._current()._socket.shutdown(socket.SHUT_RDWR)
                     client.acquire("a/proxied", wait=TIMEOUT)
                     thread.join()
 
     def test_slow_access_key_is_used_for_the_next_connection(self) -> None:
         calls = itertools.count()
-        is_asked_again, is_over = threading.Event(), threading.Event()
+        is_called_again, is_over = threading.Event(), threading.Event()
         self.addCleanup(is_over.set)
 
         def key() -> str:
             number = next(calls)
             if number == 1:
-                is_asked_again.wait()
+                is_called_again.wait()
             elif number > 1:
-                is_asked_again.set()
+                is_called_again.set()
                 is_over.wait()
             return "x"
 
@@ -730,10 +745,10 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(key.call_count, 2)
 
     def test_option_that_cannot_be_sent_is_refused_and_other_locks_are_kept(self) -> None:
-        odd: Any = {"labels": {"load": float("nan")}}
+        invalid: Any = {"labels": {"load": float("nan")}}
         seconds: Any = decimal.Decimal(30)
         with self.client.lock("a") as lock:
-            self.assertRaises(ValueError, self.client.acquire, "b", **odd)
+            self.assertRaises(ValueError, self.client.acquire, "b", **invalid)
             with self.client.lock("b", ttl=seconds, max_hold=seconds) as second:
                 second.renew(seconds)
             lock.check()
@@ -747,10 +762,10 @@ class ClientTest(unittest.TestCase):
             *((acquire, option) for option in ("wait", "ttl", "max_hold", "at_least")),
             (functools.partial(self.client.once, "b", id), "every"),
         ]
-        for (call, option), odd in itertools.product(calls, ("soon", "-1s", math.inf, [10], -1, True, 1e10)):
-            with self.subTest(option=option, odd=odd), self.assertRaises(distrilock.InvalidRequestError) as caught:
-                call(**{option: odd})
-            expected = f'Invalid {option}={odd!r}: expected seconds, or a duration such as "30s".'
+        for (call, option), invalid in itertools.product(calls, ("soon", "-1s", math.inf, [10], -1, True, 1e10)):
+            with self.subTest((option, invalid)), self.assertRaises(distrilock.InvalidRequestError) as caught:
+                call(**{option: invalid})
+            expected = f'Invalid {option}={invalid!r}: expected seconds, or a duration such as "30s".'
             self.assertEqual(str(caught.exception), expected)
 
     def test_connect_names_the_argument_that_is_wrong(self) -> None:
@@ -764,16 +779,16 @@ class ClientTest(unittest.TestCase):
         misspelt: Any = {"on_loss": print}
         self.assertRaisesRegex(TypeError, "Unknown callback on_loss. Expected ", self.client.acquire, "a", **misspelt)
         for callback in ("on_lost", "on_expiring", "on_yield"):
-            for odd in (asyncio.sleep, threading.Event()):
+            for invalid in (asyncio.sleep, threading.Event()):
                 with self.assertRaisesRegex(TypeError, f"Invalid {callback}=.*: expected a synchronous function"):
-                    self.client.acquire("a", **{callback: odd})  # type: ignore[arg-type]
+                    self.client.acquire("a", **{callback: invalid})  # type: ignore[arg-type]
         for name in (b"a", 42):
             self.assertRaisesRegex(TypeError, "Lock name must be a str, got .*", self.client.acquire, name)
         for option in ("id", "op", "maxHold"):
             with self.assertRaisesRegex(TypeError, f"Unknown option {option}"):
                 self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
         for op in ("releaseAll", "release", "cancel", "convert", "renew"):
-            self.assertRaisesRegex(ValueError, f"does not support {op}[.] ", self.client.ask, op)
+            self.assertRaisesRegex(ValueError, f"does not support {op}[.] ", self.client.raw_request, op)
         self.assertRaisesRegex(TypeError, "requires either", self.client.once, "a", print, every=None)
         block = self.client.lock("a")
         with block:
@@ -796,7 +811,7 @@ class ClientTest(unittest.TestCase):
     def test_fork_leaves_the_session_to_the_parent(self) -> None:
         context = multiprocessing.get_context("fork")
         with self.client.lock("a") as lock:
-            told = context.SimpleQueue()
+            results = context.SimpleQueue()
             connection = lock._session._socket
 
             def child() -> None:
@@ -804,14 +819,14 @@ class ClientTest(unittest.TestCase):
                 assert connection.fileno() >= 0
                 lost = lock.lost.is_set(), lock.release()
                 with self.client.lock("b") as own:
-                    told.put((lost, not is_free(self.client, "a"), own.held))
+                    results.put((lost, not is_free(self.client, "a"), own.held))
                 self.client.close()
 
             process = context.Process(target=child)
             process.start()
             process.join(TIMEOUT)
             self.assertEqual(process.exitcode, 0)
-            self.assertEqual(told.get(), ((True, False), True, True))
+            self.assertEqual(results.get(), ((True, False), True, True))
             self.assertEqual(self.other.who("a")["heldCount"], 1)
             lock.check()
 
@@ -837,12 +852,12 @@ class ClientTest(unittest.TestCase):
     def test_finalizer_can_release_during_callback_thread_startup(self) -> None:
         gc.disable()
         self.addCleanup(gc.enable)
-        really = threading.Thread._bootstrap_inner
+        original = threading.Thread._bootstrap_inner
 
         def begin(thread: threading.Thread) -> None:
             if thread.name == "on_yield":
                 gc.collect()
-            really(thread)
+            original(thread)
 
         Garbage(self.client.acquire("a").release)
         with mock.patch("threading.Thread._bootstrap_inner", begin):
@@ -854,8 +869,8 @@ class ClientTest(unittest.TestCase):
         gc.disable()
         self.addCleanup(gc.enable)
         Garbage(self.client.acquire("a").release)
-        really = _errors.session_ended
-        with mock.patch("distrilock._session.session_ended", lambda why: gc.collect() and really(why)):
+        original = _errors.session_ended
+        with mock.patch("distrilock._session.session_ended", lambda why: gc.collect() and original(why)):
             process = multiprocessing.get_context("fork").Process(target=int)
             process.start()
         process.join(TIMEOUT)
@@ -930,10 +945,10 @@ class FakeServer:
 
     def __init__(self, hello: Dict[str, Any], port: int = 0) -> None:
         self.hello = hello
-        self.heard: "queue.SimpleQueue[str]" = queue.SimpleQueue()
+        self.received: "queue.SimpleQueue[str]" = queue.SimpleQueue()
         self.is_silent = False
         self.error_fields: Dict[str, Any] = {}  # added to each error response
-        self.answers: Dict[str, Dict[str, Any]] = {}  # response overrides by operation
+        self.responses: Dict[str, Dict[str, Any]] = {}  # response overrides by operation
         # Hooks that run before each response. A hook can return an error code to reject the request.
         self.before: Dict[str, Callable[[], Optional[str]]] = {}
         self.listener = socket.create_server(("127.0.0.1", port))
@@ -950,22 +965,26 @@ class FakeServer:
         with contextlib.suppress(ConnectionError), self.listener, connection, connection.makefile("rb") as lines:
             for line in lines:
                 self.request = request = json.loads(line)
-                self.heard.put(request["op"])
-                answers = {
+                self.received.put(request["op"])
+                responses = {
                     "hello": hello,
                     "acquire": {**grant, "lock": request["id"]},
                     "jobPeriod": {"wait": 60_000},
                     "convert": {"mode": request.get("mode"), "token": 8},
                     "renew": {"expiresIn": request.get("ttl", 2_000)},
-                    **self.answers,
+                    **self.responses,
                 }
-                answer = {"id": request["id"], "ok": True, **answers.get(request["op"], {})}
+                response = {"id": request["id"], "ok": True, **responses.get(request["op"], {})}
                 code = self.before.get(request["op"], lambda: None)()
                 if code is not None:
                     error = {"code": code, "message": "Cannot do that: test", **self.error_fields}
-                    answer = {"id": request["id"], "ok": False, "error": error}
+                    response = {"id": request["id"], "ok": False, "error": error}
                 if not self.is_silent:
-                    connection.sendall(json.dumps(answer).encode() + b"\n")
+                    connection.sendall(json.dumps(response).encode() + b"\n")
+
+    def next_ops(self, count: int) -> List[str]:
+        """Waits for the next `count` requests, and returns their operations."""
+        return [self.received.get(timeout=TIMEOUT) for _ in range(count)]
 
     def hang_up(self) -> None:
         self.connection.shutdown(socket.SHUT_RDWR)
@@ -981,7 +1000,7 @@ class FakeServer:
         self.thread.join()
 
 
-class ClockTest(unittest.TestCase):
+class FakeServerTest(unittest.TestCase):
     def test_version_matches_the_project(self) -> None:
         self.assertEqual(distrilock.__version__, os.environ["TEST_VERSION"])
 
@@ -990,9 +1009,9 @@ class ClockTest(unittest.TestCase):
         with FakeServer({"validFor": 1_500}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
             self.assertTrue(lock.lost.wait(TIMEOUT))
-            while server.heard.get(timeout=TIMEOUT) != "release":
+            while server.received.get(timeout=TIMEOUT) != "release":
                 pass
-            self.assertEqual(client.ask("status")["ok"], True)
+            self.assertEqual(client.raw_request("status")["ok"], True)
 
     def test_lock_is_not_held_after_a_failed_release(self) -> None:
         held: List[bool] = []
@@ -1009,16 +1028,15 @@ class ClockTest(unittest.TestCase):
             self.assertRaises(distrilock.LockLostError, lock.check)
             del server.before["release"]
             self.assertTrue(lock.release())
-            heard = [server.heard.get() for _ in range(4)]
-            self.assertEqual(heard, ["hello", "acquire", "release", "release"])
+            self.assertEqual(server.next_ops(4), ["hello", "acquire", "release", "release"])
 
     def test_server_with_unavailable_store_is_skipped(self) -> None:
-        with FakeServer({"storeUnavailable": True}) as cut_off, FakeServer({}) as other:
-            with distrilock.connect([cut_off.url, other.url]) as client:
+        with FakeServer({"storeUnavailable": True}) as unavailable, FakeServer({}) as other:
+            with distrilock.connect([unavailable.url, other.url]) as client:
                 self.assertTrue(client.acquire("a", wait=0).held)
-            self.assertEqual([other.heard.get() for _ in range(2)], ["hello", "acquire"])
+            self.assertEqual(other.next_ops(2), ["hello", "acquire"])
         with FakeServer({"storeUnavailable": True}) as only, distrilock.connect(only.url) as client:
-            self.assertTrue(client.ask("status")["ok"])
+            self.assertTrue(client.raw_request("status")["ok"])
 
     def test_wait_continues_through_a_store_outage_after_failover(self) -> None:
         with FakeServer({}) as first, FakeServer({}) as second:
@@ -1094,7 +1112,7 @@ class ClockTest(unittest.TestCase):
                 self.assertRaises(distrilock.ConnectionError, lock.convert, "PW", 0)
             self.assertEqual((lock.mode, lock.token), ("EX", 7))
             is_over.set()
-            client.ask("status")  # its response follows the conversion's
+            client.raw_request("status")  # its response follows the conversion's
             self.assertEqual((lock.mode, lock.token), ("PW", 8))
 
     def test_lock_is_renewed_as_before_when_another_ttl_is_refused(self) -> None:
@@ -1104,8 +1122,7 @@ class ClockTest(unittest.TestCase):
             with self.assertRaises(distrilock.LockError):
                 lock.renew(60)
             del server.before["renew"]
-            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(4)]
-            self.assertEqual(heard, ["hello", "acquire", "renew", "renew"])
+            self.assertEqual(server.next_ops(4), ["hello", "acquire", "renew", "renew"])
             lock.check()
             self.assertTrue(lock.release())
 
@@ -1118,8 +1135,7 @@ class ClockTest(unittest.TestCase):
                     lock.renew(ttl)
                 lock.check()
             del server.before["renew"]
-            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(6)]
-            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew", "renew"])
+            self.assertEqual(server.next_ops(6), ["hello", "acquire", "renew", "renew", "renew", "renew"])
             self.assertTrue(lock.release())
 
     def test_lock_without_expiry_survives_rejection_of_its_first_ttl(self) -> None:
@@ -1128,7 +1144,7 @@ class ClockTest(unittest.TestCase):
             with FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a")
                 refusals = iter(["STORE_UNAVAILABLE"])
-                server.before["renew"], server.answers["renew"] = lambda: next(refusals, None), {}
+                server.before["renew"], server.responses["renew"] = lambda: next(refusals, None), {}
                 self.assertRaises(distrilock.LockError, lock.renew, 15)
                 for _ in range(3):
                     delays.append(10)
@@ -1145,7 +1161,7 @@ class ClockTest(unittest.TestCase):
                 shorter = lock._send_renewal(15)
                 sent.set()
                 self.assertRaises(distrilock.LockError, _waiting.run, shorter.result())
-                server.answers["renew"] = {"expiresIn": 120_000}
+                server.responses["renew"] = {"expiresIn": 120_000}
                 lock.renew()
                 delays.append(15)
                 self.assertFalse(lock.held)
@@ -1155,8 +1171,7 @@ class ClockTest(unittest.TestCase):
             refusals = iter(["STORE_UNAVAILABLE"])
             server.before = {"acquire": lambda: time.sleep(0.4), "renew": lambda: next(refusals, None)}
             self.assertTrue(client.acquire("a", max_hold=30).release())
-            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(5)]
-            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "release"])
+            self.assertEqual(server.next_ops(5), ["hello", "acquire", "renew", "renew", "release"])
 
     def test_wait_ends_in_time_when_its_late_grant_is_not_confirmed(self) -> None:
         is_over = threading.Event()
@@ -1165,8 +1180,7 @@ class ClockTest(unittest.TestCase):
             server.before["renew"] = lambda: None if is_over.wait(TIMEOUT) else "INTERNAL"
             self.assertRaises(distrilock.ConnectionError, client.acquire, "a", wait=0.5, max_hold=30)
             is_over.set()
-            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(4)]
-            self.assertEqual(heard, ["hello", "acquire", "renew", "cancel"])
+            self.assertEqual(server.next_ops(4), ["hello", "acquire", "renew", "cancel"])
 
     def test_only_one_renewal_is_in_flight(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
@@ -1174,8 +1188,7 @@ class ClockTest(unittest.TestCase):
             server.is_silent = True
             self.assertTrue(lock.lost.wait(TIMEOUT))
             server.is_silent = False
-            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(4)]
-            self.assertEqual(heard, ["hello", "acquire", "renew", "release"])
+            self.assertEqual(server.next_ops(4), ["hello", "acquire", "renew", "release"])
 
     def test_slow_renewal_does_not_shorten_max_hold(self) -> None:
         now, delays = _clock.now(), [0]
@@ -1202,21 +1215,20 @@ class ClockTest(unittest.TestCase):
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             server.before["acquire"] = lambda: time.sleep(0.4)
             self.assertTrue(client.acquire("a", max_hold=30).release())
-            heard = [server.heard.get(timeout=TIMEOUT) for _ in range(3)]
-            self.assertEqual(heard, ["hello", "acquire", "renew"])
+            self.assertEqual(server.next_ops(3), ["hello", "acquire", "renew"])
 
     def test_lock_operations_raise_lock_lost_on_disconnect(self) -> None:
-        asks: List[Tuple[str, Callable[[distrilock.Lock], None]]] = [
+        calls: List[Tuple[str, Callable[[distrilock.Lock], None]]] = [
             ("convert", lambda lock: lock.convert("PR")), ("renew", lambda lock: lock.renew()),
             ("set", lambda lock: lock.set_value("x")),
         ]
-        for op, ask in asks:
+        for op, call in calls:
             with self.subTest(op), FakeServer({}) as server, distrilock.connect(server.url) as client:
                 lock = client.acquire("a")
                 server.is_silent = True
                 server.before[op] = lambda: server.connection.shutdown(socket.SHUT_RDWR)
                 with self.assertRaises(distrilock.LockLostError):
-                    ask(lock)
+                    call(lock)
 
     def test_holders_know_of_a_close_before_the_server_does(self) -> None:
         held: List[bool] = []
@@ -1227,18 +1239,18 @@ class ClockTest(unittest.TestCase):
 
     def test_shorter_validity_increases_the_ping_rate(self) -> None:
         with FakeServer({"validFor": 3_600_000}) as server, distrilock.connect(server.url) as client:
-            server.answers["ping"] = {"validFor": 300}
+            server.responses["ping"] = {"validFor": 300}
             [session] = client._sessions
             session.ping()
-            self.assertEqual([server.heard.get(timeout=TIMEOUT) for _ in range(3)], ["hello", "ping", "ping"])
+            self.assertEqual(server.next_ops(3), ["hello", "ping", "ping"])
 
     def test_lock_is_renewed_by_the_thread(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             with client.lock("a", ttl=2):
-                heard = [server.heard.get(timeout=TIMEOUT) for _ in range(5)]
-            self.assertEqual(heard, ["hello", "acquire", "renew", "renew", "renew"])
+                received = server.next_ops(5)
+            self.assertEqual(received, ["hello", "acquire", "renew", "renew", "renew"])
 
-    def test_lock_is_lost_when_the_server_says_that_less_time_is_left_than_expected(self) -> None:
+    def test_lock_is_lost_when_the_server_reports_less_time_than_expected(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a", max_hold=600)
             lock.renew()
@@ -1255,40 +1267,40 @@ class ClockTest(unittest.TestCase):
         with FakeServer({}) as server, mock.patch("distrilock._clock.STOP_SECONDS", 600):
             with distrilock.connect(server.url) as client:
                 self.assertTrue(client.acquire("a", max_hold=0.1).lost.wait(TIMEOUT))
-                client.ask("status")
-            heard = list(iter(lambda: server.heard.get(timeout=TIMEOUT), "bye"))
+                client.raw_request("status")
+            received = list(iter(lambda: server.received.get(timeout=TIMEOUT), "bye"))
             # After a slow grant, the client renews once to learn the remaining time.
-            self.assertIn(heard, (["hello", "acquire", "status"], ["hello", "acquire", "renew", "status"]))
+            self.assertIn(received, (["hello", "acquire", "status"], ["hello", "acquire", "renew", "status"]))
 
     def test_lock_granted_during_a_stall_is_requested_again(self) -> None:
-        really, asleep = _clock.now, [0.0]
+        clock = SkippingClock()
         hello = {"grace": 2_000, "secret": "x"}
         with FakeServer(hello) as one, FakeServer(hello) as two:
-            one.before["acquire"] = lambda: asleep.__setitem__(0, 5.0)
-            with mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
+            one.before["acquire"] = lambda: clock.skip(5.0)
+            with mock.patch("distrilock._clock.now", clock.now):
                 with distrilock.connect([one.url, two.url]) as client:
                     self.assertTrue(client.acquire("a").held)
 
     def test_short_wait_gets_its_response_after_a_stall(self) -> None:
-        really, asleep = _clock.now, [0.0]
+        clock = SkippingClock()
         hello = {"grace": 2_000, "secret": "x"}
         for wait in (0, 1):
             with FakeServer(hello) as one, FakeServer(hello) as two:
-                one.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 5)
-                with mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
+                one.before["acquire"] = lambda: clock.skip(5)
+                with mock.patch("distrilock._clock.now", clock.now):
                     with distrilock.connect([one.url, two.url]) as client:
                         self.assertTrue(client.acquire("a", wait=wait).held)
 
-    def test_last_server_may_take_most_of_a_short_connect_timeout_for_its_answer(self) -> None:
-        really, passed = _clock.now, [0.0]
+    def test_last_server_may_take_most_of_a_short_connect_timeout_to_respond(self) -> None:
+        clock = SkippingClock()
 
         def delay() -> None:
             time.sleep(0.1)
-            passed[0] += 30
+            clock.skip(30)
             time.sleep(0.1)
 
         with FakeServer({}) as server, mock.patch.multiple(
-            _clock, HEAD_START_SECONDS=50, SLICE_SECONDS=0.01, now=lambda: really() + passed[0]
+            _clock, HEAD_START_SECONDS=50, SLICE_SECONDS=0.01, now=clock.now
         ):
             server.before["hello"] = delay
             distrilock.connect(server.url, connect_timeout=50).close()
@@ -1308,12 +1320,12 @@ class ClockTest(unittest.TestCase):
             self.assertEqual(child.communicate(timeout=TIMEOUT)[0], b"7\n")
 
     def test_grant_after_a_stall_is_held_once_validity_is_confirmed(self) -> None:
-        really, asleep = _clock.now, [0.0]
+        clock = SkippingClock()
         for ping in ({"validFor": 60_000}, {}):
             with FakeServer({"validFor": 60_000}) as server:
-                server.answers["ping"] = ping
-                server.before["acquire"] = lambda: asleep.__setitem__(0, asleep[0] + 70)
-                with mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
+                server.responses["ping"] = ping
+                server.before["acquire"] = lambda: clock.skip(70)
+                with mock.patch("distrilock._clock.now", clock.now):
                     with distrilock.connect(server.url) as client:
                         if ping:
                             self.assertTrue(client.acquire("a").held)
@@ -1323,12 +1335,12 @@ class ClockTest(unittest.TestCase):
                             self.assertEqual(refusal.exception.code, "STORE_UNAVAILABLE")
 
     def test_client_sends_bye_after_stalling_past_its_grace_period(self) -> None:
-        really = _clock.now
+        original = _clock.now
         with FakeServer({"grace": 1_500, "secret": "x"}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
-            with mock.patch("distrilock._clock.now", lambda: really() + 2):
+            with mock.patch("distrilock._clock.now", lambda: original() + 2):
                 self.assertTrue(lock.lost.wait(TIMEOUT))
-                while server.heard.get(timeout=TIMEOUT) != "bye":
+                while server.received.get(timeout=TIMEOUT) != "bye":
                     pass
 
     def test_lock_is_lost_in_time_while_a_name_or_an_access_key_is_looked_up(self) -> None:
@@ -1340,11 +1352,11 @@ class ClockTest(unittest.TestCase):
             raise OSError("test")
 
         key = mock.Mock(return_value=None)
-        for away in (mock.patch("socket.getaddrinfo", hang), mock.patch.object(key, "side_effect", hang)):
+        for hanging_lookup in (mock.patch("socket.getaddrinfo", hang), mock.patch.object(key, "side_effect", hang)):
             with FakeServer({"grace": 1_500, "secret": "x"}) as server:
                 with distrilock.connect(server.url, access_key=key) as client:
                     lock = client.acquire("a")
-                    with away:
+                    with hanging_lookup:
                         server.hang_up()
                         self.assertTrue(lock.lost.wait(TIMEOUT))
 
@@ -1354,9 +1366,9 @@ class ClockTest(unittest.TestCase):
                 lock = client.acquire("a")
                 server.hang_up()
                 with mock.patch("distrilock._clock.RESPONSE_SECONDS", 0):
-                    for give_up in (lambda: client.who("a"), lambda: client.acquire("b", wait=0)):
+                    for call in (lambda: client.who("a"), lambda: client.acquire("b", wait=0)):
                         with self.assertRaises(distrilock.ConnectionError) as caught:
-                            give_up()
+                            call()
                         self.assertEqual(caught.exception.code, "UNREACHABLE")
                     self.assertRaises(distrilock.ConnectionError, client.acquire, "b", wait=0.05)
                 lock.check()
@@ -1370,11 +1382,11 @@ class ClockTest(unittest.TestCase):
 
     def test_cleanup_shares_one_timeout_on_an_unresponsive_server(self) -> None:
         waits: List[float] = []
-        really = _waiting.Latch.block
+        original = _waiting.Latch.block
 
         def wait(latch: Any, timeout: float = -1) -> None:
             waits.append(timeout)
-            return really(latch, timeout)
+            return original(latch, timeout)
 
         with FakeServer({}) as server, mock.patch("distrilock._clock.RESPONSE_SECONDS", 0.5):
             with mock.patch("distrilock._waiting.Latch.block", wait), self.assertRaises(ZeroDivisionError):
@@ -1387,10 +1399,10 @@ class ClockTest(unittest.TestCase):
 
     def test_open_clients_close_concurrently_at_exit(self) -> None:
         # No server responds until all have received the bye.
-        everywhere = threading.Barrier(3)
+        barrier = threading.Barrier(3)
 
         def bye() -> None:
-            everywhere.wait(TIMEOUT)
+            barrier.wait(TIMEOUT)
 
         program = (
             "import distrilock, sys\n"
@@ -1402,7 +1414,7 @@ class ClockTest(unittest.TestCase):
             for server in servers:
                 server.before["bye"] = bye
             self.assertEqual(run(program, *(server.url for server in servers)), (0, ""))
-        self.assertFalse(everywhere.broken)
+        self.assertFalse(barrier.broken)
 
     def test_fork_while_another_thread_connects_leaves_the_connection_to_the_parent(self) -> None:
         context = multiprocessing.get_context("fork")
@@ -1420,7 +1432,7 @@ class ClockTest(unittest.TestCase):
 
 
 @contextlib.contextmanager
-def hole(is_frozen: bool = False) -> Iterator[Tuple[str, int]]:
+def unresponsive_address(is_frozen: bool = False) -> Iterator[Tuple[str, int]]:
     """Yields an address that simulates a dead host (no reply) or a frozen process (TCP still connects)."""
     with contextlib.ExitStack() as stack:
         silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=9 if is_frozen else 0))
@@ -1432,24 +1444,24 @@ def hole(is_frozen: bool = False) -> Iterator[Tuple[str, int]]:
 
 
 class SeveralDaemonsTest(unittest.TestCase):
-    def test_try_reaches_a_server_though_the_one_before_it_is_off_or_frozen(self) -> None:
+    def test_acquire_without_waiting_skips_a_dead_or_frozen_server(self) -> None:
         for is_frozen in (False, True):
-            self.try_after(is_frozen)
+            self.check_acquire_skips_server(is_frozen)
 
-    def try_after(self, is_frozen: bool) -> None:
-        with hole(is_frozen) as (host, port), distrilock.connect(SERVERS[0]) as other:
+    def check_acquire_skips_server(self, is_frozen: bool) -> None:
+        with unresponsive_address(is_frozen) as (host, port), distrilock.connect(SERVERS[0]) as other:
             with distrilock.connect([SERVERS[0], f"distrilock://{host}:{port}"], name="mine") as client:
-                sessions = other.ask("sessions")["sessions"]
+                sessions = other.raw_request("sessions")["sessions"]
                 [mine] = [one for one in sessions if one.get("client", {}).get("name") == "mine"]
                 lock = client.acquire("a")
-                other.ask("kick", session=mine["session"], reason="test")
+                other.raw_request("kick", session=mine["session"], reason="test")
                 self.assertTrue(lock.lost.wait(TIMEOUT))
                 self.assertTrue(is_free(client, "a"))
 
-    def test_next_address_of_a_name_is_tried_when_the_first_does_not_answer(self) -> None:
+    def test_next_address_of_a_name_is_tried_when_the_first_does_not_respond(self) -> None:
         port = int(SERVERS[0].rpartition(":")[2])
         kind = (socket.AF_INET, socket.SOCK_STREAM, 0, "")
-        with hole() as silent:
+        with unresponsive_address() as silent:
             found = [(*kind, silent), (*kind, ("127.0.0.1", port))]
             # Uses the same parameters as eventlet's replacement.
             look_up = mock.Mock(side_effect=lambda host, port, family=0, socktype=0: found)
@@ -1458,17 +1470,17 @@ class SeveralDaemonsTest(unittest.TestCase):
                     client.who("a")
 
     def test_slow_dns_lookup_continues_in_parallel_and_its_connection_is_closed(self) -> None:
-        really = socket.getaddrinfo
+        original = socket.getaddrinfo
         calls = itertools.count()
         is_next, is_over = threading.Event(), threading.Event()
 
-        def look_up(*words: Any, **options: Any) -> Any:
+        def look_up(*args: Any, **options: Any) -> Any:
             if next(calls) == 0:
                 is_next.wait()
             else:
                 is_next.set()
                 is_over.wait()
-            return really(*words, **options)
+            return original(*args, **options)
 
         with socket.create_server(("127.0.0.1", 0)) as late, mock.patch("socket.getaddrinfo", look_up):
             late.settimeout(TIMEOUT)
@@ -1491,7 +1503,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 one.hang_up()
                 client.who("a")
                 lock.check()
-            self.assertEqual([two.heard.get() for _ in range(4)], ["hello", "who", "release", "bye"])
+            self.assertEqual(two.next_ops(4), ["hello", "who", "release", "bye"])
 
     def test_idle_cluster_session_is_resumed_and_cleaned_up(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
@@ -1501,7 +1513,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 self.assertRaises(distrilock.LockBusyError, client.acquire, "a", wait=1)
                 one.hang_up()
                 try:
-                    self.assertEqual([two.heard.get(timeout=TIMEOUT) for _ in range(2)], ["hello", "cancel"])
+                    self.assertEqual(two.next_ops(2), ["hello", "cancel"])
                 finally:
                     client.who("a")  # The second server waits for a connection.
 
@@ -1510,7 +1522,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             server.before["acquire"] = lambda: time.sleep(0.1) or "NOT_HELD"
             with distrilock.connect(server.url) as client:
                 self.assertRaises(distrilock.ConnectionError, client.acquire, "a", wait=0.05)
-            self.assertEqual([server.heard.get() for _ in range(3)], ["hello", "acquire", "bye"])
+            self.assertEqual(server.next_ops(3), ["hello", "acquire", "bye"])
 
     def test_loss_reports_the_access_key_rejection(self) -> None:
         with FakeServer({"grace": 1_500, "secret": "x"}) as one, FakeServer({}) as two:
@@ -1563,16 +1575,16 @@ class SeveralDaemonsTest(unittest.TestCase):
                 lock.check()
 
     def test_stall_within_the_grace_period_keeps_the_connection(self) -> None:
-        really = _clock.now
+        original = _clock.now
         with FakeServer({"grace": 90_000, "secret": "x"}) as server, distrilock.connect(server.url) as client:
             client.acquire("a")
-            with mock.patch("distrilock._clock.now", lambda: really() + 40):
-                self.assertEqual([server.heard.get(timeout=TIMEOUT) for _ in range(3)], ["hello", "acquire", "ping"])
+            with mock.patch("distrilock._clock.now", lambda: original() + 40):
+                self.assertEqual(server.next_ops(3), ["hello", "acquire", "ping"])
 
     def test_conversion_granted_before_a_stall_reports_the_loss(self) -> None:
-        really, asleep = _clock.now, [0.0]
-        with FakeServer({}) as server, mock.patch("distrilock._clock.now", lambda: really() + asleep[0]):
-            server.before["convert"] = lambda: asleep.__setitem__(0, 61.0)
+        clock = SkippingClock()
+        with FakeServer({}) as server, mock.patch("distrilock._clock.now", clock.now):
+            server.before["convert"] = lambda: clock.skip(61.0)
             with distrilock.connect(server.url) as client:
                 self.assertRaises(distrilock.LockLostError, client.acquire("a", mode="PR", ttl=60).convert, "EX")
 
@@ -1585,7 +1597,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 one.hang_up()
                 client.who("a")
                 lock.check()
-            self.assertEqual(sorted(two.heard.get() for _ in range(5)), ["bye", "convert", "hello", "release", "who"])
+            self.assertEqual(sorted(two.next_ops(5)), ["bye", "convert", "hello", "release", "who"])
 
     def test_lock_that_was_given_up_is_cancelled_before_an_acquire_is_repeated(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
@@ -1595,7 +1607,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 client.acquire("a").release()
                 one.before["acquire"] = lambda: one.connection.shutdown(socket.SHUT_RDWR)
                 client.acquire("a")
-            self.assertEqual([two.heard.get() for _ in range(3)], ["hello", "cancel", "acquire"])
+            self.assertEqual(two.next_ops(3), ["hello", "cancel", "acquire"])
 
     def test_next_server_is_tried_first_after_a_server_stalls(self) -> None:
         with FakeServer({"heartbeatMs": 500}) as one, FakeServer({}) as two:
@@ -1606,7 +1618,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 one.is_silent = True
                 self.assertTrue(lock.lost.wait(TIMEOUT))
                 client.who("a")
-            self.assertEqual([two.heard.get() for _ in range(3)], ["hello", "who", "bye"])
+            self.assertEqual(two.next_ops(3), ["hello", "who", "bye"])
 
     def test_session_resumes_on_another_directory_daemon(self) -> None:
         with distrilock.connect([SERVERS[4], SERVERS[0]], grace=30) as client, client.lock("a") as lock:
@@ -1629,25 +1641,25 @@ class SeveralDaemonsTest(unittest.TestCase):
     def test_cluster_resume_tries_the_unresponsive_daemon_last(self) -> None:
         hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
-        with FakeServer(hello) as one, one.listener.dup() as door, FakeServer(resumed) as two:
+        with FakeServer(hello) as one, one.listener.dup() as backlog, FakeServer(resumed) as two:
             with distrilock.connect([one.url, two.url]) as client, client.lock("a"):
                 one.is_silent = True
                 # The long grace period does not delay the move.
-                self.assertEqual(two.heard.get(timeout=10), "hello")
-                door.setblocking(False)
-                self.assertRaises(BlockingIOError, door.accept)
+                self.assertEqual(two.received.get(timeout=10), "hello")
+                backlog.setblocking(False)
+                self.assertRaises(BlockingIOError, backlog.accept)
 
     def test_single_draining_daemon_still_serves_requests(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url, connect_timeout=1) as client, client.lock("a"):
             server.connection.sendall(b'{"push":"draining","closesIn":30000}\n')
-            # The first answer comes after the push.
+            # The first response comes after the push.
             for _ in range(2):
                 client.who("a")
 
     def test_daemon_that_drains_keeps_the_lock_and_new_requests_go_to_the_next_one(self) -> None:
         with distrilock.connect([SERVERS[3], SERVERS[0]]) as client, distrilock.connect(SERVERS[0]) as other:
             with client.lock("a") as lock:
-                client.ask("drain")
+                client.raw_request("drain")
                 with client.lock("b"):
                     self.assertEqual(other.who("b")["heldCount"], 1)
                     lock.check()

@@ -14,7 +14,7 @@ import type { Thread, WorkerReport } from "../messages.ts";
 export function startThread(script: string | URL | undefined): Thread {
   const worker = script === undefined ? startBundled() : new Worker(script, { type: "module" });
   return {
-    post: (order) => worker.postMessage(order),
+    post: (command) => worker.postMessage(command),
     listen: (onMessage) => worker.addEventListener("message", ({ data }) => onMessage(data as WorkerReport)),
     onFailure(onError) {
       worker.addEventListener("error", (event) => {

@@ -29,7 +29,7 @@ import { ChurnMap } from "../../runtime/churn_map.ts";
 import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../session/access.ts";
 import type { Command, Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
-import type { Effect } from "../../store/store.ts";
+import type { Effect } from "../../lock/commands.ts";
 import {
   type Channel,
   clientProfile,

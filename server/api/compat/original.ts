@@ -13,7 +13,7 @@ import { parseObject } from "../../../client/protocol/codec.ts";
 import { type Access, isAccess } from "../../session/access.ts";
 import type { Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
-import type { Effect } from "../../store/store.ts";
+import type { Effect } from "../../lock/commands.ts";
 import {
   type Channel,
   clientProfile,
@@ -58,7 +58,7 @@ export interface LegacyOutcome {
 }
 
 /** The placeholder that is echoed for an unparsable request. */
-export const NO_REQUEST: LegacyRequest = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
+const NO_REQUEST: LegacyRequest = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
 
 const [MAJOR, MINOR] = [0, 1];
 const LOCK_NAME = /^[A-Za-z0-9.\-_]+$/;
@@ -353,7 +353,7 @@ const FIRST_DEFINITION = 0x7f;
 const ENCODER = new TextEncoder();
 
 /** Ids of gob's built-in types, and of the two types that our responses define. */
-const TYPE = { boolean: 1, unsigned: 3, text: 6, request: 65, answer: 66 } as const;
+const TYPE = { boolean: 1, unsigned: 3, text: 6, request: 65, response: 66 } as const;
 
 type Field = readonly [name: string, type: number];
 
@@ -442,7 +442,7 @@ export function readGobRequest(stream: Uint8Array): string | undefined {
 
 /** The type definitions that precede the first response on a stream. */
 const DEFINITIONS = [
-  message(definition(TYPE.answer, "LockResponse", RESPONSE_FIELDS)),
+  message(definition(TYPE.response, "LockResponse", RESPONSE_FIELDS)),
   message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
 ];
 
@@ -455,12 +455,12 @@ export class GobEncoder {
     const { Result, Reason, IsLocked, ...request } = JSON.parse(frame) as LegacyRequest & LegacyOutcome;
     const { VersionMajor, VersionMinor, Command, LockName } = request;
     const echoed = struct([VersionMajor, VersionMinor, Command, LockName]);
-    const answer = message(
-      join(signedNumber(TYPE.answer), struct([echoed, Result, Reason, Number(IsLocked)])),
+    const response = message(
+      join(signedNumber(TYPE.response), struct([echoed, Result, Reason, Number(IsLocked)])),
     );
-    if (this.#hasDefined) return answer;
+    if (this.#hasDefined) return response;
     this.#hasDefined = true;
-    return join(...DEFINITIONS, answer);
+    return join(...DEFINITIONS, response);
   }
 }
 

@@ -11,7 +11,7 @@ import { lockEventJson } from "../protocol_handler.ts";
 import type { Access } from "../../session/access.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
-import type { Effect } from "../../store/store.ts";
+import type { Effect } from "../../lock/commands.ts";
 import type { Caller } from "../../session/async_session.ts";
 import { Refusal } from "../../session/refusal.ts";
 import { type HttpRequest, readRest } from "./request.ts";

@@ -4,7 +4,7 @@
  * @module
  */
 import { type Fields, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
-import { covers } from "../../lock/mode.ts";
+import { covers } from "../../../client/protocol/modes.ts";
 import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
 import { randomString } from "../../runtime/random_string.ts";
 import {
@@ -136,13 +136,13 @@ export async function acquireOverHttp(
 async function acquire(request: HttpRequest, { limits, leases }: HttpContext): Promise<HttpResponse> {
   const idempotencyKey = readKeyHeader(request, "Idempotency-Key");
   const givenKey = readKeyHeader(request, "Distrilock-Key");
-  const terms = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
+  const params = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
   // A retry must get the same key, although keys are not stored.
   const knownKey = givenKey ??
     (idempotencyKey && leases.derive("retry", request.caller.subject, idempotencyKey));
   const key = knownKey ?? randomString(KEY_BYTES);
   const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined };
-  const { lease, isNew } = await acquireOverHttp(request, leases, { ...terms, ...keys });
+  const { lease, isNew } = await acquireOverHttp(request, leases, { ...params, ...keys });
   return stateResponse(leases, lease, { key, new: isNew || givenKey === undefined });
 }
 

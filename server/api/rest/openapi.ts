@@ -566,8 +566,8 @@ const PARAMETERS = {
   ),
 };
 
-function parameter(place: string, name: string, description: string, schema: Schema = TEXT): Schema {
-  return { name, in: place, ...(place === "path" ? { required: true } : {}), schema, description };
+function parameter(location: string, name: string, description: string, schema: Schema = TEXT): Schema {
+  return { name, in: location, ...(location === "path" ? { required: true } : {}), schema, description };
 }
 
 /** Response records that become named schemas. All others are inlined. */

@@ -86,10 +86,9 @@ function parseTopology(text: string): Topology {
 
 function create(directory: Directory): void {
   if (directory.list(".").length > 0) {
+    const root = directory.path(".");
     throw new UsageError(
-      `Cannot use ${
-        directory.path(".")
-      }: it is not empty and has no ${TOPOLOGY_FILE}. Choose a new directory.`,
+      `Cannot use ${root}: it is not empty and has no ${TOPOLOGY_FILE}. Choose a new directory.`,
     );
   }
   const { certificate, key } = createCa(Date.now());
@@ -186,9 +185,8 @@ function nextSteps(directory: Directory, topology: Topology): string {
   const paragraphs = Object.entries(steps)
     .filter(([, lines]) => lines.length > 0)
     .map(([heading, lines]) => [heading, ...lines].join("\n  "));
-  return `Wrote ${directory.path(".")}. Keep this directory private, and back it up.\n\n${
-    paragraphs.join("\n\n")
-  }\n`;
+  const summary = `Wrote ${directory.path(".")}. Keep this directory private, and back it up.`;
+  return `${[summary, ...paragraphs].join("\n\n")}\n`;
 }
 
 function shellWord(text: string): string {

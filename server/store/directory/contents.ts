@@ -1,6 +1,6 @@
 /**
  * Reads and writes the contents of a directory while its daemons are running. It acts like one more daemon,
- * with its own descriptors, claims and ledger transactions. On NFS it runs in a worker.
+ * with its own descriptors, kernel locks and ledger transactions. On NFS it runs in a worker.
  *
  * @module
  */
@@ -15,7 +15,8 @@ import { isLockFileName, lockNameOf } from "../file_names.ts";
 import { syncDirectory } from "../standalone/files.ts";
 import type { ExportedValue, StoredValue } from "../values.ts";
 import { Ledger } from "./ledger.ts";
-import { lockedByOthers, LockFile, PRIVATE_DIRECTORY } from "./lock_files.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
+import { lockedByOthers, LockFile } from "./lock_files.ts";
 import { formatValueBlock, VALUE_AT, ValueBlocks } from "./notes.ts";
 import {
   hasValue,
@@ -25,9 +26,9 @@ import {
   readNumber,
   readOrigin,
   writeLine,
-} from "./record.ts";
+} from "../format/record.ts";
 
-/** No daemon has a worker with this index, so the ledger does not take one of their grace mark slots. */
+/** No daemon has a worker with this index, so the ledger does not take one of their grace mark cells. */
 const WORKER_INDEX = 63;
 const LEDGER_TIMEOUT_MS = 1_000;
 /** How long to work before the daemon's clients get a turn. */
@@ -94,7 +95,9 @@ export class DirectoryContents implements ContentStore, Disposable {
     this.#ledgers.clear();
   }
 
-  /** Reads without a claim, so that no client waits. A corrupt value counts as absent, as for a holder. */
+  /**
+   * Reads without a kernel lock, so that no client waits. A corrupt value counts as absent, as for a holder.
+   */
   #readValue(file: LockFile): StoredValue | undefined {
     for (let attempt = 0; attempt < ATTEMPTS; attempt++) {
       const origin = this.#readOrigin(file);
@@ -119,9 +122,9 @@ export class DirectoryContents implements ContentStore, Disposable {
     const existing = this.#open(fileName, "existing", resources);
     const file = existing ?? (value && this.#open(fileName, "open-or-create", resources));
     if (!file) return true;
-    const claimed = file.convert("EX");
-    if (claimed < 0 && lockRefused(-claimed)) return false;
-    checked(file.path, claimed);
+    const locked = file.convert("EX");
+    if (locked < 0 && lockRefused(-locked)) return false;
+    checked(file.path, locked);
     if (checked(file.path, this.#calls.links(file.fd)) === 0) return false;
     const before = this.#readOrigin(file) ?? (existing ? "f" : "d");
     const origin = value ? before.toUpperCase() as Origin : before;

@@ -6,12 +6,12 @@
  */
 import { errnoName } from "../../../ffi/errno.ts";
 import { emptyStatus, type FileCalls, LOCK_UNLOCK, LOCK_WRITE } from "../../../ffi/file_calls.ts";
-import type { Mode } from "../../../client/protocol/modes.ts";
+import { type Mode, MODE_BIT } from "../../../client/protocol/modes.ts";
 import { assert } from "../../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
-import { MODE_BIT, union } from "../../lock/mode.ts";
+import { union } from "../../lock/mode.ts";
 import { minimumHoldEndMs } from "../../lock/minimum_hold.ts";
-import { withoutSlot } from "../../lock/slots.ts";
+import { withoutSlot } from "../../lock/slot_names.ts";
 import { type AbandonedLocks, NOTHING_ABANDONED } from "./grace_marks.ts";
 import { tryFor } from "./ledger.ts";
 import {
@@ -344,7 +344,9 @@ function heldIn({ locks }: IndexedName): Map<string, HeldName> {
   for (const [{ name, mode }, { saved, session: { graceMs, isConnectionless } }] of locks) {
     const { endsMs, ttlMs } = saved;
     // A session without a grace period cannot be resumed. It is journaled only for its minimum holds.
-    const lifeMs = graceMs === 0 ? 0 : isConnectionless ? endsMs ?? Infinity : Infinity;
+    let lifeMs = Infinity;
+    if (graceMs === 0) lifeMs = 0;
+    else if (isConnectionless) lifeMs = endsMs ?? Infinity;
     const known = held.getOrInsertComputed(
       name,
       () => ({ modes: new Map(), minHoldUntilMs: 0, resumableMs: 0 }),

@@ -1,6 +1,6 @@
 /**
- * The directory store. The lock table arbitrates between this daemon's sessions, and claims on lock files
- * arbitrate between daemons.
+ * The directory store. The lock table arbitrates between this daemon's sessions, and kernel locks on lock
+ * files arbitrate between daemons.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import type { LostLock } from "../../../client/protocol/messages.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import type { SessionLocks } from "../../lock/request.ts";
 import type { LockTableLimits } from "../../lock/responses.ts";
-import { withoutSlot } from "../../lock/slots.ts";
+import { withoutSlot } from "../../lock/slot_names.ts";
 import { epochMsOf, runningOf } from "../../runtime/clock.ts";
 import type { Task } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
@@ -18,7 +18,7 @@ import { Recorder } from "../journal/recorder.ts";
 import { compareForRestore, type SavedRequest, type SavedSession } from "../journal/records.ts";
 import type { AbandonedNames, Adopted, Adopter } from "../store.ts";
 import { TableStore, type TableStoreOptions } from "../table_store.ts";
-import { JournalWriter, slotsOfJournals } from "./journal.ts";
+import { cellsOfJournals, JournalWriter } from "./journal.ts";
 import { LocalArbiter, type LocalArbiterOptions } from "./local_arbiter.ts";
 import { Recovery } from "./recovery.ts";
 import type { SessionJournals, TakenSession, Weights } from "./takeover.ts";
@@ -52,7 +52,7 @@ export interface LocalStoreOptions extends Omit<DirectoryStoreOptions, "limits">
     | undefined;
 }
 
-/** The store on a directory: a lock table whose claims are locks on files. */
+/** The store on a directory: a lock table whose admissions are backed by kernel locks. */
 export class DirectoryStore extends TableStore {
   readonly #options: DirectoryStoreOptions;
   /** Undefined if journaling is disabled, and after the store has closed. */
@@ -79,13 +79,13 @@ export class DirectoryStore extends TableStore {
       arbiter: (host) => arbiters[0] = new LocalArbiter({ ...options, onDropped }, host),
     });
     const [arbiter] = arbiters;
-    if (!saving || !arbiter || arbiter.slot < 0) return store;
-    const run = Recovery.newRun(calls, directory, arbiter.slot);
+    if (!saving || !arbiter || arbiter.cell < 0) return store;
+    const run = Recovery.newRun(calls, directory, arbiter.cell);
     const now = () => runningOf(clock).now();
     // Derive wall time from the daemon's epoch, so that writer and reader agree on whether the clock stepped.
     const wallMs = () => epochMsOf(clock) + now();
     const common = { calls, directory, clock: { now: saving.bootMs ?? now, wallMs } };
-    const header = { run, slot: arbiter.slot, boot: saving.boot };
+    const header = { run, cell: arbiter.cell, boot: saving.boot };
     const recovery = new Recovery({
       ...common,
       ownRun: () => header,
@@ -100,9 +100,9 @@ export class DirectoryStore extends TableStore {
     arbiter.runs = {
       run,
       commit: () => store.commit(),
-      abandonedOn: (slot, run, name) => recovery.abandonedOn({ slot, run }, name),
-      isFinished: (slot, run) => recovery.isFinished({ slot, run }),
-      slotsOfJournals: () => slotsOfJournals(directory),
+      abandonedOn: (cell, run, name) => recovery.abandonedOn({ cell, run }, name),
+      isFinished: (cell, run) => recovery.isFinished({ cell, run }),
+      cellsOfJournals: () => cellsOfJournals(directory),
       holderOf: (name, run) => recovery.holderOf(name, run),
       break: (breaking, free) => recovery.break(breaking, free),
     };
@@ -189,7 +189,7 @@ export class DirectoryStore extends TableStore {
     }, { id, account, isConnected });
   }
 
-  /** Completes a takeover, on NFS once the claims are acquired. Returns false if it was rolled back. */
+  /** Completes a takeover, on NFS once the kernel locks are acquired. Returns false if it was rolled back. */
   #accept(
     id: SessionId,
     taken: TakenSession | Fault | undefined,
@@ -218,12 +218,13 @@ export class DirectoryStore extends TableStore {
    */
   #restoreSession(
     id: SessionId,
-    { saved: { client, sinceMs, ...terms }, run, generations, requests, highestId, weight = 0 }: TakenSession,
+    { saved: { client, sinceMs, ...params }, run, generations, requests, highestId, weight = 0 }:
+      TakenSession,
     done: (adopted: Adopted | Fault) => void,
   ): boolean {
     const { clock, report } = this.#options;
     const [now, epochMs] = [clock.now(), epochMsOf(clock)];
-    this.openSession(id, client, sinceMs - epochMs, terms);
+    this.openSession(id, client, sinceMs - epochMs, params);
     const session = this.sessions.get(id) as SessionLocks;
     const lost: LostLock[] = [];
     const waited = new Set<string>();
@@ -245,7 +246,7 @@ export class DirectoryStore extends TableStore {
     }
     this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
     // Over HTTP the daemon assigns request ids, so there are no retransmissions to detect.
-    if (!terms.isConnectionless && !session.requests.has(highestId)) {
+    if (!params.isConnectionless && !session.requests.has(highestId)) {
       session.highestId = highestId;
       this.recorder?.recordFinishedId(id, highestId);
     }
@@ -254,7 +255,7 @@ export class DirectoryStore extends TableStore {
         if (mode === "EX") this.arbiter.clearPredecessorMarks?.(resource.name);
       }
     }
-    done({ client, graceMs: terms.graceMs, sinceWallMs: sinceMs, lost });
+    done({ client, graceMs: params.graceMs, sinceWallMs: sinceMs, lost });
     // Grant only after the resume response, which lists these requests as waiting.
     this.checkWaits(session, now);
     for (const name of waited) this.retry(name, now);

@@ -5,7 +5,7 @@
  * Besides entries (`../journal/records.ts`), a journal has a header, which identifies the run (one lifetime
  * of a daemon process). There is no fsync: a journal survives a process crash, but not a power failure.
  *
- * The file name contains the daemon's grace mark slot, which reserves the slot while the file exists.
+ * The file name contains the daemon's grace mark cell, which reserves the cell while the file exists.
  *
  * See `docs/internals/design/0027-session-journal.md` for the rationale.
  *
@@ -15,7 +15,7 @@ import { ERRNO, errnoName } from "../../../ffi/errno.ts";
 import { type FileCalls, LOCK_WRITE } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
-import { PRIVATE_DIRECTORY } from "./lock_files.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
 import { encodeLine, encodeLines } from "../journal/codec.ts";
 import type { JournalRecord } from "../journal/records.ts";
 
@@ -36,18 +36,18 @@ export const JOURNAL_NAME = /^journal-(\d+)-(\d+)-[^.]+$/;
  */
 export const TOMBSTONE_DIRECTORY = "ended";
 
-/** Returns the grace mark slots reserved by the journals in a directory, ignoring the run `own`. */
-export function slotsOfJournals(directory: string, own?: number): ReadonlySet<number> {
+/** Returns the grace mark cells reserved by the journals in a directory, ignoring the run `own`. */
+export function cellsOfJournals(directory: string, own?: number): ReadonlySet<number> {
   const names = [...Deno.readDirSync(`${directory}/${PRIVATE_DIRECTORY}`)].map(({ name }) =>
     JOURNAL_NAME.exec(name)
   );
   return new Set(names.flatMap((match) => match && Number(match[2]) !== own ? Number(match[1]) : []));
 }
 
-/** The journal header. `run` and `slot` match the daemon's grace marks. */
+/** The journal header. `run` and `cell` match the daemon's grace marks. */
 export interface Run {
   readonly run: number;
-  readonly slot: number;
+  readonly cell: number;
   /** The daemon is on NFS, where the journal lags behind the responses and may lack the latest grants. */
   readonly isOnNfs?: boolean;
   /** On NFS, the daemon shut down cleanly, so the journal contains all renewals. */
@@ -253,8 +253,8 @@ export class JournalWriter {
   }
 
   #newPath(): string {
-    const { slot, run } = this.#run;
-    return `${this.#options.directory}/${PRIVATE_DIRECTORY}/journal-${slot}-${run}-${crypto.randomUUID()}`;
+    const { cell, run } = this.#run;
+    return `${this.#options.directory}/${PRIVATE_DIRECTORY}/journal-${cell}-${run}-${crypto.randomUUID()}`;
   }
 
   get #epochMs(): number {

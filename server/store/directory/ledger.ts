@@ -15,10 +15,10 @@
  *
  * Locks on `.distrilock/ledger`: byte 0 during a transaction, and byte 1 during startup. Every running daemon
  * read-locks byte 2. Each daemon also locks one byte from 16 upwards, which
- * assigns its grace mark slot (`grace_marks.ts`).
+ * assigns its grace mark cell (`grace_marks.ts`).
  *
- * Layout (see `record.ts`): `top` at offset 0, `floor` at 512, and `limit` at both 1024 and 1536. The two
- * copies are written alternately, so that one survives a torn write.
+ * Layout (see `format/record.ts`): `top` at offset 0, `floor` at 512, and `limit` at both 1024 and 1536. The
+ * two copies are written alternately, so that one survives a torn write.
  *
  * @module
  */
@@ -33,17 +33,14 @@ import {
   sameFile,
 } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
-import { LINE_BYTES, MARK_SLOTS, readNumber, writeLine } from "./record.ts";
-import { CLOCK_START_MS, tokenFloorAt, TOKENS_PER_SECOND } from "../token_floor.ts";
+import { floorOf, LedgerError, LIMIT_STEP, LIMITS_AT, TOKEN_MAX } from "../format/ledger.ts";
+import { LINE_BYTES, MARK_CELLS, readNumber, writeLine } from "../format/record.ts";
+import { CLOCK_START_MS, TOKENS_PER_SECOND } from "../token_floor.ts";
 
 /** Number of tokens that one transaction reserves. */
 export const TOKENS_RESERVED = 64;
 /** How far a file's first record can be above its base. See `nextToken` in `tokens.ts`. */
 const FIRST_TOKENS = 3;
-/** How far the limit is raised above the top, each time with an fsync. */
-export const LIMIT_STEP = 2 ** 24;
-/** The highest valid token record. Far above any real token, with headroom below 2^53. */
-export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
 /** Maximum wait for another daemon's transaction. The wait blocks this daemon. */
 const TRANSACTION_MS_MAX = 20;
 /**
@@ -60,34 +57,32 @@ const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 const TRANSACTION_BYTE = 0;
 const STARTING_BYTE = 1;
 const ALIVE_BYTE = 2;
-const SLOT_BYTES = 16;
+const CELL_BYTES = 16;
 const TOP_AT = 0;
 const FLOOR_AT = 512;
-/** Offsets of the two limit lines. */
-export const LIMITS_AT = [1024, 1536] as const;
 
 /** Options of a ledger. */
 export interface LedgerOptions {
   /** The wall clock, in milliseconds since 1970. */
   readonly wallMs: () => number;
-  /** The NFS worker's index, by default 0. Each worker has its own lock files and grace mark slots. */
+  /** The NFS worker's index, by default 0. Each worker has its own lock files and grace mark cells. */
   readonly workerIndex?: number;
-  /** The preferred grace mark slot. Absent or -1 means any. */
-  readonly slot?: number;
-  /** Returns a slot's penalty. The free slot with the lowest penalty is chosen. */
-  readonly avoidance?: (slot: number) => number;
+  /** The preferred grace mark cell. Absent or -1 means any. */
+  readonly cell?: number;
+  /** Returns a cell's penalty. The free cell with the lowest penalty is chosen. */
+  readonly avoidance?: (cell: number) => number;
   /** Maximum wait for another daemon's transaction. Ignored if the previous wait timed out. */
   readonly timeoutMs?: number;
 }
 
 /** The ledger of an open directory. Failures throw a LedgerError, unless a method says otherwise. */
 export class Ledger {
-  /** This daemon's grace mark slot while the ledger is open, or -1 if none was free. */
-  readonly slot: number;
+  /** This daemon's grace mark cell while the ledger is open, or -1 if none was free. */
+  readonly cell: number;
   readonly #calls: FileCalls;
   readonly #path: string;
   readonly #wallMs: () => number;
-  readonly #slotsAt: number;
+  readonly #cellsAt: number;
   readonly #timeoutMs: number | undefined;
   readonly #line = new Uint8Array(LINE_BYTES);
   #fd: number;
@@ -116,12 +111,12 @@ export class Ledger {
     path: string,
     options: LedgerOptions & { readonly fd: number },
   ) {
-    const { fd, wallMs, workerIndex = 0, slot = -1, avoidance = () => 0, timeoutMs } = options;
+    const { fd, wallMs, workerIndex = 0, cell = -1, avoidance = () => 0, timeoutMs } = options;
     this.#calls = calls;
     this.#path = path;
     this.#fd = fd;
     this.#wallMs = wallMs;
-    this.#slotsAt = SLOT_BYTES + workerIndex * MARK_SLOTS;
+    this.#cellsAt = CELL_BYTES + workerIndex * MARK_CELLS;
     this.#timeoutMs = timeoutMs;
     // After an error nothing is unlocked here: the caller closes the file.
     if (!tryFor(STARTING_MS_MAX, () => this.#tryLock(LOCK_WRITE, STARTING_BYTE))) {
@@ -137,12 +132,12 @@ export class Ledger {
     if (!this.#tryLock(LOCK_READ, ALIVE_BYTE)) {
       throw new LedgerError(`Cannot lock ${path}: another program has it locked.`);
     }
-    // Vary the slot by the clock. A daemon that restarted into its previous slot would have to wait for its
+    // Vary the cell by the clock. A daemon that restarted into its previous cell would have to wait for its
     // own old marks to expire.
-    const first = slot < 0 ? Math.abs(Math.floor(wallMs())) : slot;
-    const slots = Array.from({ length: MARK_SLOTS }, (_, tries) => (first + tries) % MARK_SLOTS);
-    slots.sort((one, other) => avoidance(one) - avoidance(other));
-    this.slot = slots.find((one) => this.#tryLock(LOCK_WRITE, this.#slotsAt + one)) ?? -1;
+    const first = cell < 0 ? Math.abs(Math.floor(wallMs())) : cell;
+    const cells = Array.from({ length: MARK_CELLS }, (_, tries) => (first + tries) % MARK_CELLS);
+    cells.sort((one, other) => avoidance(one) - avoidance(other));
+    this.cell = cells.find((one) => this.#tryLock(LOCK_WRITE, this.#cellsAt + one)) ?? -1;
     this.#unlock();
     if (this.#isStuck) throw new LedgerError(`Cannot unlock ${path}.`);
   }
@@ -169,7 +164,7 @@ export class Ledger {
     return !this.#isStuck && !this.#isGone && this.#calls.links(this.#fd) > 0;
   }
 
-  /** Closes the file, which releases this daemon's liveness lock and slot. */
+  /** Closes the file, which releases this daemon's liveness lock and cell. */
   close(): void {
     assert(this.#fd >= 0, "a ledger is closed only once");
     this.#calls.close(this.#fd);
@@ -200,11 +195,11 @@ export class Ledger {
   }
 
   /**
-   * Runs `work` with a grace mark slot locked, or does nothing if another daemon owns the slot. A shared lock
+   * Runs `work` with a grace mark cell locked, or does nothing if another daemon owns the cell. A shared lock
    * is enough to clear marks. Writing a mark needs an exclusive lock (`isAlone`).
    */
-  whileFree(slot: number, work: () => void, { isAlone = false } = {}): void {
-    const [isOwn, byte] = [slot === this.slot, this.#slotsAt + slot];
+  whileFree(cell: number, work: () => void, { isAlone = false } = {}): void {
+    const [isOwn, byte] = [cell === this.cell, this.#cellsAt + cell];
     if (!isOwn && this.#calls.tryLock(this.#fd, isAlone ? LOCK_WRITE : LOCK_READ, byte, 1) < 0) return;
     work();
     if (!isOwn) this.#calls.tryLock(this.#fd, LOCK_UNLOCK, byte, 1);
@@ -354,27 +349,6 @@ export class Ledger {
   }
 }
 
-/**
- * Returns the floor for a cold start. `highest` is the greatest valid number in the ledger, or -1, and
- * `ahead` is a margin above the clock. Throws a LedgerError.
- */
-export function floorOf(
-  path: string,
-  { highest, isEmpty, wallMs }: Readonly<{ highest: number; isEmpty: boolean; wallMs: number }>,
-  ahead = 0,
-): number {
-  if (highest < 0 && !isEmpty) {
-    throw new LedgerError(
-      `Cannot use ${path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
-    );
-  }
-  const floor = Math.max(highest, tokenFloorAt(wallMs) + ahead, 0);
-  if (floor > TOKEN_MAX) {
-    throw new LedgerError(`Cannot use ${path}: fencing tokens are exhausted at ${floor}.`);
-  }
-  return floor;
-}
-
 /** Whether a daemon of the directory store has the ledger open. */
 export function isLedgerInUse(calls: FileCalls, fd: number): boolean {
   return calls.conflicting(fd, LOCK_WRITE, ALIVE_BYTE, 1) !== LOCK_UNLOCK;
@@ -421,11 +395,6 @@ function refersTo(calls: FileCalls, path: string, fd: number): boolean | number 
   return calls.status(fd, opened) || sameFile(opened, named);
 }
 
-/** The ledger is unusable; the message says why. */
-export class LedgerError extends Error {
-  override readonly name: string = "LedgerError";
-}
-
 /** Another daemon's transaction takes longer than usual: try again soon. */
 export class LedgerBusyError extends Error {
   override readonly name = "LedgerBusyError";
@@ -435,9 +404,4 @@ export class LedgerBusyError extends Error {
       `Cannot issue a fencing token: another server has ${path} locked. It may be paused or disconnected.`,
     );
   }
-}
-
-/** The directory cannot be shared in the configured way; the message says why, and what to change. */
-export class SharingError extends LedgerError {
-  override readonly name = "SharingError";
 }

@@ -1,5 +1,5 @@
 /**
- * Claims on a local directory, where the kernel grants or refuses a lock immediately, and their timers.
+ * Kernel locks on a local directory, where the kernel grants or refuses a lock immediately, and their timers.
  *
  * The kernel does not notify us when another process releases a lock, so a name with waiters is polled with
  * exponential backoff, capped at {@link RETRY_MS_MAX}. Each attempt takes about a microsecond.
@@ -8,7 +8,7 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Party, ValueBlock } from "../../../client/protocol/messages.ts";
-import type { Mode } from "../../../client/protocol/modes.ts";
+import { compatible, covers, type Mode, MODE_BIT } from "../../../client/protocol/modes.ts";
 import { errnoClass } from "../../../ffi/errno.ts";
 import {
   emptyStatus,
@@ -21,32 +21,33 @@ import {
 import type { Libc } from "../../../ffi/libc.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { Deadlines, type Task, Timers } from "../../runtime/deadlines.ts";
-import type { Admission, Prospect } from "../../lock/claims.ts";
+import type { Admission, Prospect } from "../../lock/admission.ts";
 import type { Break } from "../../lock/commands.ts";
-import { compatible, covers, coversAny, MODE_BIT, union as unionOf } from "../../lock/mode.ts";
+import { coversAny, union as unionOf } from "../../lock/mode.ts";
 import { isCompound, SLOT_PROBES_MAX } from "../../lock/slots.ts";
 import { hasMarks } from "./grace_marks.ts";
 import { Recovery } from "./recovery.ts";
 import { Ledger } from "./ledger.ts";
-import { claimRange, FIELD, type LockFile, LockFiles, PRIVATE_DIRECTORY } from "./lock_files.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
+import { FIELD, type LockFile, LockFiles, lockRange } from "./lock_files.ts";
 import { lockNameOf, SUFFIX } from "../file_names.ts";
 import { type FairnessTiming, writeHolderNote } from "./notes.ts";
-import { LockFileError } from "./record.ts";
+import { LockFileError } from "../format/record.ts";
 import type { Arbiter, ArbiterHost, ExternalLookup, OnBroken, Verdict } from "../arbiter.ts";
 import {
+  type AdmissionRequest,
+  type AdmittedLock,
   checkToken,
-  type ClaimedLock,
-  type ClaimRefusal,
-  type ClaimRequest,
-  FileClaims,
+  KernelLocks,
+  type KernelRefusal,
   type KnownLock,
-} from "./claims.ts";
+} from "./kernel_locks.ts";
 
 /** Initial delay before retrying a name that another process holds. */
 export const RETRY_MS_MIN = 1;
 /** Maximum delay between retries of a name that another local daemon holds. */
 export const RETRY_MS_MAX = 25;
-/** How long a daemon may keep using a claim while another one waits, in milliseconds. */
+/** How long a daemon may keep using a kernel lock while another one waits, in milliseconds. */
 export const TIME_SLICE_MS = 20;
 /**
  * How long a daemon backs off after its time slice. Longer than any retry delay, so that a waiting daemon
@@ -57,7 +58,7 @@ export const YIELD_BACKOFF_MS = 2 * RETRY_MS_MAX;
 export const NOTE_FRESH_MS = 250;
 
 /** Fairness timing for daemons on one host. */
-export const LOCAL_FAIRNESS: FairnessTiming = {
+const LOCAL_FAIRNESS: FairnessTiming = {
   timeSliceMs: TIME_SLICE_MS,
   yieldBackoffMs: YIELD_BACKOFF_MS,
   noteFreshMs: NOTE_FRESH_MS,
@@ -65,24 +66,24 @@ export const LOCAL_FAIRNESS: FairnessTiming = {
   noteAge: "by clock",
 };
 
-/** Claims released per batch during a {@link Claims.settle | bulk release}. */
+/** Kernel locks released per batch during a {@link Arbiter.settle | bulk release}. */
 const RELEASE_BATCH_SIZE = 256;
 const RELEASE_INTERVAL_MS = 1;
 /**
- * Attempts to reclaim a lock before starting to sleep between them. A competing daemon holds the kernel lock
+ * Attempts to readmit a lock before starting to sleep between them. A competing daemon holds the kernel lock
  * only until it has checked the grace mark, which takes microseconds unless it is paused or reading a long
  * journal.
  */
-const RECLAIM_SPINS = 100;
+const READMIT_SPINS = 100;
 /**
- * Maximum total wait to reclaim a session's locks. The kernel needs some time to close the files of a dead
+ * Maximum total wait to readmit a session's locks. The kernel needs some time to close the files of a dead
  * daemon that had thousands open.
  */
-const RECLAIM_MS_MAX = 500;
+const READMIT_MS_MAX = 500;
 /**
- * After a reclaim times out, later reclaims do not wait for this long, because waiting blocks all clients.
+ * After a readmission times out, later ones do not wait for this long, because waiting blocks all clients.
  */
-const RECLAIM_PAUSE_MS = 10_000;
+const READMIT_PAUSE_MS = 10_000;
 /** Interval for clearing dead daemons' grace marks from files that are still held. */
 export const STALE_MARKS_INTERVAL_MS = 600_000;
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
@@ -119,8 +120,8 @@ export interface LocalArbiterOptions {
   readonly limits: { readonly lockFilesMax: number; readonly idleFilesMax: number };
   /** Lock files are never removed. */
   readonly keepFiles: boolean;
-  /** Called if other daemons occupy all grace mark slots. Grace periods then do not outlast this daemon. */
-  readonly onSlotsExhausted?: (() => void) | undefined;
+  /** Called if other daemons occupy all grace mark cells. Grace periods then do not outlast this daemon. */
+  readonly onCellsExhausted?: (() => void) | undefined;
   /** See `RecoveryOptions.onDropped`. */
   readonly onDropped?: ((locks: number) => void) | undefined;
 }
@@ -132,7 +133,7 @@ interface Named {
 }
 
 /** The arbiter for a local directory, where every system call completes immediately. */
-export class LocalArbiter extends FileClaims implements Arbiter {
+export class LocalArbiter extends KernelLocks implements Arbiter {
   readonly guarantee = "local";
   protected readonly missingSlotsMax = SLOT_PROBES_MAX;
   protected readonly combinesWrites = true;
@@ -145,16 +146,16 @@ export class LocalArbiter extends FileClaims implements Arbiter {
   readonly #pendingHolderNotes: LockFile[] = [];
   readonly #notesTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#writeNotes(now) };
   readonly #settleTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#releaseBatch(now) };
-  /** Unused claims that are waiting to be released in batches. */
+  /** Unused kernel locks that are waiting to be released in batches. */
   readonly #pendingReleases: LockFile[] = [];
-  /** Files whose claim or grace mark could not be downgraded because a system call failed. */
+  /** Files whose kernel lock or grace mark could not be downgraded because a system call failed. */
   readonly #failedDowngrades = new Set<LockFile>();
   /** Files whose holders requested a yield notice. */
   readonly #yieldSubscribers = new Set<LockFile>();
   readonly #yieldTask: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#sendYieldNotices(now) };
-  /** How long {@link reclaim} has slept in the current batch, which is identified by its timestamp. */
-  readonly #reclaimWait = { waitedMs: 0, now: -1 };
-  /** The monotonic time from which reclaims may wait for other daemons again. */
+  /** How long {@link readmit} has slept in the current batch, which is identified by its timestamp. */
+  readonly #readmitWait = { waitedMs: 0, now: -1 };
+  /** The monotonic time from which readmissions may wait for other daemons again. */
   #waitsFromMs = 0;
   /** The files that {@link clearFinishedMarks} has yet to check, and when its next pass starts. */
   #staleMarkScan: { readonly files: LockFile[]; readonly dueMs: number };
@@ -180,10 +181,10 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     const wallMs = () => clock.wallMs();
     const ledger = Ledger.open(calls, path, {
       wallMs,
-      avoidance: Recovery.slotsToAvoid(options),
+      avoidance: Recovery.cellsToAvoid(options),
     });
     super({ calls, files, ledger, clock }, LOCAL_FAIRNESS);
-    if (ledger.slot < 0) options.onSlotsExhausted?.();
+    if (ledger.cell < 0) options.onCellsExhausted?.();
     this.#ledger = ledger;
     this.#host = host;
     this.#options = options;
@@ -201,9 +202,9 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     return this.#ledger.usable;
   }
 
-  /** This daemon's grace mark slot, or -1 if none was free. */
-  get slot(): number {
-    return this.#ledger.slot;
+  /** This daemon's grace mark cell, or -1 if none was free. */
+  get cell(): number {
+    return this.#ledger.cell;
   }
 
   get problem(): string | undefined {
@@ -216,8 +217,8 @@ export class LocalArbiter extends FileClaims implements Arbiter {
       `The last new lock was refused because its file could not be written: ${creationFailure}.`;
   }
 
-  verify(name: string, lock: KnownLock, now: number, answer: (verdict: Verdict, now: number) => void): void {
-    answer(this.verdict(name, lock), now);
+  verify(name: string, lock: KnownLock, now: number, done: (verdict: Verdict, now: number) => void): void {
+    done(this.verdict(name, lock), now);
   }
 
   inspect(_names: readonly string[], _now: number, done: (external: ExternalLookup) => void): void {
@@ -228,7 +229,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     return Infinity;
   }
 
-  admit(candidate: ClaimRequest & Named, union: Mode, now: number): Admission {
+  admit(candidate: AdmissionRequest & Named, union: Mode, now: number): Admission {
     const file = this.files.open(candidate.resource.name, now);
     if ("code" in file) return file;
     if (file.isReleasePending) this.#settle(file, "NL", now);
@@ -237,24 +238,24 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     return admission;
   }
 
-  reclaim(entry: ClaimedLock & Named, run: number, union: Mode, now: number): boolean | Fault {
+  readmit(entry: AdmittedLock & Named, run: number, union: Mode, now: number): boolean | Fault {
     const file = this.files.open(entry.resource.name, now);
     if ("code" in file) return { code: "STORE_UNAVAILABLE", message: file.message };
     if (file.isReleasePending) this.#settle(file, "NL", now);
     const openFault = this.files.reopenIfDeleted(file);
     if (openFault) return { code: "STORE_UNAVAILABLE", message: openFault.message };
-    const result = this.reclaimFile(file, entry, run, union, now);
+    const result = this.readmitTo(file, entry, run, union, now);
     if (result === true) this.#onGranted(file, entry, now);
     return result;
   }
 
-  #onGranted(file: LockFile, { mode, request }: ClaimRequest & Named, now: number): void {
+  #onGranted(file: LockFile, { mode, request }: AdmissionRequest & Named, now: number): void {
     this.#scheduleHolderNote(file, now);
     if (request?.command.yieldNotice) this.#watchForWaiters(file, mode, now);
   }
 
   /**
-   * See {@link GraceMarks.clearPredecessors}. Separate from {@link reclaim}, which may still be rolled back.
+   * See {@link GraceMarks.clearPredecessors}. Separate from {@link readmit}, which may still be rolled back.
    */
   clearPredecessorMarks(name: string): void {
     const file = this.files.get(name);
@@ -272,14 +273,14 @@ export class LocalArbiter extends FileClaims implements Arbiter {
       this.#staleMarkScan = { files: this.files.all(), dueMs: now + STALE_MARKS_INTERVAL_MS };
     }
     for (const file of this.#timers.takeBatch(this.#staleMarkScan.files, SWEEP_BATCH_SIZE)) {
-      if (file.claim === "NL" || file.fd < 0 || this.calls.read(file.fd, this.head.fill(0), 0) < 0) {
+      if (file.lockedMode === "NL" || file.fd < 0 || this.calls.read(file.fd, this.head.fill(0), 0) < 0) {
         continue;
       }
       this.marks.clearFinished(file, this.head);
     }
   }
 
-  extend({ resource, mode, graceMs }: ClaimRequest & Named): Fault | undefined {
+  extend({ resource, mode, graceMs }: AdmissionRequest & Named): Fault | undefined {
     const file = this.files.get(resource.name);
     if (!file || mode === "NL" || graceMs === 0 || file.marks.suffices({ mode, graceMs })) return undefined;
     try {
@@ -292,23 +293,23 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     }
   }
 
-  protected claimToRestore(
+  protected lockToRestore(
     file: LockFile,
     union: Exclude<Mode, "NL">,
     now: number,
-  ): ClaimRefusal | "foreign" | undefined {
-    const reclaimed = this.#reclaimWait;
-    if (reclaimed.now !== now) Object.assign(reclaimed, { now, waitedMs: 0 });
-    const { type, start, length } = claimRange(union, FIELD);
+  ): KernelRefusal | "foreign" | undefined {
+    const wait = this.#readmitWait;
+    if (wait.now !== now) Object.assign(wait, { now, waitedMs: 0 });
+    const { type, start, length } = lockRange(union, FIELD);
     for (let tries = 0;; tries++) {
-      const refused = this.claim(file, union, now);
+      const refused = this.upgrade(file, union, now);
       if (refused !== "external") return refused;
-      if (tries < RECLAIM_SPINS) continue;
+      if (tries < READMIT_SPINS) continue;
       const isForeign = this.#options.libc.hasProcessLock(file.fd, type, start, length);
       if (!isForeign && now < this.#waitsFromMs) return "external";
-      if (++reclaimed.waitedMs > RECLAIM_MS_MAX) {
+      if (++wait.waitedMs > READMIT_MS_MAX) {
         if (isForeign) return "foreign";
-        this.#waitsFromMs = now + RECLAIM_PAUSE_MS;
+        this.#waitsFromMs = now + READMIT_PAUSE_MS;
         return "external";
       }
       Atomics.wait(SLEEPER, 0, 0, 1);
@@ -325,7 +326,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
   protected isHeld(file: LockFile, lock: KnownLock): boolean | number {
     const isCounted = checkToken(this.calls, file, lock);
     if (isCounted !== true) return isCounted;
-    return file.claim === "NL" ? lock.mode === "NL" : isLocked(this.calls, file);
+    return file.lockedMode === "NL" ? lock.mode === "NL" : isLocked(this.calls, file);
   }
 
   /** Starts polling on behalf of a new holder for waiters on other daemons, including existing waiters. */
@@ -345,7 +346,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
 
   settle(name: string, union: Mode, now: number, isOneOfMany = false): void {
     const file = this.files.get(name);
-    if (!file || file.claim === union) return;
+    if (!file || file.lockedMode === union) return;
     if (union === "NL" && isOneOfMany) {
       if (!file.isReleasePending) this.#pendingReleases.push(file);
       file.isReleasePending = true;
@@ -353,7 +354,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     } else this.#settle(file, union, now);
   }
 
-  /** Releases some of the unused claims whose release was delayed. */
+  /** Releases some of the unused kernel locks whose release was delayed. */
   #releaseBatch(
     now: number,
     files = this.#timers.takeBatch(this.#pendingReleases, RELEASE_BATCH_SIZE),
@@ -371,17 +372,17 @@ export class LocalArbiter extends FileClaims implements Arbiter {
     file.isReleasePending = false;
     this.downgrade(file, union, now);
     if (union !== "NL") this.#scheduleHolderNote(file, now);
-    if (file.claim !== union || file.marks.number < 0) this.#failedDowngrades.add(file);
+    if (file.lockedMode !== union || file.marks.number < 0) this.#failedDowngrades.add(file);
   }
 
-  /** Retries failed downgrades of claims and grace marks in files that are still open. */
+  /** Retries failed downgrades of kernel locks and grace marks in files that are still open. */
   #retryDowngrades(now: number): void {
     for (const file of [...this.#failedDowngrades]) {
       this.#failedDowngrades.delete(file);
       if (file.fd < 0) continue;
       if (file.marks.mode === "NL") this.marks.weaken(file, "NL");
       // Only the lock table knows what is held by now.
-      if (file.claim !== "NL") this.#host.retry(file.name, now);
+      if (file.lockedMode !== "NL") this.#host.retry(file.name, now);
       if (file.marks.number < 0) this.#failedDowngrades.add(file);
     }
   }
@@ -389,7 +390,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
   /** Sends yield notices to holders whose lock another daemon is waiting for [P-53]. */
   #sendYieldNotices(now: number): void {
     for (const file of this.#yieldSubscribers) {
-      const isHeld = file.fd >= 0 && file.claim !== "NL";
+      const isHeld = file.fd >= 0 && file.lockedMode !== "NL";
       if (!isHeld) this.#yieldSubscribers.delete(file);
       const bytes = isHeld ? this.calls.read(file.fd, this.head, 0) : -1;
       const mode = bytes < 0 ? undefined : this.notes.awaited(file, this.head.fill(0, bytes), now);
@@ -409,8 +410,8 @@ export class LocalArbiter extends FileClaims implements Arbiter {
 
   isBlockedExternally({ resource: { name }, mode, request }: Prospect): boolean {
     // Most requests simply try the kernel lock. Waiters for several names use the cached refusal, because
-    // thousands of them would each take and release many claims. So do new semaphore requests that can wait,
-    // which would each try hundreds of slots.
+    // thousands of them would each take and release many kernel locks. So do new semaphore requests that can
+    // wait, which would each try hundreds of slots.
     if (!request || !isCompound(request.command)) return false;
     if (!request.hasWaited && !(request.command.slots && request.command.waitMs > 0)) return false;
     const file = this.files.get(name);
@@ -445,7 +446,7 @@ export class LocalArbiter extends FileClaims implements Arbiter {
    */
   #writeNotes(now: number): void {
     for (const file of this.#timers.takeBatch(this.#pendingHolderNotes)) {
-      const isHeld = file.fd >= 0 && file.claim !== "NL";
+      const isHeld = file.fd >= 0 && file.lockedMode !== "NL";
       if (isHeld && now < file.grantedMs + HOLDER_NOTE_DELAY_MS) {
         this.#pendingHolderNotes.push(file);
         continue;

@@ -5,15 +5,15 @@
  * Deleting lock files has a classic race: a process that opened the file earlier locks the unlinked inode,
  * while another process creates and locks a new file. Three rules prevent this:
  *
- * - A file is removed only under an EX claim.
- * - After acquiring a claim, a daemon checks that the file is still linked, and starts over if not.
+ * - A file is removed only under an EX kernel lock.
+ * - After acquiring a kernel lock, a daemon checks that the file is still linked, and starts over if not.
  * - A file is never removed if another program created it, or if it has a value block or a grace mark.
  *
  * @module
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { ValueBlock } from "../../../client/protocol/messages.ts";
-import type { Mode } from "../../../client/protocol/modes.ts";
+import { covers, type Mode } from "../../../client/protocol/modes.ts";
 import { ERRNO, errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
 import {
   emptyStatus,
@@ -26,9 +26,8 @@ import {
 } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Timed } from "../../runtime/deadlines.ts";
-import { covers } from "../../lock/mode.ts";
 import { FileMarks, hasMarks } from "./grace_marks.ts";
-import { hasValue, HEAD_BYTES, readNumber, readOrigin } from "./record.ts";
+import { hasValue, HEAD_BYTES, readNumber, readOrigin } from "../format/record.ts";
 import { HASHED_NAME, lockFileName } from "../file_names.ts";
 
 /** Options of {@link LockFiles}. */
@@ -151,32 +150,32 @@ export class LockFiles {
    * Passes a descriptor of the name's file to the callback, without creating or caching the file. Returns
    * null if the file does not exist, or a negative errno if it cannot be opened.
    */
-  inspect<T>(name: string, look: (fd: number) => T): T | null | number {
+  inspect<T>(name: string, read: (fd: number) => T): T | null | number {
     const known = this.#files.get(name);
     const { calls } = this.#options;
     // A cached idle file may have been deleted.
-    if (known && calls.links(known.fd) > 0) return look(known.fd);
+    if (known && calls.links(known.fd) > 0) return read(known.fd);
     const fd = calls.open(this.#path(name), "existing");
     if (fd < 0) return fd === -ERRNO.ENOENT ? null : fd;
-    const seen = look(fd);
+    const found = read(fd);
     calls.close(fd);
-    return seen;
+    return found;
   }
 
   /**
-   * Releases the claims on deleted files, and returns their names. A claim on such a file excludes no other
-   * daemon, so nothing more may be granted under it.
+   * Releases the kernel locks on deleted files, and returns their names. A kernel lock on such a file
+   * excludes no other daemon, so nothing more may be granted under it.
    */
   releaseDeleted(): string[] {
     return this.#releaseWhere((file) => this.#options.calls.links(file.fd) === 0);
   }
 
-  /** Releases all claims, and returns their names. */
+  /** Releases all kernel locks, and returns their names. */
   releaseAll(): string[] {
     return this.#releaseWhere(() => true);
   }
 
-  /** Releases the claim on a name, and closes its file, as if it had never been opened. */
+  /** Releases the kernel lock on a name, and closes its file, as if it had never been opened. */
   discard(name: string): void {
     const file = this.#files.get(name);
     if (!file) return;
@@ -186,14 +185,14 @@ export class LockFiles {
     file.fd = -1;
   }
 
-  /** Reopens an unclaimed file that has been unlinked, since a new file may now exist at its path. */
+  /** Reopens an unlocked file that has been unlinked, since a new file may now exist at its path. */
   reopenIfDeleted(file: LockFile): Fault | undefined {
-    return file.claim === "NL" && this.#options.calls.links(file.fd) < 1 ? this.reopen(file) : undefined;
+    return file.lockedMode === "NL" && this.#options.calls.links(file.fd) < 1 ? this.reopen(file) : undefined;
   }
 
   /** Opens the file's path, replacing any previous descriptor. */
   reopen(file: LockFile): Fault | undefined {
-    assert(file.claim === "NL", "only a file without a claim is opened again");
+    assert(file.lockedMode === "NL", "only a file without a kernel lock is opened again");
     const { calls, keepFiles } = this.#options;
     if (file.fd >= 0) calls.close(file.fd);
     file.fd = -1;
@@ -281,15 +280,15 @@ export class LockFiles {
 
   /** Closes all files; their locks end with the descriptors. */
   close(): void {
-    // Release all claims first, since other processes may be waiting for them.
-    for (const file of this.#files.values()) if (file.claim !== "NL") file.convert("NL");
+    // Release all kernel locks first, since other processes may be waiting for them.
+    for (const file of this.#files.values()) if (file.lockedMode !== "NL") file.convert("NL");
     for (const file of [...this.#files.values()]) this.#close(file);
   }
 
   #releaseWhere(shouldRelease: (file: LockFile) => boolean): string[] {
     const names: string[] = [];
     for (const file of this.#files.values()) {
-      if (file.claim === "NL" || !shouldRelease(file)) continue;
+      if (file.lockedMode === "NL" || !shouldRelease(file)) continue;
       file.convert("NL");
       file.yieldsTo = "NL";
       file.marks = new FileMarks();
@@ -374,27 +373,27 @@ function unavailable(message: string): Fault {
   return { code: "STORE_UNAVAILABLE", message };
 }
 
-/** Two CW claims rarely pick the same byte of 2^32: a second try is enough. */
+/** Two CW kernel locks rarely pick the same byte of 2^32: a second try is enough. */
 const CW_TRIES = 2;
 
 /**
- * One open lock file and this daemon's claim on it.
+ * One open lock file and this daemon's kernel lock on it.
  *
- * A claim converts between any two modes without a gap in exclusion. The new mode's bytes are locked first,
- * in one atomic call. Then the bytes that only the old mode needed are unlocked.
+ * A kernel lock converts between any two modes without a gap in exclusion. The new mode's bytes are locked
+ * first, in one atomic call. Then the bytes that only the old mode needed are unlocked.
  *
  * Sources: fcntl_locking(2), "Open file description locks".
  */
 export class LockFile implements Timed {
-  /** The mode of this daemon's claim. */
-  claim: Mode = "NL";
-  /** The monotonic time at which the claim last rose above NL. */
-  claimedMs = 0;
-  /** On NFS, the monotonic time of the last check that the claimed file is still linked. */
+  /** The mode of this daemon's kernel lock. */
+  lockedMode: Mode = "NL";
+  /** The monotonic time at which the kernel lock last rose above NL. */
+  lockedMs = 0;
+  /** On NFS, the monotonic time of the last check that the locked file is still linked. */
   checkedMs = 0;
   /**
-   * The monotonic time at which the claim became NL or a dead daemon's grace period expires, whichever is
-   * later.
+   * The monotonic time at which the kernel lock became NL or a dead daemon's grace period expires, whichever
+   * is later.
    */
   idleMs: number;
   /** Whether a local request is waiting for another process's lock. */
@@ -410,7 +409,7 @@ export class LockFile implements Timed {
   yieldsTo: Mode = "NL";
   /** The monotonic time at which `yieldsTo` expires unless the wait note is seen again. */
   yieldsUntilMs = 0;
-  /** Until this monotonic time, we take no claim that conflicts with `deferredTo`. */
+  /** Until this monotonic time, we take no kernel lock that conflicts with `deferredTo`. */
   deferUntilMs = 0;
   deferredTo: Mode = "NL";
   /** The monotonic time of the last downgrade to a mode above NL. */
@@ -422,7 +421,7 @@ export class LockFile implements Timed {
   /** The monotonic time of the last grant or downgrade, and whether a holder note is pending. */
   grantedMs = 0;
   needsHolderNote = false;
-  /** Whether the claim is unused, and still has to be released. */
+  /** Whether the kernel lock is unused, and still has to be released. */
   isReleasePending = false;
   /** Delay until the next try, in milliseconds. */
   backoffMs = 0;
@@ -453,35 +452,35 @@ export class LockFile implements Timed {
     this.idleMs = now;
   }
 
-  /** The bytes that the claim locks. Only for a claim above NL. */
+  /** The bytes that the kernel lock covers. Only for a kernel lock above NL. */
   get range(): ByteRange {
-    assert(this.claim !== "NL", "an NL claim locks nothing");
-    return claimRange(this.claim, this.#ownByte);
+    assert(this.lockedMode !== "NL", "only a mode above NL has a byte range");
+    return lockRange(this.lockedMode, this.#ownByte);
   }
 
   /** Whether the file is unused and may be closed. */
   get idle(): boolean {
-    return this.claim === "NL" && !this.awaiting;
+    return this.lockedMode === "NL" && !this.awaiting;
   }
 
-  /** Converts the claim to `mode`. Returns 0, or a negative errno with the claim unchanged. */
+  /** Converts the kernel lock to `mode`. Returns 0, or a negative errno with the kernel lock unchanged. */
   convert(mode: Mode): number {
-    const from = this.claim;
+    const from = this.lockedMode;
     if (mode === "NL") {
       this.#unlock(0, LOCK_TO_END);
-      this.claim = "NL";
+      this.lockedMode = "NL";
       return 0;
     }
     let result = -1;
     for (let tries = mode === "CW" ? CW_TRIES : 1; tries > 0; tries--) {
       if (mode === "CW") this.#ownByte = FIELD + Math.floor(Math.random() * FIELD_LENGTH);
-      const range = claimRange(mode, this.#ownByte);
+      const range = lockRange(mode, this.#ownByte);
       result = this.#calls.tryLock(this.fd, range.type, range.start, range.length);
       if (result >= 0 || !lockRefused(-result)) break;
     }
     if (result < 0) return result;
-    assert(covers(mode, this.marks.mode), "a grace mark is not stronger than the claim over it");
-    this.claim = mode;
+    assert(covers(mode, this.marks.mode), "a grace mark is not stronger than the kernel lock over it");
+    this.lockedMode = mode;
     this.#trim(from, mode);
     return 0;
   }
@@ -508,8 +507,8 @@ export class LockFile implements Timed {
 }
 
 /** The byte that CR and PR read-lock. */
-export const GATE = 0;
-/** First byte of the field, the range that CW, PR and PW compete for. See {@link claimRange}. */
+const GATE = 0;
+/** First byte of the field, the range that CW, PR and PW compete for. See {@link lockRange}. */
 export const FIELD = 1;
 /** Large enough that two randomly chosen bytes practically never collide. */
 export const FIELD_LENGTH = 2 ** 32;
@@ -531,8 +530,8 @@ const RANGES: Readonly<Record<Exclude<Mode, "NL" | "CW">, ByteRange>> = {
 };
 
 /**
- * Returns the bytes that a claim locks, and how, in a single lock call for each mode. `ownByte` is the byte
- * of the field that a CW claim takes.
+ * Returns the bytes that a kernel lock covers, and how, in a single lock call for each mode. `ownByte` is the
+ * byte of the field that a CW kernel lock takes.
  *
  * | mode | gate: byte 0 | field: bytes 1 to 2^32 | beyond |
  * |---|---|---|---|
@@ -543,12 +542,12 @@ const RANGES: Readonly<Record<Exclude<Mode, "NL" | "CW">, ByteRange>> = {
  * | PW | - | write | - |
  * | EX | write | write | write, to infinity |
  *
- * CR locks only the gate, so only EX (and other programs that lock the whole file) excludes it. Two CW claims
- * lock different bytes of the field; PR and PW lock the whole of it, PW exclusively. A program that
+ * CR locks only the gate, so only EX (and other programs that lock the whole file) excludes it. Two CW kernel
+ * locks lock different bytes of the field; PR and PW lock the whole of it, PW exclusively. A program that
  * write-locks the whole file has EX; one that read-locks it has PR.
  * `docs/internals/design/0002-byte-range-locks.md` says why there is no third byte.
  */
-export function claimRange(mode: Exclude<Mode, "NL">, ownByte: number): ByteRange {
+export function lockRange(mode: Exclude<Mode, "NL">, ownByte: number): ByteRange {
   return mode === "CW" ? { type: LOCK_WRITE, start: ownByte, length: 1 } : RANGES[mode];
 }
 
@@ -571,11 +570,8 @@ export function lockedByOthers(calls: FileCalls, fd: number): Mode | number {
 /** The queries that detect each mode above CR, strongest first, with the conflict that each expects. */
 const PROBES = [
   { mode: "EX", type: LOCK_READ, start: GATE, length: 1, finds: LOCK_WRITE },
-  // PW locks the whole field, including its first byte, which a CW claim practically never picks.
+  // PW locks the whole field, including its first byte, which a CW kernel lock practically never picks.
   { mode: "PW", type: LOCK_READ, start: FIELD, length: 1, finds: LOCK_WRITE },
   { mode: "CW", type: LOCK_READ, start: FIELD, length: FIELD_LENGTH, finds: LOCK_WRITE },
   { mode: "PR", type: LOCK_WRITE, start: FIELD, length: FIELD_LENGTH, finds: LOCK_READ },
 ] as const;
-
-/** The subdirectory for everything other than lock files. */
-export const PRIVATE_DIRECTORY = ".distrilock";

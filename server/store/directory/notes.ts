@@ -12,13 +12,20 @@
 import { isParties } from "../../../client/protocol/codec.ts";
 import { LOCK_NAME_BYTES_MAX, VALUE_BYTES_MAX } from "../../../client/protocol/limits.ts";
 import type { Party, ValueBlock } from "../../../client/protocol/messages.ts";
-import type { Mode } from "../../../client/protocol/modes.ts";
+import { compatible, covers, type Mode } from "../../../client/protocol/modes.ts";
 import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import type { Clock } from "../../runtime/clock.ts";
-import { compatible, covers } from "../../lock/mode.ts";
 import { lockedByOthers, type LockFile } from "./lock_files.ts";
-import { fnv1a, HEAD_BYTES, LINE_BYTES, LockFileError, readMode, readNumber, writeLine } from "./record.ts";
+import {
+  fnv1a,
+  HEAD_BYTES,
+  LINE_BYTES,
+  LockFileError,
+  readMode,
+  readNumber,
+  writeLine,
+} from "../format/record.ts";
 import type { HolderNote } from "../arbiter.ts";
 
 /** Offset of the value block, in bytes. */
@@ -59,19 +66,19 @@ export class ValueBlocks {
    * writer on another daemon. Throws a LockFileError.
    */
   read(file: LockFile, { mode, valueOpen }: ValueReader, isWriting: () => boolean): ValueBlock | undefined {
-    const look = () => {
+    const readOnce = () => {
       const block = this.peek(file.fd);
       if (typeof block !== "number") return block;
       throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-block)}.`);
     };
-    const found = look();
+    const found = readOnce();
     if (!found) return undefined;
     const { text, state, number } = found;
     if (state !== "U" || valueOpen || this.#open.has(file)) return { text, valid: state !== "I" };
     if (covers("CR", mode)) {
       const valid = isWriting();
       // Read again: the writer may have released the lock, or a new writer acquired it, in the meantime.
-      const again = look();
+      const again = readOnce();
       if (!again || (again.state === "U" && again.number === number)) return { text, valid };
       return { text: again.text, valid: again.state !== "I" };
     }
@@ -156,7 +163,7 @@ export const NOTE_TEXT_AT = VALUE_AT + LINE_BYTES + VALUE_BYTES_MAX;
 const NOTE_BYTES_MIN = 448;
 /** Leaves room for the longest path, which JSON escaping can double. */
 const NOTE_BYTES_MAX = NOTE_BYTES_MIN + 2 * LOCK_NAME_BYTES_MAX;
-export const NOTE_TEXT_END = NOTE_TEXT_AT + NOTE_BYTES_MAX;
+const NOTE_TEXT_END = NOTE_TEXT_AT + NOTE_BYTES_MAX;
 /** How much of a daemon's name fits in a note with the longest path and an agent's owner string. */
 const TRUNCATED_DAEMON_LENGTH = 8;
 
@@ -225,10 +232,11 @@ const NOTE_AT = LINE_BYTES;
  * keep a name forever. A waiting daemon therefore writes a *wait note* into the file, which other daemons get
  * for free when they read the token.
  *
- * - A new request that finds a fresh conflicting note releases the claim and waits too.
- * - A daemon that has held its claim for {@link FairnessTiming.timeSliceMs} stops granting locks that
+ * - A new request that finds a fresh conflicting note releases the kernel lock and waits too.
+ * - A daemon that has held its kernel lock for {@link FairnessTiming.timeSliceMs} stops granting locks that
  * conflict with a fresh
- *   note. After its last holder leaves, it releases the claim and backs off for longer than any retry delay.
+ *   note. After its last holder leaves, it releases the kernel lock and backs off for longer than any retry
+ *   delay.
  * - A waiting daemon does not join holders on other daemons that are blocking the writer of a fresh note.
  *
  * Notes affect only ordering, never exclusion, so an unreadable note is ignored. A dead daemon's note expires
@@ -250,8 +258,8 @@ export class WaitNotes {
 
   /**
    * Whether a grant in `mode` must defer to a waiting daemon. `lines` is the file's content, `covered` means
-   * that the previous claim (`before`) suffices, and `from` is the current mode for a conversion, otherwise
-   * NL.
+   * that the previous kernel lock (`before`) suffices, and `from` is the current mode for a conversion,
+   * otherwise NL.
    */
   mustDefer(
     file: LockFile,
@@ -265,7 +273,7 @@ export class WaitNotes {
       now: number;
     },
   ): boolean {
-    if (covered && now - file.claimedMs < this.#fairness.timeSliceMs) return false;
+    if (covered && now - file.lockedMs < this.#fairness.timeSliceMs) return false;
     const awaited = this.awaited(file, lines, now);
     this.#checkYielding(file, awaited, now);
     if (this.#mayOvertake(file, from, awaited ?? "NL", now)) return false;
@@ -273,7 +281,7 @@ export class WaitNotes {
     if (awaited === undefined || compatible(awaited, mode)) return false;
     // Once we have backed off, we compete with the other waiting daemons on equal terms.
     if (!covered && (competes || (file.awaiting && now >= file.deferUntilMs))) {
-      // Keep deferring while a third daemon blocks them, unless our claim blocks them too: then their
+      // Keep deferring while a third daemon blocks them, unless our kernel lock blocks them too: then their
       // progress may depend on this grant.
       const held = compatible(awaited, before) ? lockedByOthers(this.#calls, file.fd) : "NL";
       if (typeof held !== "string" || compatible(awaited, held)) return false;
@@ -286,7 +294,7 @@ export class WaitNotes {
     return true;
   }
 
-  /** Whether we are backing off in favour of a waiter that a claim in `union` would block. */
+  /** Whether we are backing off in favour of a waiter that a kernel lock in `union` would block. */
   isDeferring(file: LockFile, { from, union }: { from: Mode; union: Mode }, now: number): boolean {
     const { deferUntilMs, deferredTo } = file;
     return now < deferUntilMs && !compatible(deferredTo, union) &&
@@ -381,7 +389,7 @@ export class WaitNotes {
 
 /** Timing parameters for fairness between daemons. */
 export interface FairnessTiming {
-  /** How long a daemon may keep using a claim while another daemon waits. */
+  /** How long a daemon may keep using a kernel lock while another daemon waits. */
   readonly timeSliceMs: number;
   /** How long a daemon backs off after its time slice. */
   readonly yieldBackoffMs: number;

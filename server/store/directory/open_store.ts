@@ -9,13 +9,13 @@ import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import { newRun } from "./grace_marks.ts";
 import { DirectoryStore, type DirectoryStoreOptions, type LocalStoreOptions } from "./directory_store.ts";
-import { slotsOfJournals } from "./journal.ts";
-import { idleTimeoutMs, leaseValidityOf } from "./nfs/lease_validity.ts";
+import { cellsOfJournals } from "./journal.ts";
+import { idleTimeoutMs, nfsLeaseTimingOf } from "./nfs/nfs_lease.ts";
 import { type CallSample, checkWorkersAllowed, ThreadPool } from "./nfs/worker_pool.ts";
 import { type NfsFacts, nfsFacts } from "./nfs/mount.ts";
-import { NfsClaims } from "./nfs/nfs_claims.ts";
+import { NfsArbiter } from "./nfs/nfs_arbiter.ts";
 import { Registration } from "./nfs/roster.ts";
-import { MARK_SLOTS } from "./record.ts";
+import { MARK_CELLS } from "../format/record.ts";
 
 /** Number of NFS workers, which bounds the concurrent calls to the server. */
 const WORKER_COUNT = 4;
@@ -59,17 +59,17 @@ export function detectNfs(libc: Libc, directory: string): NfsFacts | undefined {
  */
 export function clientLimits(
   { heartbeatMs, graceMsMax }: Limits,
-  leaseMs: number | undefined,
+  nfsLeaseMs: number | undefined,
   log: Log,
 ): Pick<Limits, "heartbeatMs" | "graceMsMax"> {
-  if (leaseMs === undefined) return { heartbeatMs, graceMsMax };
-  const silenceMs = Math.floor(idleTimeoutMs(leaseValidityOf(leaseMs)));
+  if (nfsLeaseMs === undefined) return { heartbeatMs, graceMsMax };
+  const silenceMs = Math.floor(idleTimeoutMs(nfsLeaseTimingOf(nfsLeaseMs)));
   const limits = {
     heartbeatMs: Math.min(heartbeatMs, Math.floor(silenceMs / SILENT_HEARTBEATS)),
     graceMsMax: Math.min(graceMsMax, silenceMs),
   };
   const isLower = limits.heartbeatMs < heartbeatMs || limits.graceMsMax < graceMsMax;
-  if (isLower) log.info("limits.lowered", { ...limits, leaseMs });
+  if (isLower) log.info("limits.lowered", { ...limits, nfsLeaseMs });
   return limits;
 }
 
@@ -78,10 +78,10 @@ export function clientLimits(
  * a `Deno.errors.NotCapable`.
  */
 export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions): DirectoryStore {
-  if (facts?.leaseMs === undefined) {
-    const onSlotsExhausted = () =>
-      options.log.warn("store.grace_slots_exhausted", { daemonsMax: MARK_SLOTS });
-    return DirectoryStore.local({ ...options, onSlotsExhausted });
+  if (facts?.nfsLeaseMs === undefined) {
+    const onCellsExhausted = () =>
+      options.log.warn("store.grace_cells_exhausted", { daemonsMax: MARK_CELLS });
+    return DirectoryStore.local({ ...options, onCellsExhausted });
   }
   checkWorkersAllowed();
   const { libc, limits, clock, daemon, onBroken, onCall } = options;
@@ -89,7 +89,7 @@ export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions
     // Resolve symlinks now, because the workers do not follow one in the last path component.
     directory: Deno.realPathSync(options.directory),
     libc: libc.path,
-    run: newRun(slotsOfJournals(options.directory)),
+    run: newRun(cellsOfJournals(options.directory)),
     limits: {
       lockFilesMax: Math.floor(limits.lockFilesMax / WORKER_COUNT),
       idleFilesMax: Math.floor(limits.idleFilesMax / WORKER_COUNT),
@@ -107,7 +107,7 @@ export function openStore(facts: NfsFacts | undefined, options: OpenStoreOptions
         ),
       ),
   });
-  const validity = leaseValidityOf(facts.leaseMs);
+  const validity = nfsLeaseTimingOf(facts.nfsLeaseMs);
   const nfs = { ...options, pool, validity, entry, bootMs: () => libc.bootMs() };
-  return DirectoryStore.remote(options, (host) => new NfsClaims(nfs, host));
+  return DirectoryStore.remote(options, (host) => new NfsArbiter(nfs, host));
 }

@@ -13,11 +13,12 @@ import type { Party } from "../../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
 import { minimumHoldEndMs } from "../../lock/minimum_hold.ts";
 import { distinct } from "../../lock/responses.ts";
-import { isInSlot, withoutSlot } from "../../lock/slots.ts";
+import { withoutSlot } from "../../lock/slot_names.ts";
+import { isInSlot } from "../../lock/slots.ts";
 import type { AbandonedName, AbandonedNames } from "../store.ts";
 import { type AbandonedLocks, type BreakRequest, newRun, NOTHING_ABANDONED } from "./grace_marks.ts";
-import { PRIVATE_DIRECTORY } from "./lock_files.ts";
-import { MARK_SLOTS } from "./record.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
+import { MARK_CELLS } from "../format/record.ts";
 import {
   type Entry,
   holderAt,
@@ -28,16 +29,16 @@ import {
   shiftTimes,
 } from "../journal/records.ts";
 import { type TakenSession, weightOf, type Weights } from "./takeover.ts";
-import { JOURNAL_NAME, type Run, slotsOfJournals, TEMP_SUFFIX, TOMBSTONE_DIRECTORY } from "./journal.ts";
+import { cellsOfJournals, JOURNAL_NAME, type Run, TEMP_SUFFIX, TOMBSTONE_DIRECTORY } from "./journal.ts";
 import { DeadJournal, type JournalReader } from "./dead_journal.ts";
 
 /** Maximum wait for the takeover lock when deleting duplicates of a session that we have restored. */
 const DUPLICATE_WAIT_MS = 2_000;
 /**
  * Limits on the number and total size of journals that are retained past their grace periods because a lock's
- * TTL is still running. Each uses a slot, a descriptor, and memory in every daemon.
+ * TTL is still running. Each uses a cell, a descriptor, and memory in every daemon.
  */
-const OVERDUE_MAX = MARK_SLOTS / 2;
+const OVERDUE_MAX = MARK_CELLS / 2;
 const OVERDUE_BYTES_MAX = 32 * 2 ** 20;
 const TOMBSTONE_RETENTION_MS = 7 * 86_400_000;
 /** Maximum attempts to pick a run number that has no tombstone. */
@@ -95,37 +96,37 @@ export class Recovery {
   #takeovers = 0;
 
   /**
-   * Returns a penalty for each grace mark slot, where 0 is best. A new daemon avoids slots that have a
-   * journal. If every slot has one, it avoids only those of dead daemons with remaining sessions, since the
+   * Returns a penalty for each grace mark cell, where 0 is best. A new daemon avoids cells that have a
+   * journal. If every cell has one, it avoids only those of dead daemons with remaining sessions, since the
    * other marks are obsolete. The most recent death has the highest penalty, because its clients are the most
    * likely to resume.
    */
-  static slotsToAvoid(options: Omit<RecoveryOptions, "ownRun">): (slot: number) => number {
+  static cellsToAvoid(options: Omit<RecoveryOptions, "ownRun">): (cell: number) => number {
     const { directory } = options;
-    if (slotsOfJournals(directory).size < MARK_SLOTS) {
+    if (cellsOfJournals(directory).size < MARK_CELLS) {
       // List again under the ledger's startup lock: another daemon may have started and exited by then.
-      let slots: ReadonlySet<number> | undefined;
-      return (slot) => Number((slots ??= slotsOfJournals(directory)).has(slot));
+      let cells: ReadonlySet<number> | undefined;
+      return (cell) => Number((cells ??= cellsOfJournals(directory)).has(cell));
     }
-    const recovery = new Recovery({ ...options, ownRun: () => ({ run: -1, slot: -1 }) });
+    const recovery = new Recovery({ ...options, ownRun: () => ({ run: -1, cell: -1 }) });
     const all = recovery.#loadDeadJournals() ?? [];
     recovery.close();
     // A death that has not been recorded yet is the most recent, even after a reboot.
     const noted = ({ run }: DeadJournal) => run?.deadMs ?? Number.MAX_VALUE;
     const byDeath = all.filter(({ sessions }) => sessions.size > 0)
-      .sort((one, other) => noted(one) - noted(other)).map(({ run }) => run?.slot);
-    return (slot) => 1 + byDeath.lastIndexOf(slot);
+      .sort((one, other) => noted(one) - noted(other)).map(({ run }) => run?.cell);
+    return (cell) => 1 + byDeath.lastIndexOf(cell);
   }
 
   /**
-   * Picks a run number for a daemon in the given slot. Numbers with a tombstone are skipped, because reusing
+   * Picks a run number for a daemon in the given cell. Numbers with a tombstone are skipped, because reusing
    * one would revive the obsolete marks of the earlier run.
    */
-  static newRun(calls: FileCalls, directory: string, slot: number): number {
+  static newRun(calls: FileCalls, directory: string, cell: number): number {
     for (let tries = 1;; tries++) {
       const run = newRun();
       const fd = calls.open(
-        `${directory}/${PRIVATE_DIRECTORY}/${TOMBSTONE_DIRECTORY}/${slot}-${run}`,
+        `${directory}/${PRIVATE_DIRECTORY}/${TOMBSTONE_DIRECTORY}/${cell}-${run}`,
         "existing",
       );
       if (fd >= 0) calls.close(fd);
@@ -215,8 +216,8 @@ export class Recovery {
     return true;
   }
 
-  #tombstonePath({ run, slot }: Run): string {
-    return `${this.#directory}/${TOMBSTONE_DIRECTORY}/${slot}-${run}`;
+  #tombstonePath({ run, cell }: Run): string {
+    return `${this.#directory}/${TOMBSTONE_DIRECTORY}/${cell}-${run}`;
   }
 
   /** Deletes old tombstones and temporary journals, and any tombstone with this run's number. */
@@ -247,7 +248,7 @@ export class Recovery {
   #recordDeath(journal: DeadJournal): void {
     const { run, deadMs } = journal;
     const own = this.#options.ownRun();
-    if (!run || run.deadMs !== undefined || own.isOnNfs || own.slot < 0) return;
+    if (!run || run.deadMs !== undefined || own.isOnNfs || own.cell < 0) return;
     this.#withTakeoverLock(journal, () => journal.append([{ ...run, deadMs }]));
   }
 
@@ -260,13 +261,13 @@ export class Recovery {
   /**
    * Returns what a dead run's clients still hold on `name`, or undefined if no complete journal is available.
    */
-  abandonedOn({ run, slot }: Run, name: string): AbandonedLocks | undefined {
-    const matchesRun = (journal: DeadJournal) => journal.run?.run === run && journal.run.slot === slot;
+  abandonedOn({ run, cell }: Run, name: string): AbandonedLocks | undefined {
+    const matchesRun = (journal: DeadJournal) => journal.run?.run === run && journal.run.cell === cell;
     const known = [...this.#dead.values()].find(matchesRun);
     if (known && !known.read()) return undefined;
     const journal = known ?? this.#loadDeadJournals()?.find(matchesRun);
     if (journal) return journal.run?.isOnNfs ? undefined : journal.abandonedOn(name);
-    return this.isFinished({ run, slot }) ? NOTHING_ABANDONED : undefined;
+    return this.isFinished({ run, cell }) ? NOTHING_ABANDONED : undefined;
   }
 
   /** Whether a run has a tombstone, which invalidates all its grace marks. */

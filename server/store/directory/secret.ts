@@ -5,10 +5,7 @@
  */
 import { errnoName } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
-import { PRIVATE_DIRECTORY } from "./lock_files.ts";
-
-/** Length of the secret of a directory, in bytes. */
-export const SECRET_BYTES = 32;
+import { PRIVATE_DIRECTORY, SECRET_BYTES } from "../format/private_directory.ts";
 
 /**
  * Returns the secret with which lease keys are hashed, creating it on first use. All daemons of a

@@ -56,7 +56,7 @@ export interface SessionJournals extends JournalSink {
    * Lists the abandoned locks: those of dead daemons whose clients may still resume. Calls `done` within one
    * second, with an empty list if the journals cannot be read in time.
    */
-  listAbandoned(done: (left: AbandonedNames) => void): void;
+  listAbandoned(done: (abandoned: AbandonedNames) => void): void;
   /**
    * Deletes journals that no client can resume from. Calls `done`, possibly later, with the quota used by the
    * rest.

@@ -1,14 +1,15 @@
 /**
- * Issues fencing tokens. After a claim is granted, the file's token record is read and updated according to
- * {@link nextToken}. A record that is missing, corrupt or below the ledger's floor is reinitialized in a
- * ledger transaction.
+ * Issues fencing tokens. After a kernel lock is granted, the file's token record is read and updated
+ * according to {@link nextToken}. A record that is missing, corrupt or below the ledger's floor is
+ * reinitialized in a ledger transaction.
  *
  * @module
  */
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { errnoText } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
-import { type Ledger, LedgerBusyError, LedgerError, TOKEN_MAX } from "./ledger.ts";
+import { LedgerError, TOKEN_MAX } from "../format/ledger.ts";
+import { type Ledger, LedgerBusyError } from "./ledger.ts";
 import type { LockFile, LockFiles } from "./lock_files.ts";
 import {
   type FileRecord,
@@ -21,7 +22,7 @@ import {
   readOrigin,
   type TokenRecord,
   writeLine,
-} from "./record.ts";
+} from "../format/record.ts";
 
 /** The ledger operations that keep new tokens above all earlier ones. */
 export type TokenSource = Pick<Ledger, "floor" | "reserve" | "cover">;
@@ -43,9 +44,9 @@ export class Tokens {
   }
 
   /**
-   * Returns the token for a grant in `mode` under a claim that was just granted. `lines` is the content of
-   * the file, read under that claim. Throws a LockFileError, LedgerError or LedgerBusyError, and then no
-   * token is used.
+   * Returns the token for a grant in `mode` under a kernel lock that was just granted. `lines` is the content
+   * of the file, read under that kernel lock. Throws a LockFileError, LedgerError or LedgerBusyError, and
+   * then no token is used.
    *
    * @param staged The new start of the file, to be written together with the record. Only for EX.
    */
@@ -77,7 +78,7 @@ export class Tokens {
   }
 
   /**
-   * Records whether the file has a value block. Requires a claim that excludes other writers. Throws a
+   * Records whether the file has a value block. Requires a kernel lock that excludes other writers. Throws a
    * LockFileError.
    */
   markValue(file: LockFile, how: "set" | "removed", record = this.recordOf(file)): void {
@@ -144,8 +145,8 @@ function originOf(file: LockFile, recorded: Origin): Origin {
 /**
  * Returns the token for a grant in `mode` and, if the record changes, the record to write before granting.
  *
- * The read-modify-write needs no extra lock, because the claim already excludes every daemon that could write
- * a different record:
+ * The read-modify-write needs no extra lock, because the kernel lock already excludes every daemon that could
+ * write a different record:
  *
  * - EX: there are no other holders.
  * - PW: others hold CR at most, and CR never writes.

@@ -30,8 +30,9 @@ import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
 import { CLOCK_START_MS } from "../token_floor.ts";
-import { Ledger, ledgerClockMs, LedgerError } from "../directory/ledger.ts";
-import { PRIVATE_DIRECTORY } from "../directory/lock_files.ts";
+import { LedgerError } from "../format/ledger.ts";
+import { Ledger, ledgerClockMs } from "../directory/ledger.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
 import { type Mount, mountOf, nfsFacts } from "../directory/nfs/mount.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
 import { type DirectCalls, DirectFiles } from "../directory/nfs/direct_files.ts";
@@ -500,8 +501,8 @@ function findLockFault(
   const theirs = calls.tryLock(second, LOCK_WRITE, HIGH_OFFSET, 1);
   if (theirs >= 0) return "two descriptors were granted the same lock";
   if (!lockRefused(-theirs)) return `cannot lock: ${errnoName(-theirs)}`;
-  const seen = calls.conflicting(second, LOCK_WRITE, HIGH_OFFSET, 1);
-  if (seen !== LOCK_WRITE) return "F_OFD_GETLK does not report a held lock";
+  const conflict = calls.conflicting(second, LOCK_WRITE, HIGH_OFFSET, 1);
+  if (conflict !== LOCK_WRITE) return "F_OFD_GETLK does not report a held lock";
   const unlocked = calls.tryLock(first, LOCK_UNLOCK, 0, LOCK_TO_END);
   if (unlocked < 0) return `cannot unlock: ${errnoName(-unlocked)}`;
   const then = lock(second);
@@ -510,11 +511,11 @@ function findLockFault(
   return undefined;
 }
 
-function probeSecondProcess(calls: FileCalls, fd: number, ask: () => SecondProcessResult): Finding {
+function probeSecondProcess(calls: FileCalls, fd: number, runProbe: () => SecondProcessResult): Finding {
   const { ok, skip, fail } = findings("two processes");
   const mine = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
   if (mine < 0) return fail(`cannot lock: ${errnoName(-mine)}`, MOVE_ADVICE);
-  const outcome = ask();
+  const outcome = runProbe();
   switch (outcome.result) {
     case "refused":
       return ok("a lock held by one process blocks another");

@@ -6,7 +6,7 @@
  *
  * @module
  */
-import { LEASE_MS_MIN, leaseValidityOf } from "../directory/nfs/lease_validity.ts";
+import { NFS_LEASE_MS_MIN, nfsLeaseTimingOf } from "../directory/nfs/nfs_lease.ts";
 import { type DirectCalls, DirectFiles } from "../directory/nfs/direct_files.ts";
 import { type NfsFacts, optionOf } from "../directory/nfs/mount.ts";
 import {
@@ -20,7 +20,7 @@ import {
 import { type Finding, findings } from "./finding.ts";
 
 /** Warning threshold for the NFS lease time, which is how long a dead host's locks stay held. */
-const LEASE_MS_LONG = 180_000;
+const NFS_LEASE_MS_LONG = 180_000;
 /** Warning threshold for clock skew between this host and the NFS server. */
 const CLOCK_SKEW_MS_MAX = 2_000;
 
@@ -34,7 +34,7 @@ export function assessNfs(facts: NfsFacts): Finding[] {
     assessVersion(facts),
     assessOptions(facts),
     assessLostLocks(facts),
-    assessLease(facts),
+    assessNfsLease(facts),
     assessHostName(facts),
   ];
 }
@@ -79,15 +79,15 @@ function assessLostLocks({ recoversLostLocks }: NfsFacts): Finding {
   );
 }
 
-function assessLease({ leaseMs }: NfsFacts): Finding {
+function assessNfsLease({ nfsLeaseMs }: NfsFacts): Finding {
   const { ok, warn, fail } = findings("lease time");
-  if (leaseMs === undefined) return fail("unknown: not listed in /proc/self/mountstats", REMOUNT);
-  const text = `${leaseMs / 1000} s`;
+  if (nfsLeaseMs === undefined) return fail("unknown: not listed in /proc/self/mountstats", REMOUNT);
+  const text = `${nfsLeaseMs / 1000} s`;
   const where = "lease-time= and grace-time= under [nfsd] in /etc/nfs.conf";
-  if (leaseMs < LEASE_MS_MIN) {
+  if (nfsLeaseMs < NFS_LEASE_MS_MIN) {
     return fail(`${text} is too short to notify holders of a lost lock`, `on the NFS server, raise ${where}`);
   }
-  if (leaseMs <= LEASE_MS_LONG) return ok(text);
+  if (nfsLeaseMs <= NFS_LEASE_MS_LONG) return ok(text);
   return warn(
     `${text}: a crashed host's locks stay held for this long`,
     `on the NFS server, lower ${where}`,
@@ -141,7 +141,7 @@ export interface NfsProbeOptions {
 
 /**
  * How many heartbeat intervals to watch a suspected duplicate host. A live daemon writes on every heartbeat,
- * but may first have to reclaim its roster entry.
+ * but may first have to reacquire its roster entry.
  */
 const WATCH_HEARTBEATS = 2.5;
 const POLLS_PER_HEARTBEAT = 8;
@@ -192,7 +192,7 @@ export function probeNfs(options: NfsProbeOptions): Finding[] {
 function findDuplicateHost(
   roster: Roster,
   entries: readonly RosterEntry[],
-  { facts: { host, leaseMs = 0 }, wallMs, sleep }: NfsProbeOptions,
+  { facts: { host, nfsLeaseMs = 0 }, wallMs, sleep }: NfsProbeOptions,
 ): RosterText | undefined {
   const twins = entries.filter(({ peer }) => identitiesCollide(host, peer));
   const living = twins.find(({ lives }) => lives);
@@ -200,7 +200,7 @@ function findDuplicateHost(
   const mayBeAlive = twins.some(({ peer }) => Math.abs(wallMs() - peer.written) < STALE_ENTRY_MS);
   const known = new Set(twins.map(({ text }) => text));
   for (let polls = mayBeAlive ? WATCH_HEARTBEATS * POLLS_PER_HEARTBEAT : 0; polls > 0; polls--) {
-    sleep(leaseValidityOf(leaseMs).heartbeatIntervalMs / POLLS_PER_HEARTBEAT);
+    sleep(nfsLeaseTimingOf(nfsLeaseMs).heartbeatIntervalMs / POLLS_PER_HEARTBEAT);
     for (const text of roster.read().values()) {
       const peer = known.has(text) ? undefined : parseRosterEntry(text);
       if (peer && identitiesCollide(host, peer)) return peer;

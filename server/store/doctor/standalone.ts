@@ -6,7 +6,7 @@
 import { statfsSync } from "node:fs";
 import type { Libc } from "../../../ffi/libc.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { LedgerError } from "../directory/ledger.ts";
+import { LedgerError } from "../format/ledger.ts";
 import { detectNfs } from "../directory/open_store.ts";
 import { ifExists, openFile, writeAt } from "../standalone/files.ts";
 import { pathOf } from "../standalone/owner.ts";

@@ -148,10 +148,12 @@ export interface Outcome {
   readonly revision: number;
 }
 
+/** Returns the operation that writes a key. */
 export function put(key: string, value: Uint8Array): Operation {
   return { do: "put", key, value };
 }
 
+/** Returns the operation that reads a key. */
 export function get(key: string): Operation {
   return { do: "get", key };
 }

@@ -38,7 +38,10 @@ export interface ClusterState {
   readonly revision: number;
 }
 
-/** Methods reject with an EtcdFault or a JournalDamagedError. */
+/**
+ * Reads and takes over the journal under one key prefix. Methods reject with an EtcdFault or a
+ * JournalDamagedError.
+ */
 export class Election {
   readonly #calls: EtcdCalls;
   readonly #keys: Keys;
@@ -48,6 +51,7 @@ export class Election {
     this.#keys = keys;
   }
 
+  /** Reads the head, the active daemon and the token floor at one revision. */
   async read(timeoutMs?: number): Promise<ClusterState> {
     const keys = this.#keys;
     const then = [get(keys.head), get(keys.active), get(keys.floor)];
@@ -119,7 +123,8 @@ export class Election {
     let rest: Uint8Array = new Uint8Array();
     for await (const page of this.pages(first, end, revision)) {
       for (const { key } of page) {
-        if (key !== this.#keys.chunk(next++)) throw this.#keys.damaged(`chunk ${next - 1} is missing`);
+        if (key !== this.#keys.chunk(next)) throw this.#keys.damaged(`chunk ${next} is missing`);
+        next++;
       }
       const bytes = Buffer.concat([rest, ...page.map(({ value }) => decodeChunk(value))]);
       rest = bytes;

@@ -184,16 +184,16 @@ export class GrpcCalls implements EtcdCalls {
   }
 
   /** Calls the current member, without retrying. */
-  async #call<T>(ask: Call<T>, timeoutMs?: number): Promise<T> {
+  async #call<T>(call: Call<T>, timeoutMs?: number): Promise<T> {
     this.#identity.check();
-    return await this.#endpoints.callCurrent(ask, timeoutMs);
+    return await this.#endpoints.callCurrent(call, timeoutMs);
   }
 
   /** Tries each member in turn. Only for idempotent calls. */
-  async #callAnyMember<T>(ask: Call<T>): Promise<T> {
+  async #callAnyMember<T>(call: Call<T>): Promise<T> {
     for (let left = this.#endpoints.all.length;; left--) {
       try {
-        return await this.#call(ask);
+        return await this.#call(call);
       } catch (error) {
         const isLast = left <= 1 || this.#endpoints.isClosed;
         if (!(error instanceof EtcdFault) || !error.ambiguous || isLast) throw error;
@@ -305,10 +305,10 @@ class Endpoints {
   }
 
   /** Calls the current member once. After an ambiguous failure, the next call goes to another member. */
-  async callCurrent<T>(ask: Call<T>, timeoutMs?: number): Promise<T> {
+  async callCurrent<T>(call: Call<T>, timeoutMs?: number): Promise<T> {
     const endpoint = this.current;
     try {
-      return await this.callAuthenticated((options) => ask(endpoint, options), timeoutMs);
+      return await this.callAuthenticated((options) => call(endpoint, options), timeoutMs);
     } catch (error) {
       const fault = faultOf(error, endpoint.url);
       if (fault.ambiguous) this.failOver(endpoint);
@@ -318,21 +318,21 @@ class Endpoints {
 
   /** Makes an authenticated call. If the token is no longer valid, logs in again and retries once. */
   async callAuthenticated<T>(
-    ask: (options: CallOptions) => Promise<T>,
+    call: (options: CallOptions) => Promise<T>,
     timeoutMs = this.#options.callMs,
   ): Promise<T> {
     const options = () => ({ timeoutMs, headers: this.#token ? { token: this.#token } : {} });
     await this.login();
     const { isUserIgnored } = this;
     try {
-      return await ask(options());
+      return await call(options());
     } catch (error) {
       // Authentication may have been enabled since the last login. Without a token, etcd then treats the
       // certificate's common name as the user, and denies permission.
       const needsLogin = isUserIgnored && codeOf(error) === CODE.permissionDenied;
       if (!needsLogin && !isStaleLogin(error)) throw error;
       await this.login(true);
-      return await ask(options());
+      return await call(options());
     }
   }
 
@@ -405,14 +405,15 @@ export class ClusterIdentity {
     if (!header || header.clusterId === 0n) return;
     const revision = Number(header.revision);
     const id = this.#id ??= header.clusterId;
-    const fault = header.clusterId !== id
-      ? `id changed from ${id.toString(16)} to ${header.clusterId.toString(16)}`
-      : revision < since
-      ? `revision went back from ${since} to ${revision}`
-      : undefined;
+    let change: string | undefined;
+    if (header.clusterId !== id) {
+      change = `id changed from ${id.toString(16)} to ${header.clusterId.toString(16)}`;
+    } else if (revision < since) {
+      change = `revision went back from ${since} to ${revision}`;
+    }
     this.revision = Math.max(this.revision, revision);
-    if (fault === undefined) return;
-    const message = `the etcd cluster was replaced or restored from a snapshot: its ${fault}. ` +
+    if (change === undefined) return;
+    const message = `the etcd cluster was replaced or restored from a snapshot: its ${change}. ` +
       "It may lack locks that are still held. Restart the daemons once their holders have stopped";
     this.#fault = new EtcdFault(message, { ambiguous: false, reason: "failed" });
     this.#onReplaced(this.#fault);

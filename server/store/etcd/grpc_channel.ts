@@ -40,6 +40,7 @@ export const CODE = {
 /** A message is preceded by a compression flag and its length. */
 const PREFIX_BYTES = 5;
 
+/** A failed call, with its gRPC status code (see {@link CODE}). */
 export class GrpcError extends Error {
   override readonly name = "GrpcError";
 
@@ -48,6 +49,7 @@ export class GrpcError extends Error {
   }
 }
 
+/** Options of one call. `headers` are sent as gRPC metadata. */
 export interface CallOptions {
   readonly timeoutMs: number;
   readonly headers?: Readonly<Record<string, string>>;

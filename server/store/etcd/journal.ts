@@ -44,6 +44,7 @@ const FULL = "etcd's database is full.";
 /** Why a term has ended. */
 export type TermEnd = "fenced" | "unconfirmed" | "released";
 
+/** Options of {@link EtcdJournal}. */
 export interface EtcdJournalOptions {
   readonly calls: EtcdCalls;
   readonly keys: Keys;
@@ -68,6 +69,7 @@ export interface JournalHost {
   readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
 }
 
+/** Commits the records of one term to etcd, in batches. */
 export class EtcdJournal implements JournalSink {
   /** The journal's time at monotonic zero. The time between two terms does not count. */
   readonly epochMs: number;
@@ -83,10 +85,11 @@ export class EtcdJournal implements JournalSink {
   #token: number;
   /** The lines for the next batch. */
   #lines: Buffer[] = [];
-  #isWanted = false;
+  #isBatchRequested = false;
   #isReleasing = false;
   /** Ends the current pause of the loop. */
   #resume: (() => void) | undefined;
+  /** Whether the loop is waiting for work. {@link wake} must not shorten a pause between retries. */
   #isIdle = false;
   /** When the last successful transaction, and the last write, were sent. */
   #confirmedMs: number;
@@ -129,6 +132,7 @@ export class EtcdJournal implements JournalSink {
     return typeof this.#state === "object" ? this.#state.end : undefined;
   }
 
+  /** Returns the next fencing token, or a fault while etcd is full. The next batch commits the counter. */
   nextToken(): number | Fault {
     if (this.#state !== "full") return ++this.#token;
     return { code: "STORE_UNAVAILABLE", message: `Cannot grant the lock: ${FULL}` };
@@ -169,7 +173,7 @@ export class EtcdJournal implements JournalSink {
 
   /** Requests a transaction. It starts after the current task, or after the transaction in flight. */
   wake(): void {
-    this.#isWanted = true;
+    this.#isBatchRequested = true;
     if (this.#isIdle) this.#resume?.();
   }
 
@@ -180,7 +184,7 @@ export class EtcdJournal implements JournalSink {
     return this.ended;
   }
 
-  /** Ends the term without telling etcd. */
+  /** Ends the term without writing to etcd. */
   close(): void {
     this.#finish("unconfirmed");
   }
@@ -192,7 +196,7 @@ export class EtcdJournal implements JournalSink {
 
   async #run(): Promise<TermEnd> {
     for (;;) {
-      if (!this.#isWanted) {
+      if (!this.#isBatchRequested) {
         this.#isIdle = true;
         await this.#pause(this.#writtenMs + HEARTBEAT_MS - this.#options.clock.now());
         this.#isIdle = false;
@@ -206,23 +210,26 @@ export class EtcdJournal implements JournalSink {
   async #commitBatch(): Promise<void> {
     const { clock, keys } = this.#options;
     const { host } = this;
-    const isHeartbeat = !this.#isWanted || clock.now() >= this.#writtenMs + HEARTBEAT_MS;
+    const isHeartbeat = !this.#isBatchRequested || clock.now() >= this.#writtenMs + HEARTBEAT_MS;
     host?.commit();
-    this.#isWanted = false;
+    this.#isBatchRequested = false;
     const mark = host?.gate.mark ?? 0;
     const chunks = this.#takeChunks();
     const next = this.#nextHead(chunks.length);
     const { first, end, token } = this.#head;
-    if (
-      !isHeartbeat && next.end === end && next.first === first && next.token === token && !next.isReleased
-    ) {
+    const isUnchanged = next.end === end && next.first === first && next.token === token && !next.isReleased;
+    if (isUnchanged && !isHeartbeat) {
+      // A read is enough to confirm the term.
       await this.#transact([], this.#head);
     } else {
       const puts = chunks.map((chunk, index) => put(keys.chunk(end + index), chunk));
       // The chunks do not count until the last transaction has extended the range.
       for (const staged of puts.slice(0, -1)) await this.#write([staged], this.#head);
-      const obsolete: Operation = { do: "delete", key: keys.chunk(first), end: keys.chunk(next.first) };
-      await this.#write([...puts.slice(-1), ...next.first > first ? [obsolete] : []], next);
+      const operations = puts.slice(-1);
+      if (next.first > first) {
+        operations.push({ do: "delete", key: keys.chunk(first), end: keys.chunk(next.first) });
+      }
+      await this.#write(operations, next);
     }
     if (this.#end) return;
     host?.gate.release(mark);
@@ -290,7 +297,9 @@ export class EtcdJournal implements JournalSink {
       }
       if (typeof outcome === "string" || this.#end) continue;
       const found = outcome.found[0]?.value;
-      if (!outcome.succeeded && !(found && Buffer.compare(found, bytes) === 0)) return this.#finish("fenced");
+      // If the head is already `next`, an earlier attempt was applied although its response was lost.
+      const isApplied = outcome.succeeded || (found !== undefined && Buffer.compare(found, bytes) === 0);
+      if (!isApplied) return this.#finish("fenced");
       if (outcome.succeeded) this.#state = "writing";
       this.#head = next;
       this.#headBytes = bytes;

@@ -50,6 +50,7 @@ export interface ActiveDaemon {
   readonly tls?: { readonly certificate: string; readonly hostname: string } | undefined;
 }
 
+/** The names of a cluster's keys under one prefix. */
 export class Keys {
   readonly head: string;
   readonly active: string;
@@ -61,10 +62,12 @@ export class Keys {
     this.floor = `${prefix}floor`;
   }
 
+  /** Returns a chunk's key. The number is padded so that keys sort in numerical order. */
   chunk(number: number): string {
     return `${this.prefix}log/${String(number).padStart(16, "0")}`;
   }
 
+  /** The inverse of {@link chunk}. */
   numberOf(chunkKey: string): number {
     return Number(chunkKey.slice(chunkKey.lastIndexOf("/") + 1));
   }
@@ -85,6 +88,7 @@ export function decodeValue<T extends object>(bytes: Uint8Array): T | undefined 
   return line?.records?.[0] as T | undefined;
 }
 
+/** Encodes journal lines as the value of a chunk, compressed if that is worthwhile. */
 export function encodeChunk(bytes: Uint8Array): Uint8Array {
   if (bytes.length < COMPRESSED_BYTES_MIN) return bytes;
   return Buffer.concat([Uint8Array.of(COMPRESSED), deflateRawSync(bytes, { level: 1 })]);

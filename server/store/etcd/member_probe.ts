@@ -16,6 +16,7 @@ interface Probed {
   readonly members: readonly Member[];
 }
 
+/** Reports the health of etcd's members, with one client per endpoint. */
 export class MemberProbe {
   readonly #options: ClusterOptions;
   readonly #clients = new Map<string, GrpcCalls>();

@@ -79,8 +79,11 @@ export interface Line {
 export function* decodeLines(bytes: Uint8Array): Generator<Line> {
   const buffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
   let start = 0;
-  for (let end; (end = buffer.indexOf(NEWLINE, start) + 1) > 0; start = end) {
-    yield { records: decode(buffer.subarray(start, end - 1)), end };
+  for (;;) {
+    const newline = buffer.indexOf(NEWLINE, start);
+    if (newline < 0) break;
+    yield { records: decode(buffer.subarray(start, newline)), end: newline + 1 };
+    start = newline + 1;
   }
   // A write cannot be interrupted after its last byte, so here the newline itself has been overwritten.
   if (decode(buffer.subarray(start, -1))) yield { records: undefined, end: buffer.length };

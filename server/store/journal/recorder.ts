@@ -17,6 +17,7 @@ import {
   type JournalSink,
   type SavedRequest,
   type SavedSession,
+  shiftTimes,
 } from "./records.ts";
 
 /** Options of {@link Recorder}. */
@@ -137,9 +138,9 @@ export class Recorder {
   }
 
   /** Tracks a session that was opened at the monotonic time `now`, if it needs recording. */
-  open(id: SessionId, client: ClientProfile | undefined, terms: Partial<SessionParams>, now: number): void {
+  open(id: SessionId, client: ClientProfile | undefined, params: Partial<SessionParams>, now: number): void {
     const { recordsAll, validForMs, epochMs } = this.#options;
-    const { graceMs = 0, digest, subject, account, isConnectionless } = terms;
+    const { graceMs = 0, digest, subject, account, isConnectionless } = params;
     if (graceMs === 0 && !recordsAll) return;
     const saved: SavedSession = {
       client,
@@ -230,13 +231,14 @@ export class Recorder {
     const epochMs = this.#options.epochMs();
     // After a clock step, the old timestamps would make the next daemon expire locks too early or too late.
     const hasClockStepped = epochMs !== this.#epochMs;
-    for (const session of hasClockStepped ? this.#sessions.values() : []) {
-      const { saved } = session;
-      session.saved = { ...saved, sinceMs: saved.sinceMs + epochMs - this.#epochMs };
+    if (hasClockStepped) {
+      for (const session of this.#sessions.values()) {
+        session.saved = shiftTimes(session.saved, epochMs - this.#epochMs);
+      }
     }
     const { dueMs } = this.#repair;
-    const isWritten = dueMs === Infinity && !hasClockStepped;
-    if (!this.hasChanges && isWritten) return;
+    const needsRewrite = dueMs !== Infinity || hasClockStepped;
+    if (!this.hasChanges && !needsRewrite) return;
     this.#epochMs = epochMs;
     const entries = this.#records;
     this.#records = [];
@@ -251,7 +253,7 @@ export class Recorder {
       if (now < dueMs && !hasClockStepped) return;
     }
     this.#write(() => {
-      if (!isWritten || (journal.needsCompaction && !journal.beginCompaction)) {
+      if (needsRewrite || (journal.needsCompaction && !journal.beginCompaction)) {
         this.#copying = undefined;
         return journal.replace(this.#snapshot());
       }
@@ -273,10 +275,15 @@ export class Recorder {
   *#copyAll(): Generator<void> {
     for (const request of [...this.#options.requests()]) {
       // A second tombstone could erase a later request with the same ids, such as a retry by Terraform.
-      if (request.state !== "ended") yield this.change(request);
+      if (request.state === "ended") continue;
+      this.change(request);
+      yield;
     }
     for (const [table, rows] of this.#tables) {
-      for (const key of [...rows.keys()]) yield void this.#records.push({ table, key, value: rows.get(key) });
+      for (const key of [...rows.keys()]) {
+        this.#records.push({ table, key, value: rows.get(key) });
+        yield;
+      }
     }
   }
 
@@ -353,7 +360,8 @@ export class Recorder {
     if (!this.#isRecorded(request) || state === "admitting") return;
     if (!session) {
       const saved = { client, account, graceMs: 0, sinceMs: 0 };
-      this.#sessions.set(id, session = { saved, isSaved: false, endedId: 0 });
+      session = { saved, isSaved: false, endedId: 0 };
+      this.#sessions.set(id, session);
     }
     if (!session.isSaved) entries.push(...openingEntries(id, session));
     session.isSaved = request.isSaved = true;

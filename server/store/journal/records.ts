@@ -64,8 +64,10 @@ export interface Row {
 /** The table of the names' values. */
 export const VALUES_TABLE = "values";
 
+/** One change in a journal. */
 export type JournalRecord = Entry | Row;
 
+/** Whether a record describes a session or a request, rather than a row or a store's header. */
 export function isEntry(record: object): record is Entry {
   return Array.isArray(record);
 }

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { compatible } from "../../lock/mode.ts";
+import { compatible } from "../../../client/protocol/modes.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
 import {
   isEntry,
@@ -29,6 +29,7 @@ export class Replay {
   /** The rows of each table, by key. */
   readonly tables = new Map<string, Map<string, unknown>>();
 
+  /** Applies one record. A record without a value is a deletion. Requests of unknown sessions are ignored. */
   apply(record: JournalRecord): void {
     if (!isEntry(record)) {
       const rows = getOrCreate(this.tables, record.table, () => new Map());

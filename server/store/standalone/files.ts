@@ -4,6 +4,8 @@
  * @module
  */
 import { dirname } from "node:path";
+import { assert } from "../../runtime/assert.ts";
+import { writeAllSync } from "../../runtime/write_all.ts";
 import { decodeLines, encodeLine, encodeLines, JournalDamagedError } from "../journal/codec.ts";
 
 const CHUNK_BYTES = 2 ** 20;
@@ -25,11 +27,7 @@ export function readAt(file: Deno.FsFile, offset: number, length: number): Uint8
 /** Writes all of `bytes`, and returns their number. */
 export function writeAt(file: Deno.FsFile, offset: number, bytes: Uint8Array): number {
   file.seekSync(offset, Deno.SeekMode.Start);
-  return write(file, bytes);
-}
-
-function write(file: Deno.FsFile, bytes: Uint8Array): number {
-  for (let at = file.writeSync(bytes); at < bytes.length;) at += file.writeSync(bytes.subarray(at));
+  writeAllSync(file, bytes);
   return bytes.length;
 }
 
@@ -63,6 +61,7 @@ export function parseJson<T>(text: string): T | undefined {
 /** An append-only file of journal lines (`../journal/codec.ts`). */
 export class RecordFile<T extends object> implements Disposable {
   readonly #path: string;
+  readonly #open: typeof openFile;
   #file: Deno.FsFile | undefined;
   #bytes = 0;
   /** The file, if its position is known to be `#bytes`, which saves a seek per append. */
@@ -71,12 +70,13 @@ export class RecordFile<T extends object> implements Disposable {
   /** The file that a running compaction writes. */
   #next: { readonly file: Deno.FsFile; bytes: number } | undefined;
 
-  constructor(path: string) {
+  constructor(path: string, open: typeof openFile = openFile) {
     this.#path = path;
+    this.#open = open;
   }
 
   get #current(): Deno.FsFile {
-    return this.#file ??= openFile(this.#path);
+    return this.#file ??= this.#open(this.#path);
   }
 
   /**
@@ -84,8 +84,9 @@ export class RecordFile<T extends object> implements Disposable {
    * damaged line, or skips it if `onDamaged` is given.
    */
   *recover(onDamaged?: () => void): Generator<T> {
+    assert(this.#bytes === 0 && !this.#next, "a file is recovered before it is written");
     for (let length = CHUNK_BYTES;;) {
-      const start = this.#bytes;
+      const start: number = this.#bytes;
       const chunk = readAt(this.#current, start, length);
       for (const { records, end } of decodeLines(chunk)) {
         if (records) yield* records as readonly T[];
@@ -94,6 +95,7 @@ export class RecordFile<T extends object> implements Disposable {
         this.#bytes = start + end;
       }
       if (chunk.length < length) break;
+      // A single line may be longer than a chunk.
       if (this.#bytes === start) length *= 2;
     }
     this.#current.truncateSync(this.#bytes);
@@ -109,11 +111,13 @@ export class RecordFile<T extends object> implements Disposable {
     const file = this.#current;
     if (file !== this.#positioned) file.seekSync(this.#bytes, Deno.SeekMode.Start);
     this.#positioned = undefined;
-    this.#bytes += write(file, line);
+    writeAllSync(file, line);
+    this.#bytes += line.length;
     this.#positioned = file;
     if (this.#next) this.#next.bytes += writeAt(this.#next.file, this.#next.bytes, line);
   }
 
+  /** Makes the appended lines durable. */
   sync(): void {
     this.#current.syncDataSync();
   }
@@ -123,7 +127,7 @@ export class RecordFile<T extends object> implements Disposable {
     this.abortCompaction();
     // If this compaction fails, do not retry it at every append.
     this.#bytesMax = this.#bytes + COMPACTION_BYTES_MIN;
-    const next = this.#next = { file: openFile(`${this.#path}.new`), bytes: 0 };
+    const next = this.#next = { file: this.#open(`${this.#path}.new`), bytes: 0 };
     next.file.truncateSync();
     for (const line of encodeLines(records)) next.bytes += writeAt(next.file, next.bytes, line);
   }
@@ -140,10 +144,11 @@ export class RecordFile<T extends object> implements Disposable {
     Deno.renameSync(`${this.#path}.new`, this.#path);
     this.#bytes = bytes;
     this.#bytesMax = Math.max(COMPACTION_BYTES_MIN, 2 * bytes);
-    this.#file = openFile(this.#path);
+    this.#file = this.#open(this.#path);
     syncDirectory(dirname(this.#path));
   }
 
+  /** Deletes the new file of the running compaction, if there is one. */
   abortCompaction(): void {
     if (!this.#next) return;
     this.#next.file.close();

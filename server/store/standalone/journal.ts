@@ -16,6 +16,7 @@
  * @module
  */
 import { graceMsOf } from "../../lock/request.ts";
+import { assert } from "../../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../../runtime/clock.ts";
 import { isEntry, type JournalRecord, type JournalSink, type SavedLock } from "../journal/records.ts";
 import { Replay } from "../journal/replay.ts";
@@ -47,6 +48,7 @@ interface Timestamp {
   readonly wallMs: number;
 }
 
+/** A record in the `sessions` file. */
 export type StandaloneRecord = JournalRecord | Timestamp;
 
 /** Replays a journal file. Returns the state, and the last timestamp unless the file is empty. */
@@ -109,8 +111,9 @@ export class Journal implements JournalSink {
     // The uptime does not shorten the pause, because the disk may have moved to another host.
     this.#pauseMs = Math.max(pauseMs, downMs === undefined ? unsyncedMs : 0);
     this.#isVoid = isVoid;
+    if (this.#pauseMs === 0) return;
     // A lock whose changes were not synced may have passed to another holder in the lines that were lost.
-    for (const lock of this.#pauseMs > 0 ? [...replay.requests()] : []) {
+    for (const lock of [...replay.requests()]) {
       if (graceMsOfSaved(lock) <= UNSYNCED_GRACE_MS_MAX) replay.apply([lock.id, lock.lock]);
     }
   }
@@ -127,6 +130,7 @@ export class Journal implements JournalSink {
       "because a power failure or disk error may have left locks unrecorded.";
   }
 
+  /** Ends the recovery pause, and records that the next daemon need not repeat it. */
   endPause(): void {
     this.#pauseMs = 0;
     this.#writeStatus();
@@ -207,13 +211,16 @@ export class Journal implements JournalSink {
   }
 
   #writeStatus(unsyncedMs = Math.min(this.#graceMs, UNSYNCED_GRACE_MS_MAX)): void {
-    const [old, isVoid] = [this.#written, this.#isVoid];
+    const old = this.#written;
+    const isVoid = this.#isVoid;
     const pauseMs = Math.max(this.#pauseMs, isVoid ? this.#graceMs : 0);
     if (old?.unsyncedMs === unsyncedMs && old.pauseMs === pauseMs && old.isVoid === isVoid) return;
     const { owner, onBroken } = this.#options;
     const status = { unsyncedMs, pauseMs, isVoid };
+    const bytes = new TextEncoder().encode(JSON.stringify(status).padEnd(STATUS_BYTES));
+    assert(bytes.length === STATUS_BYTES, "a status overwrites exactly the previous one");
     try {
-      writeAt(owner, 0, new TextEncoder().encode(JSON.stringify(status).padEnd(STATUS_BYTES)));
+      writeAt(owner, 0, bytes);
       owner.syncDataSync();
       this.#written = status;
     } catch (error) {

@@ -6,29 +6,29 @@
  * @module
  */
 import { VALUE_BYTES_MAX } from "../../../client/protocol/limits.ts";
-import type { Mode } from "../../../client/protocol/modes.ts";
+import { type Mode, MODE_BIT } from "../../../client/protocol/modes.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { minimumHoldEndMs } from "../../lock/minimum_hold.ts";
-import { MODE_BIT, union } from "../../lock/mode.ts";
+import { union } from "../../lock/mode.ts";
 import type { Log } from "../../runtime/log.ts";
 import { graceOf, markNumber, readMark, runOf } from "../directory/grace_marks.ts";
 import { Recovery } from "../directory/recovery.ts";
 import { TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
-import { SharingError } from "../directory/ledger.ts";
-import { PRIVATE_DIRECTORY } from "../directory/lock_files.ts";
+import { SharingError } from "../format/ledger.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
 import { lockFileName, SUFFIX } from "../file_names.ts";
 import { formatValueBlock, parseValueBlock, VALUE_AT } from "../directory/notes.ts";
 import {
+  cellAt,
   hasValue,
   HEAD_BYTES,
   LINE_BYTES,
-  MARK_SLOTS,
+  MARK_CELLS,
   type Origin,
   readNumber,
   readOrigin,
-  slotAt,
   writeLine,
-} from "../directory/record.ts";
+} from "../format/record.ts";
 import type { JournalRecord, SavedLock } from "../journal/records.ts";
 import type { StoredValue } from "../values.ts";
 import { ifExists, openFile, readAt, RecordFile, syncDirectory, writeAt } from "./files.ts";
@@ -67,9 +67,9 @@ export function importLockFiles(directory: string, values: ValueFile): Map<strin
     if (readNumber(bytes, 0, "T") < 0) continue;
     const value = hasValue(readOrigin(bytes, 0)) && parseValueBlock(bytes.subarray(VALUE_AT));
     if (value) values.import(fileName, { text: value.text, isReleased: value.state === "V" });
-    for (let slot = 0; slot < MARK_SLOTS; slot++) {
-      const mark = readMark(bytes, slot);
-      if (!mark || finished.has(`${slot}-${runOf(mark)}`)) continue;
+    for (let cell = 0; cell < MARK_CELLS; cell++) {
+      const mark = readMark(bytes, cell);
+      if (!mark || finished.has(`${cell}-${runOf(mark)}`)) continue;
       reserve(reserved, fileName, { mode: mark.mode, graceMs: graceOf(mark) });
     }
     imported.push(fileName);
@@ -171,10 +171,10 @@ function writeLockFile(
   // The number is below the ledger's floor, so the first grant replaces it.
   writeLine(head, 0, { letter: "T", number: 0, mode: "NL", origin });
   if (reservation) {
-    let slot = 0;
-    while (slot < MARK_SLOTS - 1 && readMark(head, slot)) slot++;
-    const number = markNumber(reservation.graceMs, Recovery.newRun(calls, directory, slot), 0);
-    writeLine(head, slotAt(slot), { letter: "G", number, mode: reservation.mode, origin: "d" });
+    let cell = 0;
+    while (cell < MARK_CELLS - 1 && readMark(head, cell)) cell++;
+    const number = markNumber(reservation.graceMs, Recovery.newRun(calls, directory, cell), 0);
+    writeLine(head, cellAt(cell), { letter: "G", number, mode: reservation.mode, origin: "d" });
   }
   writeAt(file, 0, head);
   if (value) writeAt(file, VALUE_AT, formatValueBlock(value.text, value.isReleased ? "V" : "I"));

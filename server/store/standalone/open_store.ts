@@ -4,13 +4,13 @@
  * @module
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
-import type { Mode } from "../../../client/protocol/modes.ts";
-import { compatible } from "../../lock/mode.ts";
+import { compatible, type Mode } from "../../../client/protocol/modes.ts";
+import { assert } from "../../runtime/assert.ts";
 import { Deadlines, type Task, type Timed } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
 import { type ExternalLocks, NO_EXTERNAL_LOCKS } from "../arbiter.ts";
 import { lockFileName, lockNameOf } from "../file_names.ts";
-import { SECRET_BYTES } from "../directory/secret.ts";
+import { SECRET_BYTES } from "../format/private_directory.ts";
 import type { JournalRecord } from "../journal/records.ts";
 import type { Replay } from "../journal/replay.ts";
 import { MemoryStore, type MemoryStoreOptions, type Persistence } from "../memory_store.ts";
@@ -30,12 +30,15 @@ export interface OpenStandaloneOptions
   /** The directory. Its private subdirectory must exist. */
   readonly directory: string;
   readonly log: Log;
+  /** Opens the journal and the value file. Tests replace it to inject faults. Default: {@link openFile}. */
+  readonly openRecordFile?: typeof openFile | undefined;
 }
 
 /** Opens the store. Throws a LedgerError, a SharingError, a JournalDamagedError or an OS error. */
 export function openStandaloneStore(options: OpenStandaloneOptions): MemoryStore {
   const retry: Retry = (name, now) => {
-    for (const each of name === undefined ? [...store.resources.keys()] : [name]) store.retry(each, now);
+    const names = name === undefined ? [...store.resources.keys()] : [name];
+    for (const each of names) store.retry(each, now);
   };
   const persistence = new DirectoryPersistence(options, retry, () => store.lockCount > 0);
   const store: MemoryStore = new MemoryStore({ ...options, persistence });
@@ -70,23 +73,25 @@ class DirectoryPersistence implements Persistence {
   readonly #resources: DisposableStack;
 
   constructor(options: OpenStandaloneOptions, retry: Retry, hasLocks: () => boolean) {
-    const { directory, clock, timers, log } = options;
+    const { directory, clock, timers, log, openRecordFile } = options;
     using opening = new DisposableStack();
     const owner = opening.use(ownDirectory(directory));
     const ledgerPath = pathOf(directory, "ledger");
     const ledger = opening.use(openFile(ledgerPath));
     this.log = log;
     this.#tokens = new TokenCounter(ledger, readFloor(ledger, ledgerPath, clock.wallMs()));
-    this.values = new ValueFile(opening.use(new RecordFile<JournalRecord>(pathOf(directory, "values"))), log);
+    const values = opening.use(new RecordFile<JournalRecord>(pathOf(directory, "values"), openRecordFile));
+    this.values = new ValueFile(values, log);
     this.#reserved = importLockFiles(directory, this.values);
-    const file = opening.use(new RecordFile<StandaloneRecord>(pathOf(directory, "sessions")));
+    const file = opening.use(new RecordFile<StandaloneRecord>(pathOf(directory, "sessions"), openRecordFile));
     this.journal = new Journal({ ...options, file, owner });
-    ({ recovered: this.recovered, epochMs: this.epochMs } = this.journal);
+    this.recovered = this.journal.recovered;
+    this.epochMs = this.journal.epochMs;
     this.#onBroken = options.onBroken;
     const tasks = [
       this.#watchOwner(owner, options),
-      this.#awaitMarks(options, retry),
-      this.#pause(options, retry),
+      this.#expireReservations(options, retry),
+      this.#schedulePauseEnd(options, retry),
       this.#recordTime(options, hasLocks),
     ];
     opening.defer(() => tasks.forEach((task) => timers.set(task, Infinity)));
@@ -95,7 +100,8 @@ class DirectoryPersistence implements Persistence {
 
   /** Stops the daemon if its directory disappears, because a second daemon could then start at that path. */
   #watchOwner(owner: Deno.FsFile, { directory, clock, timers, onBroken }: OpenStandaloneOptions): Task {
-    const [path, { ino }] = [pathOf(directory, "owner"), owner.statSync()];
+    const path = pathOf(directory, "owner");
+    const { ino } = owner.statSync();
     const run = (now: number) => {
       if (ifExists(() => Deno.statSync(path))?.ino === ino) timers.set(task, now + OWNER_CHECK_MS);
       else onBroken(new Error(`${path} was deleted or moved while in use. Restart the server.`));
@@ -115,8 +121,10 @@ class DirectoryPersistence implements Persistence {
     return task;
   }
 
-  #awaitMarks({ directory, clock, timers }: OpenStandaloneOptions, retry: Retry): Task {
+  /** Frees each name that the directory store left reserved, once its grace period has passed. */
+  #expireReservations({ directory, clock, timers }: OpenStandaloneOptions, retry: Retry): Task {
     const deadlines = new Deadlines<Timed & { readonly fileName: string }>(timers, ({ fileName }, now) => {
+      assert(this.#reserved.has(fileName), "a reservation expires once");
       this.#reserved.delete(fileName);
       this.#orWarn(() => removeLockFile(`${directory}/${fileName}`));
       retry(lockNameOf(fileName), now);
@@ -127,7 +135,7 @@ class DirectoryPersistence implements Persistence {
     return deadlines;
   }
 
-  #pause({ clock, timers, log }: OpenStandaloneOptions, retry: Retry): Task {
+  #schedulePauseEnd({ clock, timers, log }: OpenStandaloneOptions, retry: Retry): Task {
     const run = (now: number) => {
       this.journal.endPause();
       retry(undefined, now);
@@ -179,7 +187,9 @@ class DirectoryPersistence implements Persistence {
 
   blocks(name: string, mode: Mode): boolean {
     if (this.journal.pauseMs > 0) return true;
-    return this.#reserved.size > 0 && !compatible(this.#reserved.get(lockFileName(name))?.mode ?? "NL", mode);
+    if (this.#reserved.size === 0) return false;
+    const reservation = this.#reserved.get(lockFileName(name));
+    return reservation !== undefined && !compatible(reservation.mode, mode);
   }
 
   locksOn(name: string): ExternalLocks {

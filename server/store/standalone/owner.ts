@@ -6,8 +6,8 @@
  * @module
  */
 import type { FileCalls } from "../../../ffi/file_calls.ts";
-import { SharingError } from "../directory/ledger.ts";
-import { PRIVATE_DIRECTORY } from "../directory/lock_files.ts";
+import { SharingError } from "../format/ledger.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
 import { openFile } from "./files.ts";
 
 /** Returns the path of one of the files of a standalone directory. */

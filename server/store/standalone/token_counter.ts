@@ -4,8 +4,9 @@
  *
  * @module
  */
-import { floorOf, LedgerError, LIMIT_STEP, LIMITS_AT, TOKEN_MAX } from "../directory/ledger.ts";
-import { LINE_BYTES, readNumber, writeLine } from "../directory/record.ts";
+import { assert } from "../../runtime/assert.ts";
+import { floorOf, LedgerError, LIMIT_STEP, LIMITS_AT, TOKEN_MAX } from "../format/ledger.ts";
+import { LINE_BYTES, readNumber, writeLine } from "../format/record.ts";
 import { readAt, writeAt } from "./files.ts";
 
 /** Returns a number that no token of the directory has exceeded. Throws a LedgerError if that is unknown. */
@@ -34,14 +35,17 @@ function readLimits(ledger: Deno.FsFile): number[] {
 export class TokenCounter {
   readonly #ledger: Deno.FsFile;
   #token: number;
+  /** The highest token that the ledger on disk allows. */
   #limit = 0;
 
   constructor(ledger: Deno.FsFile, floor: number) {
+    assert(Number.isSafeInteger(floor) && floor >= 0, "the token floor is a non-negative integer");
     this.#ledger = ledger;
     this.#token = floor;
     this.#reserve();
   }
 
+  /** Returns a token above all earlier ones. */
   next(): number {
     if (this.#token >= this.#limit) this.#reserve();
     return ++this.#token;
@@ -55,6 +59,7 @@ export class TokenCounter {
   }
 
   #reserve(): void {
+    assert(this.#token >= this.#limit, "a block is reserved only when the previous one is used up");
     if (this.#token > TOKEN_MAX) throw new LedgerError(`Fencing tokens are exhausted at ${this.#token}.`);
     writeLimit(this.#ledger, this.#token + LIMIT_STEP);
     this.#limit = this.#token + LIMIT_STEP;

@@ -83,7 +83,7 @@ export class Stage implements AsyncDisposable {
 
   async cluster(): Promise<{ active: DaemonProcess; standby: DaemonProcess }> {
     const etcd = this.#resources.use(await EtcdCluster.start({ members: 1 }));
-    const start = () => this.server(unusedPorts(), ["--etcd", etcd.urls, "--etcd-lease", "3s"]);
+    const start = () => this.server(unusedPorts(), ["--etcd", etcd.urls, "--cluster-validity", "3s"]);
     return { active: await start(), standby: await start() };
   }
 

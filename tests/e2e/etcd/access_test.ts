@@ -8,6 +8,7 @@ import { type Client, connect } from "../../../client/mod.ts";
 import { runDoctor } from "../../../server/cli/doctor.ts";
 import { EtcdFault, put } from "../../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
+import { hasOpenssl } from "../../support/certificates.ts";
 import { startCommand } from "../../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
@@ -15,18 +16,8 @@ import { etcdctl, NO_ETCDCTL } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 
-const NO_OPENSSL = missing("openssl", "version");
+const NO_OPENSSL = !hasOpenssl();
 const WRITE = { when: [], then: [put("distrilock/k", Uint8Array.of(1))], otherwise: [] };
-
-function missing(program: string, ...args: string[]): boolean {
-  try {
-    return !new Deno.Command(program, { args, stdout: "null", stderr: "null" }).outputSync().success;
-  } catch (error) {
-    if (!(error instanceof Deno.errors.NotFound)) throw error;
-    console.error(`skipped: tests with certificates: ${program} is not installed`);
-    return true;
-  }
-}
 
 function openssl(directory: string, line: string): void {
   const { success, stderr } = new Deno.Command("openssl", { args: line.split(" "), cwd: directory })
@@ -154,8 +145,9 @@ Deno.test({
     const { cluster, flags } = await startSecured(path);
     await using _cluster = cluster;
     await using daemon = await startDaemonProcess(path, flags.slice(0, 4));
-    const says = () => daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key$/.test(`${finding}`));
-    await eventually("it names the flags", says, 30_000);
+    const hasLoggedFlags = () =>
+      daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key$/.test(`${finding}`));
+    await eventually("the log names the missing flags", hasLoggedFlags, 30_000);
   },
 });
 
@@ -200,7 +192,7 @@ Deno.test({
           "off",
           ...flags,
         ]);
-        equal((await within("the daemon ends", daemon.status)).code, 69);
+        equal((await within("the daemon exits", daemon.status)).code, 69);
         match(daemon.errors, reason);
       }
     }
@@ -275,12 +267,12 @@ Deno.test({
     equal(await idle.isFull().finally(() => idle.close()), false);
     equal((await calls.transact(WRITE)).succeeded, true);
     calls.close();
-    const stranger = login(cluster, "other");
+    const unauthorized = login(cluster, "other");
     await rejects(
-      stranger.transact(WRITE),
+      unauthorized.transact(WRITE),
       (error) => error instanceof EtcdFault && error.reason === "denied",
     );
-    stranger.close();
+    unauthorized.close();
     using directory = temporaryDirectory();
     const file = `${directory.path}/password`;
     Deno.writeTextFileSync(file, "other-secret\n");
@@ -300,16 +292,16 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
     await enableUsers(cluster);
     await using daemon = await startAs(cluster, directory.path, "distrilock");
-    const ask = async (path: string, init?: RequestInit) => {
+    const request = async (path: string, init?: RequestInit) => {
       const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`, init);
       return `${response.status} ${await response.text()}`;
     };
     const acquire = (wait: number) => {
       const body = JSON.stringify({ name: "x", mode: "PR", ttl: 60_000, wait });
-      return ask("/v1/locks", { method: "POST", headers: { "content-type": "application/json" }, body });
+      return request("/v1/locks", { method: "POST", headers: { "content-type": "application/json" }, body });
     };
     const readiness = (status: string) =>
-      eventually(`/readyz says ${status}`, async () => (await ask("/readyz")).startsWith(status));
+      eventually(`/readyz returns ${status}`, async () => (await request("/readyz")).startsWith(status));
     const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
     const change = (what: string, body: object) => () => callAuthApi(cluster, `user/${what}`, body, token);
     const password = (password: string) => change("changepw", { name, password });
@@ -318,8 +310,8 @@ Deno.test({
       [password("changed"), password("distrilock-secret"), /^503 .*credentials/],
     ] as const;
     match(await acquire(10_000), /^201/);
-    for (const [take, undo, reason] of cases) {
-      await take();
+    for (const [revoke, undo, reason] of cases) {
+      await revoke();
       match(await acquire(0), /^503/);
       await readiness("503");
       await eventually("the error names the cause", async () => reason.test(await acquire(0)), 20_000);
@@ -347,7 +339,7 @@ Deno.test({
     const { token } = await callAuthApi(cluster, "authenticate", { name: "root", password: "root-secret" });
     await callAuthApi(cluster, "user/revoke", { name: "distrilock", role: "locks" }, token);
     await eventually(
-      "it logs why",
+      "the daemon logs the denial",
       () => refused.log.some(({ error }) => /permission denied/.test(`${error}`)),
     );
     await using other = await connect(urls.slice(1));

@@ -16,23 +16,24 @@ import {
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { FakeEtcd } from "../../support/fake_etcd.ts";
-import { overTcp } from "../../support/hostile_input.ts";
+import { sendOverTcp } from "../../support/hostile_input.ts";
 import { Relay } from "../../support/relay.ts";
 
 Deno.test({
-  name: "[P-18] a command without a grace period keeps running on a healthy cluster, even with short leases",
+  name:
+    "[P-18] a command without a grace period keeps running on a healthy cluster, even with a short validity period",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, [
       ...["--etcd", cluster.urls],
-      ...["--etcd-lease", "4s"],
+      ...["--cluster-validity", "4s"],
     ]);
-    // Longer than two leases.
+    // Longer than two validity periods.
     const args = ["lock", "job", "--grace", "0", "--kill-after", "2s", "--", "sleep", "9"];
     await using command = startCommand(daemon.url, args);
-    const { code } = await within("the command ends", command.status, 30_000);
+    const { code } = await within("the command exits", command.status, 30_000);
     equal(code, 0, command.errors);
   },
 });
@@ -59,7 +60,7 @@ Deno.test({
     deepEqual(started.map(({ errors }) => errors.match(/Still trying\.\n/g)?.length ?? 0), [1, 1, 0, 1]);
     member!.signal("SIGCONT");
     for (const command of started) {
-      const { code } = await within("the command ends", command.status, 30_000);
+      const { code } = await within("the command exits", command.status, 30_000);
       equal(code, 0, command.errors);
     }
   },
@@ -95,13 +96,13 @@ Deno.test({
     await using one = await start();
     await using other = await start();
     await using command = startCommand(`${one.url},${other.url}`, ["lock", "job", "--", "cat"]);
-    await eventually("the command has asked both daemons", async () => {
+    await eventually("the command has queried both daemons", async () => {
       const samples = await scrape(one.httpPort);
       return samples.get("distrilock_sessions_opened_total") === 3 &&
         samples.get('distrilock_sessions{transport="tcp",state="connected"}') === 1;
     });
     await command.feed("");
-    const { code } = await within("the command ends", command.status);
+    const { code } = await within("the command exits", command.status);
     deepEqual([code, command.errors], [0, ""]);
   },
 });
@@ -114,23 +115,25 @@ Deno.test({
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
     const piped = async (...lines: string[]) => {
-      const text = await overTcp(daemon, [new TextEncoder().encode(`${lines.join("\n")}\n`)]);
+      const text = await sendOverTcp(daemon, [new TextEncoder().encode(`${lines.join("\n")}\n`)]);
       return text.trimEnd().split("\n");
     };
-    const answered = async (...requests: object[]) => {
+    const succeededIds = async (...requests: object[]) => {
       const all = [{ op: "hello", version: 1 }, ...requests];
       const responses = await piped(...all.map((request, at) => JSON.stringify({ id: at + 1, ...request })));
-      return responses.map((answer) => JSON.parse(answer)).filter((answer) => answer.ok).map(({ id }) => id);
+      return responses.map((response) => JSON.parse(response)).filter((response) => response.ok).map((
+        { id },
+      ) => id);
     };
     const isFree = async (name: string) =>
       (await runCommand(daemon.url, ["lock", name, "--", "true"])).code === 0;
     ok(await isFree("x"));
     const [who, acquire] = [{ op: "who", name: "x" }, { op: "acquire", name: "x" }];
-    deepEqual(await answered(who), [1, 2]);
-    deepEqual(await answered(who, { op: "bye" }), [1, 2, 3]);
-    deepEqual(await answered(acquire, { op: "release", lock: 2 }), [1, 2, 3]);
-    deepEqual(await answered(acquire, { op: "bye" }), [1, 2, 3]);
-    deepEqual(await answered(acquire), [1, 2]);
+    deepEqual(await succeededIds(who), [1, 2]);
+    deepEqual(await succeededIds(who, { op: "bye" }), [1, 2, 3]);
+    deepEqual(await succeededIds(acquire, { op: "release", lock: 2 }), [1, 2, 3]);
+    deepEqual(await succeededIds(acquire, { op: "bye" }), [1, 2, 3]);
+    deepEqual(await succeededIds(acquire), [1, 2]);
     match((await piped("TRY y 60000 n1")).join(), /^GIVE n1 \d+$/);
     ok(await isFree("x") && await isFree("y"));
   },
@@ -146,11 +149,11 @@ Deno.test("a command that exits while its daemon is unresponsive releases at ano
   // With this grace period, an unresponsive daemon is detected after 12 to 16 s.
   const args = ["lock", "job", "--grace", "36s", "--", "sh", "-c", "echo runs; cat"];
   await using command = startCommand(servers, args);
-  await eventually("it runs", () => command.output === "runs\n");
+  await eventually("the command is running", () => command.output === "runs\n");
   relay.freeze();
   relay.mute();
   await command.feed("");
-  equal((await within("the command ends", command.status, 30_000)).code, 0);
+  equal((await within("the command exits", command.status, 30_000)).code, 0);
   equal((await client.who("job")).heldCount, 0, command.errors);
 });
 

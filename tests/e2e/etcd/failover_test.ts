@@ -13,7 +13,7 @@ import { eventually, within } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../../support/raw_web_socket.ts";
 
-const FLAGS = ["--etcd-lease", "3s", "--heartbeat", "1s"];
+const FLAGS = ["--cluster-validity", "3s", "--heartbeat", "1s"];
 
 Deno.test({
   name: "[smoke:etcd] [P-15] a client fails over with its locks and waits when its daemon is killed",
@@ -27,26 +27,26 @@ Deno.test({
     await using mover = await connect([one.url, two.url], { name: "mover", grace: 8_000 });
     await using other = await connect(two.url, { name: "other" });
     const held = await mover.acquire("held");
-    const blocker = await other.acquire("wanted");
-    const expected = mover.acquire("wanted");
+    const blocker = await other.acquire("contended");
+    const waiting = mover.acquire("contended");
     const work = await other.acquire("work");
     await startJob(work, { schedule: "@yearly" }, performance.now());
     // This request is granted while no daemon serves the session, when the job is no longer due.
     const workAgain = mover.once("work", { schedule: "@yearly" }, () => {});
-    await eventually("it waits", async () => (await other.who("work")).waitingCount === 1);
+    await eventually("the request is queued", async () => (await other.who("work")).waitingCount === 1);
     let lost = false;
     held.signal.addEventListener("abort", () => lost = true);
     one.kill("SIGKILL");
     await finishJob(work, { outcome: "succeeded" });
     await work.release();
     await blocker.release();
-    const got = await within("the wait is granted at the other daemon", expected);
-    equal((await within("the work is not due", workAgain)).ran, false);
+    const granted = await within("the wait is granted at the other daemon", waiting);
+    equal((await within("the queued job settles", workAgain)).ran, false);
     equal(lost, false);
-    equal(await other.tryAcquire("held"), null, "nobody else got it meanwhile");
+    equal(await other.tryAcquire("held"), null, "the lock is still held after the failover");
     await held.release();
     ok(await other.tryAcquire("held"));
-    await got.release();
+    await granted.release();
   },
 });
 
@@ -64,11 +64,11 @@ Deno.test({
     await other.acquire("other");
     before.kill("SIGTERM");
     for await (const { type } of other.status()) if (type === "draining") break;
-    ok(await client.tryAcquire("more"), "it goes on until the daemon ends");
-    await within("the daemon ends", before.status);
+    ok(await client.tryAcquire("more"), "a session with a grace period is served during the drain");
+    await within("the daemon exits", before.status);
     const address = `--address=127.0.0.1:${before.tcpPort}`;
     await using _after = await startDaemonProcess(directory.path, [...flags, address]);
-    ok(await within("the client is back", held.verify()));
+    ok(await within("the client resumes its session", held.verify()));
   },
 });
 
@@ -96,9 +96,9 @@ Deno.test({
 
 Deno.test({
   name: "[I-18] a lock with a maximum hold and a wait fail over to a daemon in another time namespace",
-  ignore: NO_ETCD !== undefined,
+  // Only root can create a time namespace.
+  ignore: NO_ETCD !== undefined || Deno.uid() !== 0,
   async fn() {
-    if (Deno.uid() !== 0) return console.log("not tried: only root can make a time namespace");
     await using cluster = await EtcdCluster.start({ members: 1 });
     using directory = temporaryDirectory();
     // See time_namespaces(7).
@@ -110,14 +110,14 @@ Deno.test({
     await using mover = await connect([one.url, two.url], { grace: 8_000 });
     await using other = await connect(two.url);
     const held = await mover.acquire("held", { maxHold: 3_600_000 });
-    const blocker = await other.acquire("wanted");
-    const expected = mover.acquire("wanted", { wait: 3_600_000 });
-    await eventually("it waits", async () => (await other.who("wanted")).waitingCount === 1);
+    const blocker = await other.acquire("contended");
+    const waiting = mover.acquire("contended", { wait: 3_600_000 });
+    await eventually("the request is queued", async () => (await other.who("contended")).waitingCount === 1);
     one.kill("SIGKILL");
-    await eventually("it moved", async () => await held.verify());
+    await eventually("the session fails over", async () => await held.verify());
     equal(await other.tryAcquire("held"), null);
     await blocker.release();
-    ok((await within("the wait is granted", expected)).held);
+    ok((await within("the wait is granted", waiting)).held);
   },
 });
 
@@ -195,7 +195,7 @@ Deno.test({
     const { messages } = await within("the WebSocket ends", original.receiveAll());
     match(messages.join(), /"Result":4,"Reason":"STORE_UNAVAILABLE: .*etcd is not responding/);
     match(
-      await within("the text lines end", new Response(text.readable).text()),
+      await within("the text connection closes", new Response(text.readable).text()),
       /^ERR \S+ STORE_UNAVAILABLE/,
     );
   },

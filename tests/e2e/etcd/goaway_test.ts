@@ -1,7 +1,7 @@
 import { deepEqual } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 
-const PROGRAM = fileURLToPath(new URL("../../support/farewell_program.ts", import.meta.url));
+const PROGRAM = fileURLToPath(new URL("../../support/goaway_program.ts", import.meta.url));
 /** The runtime crash occurs in only one of three attempts, so repeat the scenario. */
 const TIMES = 12;
 

@@ -62,7 +62,7 @@ Deno.test({
     match(await untilCheckExits(urls, 0), /^tolerates +1 more failure$/m);
 
     await using client = await connect(cluster.urls);
-    await moveSingleServer({ client, run: (words) => runCommand(urls, words) });
+    await moveSingleServer({ client, run: (args) => runCommand(urls, args) });
   },
 });
 

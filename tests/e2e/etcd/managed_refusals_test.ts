@@ -19,9 +19,9 @@ const ADDRESS = "127.77.1.1";
 const PORTLESS = ["--address", "127.0.0.1:0", "--http-address", "off"];
 
 /** Runs a daemon until it exits, and returns its exit code and final message. */
-async function fail(flags: readonly string[], environment: Readonly<Record<string, string>> = {}) {
+async function runUntilExit(flags: readonly string[], environment: Readonly<Record<string, string>> = {}) {
   await using daemon = startCommand("", ["serve", ...PORTLESS, ...flags], { environment });
-  const { code } = await within("the daemon ends", daemon.status, LONG_MS);
+  const { code } = await within("the daemon exits", daemon.status, LONG_MS);
   return [code, daemon.errors.trimEnd().split("\n").at(-1)];
 }
 
@@ -33,19 +33,19 @@ function writeEtcd(directory: string, version: string): string {
 }
 
 Deno.test("a daemon without a usable etcd binary reports it and exits with 69", async () => {
-  using place = temporaryDirectory();
-  const flags = ["--etcd-managed", "127.0.0.1:1", "--bootstrap", "--etcd-data", `${place.path}/data`];
-  deepEqual(await fail(flags, { PATH: place.path }), [
+  using scratch = temporaryDirectory();
+  const flags = ["--etcd-managed", "127.0.0.1:1", "--bootstrap", "--etcd-data", `${scratch.path}/data`];
+  deepEqual(await runUntilExit(flags, { PATH: scratch.path }), [
     69,
     "distrilock: Cannot run etcd: it was not found in PATH. Install it (on Debian: apt-get install etcd-server).",
   ]);
-  const old = writeEtcd(place.path, "etcd Version: 3.3.11");
-  deepEqual(await fail(flags, { PATH: `${old}:/usr/bin:/bin` }), [
+  const old = writeEtcd(scratch.path, "etcd Version: 3.3.11");
+  deepEqual(await runUntilExit(flags, { PATH: `${old}:/usr/bin:/bin` }), [
     69,
     "distrilock: Cannot run etcd: found version 3.3.11. Install etcd 3.4 or later.",
   ]);
-  const strange = writeEtcd(place.path, "hello");
-  deepEqual(await fail(flags, { PATH: `${strange}:/usr/bin:/bin` }), [
+  const strange = writeEtcd(scratch.path, "hello");
+  deepEqual(await runUntilExit(flags, { PATH: `${strange}:/usr/bin:/bin` }), [
     69,
     "distrilock: Cannot run etcd: `etcd --version` printed no version. Install etcd 3.4 or later.",
   ]);
@@ -55,13 +55,13 @@ Deno.test({
   name: "a daemon whose member cannot start reports why and exits with 69",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    const data = `${place.path}/data`;
+    using scratch = temporaryDirectory();
+    const data = `${scratch.path}/data`;
     const listener = Deno.listen({ hostname: ADDRESS, port: 0 });
     const { port } = listener.addr as Deno.NetAddr;
     const flags = ["--etcd-managed", `${ADDRESS}:${port}`, "--etcd-data", data];
     for (const taken of [port, port - 1]) {
-      const [code, message] = await fail([
+      const [code, message] = await runUntilExit([
         ...["--etcd-managed", `${ADDRESS}:${taken}`, "--etcd-data", data],
         "--bootstrap",
       ]);
@@ -70,13 +70,13 @@ Deno.test({
       match(String(message), new RegExp(`^distrilock: Cannot run etcd: ${where}`));
     }
     listener.close();
-    deepEqual(await fail(flags), [
+    deepEqual(await runUntilExit(flags), [
       69,
       `distrilock: Cannot run etcd: there is no data in ${
         JSON.stringify(data)
       }. Pass --bootstrap to create a new cluster.`,
     ]);
-    const [envCode, envMessage] = await fail([...flags, "--bootstrap"], { ETCD_NAME: "x" });
+    const [envCode, envMessage] = await runUntilExit([...flags, "--bootstrap"], { ETCD_NAME: "x" });
     equal(envCode, 69);
     match(String(envMessage), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
   },
@@ -86,11 +86,19 @@ Deno.test({
   name: "a daemon refuses to run a member that would trust a whole CA bundle",
   ignore: ignore || !hasOpenssl(),
   async fn() {
-    using place = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(place.path, "member");
+    using scratch = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(scratch.path, "member");
     Deno.writeTextFileSync(ca, Deno.readTextFileSync(ca).repeat(100));
-    const flags = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${place.path}/data`, "--bootstrap"];
-    const [code, message] = await fail([...flags, "--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key]);
+    const flags = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${scratch.path}/data`, "--bootstrap"];
+    const [code, message] = await runUntilExit([
+      ...flags,
+      "--etcd-ca",
+      ca,
+      "--etcd-cert",
+      cert,
+      "--etcd-key",
+      key,
+    ]);
     equal(code, 69);
     match(String(message), /--etcd-ca contains 100 CAs, .* Use a CA dedicated to this cluster/);
   },
@@ -100,15 +108,15 @@ Deno.test({
   name: "a daemon refuses to start with a server-only certificate for etcd",
   ignore: ignore || !hasOpenssl(),
   async fn() {
-    using place = temporaryDirectory();
-    const files = makeCertificates(place.path, "member");
+    using scratch = temporaryDirectory();
+    const files = makeCertificates(scratch.path, "member");
     const failure = async (usage: string, ...flags: string[]) => {
-      const cert = selfSigned(place.path, files, `extendedKeyUsage=${usage}`);
+      const cert = selfSigned(scratch.path, files, `extendedKeyUsage=${usage}`);
       return String(
-        await fail([...flags, "--etcd-ca", files.ca, "--etcd-cert", cert, "--etcd-key", files.key]),
+        await runUntilExit([...flags, "--etcd-ca", files.ca, "--etcd-cert", cert, "--etcd-key", files.key]),
       );
     };
-    const managed = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${place.path}/data`];
+    const managed = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${scratch.path}/data`];
     for (const flags of [managed, ["--etcd", `https://${ADDRESS}:2379`]]) {
       match(await failure("serverAuth", ...flags), /not a client certificate: .* must include clientAuth/);
     }
@@ -122,8 +130,8 @@ Deno.test({
   name: "a one-host cluster grows despite a failed first join, and is inaccessible to web pages",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     const [{ directory, self, tcpPort }, second] = cluster.hosts as [ManagedHost, ManagedHost];
     await using first = new ManagedHost(`${directory}-alone`, self, tcpPort, ["--etcd-managed", self]);
     await first.start("--bootstrap");
@@ -135,14 +143,14 @@ Deno.test({
     await response.body?.cancel();
     equal(response.status, 404);
     const flags = ["--etcd-managed", cluster.members, "--etcd-self", second.self];
-    const [code, message] = await fail([...flags, "--etcd-data", `${second.directory}/data`], {
+    const [code, message] = await runUntilExit([...flags, "--etcd-data", `${second.directory}/data`], {
       ETCD_NAME: "x",
     });
     equal(code, 69);
     match(String(message), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
     await second.start();
     await using client = await connect(second.url);
-    equal((await within("a lock", client.acquire("a"), LONG_MS)).guarantee, "quorum");
+    equal((await within("a lock is granted", client.acquire("a"), LONG_MS)).guarantee, "quorum");
   },
 });
 
@@ -150,10 +158,10 @@ Deno.test({
   name: "daemons with different host lists do not bootstrap a cluster",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second, third] = cluster.hosts.map(({ self }) => self);
-    const waiting = ["--bootstrap", "--etcd-self", first!, "--etcd-data", `${place.path}/one`];
+    const waiting = ["--bootstrap", "--etcd-self", first!, "--etcd-data", `${scratch.path}/one`];
     // This daemon's list omits the second daemon. Otherwise it might query the second one and refuse to start
     // too.
     await using one = startCommand("", [
@@ -164,15 +172,15 @@ Deno.test({
       `${first},${third}`,
     ]);
     await cluster.hosts[0]!.untilAwaitingBootstrap();
-    const flags = ["--bootstrap", "--etcd-self", second!, "--etcd-data", `${place.path}/two`];
-    const [code, message] = await fail([...flags, "--etcd-managed", cluster.members]);
+    const flags = ["--bootstrap", "--etcd-self", second!, "--etcd-data", `${scratch.path}/two`];
+    const [code, message] = await runUntilExit([...flags, "--etcd-managed", cluster.members]);
     equal(code, 69);
     match(
       String(message),
       /^distrilock: Cannot bootstrap a cluster of .*: 127.0.0.1:\d+ is configured with .*\. Use the same --etcd-managed on all hosts\.$/,
     );
     one.kill("SIGTERM");
-    equal((await within("it ends while it waits", one.status)).code, 0);
+    equal((await within("the waiting daemon exits", one.status)).code, 0);
   },
 });
 
@@ -180,20 +188,20 @@ Deno.test({
   name: "[I-1] a daemon refuses data from another cluster or a removed member",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     const [, , third] = cluster.hosts;
     const data = `${third!.directory}/data`;
     const flags = ["--etcd-managed", cluster.members, "--etcd-self", third!.self, "--etcd-data", data];
     await cluster.start("--bootstrap");
 
     await third!.crash();
-    Deno.renameSync(data, `${place.path}/removed`);
+    Deno.renameSync(data, `${scratch.path}/removed`);
     await third!.start();
     await third!.crash();
     third!.loseDisk();
-    Deno.renameSync(`${place.path}/removed`, data);
-    const [code, message] = await fail(flags);
+    Deno.renameSync(`${scratch.path}/removed`, data);
+    const [code, message] = await runUntilExit(flags);
     equal(code, 69);
     // etcd's error depends on which member contacts it first.
     match(
@@ -203,14 +211,16 @@ Deno.test({
 
     third!.loseDisk();
     const alone = ["serve", ...PORTLESS, "--etcd-managed", third!.self, "--etcd-data", data, "--bootstrap"];
-    await using founder = startCommand("", alone);
-    while (!founder.errors.includes("daemon.ready")) await new Promise((resolve) => setTimeout(resolve, 20));
+    await using bootstrapped = startCommand("", alone);
+    while (!bootstrapped.errors.includes("daemon.ready")) {
+      await new Promise((resolve) => setTimeout(resolve, 20));
+    }
     await using rival = startCommand("", alone);
-    equal((await within("a second daemon there ends", rival.status, LONG_MS)).code, 69);
+    equal((await within("a second daemon on the same data exits", rival.status, LONG_MS)).code, 69);
     ok(rival.errors.includes("another daemon is using"), rival.errors);
-    founder.kill("SIGTERM");
-    await within("it ends", founder.status, LONG_MS);
-    const [foreignCode, foreignMessage] = await fail(flags);
+    bootstrapped.kill("SIGTERM");
+    await within("the daemon exits", bootstrapped.status, LONG_MS);
+    const [foreignCode, foreignMessage] = await runUntilExit(flags);
     equal(foreignCode, 69);
     match(
       String(foreignMessage),

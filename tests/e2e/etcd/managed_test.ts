@@ -33,7 +33,7 @@ class LockHolder implements AsyncDisposable {
   }
 
   /** Asserts that every daemon still sees the lock as held. */
-  async has(urls: string[]): Promise<void> {
+  async assertHeld(urls: string[]): Promise<void> {
     equal(this.#lock.signal.aborted, false);
     for (const url of urls) {
       await using other = await connect(url, { name: "other" });
@@ -43,7 +43,7 @@ class LockHolder implements AsyncDisposable {
       ok(next.token > this.#lock.token);
       await next.release();
     }
-    await within("its session is somewhere", this.#lock.verify(), LONG_MS);
+    await within("a daemon serves the holder's session", this.#lock.verify(), LONG_MS);
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -55,28 +55,31 @@ Deno.test({
   name: "[I-18] daemons bootstrap a cluster and stop with their members, one by one or all at once",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     await cluster.start("--bootstrap");
     for (const host of cluster.hosts) {
       deepEqual(host.states, ["new"]);
-      equal(host.memberGroup, host.memberPid, "Ctrl-C in a terminal is not for the member");
+      equal(host.memberGroup, host.memberPid, "the member has its own process group, out of reach of Ctrl-C");
     }
-    await using keeper = await LockHolder.open(cluster.urls);
-    await keeper.has(cluster.urls);
+    await using holder = await LockHolder.open(cluster.urls);
+    await holder.assertHeld(cluster.urls);
     for (const host of cluster.hosts) {
       host.daemon.kill("SIGTERM");
-      equal((await within("the daemon ends", host.daemon.status, LONG_MS)).code, 0);
+      equal((await within("the daemon exits", host.daemon.status, LONG_MS)).code, 0);
       const events = host.daemon.log.map(({ event }) => event);
-      ok(events.indexOf("etcd.stopped") > events.indexOf("daemon.stopped"), "its member ends after it");
+      ok(
+        events.indexOf("etcd.stopped") > events.indexOf("daemon.stopped"),
+        "the member stops after its daemon",
+      );
       await host.start("--bootstrap");
       deepEqual(host.states, ["existing"]);
-      await keeper.has(cluster.urls);
+      await holder.assertHeld(cluster.urls);
     }
-    await keeper[Symbol.asyncDispose]();
+    await holder[Symbol.asyncDispose]();
     for (const host of cluster.hosts) host.daemon.kill("SIGTERM");
     for (const host of cluster.hosts) {
-      equal((await within("the daemon ends", host.daemon.status, LONG_MS)).code, 0);
+      equal((await within("the daemon exits", host.daemon.status, LONG_MS)).code, 0);
     }
   },
 });
@@ -85,11 +88,11 @@ Deno.test({
   name: "[I-1] killed daemons and members recover, and a host with a lost disk rejoins as a new member",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second, third] = cluster.hosts;
     await cluster.start("--bootstrap");
-    await using keeper = await LockHolder.open(cluster.urls);
+    await using holder = await LockHolder.open(cluster.urls);
 
     const orphan = first!.memberPid;
     first!.daemon.kill("SIGKILL");
@@ -98,30 +101,30 @@ Deno.test({
     second!.killMember();
     await second!.logged("etcd.exited");
     await second!.logged("etcd.started", 2);
-    await keeper.has([second!.url, third!.url]);
+    await holder.assertHeld([second!.url, third!.url]);
 
     await first!.start();
     const ended = first!.daemon.log.find(({ event }) => event === "etcd.orphan_stopped");
     equal(ended?.pid, orphan);
-    await keeper.has(cluster.urls);
+    await holder.assertHeld(cluster.urls);
 
     const former = await third!.memberId(second!);
     await third!.crash();
     third!.loseDisk();
     await third!.start();
     deepEqual(third!.states, ["existing"]);
-    notEqual(await third!.memberId(second!), former, "the others have taken it in as a new one");
-    await keeper.has(cluster.urls);
+    notEqual(await third!.memberId(second!), former, "the host rejoins with a new member id");
+    await holder.assertHeld(cluster.urls);
 
     await third!.crash();
     third!.loseDisk();
     await third!.start("--bootstrap");
-    deepEqual(third!.states, ["existing"], "a flag that was left behind founds no second cluster");
-    await keeper.has(cluster.urls);
+    deepEqual(third!.states, ["existing"], "a leftover --bootstrap creates no second cluster");
+    await holder.assertHeld(cluster.urls);
     // The new member counts toward the quorum, so an old member can now stop.
     first!.daemon.kill("SIGTERM");
     await first!.daemon.status;
-    await keeper.has([second!.url, third!.url]);
+    await holder.assertHeld([second!.url, third!.url]);
   },
 });
 
@@ -129,19 +132,19 @@ Deno.test({
   name: "[I-1] a member that lost its disk never bootstraps while the others are down, whatever its flags",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second, third] = cluster.hosts;
     await cluster.start("--bootstrap");
-    await using keeper = await LockHolder.open(cluster.urls);
+    await using holder = await LockHolder.open(cluster.urls);
     for (const host of cluster.hosts) await host.crash();
     third!.loseDisk();
     const starting = third!.start("--bootstrap");
     await third!.untilAwaitingBootstrap();
     await Promise.all([first!.start("--bootstrap"), second!.start("--bootstrap")]);
-    await within("it is taken in", starting, LONG_MS);
+    await within("the third host rejoins", starting, LONG_MS);
     deepEqual(third!.states, ["existing"]);
-    await keeper.has(cluster.urls);
+    await holder.assertHeld(cluster.urls);
   },
 });
 
@@ -150,8 +153,8 @@ Deno.test({
     "[I-2] no cluster is bootstrapped beside a restored member, and tokens keep increasing after a full restore",
   ignore: NO_ETCDCTL !== undefined,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second, third] = cluster.hosts;
     const nextToken = async () => {
       await using client = await connect(cluster.urls);
@@ -159,7 +162,7 @@ Deno.test({
     };
     await cluster.start("--bootstrap");
     const token = await nextToken();
-    const file = `${place.path}/snapshot.db`;
+    const file = `${scratch.path}/snapshot.db`;
     ok(etcdctl(["--endpoints", first!.self, "snapshot", "save", file]).success);
     const peers = cluster.hosts.map(({ self }) => `http://127.0.0.1:${Number(self.split(":")[1]) + 1}`);
     for (const [index, host] of cluster.hosts.entries()) {
@@ -177,9 +180,9 @@ Deno.test({
     const self = { host: "127.0.0.1", port: -1 };
     const empty = { hosts: [other, self], self, directory: "", bootstrap: true, tls: undefined };
     const signal = AbortSignal.timeout(LONG_MS);
-    const founds = await mayBootstrap(empty, { peers: new Peers(empty), waits() {}, signal });
+    const wouldBootstrap = await mayBootstrap(empty, { peers: new Peers(empty), onWait() {}, signal });
     await Promise.all([starting, second!.start("--bootstrap"), third!.start("--bootstrap")]);
-    equal(founds, false);
+    equal(wouldBootstrap, false);
     ok(await nextToken() > token);
   },
 });
@@ -188,18 +191,18 @@ Deno.test({
   name: "a member that dies and loses its data under a running daemon rejoins as a new member",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 3);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second] = cluster.hosts;
     await cluster.start("--bootstrap");
-    await using keeper = await LockHolder.open(cluster.urls);
+    await using holder = await LockHolder.open(cluster.urls);
     const former = await first!.memberId(second!);
     Deno.removeSync(`${first!.directory}/data/etcd/member`, { recursive: true });
     first!.killMember();
     await first!.logged("etcd.started", 2);
     deepEqual(first!.states, ["new", "existing"]);
-    notEqual(await first!.memberId(second!), former, "it cannot vote as what it was");
-    await keeper.has(cluster.urls);
+    notEqual(await first!.memberId(second!), former, "the host rejoins with a new member id");
+    await holder.assertHeld(cluster.urls);
   },
 });
 
@@ -207,8 +210,8 @@ Deno.test({
   name: "a daemon survives a disk failure and starts its member once the disk recovers",
   ignore,
   async fn() {
-    using place = temporaryDirectory();
-    await using cluster = new ManagedHosts(place.path, 1);
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 1);
     const [host] = cluster.hosts;
     await cluster.start("--bootstrap");
     const log = `${host!.directory}/data/etcd/member/wal`;
@@ -221,7 +224,7 @@ Deno.test({
     Deno.renameSync(`${log}-kept`, log);
     await host!.logged("etcd.started", 2);
     await using client = await connect(host!.url);
-    await within("it serves", client.acquire("free"), LONG_MS);
+    await within("the daemon grants a lock", client.acquire("free"), LONG_MS);
   },
 });
 
@@ -229,17 +232,17 @@ Deno.test({
   name: "daemons bootstrap a TLS cluster and add a member",
   ignore: ignore || !hasOpenssl(),
   async fn() {
-    using place = temporaryDirectory();
-    const { ca, cert, key } = makeCertificates(place.path, "member");
+    using scratch = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(scratch.path, "member");
     const flags = ["--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key];
-    await using cluster = new ManagedHosts(place.path, 3, flags);
+    await using cluster = new ManagedHosts(scratch.path, 3, flags);
     await cluster.start("--bootstrap");
-    await using keeper = await LockHolder.open(cluster.urls);
+    await using holder = await LockHolder.open(cluster.urls);
     const [, , third] = cluster.hosts;
     await third!.crash();
     third!.loseDisk();
     await third!.start("--bootstrap");
     deepEqual(third!.states, ["existing"]);
-    await keeper.has(cluster.urls);
+    await holder.assertHeld(cluster.urls);
   },
 });

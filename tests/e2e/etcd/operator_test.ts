@@ -22,7 +22,7 @@ import { pause } from "../../support/storm_workload.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
-const FLAGS = ["--etcd-lease", "3s", withLimit("etcdCallMs", 1_000), "--heartbeat", "1s"];
+const FLAGS = ["--cluster-validity", "3s", withLimit("etcdCallMs", 1_000), "--heartbeat", "1s"];
 
 Deno.test({
   name: "[I-1] [I-2] [I-6] replacing each member in turn, including the leader, loses no lock or request",
@@ -30,10 +30,10 @@ Deno.test({
   async fn() {
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
-    const { players, cluster } = storm;
-    await using keeper = await connect(storm.servers(0), { grace: GRACE_MS });
-    const kept = await keeper.acquire("kept");
-    const playing = Promise.all([0, 1, 2, 3].map((index) => storm.play(index)));
+    const { workload, cluster } = storm;
+    await using holder = await connect(storm.servers(0), { grace: GRACE_MS });
+    const kept = await holder.acquire("kept");
+    const workloads = Promise.all([0, 1, 2, 3].map((index) => storm.play(index)));
     const fromMs = performance.now();
     const leader = await cluster.leader();
     for (const gone of [leader, cluster.members.find((member) => member !== leader)!]) {
@@ -41,17 +41,17 @@ Deno.test({
       // The remaining members must elect a leader before they can commit anything.
       await cluster.leader();
       const member = await replaceMember(cluster, gone);
-      await eventually("the new one serves", () => serves(member.url), LONG_MS);
+      await eventually("the new member is healthy", () => serves(member.url), LONG_MS);
     }
     const toMs = performance.now();
     console.log(
       `two members replaced in ${Math.round(toMs - fromMs)} ms: service gap ${
-        players.gapMs(fromMs, toMs)
+        workload.gapMs(fromMs, toMs)
       } ms`,
     );
-    players.isOver = true;
-    await within("the players end", playing, LONG_MS);
-    deepEqual(players.faults(), []);
+    workload.isOver = true;
+    await within("the workloads finish", workloads, LONG_MS);
+    deepEqual(workload.faults(), []);
     equal(kept.signal.aborted, false);
     const { members } = await callGateway(cluster.members[0]!, "cluster/member/list");
     equal(members.length, 3);
@@ -73,10 +73,13 @@ Deno.test({
     await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
     await using client = await connect(daemon.url, { grace: 15_000 });
     await using other = await connect(daemon.url, { grace: 15_000 });
-    const [kept, wanted] = [await client.acquire("kept"), await client.acquire("wanted")];
-    const next = other.acquire("wanted");
+    const [kept, contended] = [await client.acquire("kept"), await client.acquire("contended")];
+    const next = other.acquire("contended");
     next.catch(() => {});
-    await eventually("it waits", async () => (await client.who("wanted")).waiting.length === 1);
+    await eventually(
+      "the request is queued",
+      async () => (await client.who("contended")).waiting.length === 1,
+    );
     const value = btoa("x".repeat(100_000));
     await eventually("the database is full", async () => {
       try {
@@ -90,16 +93,16 @@ Deno.test({
       return error instanceof LockError && error.code === "STORE_UNAVAILABLE" && /full/.test(error.message);
     });
     await pause(4_000);
-    ok(kept.remaining() > 11_000, "pings are still answered");
+    ok(kept.remaining() > 11_000, "pings still extend the lock's validity");
     await reclaimSpace(member!);
     await eventually("service resumes", () => kept.verify().catch(() => false), LONG_MS);
-    await wanted.release();
-    const lock = await within("the next one has it when there is room", next, LONG_MS);
-    ok(lock.token > wanted.token);
+    await contended.release();
+    const lock = await within("the waiter gets the lock", next, LONG_MS);
+    ok(lock.token > contended.token);
     await lock.release();
     await (await client.acquire("new")).release();
     await kept.release();
-    await eventually("nothing is left", async () => (await Array.fromAsync(other.list())).length === 0);
+    await eventually("no lock remains", async () => (await Array.fromAsync(other.list())).length === 0);
   },
 });
 
@@ -126,9 +129,9 @@ for (const token of [undefined, "another"]) {
       // The daemon may report the outage before it detects the restore.
       const wrong = /cluster was replaced or restored from a snapshot/;
       const isFound = () => findings(daemon).some((finding) => wrong.test(finding));
-      await eventually("it says what is wrong", isFound, LONG_MS);
-      // The outage may have outlasted the session's lease.
-      await rejects(refused(client), /STORE_UNAVAILABLE|SESSION_GONE/);
+      await eventually("the daemon logs the restore", isFound, LONG_MS);
+      // The outage may have outlasted the session's validity period.
+      await rejects(acquireUntilRefused(client), /STORE_UNAVAILABLE|SESSION_GONE/);
       await within("holders are notified", reported, LONG_MS);
       await using again = await start();
       await using other = await connect(again.url);
@@ -142,7 +145,7 @@ async function serves(url: string): Promise<boolean> {
     const response = await fetch(`${url}/health`, { signal: AbortSignal.timeout(500) });
     return (await response.json()).health === "true";
   } catch {
-    // The daemon is not ready yet.
+    // The member is not ready yet.
     return false;
   }
 }
@@ -152,7 +155,7 @@ function findings({ log }: DaemonProcess): string[] {
 }
 
 /** Acquires a lock repeatedly until the request is refused. */
-async function refused(client: Client): Promise<void> {
+async function acquireUntilRefused(client: Client): Promise<void> {
   try {
     for (;;) await (await client.acquire("new")).release();
   } catch (error) {

@@ -34,11 +34,11 @@ Deno.test({
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
     const [first, second] = storm.servers(0);
-    await using bound = await connect(first!, { grace: 0, name: "bound", reconnect: false });
-    await using lasting = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
+    await using withoutGrace = await connect(first!, { grace: 0, name: "bound", reconnect: false });
+    await using withGrace = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
     await using other = await connect(second!, { name: "other", grace: 15_000 });
-    const lost = await bound.acquire("bound");
-    const kept = await lasting.acquire("lasting");
+    const lost = await withoutGrace.acquire("bound");
+    const kept = await withGrace.acquire("lasting");
     const reported = loss(lost);
     const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
     // Avoid an unhandled rejection if the test fails early.
@@ -47,7 +47,7 @@ Deno.test({
     const [one, two] = storm.cluster.members;
     const fromMs = performance.now();
     await Promise.all([one!.kill(), two!.kill()]);
-    await rejects(within("a try is answered", other.tryAcquire("new"), 3_000), (error) => {
+    await rejects(within("tryAcquire settles", other.tryAcquire("new"), 3_000), (error) => {
       return error instanceof LockError && error.code === "STORE_UNAVAILABLE";
     });
     const lostMs = await within("the holder is notified", reported, LONG_MS);
@@ -55,12 +55,12 @@ Deno.test({
     one!.start();
     two!.start();
     const backMs = performance.now();
-    const { lock, ms } = await within("the wait has kept its place", next, LONG_MS);
-    ok(ms > lostMs, "nobody has it before its holder was notified");
+    const { lock, ms } = await within("the queued request is granted", next, LONG_MS);
+    ok(ms > lostMs, "the holder is notified before the next grant");
     ok(lock.token > lost.token);
-    await within("locks are granted again", eventuallyAcquire(() => lasting.acquire("new")), LONG_MS);
+    await within("locks are granted again", eventuallyAcquire(() => withGrace.acquire("new")), LONG_MS);
     const gapMs = Math.round(performance.now() - backMs);
-    equal(kept.signal.aborted, false, "a session with a grace has kept its lock");
+    equal(kept.signal.aborted, false, "a session with a grace period keeps its lock");
     deepEqual((await other.who("lasting")).held.map(({ token }) => token), [kept.token]);
     await kept.release();
     console.log(
@@ -80,26 +80,26 @@ Deno.test({
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
     const [first, second] = storm.servers(0);
-    await using bound = await connect(first!, { grace: 0, name: "bound", reconnect: false });
-    await using lasting = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
+    await using withoutGrace = await connect(first!, { grace: 0, name: "bound", reconnect: false });
+    await using withGrace = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
     await using other = await connect(second!, { name: "other", grace: 15_000 });
-    const lost = await bound.acquire("bound");
-    const kept = await lasting.acquire("lasting");
+    const lost = await withoutGrace.acquire("bound");
+    const kept = await withGrace.acquire("lasting");
     const reported = loss(lost);
     const next = other.acquire("bound").then((lock) => ({ lock, ms: performance.now() }));
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await pause(300);
     const fromMs = performance.now();
-    for (const wire of storm.entries[0]!.wires) wire.partition();
+    for (const proxy of storm.daemons[0]!.etcdProxies) proxy.partition();
     const lostMs = await within("the holder is notified", reported, LONG_MS);
-    const { lock, ms } = await within("the next one gets it", next, LONG_MS);
-    ok(ms > lostMs, "nobody has it before its holder was notified");
+    const { lock, ms } = await within("the waiter gets the lock", next, LONG_MS);
+    ok(ms > lostMs, "the holder is notified before the next grant");
     ok(lock.token > lost.token);
     // The session has moved to another daemon, or is about to.
-    await within("the other session goes on elsewhere", kept.release(), LONG_MS);
+    await within("the session with a grace period fails over", kept.release(), LONG_MS);
     equal(kept.signal.reason?.reason, undefined);
-    for (const wire of storm.entries[0]!.wires) wire.heal();
+    for (const proxy of storm.daemons[0]!.etcdProxies) proxy.heal();
     await using back = await connect(first!, { name: "back" });
     await within("the daemon serves again", eventuallyAcquire(() => back.acquire("again")), LONG_MS);
     console.log(
@@ -123,14 +123,17 @@ Deno.test({
     const next = waiter.acquire("x");
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
-    await eventually("it waits", async () => (await waiter.who("x")).waitingCount === 1);
-    for (const wire of storm.entries[0]!.wires) wire.partition();
-    const health = `http://127.0.0.1:${storm.entries[0]!.daemon.httpPort}/readyz`;
-    await eventually("it knows", async () => (await fetch(health, { method: "HEAD" })).status === 503);
+    await eventually("the request is queued", async () => (await waiter.who("x")).waitingCount === 1);
+    for (const proxy of storm.daemons[0]!.etcdProxies) proxy.partition();
+    const health = `http://127.0.0.1:${storm.daemons[0]!.daemon.httpPort}/readyz`;
+    await eventually(
+      "the partitioned daemon is not ready",
+      async () => (await fetch(health, { method: "HEAD" })).status === 503,
+    );
     await using fresh = await connect(servers);
     const job = runCommand(servers.join(","), ["lock", "job", "-w", "3s", "--", "echo", "ran"]);
     await held.release();
-    await within("all have their locks", Promise.all([next, fresh.acquire("y"), job]), LONG_MS);
+    await within("all clients get their locks", Promise.all([next, fresh.acquire("y"), job]), LONG_MS);
     deepEqual(await job, { code: 0, output: "ran\n", errors: "" });
   },
 });
@@ -158,7 +161,7 @@ Deno.test({
       member!.signal("SIGCONT");
     }
     await eventually(
-      "all are free",
+      "no session remains",
       async () => (await peer.request("GET /v1/status")).body.counts.sessions === 0,
     );
   },

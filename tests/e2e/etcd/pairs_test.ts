@@ -7,12 +7,12 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";
-import { FaultStage } from "../../support/fault_stage.ts";
+import { FaultCluster } from "../../support/fault_cluster.ts";
 import {
   FAULTS,
   formatFault,
   type Pair,
-  type PairMeasure,
+  type PairResult,
   PAIRS,
   pairTable,
   parsePairs,
@@ -29,29 +29,27 @@ Deno.test({
   async fn() {
     const seed = Number(Deno.env.get("PAIRS_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
     const random = randomFrom(seed);
-    const expected = Deno.env.get("PAIRS");
-    const pairs = expected === "all"
-      ? PAIRS
-      : expected === undefined
-      ? samplePairs(random, SAMPLE)
-      : parsePairs(expected);
+    const selection = Deno.env.get("PAIRS");
+    let pairs: readonly Pair[] = PAIRS;
+    if (selection === undefined) pairs = samplePairs(random, SAMPLE);
+    else if (selection !== "all") pairs = parsePairs(selection);
     console.log(`${pairs.length} of ${PAIRS.length} pairs of ${FAULTS.length} faults, of seed ${seed}`);
     using directory = temporaryDirectory();
-    await using stage = await FaultStage.open(directory.path, random);
-    const played: [Pair, PairMeasure][] = [];
+    await using fixture = await FaultCluster.open(directory.path, random);
+    const results: [Pair, PairResult][] = [];
     for (const [one, other] of pairs) {
       const what = `${formatFault(one)}, then ${formatFault(other)}`;
-      const measure = await stage.play(one, other);
-      played.push([[one, other], measure]);
+      const measure = await fixture.play(one, other);
+      results.push([[one, other], measure]);
       const { locks, gapMs, nextMs, lost } = measure;
       const next = nextMs === undefined ? "" : `, next holder after ${Math.round(nextMs)} ms`;
       console.log(`${what}: ${locks} locks, service gap ${gapMs} ms${next}, ${lost} lost`);
       equal(lost, 0, what);
     }
-    deepEqual(await stage.end(), []);
-    const { holds } = stage.players.history;
-    ok(holds.length > pairs.length, "a storm in which little is granted shows little");
-    console.log(`${holds.length} locks; failures`, Object.fromEntries(stage.players.failures));
-    if (expected === "all") console.log(pairTable(played));
+    deepEqual(await fixture.end(), []);
+    const { holds } = fixture.workload.history;
+    ok(holds.length > pairs.length, "enough locks were granted for a meaningful check");
+    console.log(`${holds.length} locks; failures`, Object.fromEntries(fixture.workload.failures));
+    if (selection === "all") console.log(pairTable(results));
   },
 });

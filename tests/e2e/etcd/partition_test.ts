@@ -13,11 +13,11 @@ import { checkHistory, type History, type Hold } from "../../support/history.ts"
 import { pause } from "../../support/storm_workload.ts";
 import { withLimit } from "../../support/limits.ts";
 
-const LEASE_MS = 3_000;
+const VALIDITY_MS = 3_000;
 const LONG_MS = 30_000;
 
 /** Repeatedly acquires and releases a lock, and records the results. */
-async function play(client: Client, history: History, isOver: () => boolean): Promise<void> {
+async function runWorkload(client: Client, history: History, isOver: () => boolean): Promise<void> {
   while (!isOver()) {
     try {
       const lock = await client.acquire("contended");
@@ -50,7 +50,7 @@ async function isolateLeader(cluster: EtcdCluster, network: NetNamespaces, histo
   network.partition([network.all[leader]!]);
   // A grant after this time cannot have come from the old leader.
   const isServed = () => history.holds.some((hold) => hold.fromMs > fromMs + 1_000);
-  await Promise.all([pause(3_000), eventually("the others grant locks meanwhile", isServed)]);
+  await Promise.all([pause(3_000), eventually("the majority grants locks", isServed)]);
   network.partition([]);
   await pause(1_500);
   const times = history.holds.map((hold) => hold.fromMs).filter((ms) => ms > fromMs);
@@ -71,20 +71,20 @@ Deno.test({
     const flags = [
       "--etcd",
       cluster.urls,
-      "--etcd-lease",
-      `${LEASE_MS}ms`,
+      "--cluster-validity",
+      `${VALIDITY_MS}ms`,
       withLimit("etcdCallMs", 1_000),
       "--heartbeat",
       "1s",
     ];
     await using one = await startDaemon(directory.path, flags);
     await using two = await startDaemon(directory.path, flags);
-    const history: History = { holds: [], asks: [] };
+    const history: History = { holds: [], requests: [] };
     let isOver = false;
-    await using keeper = await connect([one.url, two.url], { grace: 15_000 });
-    const kept = await keeper.acquire("kept");
+    await using holder = await connect([one.url, two.url], { grace: 15_000 });
+    const kept = await holder.acquire("kept");
     const clients = await Promise.all([one, two, one, two].map(({ url }) => connect(url, { grace: 15_000 })));
-    const playing = Promise.all(clients.map((client) => play(client, history, () => isOver)));
+    const workloads = Promise.all(clients.map((client) => runWorkload(client, history, () => isOver)));
     await pause(500);
 
     await isolateLeader(cluster, network, history);
@@ -92,13 +92,13 @@ Deno.test({
 
     network.partition(network.all);
     await pause(1_500);
-    const cutMs = performance.now();
+    const partitionMs = performance.now();
     await pause(2_500);
-    const granted = history.holds.filter((hold) => hold.fromMs > cutMs);
+    const granted = history.holds.filter((hold) => hold.fromMs > partitionMs);
     deepEqual(granted, [], "nothing is granted without a majority");
     network.partition([]);
     const healedMs = performance.now();
-    const again = await within(
+    const recoveryMs = await within(
       "locks are granted again",
       (async () => {
         while (!history.holds.some((hold) => hold.fromMs > healedMs)) await pause(20);
@@ -106,10 +106,10 @@ Deno.test({
       })(),
       LONG_MS,
     );
-    console.log(`all members cut off from each other for 4 s: in service ${Math.round(again)} ms after`);
+    console.log(`all members cut off from each other for 4 s: in service ${Math.round(recoveryMs)} ms after`);
     equal(kept.signal.aborted, false, "a session with a grace period has kept its lock");
     isOver = true;
-    await within("the players end", playing, LONG_MS);
+    await within("the workloads finish", workloads, LONG_MS);
     deepEqual(
       checkHistory({ ...history, holds: history.holds.map((hold) => ({ ...hold, lost: false })) }),
       [],

@@ -1,8 +1,8 @@
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
 import { STORE_SCENARIOS } from "../../conformance/store_suite.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
-import { playOnStores } from "../../support/store_scenario.ts";
-import { EtcdStage } from "../../support/store_stage.ts";
+import { runStoreScenario } from "../../support/store_scenario.ts";
+import { EtcdHarness } from "../../support/store_harness.ts";
 
 Deno.test({
   name: "the store suite passes on a real three-member etcd, with a failover after every step",
@@ -12,8 +12,8 @@ Deno.test({
     for (const [index, [name, scenario]] of Object.entries(STORE_SCENARIOS).entries()) {
       await test.step(name, async () => {
         const calls = new GrpcCalls({ endpoints: cluster.urls.split(","), callMs: 2_000 });
-        await using stage = await EtcdStage.open({ prefix: `t${index}/`, calls, failsOver: true });
-        await playOnStores(stage, scenario);
+        await using fixture = await EtcdHarness.open({ prefix: `t${index}/`, calls, failsOver: true });
+        await runStoreScenario(fixture, scenario);
       });
     }
   },

@@ -11,7 +11,7 @@ import { pause } from "../../support/storm_workload.ts";
 const CLIENTS = 9;
 const RELAYS = 3;
 const TIMEOUT_MS = 120_000;
-/** How long a fault lasts: longer than a call to etcd, shorter than leases. */
+/** How long a fault lasts: longer than a call to etcd, shorter than the validity period. */
 const FAULT_MS = 2_000;
 /** Recovery time after each fault. */
 const RECOVERY_MS = 1_500;
@@ -21,7 +21,7 @@ const FAULT_FREE_MS = 3_000;
 type Fault = (storm: ClusterStorm) => Promise<void>;
 
 /** Faults after which no lock may be lost. */
-const SURVIVED: Readonly<Record<string, Fault>> = {
+const SURVIVABLE_FAULTS: Readonly<Record<string, Fault>> = {
   "kill -9 of the leader": async ({ cluster }) => {
     const member = await cluster.leader();
     await member.kill();
@@ -53,29 +53,29 @@ const SURVIVED: Readonly<Record<string, Fault>> = {
       await pause(RECOVERY_MS);
     }
   },
-  "network cut between a daemon and one member": async ({ places }) => {
-    const [wire] = places[0]!.wires;
-    wire!.partition();
+  "network cut between a daemon and one member": async ({ daemons }) => {
+    const [proxy] = daemons[0]!.etcdProxies;
+    proxy!.partition();
     await pause(FAULT_MS);
-    wire!.heal();
+    proxy!.heal();
   },
-  "kill -9 of a daemon": async ({ places }) => {
-    const place = places[1]!;
-    place.daemon.kill("SIGKILL");
+  "kill -9 of a daemon": async ({ daemons }) => {
+    const server = daemons[1]!;
+    server.daemon.kill("SIGKILL");
     await pause(FAULT_MS / 2);
-    await place.restart();
+    await server.restart();
   },
-  "SIGSTOP of a daemon": async ({ places }) => {
-    const { daemon } = places[2]!;
+  "SIGSTOP of a daemon": async ({ daemons }) => {
+    const { daemon } = daemons[2]!;
     daemon.kill("SIGSTOP");
     await pause(FAULT_MS * 2);
     daemon.kill("SIGCONT");
   },
-  "SIGTERM of the daemons, one after the other": async ({ places }) => {
-    for (const place of places) {
-      place.daemon.kill("SIGTERM");
-      equal((await place.daemon.status).code, 0);
-      await place.restart();
+  "SIGTERM of the daemons, one after the other": async ({ daemons }) => {
+    for (const server of daemons) {
+      server.daemon.kill("SIGTERM");
+      equal((await server.daemon.status).code, 0);
+      await server.restart();
       await pause(RECOVERY_MS / 3);
     }
   },
@@ -87,29 +87,29 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
-    console.log(`storm of seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
+    console.log(`storm with seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
     using directory = temporaryDirectory();
     await using storm = await ClusterStorm.open(directory.path, randomFrom(seed));
-    const { players, players: { history, queues } } = storm;
+    const { workload, workload: { history, queues } } = storm;
     const watching = new AbortController();
     await using observer = await connect(storm.servers(0), { name: "observer", grace: GRACE_MS });
-    const seeing = players.observe(observer, watching.signal);
-    const playing = Promise.all([
+    const observing = workload.observe(observer, watching.signal);
+    const workloads = Promise.all([
       ...Array.from({ length: CLIENTS }, (_, index) => storm.play(index)),
       ...Array.from({ length: RELAYS }, (_, index) => storm.relay(index)),
     ]);
     // Avoid an unhandled rejection if the test fails early.
-    for (const ended of [seeing, playing]) ended.catch(() => {});
+    for (const ended of [observing, workloads]) ended.catch(() => {});
     // Some locks are held all the time.
-    const keepers = await Promise.all(
+    const holders = await Promise.all(
       [0, 1, 2].map((index) => connect(storm.servers(index), { grace: GRACE_MS })),
     );
-    const kept = await Promise.all(keepers.map((keeper, index) => keeper.acquire(`kept/${index}`)));
+    const kept = await Promise.all(holders.map((holder, index) => holder.acquire(`kept/${index}`)));
     await pause(RECOVERY_MS);
-    for (const [what, fault] of Object.entries(SURVIVED)) {
+    for (const [what, fault] of Object.entries(SURVIVABLE_FAULTS)) {
       const fromMs = performance.now();
       const before = history.holds.length;
-      await players.problem(async () => {
+      await workload.duringFault(async () => {
         await within(what, fault(storm), TIMEOUT_MS);
         await pause(RECOVERY_MS);
         // On a busy machine, recovery may take longer than scheduled.
@@ -119,24 +119,27 @@ Deno.test({
       const holds = history.holds.slice(before);
       const lost = holds.filter(({ lost }) => lost).length;
       console.log(
-        `${what}: ${holds.length} locks, service gap ${players.gapMs(fromMs, toMs)} ms, ${lost} lost`,
+        `${what}: ${holds.length} locks, service gap ${workload.gapMs(fromMs, toMs)} ms, ${lost} lost`,
       );
       deepEqual(kept.map(({ signal }) => signal.reason?.message), [undefined, undefined, undefined], what);
     }
     await pause(FAULT_FREE_MS);
-    players.isOver = true;
-    await within("the end of the storm", playing, TIMEOUT_MS);
+    workload.isOver = true;
+    await within("the workloads finish", workloads, TIMEOUT_MS);
     watching.abort();
-    await seeing;
-    ok(queues.sightings.length > history.holds.length / 4, "an observer that sees little shows little");
-    console.log(history.holds.length, "locks; failures", Object.fromEntries(players.failures));
+    await observing;
+    ok(
+      queues.observations.length > history.holds.length / 4,
+      "enough queues were observed for a meaningful check",
+    );
+    console.log(history.holds.length, "locks; failures", Object.fromEntries(workload.failures));
     for (const lock of kept) await lock.release();
-    await eventually("nothing is left", async () => {
-      const lists = await Promise.all(keepers.map((keeper) => Array.fromAsync(keeper.list())));
+    await eventually("no lock remains", async () => {
+      const lists = await Promise.all(holders.map((holder) => Array.fromAsync(holder.list())));
       return lists.flat().length === 0;
     });
-    await Promise.all(keepers.map((keeper) => keeper.close()));
-    // This comes last, because it can block the event loop for longer than the keepers' grace period.
-    deepEqual(players.faults(), []);
+    await Promise.all(holders.map((holder) => holder.close()));
+    // This comes last, because it can block the event loop for longer than the holders' grace period.
+    deepEqual(workload.faults(), []);
   },
 });

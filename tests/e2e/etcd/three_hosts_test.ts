@@ -17,7 +17,7 @@ import { NO_ETCDCTL } from "../../support/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { checkHistory, type Hold } from "../../support/history.ts";
 import { NO_MACHINES } from "../../support/machines.ts";
-import { runTool } from "../../support/tools.ts";
+import { hasTool } from "../../support/tools.ts";
 import { runProgram } from "../runtimes/toolbox.ts";
 
 /** Longer than the default grace period, so that no holder survives by waiting for the host to return. */
@@ -138,7 +138,7 @@ async function contend(client: Client, holds: Hold[], signal: AbortSignal): Prom
   }
 }
 
-const hasTools = await runTool("haproxy", ["-v"]) && await runTool("tofu", ["version"]);
+const hasTools = hasTool("haproxy") && hasTool("tofu");
 
 Deno.test({
   name: "[I-1] [I-6] [I-18] [I-20] holders keep their locks when a cluster behind HAProxy loses a host",
@@ -155,7 +155,7 @@ Deno.test({
     await test.step("a single server's data moves into the cluster", () =>
       moveSingleServer({
         client: rival,
-        run: (words) => runCommand("", [...words, "--client-config", `${lab.secrets}/clients/admin.json`]),
+        run: (args) => runCommand("", [...args, "--client-config", `${lab.secrets}/clients/admin.json`]),
       }));
     const holders = await startHolders(lab);
     const ended: string[] = [];
@@ -175,7 +175,7 @@ Deno.test({
     lab.defer(() => stop.abort());
     for (const [title, inject] of Object.entries(FAULTS)) {
       await test.step(title, async () => {
-        const host = await lab.concentrate();
+        const host = await lab.colocateLeaders();
         const first = Math.max(0, holds.length - 1);
         await inject(host, lab);
         await lab.untilHealthy();
@@ -188,7 +188,7 @@ Deno.test({
     }
     stop.abort();
     await within("the contenders stop", contending, 30_000);
-    deepEqual(checkHistory({ holds, asks: [] }), []);
+    deepEqual(checkHistory({ holds, requests: [] }), []);
     Deno.writeTextFileSync(`${lab.directory}/${DONE}`, "");
     const codes = await within("the holders exit", Promise.all(holders.values()), 30_000);
     deepEqual(codes, codes.map(() => 0), [...holders.keys()].join());

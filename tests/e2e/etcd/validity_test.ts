@@ -1,5 +1,5 @@
 /**
- * A client cannot know whether an unresponsive daemon is still renewing the session's lease.
+ * A client cannot know whether an unresponsive daemon is still the active one.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts"
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { within } from "../../support/eventually.ts";
 
-const LEASE_MS = 3_000;
+const VALIDITY_MS = 3_000;
 
 Deno.test({
   name:
@@ -18,29 +18,29 @@ Deno.test({
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
     using directory = temporaryDirectory();
-    // Disable heartbeats, so that only lease validity can reveal the loss.
-    const flags = ["--etcd", cluster.urls, "--etcd-lease", `${LEASE_MS}ms`, "--heartbeat", "0ms"];
+    // Disable heartbeats, so that only the validity period can reveal the loss.
+    const flags = ["--etcd", cluster.urls, "--cluster-validity", `${VALIDITY_MS}ms`, "--heartbeat", "0ms"];
     await using one = await startDaemonProcess(directory.path, flags);
     await using two = await startDaemonProcess(directory.path, flags);
-    await using bound = await connect(one.url, { grace: 0, name: "bound", reconnect: false });
+    await using holder = await connect(one.url, { grace: 0, name: "bound", reconnect: false });
     await using other = await connect(two.url, { name: "other", reconnect: false });
-    const held = await bound.acquire("x");
-    await new Promise((resolve) => setTimeout(resolve, 2 * LEASE_MS));
-    ok(!held.signal.aborted, "while the daemon answers it is vouched for");
-    ok(held.remaining() <= LEASE_MS, `${held.remaining()}`);
+    const held = await holder.acquire("x");
+    await new Promise((resolve) => setTimeout(resolve, 2 * VALIDITY_MS));
+    ok(!held.signal.aborted, "the lock stays valid while the daemon responds");
+    ok(held.remaining() <= VALIDITY_MS, `${held.remaining()}`);
     const lost = new Promise<number>((resolve) =>
       held.signal.addEventListener("abort", () => resolve(performance.now()))
     );
     const next = other.acquire("x").then((lock) => ({ lock, ms: performance.now() }));
     const fromMs = performance.now();
     one.kill("SIGSTOP");
-    const { lock, ms } = await within("the next one gets it", next, 10 * LEASE_MS);
-    const lostMs = await within("the client finds out", lost, LEASE_MS);
-    ok(ms > lostMs, `had by the next one ${lostMs - ms} ms before its holder gave it up`);
+    const { lock, ms } = await within("the waiter gets the lock", next, 10 * VALIDITY_MS);
+    const lostMs = await within("the holder reports the loss", lost, VALIDITY_MS);
+    ok(ms > lostMs, `the next grant came ${lostMs - ms} ms before the holder reported the loss`);
     ok(lock.token > held.token);
     equal((held.signal.reason as LockLostError).reason, "store");
     console.log(
-      `daemon stands still: lost after ${Math.round(lostMs - fromMs)} ms, next holder after ${
+      `daemon stalled: lost after ${Math.round(lostMs - fromMs)} ms, next holder after ${
         Math.round(ms - fromMs)
       } ms`,
     );

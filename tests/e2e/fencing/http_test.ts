@@ -124,16 +124,13 @@ Deno.test("[I-3] fenced keeps working after a handler error and a server restart
     await using server = serve(() => {
       if (isFirst) {
         isFirst = false;
-        return Promise.reject(new Error("as the test wants"));
+        return Promise.reject(new Error("injected failure"));
       }
       return new Response("written");
     }, path);
-    equal(
-      (await fetch(server.url, { method: "PUT", headers: { "Fencing-Token": "5" } }).then((response) =>
-        response.text().then(() => response)
-      )).status,
-      500,
-    );
+    const failed = await fetch(server.url, { method: "PUT", headers: { "Fencing-Token": "5" } });
+    await failed.text();
+    equal(failed.status, 500);
     deepEqual(await put(server.url, "x", "5"), { status: 200 });
   }
   await using server = serve(() => new Response("written"), path);

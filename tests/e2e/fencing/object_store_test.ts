@@ -27,17 +27,12 @@ for (const { title, run } of FENCING_CASES) {
 }
 
 for (const isNew of [true, false]) {
-  const state = isNew ? "is not there" : "is there";
+  const state = isNew ? "does not exist" : "exists";
   Deno.test(`[I-3] fencedPut of an object that ${state} fails if a newer holder writes between its read and write`, async () => {
     await using server = new ObjectServer();
     const url = server.url("reports/today");
     if (!isNew) await fencedPut(url, { value: "before", token: 1 });
-    let isFirst = true;
-    server.beforePut = async () => {
-      if (!isFirst) return;
-      isFirst = false;
-      await fencedPut(url, { value: "new", token: 3 });
-    };
+    duringNextPut(server, () => fencedPut(url, { value: "new", token: 3 }));
     await rejects(fencedPut(url, { value: "late", token: 2 }), StaleTokenError);
     equal(await read(url), "new");
   });
@@ -46,28 +41,23 @@ for (const isNew of [true, false]) {
 Deno.test("[I-3] fencedPut succeeds if an older holder writes between its read and write", async () => {
   await using server = new ObjectServer();
   const url = server.url("reports/today");
-  let isFirst = true;
-  server.beforePut = async () => {
-    if (!isFirst) return;
-    isFirst = false;
-    await fencedPut(url, { value: "old", token: 1 });
-  };
+  duringNextPut(server, () => fencedPut(url, { value: "old", token: 1 }));
   await fencedPut(url, { value: "new", token: 2 });
   equal(await read(url), "new");
   equal((await (await fetch(url)).json()).token, 2);
 });
 
 Deno.test("fencedPut fails on a store error or persistent contention", async () => {
-  const answering = (get: number, put: number) => ({ method }: Request) =>
+  const respondingWith = (get: number, put: number) => ({ method }: Request) =>
     Promise.resolve(
       new Response('{"token":1}', { status: method === "GET" ? get : put, headers: { etag: '"1"' } }),
     );
   const put = (fetch: (request: Request) => Promise<Response>) =>
     fencedPut("http://store.example/a", { value: "x", token: 1, fetch });
-  await rejects(put(answering(403, 200)), /the store returned HTTP 403/);
-  await rejects(put(answering(200, 500)), /the store returned HTTP 500/);
-  await rejects(put(answering(404, 412)), /gave up after 20 conflicts/);
-  await put(answering(404, 201));
+  await rejects(put(respondingWith(403, 200)), /the store returned HTTP 403/);
+  await rejects(put(respondingWith(200, 500)), /the store returned HTTP 500/);
+  await rejects(put(respondingWith(404, 412)), /gave up after 20 conflicts/);
+  await put(respondingWith(404, 201));
 });
 
 for (const { title, initial, run } of LOST_UPDATE_CASES) {

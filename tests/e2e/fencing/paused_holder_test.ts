@@ -12,7 +12,9 @@ const PROGRAM = fileURLToPath(new URL("../../support/fencing/late_writer.ts", im
 const TTL_MS = 1_000;
 
 /** Runs the scenario with or without fencing, and returns the outcome of the late write. */
-async function play(way: "fenced" | "unguarded"): Promise<{ said: string; value: string | undefined }> {
+async function runScenario(
+  way: "fenced" | "unguarded",
+): Promise<{ output: string; value: string | undefined }> {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(`${directory.path}/locks`);
   const path = `${directory.path}/invoices.db`;
@@ -33,15 +35,15 @@ async function play(way: "fenced" | "unguarded"): Promise<{ said: string; value:
         if (!(error instanceof TypeError)) throw error;
       }
       await child.status;
-      await said.cancel();
+      await stdout.cancel();
     },
   };
-  const said = child.stdout.pipeThrough(new TextDecoderStream()).getReader();
-  const token = Number((await within("the late writer has the lock", said.read())).value);
+  const stdout = child.stdout.pipeThrough(new TextDecoderStream()).getReader();
+  const token = Number((await within("the late writer has the lock", stdout.read())).value);
   child.kill("SIGSTOP");
 
   await using client = await connect(daemon.url, { name: "next" });
-  const lock = await within("the lock of the paused holder runs out", client.acquire("invoice/42"));
+  const lock = await within("the paused holder's lock expires", client.acquire("invoice/42"));
   ok(lock.token > token);
   new SqliteFence(database).transaction(lock, () => database.exec("UPDATE invoice SET total = 'next'"));
   await lock.release();
@@ -51,19 +53,19 @@ async function play(way: "fenced" | "unguarded"): Promise<{ said: string; value:
   await stdin.write(new Uint8Array(1));
   await stdin.close();
   let text = "";
-  for (let part = await said.read(); !part.done; part = await said.read()) text += part.value;
+  for (let part = await stdout.read(); !part.done; part = await stdout.read()) text += part.value;
   equal((await child.status).code, 0);
-  return { said: text, value: readValue(database) };
+  return { output: text, value: readValue(database) };
 }
 
 Deno.test("[I-3] an unfenced resource accepts a paused holder's late write", async () => {
-  const { said, value } = await play("unguarded");
-  equal(said, "written\nlost\n");
+  const { output, value } = await runScenario("unguarded");
+  equal(output, "written\nlost\n");
   equal(value, "late");
 });
 
 Deno.test("[I-3] a fenced resource rejects a paused holder's late write", async () => {
-  const { said, value } = await play("fenced");
-  equal(said, "refused\nlost\n");
+  const { output, value } = await runScenario("fenced");
+  equal(output, "refused\nlost\n");
   equal(value, "next");
 });

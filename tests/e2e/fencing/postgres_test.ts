@@ -8,7 +8,7 @@ import { FENCING_CASES, type GuardedValue } from "../../support/fencing/fencing_
 import { guideSnippets, runSnippet } from "../../support/fencing/guide.ts";
 import { LOST_UPDATE_CASES, type Recipe } from "../../support/fencing/lost_update_cases.ts";
 import { POSTGRES, type PostgresDatabase, startPostgres } from "../../support/fencing/postgres_server.ts";
-import { needing } from "../../support/fencing/program.ts";
+import { requiringProgram } from "../../support/fencing/program.ts";
 
 const FENCE = Deno.readTextFileSync(new URL("../../../examples/fencing/fence.sql", import.meta.url));
 const [ADD_COLUMN = "", CLAIM = "", WRITE = ""] = guideSnippets("Fencing tokens", "sql")[0]!.split("\n\n");
@@ -184,7 +184,7 @@ const STEPS: readonly Step[] = [
 ];
 
 Deno.test({
-  ...needing(POSTGRES, "[I-3] PostgreSQL with a fence refuses late writers", "postgresql"),
+  ...requiringProgram(POSTGRES, "[I-3] PostgreSQL with a fence refuses late writers", "postgresql"),
   async fn(test) {
     using directory = temporaryDirectory();
     await using server = await startPostgres(directory.path);

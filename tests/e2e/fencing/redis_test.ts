@@ -4,12 +4,12 @@ import { temporaryDirectory } from "../../support/daemon.ts";
 import { FENCING_CASES } from "../../support/fencing/fencing_cases.ts";
 import { guideSnippets, runSnippet } from "../../support/fencing/guide.ts";
 import { LOST_UPDATE_CASES } from "../../support/fencing/lost_update_cases.ts";
-import { needing } from "../../support/fencing/program.ts";
+import { requiringProgram } from "../../support/fencing/program.ts";
 import { REDIS_SERVER, startRedis } from "../../support/fencing/redis_server.ts";
 
 for (const { title, run } of FENCING_CASES) {
   Deno.test({
-    ...needing(REDIS_SERVER, `[I-3] fencedSet in Redis: ${title}`, "redis-server"),
+    ...requiringProgram(REDIS_SERVER, `[I-3] fencedSet in Redis: ${title}`, "redis-server"),
     async fn() {
       using directory = temporaryDirectory();
       await using server = await startRedis(directory.path);
@@ -25,7 +25,7 @@ for (const { title, run } of FENCING_CASES) {
 }
 
 Deno.test({
-  ...needing(REDIS_SERVER, "[I-3] fencedSet stores the token unchanged", "redis-server"),
+  ...requiringProgram(REDIS_SERVER, "[I-3] fencedSet stores the token unchanged", "redis-server"),
   async fn() {
     using directory = temporaryDirectory();
     await using server = await startRedis(directory.path);
@@ -37,7 +37,7 @@ Deno.test({
 
 for (const { title, initial, run } of LOST_UPDATE_CASES) {
   Deno.test({
-    ...needing(REDIS_SERVER, `[I-3] the guide's Redis recipe ${title}`, "redis-server"),
+    ...requiringProgram(REDIS_SERVER, `[I-3] the guide's Redis recipe ${title}`, "redis-server"),
     async fn() {
       using directory = temporaryDirectory();
       await using server = await startRedis(directory.path);
@@ -54,7 +54,11 @@ for (const { title, initial, run } of LOST_UPDATE_CASES) {
 }
 
 Deno.test({
-  ...needing(REDIS_SERVER, "fencedGet distinguishes a missing value from an empty one", "redis-server"),
+  ...requiringProgram(
+    REDIS_SERVER,
+    "fencedGet distinguishes a missing value from an empty one",
+    "redis-server",
+  ),
   async fn() {
     using directory = temporaryDirectory();
     await using server = await startRedis(directory.path);

@@ -33,7 +33,7 @@ export function startBilling(): BillingService {
     async pausing(invoke, during) {
       const [callsBefore, { promise, resolve }] = [tokens.length, Promise.withResolvers<void>()];
       gate = promise;
-      const paused = eventually("a call of rebill", () => tokens.length > callsBefore).then(during);
+      const paused = eventually("rebill is called", () => tokens.length > callsBefore).then(during);
       const [result] = await Promise.all([invoke(), paused.finally(resolve)]);
       return result;
     },

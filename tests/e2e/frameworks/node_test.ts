@@ -51,7 +51,7 @@ Deno.test("node-cron runs each execution in one of three processes, although one
   await using second = start();
   await using late = start("--import=./slow_clock.js");
   const complete = () => outcomes([first, second, late]).filter(({ length }) => length === 3);
-  await eventually("four executions that all processes have decided", () => complete().length >= 4, 60_000);
+  await eventually("all processes report four executions", () => complete().length >= 4, 60_000);
   for (const each of complete()) deepEqual(each, ["not-elected", "not-elected", "ran"]);
 
   first.kill("SIGKILL");

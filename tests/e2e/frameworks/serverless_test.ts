@@ -80,7 +80,10 @@ for (const [date, flags] of [["2025-06-01", []], ["2026-12-01", ["nodejs_compat"
           let second: Promise<string> | undefined;
           const first = await billing.pausing(() => post(port), async () => {
             second = post(port);
-            await eventually("a waiter", async () => (await observer.who("invoice/42")).waitingCount === 1);
+            await eventually(
+              "the request is queued",
+              async () => (await observer.who("invoice/42")).waitingCount === 1,
+            );
             await sleep(4_000);
             equal(billing.tokens.length, 4);
           });

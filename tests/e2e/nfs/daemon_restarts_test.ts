@@ -2,5 +2,5 @@ import { testInGuest } from "./guests.ts";
 
 testInGuest("daemon restarts and lock takeover by another daemon", {
   programs: ["daemon_restarts.ts"],
-  settings: { GUEST_LEASE: "90" },
+  settings: { GUEST_NFS_LEASE: "90" },
 });

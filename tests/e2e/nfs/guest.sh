@@ -10,7 +10,7 @@
 #   nfs-cut a|b, nfs-heal a|b        take the link of a host down, or up
 #   nfs-server start|stop            control the server; its grace period equals its lease time
 #   nfs-mount a|b [OPTIONS [NAME]]   remount the export with these options and this host name
-# Settings: GUEST_LEASE=10 (seconds; the Linux minimum)  GUEST_DELAY= (one-way netem delay, e.g. 500us)  GUEST_V3= (1: NFSv3 too)
+# Settings: GUEST_NFS_LEASE=10 (seconds; the Linux minimum)  GUEST_DELAY= (one-way netem delay, e.g. 500us)  GUEST_V3= (1: NFSv3 too)
 #   GUEST_TIMEOUT=300 (seconds)  GUEST_LOG=FILE (kernel log)
 # Debian packages: user-mode-linux nfs-kernel-server iproute2 e2fsprogs faketime; gcc as well where the processor has AMX.
 set -u
@@ -107,8 +107,8 @@ mine=$(declare -p NFS_A NFS_B NFS_SRV)
 eval "$mine"
 unset LD_PRELOAD
 export PATH=/guest/bin:$PATH:/usr/sbin:/sbin TMPDIR=/tmp
-: "${GUEST_LEASE:=10}" "${GUEST_DELAY:=}" "${GUEST_V3:=}"
-export GUEST_LEASE GUEST_V3
+: "${GUEST_NFS_LEASE:=10}" "${GUEST_DELAY:=}" "${GUEST_V3:=}"
+export GUEST_NFS_LEASE GUEST_V3
 [ -z "$GUEST_V3" ] || load nfsv3 || die nfsv3
 echo 1 >/proc/sys/net/ipv4/ip_forward
 ip -b - <<X || die links
@@ -145,9 +145,9 @@ cat >/guest/bin/nfs-server <<'X'
 [ "$1" = start ] || exec rpc.nfsd 0
 versions="-N 3 -U"
 [ -z "$GUEST_V3" ] || versions="-V 3"
-echo $GUEST_LEASE >/proc/fs/nfsd/nfsv4leasetime
-echo $GUEST_LEASE >/proc/fs/nfsd/nfsv4gracetime
-exec rpc.nfsd $versions -G $GUEST_LEASE -L $GUEST_LEASE 8
+echo $GUEST_NFS_LEASE >/proc/fs/nfsd/nfsv4leasetime
+echo $GUEST_NFS_LEASE >/proc/fs/nfsd/nfsv4gracetime
+exec rpc.nfsd $versions -G $GUEST_NFS_LEASE -L $GUEST_NFS_LEASE 8
 X
 cat >/guest/bin/nfs-mount <<'X'
 #!/bin/sh

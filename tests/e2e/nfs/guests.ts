@@ -50,11 +50,11 @@ const MISSING = missing();
 /** Registers a test that runs in a guest. It is skipped with a message if no guest can boot. */
 export function testInGuest(what: string, guest: Guest): void {
   if (MISSING) console.log(`skipped: NFS: ${what}, since ${MISSING}`);
-  Deno.test({ name: `NFS: ${what}`, ignore: MISSING !== undefined, fn: (test) => play(guest, test) });
+  Deno.test({ name: `NFS: ${what}`, ignore: MISSING !== undefined, fn: (test) => runGuest(guest, test) });
 }
 
 /** Runs the programs of a guest, and makes each test in them a step. */
-async function play({ programs, settings = {} }: Guest, test: Deno.TestContext): Promise<void> {
+async function runGuest({ programs, settings = {} }: Guest, test: Deno.TestContext): Promise<void> {
   const paths = programs.map((program) => fileURLToPath(new URL(`./guest/${program}`, import.meta.url)));
   const { code, stdout, stderr } = await new Deno.Command(GUEST, {
     args: [Deno.execPath(), "test", "-A", "--no-check", ...paths],
@@ -72,15 +72,18 @@ async function play({ programs, settings = {} }: Guest, test: Deno.TestContext):
     if (/\d ms|\d s$|requests,/.test(line) && !line.startsWith("#")) console.log(line);
   }
   const results = lines.flatMap((line) => {
-    const [, words = "", result] = /^(.*) \.\.\. (ok|FAILED|cancelled) \(/.exec(line) ?? [];
+    const [, prefix = "", result] = /^(.*) \.\.\. (ok|ignored|FAILED|cancelled) \(/.exec(line) ?? [];
+    if (result === undefined) return [];
     // Deno prints the name twice for a long-running test.
-    return result === undefined
-      ? []
-      : [{ name: words.split(" ...").at(-1) ?? words, passed: result === "ok" }];
+    return [{ name: prefix.split(" ...").at(-1) ?? prefix, result }];
   });
   ok(results.length > 0, `no test was run: ${text.slice(-2_000)}${new TextDecoder().decode(stderr)}`);
-  for (const { name, passed } of results) {
-    await test.step(name, () => equal(passed, true, text.slice(-8_000)));
+  for (const { name, result } of results) {
+    await test.step({
+      name,
+      ignore: result === "ignored",
+      fn: () => equal(result, "ok", text.slice(-8_000)),
+    });
   }
   // A hung test or a crashed guest prints no result line.
   equal(code, 0, `${text.slice(-8_000)}${new TextDecoder().decode(stderr)}`);

@@ -21,16 +21,16 @@ const SUITE_MS_MAX = 120_000;
 const APP = `import { connect } from "@distrilock/client";\nglobalThis.connect = connect;\n`;
 
 const chromium = findChromium();
-if (chromium === undefined) console.warn("skipped: the client in Chromium, which is not here");
+if (chromium === undefined) console.warn("skipped: the client in Chromium, which is not installed");
 const ignore = chromium === undefined;
 
 let project: Project | undefined;
-let scripts = { page: "", pilot: "" };
+let scripts = { page: "", worker: "" };
 
 Deno.test.beforeAll(async () => {
   project = await installedProject();
   await Deno.writeTextFile(`${project.path}/app.js`, APP);
-  scripts = { page: suiteForBrowsers(project.path), pilot: workerForBrowsers(project.path) };
+  scripts = { page: suiteForBrowsers(project.path), worker: workerForBrowsers(project.path) };
 });
 
 Deno.test.afterAll(async () => {
@@ -38,26 +38,29 @@ Deno.test.afterAll(async () => {
 });
 
 Deno.test("the browser bundle is within its documented size", async () => {
-  const [, said] = /at most (\d+) KB, compressed/.exec(await Deno.readTextFile(README)) ?? [];
+  const [, documentedKb] = /at most (\d+) KB, compressed/.exec(await Deno.readTextFile(README)) ?? [];
   const text = bundle({ entryPoints: [`${project!.path}/app.js`], minify: true });
   const bytes = gzipSync(text, { level: 9 }).length;
   console.log(`bundle for browsers: ${bytes} bytes`);
-  ok(bytes <= Number(said) * 1_000, `the bundle has ${bytes} bytes, and the README says ${said} KB`);
+  ok(
+    bytes <= Number(documentedKb) * 1_000,
+    `the bundle has ${bytes} bytes, and the README says ${documentedKb} KB`,
+  );
 });
 
 Deno.test("the client bundles for browsers with default options and no Node dependencies", () => {
   const text = bundle({ entryPoints: [`${project!.path}/app.js`] });
   checkForBrowsers(text);
-  ok(text.includes("Cannot connect to"), "it is the client");
+  ok(text.includes("Cannot connect to"), "the bundle contains the client");
 });
 
 Deno.test("deno bundle can bundle the client for browsers", async () => {
   const { path } = project!;
-  const how = ["bundle", "--quiet", "--platform", "browser", "app.js", "--output", "bundle.js"];
-  await runProgram(Deno.execPath(), how, { cwd: path });
+  const args = ["bundle", "--quiet", "--platform", "browser", "app.js", "--output", "bundle.js"];
+  await runProgram(Deno.execPath(), args, { cwd: path });
   const text = await Deno.readTextFile(`${path}/bundle.js`);
   checkForBrowsers(text);
-  ok(text.includes("Cannot connect to"), "it is the client");
+  ok(text.includes("Cannot connect to"), "the bundle contains the client");
 });
 
 Deno.test("the client is included in a bundle only if it is used", () => {
@@ -76,7 +79,7 @@ Deno.test({
     await page.goto(host.pageUrl);
     const setting = JSON.stringify(host.setting("websocket"));
     const running = page.evaluate<readonly Outcome[]>(`runSuite(${setting}, "suite")`);
-    checkOutcomes(await within("the end of the suite", running, SUITE_MS_MAX));
+    checkOutcomes(await within("the suite finishes", running, SUITE_MS_MAX));
   },
 });
 
@@ -157,11 +160,11 @@ Deno.test({
     await using browser = await openBrowser(chromium!);
     const page = await browser.newPage();
     await page.goto(host.pageUrl);
-    const said = await page.evaluate<string>(
+    const message = await page.evaluate<string>(
       `connect("distrilock://127.0.0.1").catch((error) => error.message)`,
     );
     match(
-      said,
+      message,
       /^Cannot connect to distrilock:\/\/127\.0\.0\.1:13123: Browsers and edge runtimes cannot open TCP .* Use a ws:\/\/ or wss:\/\/ address\.$/,
     );
   },
@@ -170,6 +173,6 @@ Deno.test({
 /** Asserts that a bundle contains no Node, CLI or daemon code. */
 function checkForBrowsers(text: string): void {
   for (const word of ["node:", "Usage: distrilock", "child_process", "fcntl", "Deno."]) {
-    ok(!text.includes(word), `there is ${word} in the bundle`);
+    ok(!text.includes(word), `the bundle contains ${word}`);
   }
 }

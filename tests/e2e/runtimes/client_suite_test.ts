@@ -63,13 +63,13 @@ Deno.test.afterAll(async () => {
 for (const transport of ["tcp", "websocket"] as const) {
   Deno.test(`client: the suite passes from the sources on Deno (${transport})`, async () => {
     await using host = await openHost();
-    checkOutcomes(await play([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport));
+    checkOutcomes(await runSuiteProcess([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport));
   });
 
   Deno.test(`client: the suite passes against a standalone daemon without FFI (${transport})`, async () => {
     await using host = await openHost(undefined, { standalone: true });
     checkOutcomes(
-      await play([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport),
+      await runSuiteProcess([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport),
       STANDALONE_CASE_NAMES,
     );
   });
@@ -84,12 +84,14 @@ Deno.test("client: the suite passes with an embedded daemon", async () => {
   checkOutcomes(await runEmbeddedCases(open, "suite"), EMBEDDED_CASE_NAMES);
 });
 
-for (const [name, words, transport, module] of RUNS) {
-  const ignore = words[0] === undefined;
-  if (ignore) console.warn(`skipped: the suite of the client on ${name}, which is not here`);
+for (const [name, args, transport, module] of RUNS) {
+  const ignore = args[0] === undefined;
+  if (ignore) console.warn(`skipped: the suite of the client on ${name}, which is not installed`);
   const fn = async () => {
     await using host = await openHost();
-    checkOutcomes(await play(words as Runtime, `${project!.path}/suite.mjs`, host, transport, module));
+    checkOutcomes(
+      await runSuiteProcess(args as Runtime, `${project!.path}/suite.mjs`, host, transport, module),
+    );
   };
   Deno.test({ name: `client: the suite passes from the tarball on ${name} (${transport})`, ignore, fn });
 }
@@ -105,40 +107,51 @@ Deno.test({
       console.log((await client.acquire("a")).held);
       await client.close();`;
     await Deno.writeTextFile(`${project!.path}/flags.mjs`, program);
-    for (const words of [["flags.mjs"], ["--input-type", "module", "-e", program]]) {
+    for (const args of [["flags.mjs"], ["--input-type", "module", "-e", program]]) {
       const flags = ["--max-old-space-size=4096", "--expose-gc"];
-      equal(await runProgram(node20!, [...flags, ...words], { cwd: project!.path }), "true\n");
+      equal(await runProgram(node20!, [...flags, ...args], { cwd: project!.path }), "true\n");
     }
   },
 });
 
-Deno.test("a missing renewal worker gives an actionable error", async () => {
+Deno.test("a missing renewal worker gives an actionable error", async (test) => {
   const { path } = project!;
   await runProgram("cp", ["-rL", "node_modules/@distrilock/client", "shipped"], { cwd: path });
   await Deno.remove(`${path}/shipped/worker/distrilock_worker.js`);
   const text = `const shipped = await import("./shipped/mod.js");
     await shipped.connect("distrilock://127.0.0.1:9", { liveness: "process" })
       .catch(({ message }) => console.log(message));`;
-  for (const run of onEveryRuntime("shipped", text)) {
+  await onEveryRuntime(test, { name: "shipped", text }, async (run) => {
     match(await run(), /Set the worker option to its path or URL/);
-  }
+  });
 });
 
-/** Writes a program that imports `connect`, and returns a function for each runtime that runs it. */
-function onEveryRuntime(name: string, text: string, env: Record<string, string> = {}) {
+/** A program that can use `connect` without importing it. */
+interface Script {
+  readonly name: string;
+  readonly text: string;
+  readonly env?: Record<string, string>;
+}
+
+/** Calls `check` in one step per runtime. Its argument runs the script there, and returns the output. */
+async function onEveryRuntime(
+  test: Deno.TestContext,
+  { name, text, env = {} }: Script,
+  check: (run: (...args: string[]) => Promise<string>) => Promise<void>,
+): Promise<void> {
   const cwd = project!.path;
   Deno.writeTextFileSync(`${cwd}/${name}.mjs`, `import { connect } from "@distrilock/client";${text}`);
-  const runtimes = [[deno, "run", "-A", "--quiet"], [node20], [node24], [bun]];
-  return runtimes.flatMap(([program, ...words]) => {
-    if (program === undefined) return [];
+  const runtimes = { "Deno": deno, "Node 20": node20, "Node 24": node24, "Bun": bun };
+  for (const [runtime, program] of Object.entries(runtimes)) {
+    const flags = runtime === "Deno" ? ["run", "-A", "--quiet"] : [];
     const run = (...args: string[]) =>
-      runProgram(program, [...words as string[], `${name}.mjs`, ...args], { cwd, env });
-    return [(...args: string[]) => within(`the end of ${program}`, run(...args))];
-  });
+      within(`${runtime} exits`, runProgram(program!, [...flags, `${name}.mjs`, ...args], { cwd, env }));
+    await test.step({ name: `on ${runtime}`, ignore: program === undefined, fn: () => check(run) });
+  }
 }
 
 /** Script that waits for a lock, then finishes without closing its client. */
-const LEAVING = `
+const UNREF_SCRIPT = `
 const [url, ca] = process.argv.slice(2);
 const client = await connect(url, { name: "leaving", unref: true, ...(ca && { ca }) });
 const lock = await client.acquire("a");
@@ -148,26 +161,26 @@ const openssl = hasOpenssl();
 
 for (const tls of [false, true]) {
   const name = "a process with an unref client waits for pending responses, then exits without closing it";
-  Deno.test({ name: tls ? `${name}, over TLS` : name, ignore: tls && !openssl }, async () => {
+  Deno.test({ name: tls ? `${name}, over TLS` : name, ignore: tls && !openssl }, async (test) => {
     using files = temporaryDirectory();
-    const made = tls ? makeCertificates(files.path, "right") : undefined;
-    const flags = made ? ["--tls-cert", made.cert, "--tls-key", made.key] : [];
+    const certificates = tls ? makeCertificates(files.path, "right") : undefined;
+    const flags = certificates ? ["--tls-cert", certificates.cert, "--tls-key", certificates.key] : [];
     await using running = await startDaemon(`${files.path}/locks`, flags);
-    const url = made ? `distrilocks://localhost:${running.tcpPort}` : running.url;
-    const ca = made && Deno.readTextFileSync(made.ca);
+    const url = certificates ? `distrilocks://localhost:${running.tcpPort}` : running.url;
+    const ca = certificates && Deno.readTextFileSync(certificates.ca);
     await using holder = await connectWith(url, ca ? { ca } : {}, {});
-    for (const run of onEveryRuntime("leaving", LEAVING)) {
+    await onEveryRuntime(test, { name: "leaving", text: UNREF_SCRIPT }, async (run) => {
       const lock = await holder.acquire("a");
       const leaving = run(url, ca ?? "");
-      await eventually("it waits", async () => (await holder.who("a")).waitingCount === 1);
+      await eventually("the request is queued", async () => (await holder.who("a")).waitingCount === 1);
       await lock.release();
       equal(await leaving, "true\n");
-    }
+    });
   });
 }
 
 /** Tries each address, and prints the errors. */
-const TRYING = `
+const CONNECT_ERRORS_SCRIPT = `
 const [ca, ...urls] = process.argv.slice(2);
 for (const url of urls) {
   await connect(url, { ca, accessKey: "secret", connectTimeoutMs: 1000 }).catch(({ message }) => console.log(message));
@@ -177,25 +190,32 @@ Deno.test({
   name:
     "a client sends nothing to a server with a forged or mismatched certificate, regardless of NODE_TLS_REJECT_UNAUTHORIZED",
   ignore: !openssl,
-  async fn() {
+  async fn(test) {
     using files = temporaryDirectory();
     await using servers = new AsyncDisposableStack();
-    const right = makeCertificates(files.path, "right");
-    const [ca, key] = [Deno.readTextFileSync(right.ca), Deno.readTextFileSync(right.key)];
+    const trusted = makeCertificates(files.path, "right");
+    const [ca, key] = [Deno.readTextFileSync(trusted.ca), Deno.readTextFileSync(trusted.key)];
     const urls: string[] = [];
     let received = "";
     const impostors = [
-      ...forgeCertificates(files.path, "right", right).map((cert) => [cert, "127.0.0.1", "localhost"]),
-      [Deno.readTextFileSync(right.cert), "127.0.0.2", "127.0.0.2"],
+      ...forgeCertificates(files.path, "right", trusted).map((cert) => [cert, "127.0.0.1", "localhost"]),
+      [Deno.readTextFileSync(trusted.cert), "127.0.0.2", "127.0.0.2"],
     ];
     for (const [cert, address, host] of impostors) {
       const server = servers.use(createServer({ cert, key }, (socket) => {
-        socket.on("error", () => {}).on("data", (bytes) => (received += bytes, socket.destroy()));
+        socket.on("error", () => {}).on("data", (bytes) => {
+          received += bytes;
+          socket.destroy();
+        });
       }));
       await once(server.listen(0, address), "listening");
       urls.push(`distrilocks://${host}:${(server.address() as AddressInfo).port}`);
     }
-    for (const run of onEveryRuntime("trying", TRYING, { NODE_TLS_REJECT_UNAUTHORIZED: "0" })) {
+    await onEveryRuntime(test, {
+      name: "trying",
+      text: CONNECT_ERRORS_SCRIPT,
+      env: { NODE_TLS_REJECT_UNAUTHORIZED: "0" },
+    }, async (run) => {
       const errors = (await run(ca, ...urls)).trim().split("\n");
       equal(received, "");
       equal(
@@ -203,7 +223,7 @@ Deno.test({
         urls.length,
         `${errors}`,
       );
-    }
+    });
   },
 });
 
@@ -225,7 +245,7 @@ Deno.test({
 });
 
 /** Script that passes the CA as bytes, with a byte order mark, and as an empty string. */
-const TRUSTING = `
+const CA_FORMATS_SCRIPT = `
 import { Buffer } from "node:buffer";
 const [url, text] = process.argv.slice(2);
 for (const ca of [Buffer.from(text), "\\ufeff" + text, ""]) {
@@ -234,25 +254,25 @@ for (const ca of [Buffer.from(text), "\\ufeff" + text, ""]) {
 
 Deno.test(
   { name: "every runtime accepts the same ca formats and rejects an empty string", ignore: !openssl },
-  async () => {
+  async (test) => {
     await using daemon = await startTlsDaemon();
-    for (const run of onEveryRuntime("trusting", TRUSTING)) {
+    await onEveryRuntime(test, { name: "trusting", text: CA_FORMATS_SCRIPT }, async (run) => {
       match(
         await run(daemon.url, daemon.ca),
         /^ok\nok\nCannot connect to .* contains no PEM certificate\.\n$/,
       );
-    }
+    });
   },
 );
 
-Deno.test("a process can exit after a TLS handshake times out", async () => {
+Deno.test("a process can exit after a TLS handshake times out", async (test) => {
   // The kernel accepts the connections.
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const program =
     `await connect(process.argv[2], { connectTimeoutMs: 300 }).catch(({ code }) => console.log(code));`;
-  for (const run of onEveryRuntime("hanging", program)) {
+  await onEveryRuntime(test, { name: "hanging", text: program }, async (run) => {
     equal(await run(`distrilocks://127.0.0.1:${listener.addr.port}`), "UNREACHABLE\n");
-  }
+  });
 });
 
 Deno.test({
@@ -272,8 +292,8 @@ Deno.test({
 });
 
 /** Runs the suite in a subprocess, which must exit by itself. */
-async function play(
-  [program, ...words]: Runtime,
+async function runSuiteProcess(
+  [program, ...args]: Runtime,
   main: string,
   host: Host,
   transport: TransportName,
@@ -284,8 +304,8 @@ async function play(
   const hanging = new AbortController();
   const { signal } = hanging;
   try {
-    const running = runProgram(program, [...words, main, setting], { cwd, signal });
-    return JSON.parse(await within("the end of the process", running, RUN_MS_MAX));
+    const running = runProgram(program, [...args, main, setting], { cwd, signal });
+    return JSON.parse(await within("the process exits", running, RUN_MS_MAX));
   } finally {
     hanging.abort();
   }

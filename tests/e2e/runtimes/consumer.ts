@@ -106,9 +106,15 @@ import {
 
 /** References every type, so that none can silently become `any`. */
 export interface Everything {
-  readonly asking: AcquireOptions & TryOptions & ConvertOptions & BreakOptions & ListOptions & WatchOptions;
+  readonly requestOptions:
+    & AcquireOptions
+    & TryOptions
+    & ConvertOptions
+    & BreakOptions
+    & ListOptions
+    & WatchOptions;
   readonly connecting: ConnectOptions & LockListeners & ClientProfile;
-  readonly things: readonly [
+  readonly objects: readonly [
     Administrator,
     Client,
     ConnectedClient,
@@ -157,7 +163,7 @@ export interface Everything {
   readonly once: readonly [OnceOptions, OnceResult<number>];
   readonly leadership: readonly [Leader, LeadOptions, Term, TermBody];
   readonly statusStream: readonly [StatusEvent, StatusStream];
-  readonly words: ErrorCode | EventName | Guarantee | LossReason | Mode | ModeName;
+  readonly enumerations: ErrorCode | EventName | Guarantee | LossReason | Mode | ModeName;
 }
 
 /** Exercises the locking API. */

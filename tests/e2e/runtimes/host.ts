@@ -1,14 +1,14 @@
 /**
  * The environment for a suite run: a daemon, a port that never responds, and a control server. The control
- * server serves the browser page, and lets test cases create relays (`wires`) that can be disconnected and
+ * server serves the browser page, and lets test cases create relays that can be disconnected and
  * extra daemons on the same directory.
  *
  * ```text
  * GET    /                              the page
- * GET    /pilot.js                      the renewal worker's script
- * POST   /wires?transport=tcp           {"id":1,"url":"distrilock://127.0.0.1:40123"}
- * POST   /wires/1/cut                   drops the relay's current connections
- * DELETE /wires/1                       stops the relay
+ * GET    /worker.js                     the renewal worker's script
+ * POST   /relays?transport=tcp          {"id":1,"url":"distrilock://127.0.0.1:40123"}
+ * POST   /relays/1/cut                  drops the relay's current connections
+ * DELETE /relays/1                      stops the relay
  * POST   /daemons?transport=websocket   {"id":2,"url":"ws://127.0.0.1:40321/v1/ws"}
  * DELETE /daemons/2                     stops the daemon
  * ```
@@ -39,25 +39,25 @@ export interface Scripts {
   /** The page's script. */
   readonly page: string;
   /** The renewal worker's script. */
-  readonly pilot: string;
+  readonly worker: string;
 }
 
 /** Starts the test environment. */
 export async function openHost(
-  scripts: Scripts = { page: "", pilot: "" },
+  scripts: Scripts = { page: "", worker: "" },
   { standalone = false } = {},
 ): Promise<Host> {
   await using stack = new AsyncDisposableStack();
   const directory = stack.use(temporaryDirectory());
   const mute = stack.use(await openMutePort());
-  const props = stack.use(new CaseResources(directory.path));
-  const http = stack.adopt(servePage(props, scripts), (server) => server.shutdown());
+  const resources = stack.use(new CaseResources(directory.path));
+  const http = stack.adopt(servePage(resources, scripts), (server) => server.shutdown());
   const origin = `http://127.0.0.1:${http.addr.port}`;
   const hostUrl = `${origin}/`;
   // The page is of another origin than the daemons.
-  props.flags = ["--allow-origin", origin, ...standalone ? ["--standalone"] : []];
-  const daemon = props.daemon = stack.use(
-    await startDaemonProcess(directory.path, props.flags, {}, standalone ? WITHOUT_FFI : []),
+  resources.flags = ["--allow-origin", origin, ...standalone ? ["--standalone"] : []];
+  const daemon = resources.daemon = stack.use(
+    await startDaemonProcess(directory.path, resources.flags, {}, standalone ? WITHOUT_FFI : []),
   );
   const parts = stack.move();
   return {
@@ -68,7 +68,7 @@ export async function openHost(
       muteUrl: `${transport === "tcp" ? "distrilock" : "ws"}://127.0.0.1:${mute.port}`,
       hostUrl,
       standalone,
-      ...(scripts.pilot === "" ? {} : { worker: `${hostUrl}pilot.js` }),
+      ...(scripts.worker === "" ? {} : { worker: `${hostUrl}worker.js` }),
     }),
     [Symbol.asyncDispose]: () => parts.disposeAsync(),
   };
@@ -81,7 +81,7 @@ class CaseResources implements AsyncDisposable {
   /** The daemon that relays forward to. */
   daemon: DaemonAddress | undefined;
   readonly #directory: string;
-  readonly #wires = new Map<number, Relay>();
+  readonly #relays = new Map<number, Relay>();
   readonly #daemons = new Map<number, AsyncDisposable>();
   #lastId = 0;
 
@@ -90,17 +90,17 @@ class CaseResources implements AsyncDisposable {
   }
 
   /** Handles a control request. Returns undefined for an unknown route. */
-  async answer(method: string, { pathname, searchParams }: URL): Promise<Response | undefined> {
+  async handle(method: string, { pathname, searchParams }: URL): Promise<Response | undefined> {
     const [, kind, id, verb] = pathname.split("/");
     const transport = searchParams.get("transport") === "tcp" ? "tcp" : "websocket";
     switch (`${method} ${kind}${verb === undefined ? "" : ` ${verb}`}`) {
-      case "POST wires":
-        return Response.json(await this.#openWire(transport));
-      case "POST wires cut":
-        this.#wires.get(Number(id))?.cut();
+      case "POST relays":
+        return Response.json(await this.#openRelay(transport));
+      case "POST relays cut":
+        this.#relays.get(Number(id))?.cut();
         return new Response(null, { status: 204 });
-      case "DELETE wires":
-        this.#wires.get(Number(id))?.[Symbol.dispose]();
+      case "DELETE relays":
+        this.#relays.get(Number(id))?.[Symbol.dispose]();
         return new Response(null, { status: 204 });
       case "POST daemons":
         return Response.json(await this.#startDaemon(transport));
@@ -113,17 +113,17 @@ class CaseResources implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    for (const wire of this.#wires.values()) wire[Symbol.dispose]();
+    for (const relay of this.#relays.values()) relay[Symbol.dispose]();
     await Promise.all([...this.#daemons.values()].map((daemon) => daemon[Symbol.asyncDispose]()));
   }
 
-  async #openWire(transport: TransportName): Promise<{ readonly id: number; readonly url: string }> {
+  async #openRelay(transport: TransportName): Promise<{ readonly id: number; readonly url: string }> {
     const { tcpPort, httpPort } = this.daemon!;
-    const wire = await Relay.open(transport === "tcp" ? tcpPort : httpPort);
+    const relay = await Relay.open(transport === "tcp" ? tcpPort : httpPort);
     const id = ++this.#lastId;
-    this.#wires.set(id, wire);
+    this.#relays.set(id, relay);
     const url = new URL(urlOf(this.daemon!, transport));
-    url.port = String(wire.port);
+    url.port = String(relay.port);
     return { id, url: url.href };
   }
 
@@ -145,15 +145,15 @@ const ISOLATED = {
   "cross-origin-embedder-policy": "require-corp",
 };
 
-function servePage(props: CaseResources, { page, pilot }: Scripts): Deno.HttpServer<Deno.NetAddr> {
+function servePage(resources: CaseResources, { page, worker }: Scripts): Deno.HttpServer<Deno.NetAddr> {
   const html = `<!doctype html><title>suite</title><script>${page}</script>`;
   const show = (text: string, type: string) =>
     new Response(text, { headers: { "content-type": type, ...ISOLATED } });
   return Deno.serve({ hostname: "127.0.0.1", port: 0, onListen() {} }, async ({ method, url }) => {
     const address = new URL(url);
     if (method === "GET" && address.pathname === "/") return show(html, "text/html");
-    if (method === "GET" && address.pathname === "/pilot.js") return show(pilot, "text/javascript");
-    return await props.answer(method, address) ?? new Response(null, { status: 404 });
+    if (method === "GET" && address.pathname === "/worker.js") return show(worker, "text/javascript");
+    return await resources.handle(method, address) ?? new Response(null, { status: 404 });
   });
 }
 

@@ -72,7 +72,7 @@ Deno.test("the package contains only its modules, types, README and licence", as
     const source = path.replace(/^commonjs\//, "").replace(/(\.d\.ts|\.js)$/, ".ts")
       .replace(/^testing\.ts$/, "../server/testing/mod.ts");
     ok(Deno.statSync(new URL(source, CLIENT)).isFile, `${path} comes from a source of the client`);
-    ok(!/_test\.|\/tests?\//.test(path), `${path} is no test`);
+    ok(!/_test\.|\/tests?\//.test(path), `${path} is not a test`);
   }
 });
 
@@ -104,7 +104,7 @@ Deno.test("no packaged file contains the build path", async () => {
 
 Deno.test("the package's README has no broken links", async () => {
   const text = await readInstalled("README.md");
-  ok(!text.includes("`docs/"), "it names no document of the project");
+  ok(!text.includes("`docs/"), "the README does not refer to unpackaged docs");
   const links = [...text.matchAll(/\]\(([^)]*)\)/g)].map(([, link]) => link);
   deepEqual(links.filter((link) => !/^(?:https:|#)/.test(link ?? "")), []);
 });
@@ -120,15 +120,15 @@ Deno.test("[smoke:npm] the example in the package's README runs unmodified", asy
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const [, example = ""] = /^```ts.*\n([^]*?)^```/m.exec(await readInstalled("README.md")) ?? [];
-  ok(example.includes(`from "@distrilock/client"`), "it is the example of the client");
+  ok(example.includes(`from "@distrilock/client"`), "the first example imports the client");
   await Deno.writeTextFile(`${project!.path}/example.mjs`, example);
   await Deno.writeTextFile(`${project!.path}/stand_in.mjs`, exampleStubs(daemon.tcpPort));
   const output = await runProgram("node", ["--import", "./stand_in.mjs", "example.mjs"], {
     cwd: project!.path,
   });
-  const [asked] = output.trim().split("\n").map((line) => JSON.parse(line));
-  deepEqual([asked.url, asked.method, asked.hasSignal], ["https://example.com/rebill", "POST", true]);
-  ok(Number(asked.token) > 0, "it was guarded by a token");
+  const [request] = output.trim().split("\n").map((line) => JSON.parse(line));
+  deepEqual([request.url, request.method, request.hasSignal], ["https://example.com/rebill", "POST", true]);
+  ok(Number(request.token) > 0, "the request has a fencing token");
 });
 
 Deno.test("Deno type-checks a program against the package, installed as the README describes", async () => {
@@ -148,8 +148,8 @@ Deno.test("npx distrilock-client runs the commands of the client", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   const env = { HOME: project!.home, DISTRILOCK_SERVER: daemon.url };
-  const npx = async (...words: string[]) => {
-    const args = ["--offline", "distrilock-client", ...words];
+  const npx = async (...cliArgs: string[]) => {
+    const args = ["--offline", "distrilock-client", ...cliArgs];
     const { code, stdout, stderr } = await new Deno.Command("npx", { args, cwd: project!.path, env })
       .output();
     return { code, output: new TextDecoder().decode(stdout), errors: new TextDecoder().decode(stderr) };
@@ -181,8 +181,8 @@ Deno.test("require loads the client even where Node cannot require ES modules", 
   const { path } = project!;
   await using daemon = await openDaemon();
   await Deno.writeTextFile(`${path}/required.cjs`, REQUIRED);
-  const how = ["--no-experimental-require-module", "required.cjs"];
-  const output = await runProgram("node", how, { cwd: path, env: { DAEMON: daemon.url } });
+  const args = ["--no-experimental-require-module", "required.cjs"];
+  const output = await runProgram("node", args, { cwd: path, env: { DAEMON: daemon.url } });
   deepEqual(JSON.parse(output), { code: "BUSY", isSame: true });
 });
 
@@ -212,7 +212,7 @@ Deno.test("jest, ts-jest and vitest run programs that take locks", async () => {
   await runQuietly(["node_modules/vitest/vitest.mjs", "run", "--globals", "vitest.test"], { cwd: path, env });
 });
 
-Deno.test("webpack, esbuild and Vite bundle without warnings, and the bundles lock through a worker", async () => {
+Deno.test("webpack, esbuild and Vite bundle without warnings, and the bundles lock through a worker", async (test) => {
   const { path } = project!;
   await using files = serveFiles(`${path}/out`);
   const origin = `http://127.0.0.1:${files.addr.port}`;
@@ -222,13 +222,18 @@ Deno.test("webpack, esbuild and Vite bundle without warnings, and the bundles lo
   const tokens = JSON.parse(await runQuietly(["bundlers.mjs", daemon.url], { cwd: path }));
   equal(Object.values<number>(tokens).filter((token) => token > 0).length, 5);
   const chromium = findChromium();
-  if (chromium === undefined) return console.warn("skipped: bundles in Chromium, which is not here");
-  await using browser = await openBrowser(chromium);
-  const page = await browser.newPage();
-  for (const name of ["webpack", "esbuild", "vite", "vite7"]) {
-    await page.goto(`${origin}/${name}/`);
-    ok(await page.evaluate<number>(`work("${daemon.webSocketUrl}")`) > 0, name);
-  }
+  await test.step({
+    name: "the browser bundles lock in Chromium",
+    ignore: chromium === undefined,
+    async fn() {
+      await using browser = await openBrowser(chromium!);
+      const page = await browser.newPage();
+      for (const name of ["webpack", "esbuild", "vite", "vite7"]) {
+        await page.goto(`${origin}/${name}/`);
+        ok(await page.evaluate<number>(`work("${daemon.webSocketUrl}")`) > 0, name);
+      }
+    },
+  });
 });
 
 Deno.test("the consumer of the package uses everything that the package exports", async () => {

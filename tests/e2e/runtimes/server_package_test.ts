@@ -107,7 +107,9 @@ Deno.test("the server package serves TLS on both ports", { ignore: !hasOpenssl()
   equal(await (await fetch(daemon.page.replace("://", "s://"), { client })).text(), ASSETS.get("/")!.text);
 });
 
-Deno.test("the server package joins a cluster with TLS", { ignore: NO_ETCD !== undefined }, async () => {
+Deno.test("the server package joins a cluster with TLS", {
+  ignore: NO_ETCD !== undefined || !hasOpenssl(),
+}, async () => {
   await using cluster = await EtcdCluster.start({ members: 1 });
   using directory = temporaryDirectory();
   const { cert, key } = makeCertificates(directory.path, "test");
@@ -140,13 +142,13 @@ Deno.test("the server package's NFS worker runs a job", async () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   using stack = new DisposableStack();
-  const script = pathToFileURL(`${app}/node_modules/distrilock/lib/claim_worker.js`);
+  const script = pathToFileURL(`${app}/node_modules/distrilock/lib/nfs_worker.js`);
   const worker = stack.adopt(new Worker(script, { type: "module" }), (worker) => worker.terminate());
   const limits = { lockFilesMax: 10, idleFilesMax: 10 };
   worker.postMessage({ directory: directory.path, libc: libc.path, run: 1, limits, workerIndex: 0 });
   worker.postMessage({ id: 1, operation: { op: "drop", name: "x" } });
   const { data } = await new Promise<MessageEvent>((resolve) => worker.onmessage = resolve);
-  equal(data.answer.type, "done");
+  equal(data.result.type, "done");
 });
 
 Deno.test("the server package runs the MCP server, lists its claims and checks shell commands", async () => {

@@ -43,7 +43,7 @@ function run(program: string, ...args: string[]): Promise<string> {
   return runProgram(program, args, { cwd: project.path, env });
 }
 
-Deno.test("the client suite passes against the test server, which patches no globals", async () => {
+Deno.test("the client suite passes against the test server, which patches no globals", async (test) => {
   append("suite.js", suiteForProcesses("suite.ts"));
   const program = `
     import { deepEqual } from "node:assert/strict";
@@ -55,15 +55,19 @@ Deno.test("the client suite passes against the test server, which patches no glo
     const open = (options) => server.connect({ grace: 0, ...options });
     console.log(JSON.stringify(await runEmbeddedCases(open, "suite")));
     const client = await open();
-    for (const terms of [{ schedule: "@yearly" }, { every: "7d" }]) {
-      const once = () => client.once(Object.keys(terms)[0], { ...terms, tz: "Europe/Berlin" }, () => {});
+    for (const options of [{ schedule: "@yearly" }, { every: "7d" }]) {
+      const once = () => client.once(Object.keys(options)[0], { ...options, tz: "Europe/Berlin" }, () => {});
       deepEqual([(await once()).ran, (await once()).ran], [true, false]);
     }
     await client.close();
     deepEqual(builtins.map(Object.getOwnPropertyNames), before);`;
   append("main.js", program);
-  for (const node of node24 ? ["node", node24] : ["node"]) {
-    checkOutcomes(JSON.parse(await run(node, "main.js")), EMBEDDED_CASE_NAMES);
+  for (const [name, node] of [["the installed Node", "node"], ["Node 24", node24]] as const) {
+    await test.step({
+      name: `on ${name}`,
+      ignore: node === undefined,
+      fn: async () => checkOutcomes(JSON.parse(await run(node!, "main.js")), EMBEDDED_CASE_NAMES),
+    });
   }
 });
 

@@ -30,54 +30,54 @@ Deno.test({
     const lock = await client.acquire("invoice/42");
     await client.acquire("secret");
     await using browser = await openBrowser(chromium!);
-    const seen = await Visit.open(browser, daemon.httpPort);
+    const tab = await Visit.open(browser, daemon.httpPort);
     const use = async (subject: string, isKept = false) => {
-      await seen.page.fill("#access-key-text", testAccessKey(subject));
-      await seen.page.setChecked("#access-key-keep", isKept);
-      await seen.page.click("#access-key-form button[type=submit]");
+      await tab.page.fill("#access-key-text", testAccessKey(subject));
+      await tab.page.setChecked("#access-key-keep", isKept);
+      await tab.page.click("#access-key-form button[type=submit]");
     };
 
-    await seen.shows("#state", "No access");
-    ok(await seen.page.isVisible("#access-key-dialog"));
+    await tab.shows("#state", "No access");
+    ok(await tab.page.isVisible("#access-key-dialog"));
     await use("nobody");
-    await seen.shows("#state", "No access");
-    await seen.shows("#access-key-why", "Authentication");
-    equal(await seen.count("#lock-rows > tr"), 0);
+    await tab.shows("#state", "No access");
+    await tab.shows("#access-key-why", "Authentication");
+    equal(await tab.count("#lock-rows > tr"), 0);
 
     await use("reader");
-    await seen.live();
-    await seen.shows("#locks-count", /^1$/);
-    await seen.shows("#lock-rows", "invoice/42");
-    await seen.shows("#sessions-empty", /Not shown\. .*lacks the admin permission/);
-    await seen.page.click("#lock-rows button");
-    await seen.page.click("#name-body button");
-    await seen.page.fill("#break-name", "invoice/42");
-    await seen.page.fill("#break-reason", "may not");
-    await seen.page.click("#break-submit");
-    await seen.shows("#break-error", /"invoice\/42": \S+ lacks the break permission for this name/);
+    await tab.live();
+    await tab.shows("#locks-count", /^1$/);
+    await tab.shows("#lock-rows", "invoice/42");
+    await tab.shows("#sessions-empty", /Not shown\. .*lacks the admin permission/);
+    await tab.page.click("#lock-rows button");
+    await tab.page.click("#name-body button");
+    await tab.page.fill("#break-name", "invoice/42");
+    await tab.page.fill("#break-reason", "may not");
+    await tab.page.click("#break-submit");
+    await tab.shows("#break-error", /"invoice\/42": \S+ lacks the break permission for this name/);
     ok(!lock.signal.aborted);
-    await seen.page.keyboard.press("Escape");
-    await seen.page.keyboard.press("Escape");
+    await tab.page.keyboard.press("Escape");
+    await tab.page.keyboard.press("Escape");
     // After a reload, the UI shows the lock named in the URL.
-    await seen.page.waitForFunction("location.hash === ''");
-    await seen.page.reload();
-    await seen.shows("#state", "No access");
+    await tab.page.waitForFunction("location.hash === ''");
+    await tab.page.reload();
+    await tab.shows("#state", "No access");
 
     await use("admin", true);
-    await seen.live();
-    await seen.shows("#locks-count", /^2$/);
-    await seen.shows("#session-rows", "billing-1");
-    await seen.page.reload();
-    await seen.live();
-    await seen.page.click("#access-key-open");
-    await seen.page.click("#access-key-forget");
-    await seen.shows("#state", "No access");
-    equal(await seen.count("#lock-rows > tr"), 0);
-    for (const place of ["#summary-list", "#feed-rows", "#session-rows", "#name-body"]) {
-      equal(await seen.page.locator(place).textContent(), "", place);
+    await tab.live();
+    await tab.shows("#locks-count", /^2$/);
+    await tab.shows("#session-rows", "billing-1");
+    await tab.page.reload();
+    await tab.live();
+    await tab.page.click("#access-key-open");
+    await tab.page.click("#access-key-forget");
+    await tab.shows("#state", "No access");
+    equal(await tab.count("#lock-rows > tr"), 0);
+    for (const selector of ["#summary-list", "#feed-rows", "#session-rows", "#name-body"]) {
+      equal(await tab.page.locator(selector).textContent(), "", selector);
     }
-    await seen.check();
-    equal(await seen.page.evaluate("sessionStorage.length + localStorage.length"), 0);
-    ok(!seen.page.url().includes("?"));
+    await tab.check();
+    equal(await tab.page.evaluate("sessionStorage.length + localStorage.length"), 0);
+    ok(!tab.page.url().includes("?"));
   },
 });

@@ -14,15 +14,15 @@ Deno.test({
     await using active = await startDaemon("", [...flags, "--server-name=lock1"]);
     await using standby = await startDaemon("", [...flags, "--server-name=lock2"]);
     await using browser = await openBrowser(chromium!);
-    const seen = await Visit.open(browser, active.httpPort, { hash: "#view=server" });
-    await seen.shows("#health", /Healthy: the cluster tolerates 1 more failure.*lock2 standby.*leader/);
-    await seen.page.click("[data-link=locks]");
-    await seen.page.waitForSelector("#well");
-    equal(await seen.page.isVisible("#health-trouble"), false);
+    const tab = await Visit.open(browser, active.httpPort, { hash: "#view=server" });
+    await tab.shows("#health", /Healthy: the cluster tolerates 1 more failure.*lock2 standby.*leader/);
+    await tab.page.click("[data-link=locks]");
+    await tab.page.waitForSelector("#well");
+    equal(await tab.page.isVisible("#health-problems"), false);
 
     await standby.daemon.stop();
     await (await etcd.follower()).kill();
-    await seen.shows("#health-trouble", /Degraded.*Server lock2 is down.*etcd member \S+ is down/);
-    equal(await seen.page.isVisible("#well"), false);
+    await tab.shows("#health-problems", /Degraded.*Server lock2 is down.*etcd member \S+ is down/);
+    equal(await tab.page.isVisible("#well"), false);
   },
 });

@@ -18,35 +18,35 @@ Deno.test({
     await using first = await startDaemonProcess(directory.path);
     await using browser = await openBrowser(chromium!);
     const { httpPort } = first;
-    const seen = await Visit.open(browser, httpPort);
+    const tab = await Visit.open(browser, httpPort);
     {
       await using client = await connect(first.url, { grace: 0, name: "billing-1" });
       await client.acquire("before");
-      await seen.live();
-      await seen.shows("#lock-rows", "before");
+      await tab.live();
+      await tab.shows("#lock-rows", "before");
       first.kill("SIGKILL");
       await first.status;
     }
-    await seen.shows("#state", "Not live");
-    await seen.shows("#stale", /Last updated at \d\d:\d\d:\d\d, \d+ s ago/);
-    await seen.shows("#lock-rows", "before");
+    await tab.shows("#state", "Not live");
+    await tab.shows("#stale", /Last updated at \d\d:\d\d:\d\d, \d+ s ago/);
+    await tab.shows("#lock-rows", "before");
     // Ages freeze, because the lock may no longer be held.
-    const age = await seen.text("#lock-rows > tr");
-    await seen.shows("#stale", /, ([3-9]|\d\d) s ago/);
-    equal(await seen.text("#lock-rows > tr"), age);
+    const age = await tab.text("#lock-rows > tr");
+    await tab.shows("#stale", /, ([3-9]|\d\d) s ago/);
+    equal(await tab.text("#lock-rows > tr"), age);
     await using daemon = await startDaemonProcess(directory.path, [
       "--http-address",
       `127.0.0.1:${httpPort}`,
     ]);
     await using client = await connect(daemon.url, { name: "billing-2" });
     await client.acquire("after");
-    await seen.live();
-    await seen.shows("#locks-count", /^1$/);
-    await seen.shows("#lock-rows", /^after billing-2/);
+    await tab.live();
+    await tab.shows("#locks-count", /^1$/);
+    await tab.shows("#lock-rows", /^after billing-2/);
     await client.acquire("later");
-    await seen.shows("#lock-rows > tr:nth-child(2)", "later");
-    equal(await seen.page.isVisible("#stale"), false);
-    await seen.check();
+    await tab.shows("#lock-rows > tr:nth-child(2)", "later");
+    equal(await tab.page.isVisible("#stale"), false);
+    await tab.check();
   },
 });
 
@@ -59,13 +59,13 @@ Deno.test({
     await using browser = await openBrowser(chromium!);
     await using client = await connect(daemon.url, { grace: 0, name: "billing-1" });
     await client.acquire("held");
-    const seen = await Visit.open(browser, daemon.httpPort);
-    await seen.live();
+    const tab = await Visit.open(browser, daemon.httpPort);
+    await tab.live();
     await new RestPeer(daemon).request("POST /v1/drain", { body: {} });
-    await seen.shows("#state", "Not live");
-    await seen.shows("#draining", "shutting down");
-    await seen.shows("#lock-rows", "held");
-    await seen.check();
+    await tab.shows("#state", "Not live");
+    await tab.shows("#draining", "shutting down");
+    await tab.shows("#lock-rows", "held");
+    await tab.check();
   },
 });
 
@@ -77,13 +77,13 @@ Deno.test({
     await using daemon = await startDaemonProcess(directory.path, [withLimit("eventReplayMs", 0)]);
     await using browser = await openBrowser(chromium!);
     await using client = await connect(daemon.url);
-    const seen = await Visit.open(browser, daemon.httpPort);
-    await seen.live();
+    const tab = await Visit.open(browser, daemon.httpPort);
+    await tab.live();
     const hasSessions = async (count: number) =>
       (await client.administrator.status()).counts.sessions === count;
-    await seen.page.goto(`http://127.0.0.1:${daemon.httpPort}/livez`);
-    await eventually("its session has ended", () => hasSessions(1));
-    await seen.page.evaluate("history.back()");
-    await eventually("it has a new one", () => hasSessions(2));
+    await tab.page.goto(`http://127.0.0.1:${daemon.httpPort}/livez`);
+    await eventually("the page's session closes", () => hasSessions(1));
+    await tab.page.evaluate("history.back()");
+    await eventually("the page opens a new session", () => hasSessions(2));
   },
 });

@@ -9,9 +9,10 @@ import {
   temporaryDirectory,
 } from "../../support/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
-import { graceful } from "../../support/graceful.ts";
+import { openResumable } from "../../support/resumable_sessions.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
+import { alignSlotTokens } from "../../support/slot_tokens.ts";
 import { chromium, Visit, type VisitOptions } from "./visit.ts";
 
 /** An XSS payload in client metadata, which must be rendered as text. */
@@ -51,42 +52,42 @@ async function openFixture(): Promise<Fixture> {
   };
 }
 
-function test(name: string, fn: (stage: Fixture) => Promise<void>): void {
+function test(name: string, fn: (fixture: Fixture) => Promise<void>): void {
   Deno.test({
     name: `web UI: ${name}`,
     ignore: chromium === undefined,
     async fn() {
-      await using stage = await openFixture();
-      await fn(stage);
+      await using fixture = await openFixture();
+      await fn(fixture);
     },
   });
 }
 
 test("[smoke:web] the empty state suggests a command, whose lock appears and disappears without a reload", async ({ client, visit }) => {
-  const seen = await visit();
-  await seen.live();
-  await seen.shows("#summary", "Nothing is locked");
-  equal(await seen.count(ROWS), 0);
-  await seen.page.click("#first-copy");
-  await seen.shows("#first-copy", "Copied");
-  await seen.page.focus("#search");
-  await seen.page.keyboard.press("Control+V");
-  const command = await seen.page.inputValue("#search");
-  equal(command, await seen.page.locator("#first-command").textContent());
-  await seen.page.fill("#search", "");
+  const tab = await visit();
+  await tab.live();
+  await tab.shows("#summary", "Nothing is locked");
+  equal(await tab.count(ROWS), 0);
+  await tab.page.click("#first-copy");
+  await tab.shows("#first-copy", "Copied");
+  await tab.page.focus("#search");
+  await tab.page.keyboard.press("Control+V");
+  const command = await tab.page.inputValue("#search");
+  equal(command, await tab.page.locator("#first-command").textContent());
+  await tab.page.fill("#search", "");
   const { success } = await new Deno.Command("sh", { args: ["-c", command], stdout: "null", stderr: "null" })
     .output();
   ok(success, command);
-  await seen.shows(ROWS, /^my-first-lock .*trying it out \d+ s$/);
-  await seen.shows("#summary", "No stuck requests 1 lock held, no waiters.");
+  await tab.shows(ROWS, /^my-first-lock .*trying it out \d+ s$/);
+  await tab.shows("#summary", "No stuck requests 1 lock held, no waiters.");
   const lock = await client.acquire("invoice/42", { reason: "rebill", labels: { team: "billing" } });
-  await seen.shows(ROWS, /^invoice\/42 billing-1 app3, pid 4711 rebill \d+ s$/);
-  await seen.shows("#feed-rows", "app3 billing-1 acquired invoice/42");
-  await seen.shows("#numbers [data-field=held]", "2");
+  await tab.shows(ROWS, /^invoice\/42 billing-1 app3, pid 4711 rebill \d+ s$/);
+  await tab.shows("#feed-rows", "app3 billing-1 acquired invoice/42");
+  await tab.shows("#numbers [data-field=held]", "2");
   await lock.release();
-  await seen.shows("#locks-count", /^1$/);
-  await seen.shows("#feed-rows", "app3 billing-1 released invoice/42");
-  await seen.check();
+  await tab.shows("#locks-count", /^1$/);
+  await tab.shows("#feed-rows", "app3 billing-1 released invoice/42");
+  await tab.check();
 });
 
 test("shows a wait chain's root blocker at the top, with its age, reason and host", async ({ daemon, client, visit }) => {
@@ -98,25 +99,28 @@ test("shows a wait chain's root blocker at the top, with its age, reason and hos
   const wait = deploy.acquire("database");
   wait.catch(ignoreOutcome);
   report.acquire("web").catch(ignoreOutcome);
-  await eventually("the second waits", async () => (await client.who("web")).waiting.length === 1);
-  const seen = await visit({ width: 1_440 });
-  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
-  await seen.shows(
+  await eventually(
+    "the second request is queued",
+    async () => (await client.who("web")).waiting.length === 1,
+  );
+  const tab = await visit({ width: 1_440 });
+  await tab.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
+  await tab.shows(
     "#summary-list dl",
     /^holds database since [\d:]+, \d+ s ago reason new index host app3, pid 4711 contact anna$/,
   );
-  await seen.shows(
+  await tab.shows(
     "#summary-list ol",
     /^\d+ s deploy at ci1 waits for database \d+ s report-7 at app1 behind deploy at ci1 waits for web$/,
   );
-  equal(await seen.page.title(), `2 stuck · ${await seen.text("#daemon")}`);
+  equal(await tab.page.title(), `2 stuck · ${await tab.text("#daemon")}`);
   // Names with waiters sort first.
-  await seen.shows(`${ROWS}:nth-child(1)`, /^database .* 1 for \d+ s$/);
-  await seen.shows(`${ROWS}:nth-child(2)`, /^web deploy shared .* 1 for \d+ s$/);
+  await tab.shows(`${ROWS}:nth-child(1)`, /^database .* 1 for \d+ s$/);
+  await tab.shows(`${ROWS}:nth-child(2)`, /^web deploy shared .* 1 for \d+ s$/);
   await a.release();
   await wait;
-  await seen.shows("#summary-list h2", /^deploy at ci1 blocks 1 request$/);
-  await seen.check();
+  await tab.shows("#summary-list h2", /^deploy at ci1 blocks 1 request$/);
+  await tab.check();
 });
 
 test("labels cannot override a blocker's details", async ({ daemon, client, visit }) => {
@@ -127,8 +131,8 @@ test("labels cannot override a blocker's details", async ({ daemon, client, visi
     labels: { until: "x", host: "y", reason: "z" },
   });
   other.acquire("a").catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows(
+  const tab = await visit();
+  await tab.shows(
     "#summary-list dl",
     /until at least .* reason real host app3, pid 4711 until x host y reason z$/,
   );
@@ -139,34 +143,37 @@ test("shows a waiter for a free name as blocked by a multi-name request", async 
   await using last = await connect(daemon.url, { name: "last", host: "app1" });
   await client.acquire("nightly");
   both.acquire(["nightly", "report"]).catch(ignoreOutcome);
-  await eventually("the first waits", async () => (await client.who("report")).waiting.length === 1);
+  await eventually(
+    "the first request is queued",
+    async () => (await client.who("report")).waiting.length === 1,
+  );
   last.acquire("report").catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
-  await seen.shows("#summary-list dl", /^holds nightly since/);
-  await seen.shows(
+  const tab = await visit();
+  await tab.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
+  await tab.shows("#summary-list dl", /^holds nightly since/);
+  await tab.shows(
     "#summary-list ol",
     /^\d+ s both at app1 waits for nightly \d+ s last at app1 behind both at app1 waits for report$/,
   );
-  equal(await seen.count("#summary-list h2"), 1);
+  equal(await tab.count("#summary-list h2"), 1);
 });
 
 test("shows when a disconnected holder's lock expires", async ({ daemon, client, visit }) => {
-  const { peer } = await graceful(() => connectRaw(daemon, "tcp", { hello: false }), 600_000);
+  const { peer } = await openResumable(() => connectRaw(daemon, "tcp", { hello: false }), 600_000);
   await peer.request({ id: 2, op: "acquire", name: "nightly" });
   client.acquire("nightly").catch(ignoreOutcome);
-  const seen = await visit({ width: 1_100, hash: "#lock=nightly" });
-  await seen.shows("#name-body", "Expires when the session closes");
+  const tab = await visit({ width: 1_100, hash: "#lock=nightly" });
+  await tab.shows("#name-body", "Expires when the session closes");
   peer.end();
-  await seen.shows("#name-body", /Expires in 9 min \d+ s, because the client is disconnected/);
-  await seen.shows("#summary-list dl", /expires in 9 min, because the client is disconnected/);
-  await seen.page.keyboard.press("Escape");
-  await seen.page.click("#views >> text=Server");
-  await seen.shows("#session-rows", /detached, expires in 9 min/);
-  const isCut =
+  await tab.shows("#name-body", /Expires in 9 min \d+ s, because the client is disconnected/);
+  await tab.shows("#summary-list dl", /expires in 9 min, because the client is disconnected/);
+  await tab.page.keyboard.press("Escape");
+  await tab.page.click("#views >> text=Server");
+  await tab.shows("#session-rows", /detached, expires in 9 min/);
+  const isTruncated =
     "[...document.querySelectorAll('#session-rows .state')].some((e) => e.scrollWidth > e.clientWidth)";
-  equal(await seen.page.evaluate(isCut), false);
-  await seen.check();
+  equal(await tab.page.evaluate(isTruncated), false);
+  await tab.check();
 });
 
 test("shows mutual waits as a cycle", async ({ daemon, client, visit }) => {
@@ -174,8 +181,8 @@ test("shows mutual waits as a cycle", async ({ daemon, client, visit }) => {
   await client.acquire("a");
   await other.acquire("b");
   for (const wait of [client.acquire("b"), other.acquire("a")]) wait.catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows(
+  const tab = await visit();
+  await tab.shows(
     "#summary-list",
     /^(billing-1 at app3 and report-7 at app1|report-7 at app1 and billing-1 at app3) are deadlocked Each holds/,
   );
@@ -188,9 +195,9 @@ test("shows that a semaphore has too few free slots", async ({ daemon, client, v
   other.acquire("build", { slots: 2 }).catch(ignoreOutcome);
   await using third = await connect(daemon.url);
   third.acquire("a").catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows("#summary-list", /waits for a/);
-  await seen.shows("#summary-list h2", /^build has 2 slots, with 1 request waiting$/);
+  const tab = await visit();
+  await tab.shows("#summary-list", /waits for a/);
+  await tab.shows("#summary-list h2", /^build has 2 slots, with 1 request waiting$/);
 });
 
 test("names the blocker of a path lock or conversion", async ({ daemon, directory, client, visit }) => {
@@ -201,12 +208,12 @@ test("names the blocker of a path lock or conversion", async ({ daemon, director
   await near.acquire("site/a", { tree: true });
   await near.acquire("x", { mode: "PR" });
   const lock = await client.acquire("x", { mode: "PR" });
-  const seen = await visit();
-  await seen.shows("#summary-title", /^No stuck requests$/);
+  const tab = await visit();
+  await tab.shows("#summary-title", /^No stuck requests$/);
   for (const path of ["docs/a", "site"]) client.acquire(path, { tree: true }).catch(ignoreOutcome);
   lock.convert("EX").catch(ignoreOutcome);
-  await seen.shows("body", /is waiting for a conversion of x/);
-  await seen.shows(
+  await tab.shows("body", /is waiting for a conversion of x/);
+  await tab.shows(
     "#summary-list",
     /^near .* blocks 2 requests holds x ?site\/a .*far-away .* holds docs since/,
   );
@@ -216,8 +223,8 @@ test("finds a conversion even if lists omit its holder", async ({ daemon, client
   await using other = await connect(daemon.url);
   for (let count = 0; count < 5; count++) await client.acquire("x", { mode: "PR" });
   (await other.acquire("x", { mode: "PR" })).convert("EX").catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 1 request$/);
+  const tab = await visit();
+  await tab.shows("#summary-list h2", /^billing-1 at app3 blocks 1 request$/);
 });
 
 test("a wait for any of several names is not a deadlock while one holder can proceed", async ({ daemon, client, visit }) => {
@@ -226,8 +233,8 @@ test("a wait for any of several names is not a deadlock while one holder can pro
   await Promise.all([a.acquire("p1"), client.acquire("p2"), b.acquire("job")]);
   b.acquire(["p1", "p2"], { any: 1 }).catch(ignoreOutcome);
   a.acquire("job").catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
+  const tab = await visit();
+  await tab.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
 });
 
 test("names a holder at another daemon", async ({ client, directory, visit }) => {
@@ -235,9 +242,9 @@ test("names a holder at another daemon", async ({ client, directory, visit }) =>
   await using far = await connect(other.url, { name: "far-away", host: "db2" });
   await far.acquire("a", { reason: "elsewhere" });
   client.acquire(["a", "free"]).catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows("#summary-list", /^far-away at db2 blocks 1 request .*elsewhere/);
-  await eventually("nobody else is blamed", async () => await seen.count("#summary-list h2") === 1);
+  const tab = await visit();
+  await tab.shows("#summary-list", /^far-away at db2 blocks 1 request .*elsewhere/);
+  await eventually("only one blocker is shown", async () => await tab.count("#summary-list h2") === 1);
 });
 
 test("columns sort by mouse and keyboard", async ({ daemon, client, visit }) => {
@@ -245,19 +252,19 @@ test("columns sort by mouse and keyboard", async ({ daemon, client, visit }) => 
   await client.acquire("a");
   await other.acquire("b");
   await client.acquire("c");
-  const seen = await visit();
-  const names = async () => await seen.page.locator(`${ROWS} th`).allInnerTexts();
-  await seen.shows("#locks-count", /^3$/);
+  const tab = await visit();
+  const names = async () => await tab.page.locator(`${ROWS} th`).allInnerTexts();
+  await tab.shows("#locks-count", /^3$/);
   deepEqual(await names(), ["a", "b", "c"]);
-  await tabTo(seen, "Held by");
-  await seen.page.keyboard.press("Enter");
+  await tabTo(tab, "Held by");
+  await tab.page.keyboard.press("Enter");
   deepEqual(await names(), ["b", "a", "c"]);
-  equal(await seen.page.getAttribute("#locks [data-order=holder]", "aria-sort"), "ascending");
-  await tabTo(seen, "Name");
-  await seen.page.keyboard.press("Enter");
-  await seen.page.keyboard.press("Enter");
+  equal(await tab.page.getAttribute("#locks [data-order=holder]", "aria-sort"), "ascending");
+  await tabTo(tab, "Name");
+  await tab.page.keyboard.press("Enter");
+  await tab.page.keyboard.press("Enter");
   deepEqual(await names(), ["c", "b", "a"]);
-  await seen.check();
+  await tab.check();
 });
 
 test("loads recent statistics immediately and does not count as a client", async ({ client, daemon, visit }) => {
@@ -265,49 +272,49 @@ test("loads recent statistics immediately and does not count as a client", async
   for (let step = 0; step < 100; step++) daemon.statistics.sample();
   await lock.release();
   for (let step = 0; step < 20; step++) daemon.statistics.sample();
-  const seen = await visit({ width: 1_100 });
-  await seen.shows("#numbers-title", "Last 10 min");
+  const tab = await visit({ width: 1_100 });
+  await tab.shows("#numbers-title", "Last 10 min");
   await eventually("the chart goes from one lock to none", async () => {
-    const curve = await seen.page.getAttribute("[data-field=held] .curve", "d");
+    const curve = await tab.page.getAttribute("[data-field=held] .curve", "d");
     return /^M0\.0 2\.0L.* 26\.0$/.test(curve ?? "");
   });
-  await seen.page.click("#views >> text=Server");
-  await seen.shows("#session-rows", /^billing-1 app3, pid 4711 /);
-  await seen.shows("#sessions-count", /^1$/);
-  const isCut = await seen.page.$eval("#session-rows th", (cell) => cell.scrollWidth > cell.clientWidth);
-  equal(isCut, false, "its name and host are whole");
+  await tab.page.click("#views >> text=Server");
+  await tab.shows("#session-rows", /^billing-1 app3, pid 4711 /);
+  await tab.shows("#sessions-count", /^1$/);
+  const isTruncated = await tab.page.$eval("#session-rows th", (cell) => cell.scrollWidth > cell.clientWidth);
+  equal(isTruncated, false, "the client's name and host are not truncated");
 });
 
 test("[H-46] the selected lock and the search are read from and written to the URL", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "report-7", host: "db9" });
   await client.acquire("invoice/42", { reason: "Rebill all of May" });
   await other.acquire("report");
-  const seen = await visit({ hash: "#lock=invoice/42" });
-  await seen.shows("#name-body", "Rebill all of May");
-  await seen.shows("#name-body", "Expires when the session closes");
-  await seen.page.keyboard.press("Escape");
-  await eventually("the address is plain", () => !seen.page.url().includes("invoice"));
+  const tab = await visit({ hash: "#lock=invoice/42" });
+  await tab.shows("#name-body", "Rebill all of May");
+  await tab.shows("#name-body", "Expires when the session closes");
+  await tab.page.keyboard.press("Escape");
+  await eventually("the URL names no lock", () => !tab.page.url().includes("invoice"));
   for (const search of ["voice", "db9", "REPORT-7", "all may"]) {
-    await seen.page.fill("#search", search);
-    await seen.shows("#locks-count", /^1 of 2$/);
+    await tab.page.fill("#search", search);
+    await tab.shows("#locks-count", /^1 of 2$/);
   }
-  ok(seen.page.url().endsWith("/#find=all+may"), seen.page.url());
-  await seen.page.reload();
-  await seen.shows("#locks-count", /^1 of 2$/);
-  await seen.page.click(`${ROWS} button`);
-  await seen.shows("#name-title", "invoice/42");
-  ok(seen.page.url().endsWith("/#find=all+may&lock=invoice/42"), seen.page.url());
-  await seen.page.goBack();
-  await eventually("the lock is closed", async () => !await seen.page.isVisible("#name-dialog"));
-  await seen.check();
+  ok(tab.page.url().endsWith("/#find=all+may"), tab.page.url());
+  await tab.page.reload();
+  await tab.shows("#locks-count", /^1 of 2$/);
+  await tab.page.click(`${ROWS} button`);
+  await tab.shows("#name-title", "invoice/42");
+  ok(tab.page.url().endsWith("/#find=all+may&lock=invoice/42"), tab.page.url());
+  await tab.page.goBack();
+  await eventually("the lock's dialog closes", async () => !await tab.page.isVisible("#name-dialog"));
+  await tab.check();
 });
 
 test("a name shows path locks on its ancestors and descendants", async ({ client, visit }) => {
   await client.acquire("shop/src", { tree: true, reason: "New schema" });
-  const seen = await visit({ hash: "#lock=shop/src/db" });
-  await seen.shows("#name-body", "No holders.");
-  await seen.shows("#name-body", /shop\/src\b.*New schema/s);
-  await seen.check();
+  const tab = await visit({ hash: "#lock=shop/src/db" });
+  await tab.shows("#name-body", "No holders.");
+  await tab.shows("#name-body", /shop\/src\b.*New schema/s);
+  await tab.check();
 });
 
 test("5,000 locks are paginated and searchable", async ({ client, visit }) => {
@@ -321,28 +328,28 @@ test("5,000 locks are paginated and searchable", async ({ client, visit }) => {
     );
   }
   const startMs = performance.now();
-  const seen = await visit();
-  await seen.shows(ROWS, "job/00000");
+  const tab = await visit();
+  await tab.shows(ROWS, "job/00000");
   const rowsMs = performance.now() - startMs;
-  await seen.live();
-  await seen.shows("#locks-count", "5,000");
+  await tab.live();
+  await tab.shows("#locks-count", "5,000");
   const liveMs = performance.now() - startMs;
-  equal(await seen.count(ROWS), 25);
-  await seen.page.getByRole("navigation", { name: "Lock pagination" }).getByText("Next").click();
-  await seen.shows(ROWS, "job/00025");
+  equal(await tab.count(ROWS), 25);
+  await tab.page.getByRole("navigation", { name: "Lock pagination" }).getByText("Next").click();
+  await tab.shows(ROWS, "job/00025");
   const searchMs = performance.now();
-  await seen.page.fill("#search", "job/049");
-  await seen.shows("#locks-count", "100 of 5,000");
-  await seen.shows(ROWS, "job/04900");
-  const heapMiB = await seen.page.evaluate<number>("performance.memory.usedJSHeapSize") / 2 ** 20;
+  await tab.page.fill("#search", "job/049");
+  await tab.shows("#locks-count", "100 of 5,000");
+  await tab.shows(ROWS, "job/04900");
+  const heapMiB = await tab.page.evaluate<number>("performance.memory.usedJSHeapSize") / 2 ** 20;
   console.log(
     `5,000 locks: first rows after ${rowsMs.toFixed()} ms, live after ${liveMs.toFixed()} ms, a search ${
       (performance.now() - searchMs).toFixed()
     } ms, ${heapMiB.toFixed(1)} MiB of heap`,
   );
-  await seen.page.fill("#search", "nothing/");
-  await seen.shows("#locks-empty", "No lock, client, host or reason matches “nothing/”.");
-  await seen.check();
+  await tab.page.fill("#search", "nothing/");
+  await tab.shows("#locks-empty", "No lock, client, host or reason matches “nothing/”.");
+  await tab.check();
 });
 
 test("a search in the URL finds a name beyond those initially loaded", async ({ client, visit }) => {
@@ -355,89 +362,83 @@ test("a search in the URL finds a name beyond those initially loaded", async ({ 
         ? Response.json({ names: [], next: url.searchParams.get("after") + "a" })
         : await real(url, options);
   }`;
-  const seen = await visit({ hash: "#find=zebra", before });
-  await seen.shows(ROWS, /^zebra/);
-  await seen.check();
+  const tab = await visit({ hash: "#find=zebra", before });
+  await tab.shows(ROWS, /^zebra/);
+  await tab.check();
 });
 
 test("breaks a lock by keyboard after its name and a reason are entered", async ({ client, visit }) => {
   const lock = await client.acquire("invoice/42", { reason: "rebill" });
-  const seen = await visit();
-  await seen.live();
-  const { keyboard } = seen.page;
-  await tabTo(seen, "invoice/42");
+  const tab = await visit();
+  await tab.live();
+  const { keyboard } = tab.page;
+  await tabTo(tab, "invoice/42");
   await keyboard.press("Enter");
-  await seen.shows("#name-dialog", `Token ${lock.token}`);
-  await tabTo(seen, "Break…");
+  await tab.shows("#name-dialog", `Token ${lock.token}`);
+  await tabTo(tab, "Break…");
   await keyboard.press("Enter");
   await keyboard.type("invoice/4");
   await keyboard.press("Enter");
-  await seen.shows("#break-error", "The name does not match.");
+  await tab.shows("#break-error", "The name does not match.");
   await keyboard.type("2");
   await keyboard.press("Enter");
-  await seen.shows("#break-error", "Enter a reason");
+  await tab.shows("#break-error", "Enter a reason");
   ok(!lock.signal.aborted);
   await keyboard.type("host is gone");
   await keyboard.press("Enter");
-  await seen.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-1");
-  await eventually("the holder knows", () => lock.signal.aborted);
-  await seen.shows("#summary", "Nothing is locked");
+  await tab.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-1");
+  await eventually("the holder is notified", () => lock.signal.aborted);
+  await tab.shows("#summary", "Nothing is locked");
   await keyboard.press("Escape");
-  await eventually("the focus is back", async () => {
-    return await seen.page.evaluate("document.activeElement.id") === "locks";
+  await eventually("the focus returns to the table", async () => {
+    return await tab.page.evaluate("document.activeElement.id") === "locks";
   });
-  await seen.shows("#feed-rows", /invoice\/42 \(.*host is gone.*\)/);
-  await seen.check();
+  await tab.shows("#feed-rows", /invoice\/42 \(.*host is gone.*\)/);
+  await tab.check();
 });
 
 test("focus moves from a panel to the table when its row disappears", async ({ client, visit }) => {
-  const seen = await visit();
-  await seen.live();
+  const tab = await visit();
+  await tab.live();
   for (let round = 0; round < 3; round++) {
     const lock = await client.acquire("invoice/42");
-    await seen.page.click(`${ROWS} button`);
+    await tab.page.click(`${ROWS} button`);
     await lock.release();
-    await seen.shows("#summary", "Nothing is locked");
-    await seen.page.focus("#name-link");
-    await seen.page.keyboard.press("Escape");
-    await eventually("the focus is back", async () => {
-      return await seen.page.evaluate("document.activeElement.id") === "locks";
+    await tab.shows("#summary", "Nothing is locked");
+    await tab.page.focus("#name-link");
+    await tab.page.keyboard.press("Escape");
+    await eventually("the focus returns to the table", async () => {
+      return await tab.page.evaluate("document.activeElement.id") === "locks";
     });
   }
 });
 
 test("a break does not affect a later holder", async ({ client, visit }) => {
   const first = await client.acquire("invoice/42");
-  const seen = await visit();
-  await seen.page.click(`${ROWS} button`);
-  await seen.page.click("#name-body button");
+  const tab = await visit();
+  await tab.page.click(`${ROWS} button`);
+  await tab.page.click("#name-body button");
   await first.release();
   const second = await client.acquire("invoice/42");
-  await seen.page.fill("#break-name", "invoice/42");
-  await seen.page.fill("#break-reason", "late");
-  await seen.page.click("#break-submit");
-  await seen.shows("#break-error", "The lock was not broken: it has a new holder.");
+  await tab.page.fill("#break-name", "invoice/42");
+  await tab.page.fill("#break-reason", "late");
+  await tab.page.click("#break-submit");
+  await tab.shows("#break-error", "The lock was not broken: it has a new holder.");
   ok(!second.signal.aborted);
   ok(await second.verify());
 });
 
-test("[P-104] a break does not affect another slot with the same token", async ({ client, visit }) => {
-  const take = () => client.acquire("api", { slots: 2 });
-  let first = await take();
-  // New files start three tokens apart, and each grant adds two. A file in between lets the tokens meet.
-  await client.request("between", () => {});
-  const second = await take();
-  while (first.token < second.token) {
-    await first.release();
-    first = await take();
-  }
+test("[P-104] a break does not affect another slot with the same token", async ({ client, directory, visit }) => {
+  alignSlotTokens(directory, "api", 2, await client.request("other", ({ token }) => token));
+  const first = await client.acquire("api", { slots: 2 });
+  const second = await client.acquire("api", { slots: 2 });
   equal(first.token, second.token);
-  const seen = await visit({ hash: "#lock=api" });
-  await seen.page.locator("#name-body button").first().click();
-  await seen.page.fill("#break-name", "api");
-  await seen.page.fill("#break-reason", "stuck");
-  await seen.page.click("#break-submit");
-  await seen.shows("#name-outcome", "Broke 1 lock on api");
+  const tab = await visit({ hash: "#lock=api" });
+  await tab.page.locator("#name-body button").first().click();
+  await tab.page.fill("#break-name", "api");
+  await tab.page.fill("#break-reason", "stuck");
+  await tab.page.click("#break-submit");
+  await tab.shows("#name-outcome", "Broke 1 lock on api");
   deepEqual([await first.verify(), await second.verify()], [false, true]);
 });
 
@@ -448,13 +449,13 @@ test("breaks a lock whose daemon has exited", async ({ client, directory, visit 
   gone.kill("SIGKILL");
   await gone[Symbol.asyncDispose]();
   await holder.close();
-  const seen = await visit({ hash: "#lock=invoice/42" });
-  await seen.shows("#name-dialog", "billing-2");
-  await seen.page.click("#name-body button");
-  await seen.page.fill("#break-name", "invoice/42");
-  await seen.page.fill("#break-reason", "burnt down");
-  await seen.page.click("#break-submit");
-  await seen.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-2");
+  const tab = await visit({ hash: "#lock=invoice/42" });
+  await tab.shows("#name-dialog", "billing-2");
+  await tab.page.click("#name-body button");
+  await tab.page.fill("#break-name", "invoice/42");
+  await tab.page.fill("#break-reason", "burnt down");
+  await tab.page.click("#break-submit");
+  await tab.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-2");
   ok(await client.tryAcquire("invoice/42"));
 });
 
@@ -466,26 +467,26 @@ test("a lock whose daemon has exited disappears when released at a third daemon"
   await take("kept");
   gone.kill("SIGKILL");
   await gone.status;
-  const seen = await visit();
-  await seen.shows("#locks-count", /^2$/);
+  const tab = await visit();
+  await tab.shows("#locks-count", /^2$/);
   equal((await new RestPeer(third).request(`DELETE /v1/locks/${lock}`, { key })).status, 200);
-  await seen.shows("#locks-count", /^1$/);
-  await seen.shows(ROWS, /^kept/);
+  await tab.shows("#locks-count", /^1$/);
+  await tab.shows(ROWS, /^kept/);
 });
 
 test("does not show a healthy status while the store is unavailable", async ({ client, directory, visit }) => {
   await client.acquire("job");
-  const seen = await visit();
-  await seen.shows("#summary", "No stuck requests");
+  const tab = await visit();
+  await tab.shows("#summary", "No stuck requests");
   const ledger = `${directory}/.distrilock/ledger`;
   Deno.renameSync(ledger, `${ledger}-away`);
-  await seen.shows("#state", "Store down");
-  await seen.shows("body", "The store is unavailable");
-  equal(await seen.page.isVisible("#well"), false);
+  await tab.shows("#state", "Store down");
+  await tab.shows("body", "The store is unavailable");
+  equal(await tab.page.isVisible("#well"), false);
   Deno.renameSync(`${ledger}-away`, ledger);
-  await seen.live();
-  deepEqual([await seen.page.isVisible("#well"), await seen.page.isVisible("#stale")], [true, false]);
-  await seen.check();
+  await tab.live();
+  deepEqual([await tab.page.isVisible("#well"), await tab.page.isVisible("#stale")], [true, false]);
+  await tab.check();
 });
 
 test("renders client input as text", async ({ daemon, visit }) => {
@@ -494,34 +495,34 @@ test("renders client input as text", async ({ daemon, visit }) => {
   const lockRequest = { reason: HOSTILE, labels: { "<b>": "<script>" }, owner: "<i>" };
   const lock = await client.acquire("a", lockRequest);
   waiter.acquire("a", lockRequest).catch(ignoreOutcome);
-  const seen = await visit();
-  await seen.shows(ROWS, HOSTILE);
-  await seen.shows("#summary-list", HOSTILE);
-  await seen.shows("#summary-list", "<b> <script>");
-  await seen.page.click(`${ROWS} button`);
-  await seen.shows("#name-body", "<b>=<script>");
-  await seen.page.click("#name-body button");
-  await seen.shows("#break-what", HOSTILE);
-  await seen.page.keyboard.press("Escape");
-  await seen.page.keyboard.press("Escape");
+  const tab = await visit();
+  await tab.shows(ROWS, HOSTILE);
+  await tab.shows("#summary-list", HOSTILE);
+  await tab.shows("#summary-list", "<b> <script>");
+  await tab.page.click(`${ROWS} button`);
+  await tab.shows("#name-body", "<b>=<script>");
+  await tab.page.click("#name-body button");
+  await tab.shows("#break-what", HOSTILE);
+  await tab.page.keyboard.press("Escape");
+  await tab.page.keyboard.press("Escape");
   await lock.release();
-  await seen.shows("#feed-rows", HOSTILE);
-  equal(await seen.count("img[src=x]"), 0);
-  equal(await seen.count("script"), 1);
-  await seen.check();
+  await tab.shows("#feed-rows", HOSTILE);
+  equal(await tab.count("img[src=x]"), 0);
+  equal(await tab.count("script"), 1);
+  await tab.check();
 });
 
 test("lock details follow renewals, and ages use the daemon's clock", async ({ client, visit }) => {
   const lock = await client.acquire("a", { ttl: 60_000 });
-  const seen = await visit({ before: "{ const now = Date.now; Date.now = () => now() + 3_600_000; }" });
-  await seen.shows(ROWS, /^a billing-1 app3, pid 4711 \d+ s$/);
+  const tab = await visit({ before: "{ const now = Date.now; Date.now = () => now() + 3_600_000; }" });
+  await tab.shows(ROWS, /^a billing-1 app3, pid 4711 \d+ s$/);
   client.acquire("a").catch(ignoreOutcome);
-  await seen.shows("#summary-list dl", /expires in (\d\d s|1 min), unless renewed/);
+  await tab.shows("#summary-list dl", /expires in (\d\d s|1 min), unless renewed/);
   await lock.renew(600_000);
-  await seen.shows("#summary-list dl", /expires in (9|10) min, unless renewed/);
-  await seen.page.click(`${ROWS} button`);
-  await seen.shows("#name-body", /Expires in (9 min \d+ s|10 min), unless renewed/);
-  await seen.check();
+  await tab.shows("#summary-list dl", /expires in (9|10) min, unless renewed/);
+  await tab.page.click(`${ROWS} button`);
+  await tab.shows("#name-body", /Expires in (9 min \d+ s|10 min), unless renewed/);
+  await tab.check();
 });
 
 for (const colorScheme of ["light", "dark"] as const) {
@@ -529,17 +530,17 @@ for (const colorScheme of ["light", "dark"] as const) {
     await using other = await connect(daemon.url, { name: "report-7", host: "app1" });
     await client.acquire("invoice/42", { reason: "rebill", ttl: 300_000 });
     other.acquire("invoice/42", { mode: "PR" }).catch(ignoreOutcome);
-    const seen = await visit({ colorScheme });
-    await seen.shows("#summary-list", "invoice/42");
-    await seen.live();
-    await seen.checkAccessibility();
-    await seen.page.click(`${ROWS} button`);
-    await seen.shows("#name-body", "Token");
-    await seen.checkAccessibility();
-    await seen.page.click("#name-body button");
-    await seen.page.click("#break-submit");
-    await seen.checkAccessibility();
-    await seen.check();
+    const tab = await visit({ colorScheme });
+    await tab.shows("#summary-list", "invoice/42");
+    await tab.live();
+    await tab.checkAccessibility();
+    await tab.page.click(`${ROWS} button`);
+    await tab.shows("#name-body", "Token");
+    await tab.checkAccessibility();
+    await tab.page.click("#name-body button");
+    await tab.page.click("#break-submit");
+    await tab.checkAccessibility();
+    await tab.check();
   });
 }
 
@@ -547,21 +548,21 @@ test("fits a phone screen", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "report-7", host: "app1" });
   await client.acquire("a".repeat(200), { reason: "w".repeat(250), ttl: 300_000 });
   other.acquire("a".repeat(200)).catch(ignoreOutcome);
-  const seen = await visit({ width: 360, height: 640 });
-  await seen.shows("#summary-list", "aaaa");
-  const row = await seen.page.locator(ROWS).boundingBox();
-  ok(row && row.height < 40, "a lock is a line");
-  const width = () => seen.page.evaluate<number>("document.documentElement.scrollWidth");
+  const tab = await visit({ width: 360, height: 640 });
+  await tab.shows("#summary-list", "aaaa");
+  const row = await tab.page.locator(ROWS).boundingBox();
+  ok(row && row.height < 40, "a lock's row fits on one line");
+  const width = () => tab.page.evaluate<number>("document.documentElement.scrollWidth");
   equal(await width(), 360);
-  await seen.page.click(`${ROWS} button`);
-  await seen.page.click("#name-body button");
-  await seen.shows("#break-what", "aaaa");
+  await tab.page.click(`${ROWS} button`);
+  await tab.page.click("#name-body button");
+  await tab.shows("#break-what", "aaaa");
   equal(await width(), 360);
-  const box = await seen.page.locator("#break-submit").boundingBox();
+  const box = await tab.page.locator("#break-submit").boundingBox();
   ok(box && box.x >= 0 && box.x + box.width <= 360, "the button is on the screen");
-  await seen.page.keyboard.press("Escape");
-  await seen.page.keyboard.press("Escape");
-  await seen.checkAccessibility();
+  await tab.page.keyboard.press("Escape");
+  await tab.page.keyboard.press("Escape");
+  await tab.checkAccessibility();
 });
 
 /** Ignores the outcome of a wait that exists only to be displayed. */
@@ -572,14 +573,14 @@ async function tabTo({ page }: Visit, text: string): Promise<void> {
   const passed: string[] = [];
   for (let step = 0; step < 30; step++) {
     await page.keyboard.press("Tab");
-    const { words, isVisible } = await page.evaluate<{ words: string; isVisible: boolean }>(`(() => {
+    const { label, isVisible } = await page.evaluate<{ label: string; isVisible: boolean }>(`(() => {
       const { activeElement: focused } = document;
       const { width, height } = focused.getBoundingClientRect();
-      return { words: focused.textContent.trim() || focused.id, isVisible: width > 0 && height > 0 };
+      return { label: focused.textContent.trim() || focused.id, isVisible: width > 0 && height > 0 };
     })()`);
-    passed.push(words);
-    ok(isVisible, `the focus is on what nobody sees: ${passed}`);
-    if (words === text) return;
+    passed.push(label);
+    ok(isVisible, `an invisible element has the focus: ${passed}`);
+    if (label === text) return;
   }
   fail(`the focus never came to ${text}, but to ${passed.join(", ")}`);
 }
@@ -587,15 +588,15 @@ async function tabTo({ page }: Visit, text: string): Promise<void> {
 Deno.test("on load, the web UI shows earlier grants and session states, and no empty Reason column", {
   ignore: !chromium,
 }, async () => {
-  await using stage = await openFixture();
-  await stage.client.acquire("invoice/42");
-  const seen = await stage.visit();
-  await seen.shows("#feed-rows", "app3 billing-1 acquired invoice/42");
-  await seen.shows("#session-rows", "connected");
-  equal(await seen.page.locator("th.reason").isVisible(), false);
-  await stage.client.acquire("invoice/43", { reason: "rebill" });
-  await seen.shows("#lock-rows", "rebill");
-  equal(await seen.page.locator("th.reason").isVisible(), true);
+  await using fixture = await openFixture();
+  await fixture.client.acquire("invoice/42");
+  const tab = await fixture.visit();
+  await tab.shows("#feed-rows", "app3 billing-1 acquired invoice/42");
+  await tab.shows("#session-rows", "connected");
+  equal(await tab.page.locator("th.reason").isVisible(), false);
+  await fixture.client.acquire("invoice/43", { reason: "rebill" });
+  await tab.shows("#lock-rows", "rebill");
+  equal(await tab.page.locator("th.reason").isVisible(), true);
 });
 
 test("a failed job replaces the green headline until it succeeds", async ({ client, visit }) => {

@@ -26,7 +26,7 @@ export interface VisitOptions {
 
 /** Path of Chromium. A message is printed if it is missing. */
 export const chromium = findChromium();
-if (chromium === undefined) console.warn("skipped: the web page in Chromium, which is not here");
+if (chromium === undefined) console.warn("skipped: the web page in Chromium, which is not installed");
 
 /** Script that records content security policy violations. */
 const WATCH_POLICY = `
@@ -39,28 +39,28 @@ const WATCH_POLICY = `
 /** A browser tab with a daemon's web UI. */
 export class Visit {
   readonly page: Page;
-  readonly #complaints: string[] = [];
+  readonly #errors: string[] = [];
 
   private constructor(page: Page) {
     this.page = page;
     page.setDefaultTimeout(PAGE_MS);
-    page.on("pageerror", ({ message }) => this.#complaints.push(message));
+    page.on("pageerror", ({ message }) => this.#errors.push(message));
     page.on("console", (message) => {
       // The browser logs an unavailable daemon or a refused request as a network error, which is not a UI
       // bug.
       const isNetwork = /^Failed to load resource/.test(message.text());
-      if (message.type() === "error" && !isNetwork) this.#complaints.push(message.text());
+      if (message.type() === "error" && !isNetwork) this.#errors.push(message.text());
     });
     const isFile = (url: string) => !/^\/(?:v1\/|readyz$)/.test(new URL(url).pathname);
     page.on("requestfailed", (request) => {
       const { errorText } = request.failure() ?? {};
       // Ignore requests aborted by a reload.
       if (errorText === "net::ERR_ABORTED") return;
-      if (isFile(request.url())) this.#complaints.push(`${request.url()} ${errorText}`);
+      if (isFile(request.url())) this.#errors.push(`${request.url()} ${errorText}`);
     });
     page.on("response", (response) => {
       if (isFile(response.url()) && response.status() >= 400) {
-        this.#complaints.push(`${response.url()} ${response.status()}`);
+        this.#errors.push(`${response.url()} ${response.status()}`);
       }
     });
   }
@@ -84,9 +84,9 @@ export class Visit {
   /** Loads the URL, retrying because Chromium aborts requests whenever a network interface changes. */
   async #load(url: string): Promise<void> {
     for (let attempt = 0; attempt < LOADS_MAX; attempt++) {
-      this.#complaints.length = 0;
+      this.#errors.length = 0;
       await this.page.goto(url);
-      if (!this.#complaints.some((complaint) => complaint.includes("ERR_NETWORK_CHANGED"))) return;
+      if (!this.#errors.some((error) => error.includes("ERR_NETWORK_CHANGED"))) return;
     }
   }
 
@@ -96,17 +96,17 @@ export class Visit {
   }
 
   /** Waits until an element's text matches. */
-  async shows(selector: string, wanted: string | RegExp): Promise<void> {
-    let seen = "nothing";
+  async shows(selector: string, expected: string | RegExp): Promise<void> {
+    let actual = "nothing";
     try {
-      await eventually("the text", async () => {
+      await eventually("the text matches", async () => {
         if (await this.page.locator(selector).count() === 0) return false;
-        seen = await this.text(selector);
-        return typeof wanted === "string" ? seen.includes(wanted) : wanted.test(seen);
+        actual = await this.text(selector);
+        return typeof expected === "string" ? actual.includes(expected) : expected.test(actual);
       }, PAGE_MS);
     } catch (error) {
-      const complaints = this.#complaints.join("; ");
-      throw new Error(`${selector} never showed ${wanted}, it shows: ${seen}. ${complaints}`, {
+      const errors = this.#errors.join("; ");
+      throw new Error(`${selector} never showed ${expected}, it shows: ${actual}. ${errors}`, {
         cause: error,
       });
     }
@@ -125,7 +125,7 @@ export class Visit {
   /** Fails on any content security policy violation or script error. */
   async check(): Promise<void> {
     equal((await this.page.evaluate<string[]>("violations")).join("\n"), "");
-    equal(this.#complaints.join("\n"), "");
+    equal(this.#errors.join("\n"), "");
   }
 
   /** Fails if axe finds an accessibility violation. */

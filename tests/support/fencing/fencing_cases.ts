@@ -49,7 +49,7 @@ export const FENCING_CASES: readonly FencingCase[] = [
       for (let round = 0; round < 10; round++) {
         const tokens = shuffled(round).map((which) => TOKEN + round * WRITERS + which);
         let greatestDone = 0;
-        const results = await Promise.all(writers.map(async (writer, which) => {
+        await Promise.all(writers.map(async (writer, which) => {
           const token = tokens[which]!;
           const greatestBefore = greatestDone;
           try {
@@ -58,11 +58,10 @@ export const FENCING_CASES: readonly FencingCase[] = [
             ok(error instanceof StaleTokenError, String(error));
             return;
           }
-          ok(token >= greatestBefore, "a write that began after a newer one was done was refused");
+          ok(token >= greatestBefore, "no write succeeds after a write with a higher token");
           greatestDone = Math.max(greatestDone, token);
         }));
-        deepEqual(results.length, WRITERS);
-        equal(await writers[0]!.read(), String(Math.max(...tokens)), "the value is of the newest");
+        equal(await writers[0]!.read(), String(Math.max(...tokens)), "the write with the highest token wins");
       }
     },
   },
@@ -70,7 +69,7 @@ export const FENCING_CASES: readonly FencingCase[] = [
     title: "a reader never sees the token decrease",
     async run(open) {
       const writers = await Promise.all(Array.from({ length: WRITERS }, open));
-      const onlooker = await open();
+      const reader = await open();
       let isDone = false;
       const done = Promise.all(writers.map(async (writer, which) => {
         for (let round = 0; round < 10; round++) {
@@ -78,15 +77,15 @@ export const FENCING_CASES: readonly FencingCase[] = [
           await writer.write(String(token), token).catch((error) => ok(error instanceof StaleTokenError));
         }
       })).finally(() => isDone = true);
-      const seen: number[] = [];
+      const observed: number[] = [];
       while (!isDone) {
-        seen.push(Number(await onlooker.read() ?? 0));
+        observed.push(Number(await reader.read() ?? 0));
         // Yield, or synchronous reads would starve the writers.
         await new Promise((resolve) => setTimeout(resolve, 0));
       }
       await done;
-      deepEqual(seen, seen.toSorted((a, b) => a - b));
-      equal(await onlooker.read(), String(TOKEN + 10 * WRITERS - 1));
+      deepEqual(observed, observed.toSorted((a, b) => a - b));
+      equal(await reader.read(), String(TOKEN + 10 * WRITERS - 1));
     },
   },
 ];

@@ -13,7 +13,7 @@ export function findProgram(name: string, folders: readonly string[] = []): stri
 }
 
 /** Returns test options that skip the test, and say so in its title, if a program is missing. */
-export function needing(
+export function requiringProgram(
   program: string | undefined,
   title: string,
   debianPackage: string,
@@ -27,7 +27,7 @@ export function needing(
 export interface ServerProcess extends AsyncDisposable {
   readonly pid: number;
   /** The startup output. */
-  readonly said: string;
+  readonly output: string;
 }
 
 /** Starts a server and waits for a matching output line. Disposal sends `signal`. */
@@ -41,24 +41,24 @@ export async function startServer(
     readonly uid?: number | undefined;
   },
 ): Promise<ServerProcess> {
-  const [bound = "", ...before] = DIE_WITH_PARENT;
-  const child = new Deno.Command(bound, {
+  const [wrapper = "", ...before] = DIE_WITH_PARENT;
+  const child = new Deno.Command(wrapper, {
     args: [...before, program, ...args],
     stdin: "null",
     stdout: "piped",
     stderr: "piped",
     ...(uid === undefined ? {} : { uid }),
   }).spawn();
-  const said: string[] = [];
-  const heard = Promise.withResolvers<void>();
+  const output: string[] = [];
+  const isReady = Promise.withResolvers<void>();
   const reading = Promise.all([child.stdout, child.stderr].map(async (stream) => {
     for await (const text of stream.pipeThrough(new TextDecoderStream())) {
-      said.push(text);
-      if (ready.test(said.join(""))) heard.resolve();
+      output.push(text);
+      if (ready.test(output.join(""))) isReady.resolve();
     }
-  })).then(() => heard.reject(new Error(`${program} ended before it was ready: ${said.join("")}`)));
+  })).then(() => isReady.reject(new Error(`${program} ended before it was ready: ${output.join("")}`)));
   // A rejection only matters before the server is ready.
-  heard.promise.catch(() => {});
+  isReady.promise.catch(() => {});
   const end = async () => {
     try {
       child.kill(signal);
@@ -70,12 +70,12 @@ export async function startServer(
     await reading;
   };
   try {
-    await within(`${program} is ready`, heard.promise, limitMs);
+    await within(`${program} is ready`, isReady.promise, limitMs);
   } catch (error) {
     await end();
     throw error;
   }
-  return { pid: child.pid, said: said.join(""), [Symbol.asyncDispose]: end };
+  return { pid: child.pid, output: output.join(""), [Symbol.asyncDispose]: end };
 }
 
 function isFile(path: string): boolean {

@@ -19,7 +19,7 @@ export type SqliteWritten = "written" | "stale" | string;
 
 const scope = globalThis as unknown as {
   onmessage: (event: MessageEvent<SqliteWrite>) => void;
-  postMessage(answer: SqliteWritten): void;
+  postMessage(response: SqliteWritten): void;
 };
 
 scope.onmessage = ({ data: { path, value, token } }) => {

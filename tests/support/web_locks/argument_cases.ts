@@ -15,7 +15,10 @@ const NOT_SUPPORTED: readonly (readonly [string, object])[] = [
   ["shared locks are not stolen", { mode: "shared", steal: true }],
   ["signal and steal exclude each other", { signal, steal: true }],
   ["signal and ifAvailable exclude each other", { signal, ifAvailable: true }],
-  ["an aborted signal does not hide what was asked for", { signal: AbortSignal.abort(), steal: true }],
+  ["unsupported options take precedence over an aborted signal", {
+    signal: AbortSignal.abort(),
+    steal: true,
+  }],
   ["members are converted to booleans", { steal: 1, ifAvailable: "no" }],
 ];
 
@@ -115,8 +118,8 @@ export const ARGUMENT_CASES: readonly LockCase[] = [
     async run(locks, name) {
       let isCalled = false;
       const thrown = { then: () => isCalled = true };
-      const told = await locks.request(name, () => Promise.reject(thrown)).then(never, (error) => [error]);
-      equal((told as unknown[])[0], thrown);
+      const caught = await locks.request(name, () => Promise.reject(thrown)).then(never, (error) => [error]);
+      equal((caught as unknown[])[0], thrown);
       equal(isCalled, false);
     },
   },

@@ -50,7 +50,7 @@ const SIGNAL_CASES: readonly LockCase[] = [
         equal(await errorOf(request), controller.signal.reason);
         deepEqual(entriesOf((await locks.query()).pending, name), []);
       }
-      holder.letGo();
+      holder.release();
       await holder.result;
     },
   },
@@ -62,8 +62,7 @@ const SIGNAL_CASES: readonly LockCase[] = [
     },
   },
   {
-    title:
-      "signal: an abort right after the request keeps the callback from being called, and nobody else back",
+    title: "signal: an immediate abort skips the callback, and does not block later requests",
     async run(locks, name) {
       const controller = new AbortController();
       const request = locks.request(name, { signal: controller.signal }, never);
@@ -80,11 +79,11 @@ const SIGNAL_CASES: readonly LockCase[] = [
       const first = await hold(locks, name, { signal: whileHeld.signal });
       whileHeld.abort();
       deepEqual(modesOf((await locks.query()).held, name), ["exclusive"]);
-      first.letGo("all is well");
+      first.release("all is well");
       equal(await first.result, "all is well");
       const afterwards = new AbortController();
       const second = await hold(locks, name, { signal: afterwards.signal });
-      second.letGo("all is well");
+      second.release("all is well");
       afterwards.abort();
       equal(await second.result, "all is well");
     },
@@ -104,7 +103,7 @@ const STEAL_CASES: readonly LockCase[] = [
       const holder = await hold(locks, name);
       equal(await locks.request(name, { steal: true }, () => "mine"), "mine");
       await rejectsDom("AbortError", holder.result);
-      holder.letGo("too late");
+      holder.release("too late");
       equal(await locks.request(name, () => "free"), "free");
     },
   },
@@ -114,7 +113,7 @@ const STEAL_CASES: readonly LockCase[] = [
       const holder = await hold(locks, name);
       await locks.request(name, { steal: true }, () => {});
       await rejectsDom("AbortError", holder.result);
-      holder.letGo(Promise.reject(new Error("too late")));
+      holder.release(Promise.reject(new Error("too late")));
       await locks.query();
     },
   },
@@ -125,7 +124,7 @@ const STEAL_CASES: readonly LockCase[] = [
       await locks.request(name, { steal: true }, () => {});
       for (const holder of holders) {
         await rejectsDom("AbortError", holder.result);
-        holder.letGo();
+        holder.release();
       }
     },
   },
@@ -142,7 +141,7 @@ const STEAL_CASES: readonly LockCase[] = [
       await Promise.all(waiting);
       deepEqual(order, ["thief", "waiter 1", "waiter 2"]);
       await rejectsDom("AbortError", holder.result);
-      holder.letGo();
+      holder.release();
     },
   })),
   {
@@ -167,8 +166,8 @@ const STEAL_CASES: readonly LockCase[] = [
       await rejectsDom("AbortError", holder.result);
       equal(await locks.request(name, { steal: true }, () => "mine"), "mine");
       await rejectsDom("AbortError", thief.result);
-      holder.letGo();
-      thief.letGo();
+      holder.release();
+      thief.release();
     },
   },
   {

@@ -32,7 +32,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
     async run(locks, name) {
       const holder = await hold(locks, name, { mode: held });
       equal(await locks.request(name, { mode, ifAvailable: true }, isGranted), granted);
-      holder.letGo();
+      holder.release();
       await holder.result;
       equal(await locks.request(name, { mode, ifAvailable: true }, isGranted), true);
     },
@@ -58,7 +58,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
         throw thrown;
       });
       equal(await errorOf(atOnce), thrown);
-      holder.letGo();
+      holder.release();
       await holder.result;
     },
   },
@@ -72,7 +72,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
           order.push("first granted");
           await ended.promise;
           order.push("first ends");
-          await end.call(Promise, new Error("as the case wants"));
+          await end.call(Promise, new Error("expected failure"));
         }).catch(() => {});
         const second = locks.request(name, () => order.push("second granted"));
         equal(await locks.request(name, { ifAvailable: true }, isGranted), false);
@@ -134,7 +134,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
       const exclusive = locks.request(name, ({ mode }: Granted) => granted.push(mode));
       await locks.request(`${name}/other`, () => granted.push("other"));
       deepEqual(granted, ["other"]);
-      for (const holder of shared) holder.letGo();
+      for (const holder of shared) holder.release();
       await exclusive;
       deepEqual(granted, ["other", "exclusive"]);
     },
@@ -147,19 +147,19 @@ export const HOLDING_CASES: readonly LockCase[] = [
       const later = five.map(() => hold(locks, name, { mode: "shared" }));
       await waits(locks, name, ["exclusive", ...five.map(() => "shared")]);
       deepEqual(modesOf((await locks.query()).held, name), five.map(() => "shared"));
-      for (const holder of first) holder.letGo();
+      for (const holder of first) holder.release();
       const exclusive = await between;
       deepEqual(modesOf((await locks.query()).held, name), ["exclusive"]);
-      exclusive.letGo();
+      exclusive.release();
       const last = await Promise.all(later);
       deepEqual(modesOf((await locks.query()).held, name), five.map(() => "shared"));
-      for (const holder of last) holder.letGo();
+      for (const holder of last) holder.release();
       await Promise.all(last.map(({ result }) => result));
     },
   },
   {
     title: "ifAvailable does not overtake those that wait",
-    runtimeInstead: "grants it, where a request must be the first of its queue to be grantable",
+    runtimeDeviation: "grants it, where a request must be the first of its queue to be grantable",
     async run(locks, name) {
       const reader = await hold(locks, name, { mode: "shared" });
       const writer = locks.request(name, () => {});
@@ -167,7 +167,7 @@ export const HOLDING_CASES: readonly LockCase[] = [
       await locks.request(name, { mode: "shared", ifAvailable: true }, (lock: Granted | null) => {
         if (lock !== null) never();
       });
-      reader.letGo();
+      reader.release();
       await writer;
     },
   },

@@ -27,7 +27,7 @@ export interface Locks {
 export interface LockCase {
   readonly title: string;
   /** How Deno's implementation deviates from the specification, if it does. */
-  readonly runtimeInstead?: string;
+  readonly runtimeDeviation?: string;
   run(locks: Locks, name: string): Promise<void>;
 }
 
@@ -41,7 +41,7 @@ export interface ClientsCase {
 export interface Held {
   /** The promise returned by `request()`. */
   readonly result: Promise<unknown>;
-  letGo(value?: unknown): void;
+  release(value?: unknown): void;
 }
 
 /** Holds a lock. Resolves when it was granted. */
@@ -54,8 +54,8 @@ export async function hold(locks: Locks, name: string, options: object = {}): Pr
   });
   // The error surfaces when the test awaits `result`.
   result.catch(() => {});
-  await Promise.race([granted.promise, result.then(() => fail("it ended before it was granted"))]);
-  return { result, letGo: end.resolve };
+  await Promise.race([granted.promise, result.then(() => fail("the request ended without a grant"))]);
+  return { result, release: end.resolve };
 }
 
 /** Fails when it is called. */
@@ -70,7 +70,7 @@ export async function errorOf(promise: Promise<unknown>): Promise<unknown> {
   } catch (error) {
     return error;
   }
-  fail("it was not rejected");
+  fail("the promise was not rejected");
 }
 
 /** Fails unless the promise is rejected with a TypeError. */

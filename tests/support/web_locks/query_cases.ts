@@ -36,7 +36,7 @@ export const QUERY_CASES: readonly LockCase[] = [
         equal(typeof entry.clientId, "string");
       }
       deepEqual([modesOf(held, name), modesOf(pending, name)], [["exclusive"], ["exclusive"]]);
-      holder.letGo();
+      holder.release();
       await waiting;
     },
   },
@@ -58,12 +58,12 @@ export const QUERY_CASES: readonly LockCase[] = [
     async run(locks, name) {
       const readers = await Promise.all([1, 2, 3, 4, 5, 6].map(() => hold(locks, name, { mode: "shared" })));
       equal(modesOf((await locks.query()).held, name).join(" "), readers.map(() => "shared").join(" "));
-      for (const { letGo } of readers) letGo();
+      for (const { release } of readers) release();
       await Promise.all(readers.map(({ result }) => result));
       const writer = await hold(locks, name);
       const waiting = readers.map(() => locks.request(name, { mode: "shared" }, () => {}));
       equal(modesOf((await locks.query()).pending, name).join(" "), readers.map(() => "shared").join(" "));
-      writer.letGo();
+      writer.release();
       await Promise.all(waiting);
     },
   },
@@ -77,7 +77,7 @@ export const CLIENTS_CASES: readonly ClientsCase[] = [
       const holder = await hold(one, name);
       equal(await two.request(name, { ifAvailable: true }, (lock: Granted | null) => lock), null);
       const next = two.request(name, () => "granted");
-      holder.letGo();
+      holder.release();
       equal(await next, "granted");
     },
   },
@@ -88,12 +88,12 @@ export const CLIENTS_CASES: readonly ClientsCase[] = [
         await hold(one, name, { mode: "shared" }),
         await hold(two, name, { mode: "shared" }),
       ];
-      const seen = clientsOf((await three.query()).held, name);
-      equal(seen.length, 2);
-      notEqual(seen[0], seen[1]);
-      deepEqual(clientsOf((await one.query()).held, name), seen);
-      first.letGo();
-      second.letGo();
+      const observed = clientsOf((await three.query()).held, name);
+      equal(observed.length, 2);
+      notEqual(observed[0], observed[1]);
+      deepEqual(clientsOf((await one.query()).held, name), observed);
+      first.release();
+      second.release();
     },
   },
   {
@@ -110,8 +110,8 @@ export const CLIENTS_CASES: readonly ClientsCase[] = [
       deepEqual(clientsOf(held, other), clientsOf(pending, name));
       controller.abort();
       await Promise.all(waiting.map((request) => rejectsDom("AbortError", request)));
-      first.letGo();
-      second.letGo();
+      first.release();
+      second.release();
     },
   },
   {
@@ -129,7 +129,7 @@ export const CLIENTS_CASES: readonly ClientsCase[] = [
         await locks[which]!.query();
       }
       deepEqual(clientsOf((await locks[1].query()).pending, name), order.map((which) => ids[which]));
-      holder.letGo();
+      holder.release();
       await Promise.all(waiting);
     },
   },
@@ -143,8 +143,8 @@ export const CLIENTS_CASES: readonly ClientsCase[] = [
       equal(await three.request(name, { steal: true }, () => "mine"), "mine");
       await rejectsDom("AbortError", second.result);
       equal(await waiting, "granted");
-      first.letGo();
-      second.letGo();
+      first.release();
+      second.release();
     },
   },
 ];

@@ -37,28 +37,28 @@ Deno.test("Client.acquire sends its options and returns the granted lock", async
 
 Deno.test("Client rejects options that it would otherwise ignore", async () => {
   const { client, server, lock } = await openLock();
-  const withAny = (odd: never) => [
-    client.acquire("a", odd),
-    client.tryAcquire("a", odd),
-    client.request("a", odd, () => {}),
-    client.once("a", odd, () => {}),
+  const acquireCalls = (invalid: never) => [
+    client.acquire("a", invalid),
+    client.tryAcquire("a", invalid),
+    client.request("a", invalid, () => {}),
+    client.once("a", invalid, () => {}),
   ];
-  const withFew = (odd: never) => [
-    client.lead("a", odd, () => {}),
-    client.leader("a", odd).next(),
-    client.list(odd).next(),
-    Promise.try(() => client.watch("a", odd)),
-    lock.convert("PR", odd),
+  const otherCalls = (invalid: never) => [
+    client.lead("a", invalid, () => {}),
+    client.leader("a", invalid).next(),
+    client.list(invalid).next(),
+    Promise.try(() => client.watch("a", invalid)),
+    lock.convert("PR", invalid),
   ];
-  const allRefuse = (asked: Promise<unknown>[], message: RegExp) =>
-    Promise.all(asked.map((each) => rejects(each, { name: "TypeError", message })));
+  const assertAllReject = (calls: Promise<unknown>[], message: RegExp) =>
+    Promise.all(calls.map((each) => rejects(each, { name: "TypeError", message })));
   class Paths {
     get tree() {
       return true;
     }
   }
   for (
-    const [odd, message] of [
+    const [invalid, message] of [
       [() => {}, /Options must be an object, got function/],
       [200, /Options must be an object, got number/],
       [null, /Options must be an object, got null/],
@@ -67,16 +67,19 @@ Deno.test("Client rejects options that it would otherwise ignore", async () => {
       [new Paths(), /"tree" is inherited/],
       [Object.create({ tree: true }), /"tree" is inherited/],
     ] as [never, RegExp][]
-  ) await allRefuse([...withAny(odd), ...withFew(odd)], message);
-  await allRefuse(withFew({ timeout: 200 } as never), /option "timeout"\. Expected one of/);
-  await allRefuse(withAny({ every: "1h", onExpiring: "log" } as never), /"onExpiring" must be a function/);
+  ) await assertAllReject([...acquireCalls(invalid), ...otherCalls(invalid)], message);
+  await assertAllReject(otherCalls({ timeout: 200 } as never), /option "timeout"\. Expected one of/);
+  await assertAllReject(
+    acquireCalls({ every: "1h", onExpiring: "log" } as never),
+    /"onExpiring" must be a function/,
+  );
   for (const name of ["id", "op"]) {
-    await allRefuse(withAny({ every: "1h", [name]: 7 } as never), /Unknown option/);
+    await assertAllReject(acquireCalls({ every: "1h", [name]: 7 } as never), /Unknown option/);
   }
   const withBody = [client.acquire, client.tryAcquire].map((call) =>
     Reflect.apply(call, client, ["a", {}, () => {}])
   );
-  await allRefuse(withBody, /use request\(name, options, body\)/);
+  await assertAllReject(withBody, /use request\(name, options, body\)/);
   class Fields {
     tree = true;
   }
@@ -118,21 +121,21 @@ Deno.test("Client rejects a generator body and does not mark the job as done", a
     ) {
       const refused = rejects(call(), { name: "TypeError", message: /^Cannot run a generator / });
       if (server.received[0]?.op === "jobPeriod") {
-        server.say({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+        server.deliver({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
         await settle();
       }
       server.grant(server.take("acquire"), 1);
       await settle();
       if (server.received[0]?.op === "startJob") {
-        server.say({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
+        server.deliver({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
         await settle();
         const { id, lock, outcome } = server.take("finishJob");
         equal(outcome, "failed");
-        server.say({ id, ok: true, lock });
+        server.deliver({ id, ok: true, lock });
         await settle();
       }
       const release = server.take("release");
-      server.say({ id: release.id, ok: true, lock: release.lock });
+      server.deliver({ id: release.id, ok: true, lock: release.lock });
       await refused;
     }
   }
@@ -216,7 +219,7 @@ Deno.test("Client.acquire cancels on abort and awaits both responses", async () 
   equal(cancel.request, id);
   server.refuse(id, "CANCELLED");
   equal(await stateOf(acquiring), "pending");
-  server.say({ id: cancel.id, ok: true, request: id, was: "waiting" });
+  server.deliver({ id: cancel.id, ok: true, request: id, was: "waiting" });
   await rejects(acquiring, { message: "enough" });
 });
 
@@ -230,7 +233,7 @@ Deno.test("Client.acquire rejects when a grant races the abort", async () => {
   await settle();
   const cancel = server.take("cancel");
   equal(await stateOf(acquiring), "pending");
-  server.say({ id: cancel.id, ok: true, request: request.id, was: "held" });
+  server.deliver({ id: cancel.id, ok: true, request: request.id, was: "held" });
   await rejects(acquiring, { message: "enough" });
   equal(server.received.length, 0);
 });
@@ -248,7 +251,7 @@ Deno.test("Client.acquire releases a granted lock whose cancel was refused", asy
   const release = server.take("release");
   equal(release.lock, request.id);
   equal(await stateOf(acquiring), "pending");
-  server.say({ id: release.id, ok: true, lock: release.lock });
+  server.deliver({ id: release.id, ok: true, lock: release.lock });
   await rejects(acquiring, { message: "enough" });
 });
 
@@ -270,7 +273,7 @@ Deno.test("Client rejects an aborted wait at once when the connection ends", asy
   const acquiring = client.acquire("a", { signal: controller.signal });
   controller.abort(new Error("enough"));
   await settle();
-  server.cut();
+  server.disconnect();
   await rejects(acquiring, { message: "enough" });
 });
 
@@ -278,7 +281,7 @@ Deno.test("Client rejects pending and later requests after a disconnect", async 
   const { client, server } = await openClient();
   const cause = new Error("cable");
   const waits = [client.acquire("a"), client.who("a"), client.list().next()];
-  server.cut(cause);
+  server.disconnect(cause);
   for (const wait of waits) {
     await rejects(wait, (error) => error instanceof ConnectionError && error.cause === cause);
   }
@@ -289,16 +292,16 @@ Deno.test("Client rejects pending and later requests after a disconnect", async 
 Deno.test("Client closes on an invalid frame", async () => {
   const { client, server } = await openClient();
   const acquiring = client.acquire("a");
-  server.say("HTTP/1.1 400 Bad Request");
+  server.deliver("HTTP/1.1 400 Bad Request");
   await rejects(acquiring, ConnectionError);
   ok(server.isClosed);
 });
 
 Deno.test("Client closes on a malformed response", async () => {
   const { client, server } = await openClient();
-  const asking = client.who("a");
-  server.say({ id: server.take("who").id, ok: true, lock: 2 });
-  await rejects(asking, ConnectionError);
+  const pending = client.who("a");
+  server.deliver({ id: server.take("who").id, ok: true, lock: 2 });
+  await rejects(pending, ConnectionError);
   ok(server.isClosed);
 });
 
@@ -313,12 +316,12 @@ Deno.test("[P-9] Client ignores unknown pushes, fields and response ids", async 
   const { client, server } = await openClient();
   const acquiring = client.acquire("a");
   const { id } = server.take("acquire");
-  server.say('{"push":"weather","rain":true}');
-  server.say({ push: "draining", closesIn: 5 });
-  server.say({ id: 999, ok: true, lock: 999 });
-  server.say({ push: "lost", lock: 999, name: "z", token: 1, reason: "store" });
+  server.deliver('{"push":"weather","rain":true}');
+  server.deliver({ push: "draining", closesIn: 5 });
+  server.deliver({ id: 999, ok: true, lock: 999 });
+  server.deliver({ push: "lost", lock: 999, name: "z", token: 1, reason: "store" });
   equal(await stateOf(acquiring), "pending");
-  server.say(
+  server.deliver(
     `{"id":${id},"ok":true,"lock":${id},"name":"a","mode":"EX","token":1,"guarantee":"local","colour":"red"}`,
   );
   equal((await acquiring).token, 1);
@@ -326,11 +329,11 @@ Deno.test("[P-9] Client ignores unknown pushes, fields and response ids", async 
 
 Deno.test("[P-17] Client replies to a server ping", async () => {
   const { server } = await openClient();
-  server.say({ push: "ping" });
+  server.deliver({ push: "ping" });
   const { id } = server.take("ping");
-  server.say({ id, ok: true });
-  server.say({ push: "ping" });
-  server.cut();
+  server.deliver({ id, ok: true });
+  server.deliver({ push: "ping" });
+  server.disconnect();
 });
 
 Deno.test("Client.close is idempotent, ends the locks and resolves closed to null", async () => {
@@ -354,7 +357,7 @@ Deno.test("Client.request releases the lock and returns the body's result", asyn
   await settle();
   const release = server.take("release");
   equal(await stateOf(requesting), "pending");
-  server.say({ id: release.id, ok: true, lock: release.lock });
+  server.deliver({ id: release.id, ok: true, lock: release.lock });
   equal(await requesting, 42);
 });
 
@@ -370,7 +373,7 @@ Deno.test("Client.request rejects with the body's error even if the release fail
     await rejects(requesting, { message: "body" });
   }
   const requesting = client.request("a", () => {
-    server.cut();
+    server.disconnect();
     throw new Error("body");
   });
   server.grant(server.take("acquire"));
@@ -380,7 +383,7 @@ Deno.test("Client.request rejects with the body's error even if the release fail
 Deno.test("Client.request reports a loss even if the body succeeded", async () => {
   const { client, server } = await openClient();
   const requesting = client.request("a", ({ id, name, token }) => {
-    server.say({ push: "lost", lock: id, name, token, reason: "store" });
+    server.deliver({ push: "lost", lock: id, name, token, reason: "store" });
   });
   server.grant(server.take("acquire"));
   await rejects(requesting, LockLostError);
@@ -392,7 +395,7 @@ Deno.test("Client.request replaces a Node AbortError with the loss that caused i
   const sleeping = client.request("a", (lock) => sleep(1_000_000, undefined, { signal: lock.signal }));
   server.grant(server.take("acquire"));
   await settle();
-  server.cut();
+  server.disconnect();
   await rejects(sleeping, LockLostError);
 });
 
@@ -405,11 +408,11 @@ Deno.test("Client.list fetches all pages", async () => {
   const state = (name: string) => ({ name, held: [], waiting: [], heldCount: 0, waitingCount: 0 });
   const first = server.take("list");
   deepEqual([first.prefix, first.after], ["a", undefined]);
-  server.say({ id: first.id, ok: true, names: [state("a1"), state("a2")], next: "a2" });
+  server.deliver({ id: first.id, ok: true, names: [state("a1"), state("a2")], next: "a2" });
   await settle();
   const second = server.take("list");
   equal(second.after, "a2");
-  server.say({ id: second.id, ok: true, names: [state("a3")], next: null });
+  server.deliver({ id: second.id, ok: true, names: [state("a3")], next: null });
   await listing;
   deepEqual(names, ["a1", "a2", "a3"]);
 });
@@ -429,17 +432,17 @@ Deno.test("A frozen lock can be renewed, converted and released", async () => {
   const lock = Object.freeze(await grantedLock(opened, "a"));
   const converting = lock.convert("PR");
   const { id } = opened.server.take("convert");
-  opened.server.say({ id, ok: true, lock: lock.id, mode: "PR", token: 8 });
+  opened.server.deliver({ id, ok: true, lock: lock.id, mode: "PR", token: 8 });
   await converting;
   equal(lock.mode, "PR");
-  opened.server.cut();
+  opened.server.disconnect();
   await rejects(lock.release(), LockLostError);
 });
 
 Deno.test("Reactive frameworks do not proxy client objects", async () => {
   const opened = await openClient();
   const { client } = opened;
-  const things = {
+  const objects = {
     Lock: await grantedLock(opened, "a"),
     Client: client,
     Requester: client.owner("job"),
@@ -447,9 +450,9 @@ Deno.test("Reactive frameworks do not proxy client objects", async () => {
     StatusStream: client.status(),
     Watch: client.watch(),
   };
-  for (const [name, thing] of Object.entries(things)) {
-    equal(Object.prototype.toString.call(thing), `[object ${name}]`);
-    equal(isWrappedByVue(thing), false, name);
+  for (const [name, object] of Object.entries(objects)) {
+    equal(Object.prototype.toString.call(object), `[object ${name}]`);
+    equal(isWrappedByVue(object), false, name);
   }
   await client.close();
 });
@@ -507,24 +510,24 @@ for (const code of ["BUSY", "NOT_HELD"] as const) {
     const reason = new LockError({ code, message: "another's" });
     const controller = new AbortController();
     const { signal } = controller;
-    const ask = () =>
+    const expectAborts = () =>
       [
         client.acquire("a", { signal }),
         client.tryAcquire("b", { signal }),
         client.once("c", { signal, every: "1h" }, () => {}),
-      ].map((asking) => rejects(asking, (error) => error === reason));
-    const before = ask();
+      ].map((pending) => rejects(pending, (error) => error === reason));
+    const before = expectAborts();
     const requests = [server.take("acquire").id, server.take("acquire").id];
-    server.say({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+    server.deliver({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
     await settle();
     requests.push(server.take("acquire").id);
     controller.abort(reason);
     await settle();
     for (const request of requests) {
       server.refuse(request, "CANCELLED");
-      server.say({ id: server.take("cancel").id, ok: true, request, was: "waiting" });
+      server.deliver({ id: server.take("cancel").id, ok: true, request, was: "waiting" });
     }
-    await Promise.all([...before, ...ask()]);
+    await Promise.all([...before, ...expectAborts()]);
     deepEqual(server.received, []);
   });
 }

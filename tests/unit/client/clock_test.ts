@@ -20,15 +20,15 @@ Deno.test("The client clock counts suspended time, minus 100 ms", () => {
   const clocks = new Clocks();
   equal(clocks.pass(1_000, 1_000), 1_000);
   equal(clocks.pass(5, 600_005), 599_905);
-  equal(clocks.pass(1_000, 1_000), 1_000, "once");
-  equal(clocks.pass(0, 20_000), 20_000, "what is left of the 100 ms is not given twice");
+  equal(clocks.pass(1_000, 1_000), 1_000, "the suspend is counted only once");
+  equal(clocks.pass(0, 20_000), 20_000, "the 100 ms tolerance is subtracted only once");
 });
 
 Deno.test("The client clock never runs slower than the monotonic clock", () => {
   const clocks = new Clocks();
   equal(clocks.pass(1_000, -3_600_000), 1_000);
   equal(clocks.pass(1_000, 0), 1_000);
-  equal(clocks.pass(0, 60_000), 59_900, "a sleep after the wall clock was set back");
+  equal(clocks.pass(0, 60_000), 59_900, "a suspend still counts after the wall clock was set back");
 });
 
 Deno.test("The client clock does not mistake jitter for a suspend", () => {

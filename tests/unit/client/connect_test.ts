@@ -98,15 +98,15 @@ Deno.test("connect rejects with ConnectionError on a closed port", async () => {
 });
 
 Deno.test("connect rejects if the peer uses another protocol", async () => {
-  const babble = (socket: Socket) => socket.resume().end("SSH-2.0-OpenSSH_9.6\r\n");
-  await listen(babble, async ({ port }) => {
+  const sendSshBanner = (socket: Socket) => socket.resume().end("SSH-2.0-OpenSSH_9.6\r\n");
+  await listen(sendSshBanner, async ({ port }) => {
     await rejects(connect(`distrilock://127.0.0.1:${port}`), ConnectionError);
   });
 });
 
 Deno.test("connect times out on an unresponsive peer", async () => {
-  const swallow = (socket: Socket) => socket.resume();
-  await listen(swallow, async ({ port }) => {
+  const ignoreInput = (socket: Socket) => socket.resume();
+  await listen(ignoreInput, async ({ port }) => {
     await rejects(
       connect(`distrilock://127.0.0.1:${port}`, { connectTimeoutMs: 20 }),
       /no response within 20 ms/,

@@ -1,5 +1,5 @@
 /**
- * Tests client-side lock expiry. A 30 s lease has a 1.5 s safety margin: 2% for clock drift and 3% for the
+ * Tests client-side lock expiry. A 30 s TTL has a 1.5 s safety margin: 2% for clock drift and 3% for the
  * holder to stop.
  *
  * @module
@@ -20,7 +20,7 @@ Deno.test("[P-43] Lock is renewed after each third of its TTL", async () => {
   await clock.advance(1);
   const first = server.take("renew");
   deepEqual([first.lock, first.ttl], [lock.id, undefined]);
-  server.say({ id: first.id, ok: true, lock: lock.id, expires: EXPIRES });
+  server.deliver({ id: first.id, ok: true, lock: lock.id, expires: EXPIRES });
   await settle();
   equal(lock.expires, EXPIRES);
   equal(lock.remaining(), 28_500);
@@ -34,14 +34,14 @@ Deno.test("Lock.signal aborts before expiry if renewals get no response", async 
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(28_499);
   server.take("renew");
-  equal(server.received.length, 0, "one renewal at a time");
+  equal(server.received.length, 0, "only one renewal is in flight");
   ok(!lock.signal.aborted);
   equal(lock.remaining(), 1);
   await clock.advance(1);
   const { reason } = lock.signal;
   ok(reason instanceof LockLostError);
   deepEqual([reason.reason, reason.code, lock.held, lock.remaining()], ["expired", "NOT_HELD", false, 0]);
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
   throws(() => lock.assertHeld(), reason);
   await rejects(lock.renew(), reason);
   await rejects(lock.convert("PR"), reason);
@@ -52,7 +52,7 @@ Deno.test("Lock TTL counts from when the renewal was sent", async () => {
   await clock.advance(10_000);
   const { id } = server.take("renew");
   await clock.advance(8_000);
-  server.say({ id, ok: true, lock: lock.id });
+  server.deliver({ id, ok: true, lock: lock.id });
   await settle();
   equal(lock.remaining(), 20_500);
 });
@@ -70,7 +70,7 @@ Deno.test("Lock survives a renewal response that the client reads late", async (
   await clock.advance(20_000);
   const { id } = server.take("renew");
   clock.stall(9_000);
-  server.say({ id, ok: true, lock: lock.id });
+  server.deliver({ id, ok: true, lock: lock.id });
   await settle();
   ok(lock.held);
   equal(lock.remaining(), 9_500);
@@ -93,7 +93,7 @@ Deno.test("[P-43] Lock is lost if a renewal returns NOT_HELD", async () => {
   server.refuse(server.take("renew").id, "NOT_HELD");
   await settle();
   ok(lock.signal.reason instanceof LockLostError);
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
 Deno.test("Lock with renew: false is renewed only manually", async () => {
@@ -103,7 +103,7 @@ Deno.test("Lock with renew: false is renewed only manually", async () => {
   const renewing = lock.renew(60_000);
   const { id, ttl } = server.take("renew");
   equal(ttl, 60_000);
-  server.say({ id, ok: true, lock: lock.id, expires: EXPIRES });
+  server.deliver({ id, ok: true, lock: lock.id, expires: EXPIRES });
   await renewing;
   equal(lock.remaining(), 57_800);
   await clock.advance(57_800);
@@ -124,20 +124,20 @@ Deno.test("Lock.renew applies a shorter TTL before the response", async () => {
   ok(lock.held);
   await rejects(bad, { code: "BAD_REQUEST" });
   const again = lock.renew(1_000);
-  server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("renew").id, ok: true, lock: lock.id });
   await again;
   await clock.advance(950);
   ok(lock.signal.aborted);
 });
 
 Deno.test("[P-43] [I-12] Lock uses the shorter TTL after STORE_UNAVAILABLE", async () => {
-  for (const [ttl, asked] of [[30_000, 3_000], [undefined, 3_000], [3_000, 30_000]] as const) {
+  for (const [ttl, newTtl] of [[30_000, 3_000], [undefined, 3_000], [3_000, 30_000]] as const) {
     const { server, clock, lock } = await openLock("a", ttl === undefined ? {} : { ttl });
-    const renewing = lock.renew(asked);
+    const renewing = lock.renew(newTtl);
     server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
     await rejects(renewing, { code: "STORE_UNAVAILABLE" });
     await clock.advance(1_000);
-    server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
+    server.deliver({ id: server.take("renew").id, ok: true, lock: lock.id });
     await settle();
     equal(lock.remaining(), 2_850);
   }
@@ -147,7 +147,7 @@ Deno.test("[P-35] Lock expires shortly before maxHold despite renewals", async (
   const { server, clock, lock } = await openLock("a", { ttl: 30_000, maxHold: 40_000 });
   for (let third = 1; third <= 3; third++) {
     await clock.advance(10_000);
-    server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
+    server.deliver({ id: server.take("renew").id, ok: true, lock: lock.id });
     await settle();
   }
   equal(lock.remaining(), 8_200);
@@ -160,7 +160,7 @@ Deno.test("Lock without ttl or maxHold never expires and sets no timer", async (
   const { clock, lock } = await openLock();
   equal(lock.remaining(), Infinity);
   equal(lock.expires, undefined);
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
 Deno.test("onExpiring fires once when a third of the TTL remains", async () => {
@@ -171,14 +171,14 @@ Deno.test("onExpiring fires once when a third of the TTL remains", async () => {
   equal(warned.length, 0);
   await clock.advance(1);
   deepEqual(warned, [lock]);
-  server.say({ push: "expiring", lock: lock.id, expiresIn: 9_000 });
+  server.deliver({ push: "expiring", lock: lock.id, expiresIn: 9_000 });
   await settle();
   equal(warned.length, 1);
-  server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("renew").id, ok: true, lock: lock.id });
   await settle();
   // The renewal was sent 20 s ago, so the next is due immediately.
   await clock.advance(0);
-  server.say({ id: server.take("renew").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("renew").id, ok: true, lock: lock.id });
   await clock.advance(19_999);
   equal(warned.length, 1);
 });
@@ -188,8 +188,8 @@ Deno.test("[P-52] onExpiring fires on an expiring push", async () => {
   const onExpiring = () => warnings++;
   const { server, clock, lock } = await openLock("a", { maxHold: 30_000, onExpiring });
   clock.stall(15_000);
-  server.say({ push: "expiring", lock: lock.id, expiresIn: 10_000 });
-  server.say({ push: "expiring", lock: 999, expiresIn: 10_000 });
+  server.deliver({ push: "expiring", lock: lock.id, expiresIn: 10_000 });
+  server.deliver({ push: "expiring", lock: 999, expiresIn: 10_000 });
   await settle();
   equal(warnings, 1);
   await clock.advance(10_000);
@@ -206,7 +206,7 @@ Deno.test("Client.acquire renews a late grant before returning it", async () => 
   const { id } = server.take("renew");
   equal(await stateOf(acquiring), "pending");
   await clock.advance(500);
-  server.say({ id, ok: true, lock: request.id, expires: EXPIRES + 500 });
+  server.deliver({ id, ok: true, lock: request.id, expires: EXPIRES + 500 });
   const lock = await acquiring;
   equal(lock.remaining(), 2_350);
   equal(lock.expires, EXPIRES + 500);
@@ -222,7 +222,7 @@ Deno.test("[P-43] Client.acquire takes the remaining maxHold of a late grant fro
   const { id, ttl } = server.take("renew");
   equal(ttl, undefined);
   await clock.advance(100);
-  server.say({ id, ok: true, lock: request.id, expires: EXPIRES, expiresIn: 4_000 });
+  server.deliver({ id, ok: true, lock: request.id, expires: EXPIRES, expiresIn: 4_000 });
   // The margin for 10 s is 500 ms, and the server may have measured at either end of the 100 ms round trip.
   equal((await acquiring).remaining(), 3_400);
 });
@@ -246,7 +246,7 @@ Deno.test("[P-35] waiting does not shorten maxHold", async () => {
   await clock.advance(9_000);
   server.grant(request);
   await settle();
-  server.say({
+  server.deliver({
     id: server.take("renew").id,
     ok: true,
     lock: request.id,
@@ -259,7 +259,13 @@ Deno.test("[P-35] waiting does not shorten maxHold", async () => {
 Deno.test("[P-35] a slow renewal does not shorten maxHold", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 27_000, maxHold: 30_000 });
   await clock.advance(17_000);
-  server.say({ id: server.take("renew").id, ok: true, lock: lock.id, expires: EXPIRES, expiresIn: 13_000 });
+  server.deliver({
+    id: server.take("renew").id,
+    ok: true,
+    lock: lock.id,
+    expires: EXPIRES,
+    expiresIn: 13_000,
+  });
   await settle();
   equal(lock.remaining(), 11_500);
 });
@@ -268,23 +274,29 @@ Deno.test("[P-35] a slow renewal does not shorten maxHold after a wait", async (
   const { client, server, clock } = await openClient();
   const acquiring = client.acquire("a", { ttl: 30_000, maxHold: 30_000 });
   const request = server.take("acquire");
-  const answer = async (expiresIn: number) => {
+  const confirmRenewal = async (expiresIn: number) => {
     await settle();
-    server.say({ id: server.take("renew").id, ok: true, lock: request.id, expires: EXPIRES, expiresIn });
+    server.deliver({ id: server.take("renew").id, ok: true, lock: request.id, expires: EXPIRES, expiresIn });
     await settle();
   };
   await clock.advance(60_000);
   server.grant(request);
-  await answer(30_000);
+  await confirmRenewal(30_000);
   await clock.advance(22_000);
-  await answer(8_000);
+  await confirmRenewal(8_000);
   equal((await acquiring).remaining(), 6_500);
 });
 
 Deno.test("[P-43] Lock adopts a shorter remaining maxHold from a renewal response", async () => {
   const { server, lock } = await openLock("a", { maxHold: 30_000 });
   const renewing = lock.renew();
-  server.say({ id: server.take("renew").id, ok: true, lock: lock.id, expires: EXPIRES, expiresIn: 4_000 });
+  server.deliver({
+    id: server.take("renew").id,
+    ok: true,
+    lock: lock.id,
+    expires: EXPIRES,
+    expiresIn: 4_000,
+  });
   await renewing;
   equal(lock.remaining(), 2_500);
 });
@@ -299,24 +311,24 @@ Deno.test("Client.acquire rejects if the grant expired in transit", async () => 
   server.refuse(server.take("renew").id, "NOT_HELD");
   await rejects(acquiring, LockLostError);
   equal(server.received.length, 0);
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
 Deno.test("Client.acquire retries confirming a late grant until it expires", async () => {
-  for (const isBack of [true, false]) {
+  for (const storeRecovers of [true, false]) {
     const { client, server, clock } = await openClient();
     const acquiring = client.acquire("a", { ttl: 3_000, renew: false });
     const request = server.take("acquire");
     await clock.advance(60_000);
     server.grant(request);
-    for (let refusals = 0; refusals < (isBack ? 2 : 6); refusals++) {
+    for (let refusals = 0; refusals < (storeRecovers ? 2 : 6); refusals++) {
       await settle();
       server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
       await settle();
       await clock.advance(500);
     }
-    server.say({ id: server.take(isBack ? "renew" : "release").id, ok: true, lock: request.id });
-    if (isBack) ok((await acquiring).held);
+    server.deliver({ id: server.take(storeRecovers ? "renew" : "release").id, ok: true, lock: request.id });
+    if (storeRecovers) ok((await acquiring).held);
     else await rejects(acquiring, { code: "STORE_UNAVAILABLE" });
   }
 });
@@ -333,11 +345,11 @@ Deno.test("Client.acquire releases a late grant if aborted before confirmation",
   controller.abort(new Error("enough"));
   await settle();
   const cancel = server.take("cancel");
-  server.say({ id: renew.id, ok: true, lock: request.id });
-  server.say({ id: cancel.id, ok: true, request: request.id, was: "held" });
+  server.deliver({ id: renew.id, ok: true, lock: request.id });
+  server.deliver({ id: cancel.id, ok: true, request: request.id, was: "held" });
   await rejects(acquiring, { message: "enough" });
   equal(server.received.length, 0);
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
 Deno.test("Lock.release after local expiry releases on the server and reports the loss", async () => {
@@ -346,7 +358,7 @@ Deno.test("Lock.release after local expiry releases on the server and reports th
   const releasing = lock.release();
   const { id } = server.take("release");
   equal(await stateOf(releasing), "pending");
-  server.say({ id, ok: true, lock: lock.id });
+  server.deliver({ id, ok: true, lock: lock.id });
   await rejects(releasing, LockLostError);
   await lock[Symbol.asyncDispose]();
   equal(server.received.length, 0);
@@ -364,23 +376,23 @@ Deno.test("Lock leaves no timer behind, however it ends", async () => {
   const ttl = 30_000;
   const released = await openLock("a", { ttl });
   const releasing = released.lock.release();
-  equal(released.clock.alarms, 0);
-  released.server.say({ id: released.server.take("release").id, ok: true, lock: released.lock.id });
+  equal(released.clock.timers, 0);
+  released.server.deliver({ id: released.server.take("release").id, ok: true, lock: released.lock.id });
   await releasing;
-  equal(released.clock.alarms, 0);
+  equal(released.clock.timers, 0);
   const lost = await openLock("a", { ttl });
-  equal(lost.clock.alarms, 1);
+  equal(lost.clock.timers, 1);
   lost.server.lose(lost.lock, "broken");
-  equal(lost.clock.alarms, 0);
-  const cut = await openLock("a", { ttl });
-  await cut.clock.advance(10_000);
-  cut.server.take("renew");
-  cut.server.cut();
+  equal(lost.clock.timers, 0);
+  const disconnected = await openLock("a", { ttl });
+  await disconnected.clock.advance(10_000);
+  disconnected.server.take("renew");
+  disconnected.server.disconnect();
   await settle();
-  equal(cut.clock.alarms, 0);
+  equal(disconnected.clock.timers, 0);
   const closed = await openLock("a", { ttl });
   await closed.client.close();
-  equal(closed.clock.alarms, 0);
+  equal(closed.clock.timers, 0);
 });
 
 Deno.test("Lock is left to expire after a failed release", async () => {
@@ -389,7 +401,7 @@ Deno.test("Lock is left to expire after a failed release", async () => {
   server.refuse(server.take("release").id, "INTERNAL");
   await rejects(releasing, { code: "INTERNAL" });
   await clock.advance(30_000);
-  equal(server.received.length, 0, "nothing renews it");
+  equal(server.received.length, 0, "the client has stopped renewing the lock");
 });
 
 Deno.test("[I-12] Lock counts a shorter TTL from its request, despite other responses", async () => {
@@ -398,7 +410,7 @@ Deno.test("[I-12] Lock counts a shorter TTL from its request, despite other resp
   const automatic = server.take("renew");
   const shorter = lock.renew(200);
   server.take("renew");
-  server.say({ id: automatic.id, ok: true, lock: lock.id });
+  server.deliver({ id: automatic.id, ok: true, lock: lock.id });
   await settle();
   equal(lock.remaining(), 190);
   await clock.advance(190);
@@ -406,9 +418,13 @@ Deno.test("[I-12] Lock counts a shorter TTL from its request, despite other resp
   await rejects(Promise.race([shorter, lock.renew()]), LockLostError);
 });
 
-Deno.test("A worker-renewed lease survives a stall inside remainingMs", () => {
+Deno.test("A worker-renewed timer survives a stall inside remainingMs", () => {
   const clock = new ManualClientClock();
-  const confirmedMs = () => [clock.now(), clock.stall(60_000)][0]!;
+  const confirmedMs = () => {
+    const beforeStallMs = clock.now();
+    clock.stall(60_000);
+    return beforeStallMs;
+  };
   const calls = { renew: async () => {}, warn() {}, lose() {}, confirmedMs };
   ok(new ExpiryTimer({ clock, sinceMs: 0, ttlMs: 30_000, renews: true, ...calls }).remainingMs() > 0);
 });

@@ -28,7 +28,7 @@ function openWithServers(): Promise<Opened> {
 }
 
 /** Collects the client's status events. */
-function listen({ client }: Opened): StatusEvent[] {
+function collectStatus({ client }: Opened): StatusEvent[] {
   const events: StatusEvent[] = [];
   void (async () => {
     for await (const event of client.status()) events.push(event);
@@ -44,25 +44,25 @@ function eventTypes(events: readonly StatusEvent[]): string[] {
 
 Deno.test("connect uses the first reachable server, or reports every failure", async () => {
   const network = new ScriptedNetwork();
-  const parts = { dial: network.dial, clock: new ManualClientClock(), random: () => 1 };
+  const internals = { dial: network.dial, clock: new ManualClientClock(), random: () => 1 };
   network.faults.set("one", new Error("no route"));
-  const opening = connectWith(URLS, {}, parts);
+  const opening = connectWith(URLS, {}, internals);
   await settle();
   deepEqual(network.tried, ["one", "two"]);
-  network.server.welcome();
+  network.server.acceptHello();
   await (await opening).close();
   for (const host of ["two", "three"]) network.faults.set(host, new Error(`no ${host}`));
-  const failing = rejects(connectWith(URLS, {}, parts), (error) => {
+  const failing = rejects(connectWith(URLS, {}, internals), (error) => {
     ok(error instanceof ConnectionError);
     equal(error.code, "UNREACHABLE");
     match(error.message, /no route.*no two.*no three/);
     return true;
   });
   await settle();
-  await parts.clock.advance(10_000);
+  await internals.clock.advance(10_000);
   await failing;
-  equal(parts.clock.alarms, 0);
-  await rejects(connectWith([], {}, parts), RangeError);
+  equal(internals.clock.timers, 0);
+  await rejects(connectWith([], {}, internals), RangeError);
 });
 
 Deno.test("connect divides its time among the servers", async () => {
@@ -87,50 +87,50 @@ Deno.test("connect reaches the first server despite a slow access key callback",
   await clock.advance(6_000);
   deepEqual(network.tried, ["two", "three"]);
   const [two, three] = network.dialled.map(({ server }) => server);
-  two!.welcome();
+  two!.acceptHello();
   const client = await opening;
   await clock.advance(6_000);
-  equal(three!.received.length, 0, "its key came too late");
+  equal(three!.received.length, 0, "the client sends no hello to the second server");
   await client.close();
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
 Deno.test("Client reconnects after a hello response so late that the session has expired", async () => {
   const opened = await openClient({ reconnect: true, grace: 3_000, connectTimeoutMs: 4_000 });
   const { client, network, server, clock } = opened;
-  server.cut();
+  server.disconnect();
   // The grace period expires, and two hellos for a new session queue up at the stalled server.
   const hellos = () => network.dialled.map(({ server }) => server).filter(({ isClosed }) => !isClosed);
   await clock.advance(3_000);
   while (hellos().length < 2) await clock.advance(500);
   const [late, other] = hellos();
-  other!.lingers = true;
-  late!.welcome({ session: "s2" });
+  other!.ignoresClose = true;
+  late!.acceptHello({ session: "s2" });
   await settle();
   await clock.advance(100);
-  other!.cut();
+  other!.disconnect();
   equal(await stateOf(client.closed), "pending");
   await acceptReconnect(opened, "s3");
   ok((await grantedLock(opened, "a")).held);
   await client.close();
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
 Deno.test("Client reports lost locks and fails over after a disconnect", async () => {
   const opened = await openWithServers();
   const { client, network, server } = opened;
-  const events = listen(opened);
+  const events = collectStatus(opened);
   const lock = await grantedLock(opened, "a");
   await opened.clock.advance(BACKOFF_MS_MAX);
   network.faults.set("one", new Error("no route"));
-  server.cut();
+  server.disconnect();
   ok(lock.signal.reason instanceof LockLostError);
   await settle();
-  deepEqual(network.tried, ["one", "two"], "the one that failed is tried last");
-  network.server.welcome({ session: "s2" });
+  deepEqual(network.tried, ["one", "two"], "the client starts with the next server");
+  network.server.acceptHello({ session: "s2" });
   await settle();
   equal(client.session, "s2");
-  equal(network.server.received.length, 0, "nothing is taken again");
+  equal(network.server.received.length, 0, "the client does not reacquire the lost lock");
   ok(await grantedLock(opened, "a"));
   await client.close();
   await settle();
@@ -141,7 +141,7 @@ Deno.test("Client.acquire continues in the next session with its remaining wait"
   const opened = await openWithServers();
   const [waiting, endless] = [opened.client.acquire("a", { wait: 5_000 }), opened.client.acquire("b")];
   await opened.clock.advance(1_000);
-  opened.server.cut();
+  opened.server.disconnect();
   const late = opened.client.acquire("c", { wait: 5_000 });
   await acceptReconnect(opened);
   const { server } = opened.network;
@@ -161,7 +161,7 @@ Deno.test("Client.acquire keeps waiting through a store outage after failover", 
   const opened = await openWithServers();
   const waiting = opened.client.acquire("a");
   opened.server.take("acquire");
-  opened.server.cut();
+  opened.server.disconnect();
   await acceptReconnect(opened);
   const { server } = opened.network;
   for (let tries = 0; tries < 3; tries++) {
@@ -182,7 +182,7 @@ Deno.test("[I-17] Client.acquire makes a final attempt at its deadline during a 
   const endMs = opened.clock.now() + 5_000;
   const waiting = opened.client.acquire("a", { wait: 5_000 }).catch(({ code }) => code);
   opened.server.take("acquire");
-  opened.server.cut();
+  opened.server.disconnect();
   await acceptReconnect(opened);
   const { server } = opened.network;
   const again = server.take("acquire");
@@ -197,14 +197,16 @@ Deno.test("[I-17] Client.acquire makes a final attempt at its deadline during a 
 });
 
 Deno.test("[P-106] connect prefers a server with an available store, but falls back to any", async () => {
-  for (const [away, tried] of [[1, ["one", "two"]], [4, ["one", "two", "three", "one"]]] as const) {
+  for (
+    const [unavailableCount, tried] of [[1, ["one", "two"]], [4, ["one", "two", "three", "one"]]] as const
+  ) {
     const [network, clock] = [new ScriptedNetwork(), new ManualClientClock()];
     const opening = connectWith(URLS, {}, { dial: network.dial, clock, random: () => 1 });
     for (const [index] of tried.entries()) {
       await settle();
       await clock.advance(100);
       await settle();
-      network.server.welcome(index < away ? { storeUnavailable: true } : {});
+      network.server.acceptHello(index < unavailableCount ? { storeUnavailable: true } : {});
     }
     await opening;
     deepEqual(network.tried, tried);
@@ -215,22 +217,22 @@ Deno.test("[P-106] connect prefers a server with an available store, but falls b
 for (const connectTimeoutMs of [2_000, 10_000]) {
   Deno.test(`Client does not time out because its event loop was blocked (${connectTimeoutMs} ms)`, async () => {
     const [network, clock] = [new ScriptedNetwork(), new ManualClientClock()];
-    const welcomeLate = async () => {
+    const acceptAfterStall = async () => {
       await settle();
       const { server } = network;
       clock.stall(connectTimeoutMs + 500);
       await clock.advance(1);
-      server.welcome();
+      server.acceptHello();
       await settle();
     };
-    const parts = { dial: network.dial, clock, random: () => 1 };
-    const opening = connectWith("distrilock://one", { connectTimeoutMs }, parts);
-    await welcomeLate();
+    const internals = { dial: network.dial, clock, random: () => 1 };
+    const opening = connectWith("distrilock://one", { connectTimeoutMs }, internals);
+    await acceptAfterStall();
     const client = await opening;
     await clock.advance(BACKOFF_MS_MAX);
-    network.server.cut();
+    network.server.disconnect();
     const acquiring = client.acquire("a");
-    await welcomeLate();
+    await acceptAfterStall();
     network.server.grant(network.server.take("acquire"));
     equal((await acquiring).held, true);
   });
@@ -240,26 +242,32 @@ Deno.test("Client with unref keeps the process alive while the program waits for
   const opened = await openWithServers();
   const { client, clock, network } = opened;
   const working = client.once("nightly", { every: "20h" }, () => "report");
-  opened.server.say({ id: opened.server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+  opened.server.deliver({
+    id: opened.server.take("jobPeriod").id,
+    ok: true,
+    due: 0,
+    next: 1,
+    wait: 3_600_000,
+  });
   await settle();
   opened.server.take("acquire");
-  opened.server.cut();
+  opened.server.disconnect();
   await acceptReconnect(opened);
   network.server.refuse(network.server.take("acquire").id, "STORE_UNAVAILABLE");
   await settle();
-  ok(clock.isHeld, "it waits on for the lock");
+  ok(clock.isHeld, "the pending acquire keeps the process alive");
   await clock.advance(1_000);
   network.server.grant(network.server.take("acquire"));
   await settle();
-  network.server.say({ id: network.server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
+  network.server.deliver({ id: network.server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
   await settle();
   network.server.refuse(network.server.take("finishJob").id, "STORE_UNAVAILABLE");
   await settle();
-  ok(clock.isHeld, "its work is to be recorded");
+  ok(clock.isHeld, "the unrecorded run keeps the process alive");
   await clock.advance(1_000);
   for (const op of ["finishJob", "release"] as const) {
     const { id, lock } = network.server.take(op);
-    network.server.say({ id, ok: true, lock });
+    network.server.deliver({ id, ok: true, lock });
     await settle();
   }
   deepEqual(await working, { ran: true, result: "report" });
@@ -275,8 +283,8 @@ Deno.test("An idle client with unref lets the process exit during an outage", as
   ok(clock.isHeld);
   await clock.advance(5_000);
   await late;
-  ok(!clock.isHeld, "a renewal and a cancel are under way");
-  opened.server.cut();
+  ok(!clock.isHeld, "a pending renewal and cancel do not keep the process alive");
+  opened.server.disconnect();
   await clock.advance(1_000);
   equal(network.server.received[0]?.op, "hello");
   ok(!clock.isHeld);
@@ -287,7 +295,7 @@ Deno.test("Client with a long grace period tries the next server after 5 s", asy
   const opened = await openClient({ grace: 600_000 }, URLS);
   await grantedLock(opened, "a");
   await opened.clock.advance(BACKOFF_MS_MAX);
-  opened.server.cut();
+  opened.server.disconnect();
   await settle();
   await opened.clock.advance(5_000);
   deepEqual(opened.network.tried, ["one", "one", "two"]);
@@ -300,7 +308,7 @@ Deno.test("Client retries requests in call order", async () => {
   const options = [{}, { wait: 5_000 }, { signal }, { wait: 5_000, signal }];
   const names = [...options, ...options].map((_options, index) => `n${index}`);
   const waits = names.map((name, index) => opened.client.acquire(name, options[index % options.length]));
-  opened.server.cut();
+  opened.server.disconnect();
   await acceptReconnect(opened);
   const { server } = opened.network;
   const again = names.map(() => server.take("acquire"));
@@ -314,7 +322,7 @@ Deno.test("Client.acquire reports an outage if its wait expires between sessions
   const opened = await openWithServers();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error("no route"));
   const waiting = opened.client.acquire("a", { wait: 3_000 });
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(2_999);
   equal(await stateOf(waiting), "pending");
   await opened.clock.advance(1);
@@ -325,7 +333,7 @@ Deno.test("Client.acquire reports an outage if its wait expires between sessions
 Deno.test("Client.acquire reports the connection error after connectTimeoutMs", async () => {
   const opened = await openWithServers();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error(`no ${host}`));
-  opened.server.cut();
+  opened.server.disconnect();
   const requests = [
     opened.client.acquire("a"),
     opened.client.tryAcquire("a"),
@@ -340,12 +348,12 @@ Deno.test("Client.acquire reports the connection error after connectTimeoutMs", 
   await opened.clock.advance(1);
   await Promise.all(outcomes);
   await opened.client.close();
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
-Deno.test("[I-17] Client.tryAcquire ends within two seconds when no server answers", async () => {
+Deno.test("[I-17] Client.tryAcquire ends within two seconds when no server responds", async () => {
   const opened = await openWithServers();
-  opened.server.cut();
+  opened.server.disconnect();
   const trying = opened.client.tryAcquire("a");
   await opened.clock.advance(1_999);
   equal(await stateOf(trying), "pending");
@@ -357,10 +365,10 @@ Deno.test("[I-17] Client.tryAcquire ends within two seconds when no server answe
 
 Deno.test("Client retries all servers with backoff and reports each round", async () => {
   const opened = await openWithServers();
-  const events = listen(opened);
+  const events = collectStatus(opened);
   await opened.clock.advance(BACKOFF_MS_MAX);
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error("no route"));
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(20_000);
   const delays = events.flatMap((event) => event.type === "retrying" ? [event.delayMs] : []);
   deepEqual(delays.slice(0, 4), [100, 200, 400, 800]);
@@ -373,10 +381,10 @@ Deno.test("Client backs off from a server that ends every session immediately", 
   const opened = await openClient({ reconnect: true });
   const { network, clock } = opened;
   for (let round = 0; round < 8; round++) {
-    network.server.cut();
+    network.server.disconnect();
     await acceptReconnect(opened, `s${round}`);
   }
-  network.server.cut();
+  network.server.disconnect();
   const before = network.tried.length;
   await clock.advance(4_000);
   equal(network.tried.length, before);
@@ -388,25 +396,25 @@ Deno.test("Client closes when the server no longer supports its protocol", async
   const code = "UNSUPPORTED";
   const waiting = opened.client.acquire("a");
   const outcome = rejects(waiting, { name: "ConnectionError", code });
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(1_000);
   opened.network.server.refuse(opened.network.server.take("hello").id, code);
   await outcome;
   equal((await opened.client.closed)?.code, code);
   await rejects(opened.client.acquire("b"), { code });
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
 /** Hello responses from a server or proxy, keyed by the resulting error code. */
-const ANSWERS: Readonly<Record<string, (server: ScriptedServer) => void>> = {
+const HELLO_FAILURES: Readonly<Record<string, (server: ScriptedServer) => void>> = {
   UNAUTHENTICATED: (server) => server.refuse(server.take("hello").id, "UNAUTHENTICATED"),
   DENIED: (server) => server.refuse(server.take("hello").id, "DENIED"),
   LIMIT: (server) => server.refuse(null, "LIMIT"),
   DRAINING: (server) => server.refuse(server.take("hello").id, "DRAINING"),
   STORE_UNAVAILABLE: (server) => server.refuse(server.take("hello").id, "STORE_UNAVAILABLE"),
   INTERNAL: (server) => server.refuse(server.take("hello").id, "INTERNAL"),
-  UNREACHABLE: (server) => server.cut(new Error("read ECONNRESET")),
-  UNSUPPORTED: (server) => server.say("HTTP/1.1 400 Bad Request"),
+  UNREACHABLE: (server) => server.disconnect(new Error("read ECONNRESET")),
+  UNSUPPORTED: (server) => server.deliver("HTTP/1.1 400 Bad Request"),
 };
 
 Deno.test("connect retries after a proxy reports an outage", async () => {
@@ -415,22 +423,22 @@ Deno.test("connect retries after a proxy reports an outage", async () => {
     const clock = new ManualClientClock();
     const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
     await settle();
-    network.server.say(line);
+    network.server.deliver(line);
     await settle();
     await clock.advance(100);
-    network.server.welcome();
+    network.server.acceptHello();
     await (await opening).close();
     equal(network.tried.length, 2, line);
   }
 });
 
 Deno.test("A previously connected client reports rejections and keeps retrying", async () => {
-  for (const [code, answer] of Object.entries(ANSWERS)) {
+  for (const [code, respond] of Object.entries(HELLO_FAILURES)) {
     const opened = await openClient({ reconnect: true });
-    const events = listen(opened);
-    opened.server.cut();
+    const events = collectStatus(opened);
+    opened.server.disconnect();
     await opened.clock.advance(200);
-    answer(opened.network.server);
+    respond(opened.network.server);
     await settle();
     const retrying = events.flatMap((event) => event.type === "retrying" ? [event.error.code] : []);
     deepEqual(retrying, [code]);
@@ -441,12 +449,12 @@ Deno.test("A previously connected client reports rejections and keeps retrying",
 });
 
 Deno.test("connect retries only transient errors, until its timeout", async () => {
-  for (const [code, answer] of Object.entries(ANSWERS)) {
+  for (const [code, respond] of Object.entries(HELLO_FAILURES)) {
     const network = new ScriptedNetwork();
     const clock = new ManualClientClock();
     const opening = connectWith("distrilock://one", {}, { dial: network.dial, clock, random: () => 1 });
     await settle();
-    answer(network.server);
+    respond(network.server);
     if (["UNAUTHENTICATED", "DENIED", "UNSUPPORTED"].includes(code)) {
       await rejects(opening, {
         name: code === "UNSUPPORTED" ? "ConnectionError" : "AccessDeniedError",
@@ -456,11 +464,11 @@ Deno.test("connect retries only transient errors, until its timeout", async () =
     } else {
       await settle();
       await clock.advance(100);
-      network.server.welcome();
+      network.server.acceptHello();
       await (await opening).close();
       equal(network.tried.length, 2, code);
     }
-    equal(clock.alarms, 0, code);
+    equal(clock.timers, 0, code);
   }
 });
 
@@ -481,8 +489,8 @@ Deno.test("connect reports a rejection in preference to timeouts", async () => {
       clock.after(500, () => server.isClosed || server.refuse(server.take("hello").id, code));
       return Promise.resolve(server.open);
     };
-    const parts = { dial, clock, random: () => 1 };
-    const opening = connectWith(urls.slice(0, count), { connectTimeoutMs }, parts);
+    const internals = { dial, clock, random: () => 1 };
+    const opening = connectWith(urls.slice(0, count), { connectTimeoutMs }, internals);
     const outcome = rejects(opening, { code, message: new RegExp(`one:13123: Cannot do it: ${code}`) });
     await settle();
     await clock.advance(connectTimeoutMs);
@@ -491,33 +499,33 @@ Deno.test("connect reports a rejection in preference to timeouts", async () => {
 });
 
 Deno.test("connect and requests that find no server are rejected with the caller in the stack", async () => {
-  const checkStack = async (call: () => Promise<unknown>, decide: () => unknown) => {
+  const checkStack = async (call: () => Promise<unknown>, causeFailure: () => unknown) => {
     const calling = (async function caller() {
       await call();
     })();
     const outcome = rejects(calling, (error: Error) => /\bcaller\b/.test(error.stack ?? ""));
     await settle();
-    await decide();
+    await causeFailure();
     await outcome;
   };
   const network = new ScriptedNetwork();
-  const parts = { dial: network.dial, clock: new ManualClientClock() };
+  const internals = { dial: network.dial, clock: new ManualClientClock() };
   await checkStack(
-    () => connectWith("distrilock://one", {}, parts),
+    () => connectWith("distrilock://one", {}, internals),
     () => network.server.refuse(network.server.take("hello").id, "DENIED"),
   );
-  const cut = await openClient();
-  await checkStack(() => cut.client.who("a"), () => cut.server.cut());
+  const disconnected = await openClient();
+  await checkStack(() => disconnected.client.who("a"), () => disconnected.server.disconnect());
   const closed = await openWithServers();
   await checkStack(() => closed.client.acquire("a"), () => closed.client.close());
   const searching = await openWithServers();
-  searching.server.cut();
+  searching.server.disconnect();
   await checkStack(() => searching.client.acquire("a"), () => searching.client.close());
 });
 
 Deno.test("connect accepts an access key as a Buffer", async () => {
   const opened = await openClient({ reconnect: true, accessKey: Buffer.from("key\n") as never });
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(200);
   equal(opened.network.server.take("hello").accessKey, "key");
 });
@@ -529,7 +537,7 @@ Deno.test("connect calls the access key callback before each hello and trims the
     undefined,
     {},
   );
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(200);
   const { server } = opened.network;
   const hello = server.take("hello");
@@ -538,7 +546,7 @@ Deno.test("connect calls the access key callback before each hello and trims the
   await settle();
   await opened.clock.advance(1_000);
   equal((opened.network.server.received[0] as typeof hello).accessKey, "new");
-  opened.network.server.welcome({ session: "s2" });
+  opened.network.server.acceptHello({ session: "s2" });
   await settle();
   equal(opened.client.session, "s2");
   await opened.client.close();
@@ -547,16 +555,16 @@ Deno.test("connect calls the access key callback before each hello and trims the
 Deno.test("connect retries a failing access key callback and times out on a hanging one", async () => {
   const network = new ScriptedNetwork();
   const clock = new ManualClientClock();
-  const parts = { dial: network.dial, clock, random: () => 1 };
-  let asked = 0;
+  const internals = { dial: network.dial, clock, random: () => 1 };
+  let keyCalls = 0;
   const accessKey = () =>
-    ++asked === 1 ? Promise.reject(new Error("vault sealed")) : new Promise<string>(() => {});
-  const opening = rejects(connectWith("distrilock://one", { accessKey }, parts), { code: "UNREACHABLE" });
+    ++keyCalls === 1 ? Promise.reject(new Error("vault sealed")) : new Promise<string>(() => {});
+  const opening = rejects(connectWith("distrilock://one", { accessKey }, internals), { code: "UNREACHABLE" });
   await settle();
   await clock.advance(10_000);
   await opening;
-  equal(asked, 3);
-  equal(clock.alarms, 0);
+  equal(keyCalls, 3);
+  equal(clock.timers, 0);
 });
 
 Deno.test("Client keeps its lock if the access key callback throws a protocol error code", async () => {
@@ -565,7 +573,7 @@ Deno.test("Client keeps its lock if the access key callback throws a protocol er
   const opened = await openClient({ grace: 10_000, accessKey });
   const lock = await grantedLock(opened, "a");
   errors.push(new LockError({ code: "SESSION_GONE", message: "of another client" }));
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(1_000);
   deepEqual([errors, lock.held], [[], true]);
   ok(opened.network.server.take("hello").resume);
@@ -574,8 +582,8 @@ Deno.test("Client keeps its lock if the access key callback throws a protocol er
 Deno.test("connect rejects with signal.reason itself, even if it is a ConnectionError", async () => {
   const controller = new AbortController();
   const { signal } = controller;
-  const parts = { dial: new ScriptedNetwork().dial, clock: new ManualClientClock(), random: () => 1 };
-  const opening = connectWith("distrilock://one", { signal }, parts);
+  const internals = { dial: new ScriptedNetwork().dial, clock: new ManualClientClock(), random: () => 1 };
+  const opening = connectWith("distrilock://one", { signal }, internals);
   await settle();
   controller.abort(new ConnectionError("of another client"));
   await rejects(opening, (error) => error === signal.reason);
@@ -589,18 +597,18 @@ Deno.test("connect retries a single server after a connection hangs", async () =
   const silent = network.server;
   await clock.advance(6_000);
   notEqual(network.server, silent);
-  network.server.welcome();
+  network.server.acceptHello();
   await (await opening).close();
 });
 
 Deno.test("Client recovers from any value thrown by the access key callback", async () => {
   for (const thrown of [new Error("vault sealed"), "vault sealed", { status: 503 }, undefined]) {
-    let asked = 0;
-    const accessKey = () => ++asked === 2 ? Promise.reject(thrown) : Promise.resolve("key");
+    let keyCalls = 0;
+    const accessKey = () => ++keyCalls === 2 ? Promise.reject(thrown) : Promise.resolve("key");
     const opened = await openClient({ reconnect: true, accessKey });
-    opened.server.cut();
+    opened.server.disconnect();
     await opened.clock.advance(200);
-    equal(asked, 2);
+    equal(keyCalls, 2);
     await acceptReconnect(opened);
     equal(opened.client.session, "s2");
     await opened.client.close();
@@ -610,15 +618,15 @@ Deno.test("Client recovers from any value thrown by the access key callback", as
 Deno.test("[P-51] Client keeps its locks on a draining server and sends requests elsewhere", async () => {
   const opened = await openWithServers();
   const { client, network, server } = opened;
-  const events = listen(opened);
+  const events = collectStatus(opened);
   const lock = await grantedLock(opened, "a");
   const waiting = client.acquire("b", { wait: 60_000 });
   const request = server.take("acquire");
-  server.say({ push: "draining", closesIn: 30_000 });
+  server.deliver({ push: "draining", closesIn: 30_000 });
   server.refuse(request.id, "DRAINING");
   await settle();
-  deepEqual(network.tried, ["one", "two"], "not the one that leaves");
-  network.server.welcome({ session: "s2" });
+  deepEqual(network.tried, ["one", "two"], "the client does not redial the draining server");
+  network.server.acceptHello({ session: "s2" });
   await settle();
   ok(lock.held);
   network.server.grant(network.server.take("acquire"));
@@ -626,8 +634,8 @@ Deno.test("[P-51] Client keeps its locks on a draining server and sends requests
   const releasing = lock.release();
   const release = server.take("release");
   equal(release.lock, lock.id);
-  server.say({ id: release.id, ok: true, lock: lock.id });
-  server.cut();
+  server.deliver({ id: release.id, ok: true, lock: lock.id });
+  server.disconnect();
   await releasing;
   ok(next.held);
   equal(client.session, "s2");
@@ -645,7 +653,7 @@ Deno.test("[P-51] Client with a single server waits for it to restart after a dr
   const opened = await openClient({ reconnect: true });
   const { client, network, server, clock } = opened;
   const waiting = client.acquire("a");
-  server.say({ push: "draining", closesIn: 30_000 });
+  server.deliver({ push: "draining", closesIn: 30_000 });
   server.refuse(server.take("acquire").id, "DRAINING");
   for (let round = 0; round < 3; round++) {
     for (let tried = 0; tried < 50 && network.dialled.length < round + 2; tried++) await clock.advance(100);
@@ -662,28 +670,28 @@ Deno.test("[P-51] Client with a single server waits for it to restart after a dr
 Deno.test("Client without reconnect reports DRAINING and closes with its session", async () => {
   const { client, network, server } = await openClient({ reconnect: false }, URLS);
   const waiting = client.acquire("a");
-  server.say({ push: "draining", closesIn: 30_000 });
+  server.deliver({ push: "draining", closesIn: 30_000 });
   server.refuse(server.take("acquire").id, "DRAINING");
   await rejects(waiting, { code: "DRAINING" });
-  server.cut();
+  server.disconnect();
   ok(await client.closed instanceof ConnectionError);
   equal(network.tried.length, 1);
 });
 
 Deno.test("Client.close cleans up at any point in the handshake", async () => {
-  for (let turns = 0; turns < 12; turns++) {
+  for (let microtasks = 0; microtasks < 12; microtasks++) {
     const opened = await openClient({ reconnect: true });
-    opened.server.cut();
+    opened.server.disconnect();
     await opened.clock.advance(1_000);
-    opened.network.server.welcome({ session: "s2" });
-    for (let turn = 0; turn < turns; turn++) await Promise.resolve();
+    opened.network.server.acceptHello({ session: "s2" });
+    for (let step = 0; step < microtasks; step++) await Promise.resolve();
     const waiting = opened.client.acquire("a");
     const outcome = rejects(waiting, ConnectionError);
     await opened.client.close();
     await outcome;
-    ok(opened.network.server.isClosed, `${turns}`);
+    ok(opened.network.server.isClosed, `the connection is closed after ${microtasks} microtasks`);
     await rejects(opened.client.acquire("b"), ConnectionError);
-    equal(opened.clock.alarms, 0);
+    equal(opened.clock.timers, 0);
   }
 });
 
@@ -691,24 +699,24 @@ Deno.test("Client.watch continues in the next session with a resync event", asyn
   const opened = await openWithServers();
   const watch = opened.client.watch("a/");
   const begun = opened.server.take("watch");
-  opened.server.say({ id: begun.id, ok: true });
+  opened.server.deliver({ id: begun.id, ok: true });
   await watch.ready;
   const party = { session: "s2", request: 2, mode: "EX", since: 1, token: 7 } as const;
-  opened.server.cut();
+  opened.server.disconnect();
   await acceptReconnect(opened);
   const { server } = opened.network;
   const again = server.take("watch");
   equal(again.prefix, "a/");
-  server.say({ id: again.id, ok: true });
-  server.say({ push: "event", watch: again.id, seq: 1, event: "granted", name: "a/1", party });
+  server.deliver({ id: again.id, ok: true });
+  server.deliver({ push: "event", watch: again.id, seq: 1, event: "granted", name: "a/1", party });
   deepEqual((await watch.next()).value, { event: "resync" });
   deepEqual((await watch.next()).value, { event: "granted", name: "a/1", party });
   const ended = watch.return();
   await settle();
-  server.say({ id: server.take("cancel").id, ok: true, request: again.id, was: "watching" });
+  server.deliver({ id: server.take("cancel").id, ok: true, request: again.id, was: "watching" });
   await ended;
   // A closed watch is not restarted.
-  server.cut();
+  server.disconnect();
   await acceptReconnect(opened, "s3");
   equal(opened.network.server.received.length, 0);
   await opened.client.close();
@@ -717,9 +725,9 @@ Deno.test("Client.watch continues in the next session with a resync event", asyn
 Deno.test("Client.watch fails if the next server rejects it", async () => {
   const opened = await openWithServers();
   const watch = opened.client.watch("");
-  opened.server.say({ id: opened.server.take("watch").id, ok: true });
+  opened.server.deliver({ id: opened.server.take("watch").id, ok: true });
   await watch.ready;
-  opened.server.cut();
+  opened.server.disconnect();
   await acceptReconnect(opened);
   opened.network.server.refuse(opened.network.server.take("watch").id, "LIMIT");
   await rejects(watch.next(), { code: "LIMIT" });
@@ -728,32 +736,32 @@ Deno.test("Client.watch fails if the next server rejects it", async () => {
 
 Deno.test("Client retries only read-only requests on another server", async () => {
   const opened = await openWithServers();
-  const asking = opened.client.who("a");
+  const querying = opened.client.who("a");
   const breaking = opened.client.break("a", { token: 7, reason: "gone" });
   const outcome = rejects(breaking, ConnectionError);
-  opened.server.cut();
+  opened.server.disconnect();
   await outcome;
   await acceptReconnect(opened);
   const { server } = opened.network;
   const { id } = server.take("who");
   equal(server.received.length, 0);
   const state = { name: "a", held: [], waiting: [], heldCount: 0, waitingCount: 0, external: null };
-  server.say({ id, ok: true, ...state });
-  deepEqual(await asking, state);
+  server.deliver({ id, ok: true, ...state });
+  deepEqual(await querying, state);
   await opened.client.close();
 });
 
-Deno.test("Client.close ends at once while no server answers", async () => {
+Deno.test("Client.close ends at once while no server responds", async () => {
   const opened = await openWithServers();
   const waiting = opened.client.acquire("a");
   const outcome = rejects(waiting, ConnectionError);
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(1_000);
-  equal(opened.network.server.received[0]?.op, "hello", "it is being greeted");
+  equal(opened.network.server.received[0]?.op, "hello", "the client is in the middle of a handshake");
   await opened.client.close();
   await outcome;
   ok(opened.network.server.isClosed);
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
   equal(await opened.client.closed, null);
   deepEqual(await opened.client.status().next(), { value: { type: "closed", error: null }, done: false });
 });
@@ -762,7 +770,7 @@ Deno.test("Client.releaseAll releases all locks with one request", async () => {
   const opened = await openClient();
   const locks = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
   const releasing = opened.client.releaseAll();
-  opened.server.say({ id: opened.server.take("releaseAll").id, ok: true, released: 2 });
+  opened.server.deliver({ id: opened.server.take("releaseAll").id, ok: true, released: 2 });
   equal(await releasing, 2);
   for (const lock of locks) {
     deepEqual([lock.held, lock.signal.aborted], [false, false]);
@@ -781,7 +789,7 @@ Deno.test("[I-12] Client.releaseAll marks locks as released immediately and can 
   await rejects(releasing, { code: "STORE_UNAVAILABLE" });
   equal(lock.held, false);
   const again = client.releaseAll();
-  server.say({ id: server.take("releaseAll").id, ok: true, released: 1 });
+  server.deliver({ id: server.take("releaseAll").id, ok: true, released: 1 });
   equal(await again, 1);
   equal(server.received.length, 0);
 });
@@ -792,7 +800,7 @@ Deno.test("[I-1] [I-12] [P-45] Client.releaseAll requeues a request that is gran
   const early = client.acquire("a");
   const request = server.take("acquire");
   const releasing = client.releaseAll();
-  equal(server.received.length, 0, "there is no lock to give back yet");
+  equal(server.received.length, 0, "releaseAll sends nothing while no lock is held");
   equal(await releasing, 0);
   server.grant(request);
   const lock = await early;
@@ -803,7 +811,7 @@ Deno.test("[I-1] [I-12] [P-45] Client.releaseAll requeues a request that is gran
   const late = client.acquire("c");
   server.grant(second);
   server.grant(server.take("acquire"));
-  server.say({ id, ok: true, released: 2 });
+  server.deliver({ id, ok: true, released: 2 });
   equal(await all, 2);
   deepEqual([lock.held, (await late).held], [false, true]);
   server.refuse(server.take("release").id, "NOT_HELD");
@@ -820,11 +828,11 @@ Deno.test("Client.query returns all holders and waiters of a contended name", as
   const party = (request: number) => ({ session: "s2", request, mode: "PR", since: 1 }) as const;
   const listed = { name: "a1", held: [party(1)], waiting: [], heldCount: 1, waitingCount: 0 };
   const crowded = { name: "a2", held: [party(2)], waiting: [party(3)], heldCount: 2, waitingCount: 1 };
-  server.say({ id: server.take("list").id, ok: true, names: [listed, crowded], next: null });
+  server.deliver({ id: server.take("list").id, ok: true, names: [listed, crowded], next: null });
   await settle();
   const { id, name } = server.take("who");
   equal(name, "a2");
-  server.say({ id, ok: true, ...crowded, held: [party(2), party(4)], external: null });
+  server.deliver({ id, ok: true, ...crowded, held: [party(2), party(4)], external: null });
   const { held, pending } = await querying;
   deepEqual(held.map(({ name, request }) => [name, request]), [["a1", 1], ["a2", 2], ["a2", 4]]);
   deepEqual(pending.map(({ name, request }) => [name, request]), [["a2", 3]]);
@@ -832,10 +840,10 @@ Deno.test("Client.query returns all holders and waiters of a contended name", as
 
 Deno.test("Client applies its default reason and labels", async () => {
   const { client, server } = await openClient({ reason: "nightly", labels: { team: "billing" } });
-  const asked = [client.acquire("a"), client.acquire("b", { reason: "rebill", labels: {} })];
+  const acquiring = [client.acquire("a"), client.acquire("b", { reason: "rebill", labels: {} })];
   const [first, second] = [server.take("acquire"), server.take("acquire")];
   deepEqual([first.reason, first.labels], ["nightly", { team: "billing" }]);
   deepEqual([second.reason, second.labels], ["rebill", {}]);
   for (const request of [first, second]) server.grant(request);
-  await Promise.all(asked);
+  await Promise.all(acquiring);
 });

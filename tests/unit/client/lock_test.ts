@@ -18,7 +18,7 @@ Deno.test("Lock.release is idempotent and sends one request", async () => {
   equal(server.received.length, 0);
   equal(lock.held, false);
   equal(await stateOf(releases[0]!), "pending");
-  server.say({ id: release.id, ok: true, lock: lock.id });
+  server.deliver({ id: release.id, ok: true, lock: lock.id });
   await Promise.all(releases);
   await lock.release();
   equal(server.received.length, 0);
@@ -35,7 +35,7 @@ Deno.test("Lock.release succeeds when the lock is not held any more", async () =
 Deno.test("Lock.release reports a loss on a disconnect without a grace period", async () => {
   const { server, lock } = await openLock();
   const releasing = lock.release();
-  server.cut();
+  server.disconnect();
   await rejects(releasing, (error) => error instanceof LockLostError && error.reason === "session");
   ok(lock.signal.aborted);
 });
@@ -47,10 +47,10 @@ Deno.test("Lock.release succeeds on a close before the response or a disconnect 
   await releasing;
   equal(lock.signal.aborted, false);
   const other = await openLock();
-  const answered = other.lock.release();
-  other.server.say({ id: other.server.take("release").id, ok: true, lock: other.lock.id });
-  other.server.cut();
-  await answered;
+  const confirmed = other.lock.release();
+  other.server.deliver({ id: other.server.take("release").id, ok: true, lock: other.lock.id });
+  other.server.disconnect();
+  await confirmed;
   equal(other.lock.signal.aborted, false);
 });
 
@@ -62,7 +62,7 @@ Deno.test("[I-12] Lock is not held after a failed release, which can be retried"
   deepEqual([lock.held, lock.remaining()], [false, 0]);
   throws(() => lock.assertHeld(), { code: "NOT_HELD" });
   const again = lock.release();
-  server.say({ id: server.take("release").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("release").id, ok: true, lock: lock.id });
   await again;
   await lock.release();
   equal(server.received.length, 0);
@@ -70,7 +70,7 @@ Deno.test("[I-12] Lock is not held after a failed release, which can be retried"
 
 Deno.test("Lock.signal aborts when a lost push comes", async () => {
   const { server, lock } = await openLock("a/b");
-  server.say({ push: "lost", lock: lock.id, name: lock.name, token: lock.token, reason: "broken" });
+  server.deliver({ push: "lost", lock: lock.id, name: lock.name, token: lock.token, reason: "broken" });
   equal(lock.held, false);
   const { reason } = lock.signal;
   ok(reason instanceof LockLostError);
@@ -85,7 +85,7 @@ Deno.test("Lock.signal aborts if the lost push arrives together with the grant",
   const acquiring = client.acquire("b");
   const request = server.take("acquire");
   server.grant(request, 9);
-  server.say({ push: "lost", lock: request.id, name: "b", token: 9, reason: "store" });
+  server.deliver({ push: "lost", lock: request.id, name: "b", token: 9, reason: "store" });
   const lock = await acquiring;
   equal(lock.held, false);
   ok(lock.signal.aborted);
@@ -93,7 +93,7 @@ Deno.test("Lock.signal aborts if the lost push arrives together with the grant",
 
 Deno.test("Lock.release is rejected with LockLostError after a loss, and disposal is silent", async () => {
   const { server, lock } = await openLock();
-  server.cut();
+  server.disconnect();
   ok(lock.signal.reason instanceof LockLostError);
   equal(lock.signal.reason.reason, "session");
   await rejects(lock.release(), LockLostError);
@@ -129,18 +129,18 @@ Deno.test("Lock disposal never masks the body's error", async () => {
 
 Deno.test("An unawaited Lock.release causes no unhandled rejection", async () => {
   const { server, lock } = await openLock();
-  const seen: unknown[] = [];
+  const unhandled: unknown[] = [];
   const onUnhandled = (event: PromiseRejectionEvent) => {
     event.preventDefault();
-    seen.push(event.reason);
+    unhandled.push(event.reason);
   };
   globalThis.addEventListener("unhandledrejection", onUnhandled);
   try {
-    server.cut();
+    server.disconnect();
     void lock.release();
     // Unhandled rejections are reported in a later event loop iteration.
     await new Promise((resolve) => setTimeout(resolve, 0));
-    equal(seen.length, 0);
+    equal(unhandled.length, 0);
   } finally {
     globalThis.removeEventListener("unhandledrejection", onUnhandled);
   }
@@ -149,12 +149,12 @@ Deno.test("An unawaited Lock.release causes no unhandled rejection", async () =>
 Deno.test("Lock.toJSON returns the fields for logging", async () => {
   const { server, lock } = await openLock();
   const { name, mode, token, guarantee } = lock;
-  const said = () => JSON.parse(JSON.stringify({ lock })).lock;
-  deepEqual(said(), { names: [name], mode, token, guarantee, held: true });
+  const logged = () => JSON.parse(JSON.stringify({ lock })).lock;
+  deepEqual(logged(), { names: [name], mode, token, guarantee, held: true });
   const releasing = lock.release();
-  server.say({ id: server.take("release").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("release").id, ok: true, lock: lock.id });
   await releasing;
-  equal(said().held, false);
+  equal(logged().held, false);
 });
 
 Deno.test("Lock shows its name, mode and token on a console, and whether it is held", async () => {
@@ -173,10 +173,10 @@ const party: Party = { session: "s2", request: 2, mode: "PR", since: 1, owner: "
 Deno.test("[P-38] Lock.convert updates the mode and token", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const converting = lock.convert("exclusive", { wait: 5 });
-  const { id, ...wish } = server.take("convert");
-  deepEqual(wish, { op: "convert", lock: lock.id, mode: "EX", wait: 5 });
+  const { id, ...fields } = server.take("convert");
+  deepEqual(fields, { op: "convert", lock: lock.id, mode: "EX", wait: 5 });
   equal(lock.mode, "PR");
-  server.say({ id, ok: true, lock: lock.id, mode: "EX", token: 999 });
+  server.deliver({ id, ok: true, lock: lock.id, mode: "EX", token: 999 });
   equal(lock.mode, "EX");
   await converting;
   deepEqual([lock.token, lock.tokens.get("a")], [999, 999]);
@@ -210,7 +210,7 @@ Deno.test("Lock.convert rejects on abort once the cancel is confirmed", async ()
   equal(cancel.request, id);
   server.refuse(id, "CANCELLED");
   equal(await stateOf(converting), "pending");
-  server.say({ id: cancel.id, ok: true, request: id, was: "waiting" });
+  server.deliver({ id: cancel.id, ok: true, request: id, was: "waiting" });
   await rejects(converting, { message: "enough" });
   deepEqual([lock.held, lock.mode], [true, "PR"]);
 });
@@ -222,8 +222,8 @@ Deno.test("Lock.convert succeeds if it completed before the abort", async () => 
   const { id } = server.take("convert");
   controller.abort(new Error("enough"));
   await settle();
-  server.say({ id, ok: true, lock: lock.id, mode: "EX", token: 999 });
-  server.say({ id: server.take("cancel").id, ok: true, request: id, was: "ended" });
+  server.deliver({ id, ok: true, lock: lock.id, mode: "EX", token: 999 });
+  server.deliver({ id: server.take("cancel").id, ok: true, request: id, was: "ended" });
   await converting;
   equal(lock.mode, "EX");
 });
@@ -238,7 +238,7 @@ Deno.test("Lock.convert with an aborted signal sends nothing", async () => {
 Deno.test("Lock.convert reports a loss that immediately follows the grant", async () => {
   const { server, lock } = await openLock("a", { mode: "PR" });
   const converting = lock.convert("EX");
-  server.say({ id: server.take("convert").id, ok: true, lock: lock.id, mode: "EX", token: 999 });
+  server.deliver({ id: server.take("convert").id, ok: true, lock: lock.id, mode: "EX", token: 999 });
   server.lose(lock, "expired");
   await rejects(converting, LockLostError);
 });
@@ -254,11 +254,11 @@ Deno.test("Lock.convert reports a lost lock", async () => {
 
 Deno.test("Pending lock operations reject with LockLostError on a disconnect", async () => {
   const { server, lock } = await openLock();
-  const asked = [lock.renew(), lock.setValue("x"), lock.convert("PR")];
+  const pending = [lock.renew(), lock.setValue("x"), lock.convert("PR")];
   const verified = lock.verify();
-  server.cut();
-  for (const answer of await Promise.allSettled(asked)) {
-    ok(answer.status === "rejected" && answer.reason instanceof LockLostError, inspect(answer));
+  server.disconnect();
+  for (const result of await Promise.allSettled(pending)) {
+    ok(result.status === "rejected" && result.reason instanceof LockLostError, inspect(result));
   }
   equal(await verified, false);
 });
@@ -267,7 +267,7 @@ Deno.test("Lock methods reject a released lock", async () => {
   const { server, lock } = await openLock();
   lock.assertHeld();
   const releasing = lock.release();
-  server.say({ id: server.take("release").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("release").id, ok: true, lock: lock.id });
   await releasing;
   throws(() => lock.assertHeld(), { name: "LockError", code: "NOT_HELD" });
   await rejects(lock.convert("PR"), { code: "NOT_HELD" });
@@ -283,10 +283,8 @@ Deno.test("[P-32] Client.acquire returns one lock with a token per name", async 
   deepEqual([request.names, request.mode, request.wait], [["b", "a"], "PW", 0]);
   server.grant(request, 7);
   const lock = (await acquiring)!;
-  deepEqual([lock.name, lock.token, lock.names, [...lock.tokens]], ["a", 7, ["a", "b"], [["a", 7], [
-    "b",
-    8,
-  ]]]);
+  deepEqual([lock.name, lock.token, lock.names], ["a", 7, ["a", "b"]]);
+  deepEqual([...lock.tokens], [["a", 7], ["b", 8]]);
   await rejects(client.acquire([]), { code: "BAD_REQUEST" });
   await rejects(client.acquire(["a", ""]), { code: "BAD_REQUEST" });
 });
@@ -295,8 +293,8 @@ Deno.test("Client.acquire sends owner, labels, durations and yield", async () =>
   const { client, server } = await openClient();
   const labels = { team: "billing" };
   void client.acquire("a", { owner: "o", labels, ttl: 1_000, maxHold: 2_000, onYield: () => {} });
-  const { owner, labels: sent, ttl, maxHold, yield: wished } = server.take("acquire");
-  deepEqual([owner, sent, ttl, maxHold, wished], ["o", labels, 1_000, 2_000, true]);
+  const { owner, labels: sent, ttl, maxHold, yield: requestsYield } = server.take("acquire");
+  deepEqual([owner, sent, ttl, maxHold, requestsYield], ["o", labels, 1_000, 2_000, true]);
   void client.acquire("a");
   equal(server.take("acquire").yield, undefined);
 });
@@ -319,7 +317,7 @@ Deno.test("[P-44] Client.break returns the affected holders", async () => {
   const breaking = client.break("a", { token: 7, reason: "host is gone" });
   const { id, ...request } = server.take("break");
   deepEqual(request, { op: "break", name: "a", token: 7, reason: "host is gone" });
-  server.say({ id, ok: true, broken: [party] });
+  server.deliver({ id, ok: true, broken: [party] });
   deepEqual(await breaking, [party]);
   const late = client.break("a", { token: 7, reason: "again" });
   server.refuse(server.take("break").id, "STALE_TOKEN");
@@ -330,15 +328,15 @@ Deno.test("[P-44] Client.break returns the affected holders", async () => {
 Deno.test("[P-44] Client.break continues in batches but stops at newer locks", async () => {
   const { client, server } = await openClient({}, undefined, { now: 5_000 });
   const breaking = client.break("a", { token: 7, reason: "too many" });
-  for (let answers = 0; answers < 2; answers++) {
-    server.say({ id: server.take("break").id, ok: true, broken: Array(1_000).fill(party) });
+  for (let batch = 0; batch < 2; batch++) {
+    server.deliver({ id: server.take("break").id, ok: true, broken: Array(1_000).fill(party) });
     await settle();
   }
   server.refuse(server.take("break").id, "NOT_HELD");
   equal((await breaking).length, 2_000);
   const again = client.break("a", { token: 7, reason: "they come back" });
   const later = { ...party, since: 5_001 };
-  server.say({ id: server.take("break").id, ok: true, broken: Array(1_000).fill(later) });
+  server.deliver({ id: server.take("break").id, ok: true, broken: Array(1_000).fill(later) });
   equal(await stateOf(again), "fulfilled");
 });
 
@@ -352,19 +350,19 @@ Deno.test("[P-47] Administrator.kick validates its request before sending", asyn
 
 Deno.test("[P-53] onYield receives the waiter, even if the notice arrives with the grant", async () => {
   const { client, server, clock } = await openClient();
-  const heard: unknown[] = [];
-  const onYield = (lock: Lock, by: Party) => heard.push([lock.id, by]);
+  const notices: unknown[] = [];
+  const onYield = (lock: Lock, by: Party) => notices.push([lock.id, by]);
   const acquiring = client.acquire("a", { onYield });
   const request = server.take("acquire");
   server.grant(request);
-  server.say({ push: "yield", lock: request.id, name: "a", by: party });
+  server.deliver({ push: "yield", lock: request.id, name: "a", by: party });
   const lock = await acquiring;
   await clock.advance(0);
-  deepEqual(heard, [[lock.id, party]]);
+  deepEqual(notices, [[lock.id, party]]);
   void lock.release();
-  server.say({ push: "yield", lock: request.id, name: "a", by: party });
+  server.deliver({ push: "yield", lock: request.id, name: "a", by: party });
   await settle();
-  equal(heard.length, 1);
+  equal(notices.length, 1);
 });
 
 Deno.test("[P-53] onYield is deferred until acquire returns a late grant", async () => {
@@ -373,10 +371,10 @@ Deno.test("[P-53] onYield is deferred until acquire returns a late grant", async
   const request = server.take("acquire");
   await clock.advance(2_000);
   server.grant(request);
-  server.say({ push: "yield", lock: request.id, name: "a", by: party });
+  server.deliver({ push: "yield", lock: request.id, name: "a", by: party });
   await clock.advance(0);
   await settle();
-  server.say({ id: server.take("renew").id, ok: true, lock: request.id });
+  server.deliver({ id: server.take("renew").id, ok: true, lock: request.id });
   ok((await acquiring).held);
   await clock.advance(0);
   equal(server.take("release").lock, request.id);
@@ -384,12 +382,12 @@ Deno.test("[P-53] onYield is deferred until acquire returns a late grant", async
 
 Deno.test("[P-59] Lock.values contains the stored value of each name", async () => {
   const { server, client } = await openClient();
-  const asked = client.acquire(["a", "b"]);
+  const pending = client.acquire(["a", "b"]);
   const { id } = server.take("acquire");
   const value = { text: "page 7", valid: false };
   const all = [{ name: "a", token: 5 }, { name: "b", token: 6, value }];
-  server.say({ id, ok: true, lock: id, name: "a", mode: "EX", token: 5, guarantee: "local", all });
-  const lock = await asked;
+  server.deliver({ id, ok: true, lock: id, name: "a", mode: "EX", token: 5, guarantee: "local", all });
+  const lock = await pending;
   equal(lock.value, undefined);
   deepEqual([...lock.values], [["b", value]]);
 });
@@ -397,22 +395,22 @@ Deno.test("[P-59] Lock.values contains the stored value of each name", async () 
 Deno.test("[P-59] Lock.setValue stores a string, and rejects if the lock is gone", async () => {
   const { server, lock } = await openLock("a");
   const setting = lock.setValue("page 7");
-  const { id, ...wish } = server.take("set");
-  deepEqual(wish, { op: "set", lock: lock.id, value: "page 7" });
-  server.say({ id, ok: true, lock: lock.id });
+  const { id, ...fields } = server.take("set");
+  deepEqual(fields, { op: "set", lock: lock.id, value: "page 7" });
+  server.deliver({ id, ok: true, lock: lock.id });
   await setting;
-  server.say({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "broken" });
+  server.deliver({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "broken" });
   await rejects(lock.setValue("page 8"), LockLostError);
 });
 
 Deno.test("[P-101] Client.once retries recording completion while the store is unavailable", async () => {
   const { client, clock, server } = await openClient();
   const working = client.once("nightly", { every: "20h" }, () => "report");
-  server.say({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
+  server.deliver({ id: server.take("jobPeriod").id, ok: true, due: 0, next: 1, wait: 3_600_000 });
   await settle();
   server.grant(server.take("acquire"), 9);
   await settle();
-  server.say({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
+  server.deliver({ id: server.take("startJob").id, ok: true, run: true, due: 0, next: 1 });
   await settle();
   server.refuse(server.take("finishJob").id, "STORE_UNAVAILABLE");
   await settle();
@@ -420,21 +418,21 @@ Deno.test("[P-101] Client.once retries recording completion while the store is u
   await clock.advance(1_000);
   const { id, lock, outcome } = server.take("finishJob");
   equal(outcome, "succeeded");
-  server.say({ id, ok: true, lock });
+  server.deliver({ id, ok: true, lock });
   await settle();
-  server.say({ id: server.take("release").id, ok: true, lock });
+  server.deliver({ id: server.take("release").id, ok: true, lock });
   deepEqual(await working, { ran: true, result: "report" });
 });
 
 Deno.test("[P-58] Lock.verify returns whether the server holds the lock", async () => {
   const { server, lock } = await openLock("a");
-  const asking = lock.verify();
-  const { id, ...wish } = server.take("verify");
-  deepEqual(wish, { op: "verify", lock: lock.id });
-  server.say({ id, ok: true, lock: lock.id, token: lock.token });
-  equal(await asking, true);
+  const verifying = lock.verify();
+  const { id, ...fields } = server.take("verify");
+  deepEqual(fields, { op: "verify", lock: lock.id });
+  server.deliver({ id, ok: true, lock: lock.id, token: lock.token });
+  equal(await verifying, true);
   const again = lock.verify();
-  server.say({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "store" });
+  server.deliver({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "store" });
   server.refuse(server.take("verify").id, "NOT_HELD");
   equal(await again, false);
   equal(await lock.verify(), false);
@@ -442,22 +440,24 @@ Deno.test("[P-58] Lock.verify returns whether the server holds the lock", async 
 
 Deno.test("Lock.verify does not treat a server error as a loss", async () => {
   const { server, clock, lock } = await openLock("a");
-  const asking = lock.verify();
+  const verifying = lock.verify();
   await clock.advance(30_000);
   server.refuse(server.take("verify").id, "STORE_UNAVAILABLE");
-  await rejects(asking, (error) => error instanceof LockError && error.code === "STORE_UNAVAILABLE");
+  await rejects(verifying, (error) => error instanceof LockError && error.code === "STORE_UNAVAILABLE");
   equal(lock.held, true);
 });
 
 for (const isHeld of [true, false]) {
   Deno.test(`Lock.verify waits for a slow store and returns ${isHeld}`, async () => {
     const { server, clock, lock } = await openLock("a");
-    const asking = lock.verify();
+    const verifying = lock.verify();
     server.refuse(server.take("verify").id, "STORE_UNAVAILABLE");
-    equal(await stateOf(asking), "pending");
-    if (!isHeld) server.say({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "store" });
+    equal(await stateOf(verifying), "pending");
+    if (!isHeld) {
+      server.deliver({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "store" });
+    }
     await clock.advance(500);
-    if (isHeld) server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
-    equal(await asking, isHeld);
+    if (isHeld) server.deliver({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+    equal(await verifying, isHeld);
   });
 }

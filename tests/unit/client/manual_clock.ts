@@ -5,20 +5,20 @@
  */
 import type { Clock } from "../../../client/clock.ts";
 
-interface Alarm {
+interface Timer {
   readonly dueMs: number;
   readonly run: () => void;
 }
 
 /** A clock that advances only when the test advances it. */
 export class ManualClientClock implements Clock {
-  readonly #alarms = new Set<Alarm>();
+  readonly #timers = new Set<Timer>();
   #nowMs = 0;
   #holds = 0;
 
   /** The number of pending timers. */
-  get alarms(): number {
-    return this.#alarms.size;
+  get timers(): number {
+    return this.#timers.size;
   }
 
   /** Whether a `hold` would keep the process alive despite `unref`. */
@@ -36,21 +36,21 @@ export class ManualClientClock implements Clock {
   }
 
   after(ms: number, run: () => void): () => void {
-    const alarm = { dueMs: this.#nowMs + ms, run };
-    this.#alarms.add(alarm);
-    return () => this.#alarms.delete(alarm);
+    const timer = { dueMs: this.#nowMs + ms, run };
+    this.#timers.add(timer);
+    return () => this.#timers.delete(timer);
   }
 
   /** Advances time and runs due timers in order. */
   async advance(ms: number): Promise<void> {
     const endMs = this.#nowMs + ms;
     for (;;) {
-      const [next] = [...this.#alarms].sort((one, other) => one.dueMs - other.dueMs);
+      const [next] = [...this.#timers].sort((one, other) => one.dueMs - other.dueMs);
       if (next === undefined || next.dueMs > endMs) break;
-      this.#alarms.delete(next);
+      this.#timers.delete(next);
       this.#nowMs = Math.max(this.#nowMs, next.dueMs);
       next.run();
-      for (let turn = 0; turn < 50; turn++) await Promise.resolve();
+      for (let step = 0; step < 50; step++) await Promise.resolve();
     }
     this.#nowMs = endMs;
   }

@@ -35,17 +35,17 @@ Deno.test("docs/internals/protocol.md lists every operation with its fields and 
   for (
     const [op, { fields, defaults = {}, response, permission }] of Object.entries<OperationSchema>(OPERATIONS)
   ) {
-    const asked = Object.entries(fields).map(([name, word]) => {
-      return word.endsWith("?") || name in defaults ? ` ${name}?` : ` ${name}`;
+    const requestFields = Object.entries(fields).map(([name, type]) => {
+      return type.endsWith("?") || name in defaults ? ` ${name}?` : ` ${name}`;
     });
-    const told = Object.entries(response).map(([name, word]) =>
-      word.endsWith("?") ? ` ${name}?` : ` ${name}`
+    const responseFields = Object.entries(response).map(([name, type]) =>
+      type.endsWith("?") ? ` ${name}?` : ` ${name}`
     );
-    const lines = `\n→ ${op}${asked.join("")}\n←${told.join("")}\n`;
+    const lines = `\n→ ${op}${requestFields.join("")}\n←${responseFields.join("")}\n`;
     ok(page.includes(lines), `docs/internals/protocol.md lacks${lines}`);
     const [, documented] = new RegExp(`^ *\\| (?:\\w+, )*${op}(?:, \\w+)* +\\| \`(\\w+)\``, "m").exec(page) ??
       [];
-    equal(documented, permission, `the right of ${op} in docs/internals/protocol.md`);
+    equal(documented, permission, `the permission of ${op} in docs/internals/protocol.md`);
   }
 });
 
@@ -53,17 +53,17 @@ Deno.test("checkRequest validates every field in the schema", () => {
   for (const [op, { fields }] of Object.entries<OperationSchema>(OPERATIONS)) {
     for (const name of Object.keys(fields)) {
       // A nested array is invalid for every field type.
-      const told = checkRequest({ id: 1, op, version: 1, [name]: [[]] });
-      ok("fault" in told && !told.message.includes(`field "${name}": no such`), JSON.stringify(told));
+      const result = checkRequest({ id: 1, op, version: 1, [name]: [[]] });
+      ok("fault" in result && !result.message.includes(`field "${name}": no such`), JSON.stringify(result));
     }
   }
 });
 
 Deno.test("[P-9] checkRequest rejects unknown fields in nested objects", () => {
   for (const field of ["id", "op", "toString", "colour"]) {
-    const told = checkRequest({ id: 1, op: "hello", version: 1, client: { name: "a", [field]: 1 } });
+    const result = checkRequest({ id: 1, op: "hello", version: 1, client: { name: "a", [field]: 1 } });
     match(
-      "fault" in told ? told.message : "",
+      "fault" in result ? result.message : "",
       new RegExp(`^Invalid field "client.${field}": no such field\\.$`),
     );
   }

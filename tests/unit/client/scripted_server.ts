@@ -28,10 +28,10 @@ export class ScriptedServer implements Transport {
     this.#events = events;
     return Promise.resolve(this);
   };
-  /** Keeps the transport open until {@link cut}, even if the client closes it. */
-  lingers = false;
+  /** Keeps the transport open until {@link disconnect}, even if the client closes it. */
+  ignoresClose = false;
   /** Closes the transport after a `bye`, like a real daemon. */
-  hangsUp = true;
+  closesAfterBye = true;
   #events: TransportEvents | undefined;
   #isClosed = false;
 
@@ -44,22 +44,22 @@ export class ScriptedServer implements Transport {
     const request = decodeRequest(text);
     ok(!("fault" in request), text);
     this.received.push(request);
-    if (request.op === "bye" && this.hangsUp) queueMicrotask(() => this.cut());
+    if (request.op === "bye" && this.closesAfterBye) queueMicrotask(() => this.disconnect());
   }
 
   close(): void {
-    if (!this.lingers) this.cut();
+    if (!this.ignoresClose) this.disconnect();
   }
 
   /** Simulates a disconnect. */
-  cut(cause?: Error): void {
+  disconnect(cause?: Error): void {
     if (this.#isClosed) return;
     this.#isClosed = true;
     this.#events!.onClose(cause);
   }
 
   /** Sends a message to the client. */
-  say(message: ServerMessage | string): void {
+  deliver(message: ServerMessage | string): void {
     this.#events!.onMessage(typeof message === "string" ? message : encodeMessage(message));
   }
 
@@ -77,7 +77,7 @@ export class ScriptedServer implements Transport {
     expires?: number,
   ): void {
     const all = names.toSorted().map((name, index) => ({ name, token: token + index }));
-    this.say({
+    this.deliver({
       id,
       ok: true,
       lock: id,
@@ -92,18 +92,18 @@ export class ScriptedServer implements Transport {
 
   /** Sends a `lost` push. */
   lose({ id, name, token }: Lock, reason: LossReason): void {
-    this.say({ push: "lost", lock: id, name, token, reason });
+    this.deliver({ push: "lost", lock: id, name, token, reason });
   }
 
   /** Sends an error response. */
   refuse(id: number | null, code: ErrorCode, more: Partial<ErrorBody> = {}): void {
-    this.say({ id, ok: false, error: { code, message: `Cannot do it: ${code}`, ...more } });
+    this.deliver({ id, ok: false, error: { code, message: `Cannot do it: ${code}`, ...more } });
   }
 
   /** Accepts the hello, granting any requested grace period. */
-  welcome(more: Partial<HelloResponse> = {}): void {
+  acceptHello(more: Partial<HelloResponse> = {}): void {
     const { id, grace, resume } = this.take("hello");
-    this.say({
+    this.deliver({
       id,
       ok: true,
       version: 1,
@@ -146,14 +146,14 @@ export class ScriptedNetwork {
 export async function openClient(
   options: ConnectOptions = {},
   urls = ["distrilock://one"],
-  welcome: Partial<HelloResponse> = {},
+  hello: Partial<HelloResponse> = {},
 ): Promise<Opened> {
   const network = new ScriptedNetwork();
   const clock = new ManualClientClock();
   const parts = { dial: network.dial, clock, random: () => 1 };
   const opening = connectWith(urls, { name: "test", reconnect: false, ...options }, parts);
   await settle();
-  network.server.welcome(welcome);
+  network.server.acceptHello(hello);
   const client = await opening;
   return { client, server: network.server, clock, network };
 }
@@ -189,7 +189,7 @@ export interface Opened {
 export async function acceptReconnect({ network, clock }: Opened, session = "s2"): Promise<void> {
   const before = network.dialled.length;
   for (let round = 0; round < 100 && network.dialled.length === before; round++) await clock.advance(100);
-  network.server.welcome({ session });
+  network.server.acceptHello({ session });
   await settle();
 }
 
@@ -203,7 +203,7 @@ export async function resumeWith(
   equal(network.dialled.length, before + 1);
   const { resume } = network.server.received[0] as { resume?: object };
   deepEqual(resume, { session: "s1", secret: "hush" });
-  network.server.welcome({ resumed: true, grace: 10_000, locks: [], waiting: [], lost: [], ...more });
+  network.server.acceptHello({ resumed: true, grace: 10_000, locks: [], waiting: [], lost: [], ...more });
   await settle();
 }
 
@@ -217,5 +217,5 @@ export async function stateOf(promise: Promise<unknown>): Promise<"pending" | "f
 
 /** Waits for pending callbacks to run. */
 export async function settle(): Promise<void> {
-  for (let turn = 0; turn < 50; turn++) await Promise.resolve();
+  for (let step = 0; step < 50; step++) await Promise.resolve();
 }

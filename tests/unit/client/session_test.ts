@@ -1,6 +1,6 @@
 /**
- * Tests sessions against scripted servers: the handshake, resuming within the grace period, and lease
- * validity. A 30 s lease has a 1.5 s safety margin: 2% for clock drift and 3% for the holder to stop.
+ * Tests sessions against scripted servers: the handshake, resuming within the grace period, and lock
+ * validity. A 30 s lifetime has a 1.5 s safety margin: 2% for clock drift and 3% for the holder to stop.
  *
  * @module
  */
@@ -69,15 +69,15 @@ Deno.test("Session.open closes a transport that received a fatal error while ope
 });
 
 Deno.test("connect meets its timeout whenever the connection drops", async () => {
-  for (let turns = 0; turns < 30; turns++) {
+  for (let microtasks = 0; microtasks < 30; microtasks++) {
     const clock = new ManualClientClock();
     const dial = () =>
       Promise.resolve((events: TransportEvents) => {
         const server = new ScriptedServer();
         const opened = server.open(events);
         void (async () => {
-          for (let turn = 0; turn < turns; turn++) await Promise.resolve();
-          server.cut();
+          for (let step = 0; step < microtasks; step++) await Promise.resolve();
+          server.disconnect();
         })();
         return opened;
       });
@@ -85,21 +85,22 @@ Deno.test("connect meets its timeout whenever the connection drops", async () =>
     opening.catch(() => {});
     await settle();
     await clock.advance(1_000);
-    equal(await stateOf(opening), "rejected", `after ${turns} turns`);
-    equal(clock.alarms, 0);
+    equal(await stateOf(opening), "rejected", `after ${microtasks} microtasks`);
+    equal(clock.timers, 0);
   }
 });
 
+/** Drives a connection's heartbeat timer by hand, and records its pings and its failure. */
 class HeartbeatClock implements Clock {
   #due: (() => void) | undefined;
-  readonly said: string[] = [];
+  readonly events: string[] = [];
   readonly connection = new Connection({
     onMessage() {},
-    onBroken: (_connection, { message }) => this.said.push(message.slice(message.indexOf(":") + 2)),
+    onBroken: (_connection, { message }) => this.events.push(message.slice(message.indexOf(":") + 2)),
   });
 
   constructor() {
-    this.connection.startHeartbeat(this, 100, () => this.said.push("ask"));
+    this.connection.startHeartbeat(this, 100, () => this.events.push("ping"));
   }
 
   now(): number {
@@ -124,16 +125,16 @@ Deno.test("[P-17] Connection pings once and fails after three missed heartbeats"
   const beats = new HeartbeatClock();
   // The first interval is not silent, because it includes the hello response.
   beats.beat(1);
-  deepEqual(beats.said, []);
+  deepEqual(beats.events, []);
   beats.beat(1);
-  deepEqual(beats.said, ["ask"]);
+  deepEqual(beats.events, ["ping"]);
   beats.beat(1);
-  deepEqual(beats.said, ["ask"]);
-  const givenUp = "no response from the server for 300 ms.";
+  deepEqual(beats.events, ["ping"]);
+  const failure = "no response from the server for 300 ms.";
   beats.beat(1);
-  deepEqual(beats.said, ["ask", givenUp]);
+  deepEqual(beats.events, ["ping", failure]);
   beats.beat(9);
-  deepEqual(beats.said, ["ask", givenUp]);
+  deepEqual(beats.events, ["ping", failure]);
 });
 
 Deno.test("[P-17] Connection resets the missed heartbeat count on traffic and stops on close", () => {
@@ -141,19 +142,19 @@ Deno.test("[P-17] Connection resets the missed heartbeat count on traffic and st
   beats.beat(3);
   beats.connection.onMessage('{"push":"ping"}');
   beats.beat(3);
-  deepEqual(beats.said, ["ask", "ask"]);
+  deepEqual(beats.events, ["ping", "ping"]);
   beats.connection.close();
   beats.beat(9);
-  deepEqual(beats.said, ["ask", "ask"]);
+  deepEqual(beats.events, ["ping", "ping"]);
 });
 
 const GRACE_MS = 10_000;
 /** The safety margin is 2% for clock drift and 3% for the holder to stop. */
-const SURE_MS = 9_500;
+const USABLE_GRACE_MS = 9_500;
 /** The dial error for a closed port. */
 const REFUSED = Object.assign(new Error("connect ECONNREFUSED"), { code: "ECONNREFUSED" });
 
-function openGraceful(): Promise<Opened> {
+function openWithGrace(): Promise<Opened> {
   return openClient({ grace: GRACE_MS });
 }
 
@@ -162,27 +163,27 @@ function heldBy({ id, name, mode, token }: Lock): HeldLock {
 }
 
 Deno.test("[P-15] Client with a grace period keeps its lock through a disconnect", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
-  opened.server.cut();
+  opened.server.disconnect();
   ok(lock.held);
   await resumeWith(opened, { locks: [heldBy(lock)] });
   ok(lock.held);
   equal(lock.signal.aborted, false);
   const releasing = lock.release();
   const { server } = opened.network;
-  server.say({ id: server.take("release").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("release").id, ok: true, lock: lock.id });
   await releasing;
   equal(await stateOf(opened.client.closed), "pending");
 });
 
 Deno.test("[P-15] Client resends pending requests in order with their original ids", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   const waiting = opened.client.acquire("b");
   const renewing = lock.renew(5_000);
   const before = [opened.server.take("acquire"), opened.server.take("renew")];
-  opened.server.cut();
+  opened.server.disconnect();
   // This request is made while disconnected.
   const later = opened.client.acquire("c");
   await resumeWith(opened, { locks: [heldBy(lock)] });
@@ -193,32 +194,32 @@ Deno.test("[P-15] Client resends pending requests in order with their original i
   deepEqual(third.names, ["c"]);
   server.grant(third);
   server.grant(again[0] as typeof third);
-  server.say({ id: again[1]!.id, ok: true, lock: lock.id });
+  server.deliver({ id: again[1]!.id, ok: true, lock: lock.id });
   await Promise.all([waiting, renewing, later]);
 });
 
 Deno.test("[I-17] Client measures request durations from the call, even if sending is delayed", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   await grantedLock(opened, "a");
-  opened.server.cut();
+  opened.server.disconnect();
   const { client, network } = opened;
-  const asked = [{ wait: 8_000 }, { wait: 50 }, { wait: 0 }, {}].map((options, index) => {
+  const pending = [{ wait: 8_000 }, { wait: 50 }, { wait: 0 }, {}].map((options, index) => {
     return client.acquire(`n${index}`, options);
   });
   await resumeWith(opened);
-  const sent = asked.map(() => network.server.take("acquire"));
+  const sent = pending.map(() => network.server.take("acquire"));
   deepEqual(sent.map(({ wait }) => wait), [7_900, 1, 0, undefined]);
   for (const request of sent) network.server.grant(request);
-  await Promise.all(asked);
+  await Promise.all(pending);
 });
 
 Deno.test("[I-17] A resumed wait times out on schedule despite other responses", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const { client, clock, network } = opened;
   const waiting = client.acquire("a", { wait: 1_000 });
   const outcome = rejects(waiting, { code: "UNREACHABLE" });
   const { id } = opened.server.take("acquire");
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, { waiting: [id] });
   for (let passedMs = 100; passedMs < 3_000; passedMs += 100) {
     void client.break("b", { token: 1, reason: "busy" }).catch(() => {});
@@ -230,71 +231,71 @@ Deno.test("[I-17] A resumed wait times out on schedule despite other responses",
 });
 
 Deno.test("[P-42] [I-1] Client does not resend a superseded convert, renew or set", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a", { ttl: 30_000 });
   const earlier = [lock.convert("PW"), lock.renew(1_000), lock.setValue("old")]
     .map((request) => rejects(request, { code: "CANCELLED" }));
   const later = [lock.convert("EX"), lock.renew(60_000), lock.setValue("new")];
   const [convert, ...others] = opened.server.received.splice(0).slice(3);
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, { locks: [{ ...heldBy(lock), mode: "PW" }], waiting: [convert!.id] });
   const { server } = opened.network;
   deepEqual(server.received, others);
   await Promise.all(earlier);
-  ok(lock.remaining() < 1_000, "the server may count the shorter ttl");
-  server.say({ id: convert!.id, ok: true, lock: lock.id, mode: "EX", token: 7 });
-  for (const { id } of others) server.say({ id, ok: true, lock: lock.id });
+  ok(lock.remaining() < 1_000, "the client assumes the shorter TTL, which the server may have applied");
+  server.deliver({ id: convert!.id, ok: true, lock: lock.id, mode: "EX", token: 7 });
+  for (const { id } of others) server.deliver({ id, ok: true, lock: lock.id });
   await Promise.all(later);
   deepEqual([lock.mode, lock.remaining() > 1_000], ["EX", true]);
 });
 
 Deno.test("[P-38] [P-59] Client adopts the token after converting back to the same mode, and does not resend the value", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   const earlier = [lock.setValue("old"), lock.convert("NL")].map((each) =>
     rejects(each, { code: "CANCELLED" })
   );
   const last = lock.convert("EX");
-  const asked = opened.server.received.at(-1)!;
-  opened.server.cut();
+  const request = opened.server.received.at(-1)!;
+  opened.server.disconnect();
   await resumeWith(opened, { locks: [{ ...heldBy(lock), token: 999 }] });
   await Promise.all(earlier);
-  deepEqual([opened.network.server.received, lock.token], [[asked], 999]);
-  opened.network.server.say({ id: asked.id, ok: true, lock: lock.id, mode: "EX", token: 999 });
+  deepEqual([opened.network.server.received, lock.token], [[request], 999]);
+  opened.network.server.deliver({ id: request.id, ok: true, lock: lock.id, mode: "EX", token: 999 });
   await last;
 });
 
 Deno.test("[I-1] Client keeps the mode of an unacknowledged convert after a later convert is rejected", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a", { mode: "PR" });
   const [first, second] = [lock.convert("EX"), rejects(lock.convert("PW"), { code: "BAD_REQUEST" })];
-  const asked = opened.server.take("convert");
+  const request = opened.server.take("convert");
   opened.server.refuse(opened.server.take("convert").id, "BAD_REQUEST");
   await second;
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, { locks: [{ ...heldBy(lock), mode: "EX" }] });
   const { server } = opened.network;
-  deepEqual(server.received, [asked]);
-  server.say({ id: asked.id, ok: true, lock: lock.id, mode: "EX", token: 7 });
+  deepEqual(server.received, [request]);
+  server.deliver({ id: request.id, ok: true, lock: lock.id, mode: "EX", token: 7 });
   await first;
   equal(lock.mode, "EX");
 });
 
 Deno.test("[P-45] Client withholds a grant while a releaseAll that covers it is pending", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const { client, server } = opened;
   await grantedLock(opened, "other");
   const acquiring = client.acquire("a");
   const releasing = [client.releaseAll(), client.releaseAll()];
   await settle();
-  const [asked, first, second] = [
+  const [request, first, second] = [
     server.take("acquire"),
     server.take("releaseAll"),
     server.take("releaseAll"),
   ];
-  server.say({ id: second.id, ok: true, released: 0 });
-  server.grant(asked);
-  server.say({ id: first.id, ok: true, released: 1 });
+  server.deliver({ id: second.id, ok: true, released: 0 });
+  server.grant(request);
+  server.deliver({ id: first.id, ok: true, released: 1 });
   server.refuse(server.take("release").id, "NOT_HELD");
   await Promise.all(releasing);
   await settle();
@@ -304,10 +305,10 @@ Deno.test("[P-45] Client withholds a grant while a releaseAll that covers it is 
 });
 
 Deno.test("Client.tryAcquire reports UNREACHABLE during the grace period", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", REFUSED);
-  opened.server.cut();
+  opened.server.disconnect();
   const outcomes = [opened.client.tryAcquire("b"), lock.convert("PR", { wait: 0 })]
     .map((trying) => rejects(trying, { name: "ConnectionError", code: "UNREACHABLE" }));
   await opened.clock.advance(2_000);
@@ -320,7 +321,7 @@ Deno.test("A detached client fails non-lock requests after connectTimeoutMs", as
   const { client, clock, network } = opened;
   await grantedLock(opened, "a");
   network.faults.set("one", REFUSED);
-  opened.server.cut();
+  opened.server.disconnect();
   const given = [
     client.who("a"),
     client.list().next(),
@@ -340,43 +341,43 @@ Deno.test("A detached client fails non-lock requests after connectTimeoutMs", as
 });
 
 Deno.test("[P-15] [I-4] Client cancels only abandoned requests after a resume", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const ids: number[] = [];
   for (const name of ["a", "b"]) {
     const refused = rejects(opened.client.acquire(name), { code: "STORE_UNAVAILABLE" });
     const { id } = opened.server.take("acquire");
     ids.push(id);
-    opened.server.say({ id, ok: false, error: { code: "STORE_UNAVAILABLE", message: "etcd" } });
+    opened.server.deliver({ id, ok: false, error: { code: "STORE_UNAVAILABLE", message: "etcd" } });
     await refused;
   }
   const acquiring = [opened.client.acquire("c"), opened.client.acquire("d")];
-  const asked = [opened.server.take("acquire"), opened.server.take("acquire")] as const;
-  opened.server.cut();
+  const requests = [opened.server.take("acquire"), opened.server.take("acquire")] as const;
+  opened.server.disconnect();
   const held = { name: "", mode: "EX", token: 7 } as const;
   const [lock = 0, wait = 0] = ids;
   await resumeWith(opened, {
-    locks: [{ ...held, lock }, { ...held, lock: asked[0].id }],
-    waiting: [wait, asked[1].id],
+    locks: [{ ...held, lock }, { ...held, lock: requests[0].id }],
+    waiting: [wait, requests[1].id],
   });
   const { server } = opened.network;
   for (const request of ids) {
     const cancel = server.take("cancel");
     equal(cancel.request, request);
-    server.say({ id: cancel.id, ok: true, request, was: "held" });
+    server.deliver({ id: cancel.id, ok: true, request, was: "held" });
   }
   // The other request gets its response without being resent.
-  deepEqual(server.take("acquire"), asked[0]);
-  for (const request of asked) server.grant(request);
+  deepEqual(server.take("acquire"), requests[0]);
+  for (const request of requests) server.grant(request);
   for (const each of acquiring) ok((await each).held);
   equal(server.received.length, 0);
 });
 
 Deno.test("[P-15] [I-1] Client does not restart a conversion that is rejected during a resume", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   const outcome = rejects(lock.convert("PR", { wait: 100 }), { code: "TIMEOUT" });
   const { id } = opened.server.take("convert");
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, { locks: [heldBy(lock)], waiting: [id] });
   opened.network.server.refuse(id, "TIMEOUT");
   await outcome;
@@ -384,32 +385,32 @@ Deno.test("[P-15] [I-1] Client does not restart a conversion that is rejected du
 });
 
 Deno.test("[P-15] Client repeats a conversion that the cluster did not store", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const locks = [await grantedLock(opened, "a"), await grantedLock(opened, "b")] as const;
   const [first, second] = locks.map((lock) => lock.convert("PR"));
   const { id, lock } = opened.server.take("convert");
-  opened.server.say({ id, ok: true, lock, mode: "PR", token: 7 });
+  opened.server.deliver({ id, ok: true, lock, mode: "PR", token: 7 });
   await first;
   const pending = opened.server.take("convert");
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, { locks: locks.map((lock) => ({ ...heldBy(lock), mode: "EX" as const })) });
   const { server } = opened.network;
   const again = [server.take("convert"), server.take("convert")];
   deepEqual(again.map(({ lock, mode }) => [lock, mode]).sort(), locks.map(({ id }) => [id, "PR"]));
   ok(again.some(({ id }) => id === pending.id));
-  for (const { id, lock } of again) server.say({ id, ok: true, lock, mode: "PR", token: 7 });
+  for (const { id, lock } of again) server.deliver({ id, ok: true, lock, mode: "PR", token: 7 });
   await second;
   equal(server.received.length, 0);
 });
 
 Deno.test("[P-15] Client reports locks missing after a resume as lost, with the reason", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const [expired, gone, kept] = [
     await grantedLock(opened, "a"),
     await grantedLock(opened, "b"),
     await grantedLock(opened, "c"),
   ];
-  opened.server.cut();
+  opened.server.disconnect();
   const lost = [{ lock: expired.id, name: "a", token: expired.token, reason: "expired" as const }];
   await resumeWith(opened, { locks: [heldBy(kept)], lost });
   deepEqual([expired, gone].map(({ signal }) => (signal.reason as LockLostError).reason), [
@@ -420,7 +421,7 @@ Deno.test("[P-15] Client reports locks missing after a resume as lost, with the 
 });
 
 Deno.test("[I-12] Lock.signal aborts before the grace period expires, counted from the last heartbeat", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const { clock, server, network } = opened;
   const lock = await grantedLock(opened, "a");
   network.faults.set("one", new Error("no route"));
@@ -429,11 +430,11 @@ Deno.test("[I-12] Lock.signal aborts before the grace period expires, counted fr
   await clock.advance(GRACE_MS / 9);
   const ping = server.take("ping");
   await clock.advance(500);
-  server.say({ id: ping.id, ok: true });
+  server.deliver({ id: ping.id, ok: true });
   await settle();
-  server.cut();
+  server.disconnect();
   const left = lock.remaining();
-  equal(left, SURE_MS - 500);
+  equal(left, USABLE_GRACE_MS - 500);
   await clock.advance(left - 1);
   ok(lock.held);
   await clock.advance(1);
@@ -449,40 +450,39 @@ Deno.test("[P-10] Client.now follows changes to the server's clock", async () =>
   equal(client.now(), 1_000_000);
   await clock.advance(GRACE_MS / 4);
   equal(client.now(), 1_000_000 + GRACE_MS / 4);
-  server.say({ id: server.take("ping").id, ok: true, now: 5_000 });
+  server.deliver({ id: server.take("ping").id, ok: true, now: 5_000 });
   await settle();
   equal(client.now(), 5_000);
 });
 
 Deno.test("[I-12] Lock.held detects the end of the grace period before a delayed timer fires", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
-  opened.clock.stall(SURE_MS);
+  opened.clock.stall(USABLE_GRACE_MS);
   equal(lock.held, false);
   ok(lock.signal.aborted);
 });
 
 Deno.test("Lock.remaining does not shrink when an old ping completes after a resume", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   await opened.clock.advance(GRACE_MS / 9 + GRACE_MS / 9);
-  const ping = opened.server.take("ping");
-  opened.server.cut();
+  opened.server.take("ping");
+  opened.server.disconnect();
   await resumeWith(opened, { locks: [heldBy(lock)] });
   const left = lock.remaining();
-  opened.network.server.say({ id: opened.network.server.take("ping").id, ok: true });
-  equal(ping.op, "ping");
+  opened.network.server.deliver({ id: opened.network.server.take("ping").id, ok: true });
   await settle();
   equal(lock.remaining(), left);
 });
 
 Deno.test("Client extends its session by pinging after each third of the grace period", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const { clock, server } = opened;
   const lock = await grantedLock(opened, "a");
   for (let elapsed = 0; elapsed < 5 * GRACE_MS; elapsed += 100) {
     await clock.advance(100);
-    while (server.received.length > 0) server.say({ id: server.take("ping").id, ok: true });
+    while (server.received.length > 0) server.deliver({ id: server.take("ping").id, ok: true });
   }
   ok(lock.held);
   ok(lock.remaining() > GRACE_MS / 2);
@@ -494,11 +494,11 @@ slowTest(
     const opened = await openClient({ grace: 10_000 });
     const { client, server, clock } = opened;
     const lock = await grantedLock(opened, "a", { ttl: 9_000 });
-    const asked = Array.from({ length: 3_000 }, (_, index) => client.acquire(`b/${index}`));
+    const pending = Array.from({ length: 3_000 }, (_, index) => client.acquire(`b/${index}`));
     const renewal = lock.renew();
-    for (const each of [...asked, renewal]) each.catch(() => {});
+    for (const each of [...pending, renewal]) each.catch(() => {});
     const sent = server.received.splice(0);
-    ok(sent.length < 1_000, `${sent.length} at once`);
+    ok(sent.length < 1_000, `flow control limits the requests in flight, but ${sent.length} were sent`);
     const pings = sent.filter(({ op }) => op === "ping");
     equal(pings.length, 1);
     // A third of the grace period has elapsed.
@@ -506,11 +506,11 @@ slowTest(
     const heartbeats = server.received.splice(0);
     ok(heartbeats.length > 0);
     ok(heartbeats.every(({ op }) => op === "ping"));
-    for (const { id } of [...pings, ...heartbeats]) server.say({ id, ok: true });
+    for (const { id } of [...pings, ...heartbeats]) server.deliver({ id, ok: true });
     await settle();
     equal(server.received[0]!.op, "renew");
     // Unanswered requests are resent first, followed by the queued requests.
-    server.cut();
+    server.disconnect();
     await resumeWith(opened, {
       locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] as HeldLock[],
     });
@@ -518,7 +518,7 @@ slowTest(
     for (const next = opened.network.server; next.received.length > 0; await settle()) {
       for (const { id, op } of next.received.splice(0)) {
         if (op === "acquire") ids.push(id);
-        if (op === "ping") next.say({ id, ok: true });
+        if (op === "ping") next.deliver({ id, ok: true });
       }
     }
     equal(ids.length, 3_000);
@@ -528,9 +528,9 @@ slowTest(
 );
 
 Deno.test("A lost lock reports why the resume was rejected", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
-  opened.server.cut();
+  opened.server.disconnect();
   for (let elapsed = 0; elapsed < GRACE_MS; elapsed += 100) {
     const { server } = opened.network;
     if (server.received.length > 0) server.refuse(server.take("hello").id, "UNAUTHENTICATED");
@@ -543,27 +543,27 @@ Deno.test("A lost lock reports why the resume was rejected", async () => {
 slowTest("[P-17] Client closes normally with thousands of queued requests", async () => {
   for (const end of ["close", "silence"]) {
     const { client, server, clock } = await openClient({ grace: 10_000 });
-    const asked = Promise.allSettled(
+    const pending = Promise.allSettled(
       Array.from({ length: 3_000 }, (_, index) => client.acquire(`b/${index}`)),
     );
     if (end === "close") {
       void client.close();
-      server.cut();
+      server.disconnect();
     } else await clock.advance(20_000);
-    const reasons = (await asked).map((result) => result.status === "rejected" && result.reason.code);
+    const reasons = (await pending).map((result) => result.status === "rejected" && result.reason.code);
     deepEqual([...new Set(reasons)], ["SESSION_GONE"]);
     await client.close();
   }
 });
 
 Deno.test("Client detects a dead server in time to resume within the grace period", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   const isDialled = () => opened.network.dialled.length === 2;
   let elapsed = 0;
   for (; elapsed < GRACE_MS && !isDialled(); elapsed += 100) await opened.clock.advance(100);
-  ok(elapsed < GRACE_MS / 2, `${elapsed}`);
-  opened.network.server.welcome({
+  ok(elapsed < GRACE_MS / 2, `the client redialled after ${elapsed} ms`);
+  opened.network.server.acceptHello({
     resumed: true,
     grace: GRACE_MS,
     locks: [heldBy(lock)],
@@ -582,7 +582,7 @@ Deno.test("Client tries an unresponsive cluster daemon last", async () => {
       guarantee,
     });
     await grantedLock(opened, "a");
-    if (!isSilent) opened.server.cut();
+    if (!isSilent) opened.server.disconnect();
     while (opened.network.dialled.length < 2) await opened.clock.advance(100);
     equal(opened.network.dialled[1]?.address, next);
     await opened.client.close();
@@ -590,11 +590,11 @@ Deno.test("Client tries an unresponsive cluster daemon last", async () => {
 });
 
 Deno.test("onExpiring fires when a third of the grace period remains", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   let warned = 0;
   await grantedLock(opened, "a", { onExpiring: () => warned++ });
   opened.network.faults.set("one", new Error("no route"));
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(6_500);
   equal(warned, 0);
   await opened.clock.advance(400);
@@ -608,7 +608,7 @@ Deno.test("Client retries a failed release after a resume", async () => {
   const releasing = lock.release();
   server.refuse(server.take("release").id, "STORE_UNAVAILABLE");
   await rejects(releasing, { code: "STORE_UNAVAILABLE" });
-  server.cut();
+  server.disconnect();
   await resumeWith(opened, { locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] });
   equal(network.server.take("release").lock, lock.id);
   equal(network.server.received.length, 0);
@@ -616,7 +616,7 @@ Deno.test("Client retries a failed release after a resume", async () => {
 
 Deno.test("Client.request reports a break if its body finished during the outage", async () => {
   const opened = await openClient({ grace: 10_000 });
-  const requesting = opened.client.request("a", () => opened.server.cut());
+  const requesting = opened.client.request("a", () => opened.server.disconnect());
   const refused = rejects(requesting, (error) => error instanceof LockLostError && error.reason === "broken");
   const { id: lock } = opened.server.received[0]!;
   opened.server.grant(opened.server.take("acquire"), 7);
@@ -628,7 +628,7 @@ Deno.test("Client.request reports a break if its body finished during the outage
 
 Deno.test("Client.request reports a kick if its body finished during the outage", async () => {
   const opened = await openClient({ grace: 10_000 });
-  const refused = rejects(opened.client.request("a", () => opened.server.cut()), LockLostError);
+  const refused = rejects(opened.client.request("a", () => opened.server.disconnect()), LockLostError);
   opened.server.grant(opened.server.take("acquire"));
   await settle();
   await opened.clock.advance(100);
@@ -641,7 +641,7 @@ Deno.test("Lock.release succeeds if its response is lost and the next daemon kno
     const opened = await openClient({ grace: 10_000 });
     const lock = await grantedLock(opened, "a");
     const releasing = lock.release();
-    opened.server.cut();
+    opened.server.disconnect();
     if (isKnown) {
       const { id, name, token } = lock;
       await resumeWith(opened, { lost: [{ lock: id, name, token, reason: "store" }] });
@@ -659,7 +659,7 @@ Deno.test("Client.request succeeds if its body finished before the grace period 
   const opened = await openClient({ grace: 10_000 });
   const requesting = opened.client.request("a", () => {
     opened.network.faults.set("one", new Error("no route"));
-    opened.server.cut();
+    opened.server.disconnect();
     return "done";
   });
   opened.server.grant(opened.server.take("acquire"));
@@ -668,73 +668,73 @@ Deno.test("Client.request succeeds if its body finished before the grace period 
 });
 
 Deno.test("Client ends a session immediately if its server does not know it", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(100);
   opened.network.server.refuse(opened.network.server.take("hello").id, "SESSION_GONE");
   await settle();
   equal(lock.held, false);
   ok(await opened.client.closed instanceof ConnectionError);
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
 Deno.test("[P-15] Client retries refused connections for the whole grace period", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", REFUSED);
-  opened.server.cut();
-  await opened.clock.advance(SURE_MS - 300);
+  opened.server.disconnect();
+  await opened.clock.advance(USABLE_GRACE_MS - 300);
   ok(lock.held);
   opened.network.faults.clear();
   await opened.clock.advance(200);
-  const back = { resumed: true, grace: GRACE_MS, locks: [heldBy(lock)], waiting: [], lost: [] } as const;
-  opened.network.server.welcome(back);
+  const resumed = { resumed: true, grace: GRACE_MS, locks: [heldBy(lock)], waiting: [], lost: [] } as const;
+  opened.network.server.acceptHello(resumed);
   await settle();
   ok(lock.held);
   opened.network.faults.set("one", REFUSED);
-  opened.network.server.cut();
-  await opened.clock.advance(SURE_MS);
+  opened.network.server.disconnect();
+  await opened.clock.advance(USABLE_GRACE_MS);
   equal(lock.held, false);
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
 Deno.test("Client abandons an idle session if its server is unreachable", async () => {
-  const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO);
+  const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO_SERVERS);
   opened.network.faults.set("one", REFUSED);
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(1_000);
   equal(opened.network.dialled.at(-1)?.address, "two");
-  opened.network.server.welcome({ session: "s2" });
+  opened.network.server.acceptHello({ session: "s2" });
   await settle();
   equal(opened.client.session, "s2");
   await opened.client.close();
 });
 
 Deno.test("Client abandons an idle session if its server is unresponsive", async () => {
-  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO, { heartbeatMs: 1_000 });
+  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO_SERVERS, { heartbeatMs: 1_000 });
   for (let seconds = 0; seconds < 20 && opened.network.dialled.at(-1)?.address === "one"; seconds++) {
     await opened.clock.advance(1_000);
   }
   equal(opened.network.dialled.at(-1)?.address, "two");
-  opened.network.server.welcome({ session: "s2" });
+  opened.network.server.acceptHello({ session: "s2" });
   await settle();
   equal(opened.client.session, "s2");
   await opened.client.close();
 });
 
 Deno.test("Client retries its server throughout the grace period", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", new Error("no route"));
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(3_000);
   ok(opened.network.tried.length > 4, `${opened.network.tried.length}`);
   opened.network.faults.clear();
   for (let round = 0; round < 50 && opened.network.dialled.length < 2; round++) {
     await opened.clock.advance(100);
   }
-  opened.network.server.welcome({
+  opened.network.server.acceptHello({
     resumed: true,
     grace: GRACE_MS,
     locks: [heldBy(lock)],
@@ -749,16 +749,22 @@ Deno.test("Client keeps a short-TTL lock through repeated disconnects", async ()
   const opened = await openClient({ grace: 600_000 });
   const { clock, network } = opened;
   const lock = await grantedLock(opened, "a", { ttl: 7_000 });
-  for (let cuts = 1; cuts <= 12; cuts++) {
-    network.server.cut();
-    while (network.dialled.length === cuts) await clock.advance(10);
-    network.server.welcome({ resumed: true, grace: 600_000, locks: [heldBy(lock)], waiting: [], lost: [] });
+  for (let disconnects = 1; disconnects <= 12; disconnects++) {
+    network.server.disconnect();
+    while (network.dialled.length === disconnects) await clock.advance(10);
+    network.server.acceptHello({
+      resumed: true,
+      grace: 600_000,
+      locks: [heldBy(lock)],
+      waiting: [],
+      lost: [],
+    });
     await settle();
-    ok(lock.held, `after ${cuts} cuts`);
+    ok(lock.held, `the lock is held after ${disconnects} disconnects`);
   }
 });
 
-const TWO = ["distrilock://one", "distrilock://two"];
+const TWO_SERVERS = ["distrilock://one", "distrilock://two"];
 
 Deno.test("Client resumes despite a slow access key callback", async () => {
   let keyMs = 0;
@@ -769,41 +775,42 @@ Deno.test("Client resumes despite a slow access key callback", async () => {
   const opened: Opened = await openClient({ grace: 30_000, accessKey });
   const lock = await grantedLock(opened, "a");
   keyMs = 6_000;
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(6_100);
   const [, first, second] = opened.network.dialled.map(({ server }) => server);
   const held = { lock: lock.id, name: "a", mode: "EX", token: lock.token } as const;
-  first!.welcome({ resumed: true, grace: 30_000, locks: [held], waiting: [], lost: [] });
+  first!.acceptHello({ resumed: true, grace: 30_000, locks: [held], waiting: [], lost: [] });
   await opened.clock.advance(10_000);
   deepEqual([lock.held, opened.client.session, second!.received.length], [true, "s1", 0]);
   await opened.client.close();
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
 Deno.test("Client resumes in a cluster that is slower than the first attempt's timeout", async () => {
   const more = { guarantee: "quorum", grace: 10_000 } as const;
-  const opened = await openClient({ grace: 10_000 }, [...TWO, "distrilock://three"], more);
+  const opened = await openClient({ grace: 10_000 }, [...TWO_SERVERS, "distrilock://three"], more);
   const { client, network, clock } = opened;
   const lock = await grantedLock(opened, "a");
   network.faults.set("one", REFUSED);
-  opened.server.cut();
+  opened.server.disconnect();
+  // Wait until the client has kept one connection attempt open for 3.1 s.
   for (let last = opened.server, ms = 0; ms < 3_100; ms += 100) {
     await clock.advance(100);
     if (network.server !== last) [last, ms] = [network.server, 0];
   }
   ok(lock.held);
-  network.server.welcome({ resumed: true, ...more, locks: [heldBy(lock)], waiting: [], lost: [] });
+  network.server.acceptHello({ resumed: true, ...more, locks: [heldBy(lock)], waiting: [], lost: [] });
   await settle();
   ok(lock.held);
   await client.close();
 });
 
 Deno.test("Client resumes on another daemon of a cluster", async () => {
-  const opened = await openClient({ grace: GRACE_MS }, TWO, { guarantee: "quorum" });
+  const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
   const lock = await grantedLock(opened, "a");
   network.faults.set("one", REFUSED);
-  server.cut();
+  server.disconnect();
   await clock.advance(100);
   equal(network.dialled.at(-1)?.address, "two");
   const more = {
@@ -813,32 +820,38 @@ Deno.test("Client resumes on another daemon of a cluster", async () => {
     waiting: [],
     lost: [],
   } as const;
-  network.server.welcome({ resumed: true, ...more });
+  network.server.acceptHello({ resumed: true, ...more });
   await settle();
   ok(lock.held);
   await client.close();
 });
 
 Deno.test("[P-15] Client resumes an idle cluster session and cancels leftover requests", async () => {
-  const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO, { guarantee: "quorum" });
+  const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO_SERVERS, { guarantee: "quorum" });
   const { client, network, clock, server } = opened;
   const refused = rejects(client.acquire("a", { wait: 100 }), LockBusyError);
   const { id } = server.take("acquire");
   server.refuse(id, "TIMEOUT");
   await refused;
   for (const host of ["one", "two"]) network.faults.set(host, REFUSED);
-  server.cut();
+  server.disconnect();
   await clock.advance(GRACE_MS / 3);
   network.faults.clear();
   while (network.server === server) await clock.advance(100);
-  network.server.welcome({ resumed: true, guarantee: "quorum", grace: GRACE_MS, locks: [], waiting: [id] });
+  network.server.acceptHello({
+    resumed: true,
+    guarantee: "quorum",
+    grace: GRACE_MS,
+    locks: [],
+    waiting: [id],
+  });
   await settle();
   equal(network.server.received.find((request) => request.op === "cancel")?.request, id);
   await client.close();
 });
 
 Deno.test("Client trusts a definite SESSION_GONE from its home daemon", async () => {
-  const opened = await openClient({ grace: GRACE_MS }, TWO);
+  const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
   const { client, network, clock, server } = opened;
   const lock = await grantedLock(opened, "a");
   const next = async (address: string) => {
@@ -846,8 +859,8 @@ Deno.test("Client trusts a definite SESSION_GONE from its home daemon", async ()
     return network.server;
   };
   network.faults.set("one", REFUSED);
-  server.cut();
-  (await next("two")).cut();
+  server.disconnect();
+  (await next("two")).disconnect();
   network.faults.clear();
   const own = await next("one");
   own.refuse(own.take("hello").id, "SESSION_GONE");
@@ -856,9 +869,9 @@ Deno.test("Client trusts a definite SESSION_GONE from its home daemon", async ()
   await client.close();
 });
 
-for (const other of ["has it", "has it not", "hangs up"]) {
+for (const other of ["has the session", "does not have the session", "disconnects"]) {
   Deno.test(`[I-18] Client retries a slow daemon after sessionUnknown from home: the slow daemon ${other}`, async () => {
-    const opened = await openClient({ grace: GRACE_MS }, TWO);
+    const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
     const { client, network, clock, server } = opened;
     const lock = await grantedLock(opened, "a");
     const next = async (address: string) => {
@@ -867,54 +880,54 @@ for (const other of ["has it", "has it not", "hangs up"]) {
       return network.server;
     };
     const unknownAt = async (address: string) => {
-      const asked = await next(address);
-      asked.refuse(asked.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
+      const dialled = await next(address);
+      dialled.refuse(dialled.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
       await settle();
     };
     network.faults.set("one", REFUSED);
-    server.cut();
+    server.disconnect();
     await next("two");
     network.faults.clear();
     await unknownAt("one");
-    if (other === "has it") {
+    if (other === "has the session") {
       const busy = await next("two");
       busy.refuse(busy.take("hello").id, "STORE_UNAVAILABLE");
       await unknownAt("one");
       const locks = [{ lock: 2, name: "a", mode: "EX", token: lock.token }] as const;
-      (await next("two")).welcome({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
+      (await next("two")).acceptHello({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
       await settle();
     } else {
-      if (other === "hangs up") (await next("two")).cut();
+      if (other === "disconnects") (await next("two")).disconnect();
       else await unknownAt("two");
       await unknownAt("one");
     }
-    equal(lock.held, other === "has it");
+    equal(lock.held, other === "has the session");
     await client.close();
   });
 }
 
 for (const isPaused of [true, false]) {
-  const other = isPaused ? "asks a daemon that was paused" : "does not ask a daemon that has answered";
+  const other = isPaused ? "retries a daemon that was paused" : "skips a daemon that responded";
   Deno.test(`[P-16] [I-18] Client whose own daemon does not know the session ${other} in an earlier outage`, async () => {
-    const opened = await openClient({ grace: GRACE_MS }, TWO);
+    const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
     const { client, network, clock, server } = opened;
     const lock = await grantedLock(opened, "a");
     const locks = [{ lock: 2, name: "a", mode: "EX", token: lock.token }] as const;
-    let asked = server;
-    const next = async (address: string, answer?: "resumed" | "unknown") => {
-      while (lock.held && network.server === asked) await clock.advance(10);
+    let dialled = server;
+    const next = async (address: string, response?: "resumed" | "unknown") => {
+      while (lock.held && network.server === dialled) await clock.advance(10);
       equal(network.dialled.at(-1)?.address, address);
-      asked = network.server;
-      if (answer === "resumed") asked.welcome({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
-      else if (answer) asked.refuse(asked.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
+      dialled = network.server;
+      if (response === "resumed") dialled.acceptHello({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
+      else if (response) dialled.refuse(dialled.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
       network.faults.clear();
       await settle();
     };
     network.faults.set("one", REFUSED);
-    server.cut();
+    server.disconnect();
     await next("two", isPaused ? undefined : "unknown");
     await next("one", "resumed");
-    asked.cut();
+    dialled.disconnect();
     await next("one", "unknown");
     if (isPaused) await next("two", "resumed");
     equal(lock.held, isPaused);
@@ -925,22 +938,22 @@ for (const isPaused of [true, false]) {
 Deno.test("Client treats grace: 0 as no grace period", async () => {
   const opened = await openClient({ grace: 0 });
   const lock = await grantedLock(opened, "a");
-  opened.server.cut();
+  opened.server.disconnect();
   await settle();
   deepEqual([opened.client.grace, lock.held], [0, false]);
   await opened.client.close();
 });
 
 Deno.test("A lock granted while the session's renewal is overdue gets the full grace period", async () => {
-  const { client, clock, server } = await openClient({ grace: GRACE_MS }, TWO);
+  const { client, clock, server } = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
   const acquiring = client.acquire("a");
   const { id } = server.take("acquire");
   clock.stall(0.8 * GRACE_MS);
-  server.say({ id, ok: true, lock: id, name: "a", mode: "EX", token: 1, guarantee: "local" });
+  server.deliver({ id, ok: true, lock: id, name: "a", mode: "EX", token: 1, guarantee: "local" });
   await settle();
   equal(await stateOf(acquiring), "pending");
   for (const op of ["ping", "ping", "renew"] as const) {
-    server.say({ id: server.take(op).id, ok: true, lock: id });
+    server.deliver({ id: server.take(op).id, ok: true, lock: id });
     await settle();
   }
   ok((await acquiring).remaining() > 0.9 * GRACE_MS);
@@ -949,11 +962,11 @@ Deno.test("A lock granted while the session's renewal is overdue gets the full g
 
 for (const guarantee of ["nfs", "local"] as const) {
   Deno.test(`Client tries to resume on other daemons of a directory (${guarantee})`, async () => {
-    const opened = await openClient({ grace: GRACE_MS }, TWO, { guarantee });
+    const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS, { guarantee });
     const { client, network, clock, server } = opened;
     network.faults.set("one", new Error("no route"));
     network.faults.set("two", new Error("no route"));
-    server.cut();
+    server.disconnect();
     await clock.advance(GRACE_MS / 2);
     deepEqual(new Set(network.tried), new Set(["one", "two"]));
     await client.close();
@@ -961,19 +974,19 @@ for (const guarantee of ["nfs", "local"] as const) {
 }
 
 Deno.test("[I-5] [P-25] Client resends pending requests before reporting losses", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lost = await grantedLock(opened, "a");
   const waiting = opened.client.acquire("b");
   opened.server.take("acquire");
-  let anew: Promise<Lock> | undefined;
-  lost.signal.addEventListener("abort", () => anew = opened.client.acquire("a"));
-  opened.server.cut();
+  let reacquiring: Promise<Lock> | undefined;
+  lost.signal.addEventListener("abort", () => reacquiring = opened.client.acquire("a"));
+  opened.server.disconnect();
   await resumeWith(opened);
   const { server } = opened.network;
   const again = [server.take("acquire"), server.take("acquire")];
   deepEqual(again.map(({ names }) => names), [["b"], ["a"]]);
   for (const request of again) server.grant(request);
-  await Promise.all([waiting, anew]);
+  await Promise.all([waiting, reacquiring]);
 });
 
 for (
@@ -984,10 +997,10 @@ for (
   ] as const
 ) {
   Deno.test(`[P-25] Client retries an acquire that ended while disconnected: ${outcome}`, async () => {
-    const opened = await openGraceful();
+    const opened = await openWithGrace();
     const acquiring = opened.client.acquire("a", options).then(() => "granted", ({ code }) => code);
     const first = opened.server.take("acquire");
-    opened.server.cut();
+    opened.server.disconnect();
     await resumeWith(opened, {});
     await opened.clock.advance(500);
     const { server } = opened.network;
@@ -1002,10 +1015,10 @@ for (
 }
 
 Deno.test("[I-17] Client.acquire does not retry if its wait expired while disconnected", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const acquiring = opened.client.acquire("a", { wait: 500 }).catch(({ code }) => code);
   opened.server.take("acquire");
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, {});
   await opened.clock.advance(2_000);
   const { server } = opened.network;
@@ -1018,7 +1031,7 @@ Deno.test("[I-17] Client.acquire does not retry if its wait expired while discon
 Deno.test("Client.acquire rejects an invalid wait even without a session", async () => {
   for (const wait of [-1, "5000" as unknown as number]) {
     const opened = await openClient({ reconnect: true });
-    opened.server.cut();
+    opened.server.disconnect();
     await settle();
     const acquiring = opened.client.acquire("a", { wait }).catch(({ code }) => code);
     await acceptReconnect(opened);
@@ -1028,23 +1041,23 @@ Deno.test("Client.acquire rejects an invalid wait even without a session", async
 });
 
 Deno.test("Client.close sends bye to skip the grace period", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   await grantedLock(opened, "a");
   const closing = opened.client.close();
   equal(opened.server.received.at(-1)?.op, "bye");
   await closing;
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
 Deno.test("[I-17] Client.acquire times out on schedule despite repeated disconnects", async () => {
-  const { client, clock, network } = await openGraceful();
+  const { client, clock, network } = await openWithGrace();
   const acquiring = client.acquire("a", { wait: 1_000 });
   acquiring.catch(() => {});
   while (clock.now() < 6_000) {
     const { length } = network.dialled;
-    network.server.cut();
+    network.server.disconnect();
     while (network.dialled.length === length) await clock.advance(50);
-    network.server.welcome({ resumed: true, grace: GRACE_MS, locks: [], waiting: [], lost: [] });
+    network.server.acceptHello({ resumed: true, grace: GRACE_MS, locks: [], waiting: [], lost: [] });
     await settle();
   }
   equal(await stateOf(acquiring), "rejected");
@@ -1058,16 +1071,16 @@ for (const closes of [false, true]) {
     const opened = await openClient({ grace: 2_000 });
     const { client, clock, server } = opened;
     const { signal } = await grantedLock(opened, "a");
-    const saysBye = () => server.received.some(({ op }) => op === "bye");
+    const hasSentBye = () => server.received.some(({ op }) => op === "bye");
     clock.stall(2_000);
     ok(signal.aborted);
     await clock.advance(STOP_MS - 1);
-    equal(saysBye(), false);
+    equal(hasSentBye(), false);
     const closing = closes ? client.close() : clock.advance(1);
     await settle();
-    equal(saysBye(), true);
+    equal(hasSentBye(), true);
     await Promise.all([closing, client.close()]);
-    equal(clock.alarms, 0);
+    equal(clock.timers, 0);
   });
 }
 
@@ -1075,34 +1088,34 @@ Deno.test("Client.close waits up to a second for the server to disconnect", asyn
   for (const options of [{}, { grace: 10_000 }]) {
     for (const isSilent of [false, true]) {
       const { client, clock, server } = await openClient(options);
-      server.hangsUp = false;
+      server.closesAfterBye = false;
       const closing = client.close();
       equal(await stateOf(closing), "pending");
       ok(clock.isHeld, "the process stays alive with unref");
       if (isSilent) await clock.advance(1_000);
-      else server.cut();
+      else server.disconnect();
       await closing;
-      equal(clock.alarms, 0);
+      equal(clock.timers, 0);
     }
   }
 });
 
 Deno.test("Client.close completes during a resume", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   opened.network.faults.set("one", new Error("no route"));
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(500);
   await opened.client.close();
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
   equal(await opened.client.closed, null);
 });
 
 Deno.test("Client.acquire aborted while disconnected rejects immediately and cancels later", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const controller = new AbortController();
   const acquiring = opened.client.acquire("a", { signal: controller.signal });
   const request = opened.server.take("acquire");
-  opened.server.cut();
+  opened.server.disconnect();
   controller.abort(new Error("enough"));
   await rejects(acquiring, { message: "enough" });
   await resumeWith(opened, { waiting: [request.id] });
@@ -1110,19 +1123,19 @@ Deno.test("Client.acquire aborted while disconnected rejects immediately and can
   server.grant(request);
   const cancel = server.take("cancel");
   equal(cancel.request, request.id);
-  server.say({ id: cancel.id, ok: true, request: request.id, was: "held" });
+  server.deliver({ id: cancel.id, ok: true, request: request.id, was: "held" });
   await settle();
   equal(server.received.length, 0);
 });
 
 Deno.test("[I-4] A request aborted before reaching the server is not sent after a resume", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "c", { mode: "PR" });
   const controller = new AbortController();
   const { signal } = controller;
   const lost = opened.client.acquire("a", { signal, atLeast: 60_000 });
   const { id } = opened.server.take("acquire");
-  opened.server.cut();
+  opened.server.disconnect();
   const unsent = [opened.client.acquire("b", { signal, atLeast: 60_000 }), lock.convert("EX", { signal })];
   await settle();
   controller.abort(new Error("enough"));
@@ -1134,32 +1147,32 @@ Deno.test("[I-4] A request aborted before reaching the server is not sent after 
 });
 
 Deno.test("[I-4] A request aborted while queued for resending is not sent", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const controller = new AbortController();
   const { signal } = controller;
   const acquire = (name: string) => opened.client.acquire(name, { signal, atLeast: 60_000 });
   const waits = Array.from({ length: 501 }, (_, index) => acquire(`n${index}`));
-  const showRead = async (server: typeof opened.server) => {
-    server.say({ id: server.received.splice(0).find(({ op }) => op === "ping")!.id, ok: true });
+  const acquiresSentAfterPong = async (server: typeof opened.server) => {
+    server.deliver({ id: server.received.splice(0).find(({ op }) => op === "ping")!.id, ok: true });
     await settle();
     return server.received.filter(({ op }) => op === "acquire").length;
   };
-  equal(await showRead(opened.server), 1);
-  opened.server.cut();
+  equal(await acquiresSentAfterPong(opened.server), 1);
+  opened.server.disconnect();
   await resumeWith(opened, {});
   controller.abort(new Error("enough"));
   const rejected = Promise.all(waits.map((wait) => rejects(wait, { message: "enough" })));
   await settle();
-  equal(await showRead(opened.network.server), 0);
+  equal(await acquiresSentAfterPong(opened.network.server), 0);
   await opened.clock.advance(5_000);
   await rejected;
 });
 
 Deno.test("[I-17] Client.acquire times out while disconnected", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const acquiring = opened.client.acquire("a", { wait: 2_000 });
   opened.network.faults.set("one", new Error("no route"));
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(3_999);
   equal(await stateOf(acquiring), "pending");
   await opened.clock.advance(1);
@@ -1169,14 +1182,14 @@ Deno.test("[I-17] Client.acquire times out while disconnected", async () => {
 Deno.test("[P-54] A lock lost to a kick reports the administrator's reason", async () => {
   const opened = await openClient();
   const lock = await grantedLock(opened, "a");
-  opened.server.say({ push: "closing", reason: "kicked: hangs since noon" });
+  opened.server.deliver({ push: "closing", reason: "kicked: hangs since noon" });
   equal(lock.signal.reason.message, 'Lock "a" was lost: its session ended: kicked: hangs since noon.');
 });
 
 Deno.test("[P-47] A lock lost to a kick while disconnected reports the administrator's reason", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
-  opened.server.cut();
+  opened.server.disconnect();
   await opened.clock.advance(100);
   const message = "Cannot resume the session: kicked: hangs since noon";
   opened.network.server.refuse(opened.network.server.take("hello").id, "SESSION_GONE", { message });
@@ -1185,19 +1198,19 @@ Deno.test("[P-47] A lock lost to a kick while disconnected reports the administr
 });
 
 Deno.test("[P-16] Client ends a session that another connection has resumed", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
-  opened.server.say({ push: "closing", reason: "the session was resumed by another connection" });
+  opened.server.deliver({ push: "closing", reason: "the session was resumed by another connection" });
   equal(lock.held, false);
   match((await opened.client.closed)?.message ?? "", /resumed/);
   equal(opened.network.tried.length, 1);
 });
 
 Deno.test("[I-17] Lock.convert honours wait and signal while disconnected", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   opened.network.faults.set("one", new Error("no route"));
-  opened.server.cut();
+  opened.server.disconnect();
   const controller = new AbortController();
   const aborted = lock.convert("PR", { signal: controller.signal });
   const waiting = lock.convert("PR", { wait: 1_000 });
@@ -1223,7 +1236,7 @@ Deno.test("[I-17] Client.acquire times out on a connected but unresponsive serve
   opened.server.grant(request);
   const cancel = opened.server.take("cancel");
   equal(cancel.request, request.id);
-  opened.server.say({ id: cancel.id, ok: true, request: request.id, was: "held" });
+  opened.server.deliver({ id: cancel.id, ok: true, request: request.id, was: "held" });
   await settle();
   equal(opened.server.received.length, 0);
 });
@@ -1251,7 +1264,7 @@ Deno.test("[I-17] Waits time out on schedule despite responses to later requests
   for (let count = 0; count < 6; count++) {
     for (const wait of waits) equal(await stateOf(wait), "pending");
     const verifying = lock.verify();
-    server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+    server.deliver({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
     await verifying;
     await clock.advance(500);
   }
@@ -1266,14 +1279,14 @@ Deno.test("[I-17] Waits time out on schedule despite a last-moment response to a
   const waits = [client.acquire("b", { wait: 1_000 }), lock.convert("EX", { wait: 1_000 })];
   for (const wait of waits) wait.catch(() => {});
   await clock.advance(2_500);
-  server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+  server.deliver({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
   await verifying;
   await clock.advance(500);
   for (const wait of waits) equal(await stateOf(wait), "rejected");
 });
 
 const VALID_MS = 30_000;
-const SURELY_VALID_MS = 28_500;
+const USABLE_VALID_MS = 28_500;
 
 /** How long a holder has to stop before others get its lock. */
 const STOP_MS = 1_000;
@@ -1284,20 +1297,20 @@ function openWithValidity(grace?: number): Promise<Opened> {
 
 /** Responds to a ping with `validFor`. */
 async function confirmValidity({ network: { server } }: Opened, validFor: number): Promise<void> {
-  server.say({ id: server.take("ping").id, ok: true, validFor });
+  server.deliver({ id: server.take("ping").id, ok: true, validFor });
   await settle();
 }
 
 /** Returns a client with unanswered pings, whose lock lost its validity and was released. */
-async function lapsed(): Promise<Opened> {
+async function openWithExpiredValidity(): Promise<Opened> {
   const opened = await openWithValidity();
   const lock = await grantedLock(opened, "a");
-  await opened.clock.advance(SURELY_VALID_MS);
+  await opened.clock.advance(USABLE_VALID_MS);
   ok(lock.signal.aborted);
   const { server } = opened.network;
   server.take("ping");
   await opened.clock.advance(STOP_MS);
-  server.say({ id: server.take("release").id, ok: true, lock: lock.id });
+  server.deliver({ id: server.take("release").id, ok: true, lock: lock.id });
   await settle();
   return opened;
 }
@@ -1308,13 +1321,13 @@ Deno.test("[P-42] Lock adopts the mode and token of an unacknowledged conversion
   const controller = new AbortController();
   const converting = lock.convert("NL", { signal: controller.signal });
   opened.server.take("convert");
-  opened.server.cut();
+  opened.server.disconnect();
   controller.abort(new Error("enough"));
   await resumeWith(opened, { locks: [{ lock: lock.id, name: "a", mode: "NL", token: 700 }] });
   const { server } = opened.network;
   server.refuse(server.take("convert").id, "CANCELLED");
   const cancel = server.take("cancel");
-  server.say({ id: cancel.id, ok: true, request: cancel.request, was: "waiting" });
+  server.deliver({ id: cancel.id, ok: true, request: cancel.request, was: "waiting" });
   await rejects(converting, /enough/);
   deepEqual([lock.mode, lock.token], ["NL", 700]);
 });
@@ -1350,7 +1363,7 @@ Deno.test("[I-17] An abort ends a wait promptly on an unresponsive server", asyn
   await waits[2];
   // The conversion completed before the cancel arrived, so the lock has the new mode.
   server.take("acquire");
-  server.say({ id: server.take("convert").id, ok: true, lock: lock.id, mode: "EX", token: 999 });
+  server.deliver({ id: server.take("convert").id, ok: true, lock: lock.id, mode: "EX", token: 999 });
   deepEqual([lock.held, lock.mode, lock.token], [true, "EX", 999]);
 });
 
@@ -1371,7 +1384,7 @@ for (const [waitMs, abortMs] of [[0, 500], [1_000, 500], [1_000, 2_500]] as cons
       }
       for (const wait of waits) equal(await stateOf(wait), "pending");
       const verifying = lock.verify();
-      server.say({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
+      server.deliver({ id: server.take("verify").id, ok: true, lock: lock.id, token: lock.token });
       await verifying;
       await clock.advance(500);
     }
@@ -1388,10 +1401,10 @@ Deno.test("[P-18] Lock.signal aborts shortly before validity expires", async () 
   const lock = await grantedLock(opened, "a");
   const waiting = client.acquire("b");
   const wait = server.take("acquire");
-  equal(lock.remaining(), SURELY_VALID_MS);
-  await clock.advance(SURELY_VALID_MS - 1);
+  equal(lock.remaining(), USABLE_VALID_MS);
+  await clock.advance(USABLE_VALID_MS - 1);
   ok(lock.held);
-  equal(server.received.length, 1, "one ping at a time");
+  equal(server.received.length, 1, "only one ping is in flight");
   await clock.advance(1);
   const { reason } = lock.signal;
   ok(reason instanceof LockLostError);
@@ -1399,21 +1412,21 @@ Deno.test("[P-18] Lock.signal aborts shortly before validity expires", async () 
   // The server may recover and still consider the lock held, so the client releases it automatically.
   server.take("ping");
   await clock.advance(STOP_MS - 1);
-  equal(server.received.length, 0, "its holder has time to stop");
+  equal(server.received.length, 0, "the client delays the release so that the holder can stop");
   await clock.advance(1);
   const { id, lock: given } = server.take("release");
   equal(given, lock.id);
   const releasing = lock.release();
-  equal(server.received.length, 0, "and does so once");
-  server.say({ id, ok: true, lock: lock.id });
+  equal(server.received.length, 0, "the client sends only one release");
+  server.deliver({ id, ok: true, lock: lock.id });
   await rejects(releasing, reason);
   // The session survives and keeps its queue position.
   equal(await stateOf(waiting), "pending");
   equal(await stateOf(client.closed), "pending");
-  server.cut();
+  server.disconnect();
   await rejects(waiting);
   equal(wait.names[0], "b");
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
 Deno.test("[P-18] Lock stays valid through pings sent after each third of validFor", async () => {
@@ -1424,9 +1437,9 @@ Deno.test("[P-18] Lock stays valid through pings sent after each third of validF
     await confirmValidity(opened, VALID_MS);
   }
   ok(lock.held);
-  equal(lock.remaining(), SURELY_VALID_MS);
+  equal(lock.remaining(), USABLE_VALID_MS);
   await opened.client.close();
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
 Deno.test("[P-18] Lock validity counts from when the ping was sent", async () => {
@@ -1437,7 +1450,7 @@ Deno.test("[P-18] Lock validity counts from when the ping was sent", async () =>
   const { id } = server.take("ping");
   await clock.advance(2_000);
   // The safety margin is still based on 30 s.
-  server.say({ id, ok: true, validFor: 25_000 });
+  server.deliver({ id, ok: true, validFor: 25_000 });
   await settle();
   equal(lock.remaining(), 10_000 + 25_000 - 1_500 - 12_000);
   await clock.advance(21_500 - 1);
@@ -1457,10 +1470,10 @@ Deno.test("Session pings more often as validFor shrinks, up to a limit", async (
       if (op !== "ping") continue;
       pings++;
       // The store is unavailable, so the server does not extend the validity.
-      server.say({ id, ok: true, validFor: Math.max(0, VALID_MS - clock.now()) });
+      server.deliver({ id, ok: true, validFor: Math.max(0, VALID_MS - clock.now()) });
     }
   }
-  ok(clock.now() >= SURELY_VALID_MS && clock.now() < SURELY_VALID_MS + 50, `${clock.now()}`);
+  ok(clock.now() >= USABLE_VALID_MS && clock.now() < USABLE_VALID_MS + 50, `${clock.now()}`);
   ok(pings > 4 && pings < 12, `${pings} pings`);
 });
 
@@ -1471,10 +1484,10 @@ Deno.test("Lock survives a brief store outage", async () => {
   await clock.advance(10_000);
   await confirmValidity(opened, 21_000);
   equal(lock.remaining(), 19_500);
-  // The ping comes earlier than the usual third of the lease.
+  // The ping comes earlier than the usual third of the validity.
   await clock.advance(7_000);
   await confirmValidity(opened, VALID_MS);
-  equal(lock.remaining(), SURELY_VALID_MS);
+  equal(lock.remaining(), USABLE_VALID_MS);
 });
 
 Deno.test("Lock.held detects expired validity before a delayed timer fires", async () => {
@@ -1486,7 +1499,7 @@ Deno.test("Lock.held detects expired validity before a delayed timer fires", asy
 });
 
 Deno.test("[P-18] Client.acquire confirms a grant that arrives after validity expired", async () => {
-  const opened = await lapsed();
+  const opened = await openWithExpiredValidity();
   const { client, network: { server } } = opened;
   const acquiring = client.acquire("a");
   server.grant(server.take("acquire"));
@@ -1495,17 +1508,17 @@ Deno.test("[P-18] Client.acquire confirms a grant that arrives after validity ex
   ok(opened.clock.isHeld, "the process stays alive with unref");
   await confirmValidity(opened, VALID_MS);
   const { id, lock: request } = server.take("renew");
-  server.say({ id, ok: true, lock: request });
+  server.deliver({ id, ok: true, lock: request });
   const lock = await acquiring;
   ok(lock.held);
-  equal(lock.remaining(), SURELY_VALID_MS);
+  equal(lock.remaining(), USABLE_VALID_MS);
   // The new lock's validity is tracked as usual.
-  await opened.clock.advance(SURELY_VALID_MS);
+  await opened.clock.advance(USABLE_VALID_MS);
   ok(lock.signal.aborted);
 });
 
 Deno.test("[P-18] Client.acquire rejects if the server does not confirm validity", async () => {
-  const opened = await lapsed();
+  const opened = await openWithExpiredValidity();
   const { client, network: { server } } = opened;
   const acquiring = client.acquire("a");
   const { id } = server.received[0]!;
@@ -1514,7 +1527,7 @@ Deno.test("[P-18] Client.acquire rejects if the server does not confirm validity
   await confirmValidity(opened, 1_000);
   const release = server.take("release");
   equal(release.lock, id);
-  server.say({ id: release.id, ok: true, lock: id });
+  server.deliver({ id: release.id, ok: true, lock: id });
   await rejects(acquiring, { code: "STORE_UNAVAILABLE" });
   equal(server.received.length, 0);
 });
@@ -1525,11 +1538,11 @@ Deno.test("[P-18] A resume extends validity from its hello, unless the locks hav
   const lock = await grantedLock(opened, "a");
   const held = [{ lock: lock.id, name: "a", mode: lock.mode, token: lock.token }];
   await clock.advance(1_000);
-  network.server.cut();
+  network.server.disconnect();
   await resumeWith(opened, { locks: held, grace: 3_600_000, validFor: 29_500 });
   ok(lock.held);
   equal(lock.remaining(), 29_500 - 1_500);
-  network.server.cut();
+  network.server.disconnect();
   await clock.advance(28_000 - 1);
   ok(lock.held);
   await clock.advance(1);
@@ -1540,15 +1553,15 @@ Deno.test("[P-25] Session keeps ids increasing when a resume reveals expired val
   const opened = await openWithValidity(3_600_000);
   const { client, clock, network } = opened;
   const lock = await grantedLock(opened, "a");
-  const asked = [client.acquire("b")];
-  lock.signal.addEventListener("abort", () => asked.push(client.acquire("c")));
-  for (const one of asked) one.catch(() => {});
-  network.server.cut();
+  const pending = [client.acquire("b")];
+  lock.signal.addEventListener("abort", () => pending.push(client.acquire("c")));
+  for (const one of pending) one.catch(() => {});
+  network.server.disconnect();
   await clock.advance(100);
   // The event loop is blocked, so no timers run.
   clock.stall(VALID_MS);
   const held = [{ lock: lock.id, name: "a", mode: lock.mode, token: lock.token }];
-  network.server.welcome({
+  network.server.acceptHello({
     resumed: true,
     grace: 3_600_000,
     locks: held,
@@ -1563,16 +1576,16 @@ Deno.test("[P-25] Session keeps ids increasing when a resume reveals expired val
   const ids = sent.map(({ id }) => id);
   deepEqual(ids, ids.toSorted((one, other) => one - other));
   await client.close();
-  await Promise.allSettled(asked);
+  await Promise.allSettled(pending);
 });
 
 Deno.test("Client ignores validFor in pings if the hello had none", async () => {
   const opened = await openClient();
   const lock = await grantedLock(opened, "a");
-  opened.server.say({ push: "ping" });
+  opened.server.deliver({ push: "ping" });
   await confirmValidity(opened, 5);
   equal(lock.remaining(), Infinity);
-  equal(opened.clock.alarms, 0);
+  equal(opened.clock.timers, 0);
 });
 
 Deno.test("Session leaves no timer if it ends while confirming a late grant", async () => {
@@ -1581,12 +1594,12 @@ Deno.test("Session leaves no timer if it ends while confirming a late grant", as
   const request = server.take("acquire");
   await clock.advance(5_000);
   server.grant(request);
-  server.cut();
+  server.disconnect();
   await rejects(acquiring, ConnectionError);
-  equal(clock.alarms, 0);
+  equal(clock.timers, 0);
 });
 
-for (const moment of ["with the grant", "before the renewal is answered", "between two renewals"]) {
+for (const moment of ["with the grant", "before the renewal's response", "between two renewals"]) {
   Deno.test(`Client.acquire retries in the next session if its session ends ${moment}`, async () => {
     const opened = await openClient({ reconnect: true });
     const { client, server, clock, network } = opened;
@@ -1595,7 +1608,7 @@ for (const moment of ["with the grant", "before the renewal is answered", "betwe
     server.grant(server.take("acquire"));
     if (moment !== "with the grant") await settle();
     if (moment === "between two renewals") server.refuse(server.take("renew").id, "STORE_UNAVAILABLE");
-    server.cut();
+    server.disconnect();
     equal(await stateOf(acquiring), "pending");
     await acceptReconnect(opened);
     await clock.advance(500);
@@ -1613,30 +1626,30 @@ for (const [reason, code] of [["store", "STORE_UNAVAILABLE"], ["broken", "NOT_HE
     await clock.advance(60_000);
     server.grant(request);
     await settle();
-    server.say({ push: "lost", lock: request.id, name: "a", token: 1, reason });
+    server.deliver({ push: "lost", lock: request.id, name: "a", token: 1, reason });
     server.refuse(server.take("renew").id, "NOT_HELD");
     await rejects(acquiring, { code });
   });
 }
 
 for (
-  const [kind, options, welcome] of [
-    ["a session without a grace", {}, { heartbeatMs: 15_000 }],
-    ["a session with a grace", { grace: 10_000 }, { heartbeatMs: 15_000 }],
-    ["a store that vouches for 10 s", {}, { guarantee: "quorum", validFor: 10_000 }],
+  const [kind, options, hello] of [
+    ["no grace period", {}, { heartbeatMs: 15_000 }],
+    ["a grace period", { grace: 10_000 }, { heartbeatMs: 15_000 }],
+    ["a validity of 10 s", {}, { guarantee: "quorum", validFor: 10_000 }],
   ] as const
 ) {
   Deno.test(`[I-6] Lock with a ttl stays held while no timer runs, as in a hidden tab, with ${kind}`, async () => {
-    const opened = await openClient(options, undefined, welcome);
+    const opened = await openClient(options, undefined, hello);
     const { clock, server } = opened;
     let warnings = 0;
     const lock = await grantedLock(opened, "a", { ttl: 10_000, onExpiring: () => warnings++ });
     for (let round = 0; round < 20; round++) {
       clock.stall(6_700);
-      server.say({ push: "expiring", lock: lock.id, expiresIn: 3_300 });
+      server.deliver({ push: "expiring", lock: lock.id, expiresIn: 3_300 });
       for (let request = server.received.shift(); request !== undefined; request = server.received.shift()) {
         const { id, op } = request;
-        server.say({ id, ok: true, ...(op === "ping" ? { validFor: 10_000 } : { lock: lock.id }) });
+        server.deliver({ id, ok: true, ...(op === "ping" ? { validFor: 10_000 } : { lock: lock.id }) });
         await settle();
       }
       ok(lock.held, `after ${clock.now()} ms`);
@@ -1647,7 +1660,7 @@ for (
 }
 
 /** Every way to check whether a lock is held. */
-const ASKING: Readonly<Record<string, (lock: Lock) => boolean>> = {
+const HELD_CHECKS: Readonly<Record<string, (lock: Lock) => boolean>> = {
   held: (lock) => lock.held,
   remaining: (lock) => lock.remaining() > 0,
   assertHeld: (lock) => doesNotFail(() => lock.assertHeld()),
@@ -1668,33 +1681,33 @@ function doesNotFail(check: () => void): boolean {
 
 for (const guarantee of ["local", "nfs", "quorum"] as const) {
   for (const grace of [undefined, 30_000]) {
-    const kind = `${guarantee}, ${grace === undefined ? "without" : "with"} a grace`;
+    const kind = `${guarantee}, ${grace === undefined ? "without" : "with"} a grace period`;
     Deno.test(`[I-12] [P-95] Every held check detects session expiry despite delayed timers (${kind})`, async () => {
-      for (const [way, isHeld] of Object.entries(ASKING)) {
+      for (const [check, isHeld] of Object.entries(HELD_CHECKS)) {
         const lifeMs = grace ?? 3 * 15_000;
         const more = guarantee === "local" ? {} : { validFor: 57_500 };
         const opened = await openClient({ grace }, undefined, { guarantee, heartbeatMs: 15_000, ...more });
         const lock = await grantedLock(opened, "a");
-        const sureMs = lifeMs - lifeMs * 0.02 - Math.min(lifeMs * 0.03, 1_000);
-        opened.clock.stall(sureMs - 1);
-        ok(isHeld(lock), way);
+        const usableMs = lifeMs - lifeMs * 0.02 - Math.min(lifeMs * 0.03, 1_000);
+        opened.clock.stall(usableMs - 1);
+        ok(isHeld(lock), check);
         opened.clock.stall(1);
-        equal(isHeld(lock), false, way);
-        for (const [other, isHeldToo] of Object.entries(ASKING)) equal(isHeldToo(lock), false, other);
+        equal(isHeld(lock), false, check);
+        for (const [other, isHeldToo] of Object.entries(HELD_CHECKS)) equal(isHeldToo(lock), false, other);
         equal((lock.signal.reason as LockLostError).reason, "session");
         await opened.client.close();
-        equal(opened.clock.alarms, 0);
+        equal(opened.clock.timers, 0);
       }
     });
   }
 }
 
 Deno.test("[P-15] Client cancels a lost lock listed by a resume before requesting the name again", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a", { owner: "me" });
-  opened.server.say({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "expired" });
+  opened.server.deliver({ push: "lost", lock: lock.id, name: "a", token: lock.token, reason: "expired" });
   void opened.client.acquire("a", { owner: "me" });
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, { locks: [heldBy(lock)] });
   const { server } = opened.network;
   deepEqual(server.received.map(({ op }) => op), ["cancel", "acquire"]);
@@ -1702,11 +1715,11 @@ Deno.test("[P-15] Client cancels a lost lock listed by a resume before requestin
 });
 
 Deno.test("[P-56] Watch fails if it is rejected after a resume", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const watch = opened.client.watch("a");
-  opened.server.say({ id: opened.server.take("watch").id, ok: true });
+  opened.server.deliver({ id: opened.server.take("watch").id, ok: true });
   await watch.ready;
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, {});
   const { server } = opened.network;
   const { id } = server.take("watch");
@@ -1716,20 +1729,20 @@ Deno.test("[P-56] Watch fails if it is rejected after a resume", async () => {
 });
 
 Deno.test("[P-107] A delayed startJob reports the current time and keeps its invocation time", async () => {
-  const opened = await openGraceful();
+  const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");
   const starting = startJob(lock, { every: 60_000 }, performance.now());
   const first = opened.server.take("startJob");
-  opened.server.cut();
+  opened.server.disconnect();
   await resumeWith(opened, { locks: [{ lock: lock.id, name: "a", mode: "EX", token: lock.token }] });
   const { id, now, waited } = opened.network.server.take("startJob");
   deepEqual([now, waited], [first.now! + 100, first.waited! + 100]);
-  opened.network.server.say({ id, ok: true, run: true, due: 0, next: 1 });
+  opened.network.server.deliver({ id, ok: true, run: true, due: 0, next: 1 });
   await starting;
 });
 
 Deno.test("[P-15] in a cluster, a long grace period does not delay the move from a frozen daemon", async () => {
-  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO, { guarantee: "quorum" });
+  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO_SERVERS, { guarantee: "quorum" });
   const { network, clock, server } = opened;
   await clock.advance(4_100);
   ok(network.server !== server, "the client has reconnected");

@@ -10,6 +10,7 @@ import {
   STATUS_EVENTS_MAX,
   StatusEmitter,
   type StatusEvent,
+  type Watch,
   WATCH_EVENTS_MAX,
 } from "../../../client/watch.ts";
 import { eventually } from "../../support/eventually.ts";
@@ -17,8 +18,8 @@ import { openClient, openLock, resumeWith, type ScriptedServer, settle, stateOf 
 
 const party = { session: "s2", request: 2, mode: "EX", since: 1, token: 7 } as const;
 
-function say(server: ScriptedServer, watch: number, seq: number, name: string): void {
-  server.say({ push: "event", watch, seq, event: "granted", name, party });
+function pushGranted(server: ScriptedServer, watch: number, seq: number, name: string): void {
+  server.deliver({ push: "event", watch, seq, event: "granted", name, party });
 }
 
 Deno.test("Client.watch yields its events in order", async () => {
@@ -28,11 +29,11 @@ Deno.test("Client.watch yields its events in order", async () => {
   equal(request.prefix, "a/");
   equal(await stateOf(watch.ready), "pending");
   const first = watch.next();
-  server.say({ id: request.id, ok: true });
+  server.deliver({ id: request.id, ok: true });
   equal(await stateOf(watch.ready), "fulfilled");
-  say(server, request.id, 1, "a/1");
-  say(server, 999, 1, "other");
-  server.say({
+  pushGranted(server, request.id, 1, "a/1");
+  pushGranted(server, 999, 1, "other");
+  server.deliver({
     push: "event",
     watch: request.id,
     seq: 2,
@@ -41,7 +42,7 @@ Deno.test("Client.watch yields its events in order", async () => {
     party,
     reason: "session",
   });
-  server.say({ push: "resync", watch: request.id, seq: 3 });
+  server.deliver({ push: "resync", watch: request.id, seq: 3 });
   deepEqual(await first, { value: { event: "granted", name: "a/1", party }, done: false });
   deepEqual((await watch.next()).value, { event: "lost", name: "a/2", party, reason: "session" });
   deepEqual((await watch.next()).value, { event: "resync" });
@@ -49,34 +50,31 @@ Deno.test("Client.watch yields its events in order", async () => {
 });
 
 Deno.test("Client.watch is cancelled by leaving its loop, by its signal, or by its disposal", async () => {
-  const ways: readonly ((
-    watch: ReturnType<Awaited<ReturnType<typeof openClient>>["client"]["watch"]>,
-    abort: () => void,
-  ) => unknown)[] = [
+  const stopMethods: readonly ((watch: Watch, abort: () => void) => unknown)[] = [
     async (watch) => {
       for await (const _event of watch) break;
     },
     (_watch, abort) => abort(),
     (watch) => watch[Symbol.asyncDispose](),
   ];
-  for (const way of ways) {
+  for (const stop of stopMethods) {
     const { client, server } = await openClient();
     const controller = new AbortController();
     const watch = client.watch("", { signal: controller.signal });
     const { id } = server.take("watch");
-    server.say({ id, ok: true });
-    say(server, id, 1, "a");
+    server.deliver({ id, ok: true });
+    pushGranted(server, id, 1, "a");
     await settle();
-    const left = way(watch, () => controller.abort());
+    const stopping = stop(watch, () => controller.abort());
     await settle();
     const cancel = server.take("cancel");
     equal(cancel.request, id);
-    server.say({ id: cancel.id, ok: true, request: id, was: "watching" });
-    await left;
-    say(server, id, 2, "b");
+    server.deliver({ id: cancel.id, ok: true, request: id, was: "watching" });
+    await stopping;
+    pushGranted(server, id, 2, "b");
     deepEqual(await watch.next(), { value: undefined, done: true });
     await watch.return();
-    deepEqual(server.received, [], "it is cancelled once");
+    deepEqual(server.received, [], "the client cancels the watch only once");
   }
 });
 
@@ -84,13 +82,13 @@ Deno.test("Client.watch closed before the response is cancelled afterwards", asy
   const { client, server } = await openClient();
   const watch = client.watch("");
   const { id } = server.take("watch");
-  const left = watch.return();
+  const stopping = watch.return();
   deepEqual(await watch.next(), { value: undefined, done: true });
   deepEqual(server.received, []);
-  server.say({ id, ok: true });
+  server.deliver({ id, ok: true });
   await settle();
-  server.say({ id: server.take("cancel").id, ok: true, request: id, was: "watching" });
-  await left;
+  server.deliver({ id: server.take("cancel").id, ok: true, request: id, was: "watching" });
+  await stopping;
 });
 
 Deno.test("Client.watch and Client.leader close immediately while disconnected and cancel later", async () => {
@@ -100,23 +98,25 @@ Deno.test("Client.watch and Client.leader close immediately while disconnected a
   const { signal } = controller;
   const [begun, silent] = [client.watch("a/"), client.watch("b/")];
   const leader = client.leader("c", { signal });
-  const asking = leader.next();
+  const pendingLeader = leader.next();
   const [first, second, third] = [server.take("watch"), server.take("watch"), server.take("watch")];
-  server.say({ id: first.id, ok: true });
-  server.say({ id: third.id, ok: true });
+  server.deliver({ id: first.id, ok: true });
+  server.deliver({ id: third.id, ok: true });
   await settle();
   const who = server.take("who");
   const late = client.leader("d", { signal }).next();
   const fourth = server.take("watch");
-  server.cut();
+  server.disconnect();
   controller.abort();
-  for (const end of [begun.return(), silent.return(), asking, late]) equal(await stateOf(end), "fulfilled");
+  for (const end of [begun.return(), silent.return(), pendingLeader, late]) {
+    equal(await stateOf(end), "fulfilled");
+  }
   await resumeWith(opened);
   const again = opened.network.server;
   for (const { id, op } of [second, who, fourth]) equal(again.take(op).id, id);
   for (const { id } of [third, first]) equal(again.take("cancel").request, id);
   for (const { id } of [second, fourth]) {
-    again.say({ id, ok: true });
+    again.deliver({ id, ok: true });
     await settle();
     equal(again.take("cancel").request, id);
   }
@@ -127,14 +127,14 @@ Deno.test("Client.watch and Client.leader close immediately while disconnected a
 Deno.test("Client.leader pauses during a store outage and then continues", async () => {
   const { client, server } = await openClient();
   const next = client.leader("c").next();
-  server.say({ id: server.take("watch").id, ok: true });
+  server.deliver({ id: server.take("watch").id, ok: true });
   await settle();
   server.refuse(server.take("who").id, "STORE_UNAVAILABLE");
-  const { id } = await eventually("it looks again", () => {
+  const { id } = await eventually("the client queries the leader again", () => {
     return server.received.length > 0 ? server.take("who") : undefined;
   });
   const none = { name: "c", held: [], waiting: [], heldCount: 0, waitingCount: 0, external: null };
-  server.say({ id, ok: true, ...none });
+  server.deliver({ id, ok: true, ...none });
   deepEqual(await next, { value: null, done: false });
   await client.close();
 });
@@ -151,31 +151,31 @@ Deno.test("Client.watch delivers buffered events before an error", async () => {
     refused.client.watch("a\tb").next(),
     (error) => error instanceof LockError && error.code === "BAD_REQUEST",
   );
-  const cut = await openClient();
-  const watch = cut.client.watch("");
-  const { id } = cut.server.take("watch");
-  cut.server.say({ id, ok: true });
-  say(cut.server, id, 1, "a");
+  const disconnected = await openClient();
+  const watch = disconnected.client.watch("");
+  const { id } = disconnected.server.take("watch");
+  disconnected.server.deliver({ id, ok: true });
+  pushGranted(disconnected.server, id, 1, "a");
   await settle();
-  cut.server.cut();
+  disconnected.server.disconnect();
   equal(((await watch.next()).value as NameEvent).name, "a");
   await rejects(watch.next(), ConnectionError);
-  await rejects(cut.client.watch("").ready, ConnectionError);
+  await rejects(disconnected.client.watch("").ready, ConnectionError);
 });
 
 Deno.test("Client.watch bounds its buffer and reports overflow with a resync", async () => {
   const { client, server } = await openClient();
   const watch = client.watch("");
   const { id } = server.take("watch");
-  server.say({ id, ok: true });
-  for (let seq = 1; seq <= WATCH_EVENTS_MAX + 100; seq++) say(server, id, seq, `n${seq}`);
+  server.deliver({ id, ok: true });
+  for (let seq = 1; seq <= WATCH_EVENTS_MAX + 100; seq++) pushGranted(server, id, seq, `n${seq}`);
   const names: string[] = [];
   for (let count = 0; count < WATCH_EVENTS_MAX; count++) {
     names.push(((await watch.next()).value as NameEvent).name);
   }
   deepEqual([names[0], names.at(-1)], ["n1", `n${WATCH_EVENTS_MAX}`]);
   deepEqual((await watch.next()).value, { event: "resync" });
-  say(server, id, 20_000, "again");
+  pushGranted(server, id, 20_000, "again");
   equal(((await watch.next()).value as NameEvent).name, "again");
 });
 
@@ -193,7 +193,7 @@ Deno.test("Client.explain returns the names from the server", async () => {
     waitingCount: 1,
     external: null,
   }] as const;
-  server.say({ id: request.id, ok: true, names });
+  server.deliver({ id: request.id, ok: true, names });
   deepEqual(await explaining, names);
 });
 
@@ -202,23 +202,24 @@ function connected(session: string): StatusEvent {
 }
 
 Deno.test("StatusStream keeps the newest events for a consumer that is slow", async () => {
-  const board = new StatusEmitter();
-  const stream = board.open();
-  for (let count = 0; count < STATUS_EVENTS_MAX + 10; count++) board.emit(connected(`s${count}`));
+  const emitter = new StatusEmitter();
+  const stream = emitter.open();
+  for (let count = 0; count < STATUS_EVENTS_MAX + 10; count++) emitter.emit(connected(`s${count}`));
   const { value } = await stream.next();
   equal(value?.type === "connected" && value.session, "s10");
 });
 
 Deno.test("StatusStream ends when the consumer stops or the client closes", async () => {
-  const board = new StatusEmitter();
-  const [left, stays] = [board.open(), board.open()];
-  for await (const _event of (board.emit(connected("s1")), left)) break;
-  board.emit({ type: "closed", error: null });
-  deepEqual(await left.next(), { value: undefined, done: true });
+  const emitter = new StatusEmitter();
+  const [abandoned, active] = [emitter.open(), emitter.open()];
+  emitter.emit(connected("s1"));
+  for await (const _event of abandoned) break;
+  emitter.emit({ type: "closed", error: null });
+  deepEqual(await abandoned.next(), { value: undefined, done: true });
   const types: string[] = [];
-  for await (const { type } of stays) types.push(type);
+  for await (const { type } of active) types.push(type);
   deepEqual(types, ["connected", "closed"]);
-  deepEqual((await board.open().next()).value, { type: "closed", error: null });
+  deepEqual((await emitter.open().next()).value, { type: "closed", error: null });
 });
 
 Deno.test("Client.status reports a failed release on disposal", async () => {
@@ -238,7 +239,7 @@ Deno.test("Client.status reports a failed release on disposal", async () => {
 Deno.test("Client.status omits secrets from server addresses", async () => {
   const opened = await openClient({ reconnect: true }, ["wss://locks.example/v1/ws?key=hush"]);
   const status = opened.client.status();
-  opened.server.cut();
+  opened.server.disconnect();
   const { value } = await status.next();
   equal(value?.type === "disconnected" && value.server, "wss://locks.example/v1/ws");
   await settle();

@@ -7,50 +7,50 @@ import { WebLocks } from "../../../client/web_locks.ts";
 import { openClient, settle, stateOf } from "./scripted_server.ts";
 
 /** Creates WebLocks on a fake client that grants immediately and records releases. */
-function scripted(signal: AbortSignal): { readonly locks: WebLocks; readonly happened: string[] } {
-  const happened: string[] = [];
+function scripted(signal: AbortSignal): { readonly locks: WebLocks; readonly events: string[] } {
+  const events: string[] = [];
   const release = () => {
-    happened.push("released");
+    events.push("released");
     return Promise.resolve();
   };
   const lock = { name: "a", token: 1, signal, release, [Symbol.asyncDispose]: release } as unknown as Lock;
   const client = { acquire: () => Promise.resolve(lock) } as unknown as Client;
-  return { locks: new WebLocks(client), happened };
+  return { locks: new WebLocks(client), events };
 }
 
 Deno.test("WebLocks.request releases the lock if aborted before the callback", async () => {
-  const { locks, happened } = scripted(new AbortController().signal);
+  const { locks, events } = scripted(new AbortController().signal);
   const controller = new AbortController();
-  const request = locks.request("a", { signal: controller.signal }, () => happened.push("called"));
+  const request = locks.request("a", { signal: controller.signal }, () => events.push("called"));
   controller.abort("my reason");
   await rejects(request, (reason) => reason === "my reason");
-  deepEqual(happened, ["released"]);
+  deepEqual(events, ["released"]);
 });
 
 Deno.test("WebLocks.request skips the callback if the lock is already lost", async () => {
   const lost = new LockLostError({ name: "a", token: 1 }, "broken");
-  const { locks, happened } = scripted(AbortSignal.abort(lost));
-  const request = locks.request("a", () => happened.push("called"));
+  const { locks, events } = scripted(AbortSignal.abort(lost));
+  const request = locks.request("a", () => events.push("called"));
   await rejects(request, (error: DOMException) => error.name === "AbortError" && error.cause === lost);
-  deepEqual(happened, ["released"]);
+  deepEqual(events, ["released"]);
 });
 
 Deno.test("WebLocks.request lets the callback finish after a loss and ignores its outcome", async () => {
   const loss = new AbortController();
-  const { locks, happened } = scripted(loss.signal);
+  const { locks, events } = scripted(loss.signal);
   const end = Promise.withResolvers<void>();
   const request = locks.request("a", async () => {
     await end.promise;
-    happened.push("ends");
+    events.push("ends");
     throw new Error("too late");
   });
   await Promise.resolve();
   loss.abort(new LockLostError({ name: "a", token: 1 }, "expired"));
   await rejects(request, { name: "AbortError" });
-  deepEqual(happened, []);
+  deepEqual(events, []);
   end.resolve();
-  for (let turns = 0; turns < 10; turns++) await Promise.resolve();
-  equal(happened.join(), "ends,released");
+  for (let microtasks = 0; microtasks < 10; microtasks++) await Promise.resolve();
+  equal(events.join(), "ends,released");
 });
 
 for (const unanswered of ["acquire", "who", "break"]) {
@@ -61,23 +61,23 @@ for (const unanswered of ["acquire", "who", "break"]) {
     const held = [7, 8].map((
       token,
     ) => ({ session: "s2", request: token, mode: "PR", since: 1, token } as const));
-    let answer = () => server.grant(server.take("acquire"));
+    let respond = () => server.grant(server.take("acquire"));
     if (unanswered !== "acquire") {
-      answer();
+      respond();
       await settle();
       server.take("convert");
       const report = { name: "a", held, waiting: [], heldCount: 2, waitingCount: 0, external: null };
-      answer = () => server.say({ id: server.take("who").id, ok: true, ...report });
+      respond = () => server.deliver({ id: server.take("who").id, ok: true, ...report });
     }
     if (unanswered === "break") {
-      answer();
+      respond();
       await settle();
-      answer = () => server.refuse(server.take("break").id, "STALE_TOKEN");
+      respond = () => server.refuse(server.take("break").id, "STALE_TOKEN");
     }
     await clock.advance(3_000);
     equal(await stateOf(stealing), "rejected");
     await outcome;
-    answer();
+    respond();
     await settle();
     const sent = server.received.map(({ op }) => op);
     deepEqual(sent, unanswered === "acquire" ? ["cancel"] : ["cancel", "release"]);
@@ -88,7 +88,7 @@ Deno.test("[P-86] Requests deferred by a steal are sent afterwards, unless abort
   const { client, server, clock } = await openClient();
   const locks = new WebLocks(client, { stealMs: 0 });
   const steal = () => rejects(locks.request("a", { steal: true }, () => {}), { code: "UNREACHABLE" });
-  const thieves = [steal(), steal()];
+  const steals = [steal(), steal()];
   const controller = new AbortController();
   const aborted = locks.request("a", { signal: controller.signal }, () => {});
   const last = rejects(locks.request("a", { mode: "shared" }, () => {}), { code: "DENIED" });
@@ -101,5 +101,5 @@ Deno.test("[P-86] Requests deferred by a steal are sent afterwards, unless abort
   const { id, mode } = server.take("acquire");
   deepEqual([mode, server.received], ["PR", []]);
   server.refuse(id, "DENIED");
-  await Promise.all([...thieves, last]);
+  await Promise.all([...steals, last]);
 });

@@ -18,14 +18,14 @@ import { grantedLock, ScriptedNetwork, settle } from "./scripted_server.ts";
 import { slowTest } from "../../support/short_run.ts";
 
 /** A client and its worker. A stalled client receives no worker messages. */
-class Stage {
+class Fixture {
   readonly network = new ScriptedNetwork();
   readonly clock = new ManualClientClock();
   readonly workerClock = new ManualClientClock();
   readonly connections: WorkerConnections;
-  readonly #late: WorkerReport[] = [];
+  readonly #undelivered: WorkerReport[] = [];
   #toClient!: (report: WorkerReport) => void;
-  #toWorker!: (order: WorkerCommand) => void;
+  #toWorker!: (command: WorkerCommand) => void;
   isStalled = false;
   /** The `validFor` value in ping responses. */
   validFor: number | undefined;
@@ -34,13 +34,13 @@ class Stage {
     // The worker's clock has a different origin from the client's.
     this.workerClock.stall(1_000_000);
     this.connections = new WorkerConnections({
-      post: (order) => queueMicrotask(() => this.#toWorker(structuredClone(order))),
+      post: (command) => queueMicrotask(() => this.#toWorker(structuredClone(command))),
       listen: (onMessage) => this.#toClient = onMessage,
     }, this.clock);
     new RenewalWorker({
       port: {
         post: (report) =>
-          this.isStalled ? this.#late.push(report) : queueMicrotask(() => this.#toClient(report)),
+          this.isStalled ? this.#undelivered.push(report) : queueMicrotask(() => this.#toClient(report)),
         listen: (onMessage) => this.#toWorker = onMessage,
       },
       dialWith: () => this.network.dial,
@@ -48,7 +48,7 @@ class Stage {
     });
   }
 
-  async connect(options: ConnectOptions = {}, welcome: Partial<HelloResponse> = {}): Promise<Client> {
+  async connect(options: ConnectOptions = {}, hello: Partial<HelloResponse> = {}): Promise<Client> {
     const dial = (address: URL, signal: AbortSignal) =>
       Promise.resolve(this.connections.opener(address, signal));
     const opening = connectWith("distrilock://one", { reconnect: false, ...options }, {
@@ -56,180 +56,184 @@ class Stage {
       clock: this.clock,
     });
     await settle();
-    this.network.server.welcome(welcome);
+    this.network.server.acceptHello(hello);
     return await opening;
   }
 
   /** Advances both clocks while the server responds to all renewals. */
-  async fly(ms: number): Promise<void> {
+  async advance(ms: number): Promise<void> {
     for (let elapsed = 0; elapsed < ms; elapsed += 100) {
       await this.workerClock.advance(100);
       if (this.isStalled) this.clock.stall(100);
       else await this.clock.advance(100);
-      this.answer();
+      this.respondToAll();
       await settle();
     }
   }
 
-  answer(): void {
+  respondToAll(): void {
     const { server } = this.network;
     for (const request of server.received.splice(0)) {
       const { id } = request;
-      if (request.op === "renew") server.say({ id, ok: true, lock: request.lock });
-      else server.say({ id, ok: true, ...(this.validFor === undefined ? {} : { validFor: this.validFor }) });
+      if (request.op === "renew") server.deliver({ id, ok: true, lock: request.lock });
+      else {server.deliver({
+          id,
+          ok: true,
+          ...(this.validFor === undefined ? {} : { validFor: this.validFor }),
+        });}
     }
   }
 
   /** The client handles one message, and is stalled again. */
-  hearOne(): void {
-    this.#toClient(this.#late.shift()!);
+  deliverOne(): void {
+    this.#toClient(this.#undelivered.shift()!);
   }
 
   /** Ends the client's stall. */
   wake(): void {
     this.isStalled = false;
-    for (const report of this.#late.splice(0)) this.#toClient(report);
+    for (const report of this.#undelivered.splice(0)) this.#toClient(report);
   }
 }
 
 Deno.test("The worker keeps a lock and session alive while the client stalls", async () => {
-  const stage = new Stage();
-  const client = await stage.connect({ grace: 2_000 });
-  const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 1_000 });
-  stage.isStalled = true;
-  await stage.fly(5_000);
+  const fixture = new Fixture();
+  const client = await fixture.connect({ grace: 2_000 });
+  const lock = await grantedLock({ client, network: fixture.network }, "a", { ttl: 1_000 });
+  fixture.isStalled = true;
+  await fixture.advance(5_000);
   // Confirmations are visible synchronously, before any message is delivered.
   ok(lock.held);
   ok(lock.remaining() > 500, `${lock.remaining()}`);
-  stage.wake();
-  await stage.fly(3_000);
+  fixture.wake();
+  await fixture.advance(3_000);
   ok(lock.held);
   equal(lock.signal.aborted, false);
   const closing = client.close();
   await settle();
   await closing;
-  equal(stage.workerClock.alarms, 0);
+  equal(fixture.workerClock.timers, 0);
 });
 
 Deno.test("A client whose timers run ahead of its worker's messages keeps its connection", async () => {
-  const stage = new Stage();
-  const client = await stage.connect({ grace: 2_000 });
-  const lock = await grantedLock({ client, network: stage.network }, "a");
-  stage.isStalled = true;
-  for (let turn = 0; turn < 50; turn++) {
-    await stage.fly(100);
-    await stage.clock.advance(0);
+  const fixture = new Fixture();
+  const client = await fixture.connect({ grace: 2_000 });
+  const lock = await grantedLock({ client, network: fixture.network }, "a");
+  fixture.isStalled = true;
+  for (let step = 0; step < 50; step++) {
+    await fixture.advance(100);
+    await fixture.clock.advance(0);
   }
   ok(lock.held);
 });
 
 for (const [ttl, next] of [[1_000, 1_000], [1_000, 2_000], [40_000, 1_000]] as const) {
   Deno.test(`A client that stalls during a TTL change keeps its lock: ${ttl} to ${next}`, async () => {
-    const stage = new Stage();
-    const client = await stage.connect();
-    const lock = await grantedLock({ client, network: stage.network }, "a", { ttl });
+    const fixture = new Fixture();
+    const client = await fixture.connect();
+    const lock = await grantedLock({ client, network: fixture.network }, "a", { ttl });
     const renewed = lock.renew(next);
-    stage.isStalled = true;
-    await stage.fly(5_000);
+    fixture.isStalled = true;
+    await fixture.advance(5_000);
     ok(lock.held && lock.remaining() < next, `${lock.remaining()}`);
-    stage.wake();
+    fixture.wake();
     await renewed;
     ok(lock.remaining() > next / 2 && lock.remaining() < next, `${lock.remaining()}`);
   });
 }
 
 Deno.test("The worker renews a lock granted to a stalled client, even after a resume", async () => {
-  const stage = new Stage();
-  const client = await stage.connect({ grace: 10_000, reconnect: true });
+  const fixture = new Fixture();
+  const client = await fixture.connect({ grace: 10_000, reconnect: true });
   const acquiring = client.acquire("a", { ttl: 1_000 });
   await settle();
-  const request = stage.network.server.take("acquire");
-  stage.network.server.cut();
+  const request = fixture.network.server.take("acquire");
+  fixture.network.server.disconnect();
   await settle();
-  while (stage.network.dialled.length === 1) await stage.clock.advance(100);
+  while (fixture.network.dialled.length === 1) await fixture.clock.advance(100);
   await settle();
-  const { server } = stage.network;
-  server.welcome({ resumed: true, grace: 10_000, locks: [], waiting: [request.id], lost: [] });
+  const { server } = fixture.network;
+  server.acceptHello({ resumed: true, grace: 10_000, locks: [], waiting: [request.id], lost: [] });
   await settle();
-  stage.isStalled = true;
+  fixture.isStalled = true;
   server.grant(request);
-  await stage.workerClock.advance(250);
+  await fixture.workerClock.advance(250);
   equal(server.take("renew").lock, request.id);
-  stage.wake();
+  fixture.wake();
   ok((await acquiring).held);
 });
 
 for (const renew of [true, false]) {
   Deno.test(`A lock that is granted to a stalled client is kept until it reads the grant (renew: ${renew})`, async () => {
-    const stage = new Stage();
-    const client = await stage.connect();
+    const fixture = new Fixture();
+    const client = await fixture.connect();
     const acquiring = client.acquire("a", { ttl: 1_000, renew });
     await settle();
-    const { server } = stage.network;
-    stage.isStalled = true;
+    const { server } = fixture.network;
+    fixture.isStalled = true;
     server.grant(server.take("acquire"));
     for (let round = 1; round <= 5; round++) {
-      await stage.workerClock.advance(250);
-      stage.clock.stall(250);
-      server.say({ id: server.take("renew").id, ok: true, lock: 2 });
+      await fixture.workerClock.advance(250);
+      fixture.clock.stall(250);
+      server.deliver({ id: server.take("renew").id, ok: true, lock: 2 });
     }
-    stage.wake();
+    fixture.wake();
     await settle();
-    stage.answer();
+    fixture.respondToAll();
     ok((await acquiring).held);
-    await stage.workerClock.advance(250);
+    await fixture.workerClock.advance(250);
     await settle();
     equal(server.received.length, renew ? 1 : 0);
   });
 }
 
 Deno.test("[P-18] The worker extends validity for a stalled client only as far as the server allows", async () => {
-  const stage = new Stage();
-  stage.validFor = 1_000;
-  const client = await stage.connect({}, { validFor: 1_000 });
-  const lock = await grantedLock({ client, network: stage.network }, "a");
-  stage.isStalled = true;
-  await stage.fly(5_000);
+  const fixture = new Fixture();
+  fixture.validFor = 1_000;
+  const client = await fixture.connect({}, { validFor: 1_000 });
+  const lock = await grantedLock({ client, network: fixture.network }, "a");
+  fixture.isStalled = true;
+  await fixture.advance(5_000);
   ok(lock.held);
   ok(lock.remaining() > 500, `${lock.remaining()}`);
   // The store is unavailable, so `validFor` shrinks with each ping.
-  for (stage.validFor = 900; stage.validFor > 0; stage.validFor -= 100) await stage.fly(100);
-  await stage.fly(100);
+  for (fixture.validFor = 900; fixture.validFor > 0; fixture.validFor -= 100) await fixture.advance(100);
+  await fixture.advance(100);
   equal(lock.held, false);
   ok(lock.signal.aborted);
 });
 
-for (const [what, welcome] of [["grace", { grace: 1_000 }], ["guarantee", { validFor: 1_000 }]] as const) {
+for (const [what, hello] of [["grace", { grace: 1_000 }], ["guarantee", { validFor: 1_000 }]] as const) {
   Deno.test(`[P-18] [I-12] The worker does not extend the ${what} while a loss is unacknowledged`, async () => {
-    const stage = new Stage();
-    stage.validFor = "validFor" in welcome ? welcome.validFor : undefined;
-    const client = await stage.connect("grace" in welcome ? welcome : {}, welcome);
-    const opened = { client, network: stage.network };
-    const [heard, lost] = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
+    const fixture = new Fixture();
+    fixture.validFor = "validFor" in hello ? hello.validFor : undefined;
+    const client = await fixture.connect("grace" in hello ? hello : {}, hello);
+    const opened = { client, network: fixture.network };
+    const [broken, lost] = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
     const short = await grantedLock(opened, "c", { maxHold: 500 });
-    stage.isStalled = true;
-    stage.network.server.lose(heard, "broken");
-    stage.hearOne();
-    await stage.fly(500);
-    stage.network.server.lose(short, "max-hold");
-    await stage.fly(3_000);
-    ok(lost.held, "a loss that it knows of ends no other lock");
-    stage.network.server.lose(lost, "store");
-    await stage.fly(1_000);
+    fixture.isStalled = true;
+    fixture.network.server.lose(broken, "broken");
+    fixture.deliverOne();
+    await fixture.advance(500);
+    fixture.network.server.lose(short, "max-hold");
+    await fixture.advance(3_000);
+    ok(lost.held, "acknowledged losses and expiries do not affect other locks");
+    fixture.network.server.lose(lost, "store");
+    await fixture.advance(1_000);
     equal(lost.held, false);
   });
 }
 
 Deno.test("A lock that the worker could not renew is lost, however busy the client was", async () => {
-  const stage = new Stage();
-  const client = await stage.connect();
-  const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 1_000 });
-  stage.isStalled = true;
+  const fixture = new Fixture();
+  const client = await fixture.connect();
+  const lock = await grantedLock({ client, network: fixture.network }, "a", { ttl: 1_000 });
+  fixture.isStalled = true;
   for (let elapsed = 0; elapsed < 2_000; elapsed += 100) {
-    await stage.workerClock.advance(100);
-    stage.clock.stall(100);
-    for (const { id } of stage.network.server.received.splice(0)) {
-      stage.network.server.refuse(id, "STORE_UNAVAILABLE");
+    await fixture.workerClock.advance(100);
+    fixture.clock.stall(100);
+    for (const { id } of fixture.network.server.received.splice(0)) {
+      fixture.network.server.refuse(id, "STORE_UNAVAILABLE");
     }
   }
   equal(lock.held, false);
@@ -237,108 +241,108 @@ Deno.test("A lock that the worker could not renew is lost, however busy the clie
 });
 
 Deno.test("A worker's confirmation counts from when its renewal was sent, by the client's clock", async () => {
-  const stage = new Stage();
-  const client = await stage.connect();
-  const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 1_000 });
+  const fixture = new Fixture();
+  const client = await fixture.connect();
+  const lock = await grantedLock({ client, network: fixture.network }, "a", { ttl: 1_000 });
   await settle();
-  stage.isStalled = true;
-  stage.clock.stall(700);
-  await stage.workerClock.advance(700);
-  stage.answer();
+  fixture.isStalled = true;
+  fixture.clock.stall(700);
+  await fixture.workerClock.advance(700);
+  fixture.respondToAll();
   // Renewed at 250 ms: the 1,000 ms TTL, minus the 50 ms margin, minus 450 ms elapsed.
   equal(lock.remaining(), 500);
 });
 
 Deno.test("Worker confirmations count in full after the client detects a suspend", async () => {
-  const stage = new Stage();
-  const client = await stage.connect();
-  const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 10_000 });
+  const fixture = new Fixture();
+  const client = await fixture.connect();
+  const lock = await grantedLock({ client, network: fixture.network }, "a", { ttl: 10_000 });
   await settle();
-  stage.clock.stall(5_000);
-  await stage.fly(100);
-  stage.isStalled = true;
-  await stage.fly(20_000);
+  fixture.clock.stall(5_000);
+  await fixture.advance(100);
+  fixture.isStalled = true;
+  await fixture.advance(20_000);
   ok(lock.remaining() > 7_000, `${lock.remaining()}`);
 });
 
 Deno.test("[I-12] A worker renewal that spans a suspend counts from before the suspend", async () => {
-  const stage = new Stage();
-  const client = await stage.connect();
-  const lock = await grantedLock({ client, network: stage.network }, "a", { ttl: 10_000 });
+  const fixture = new Fixture();
+  const client = await fixture.connect();
+  const lock = await grantedLock({ client, network: fixture.network }, "a", { ttl: 10_000 });
   await settle();
-  await stage.workerClock.advance(2_500);
-  const { server } = stage.network;
+  await fixture.workerClock.advance(2_500);
+  const { server } = fixture.network;
   const { id } = server.take("renew");
-  stage.clock.stall(20_000);
+  fixture.clock.stall(20_000);
   client.who("b").catch(() => {});
   await settle();
-  server.say({ id, ok: true, lock: lock.id });
+  server.deliver({ id, ok: true, lock: lock.id });
   equal(lock.held, false);
 });
 
 slowTest(
-  "Releasing a lock stops its renewals and frees its shared-memory slot",
+  "Releasing a lock stops its renewals and frees its shared-memory cell",
   async () => {
-    const stage = new Stage();
-    const client = await stage.connect();
+    const fixture = new Fixture();
+    const client = await fixture.connect();
     for (let round = 0; round < 5_000; round++) {
-      const lock = await grantedLock({ client, network: stage.network }, `a${round}`, { ttl: 1_000 });
+      const lock = await grantedLock({ client, network: fixture.network }, `a${round}`, { ttl: 1_000 });
       const releasing = lock.release();
       await settle();
-      const { id } = stage.network.server.take("release");
-      stage.network.server.say({ id, ok: true, lock: lock.id });
+      const { id } = fixture.network.server.take("release");
+      fixture.network.server.deliver({ id, ok: true, lock: lock.id });
       await releasing;
     }
-    const lock = await grantedLock({ client, network: stage.network }, "last", { ttl: 1_000 });
-    stage.isStalled = true;
-    await stage.fly(3_000);
-    ok(lock.held, "it has a place");
+    const lock = await grantedLock({ client, network: fixture.network }, "last", { ttl: 1_000 });
+    fixture.isStalled = true;
+    await fixture.advance(3_000);
+    ok(lock.held, "the last lock still gets a shared-memory cell");
   },
 );
 
 Deno.test("Worker connection errors keep their code", async () => {
-  const stage = new Stage();
+  const fixture = new Fixture();
   const refused = Object.assign(new Error("connect ECONNREFUSED"), { code: "ECONNREFUSED" });
-  stage.network.faults.set("one", refused);
+  fixture.network.faults.set("one", refused);
   const dial = (address: URL, signal: AbortSignal) =>
-    Promise.resolve(stage.connections.opener(address, signal));
+    Promise.resolve(fixture.connections.opener(address, signal));
   const opening = connectWith("distrilock://one", { connectTimeoutMs: 1_000 }, {
     dial,
-    clock: stage.clock,
+    clock: fixture.clock,
   });
   const outcome = rejects(opening, /ECONNREFUSED/);
   await settle();
-  await stage.clock.advance(1_000);
+  await fixture.clock.advance(1_000);
   await outcome;
-  stage.network.faults.clear();
-  const client = await stage.connect();
-  stage.network.server.cut(new Error("cable"));
+  fixture.network.faults.clear();
+  const client = await fixture.connect();
+  fixture.network.server.disconnect(new Error("cable"));
   equal((await client.closed)?.message.includes("cable"), true);
 });
 
 Deno.test("WorkerConnections.fail closes open and opening connections", async () => {
-  const stage = new Stage();
-  const client = await stage.connect();
+  const fixture = new Fixture();
+  const client = await fixture.connect();
   const { signal } = new AbortController();
-  const opening = stage.connections.opener(new URL("distrilock://one"), signal)({
+  const opening = fixture.connections.opener(new URL("distrilock://one"), signal)({
     onMessage() {},
     onClose() {},
   });
   const outcome = rejects(opening, /no such module/);
-  stage.connections.fail(new Error("no such module"));
+  fixture.connections.fail(new Error("no such module"));
   await outcome;
   ok((await client.closed)?.message.includes("no such module"));
 });
 
 Deno.test("Client closes with the cause if its worker fails", async () => {
-  const stage = new Stage();
-  const client = await stage.connect({ reconnect: true });
-  stage.connections.fail(new LockError({ code: "UNSUPPORTED", message: "out of memory" }));
-  await stage.clock.advance(1_000);
+  const fixture = new Fixture();
+  const client = await fixture.connect({ reconnect: true });
+  fixture.connections.fail(new LockError({ code: "UNSUPPORTED", message: "out of memory" }));
+  await fixture.clock.advance(1_000);
   const error = await client.closed;
   equal(error?.code, "UNSUPPORTED");
   ok(error?.message.includes("out of memory"));
-  equal(stage.clock.alarms, 0);
+  equal(fixture.clock.timers, 0);
 });
 
 Deno.test("connect times out on an unresponsive worker", async () => {
@@ -353,16 +357,16 @@ Deno.test("connect times out on an unresponsive worker", async () => {
 });
 
 Deno.test("The worker stops renewing a lock that expired on the client", async () => {
-  const stage = new Stage();
-  const client = await stage.connect();
-  const { network } = stage;
+  const fixture = new Fixture();
+  const client = await fixture.connect();
+  const { network } = fixture;
   const lock = await grantedLock({ client, network }, "a", { ttl: 1_000 });
-  // The worker's clock is stopped, so nothing is renewed and the client's lease expires.
-  await stage.clock.advance(1_000);
+  // The worker's clock is stopped, so nothing is renewed and the lock expires on the client.
+  await fixture.clock.advance(1_000);
   equal(lock.held, false);
   network.server.received.splice(0);
   await settle();
-  await stage.workerClock.advance(10_000);
+  await fixture.workerClock.advance(10_000);
   equal(network.server.received.length, 0);
 });
 
@@ -386,7 +390,7 @@ function setUp() {
   const renewals = new Renewals({
     clock,
     send: (frame) => sent.push(JSON.parse(frame)),
-    confirm: (lease, sentMs) => confirmed.push([lease, sentMs]),
+    confirm: (target, sentMs) => confirmed.push([target, sentMs]),
   });
   return { clock, sent, confirmed, renewals };
 }
@@ -416,16 +420,20 @@ Deno.test("Renewals ignores rejected, duplicate and dropped renewals", async () 
   const { clock, sent, confirmed, renewals } = setUp();
   renewals.keep(7, 4_000);
   await clock.advance(2_000);
-  const answer = (id: number) => `{"id":${id},"ok":true,"lock":7}`;
+  const response = (id: number) => `{"id":${id},"ok":true,"lock":7}`;
   renewals.onFrame(`{"id":${sent[0]!.id},"ok":false,"error":{"code":"NOT_HELD","message":""}}`);
-  renewals.onFrame(answer(sent[1]!.id));
-  renewals.onFrame(answer(sent[1]!.id));
+  renewals.onFrame(response(sent[1]!.id));
+  renewals.onFrame(response(sent[1]!.id));
   deepEqual(confirmed, [[7, 2_000]]);
   await clock.advance(1_000);
   renewals.drop(7);
-  equal(renewals.onFrame(answer(sent[2]!.id)), true, "it is not for the client either");
+  equal(
+    renewals.onFrame(response(sent[2]!.id)),
+    true,
+    "the worker consumes the response to a dropped renewal",
+  );
   await clock.advance(10_000);
-  deepEqual([confirmed.length, sent.length, clock.alarms], [1, 3, 0]);
+  deepEqual([confirmed.length, sent.length, clock.timers], [1, 3, 0]);
 });
 
 Deno.test("[P-17] Renewals replies to server pings and forwards other frames", () => {
@@ -448,7 +456,7 @@ Deno.test("Renewals.end stops all renewals", async () => {
   for (const lock of [1, 2, 3]) renewals.keep(lock, 1_000);
   renewals.end();
   await clock.advance(10_000);
-  deepEqual([sent.length, clock.alarms], [0, 0]);
+  deepEqual([sent.length, clock.timers], [0, 0]);
 });
 
 Deno.test("[P-18] Renewals backdates a confirmation when validFor shrinks", async () => {
@@ -461,7 +469,7 @@ Deno.test("[P-18] Renewals backdates a confirmation when validFor shrinks", asyn
   }
   deepEqual(confirmed, [["validity", 2_000], ["validity", 1_000]]);
   renewals.onFrame(`{"id":${sent[2]!.id},"ok":true}`);
-  deepEqual(confirmed.at(-1), ["validity", -2_000], "nothing was said");
+  deepEqual(confirmed.at(-1), ["validity", -2_000], "a response without validFor guarantees no time");
 });
 
 Deno.test("[P-18] Renewals pings again after a quarter of the latest validFor", async () => {

@@ -33,14 +33,14 @@ Deno.test("ERRNO matches this system's values", () => {
 });
 
 Deno.test("errnoClass assigns each known errno to one class", () => {
-  const seen: string[] = [];
+  const classified: string[] = [];
   for (const [kind, names] of Object.entries(EXPECTED)) {
     for (const name of names) {
       equal(errnoClass(ERRNO[name]), kind, name);
-      seen.push(name);
+      classified.push(name);
     }
   }
-  deepEqual(seen.toSorted(), Object.keys(ERRNO).toSorted());
+  deepEqual(classified.toSorted(), Object.keys(ERRNO).toSorted());
 });
 
 Deno.test("errnoClass treats an unknown errno as an I/O error", () => {

@@ -52,10 +52,10 @@ Deno.test("FaultyFiles forwards, counts and logs every call", () => {
 
 Deno.test("FaultyFiles makes any one call fail, by number and by kind", () => {
   KINDS.forEach((kind, index) => {
-    if (kind === "open") return; // without a descriptor all that follows fails by itself
+    if (kind === "open") return; // Without a descriptor, all later calls would fail too.
     for (const fault of [{ from: index + 1 }, { kind }]) {
       using scratch = new Scratch();
-      Deno.writeTextFileSync(scratch.path("a"), "x"); // so that reading works after writing failed
+      Deno.writeTextFileSync(scratch.path("a"), "x"); // The read must succeed even if the write fails.
       const files = new FaultyFiles(scratch.libc);
       files.fail({ errno: ERRNO.EIO, ...fault });
       deepEqual(everyCall(files, scratch.path("a")), HEALTHY.with(index, -ERRNO.EIO), JSON.stringify(fault));
@@ -69,17 +69,17 @@ Deno.test("FaultyFiles fails once, several times, or until healed", () => {
   using scratch = new Scratch();
   const files = new FaultyFiles(scratch.libc);
   const fd = files.open(scratch.path("a"), "open-or-create");
-  const four = () => [1, 2, 3, 4].map(() => files.links(fd));
+  const callFourTimes = () => [1, 2, 3, 4].map(() => files.links(fd));
   files.fail({ errno: ERRNO.EIO, from: 2 });
-  deepEqual(four(), [1, -ERRNO.EIO, 1, 1]);
+  deepEqual(callFourTimes(), [1, -ERRNO.EIO, 1, 1]);
   files.fail({ errno: ERRNO.EIO, from: 2, times: 2 });
-  deepEqual(four(), [1, -ERRNO.EIO, -ERRNO.EIO, 1]);
+  deepEqual(callFourTimes(), [1, -ERRNO.EIO, -ERRNO.EIO, 1]);
   files.fail({ errno: ERRNO.EIO, kind: "links", times: Infinity });
   equal(files.sync(fd), 0);
-  deepEqual(four(), [-ERRNO.EIO, -ERRNO.EIO, -ERRNO.EIO, -ERRNO.EIO]);
+  deepEqual(callFourTimes(), [-ERRNO.EIO, -ERRNO.EIO, -ERRNO.EIO, -ERRNO.EIO]);
   equal(files.failed, 4);
   files.heal();
-  deepEqual(four(), [1, 1, 1, 1]);
+  deepEqual(callFourTimes(), [1, 1, 1, 1]);
   deepEqual(files.openDescriptors, [fd]);
   equal(files.close(fd), 0);
 });
@@ -109,6 +109,10 @@ Deno.test("FaultyFiles closes even when closing fails", () => {
   equal(files.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END), 0);
   files.fail({ errno: ERRNO.EIO });
   equal(files.close(fd), -ERRNO.EIO);
-  equal(files.tryLock(scratch.open("a"), LOCK_WRITE, 0, LOCK_TO_END), 0, "the lock went with the descriptor");
+  equal(
+    files.tryLock(scratch.open("a"), LOCK_WRITE, 0, LOCK_TO_END),
+    0,
+    "the failed close released the lock",
+  );
   deepEqual(files.openDescriptors, []);
 });

@@ -86,10 +86,10 @@ Deno.test("Libc needs permissions only for the library and the directory", async
     const { code, stdout, stderr } = await runChild(permissions, [directory]);
     equal(stderr, "");
     equal(code, 0);
-    const told = JSON.parse(stdout);
-    equal(told.path, libc.path);
-    deepEqual(told.answers, { locked: 0, refused: -11, wrote: 5, missing: -2 });
-    match(told.bootId, /^[0-9a-f-]{36}\n$/);
+    const report = JSON.parse(stdout);
+    equal(report.path, libc.path);
+    deepEqual(report.results, { locked: 0, refused: -11, wrote: 5, missing: -2 });
+    match(report.bootId, /^[0-9a-f-]{36}\n$/);
     equal(Deno.readTextFileSync(`${directory}/a.lck`), "hello");
   } finally {
     Deno.removeSync(directory, { recursive: true });
@@ -216,7 +216,7 @@ Deno.test("child processes do not inherit descriptors", () => {
   using scratch = new Scratch();
   const fd = scratch.open("a.lck");
   const inherited = execFileSync("ls", ["-l", "/proc/self/fd"], { encoding: "utf8" });
-  match(inherited, / 0 -> /, "the child could look");
+  match(inherited, / 0 -> /, "the child listed its descriptors");
   equal(inherited.includes(scratch.directory), false, inherited);
   const closeOnExec = 0o2000000;
   equal(descriptorFlags(fd) & closeOnExec, closeOnExec);
@@ -236,7 +236,7 @@ Deno.test("read and write support offsets and subarrays", () => {
   const into = new Uint8Array(20).fill(0x2e);
   equal(libc.read(fd, into.subarray(2, 18), 6), 5);
   equal(new TextDecoder().decode(into), "..WORLD.............");
-  equal(libc.read(fd, into.subarray(0, 1), 0), 1, "no more than there is room for");
+  equal(libc.read(fd, into.subarray(0, 1), 0), 1, "the read is limited to the buffer's length");
   equal(new TextDecoder().decode(into), "h.WORLD.............");
   equal(libc.read(fd, into, 11), 0, "at the end");
   equal(libc.read(fd, into, 2 ** 40), 0, "past the end");
@@ -255,7 +255,7 @@ Deno.test("read, write and status support offsets beyond 2^32", () => {
   equal(libc.read(fd, into, far), 3);
   deepEqual(into, text("far"));
   equal(libc.read(fd, into, 5), 3);
-  deepEqual(into, new Uint8Array(3), "the lower half of the offset alone is elsewhere");
+  deepEqual(into, new Uint8Array(3), "the offset was not truncated to 32 bits");
   const status = emptyStatus();
   equal(libc.status(fd, status), 0);
   equal(status.size, far + 3);
@@ -385,7 +385,7 @@ Deno.test("Libc.fileSystem agrees with stat on type, free space and flags", () =
   for (const path of [scratch.directory, "/proc", "/dev/shm"]) {
     const { success, stdout } = new Deno.Command("stat", { args: ["-f", "-c", "%t %S %b %c", path] })
       .outputSync();
-    if (!success) continue;
+    ok(success, `stat failed for ${path}`);
     const [type = "", blockBytes = "", blocks = "", inodes = ""] = new TextDecoder().decode(stdout).trim()
       .split(" ");
     const fd = scratch.libc.openForReading(path);
@@ -394,7 +394,7 @@ Deno.test("Libc.fileSystem agrees with stat on type, free space and flags", () =
     equal(scratch.libc.close(fd), 0);
     ok(typeof statfs === "object");
     equal(statfs.type, parseInt(type, 16), path);
-    ok(statfs.freeBytes <= Number(blockBytes) * Number(blocks), "no more is free than there is");
+    ok(statfs.freeBytes <= Number(blockBytes) * Number(blocks), "free space is at most the total");
     equal(statfs.freeBytes % Number(blockBytes), 0);
     if (inodes === "0") equal(statfs.freeInodes, Infinity);
     else ok(statfs.freeInodes <= Number(inodes));
@@ -579,12 +579,11 @@ Deno.test("platform has the open flags for Linux x86_64 and aarch64", () => {
 });
 
 Deno.test("platform rejects other systems with a clear error", () => {
-  for (
-    const [os, arch] of [["darwin", "aarch64"], ["windows", "x86_64"], ["linux", "riscv64"], [
-      "freebsd",
-      "x86_64",
-    ]] as const
-  ) {
+  const unsupported = [["darwin", "aarch64"], ["windows", "x86_64"], ["linux", "riscv64"], [
+    "freebsd",
+    "x86_64",
+  ]] as const;
+  for (const [os, arch] of unsupported) {
     throws(() => platform(os, arch), (error) => {
       ok(error instanceof UnsupportedPlatformError);
       deepEqual(error.found, { os, arch });
@@ -610,10 +609,7 @@ Deno.test("libcCandidates lists unique absolute paths for glibc and musl", () =>
 // A small C shim in front of the real library simulates rare conditions: EINTR, and a file system that does
 // not report link counts.
 
-const COMPILER = spawnSync("cc", ["--version"]).status === 0 ? "cc" : undefined;
-if (COMPILER === undefined) {
-  console.log("skipped: calls that are interrupted, because there is no C compiler");
-}
+const HAS_COMPILER = spawnSync("cc", ["--version"]).status === 0;
 
 /** Every call is interrupted twice before it goes through. */
 const INTERRUPTING = `
@@ -633,7 +629,7 @@ int statx(int fd, const char *path, int flags, unsigned mask, unsigned *out) { m
 
 Deno.test({
   name: "Libc retries every call but close on EINTR, and rejects an incomplete statx result",
-  ignore: COMPILER === undefined,
+  ignore: !HAS_COMPILER,
   fn: () => {
     const directory = Deno.makeTempDirSync({ prefix: "distrilock-ffi-" });
     try {

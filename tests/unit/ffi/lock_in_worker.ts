@@ -10,7 +10,7 @@ import { Libc } from "../../../ffi/libc.ts";
 self.onmessage = (event: MessageEvent<string>) => {
   using libc = Libc.open();
   const fd = libc.open(event.data, "existing");
-  const answer = libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
+  const result = libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
   libc.close(fd);
-  self.postMessage(answer);
+  self.postMessage(result);
 };

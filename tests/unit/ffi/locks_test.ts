@@ -24,12 +24,12 @@ Deno.test("tryLock arbitrates every pair of lock types between two descriptors i
     [LOCK_UNLOCK, LOCK_READ, 0],
     [LOCK_UNLOCK, LOCK_WRITE, 0],
   ];
-  for (const [held, asked, answer] of expected) {
+  for (const [held, requested, result] of expected) {
     using scratch = new Scratch();
     const a = scratch.open("a.lck");
     const b = scratch.open("a.lck");
     equal(scratch.libc.tryLock(a, held, 0, LOCK_TO_END), 0);
-    equal(scratch.libc.tryLock(b, asked, 0, LOCK_TO_END), answer, `${held} held, ${asked} asked`);
+    equal(scratch.libc.tryLock(b, requested, 0, LOCK_TO_END), result, `${held} held, ${requested} requested`);
   }
 });
 
@@ -59,15 +59,15 @@ Deno.test("close releases the locks even if another process has a duplicate desc
   const holder = scratch.open("a.lck");
   const other = scratch.open("a.lck");
   equal(scratch.libc.tryLock(holder, LOCK_WRITE, 0, LOCK_TO_END), 0);
-  const program = spawn("cat", [], { stdio: ["pipe", "ignore", "inherit", holder] });
-  const ended = once(program, "exit");
+  const child = spawn("cat", [], { stdio: ["pipe", "ignore", "inherit", holder] });
+  const exited = once(child, "exit");
   try {
-    equal(Deno.readLinkSync(`/proc/${program.pid}/fd/3`), Deno.realPathSync(scratch.path("a.lck")));
+    equal(Deno.readLinkSync(`/proc/${child.pid}/fd/3`), Deno.realPathSync(scratch.path("a.lck")));
     scratch.close(holder);
     equal(scratch.libc.tryLock(other, LOCK_WRITE, 0, LOCK_TO_END), 0);
   } finally {
-    program.stdin?.end();
-    await ended;
+    child.stdin?.end();
+    await exited;
   }
 });
 
@@ -81,9 +81,9 @@ Deno.test("tryLock keeps the old lock when an upgrade is refused", () => {
   equal(libc.tryLock(b, LOCK_READ, 0, LOCK_TO_END), 0);
   equal(libc.tryLock(a, LOCK_WRITE, 0, LOCK_TO_END), REFUSED);
   scratch.close(b);
-  equal(libc.tryLock(c, LOCK_WRITE, 0, LOCK_TO_END), REFUSED, "a still reads");
+  equal(libc.tryLock(c, LOCK_WRITE, 0, LOCK_TO_END), REFUSED, "descriptor a still holds its read lock");
   equal(libc.tryLock(a, LOCK_UNLOCK, 0, LOCK_TO_END), 0);
-  equal(libc.tryLock(c, LOCK_WRITE, 0, LOCK_TO_END), 0, "it was a's lock that stood in the way");
+  equal(libc.tryLock(c, LOCK_WRITE, 0, LOCK_TO_END), 0, "only descriptor a blocked the write lock");
 });
 
 Deno.test("tryLock converts read to write to read in place", () => {
@@ -102,12 +102,8 @@ Deno.test("tryLock converts read to write to read in place", () => {
 Deno.test("tryLock covers exactly [start, start + length), also beyond 2^32", () => {
   const far = 2 ** 32 + 7;
   const farther = 2 ** 52 + 3;
-  for (
-    const [start, length] of [[0, 1], [5, 3], [2 ** 31, 2 ** 31], [far, 2], [3, far], [
-      farther,
-      2 ** 33 + 1,
-    ]] as const
-  ) {
+  const ranges = [[0, 1], [5, 3], [2 ** 31, 2 ** 31], [far, 2], [3, far], [farther, 2 ** 33 + 1]] as const;
+  for (const [start, length] of ranges) {
     using scratch = new Scratch();
     const { libc } = scratch;
     const a = scratch.open("a.lck");
@@ -160,7 +156,7 @@ Deno.test("conflicting returns the type of the conflicting lock", () => {
   equal(libc.tryLock(a, LOCK_WRITE, 2 ** 40, 1), 0);
   equal(libc.conflicting(b, LOCK_READ, 2 ** 40, 1), LOCK_WRITE);
   equal(libc.conflicting(a, LOCK_WRITE, 0, LOCK_TO_END), LOCK_UNLOCK, "one's own lock does not conflict");
-  equal(libc.tryLock(b, LOCK_WRITE, 0, 1), 0, "asking left nothing behind that the next call trips over");
+  equal(libc.tryLock(b, LOCK_WRITE, 0, 1), 0, "the queries do not affect a later tryLock");
 });
 
 Deno.test("tryLock excludes a thread of the same process that has its own C library", async () => {
@@ -169,12 +165,12 @@ Deno.test("tryLock excludes a thread of the same process that has its own C libr
   equal(scratch.libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END), 0);
   const worker = new Worker(new URL("./lock_in_worker.ts", import.meta.url), { type: "module" });
   try {
-    const answer = await new Promise<unknown>((resolve, reject) => {
+    const result = await new Promise<unknown>((resolve, reject) => {
       worker.onmessage = (event) => resolve(event.data);
       worker.onerror = reject;
       worker.postMessage(scratch.path("a.lck"));
     });
-    equal(answer, REFUSED, "errno belongs to the thread that made the call");
+    equal(result, REFUSED, "errno belongs to the thread that made the call");
     ok(scratch.libc.links(fd) === 1);
   } finally {
     worker.terminate();
@@ -189,8 +185,8 @@ Deno.test("another descriptor sees the exact locked range, for any start and len
   const [start, length] = [fc.nat(2 ** 52), fc.integer({ min: 1, max: 2 ** 52 - 1 })];
   fc.assert(fc.property(fc.constantFrom(LOCK_READ, LOCK_WRITE), start, length, (type, start, length) => {
     equal(libc.tryLock(a, type, start, length), 0);
-    const seen = [start - 1, start, start + length - 1, start + length].filter((byte) => byte >= 0);
-    deepEqual(seen.map((byte) => libc.conflicting(b, LOCK_WRITE, byte, 1)), [
+    const boundaries = [start - 1, start, start + length - 1, start + length].filter((byte) => byte >= 0);
+    deepEqual(boundaries.map((byte) => libc.conflicting(b, LOCK_WRITE, byte, 1)), [
       ...start > 0 ? [LOCK_UNLOCK] : [],
       ...[type, type, LOCK_UNLOCK],
     ]);

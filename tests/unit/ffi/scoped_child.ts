@@ -12,7 +12,7 @@ try {
   using libc = Libc.open();
   const first = libc.open(`${directory}/a.lck`, "create-new");
   const second = libc.open(`${directory}/a.lck`, "existing");
-  const answers = {
+  const results = {
     locked: libc.tryLock(first, LOCK_WRITE, 0, LOCK_TO_END),
     refused: libc.tryLock(second, LOCK_WRITE, 0, LOCK_TO_END),
     wrote: libc.write(first, new TextEncoder().encode("hello"), 0),
@@ -21,7 +21,7 @@ try {
   libc.close(second);
   libc.close(first);
   const bootId = readKernelText(libc, "/proc/sys/kernel/random/boot_id");
-  console.log(JSON.stringify({ path: libc.path, answers, bootId }));
+  console.log(JSON.stringify({ path: libc.path, results, bootId }));
 } catch (error) {
   if (!(error instanceof LibcUnavailableError)) throw error;
   console.error(`${error.name}: ${error.message}`);

@@ -65,12 +65,8 @@ const DEFAULTS: Config = {
 };
 
 Deno.test("readConfig accepts the same duration syntax as client commands", () => {
-  for (
-    const [text, ms] of [["30", 30_000], ["30s", 30_000], ["1.5m", 90_000], ["500ms", 500], [
-      "2h",
-      7_200_000,
-    ]] as const
-  ) {
+  const durations = { "30": 30_000, "30s": 30_000, "1.5m": 90_000, "500ms": 500, "2h": 7_200_000 };
+  for (const [text, ms] of Object.entries(durations)) {
     equal(read({ argv: ["--drain-timeout", text] }).limits.drainTimeoutMs, ms, text);
   }
   equal(read({ file: { drainTimeout: 30 } }).limits.drainTimeoutMs, 30_000);
@@ -166,7 +162,14 @@ const OPTION_CASES: readonly [
   }],
   ["--etcd-prefix", "locks/", "ETCD_PREFIX", "etcdPrefix", "locks/", { etcdPrefix: "locks/" }],
   ["--etcd-ca", "ca.pem", "ETCD_CA", "etcdCa", "ca.pem", { etcdCa: "ca.pem" }],
-  ["--etcd-lease", "3s", "ETCD_LEASE", "etcdLease", "3s", limits({ etcdLeaseMs: 3_000 })],
+  [
+    "--cluster-validity",
+    "3s",
+    "CLUSTER_VALIDITY",
+    "clusterValidity",
+    "3s",
+    limits({ clusterValidityMs: 3_000 }),
+  ],
 ];
 
 function limits(changed: Partial<Config["limits"]>): Partial<Config> {
@@ -275,13 +278,13 @@ Deno.test("readConfig reads the TLS certificate and key paths", () => {
 });
 
 Deno.test("listeningWarnings reports missing authentication and TLS, except on loopback", () => {
-  const beyond = ["--address", "10.0.0.1:1"];
+  const nonLoopback = ["--address", "10.0.0.1:1"];
   const tls = ["--tls-cert", "c", "--tls-key", "k"];
   const warnings = (...argv: string[]) => listeningWarnings(read({ argv })).join();
-  match(warnings(...beyond, "--insecure"), /anyone who can reach the server can acquire locks/);
-  match(warnings(...beyond, "--access-keys", "t"), /is not encrypted/);
-  equal(warnings(...beyond, "--access-keys", "t", ...tls), "");
-  match(warnings(...beyond, "--insecure", ...tls), /Authentication is disabled/);
+  match(warnings(...nonLoopback, "--insecure"), /anyone who can reach the server can acquire locks/);
+  match(warnings(...nonLoopback, "--access-keys", "t"), /is not encrypted/);
+  equal(warnings(...nonLoopback, "--access-keys", "t", ...tls), "");
+  match(warnings(...nonLoopback, "--insecure", ...tls), /Authentication is disabled/);
   equal(warnings("--access-keys", "t"), "");
   equal(warnings("--insecure"), "");
 });
@@ -305,8 +308,8 @@ const WRONG_DURATION = "expected a duration such as 30, 500ms, 30s, 5m or 2h, fr
 
 const WRONG_URLS = "expected comma-separated URLs, either all http://HOST:PORT or all https://HOST:PORT.";
 const WRONG_PREFIX = "expected 1 to 100 characters from A–Z a–z 0–9 . _ - /, ending with a slash.";
-const WANTS_KEY = "Option --etcd-cert requires --etcd-key.";
-const WANTS_PASSWORD = "Option --etcd-user requires --etcd-password-file.";
+const REQUIRES_KEY = "Option --etcd-cert requires --etcd-key.";
+const REQUIRES_PASSWORD = "Option --etcd-user requires --etcd-password-file.";
 
 const WRONG_ADDRESSES = [
   "13123",
@@ -316,21 +319,19 @@ const WRONG_ADDRESSES = [
   "127.0.0.1:65536",
   "127.0.0.1:-1",
   "127.0.0.1:1x",
-]
-  .concat(
-    "::1:13123",
-    "[::1]",
-    "[::g]:1",
-    "[127.0.0.1]:1",
-    "127.0.0.256:1",
-    "1.2.3:1",
-    "a b:1",
-    "-a:1",
-    "a/b:1",
-    "OFF",
-  );
-const COUNTS = ["0", "-1", "1.5", "1e3", "many", "", " 7", "2147483648", "0x10", "9".repeat(400)];
-const DURATIONS = ["s", "-1s", "1,5s", "1 s", "1S", "25d", "1w", ""];
+  "::1:13123",
+  "[::1]",
+  "[::g]:1",
+  "[127.0.0.1]:1",
+  "127.0.0.256:1",
+  "1.2.3:1",
+  "a b:1",
+  "-a:1",
+  "a/b:1",
+  "OFF",
+];
+const WRONG_COUNTS = ["0", "-1", "1.5", "1e3", "many", "", " 7", "2147483648", "0x10", "9".repeat(400)];
+const WRONG_DURATIONS = ["s", "-1s", "1,5s", "1 s", "1S", "25d", "1w", ""];
 
 /** Invalid configurations and their exact error messages. */
 const REFUSED: readonly Refused[] = [
@@ -343,8 +344,8 @@ const REFUSED: readonly Refused[] = [
     "http://a,",
   ], WRONG_URLS),
   ...refused("--etcd-prefix", ["a", "", "a b/", "ä/", `${"a".repeat(100)}/`], WRONG_PREFIX),
-  ["certificate without key", { argv: ["--etcd-cert", "c", "--etcd", "https://h"] }, WANTS_KEY],
-  ["user without password", { argv: ["--etcd-user", "u", "--etcd", "http://h"] }, WANTS_PASSWORD],
+  ["certificate without key", { argv: ["--etcd-cert", "c", "--etcd", "https://h"] }, REQUIRES_KEY],
+  ["user without password", { argv: ["--etcd-user", "u", "--etcd", "http://h"] }, REQUIRES_PASSWORD],
   ...[["--standalone"], ["--directory", "d"], ["--keep-files"], ["--force"]].map((option) =>
     [
       `${option[0]} with etcd`,
@@ -358,15 +359,15 @@ const REFUSED: readonly Refused[] = [
     "Option --etcd-cert requires --etcd.",
   ],
   ...refused("--address", WRONG_ADDRESSES, WRONG_ADDRESS),
-  ...refused("--connections-max", COUNTS, WRONG_COUNT),
-  ...refused("--drain-timeout", DURATIONS, WRONG_DURATION),
+  ...refused("--connections-max", WRONG_COUNTS, WRONG_COUNT),
+  ...refused("--drain-timeout", WRONG_DURATIONS, WRONG_DURATION),
   [
     "level",
     { argv: ["--log-level", "loud"] },
     'Invalid value "loud" for --log-level: expected one of debug, info, warn, error.',
   ],
   [
-    "webhook, which is not repeated",
+    "webhook URL, which the error must not reveal",
     { argv: ["--notify-url", "hooks.example/secret"] },
     "Invalid value for --notify-url: expected an http:// or https:// URL.",
   ],
@@ -504,7 +505,7 @@ Deno.test("readConfig reports an unreadable config file with its cause", () => {
 });
 
 Deno.test("a non-loopback address requires --access-keys or --insecure", async (t) => {
-  const beyond = [
+  const nonLoopback = [
     "0.0.0.0:1",
     "[::]:1",
     "10.0.0.1:1",
@@ -512,7 +513,7 @@ Deno.test("a non-loopback address requires --access-keys or --insecure", async (
     "[::ffff:127.0.0.1]:1",
     "lock.example.org:1",
   ];
-  for (const text of beyond) {
+  for (const text of nonLoopback) {
     for (const flag of ["--address", "--http-address"]) {
       await t.step(`${flag} ${text}`, () => {
         throws(() => read({ argv: [flag, text] }), (error) => {
@@ -561,13 +562,13 @@ Deno.test("readConfig rejects incomplete TLS options and malformed origins", asy
 });
 
 /** Builds one test case per invalid value of `flag`. */
-function refused(flag: string, texts: readonly string[], want: string): Refused[] {
+function refused(flag: string, texts: readonly string[], expected: string): Refused[] {
   return texts.map((text) => {
     const shown = JSON.stringify(text);
     return [
       `${flag} ${shown.slice(0, 20)}`,
       { argv: [`${flag}=${text}`] },
-      `Invalid value ${shown} for ${flag}: ${want}`,
+      `Invalid value ${shown} for ${flag}: ${expected}`,
     ];
   });
 }
@@ -608,7 +609,7 @@ Deno.test("--etcd-managed accepts every host format, and a single host needs no 
 });
 
 const ONE_OF = "expected one of 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379.";
-const ALONE = "TLS for managed etcd requires all of --etcd-ca, --etcd-cert and --etcd-key.";
+const INCOMPLETE_TLS = "TLS for managed etcd requires all of --etcd-ca, --etcd-cert and --etcd-key.";
 
 const INVALID_MANAGED: readonly (readonly [argv: readonly string[], message: string])[] = [
   ...["", "a b", "10.0.0.1,", "10.0.0.1,10.0.0.1:2379", "10.0.0.1:0", "10.0.0.1:65535", "http://a"].map(
@@ -627,8 +628,8 @@ const INVALID_MANAGED: readonly (readonly [argv: readonly string[], message: str
   [SELF, "Option --etcd-self requires --etcd-managed."],
   [["--bootstrap"], "Option --bootstrap requires --etcd-managed."],
   [["--etcd-data", "d"], "Option --etcd-data requires --etcd-managed."],
-  [[...HOSTS, ...SELF, "--etcd-ca", "ca.pem"], ALONE],
-  [[...HOSTS, ...SELF, ...TLS.slice(2)], ALONE],
+  [[...HOSTS, ...SELF, "--etcd-ca", "ca.pem"], INCOMPLETE_TLS],
+  [[...HOSTS, ...SELF, ...TLS.slice(2)], INCOMPLETE_TLS],
   [
     [...HOSTS, ...SELF],
     'Refusing to expose etcd on "10.0.0.2" without authentication. Pass --etcd-ca, --etcd-cert and --etcd-key, or --insecure.',

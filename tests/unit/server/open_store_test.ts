@@ -1,22 +1,25 @@
-// NFS detection, and the client limits that follow from the lease time.
+// NFS detection, and the client limits that follow from the NFS lease time.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { Libc } from "../../../ffi/libc.ts";
 import { DEFAULT_LIMITS } from "../../../server/runtime/limits.ts";
 import { SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
 import { createLog, SILENT_LOG } from "../../../server/runtime/log.ts";
 import { clientLimits, detectNfs } from "../../../server/store/directory/open_store.ts";
-import { leaseValidityOf } from "../../../server/store/directory/nfs/lease_validity.ts";
+import { nfsLeaseTimingOf } from "../../../server/store/directory/nfs/nfs_lease.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 
 Deno.test("[I-12] clientLimits makes clients detect a dead daemon before any NFS lease can expire", () => {
-  for (const leaseMs of [5_000, 10_000, 30_000, 90_000, 3_600_000]) {
-    const { validMs, heartbeatIntervalMs } = leaseValidityOf(leaseMs);
-    const { heartbeatMs, graceMsMax } = clientLimits(DEFAULT_LIMITS, leaseMs, SILENT_LOG);
+  for (const nfsLeaseMs of [5_000, 10_000, 30_000, 90_000, 3_600_000]) {
+    const { validMs, heartbeatIntervalMs } = nfsLeaseTimingOf(nfsLeaseMs);
+    const { heartbeatMs, graceMsMax } = clientLimits(DEFAULT_LIMITS, nfsLeaseMs, SILENT_LOG);
     // Worst case: at the daemon's last message, the proof is one heartbeat interval plus one check old.
     const leftMs = validMs - 1.2 * heartbeatIntervalMs;
     ok(heartbeatMs > 0 && 4 * heartbeatMs <= leftMs, `${heartbeatMs} of ${leftMs}`);
     ok(graceMsMax > 0 && graceMsMax <= leftMs, `${graceMsMax} of ${leftMs}`);
-    ok(heartbeatMs <= DEFAULT_LIMITS.heartbeatMs && graceMsMax <= DEFAULT_LIMITS.graceMsMax, "never raised");
+    ok(
+      heartbeatMs <= DEFAULT_LIMITS.heartbeatMs && graceMsMax <= DEFAULT_LIMITS.graceMsMax,
+      "the limits are never raised",
+    );
   }
 });
 

@@ -17,14 +17,13 @@ function* sources(folder: string): Generator<string> {
 }
 
 Deno.test("configuration.md lists every limit with its flag and default", () => {
-  const documented = [...CONFIGURATION.matchAll(/^\| `--([a-z-]+)` +\| +(\S+) \|/gm)].map((
-    [, flag, initial],
-  ) => [flag, initial]);
-  const helped = configOptions().flatMap(({ name, value = "", help }) => {
-    const [, initial] = /\(default (\S+)\)$/.exec(help) ?? [];
-    return initial !== undefined && ["N", "TIME"].includes(value) ? [[name, initial]] : [];
+  const rows = [...CONFIGURATION.matchAll(/^\| `--([a-z-]+)` +\| +(\S+) \|/gm)];
+  const documented = rows.map(([, flag, defaultValue]) => [flag, defaultValue]);
+  const expected = configOptions().flatMap(({ name, value = "", help }) => {
+    const [, defaultValue] = /\(default (\S+)\)$/.exec(help) ?? [];
+    return defaultValue !== undefined && ["N", "TIME"].includes(value) ? [[name, defaultValue]] : [];
   });
-  deepEqual(documented, helped);
+  deepEqual(documented, expected);
   deepEqual(documented.length, Object.keys(LIMIT_RULES).length);
 });
 

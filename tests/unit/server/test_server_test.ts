@@ -13,11 +13,8 @@ Deno.test("test servers are independent and accept production options", async ()
 });
 
 Deno.test("loseLock breaks every holder and spares the waiter", async () => {
-  for (
-    const [count, options] of [[1, {}], [150, { mode: "PR" }], [3, { slots: 3 }], [1, {
-      tree: true,
-    }]] as const
-  ) {
+  const cases = [[1, {}], [150, { mode: "PR" }], [3, { slots: 3 }], [1, { tree: true }]] as const;
+  for (const [count, options] of cases) {
     await using server = createTestServer();
     const client = await server.connect();
     const locks = await Promise.all(Array.from({ length: count }, () => client.acquire("a", options)));

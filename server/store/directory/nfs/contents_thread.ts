@@ -11,7 +11,7 @@ import type { ExportedValue } from "../../values.ts";
 import { DirectoryContents } from "../contents.ts";
 import { DirectFiles } from "./direct_files.ts";
 
-const WORKER = new URL("./claim_worker.ts", import.meta.url);
+const WORKER = new URL("./nfs_worker.ts", import.meta.url);
 
 export interface ContentsCall {
   readonly libcPath: string;

@@ -7,7 +7,7 @@
 import { JobFiles } from "../../job_files.ts";
 import type { DamagedJob, JobNotes, JobRecord, JobStore, StoredJob } from "../../job_store.ts";
 
-const WORKER = new URL("./claim_worker.ts", import.meta.url);
+const WORKER = new URL("./nfs_worker.ts", import.meta.url);
 
 interface Call {
   readonly id: number;

@@ -1,5 +1,6 @@
 /**
- * Reads a directory's mount options and, on NFSv4, the server's lease time and this host's client identity.
+ * Reads a directory's mount options and, on NFSv4, the server's NFS lease time and this host's client
+ * identity.
  *
  * The mount is looked up by the id that the kernel reports for every open file. Matching paths would be
  * unreliable because of symlinks, bind mounts and stacked mounts.
@@ -27,8 +28,10 @@ export interface Mount {
 /** The properties of the NFS mount of a directory. */
 export interface NfsFacts {
   readonly mount: Mount;
-  /** The server's lease time, in milliseconds; undefined below NFSv4, or if the kernel does not report it. */
-  readonly leaseMs: number | undefined;
+  /**
+   * The server's NFS lease time, in milliseconds; undefined below NFSv4, or if the kernel does not report it.
+   */
+  readonly nfsLeaseMs: number | undefined;
   /** Whether the kernel silently reacquires lost locks (`recover_lost_locks`), or undefined if unknown. */
   readonly recoversLostLocks: boolean | undefined;
   readonly host: HostIdentity;
@@ -43,7 +46,7 @@ export function nfsFacts(calls: KernelTextCalls, fd: number): NfsFacts | undefin
   const identifier = line("/sys/fs/nfs/net/nfs_client/identifier") ?? "";
   return {
     mount,
-    leaseMs: leaseMsOf(readKernelText(calls, "/proc/self/mountstats") ?? "", mount.point),
+    nfsLeaseMs: nfsLeaseMsOf(readKernelText(calls, "/proc/self/mountstats") ?? "", mount.point),
     recoversLostLocks: setting === undefined ? undefined : setting !== "N" && setting !== "0",
     host: {
       hostname: line("/proc/sys/kernel/hostname") ?? "",
@@ -98,18 +101,18 @@ export function optionOf({ options }: Mount, name: string): string | undefined {
 }
 
 /**
- * Parses `mountstats` for the lease time, in milliseconds, of the topmost mount at a mount point.
+ * Parses `mountstats` for the NFS lease time, in milliseconds, of the topmost mount at a mount point.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
  * const text = "device s:/ mounted on /mnt/a with fstype nfs4 statvers=1.1\n" +
  *   "\tnfsv4:\tbm0=0x1,lease_time=90,lease_expired=0\n";
- * equal(leaseMsOf(text, "/mnt/a"), 90_000);
- * equal(leaseMsOf(text, "/mnt"), undefined);
+ * equal(nfsLeaseMsOf(text, "/mnt/a"), 90_000);
+ * equal(nfsLeaseMsOf(text, "/mnt"), undefined);
  * ```
  */
-export function leaseMsOf(mountstats: string, point: string): number | undefined {
+export function nfsLeaseMsOf(mountstats: string, point: string): number | undefined {
   const shown = point.replace(
     /[\s\\]/g,
     (character) => "\\" + character.charCodeAt(0).toString(8).padStart(3, "0"),

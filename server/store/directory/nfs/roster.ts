@@ -100,10 +100,10 @@ export class Registration {
   }
 }
 
-/** The size of a roster slot. An entry must be shorter. */
-export const ROSTER_SLOT_BYTES = 512;
-/** The number of roster slots, which limits the daemons per directory. */
-export const ROSTER_SLOTS = 64;
+/** The size of a roster cell. An entry must be shorter. */
+export const ROSTER_CELL_BYTES = 512;
+/** The number of roster cells, which limits the daemons per directory. */
+export const ROSTER_CELLS = 64;
 /** The offset of the liveness locks, beyond all entries. */
 const LOCKS_AT = 2 ** 40;
 
@@ -117,7 +117,7 @@ export class Roster {
   readonly #calls: FileCalls & { isBroken(fd: number): boolean };
   readonly #path: string;
   #fd = -1;
-  #slot = -1;
+  #cell = -1;
 
   constructor(calls: FileCalls & { isBroken(fd: number): boolean }, path: string) {
     this.#calls = calls;
@@ -130,70 +130,70 @@ export class Roster {
   }
 
   /**
-   * Writes this daemon's entry, acquiring a slot if necessary, and returns the other entries. Throws a
+   * Writes this daemon's entry, acquiring a cell if necessary, and returns the other entries. Throws a
    * RosterError.
    */
   register(text: string): string[] {
     this.#open("open-or-create");
-    for (let slot = 0; this.#slot < 0 && slot < ROSTER_SLOTS; slot++) {
-      const result = this.#calls.tryLock(this.#fd, LOCK_WRITE, LOCKS_AT + slot, 1);
-      if (result >= 0) this.#slot = slot;
+    for (let cell = 0; this.#cell < 0 && cell < ROSTER_CELLS; cell++) {
+      const result = this.#calls.tryLock(this.#fd, LOCK_WRITE, LOCKS_AT + cell, 1);
+      if (result >= 0) this.#cell = cell;
       else if (!lockRefused(-result)) throw this.#failed("lock", result);
     }
-    if (this.#slot < 0) {
+    if (this.#cell < 0) {
       throw new RosterError(
-        `Cannot register in ${this.#path}: the limit of ${ROSTER_SLOTS} daemons is reached.`,
+        `Cannot register in ${this.#path}: the limit of ${ROSTER_CELLS} daemons is reached.`,
       );
     }
     const encoded = new TextEncoder().encode(text);
-    if (encoded.length >= ROSTER_SLOT_BYTES) {
+    if (encoded.length >= ROSTER_CELL_BYTES) {
       throw new RosterError(`Cannot register in ${this.#path}: this daemon's entry is too long.`);
     }
-    const bytes = new Uint8Array(ROSTER_SLOT_BYTES).fill(0x20);
+    const bytes = new Uint8Array(ROSTER_CELL_BYTES).fill(0x20);
     bytes.set(encoded);
-    bytes[ROSTER_SLOT_BYTES - 1] = 0x0a;
-    const written = this.#calls.write(this.#fd, bytes, this.#slot * ROSTER_SLOT_BYTES);
-    if (written !== ROSTER_SLOT_BYTES) throw this.#failed("write", written);
+    bytes[ROSTER_CELL_BYTES - 1] = 0x0a;
+    const written = this.#calls.write(this.#fd, bytes, this.#cell * ROSTER_CELL_BYTES);
+    if (written !== ROSTER_CELL_BYTES) throw this.#failed("write", written);
     return [...this.read().values()];
   }
 
   /**
-   * Returns the other daemons' entries by slot, or none if the roster does not exist. Throws a RosterError.
+   * Returns the other daemons' entries by cell, or none if the roster does not exist. Throws a RosterError.
    */
   read(): Map<number, string> {
     const texts = new Map<number, string>();
     if (!this.#open("existing")) return texts;
-    const bytes = new Uint8Array(ROSTER_SLOTS * ROSTER_SLOT_BYTES);
+    const bytes = new Uint8Array(ROSTER_CELLS * ROSTER_CELL_BYTES);
     const count = this.#calls.read(this.#fd, bytes, 0);
     if (count < 0) throw this.#failed("read", count);
-    for (let slot = 0; slot * ROSTER_SLOT_BYTES < count; slot++) {
+    for (let cell = 0; cell * ROSTER_CELL_BYTES < count; cell++) {
       const text = new TextDecoder().decode(
-        bytes.subarray(slot * ROSTER_SLOT_BYTES, (slot + 1) * ROSTER_SLOT_BYTES),
+        bytes.subarray(cell * ROSTER_CELL_BYTES, (cell + 1) * ROSTER_CELL_BYTES),
       )
         .trim();
-      if (slot !== this.#slot && text.startsWith("{")) texts.set(slot, text);
+      if (cell !== this.#cell && text.startsWith("{")) texts.set(cell, text);
     }
     return texts;
   }
 
-  /** Whether the daemon in a slot still holds its liveness lock. */
-  isAlive(slot: number): boolean {
-    return this.#calls.conflicting(this.#fd, LOCK_WRITE, LOCKS_AT + slot, 1) === LOCK_WRITE;
+  /** Whether the daemon in a cell still holds its liveness lock. */
+  isAlive(cell: number): boolean {
+    return this.#calls.conflicting(this.#fd, LOCK_WRITE, LOCKS_AT + cell, 1) === LOCK_WRITE;
   }
 
-  /** Clears our entry and releases its slot. */
+  /** Clears our entry and releases its cell. */
   close(): void {
     if (this.#fd < 0) return;
-    if (this.#slot >= 0 && !this.#calls.isBroken(this.#fd)) {
+    if (this.#cell >= 0 && !this.#calls.isBroken(this.#fd)) {
       this.#calls.write(
         this.#fd,
-        new Uint8Array(ROSTER_SLOT_BYTES).fill(0x20),
-        this.#slot * ROSTER_SLOT_BYTES,
+        new Uint8Array(ROSTER_CELL_BYTES).fill(0x20),
+        this.#cell * ROSTER_CELL_BYTES,
       );
     }
     this.#calls.tryLock(this.#fd, LOCK_UNLOCK, 0, 0);
     this.#calls.close(this.#fd);
-    this.#fd = this.#slot = -1;
+    this.#fd = this.#cell = -1;
   }
 
   /** Opens the file, or reopens it if its locks were lost. Returns false if it does not exist. */

@@ -1,6 +1,6 @@
 /**
- * The worker pool for NFS, and the messages between the main thread (`nfs_claims.ts`) and its workers
- * (`claim_host.ts`). Each worker executes its operations in order, so a hung NFS call blocks only that
+ * The worker pool for NFS, and the messages between the main thread (`nfs_arbiter.ts`) and its workers
+ * (`worker_host.ts`). Each worker executes its operations in order, so a hung NFS call blocks only that
  * worker. All operations on a name go to the same worker, which preserves their order.
  *
  * Heartbeats have a dedicated worker, because a restarted NFS server may serve reads under existing locks
@@ -19,14 +19,14 @@ import type { AbandonedNames } from "../../store.ts";
 import type { BreakRequest } from "../grace_marks.ts";
 import type { Entry } from "../../journal/records.ts";
 import type { TakenSession, Weights } from "../takeover.ts";
-import { fnv1a } from "../record.ts";
+import { fnv1a } from "../../format/record.ts";
 
 /** One operation for a worker. */
 export type Operation =
   /**
-   * Upgrade the claim to `union` if necessary, and return a token for a grant in `mode`. With
+   * Upgrade the kernel lock to `union` if necessary, and return a token for a grant in `mode`. With
    * `reportsHolder`, a refusal names a conflicting holder. `isTry` marks a request that does not wait. See
-   * `ClaimRequest` in `claims.ts` for the other fields.
+   * `AdmissionRequest` in `kernel_locks.ts` for the other fields.
    */
   | {
     readonly op: "admit";
@@ -42,7 +42,7 @@ export type Operation =
   }
   /** Restore a dead daemon's lock, if a grace mark of one of `runs` has protected it. */
   | {
-    readonly op: "reclaim";
+    readonly op: "readmit";
     readonly name: string;
     readonly mode: Mode;
     readonly graceMs: number;
@@ -50,11 +50,11 @@ export type Operation =
     readonly valueOpen: boolean;
     readonly runs: readonly number[];
   }
-  /** Downgrade the claim to `union`. */
+  /** Downgrade the kernel lock to `union`. */
   | { readonly op: "settle"; readonly name: string; readonly union: Mode }
   /** The holder that set the value block has released the lock, or died. */
   | { readonly op: "close-value"; readonly name: string; readonly how: "released" | "died" }
-  /** Release the claim and close the descriptor, in any state. */
+  /** Release the kernel lock and close the descriptor, in any state. */
   | { readonly op: "drop"; readonly name: string }
   /** Write a wait note, because a request is waiting for another process's lock. */
   | { readonly op: "await"; readonly name: string; readonly mode: Mode }
@@ -65,7 +65,7 @@ export type Operation =
    * workers share one descriptor table.
    */
   | { readonly op: "heartbeat"; readonly descriptors: readonly number[] }
-  /** Check that the file of a claim was not deleted or moved. */
+  /** Check that the file of a kernel lock was not deleted or moved. */
   | { readonly op: "check"; readonly name: string }
   /** Write the holder note. */
   | { readonly op: "note"; readonly name: string; readonly party: Party }
@@ -76,7 +76,7 @@ export type Operation =
   /** Break the EX locks with this token that are protected only by grace marks. */
   | { readonly op: "break" } & BreakRequest
   /** Read other processes' locks. */
-  | { readonly op: "look"; readonly name: string }
+  | { readonly op: "inspect"; readonly name: string }
   /** Write this daemon's roster entry, and read the other entries. */
   | { readonly op: "sign"; readonly text: string }
   /** Append to this daemon's journal, or replace its content if `isSnapshot` is set. */
@@ -90,7 +90,7 @@ export type Operation =
   /** Look up dead daemons' sessions and, if `isTakeover` is set, take them over. */
   | { readonly op: "find"; readonly sessions: readonly string[]; readonly isTakeover: boolean }
   /** List the locks of dead daemons whose clients may still resume. */
-  | { readonly op: "left" }
+  | { readonly op: "abandoned" }
   /** Delete journals that no client can resume from, and return the quota used by the rest. */
   | { readonly op: "tidy" }
   /** Close the journal, and delete it if it `isEmpty`. */
@@ -100,7 +100,9 @@ export type Operation =
 
 /** The result of an operation. */
 export type OperationResult =
-  /** The claim is held. `provenMs` is when the read that proved it started, in milliseconds since boot. */
+  /**
+   * The kernel lock is held. `provenMs` is when the read that proved it started, in milliseconds since boot.
+   */
   | {
     readonly type: "granted";
     readonly descriptor: number;
@@ -115,7 +117,7 @@ export type OperationResult =
   }
   /** `isOutdated` is set only for a `save`. See `Journals.isOutdated`. */
   | { readonly type: "refused"; readonly refusal: Fault; readonly isOutdated?: boolean }
-  /** The NFS server has dropped the claim, or its file was unlinked. The descriptor has been closed. */
+  /** The NFS server has dropped the kernel lock, or its file was unlinked. The descriptor has been closed. */
   | { readonly type: "lost" }
   | { readonly type: "heartbeat"; readonly proofs: readonly Proof[] }
   | { readonly type: "verified"; readonly held: boolean; readonly provenMs: number }
@@ -125,7 +127,7 @@ export type OperationResult =
   | { readonly type: "saved"; readonly needsCompaction: boolean }
   | { readonly type: "found"; readonly sessions: ReadonlyMap<string, TakenSession | Fault> }
   | { readonly type: "broken"; readonly left: readonly Party[] | Fault }
-  | { readonly type: "left"; readonly left: AbandonedNames }
+  | { readonly type: "abandoned"; readonly left: AbandonedNames }
   | { readonly type: "tidied"; readonly weights: Weights }
   | { readonly type: "done" };
 
@@ -144,7 +146,7 @@ export interface Job {
 /** A result with the id of its operation. */
 export interface Reply {
   readonly id: number;
-  readonly answer: OperationResult;
+  readonly result: OperationResult;
 }
 
 /** A metrics sample for one of a worker's system calls. */
@@ -174,16 +176,16 @@ export interface WorkerSetup {
 
 /** Carries jobs to workers and results back. */
 export interface WorkerPool {
-  /** The number of claim workers. This is also the index of the additional heartbeat worker. */
+  /** The number of workers that lock files. This is also the index of the additional heartbeat worker. */
   readonly workerCount: number;
   /** Called with every result, in order per worker. */
-  onReply: (lane: number, reply: Reply) => void;
-  send(lane: number, job: Job): void;
+  onReply: (workerIndex: number, reply: Reply) => void;
+  send(workerIndex: number, job: Job): void;
   /** Terminates all workers immediately, dropping pending operations. */
   end(): void;
 }
 
-const WORKER = new URL("./claim_worker.ts", import.meta.url);
+const WORKER = new URL("./nfs_worker.ts", import.meta.url);
 
 /** Throws `Deno.errors.NotCapable` if this process lacks permission to read the workers' source files. */
 export function checkWorkersAllowed(): void {
@@ -206,29 +208,29 @@ export interface ThreadPoolOptions {
 
 /** A pool of worker threads. They start eagerly, so that the first request does not wait for them. */
 export class ThreadPool implements WorkerPool {
-  onReply: (lane: number, reply: Reply) => void = () => {};
+  onReply: (workerIndex: number, reply: Reply) => void = () => {};
   readonly workerCount: number;
   readonly #workers: readonly Worker[];
 
   constructor(setup: Omit<WorkerSetup, "workerIndex">, { workerCount, onBroken, onCall }: ThreadPoolOptions) {
     this.workerCount = workerCount;
-    this.#workers = Array.from({ length: workerCount + 1 }, (_, lane) => {
+    this.#workers = Array.from({ length: workerCount + 1 }, (_, workerIndex) => {
       const worker = new Worker(WORKER.href, { type: "module" });
       worker.onmessage = ({ data: { calls, ...reply } }: MessageEvent<WorkerReply>) => {
         calls.forEach(onCall);
-        this.onReply(lane, reply);
+        this.onReply(workerIndex, reply);
       };
       worker.onerror = (event) => {
         event.preventDefault();
-        onBroken(new Error(`NFS worker ${lane} crashed: ${event.message}`));
+        onBroken(new Error(`NFS worker ${workerIndex} crashed: ${event.message}`));
       };
-      worker.postMessage({ ...setup, workerIndex: lane } satisfies WorkerSetup);
+      worker.postMessage({ ...setup, workerIndex } satisfies WorkerSetup);
       return worker;
     });
   }
 
-  send(lane: number, job: Job): void {
-    this.#workers[lane]?.postMessage(job);
+  send(workerIndex: number, job: Job): void {
+    this.#workers[workerIndex]?.postMessage(job);
   }
 
   end(): void {
@@ -253,7 +255,7 @@ export interface DispatcherOptions {
 }
 
 /** Called with the result of an operation. */
-export type OnResult = (answer: OperationResult, now: number) => void;
+export type OnResult = (result: OperationResult, now: number) => void;
 
 /**
  * Client operations in flight per worker: enough to keep it busy, few enough that urgent operations run soon.
@@ -357,14 +359,14 @@ interface WorkerState {
  * | idle | No operation is in flight. |
  * | busy | Every busy worker has made progress within {@link STALLED_MS}. |
  * | stalled | Some worker has not. Hanging requests are refused when they time out. |
- * | down | No worker has responded for `downMs`, so all claims have expired. Requests fail immediately. |
+ * | down | No worker has responded for `downMs`, so all kernel locks have expired. Requests fail immediately. |
  *
  * `check` enters the state `down`, and any result in `deliver` leaves it.
  */
 export class Dispatcher {
   readonly #options: DispatcherOptions;
   readonly #workerStates: readonly WorkerState[];
-  readonly #sent = new Map<number, { readonly lane: WorkerState; readonly onResult: OnResult }>();
+  readonly #sent = new Map<number, { readonly worker: WorkerState; readonly onResult: OnResult }>();
   #inbox: Reply[] = [];
   /** The time of the last result from any worker, or of the first operation after all were idle. */
   #lastMs = 0;
@@ -392,7 +394,7 @@ export class Dispatcher {
   /** Whether any busy worker is stalled. */
   get stalled(): boolean {
     const now = this.#options.clock.now();
-    return this.#workerStates.some((lane) => lane.inFlight > 0 && now - lane.lastMs >= STALLED_MS);
+    return this.#workerStates.some((worker) => worker.inFlight > 0 && now - worker.lastMs >= STALLED_MS);
   }
 
   /** Whether the server counts as down. */
@@ -406,7 +408,7 @@ export class Dispatcher {
   }
 
   /**
-   * Returns the worker for a name. All daemons must agree on this, because grace mark slots are assigned per
+   * Returns the worker for a name. All daemons must agree on this, because grace mark cells are assigned per
    * worker.
    */
   workerFor(name: string): number {
@@ -417,7 +419,9 @@ export class Dispatcher {
   /** See `Store.backlogOf`. */
   backlogOf(session: string): Promise<void> | undefined {
     const now = this.#options.clock.now();
-    return this.#workerStates.values().map((lane) => lane.queue.backlogOf(session, backlogLimit(lane, now)))
+    return this.#workerStates.values().map((worker) =>
+      worker.queue.backlogOf(session, backlogLimit(worker, now))
+    )
       .find(
         Boolean,
       );
@@ -428,48 +432,48 @@ export class Dispatcher {
    * once if the server ever responds, or with `done` if the operation was dropped as no longer needed.
    */
   send(index: number, operation: Operation, onResult: OnResult = () => {}, queueing?: Queueing): void {
-    const lane = this.#workerStates[index];
-    assert(lane, "the worker index is in range");
-    if (queueing && (lane.inFlight >= IN_FLIGHT_MAX || !lane.queue.isEmpty)) {
-      const name = "name" in operation && operation.op !== "look" ? operation.name : undefined;
-      return lane.queue.add({ ...queueing, operation, onResult, name });
+    const worker = this.#workerStates[index];
+    assert(worker, "the worker index is in range");
+    if (queueing && (worker.inFlight >= IN_FLIGHT_MAX || !worker.queue.isEmpty)) {
+      const name = "name" in operation && operation.op !== "inspect" ? operation.name : undefined;
+      return worker.queue.add({ ...queueing, operation, onResult, name });
     }
     const now = this.#options.clock.now();
-    if (lane.inFlight++ === 0) lane.lastMs = now;
+    if (worker.inFlight++ === 0) worker.lastMs = now;
     if (this.#sent.size === 0) this.#lastMs = now;
-    lane.used = true;
+    worker.used = true;
     const id = ++this.#lastId;
-    this.#sent.set(id, { lane, onResult });
+    this.#sent.set(id, { worker, onResult });
     this.#options.pool.send(index, { id, operation });
   }
 
   /** Delivers the results that have arrived since the last call. */
   deliver(now: number): void {
     while (this.#inbox.length > 0) {
-      for (const { id, answer } of this.#inbox.splice(0)) {
+      for (const { id, result } of this.#inbox.splice(0)) {
         const sent = this.#sent.get(id);
         assert(sent, "every result belongs to a pending operation");
         this.#sent.delete(id);
-        sent.lane.inFlight--;
-        sent.lane.lastMs = this.#lastMs = now;
+        sent.worker.inFlight--;
+        sent.worker.lastMs = this.#lastMs = now;
         this.#isDown = false;
-        sent.onResult(answer, now);
-        this.#sendQueued(sent.lane, now);
+        sent.onResult(result, now);
+        this.#sendQueued(sent.worker, now);
       }
     }
   }
 
-  #sendQueued(lane: WorkerState, now: number): void {
-    for (let next; lane.inFlight < IN_FLIGHT_MAX && (next = lane.queue.take());) {
+  #sendQueued(worker: WorkerState, now: number): void {
+    for (let next; worker.inFlight < IN_FLIGHT_MAX && (next = worker.queue.take());) {
       if (next.isNeeded?.() === false) next.onResult({ type: "done" }, now);
-      else this.send(lane.index, next.operation, next.onResult);
+      else this.send(worker.index, next.operation, next.onResult);
     }
-    lane.queue.resumeBelow(QUEUED_MAX);
+    worker.queue.resumeBelow(QUEUED_MAX);
   }
 
   /** Updates backpressure, and returns whether the NFS server has just gone down. */
   check(now: number): boolean {
-    for (const lane of this.#workerStates) lane.queue.resumeBelow(backlogLimit(lane, now));
+    for (const worker of this.#workerStates) worker.queue.resumeBelow(backlogLimit(worker, now));
     if (this.#isDown || this.#sent.size === 0) return false;
     return this.#isDown = now - this.#lastMs >= this.#options.downMs;
   }

@@ -66,32 +66,32 @@ export interface MemberDependencies {
 /** Runs a member until {@link stop}. */
 export class Member {
   readonly #cluster: ManagedCluster;
-  readonly #parts: MemberDependencies;
-  readonly #ended = new AbortController();
+  readonly #dependencies: MemberDependencies;
+  readonly #stopping = new AbortController();
   #process: EtcdProcess | undefined;
   #supervision = Promise.resolve();
   /** Wait reasons logged since the last start. A set, because errors from different members alternate. */
   readonly #waitedFor = new Set<string>();
 
-  private constructor(cluster: ManagedCluster, parts: MemberDependencies) {
+  private constructor(cluster: ManagedCluster, dependencies: MemberDependencies) {
     this.#cluster = cluster;
-    this.#parts = parts;
+    this.#dependencies = dependencies;
   }
 
   /**
    * Starts the member and waits until it is serving or lacks only a quorum. Throws a {@link MemberError} if
    * it cannot start.
    */
-  static async start(cluster: ManagedCluster, parts: MemberDependencies): Promise<Member> {
-    const member = new Member(cluster, parts);
+  static async start(cluster: ManagedCluster, dependencies: MemberDependencies): Promise<Member> {
+    const member = new Member(cluster, dependencies);
     // Kill etcd on every exit path. Only killing the daemon leaves an orphan.
     globalThis.addEventListener("unload", () => member.#process?.kill());
     try {
-      const orphan = await parts.directory.stopOrphan();
-      if (orphan !== undefined) parts.log.warn("etcd.orphan_stopped", { pid: orphan });
+      const orphan = await dependencies.directory.stopOrphan();
+      if (orphan !== undefined) dependencies.log.warn("etcd.orphan_stopped", { pid: orphan });
       const first = await member.#startFirst();
       await member.#checkCluster();
-      member.#supervision = member.#supervise(first).catch(parts.onBroken);
+      member.#supervision = member.#supervise(first).catch(dependencies.onBroken);
       return member;
     } catch (error) {
       await member.stop();
@@ -100,42 +100,42 @@ export class Member {
   }
 
   async stop(): Promise<void> {
-    this.#ended.abort();
-    const end = await this.#process?.stop();
+    this.#stopping.abort();
+    const exit = await this.#process?.stop();
     await this.#supervision;
-    if (end) this.#parts.log.info("etcd.stopped", { code: end.code, signal: end.signal });
+    if (exit) this.#dependencies.log.info("etcd.stopped", { code: exit.code, signal: exit.signal });
   }
 
   async #startFirst(): Promise<EtcdProcess> {
     for (let starts = 1;; starts++) {
       const process = await this.#spawn();
-      const end = await this.#awaitStartup(process);
-      if (!end) return process;
+      const exit = await this.#awaitStartup(process);
+      if (!exit) return process;
       if (starts === STARTS_MAX) {
-        throw new MemberError(`Cannot run etcd: ${describeExit(end)}.${this.#advice()}`);
+        throw new MemberError(`Cannot run etcd: ${describeExit(exit)}.${this.#advice()}`);
       }
       await this.#sleep(BACKOFF_MS);
     }
   }
 
   async #supervise(first: EtcdProcess): Promise<void> {
-    const { log } = this.#parts;
+    const { log } = this.#dependencies;
     let process: EtcdProcess | undefined = first;
     for (
       let backoffMs = BACKOFF_MS;
-      !this.#ended.signal.aborted;
+      !this.#stopping.signal.aborted;
       backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)
     ) {
       const sinceMs = performance.now();
-      const end = await process?.exited;
-      if (this.#ended.signal.aborted) return;
+      const exit = await process?.exited;
+      if (this.#stopping.signal.aborted) return;
       if (performance.now() - sinceMs > STABLE_MS) backoffMs = BACKOFF_MS;
-      if (end) log.error("etcd.exited", { ...end, retryInMs: backoffMs });
+      if (exit) log.error("etcd.exited", { ...exit, retryInMs: backoffMs });
       try {
         await this.#sleep(backoffMs);
         process = await this.#spawn();
       } catch (error) {
-        if (this.#ended.signal.aborted) return;
+        if (this.#stopping.signal.aborted) return;
         if (!isEnvironmentError(error)) throw error;
         log.error("etcd.exited", { error, retryInMs: backoffMs });
         process = undefined;
@@ -144,11 +144,11 @@ export class Member {
   }
 
   async #spawn(): Promise<EtcdProcess> {
-    const { directory, log } = this.#parts;
+    const { directory, log } = this.#dependencies;
     checkPorts(this.#cluster);
     await this.#checkSelf();
     const start = await this.#plan();
-    this.#ended.signal.throwIfAborted();
+    this.#stopping.signal.throwIfAborted();
     this.#waitedFor.clear();
     const process = this.#process = new EtcdProcess(memberArguments(this.#cluster, start), log);
     try {
@@ -163,9 +163,9 @@ export class Member {
 
   /** Chooses between restarting, bootstrapping and joining, from the data directory and the peers' state. */
   async #plan(): Promise<StartPlan> {
-    const { directory, peers, membership } = this.#parts;
+    const { directory, peers, membership } = this.#dependencies;
     const cluster = this.#cluster;
-    const waiting = { waits: (reason: string) => this.#logWaiting(reason), signal: this.#ended.signal };
+    const waiting = { onWait: (reason: string) => this.#logWaiting(reason), signal: this.#stopping.signal };
     if (directory.hasHistory) return { state: "existing", members: bootstrapMembers(cluster) };
     directory.clear();
     if (cluster.bootstrap && await mayBootstrap(cluster, { peers, ...waiting })) {
@@ -185,12 +185,12 @@ export class Member {
    * has run for so long that it can only be waiting for a quorum.
    */
   async #awaitStartup(process: EtcdProcess): Promise<ExitStatus | undefined> {
-    let end: ExitStatus | undefined;
-    void process.exited.then((ended) => end = ended);
-    const isUp = async () => (await this.#parts.status())?.hasLeader === true;
+    let exit: ExitStatus | undefined;
+    void process.exited.then((status) => exit = status);
+    const isUp = async () => (await this.#dependencies.status())?.hasLeader === true;
     for (const endMs = performance.now() + STARTUP_TIMEOUT_MS; performance.now() < endMs;) {
       const serves = await Promise.race([isUp(), process.exited.then(() => false)]);
-      if (end || serves) return end;
+      if (exit || serves) return exit;
       await this.#sleep(POLL_MS);
     }
     this.#logWaiting("a majority of the members");
@@ -203,7 +203,7 @@ export class Member {
    */
   async #checkSelf(): Promise<void> {
     const { self } = this.#cluster;
-    if (await this.#parts.peers.query(self) instanceof Error) return;
+    if (await this.#dependencies.peers.query(self) instanceof Error) return;
     const name = hostName(self);
     throw new MemberError(
       `Cannot run etcd: another host responds at ${name}. Set --etcd-self to this host's entry in --etcd-managed.`,
@@ -212,7 +212,7 @@ export class Member {
 
   /** Throws if a peer belongs to a different cluster, because both clusters would grant the same locks. */
   async #checkCluster(): Promise<void> {
-    const { peers } = this.#parts;
+    const { peers } = this.#dependencies;
     const { self, directory } = this.#cluster;
     const clusterOf = async (host: MemberHost) => {
       const state = await peers.query(host);
@@ -232,17 +232,17 @@ export class Member {
   /** Returns advice for the case that the cluster has moved on without this member's data. */
   #advice(): string {
     const where = JSON.stringify(this.#cluster.directory);
-    return this.#parts.directory.hasHistory
+    return this.#dependencies.directory.hasHistory
       ? ` If the data in ${where} is outdated, move it away to join as a new member.`
       : "";
   }
 
   #sleep(ms: number): Promise<void> {
-    return sleep(ms, undefined, { signal: this.#ended.signal });
+    return sleep(ms, undefined, { signal: this.#stopping.signal });
   }
 
   #logWaiting(reason: string): void {
-    if (!this.#waitedFor.has(reason)) this.#parts.log.warn("etcd.waiting", { for: reason });
+    if (!this.#waitedFor.has(reason)) this.#dependencies.log.warn("etcd.waiting", { for: reason });
     this.#waitedFor.add(reason);
   }
 }
@@ -268,7 +268,7 @@ const STABLE_POLLS = 10;
 /** Options of a wait for other members. */
 export interface WaitOptions {
   /** Called with the reason of the wait, whenever that changes. */
-  readonly waits: (reason: string) => void;
+  readonly onWait: (reason: string) => void;
   /** Aborts the wait. */
   readonly signal: AbortSignal;
 }
@@ -283,9 +283,9 @@ export interface WaitOptions {
  */
 export async function mayBootstrap(
   cluster: ManagedCluster,
-  { peers, waits, signal }: WaitOptions & { readonly peers: Peers },
+  { peers, onWait, signal }: WaitOptions & { readonly peers: Peers },
 ): Promise<boolean> {
-  const ours = bootstrapUrls(cluster);
+  const ours = bootstrapUrlsOf(cluster);
   const missing = new Map(otherHosts(cluster).map((host) => [hostName(host), host]));
   const states = new Map<string, PeerState>();
   const polls = new Map<string, number>();
@@ -295,16 +295,21 @@ export async function mayBootstrap(
     const silent: string[] = [];
     await Promise.all([...missing].map(async ([name, host]) => {
       const state = await peers.query(host);
-      const isSteady = () => polls.set(name, (polls.get(name) ?? 0) + 1).get(name)! >= STABLE_POLLS;
-      if (state instanceof Error) silent.push(`${name} (${state.message})`);
-      else if (state.hasHistory || state.founders !== undefined || isSteady()) states.set(name, state);
-      else silent.push(`${name} (still starting)`);
+      if (state instanceof Error) {
+        silent.push(`${name} (${state.message})`);
+        return;
+      }
+      const pollCount = (polls.get(name) ?? 0) + 1;
+      polls.set(name, pollCount);
+      if (state.hasHistory || state.bootstrapUrls !== undefined || pollCount >= STABLE_POLLS) {
+        states.set(name, state);
+      } else silent.push(`${name} (still starting)`);
     }));
-    for (const [name, { hasHistory, founders }] of states) {
+    for (const [name, { hasHistory, bootstrapUrls }] of states) {
       if (hasHistory) return false;
-      if (founders !== undefined && founders !== ours) {
+      if (bootstrapUrls !== undefined && bootstrapUrls !== ours) {
         throw new MemberError(
-          `Cannot bootstrap a cluster of ${ours}: ${name} is configured with ${founders}. Use the same --etcd-managed on all hosts.`,
+          `Cannot bootstrap a cluster of ${ours}: ${name} is configured with ${bootstrapUrls}. Use the same --etcd-managed on all hosts.`,
         );
       }
       // No need to poll this peer again. Any history that it gains from now on cannot include a vote that
@@ -316,12 +321,12 @@ export async function mayBootstrap(
       await sleep(2 * PEER_POLL_MS, undefined, { signal });
       return true;
     }
-    waits(`${silent.sort().join(", ")} to bootstrap the cluster`);
+    onWait(`${silent.sort().join(", ")} to bootstrap the cluster`);
     await sleep(PEER_POLL_MS, undefined, { signal });
   }
 }
 
-function bootstrapUrls(cluster: ManagedCluster): string {
+function bootstrapUrlsOf(cluster: ManagedCluster): string {
   return bootstrapMembers(cluster).map((member) => member.peerUrl).sort().join(",");
 }
 
@@ -330,13 +335,13 @@ function announceNoHistory(cluster: ManagedCluster, ours: string): AsyncDisposab
   const { self, tls } = cluster;
   const [hostname, port] = [listenHost(self), self.port + 1];
   const abort = new AbortController();
-  const answer = ({ url }: Request) =>
+  const respond = ({ url }: Request) =>
     new URL(url).pathname === MEMBERS_PATH
-      ? Response.json([], { headers: { [FOUNDERS_HEADER]: ours, connection: "close" } })
+      ? Response.json([], { headers: { [BOOTSTRAP_HEADER]: ours, connection: "close" } })
       : new Response(null, { status: 404 });
   const options = { hostname, port, signal: abort.signal, onListen() {} };
   const files = tls && { cert: Deno.readTextFileSync(tls.cert), key: Deno.readTextFileSync(tls.key) };
-  const server = Deno.serve(files ? { ...options, ...files } : options, answer);
+  const server = Deno.serve(files ? { ...options, ...files } : options, respond);
   return {
     [Symbol.asyncDispose]() {
       abort.abort();
@@ -355,7 +360,7 @@ const JOIN_RETRY_MS = 500;
  */
 export async function join(
   cluster: ManagedCluster,
-  { membership, waits, signal }: WaitOptions & { readonly membership: Membership },
+  { membership, onWait, signal }: WaitOptions & { readonly membership: Membership },
 ): Promise<InitialMember[]> {
   const ours = peerUrl(cluster, cluster.self);
   let members: readonly ClusterMember[] = [];
@@ -371,7 +376,7 @@ export async function join(
       return (await membership.add(ours)).flatMap((member) => initialMembers(cluster, member));
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
-      waits(`the cluster to add this member: ${error.message}. ${adviceOn(error, cluster, members)}`);
+      onWait(`the cluster to add this member: ${error.message}. ${adviceOn(error, cluster, members)}`);
     }
     await sleep(JOIN_RETRY_MS, undefined, { signal });
   }
@@ -410,7 +415,7 @@ function adviceOn({ reason }: EtcdFault, cluster: ManagedCluster, members: reado
  */
 export const MEMBERS_PATH = "/members";
 /** Sent with the empty list. Contains the peer URLs that the daemon intends to bootstrap with. */
-export const FOUNDERS_HEADER = "distrilock-founders";
+const BOOTSTRAP_HEADER = "distrilock-bootstrap";
 const CLUSTER_HEADER = "x-etcd-cluster-id";
 const PEER_TIMEOUT_MS = 1_000;
 
@@ -421,7 +426,7 @@ export interface PeerState {
   /** Undefined if the peer has no cluster yet. */
   readonly clusterId: string | undefined;
   /** The peer URLs that the peer intends to bootstrap with. Undefined if it already has a cluster. */
-  readonly founders: string | undefined;
+  readonly bootstrapUrls: string | undefined;
 }
 
 /** Reads the state of other hosts. */
@@ -447,7 +452,7 @@ export class Peers {
       return {
         hasHistory: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
         clusterId: response.headers.get(CLUSTER_HEADER) ?? undefined,
-        founders: response.headers.get(FOUNDERS_HEADER) ?? undefined,
+        bootstrapUrls: response.headers.get(BOOTSTRAP_HEADER) ?? undefined,
       };
     } catch (error) {
       // The caller retries if the host is down or slow, but retrying cannot fix a missing Deno permission.

@@ -4,14 +4,14 @@
  * @module
  */
 import { deepEqual, rejects } from "node:assert/strict";
-import { checkRestored, fill, nextToken } from "../../../support/backup.ts";
+import { checkRestored, fillServer, nextToken } from "../../../support/backup.ts";
 import { twoHosts } from "./holds.ts";
 
 Deno.test("[P-140] [P-141] one host backs up and restores what the other host's clients use", async () => {
   await using source = await twoHosts();
   // Restoring an empty backup puts the tokens ahead of the clock, and so of the target's.
   await source.a.administrator.restore((await source.a.administrator.backup()).file);
-  const jobs = await fill(source.b);
+  const jobs = await fillServer(source.b);
   const { file, held } = await source.b.request("report", () => source.a.administrator.backup());
   deepEqual(held, ["report"]);
   const lastToken = await nextToken(source.b);

@@ -23,10 +23,10 @@ Deno.test("[I-1] [I-2] two hosts increment a counter 1,000 times each without a 
       await using client = await connect(url, { grace: 0 });
       for (let count = 0; count < COUNTS_EACH / CLIENTS_EACH; count++) {
         const lock = await client.acquire("counter");
-        equal(++holders, 1, "nobody else is here");
-        const seen = counter;
+        equal(++holders, 1, "the lock has only one holder");
+        const previous = counter;
         await Promise.resolve();
-        counter = seen + 1;
+        counter = previous + 1;
         tokens.push(lock.token);
         holders--;
         await lock.release();
@@ -40,6 +40,6 @@ Deno.test("[I-1] [I-2] two hosts increment a counter 1,000 times each without a 
   deepEqual(
     tokens,
     [...new Set(tokens)].sort((one, other) => one - other),
-    "each greater than the one before",
+    "tokens strictly increase",
   );
 });

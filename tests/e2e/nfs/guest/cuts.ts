@@ -1,53 +1,55 @@
 /**
- * Locks while a host is partitioned from the file server for longer than the lease time.
+ * Locks while a host is partitioned from the file server for longer than the NFS lease time.
  *
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { leaseValidityOf } from "../../../../server/store/directory/nfs/lease_validity.ts";
+import { nfsLeaseTimingOf } from "../../../../server/store/directory/nfs/nfs_lease.ts";
 import { rowsOf } from "./partition_matrix.ts";
 import { codeOf, twoHosts } from "./holds.ts";
-import { LEASE_MS, partitionHost, pause, soon } from "./fixture.ts";
+import { NFS_LEASE_MS, partitionHost, pause, soon } from "./fixture.ts";
 
-const { validMs } = leaseValidityOf(LEASE_MS);
+const { validMs } = nfsLeaseTimingOf(NFS_LEASE_MS);
 
-Deno.test("[I-1] [I-3] [P-50] a host partitioned beyond the lease time reports its locks lost before another host gets them, and never reacquires them", async () => {
+Deno.test("[I-1] [I-3] [P-50] a host partitioned beyond the NFS lease time reports its locks lost before another host gets them, and never reacquires them", async () => {
   await using hosts = await twoHosts();
-  const { a, b, beliefs } = hosts;
+  const { a, b, recorder } = hosts;
   const rows = await rowsOf(hosts);
-  await using cut = await partitionHost("a");
-  const cutMs = performance.now();
+  await using partition = await partitionHost("a");
+  const partitionMs = performance.now();
   for (const row of rows) row.meanwhile();
-  const holding = rows.filter(({ here }) => here === "holds" || here === "shares");
-  await soon("the loss of all that a held", () => holding.every(({ lost }) => lost?.aborted));
-  const lostMs = performance.now() - cutMs;
+  const holding = rows.filter(({ state }) => state === "holds" || state === "shares");
+  await soon("host A reports all its locks lost", () => holding.every(({ lost }) => lost?.aborted));
+  const lostMs = performance.now() - partitionMs;
   equal(await codeOf(a.tryAcquire("new")), "STORE_UNAVAILABLE");
   await Promise.all(rows.map((row) => row.done()));
-  const takenMs = Math.min(...holding.map(({ takenMs }) => takenMs)) - cutMs;
+  const takenMs = Math.min(...holding.map(({ takenMs }) => takenMs)) - partitionMs;
   console.log(
-    `cut for long: lost after ${lostMs.toFixed(0)} ms, held by the other host after ${takenMs.toFixed(0)} ms`,
+    `long partition: lost after ${lostMs.toFixed(0)} ms, held by the other host after ${
+      takenMs.toFixed(0)
+    } ms`,
   );
-  ok(lostMs <= validMs + 1_000, "at the latest when the last proof is worth nothing any more");
+  ok(lostMs <= validMs + 1_000, "the loss is reported within the NFS lease validity");
 
-  await cut.heal();
+  await partition.heal();
   const healMs = performance.now();
-  await soon("a is served again", async () => (await codeOf(a.tryAcquire("new"))) === "granted");
+  await soon("host A grants locks again", async () => (await codeOf(a.tryAcquire("new"))) === "granted");
   console.log(`healed: served again after ${(performance.now() - healMs).toFixed(0)} ms`);
   await Promise.all(rows.map((row) => row.afterLonger()));
   await a.close();
   await b.close();
-  deepEqual(beliefs.faults(), []);
+  deepEqual(recorder.faults(), []);
 });
 
-Deno.test("[I-14] the locks of a daemon killed during a partition are freed when the lease expires", async () => {
+Deno.test("[I-14] the locks of a daemon killed during a partition are freed when the NFS lease expires", async () => {
   await using hosts = await twoHosts();
-  const { one, a, b, beliefs } = hosts;
-  const { lock: { token, signal } } = await beliefs.acquire(a, "x");
-  const waiting = beliefs.acquire(b, "x");
+  const { one, a, b, recorder } = hosts;
+  const { lock: { token, signal } } = await recorder.acquire(a, "x");
+  const waiting = recorder.acquire(b, "x");
   await pause(300);
-  await using cut = await partitionHost("a");
-  const cutMs = performance.now();
-  const since = () => (performance.now() - cutMs).toFixed(0);
+  await using partition = await partitionHost("a");
+  const partitionMs = performance.now();
+  const since = () => (performance.now() - partitionMs).toFixed(0);
   // The process cannot exit until the file server responds, so its clients see no disconnect and must time
   // out.
   one.kill("SIGKILL");
@@ -58,7 +60,7 @@ Deno.test("[I-14] the locks of a daemon killed during a partition are freed when
   console.log(`killed while cut off: held by the other host after ${since()} ms`);
   ok(lock.token > token);
   await gone;
-  await cut.heal();
-  await beliefs.end(lock, hold);
-  deepEqual(beliefs.faults(), []);
+  await partition.heal();
+  await recorder.end(lock, hold);
+  deepEqual(recorder.faults(), []);
 });

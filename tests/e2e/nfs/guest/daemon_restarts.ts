@@ -33,7 +33,7 @@ Deno.test("a daemon leaves no NFS delegation whose recall would block other host
   await run("touch", `${exported}/idle.lck`, `${exported}/other`);
   // Kept open, or the host would return its delegation after a while.
   using _other = await Deno.open(`${mountOf("a")}${directory}/other`);
-  deepEqual(delegatedFiles(), ["other"], "this server does delegate");
+  deepEqual(delegatedFiles(), ["other"], "the file server has delegations enabled");
   // The first daemon creates the directory's files, and the second opens them.
   for (const host of ["a", "b"] as const) {
     await using daemon = await startOn(host, directory);
@@ -70,7 +70,7 @@ Deno.test("[I-1] [I-6] [I-18] locks and waits survive a daemon restart and a tak
     body: JSON.stringify({ name: "http", ttl: 60_000 }),
   });
   const { lock, key, token } = await requested.json();
-  const goOn = async (what: string) => {
+  const checkLocksSurvived = async (what: string) => {
     const startMs = performance.now();
     equal((await Promise.all(locks.map((lock) => lock.verify()))).filter((is) => !is).length, 0, what);
     console.log(`${what}: all locks verified after ${(performance.now() - startMs).toFixed(0)} ms`);
@@ -82,7 +82,7 @@ Deno.test("[I-1] [I-6] [I-18] locks and waits survive a daemon restart and a tak
     one.kill(signal);
     await one[Symbol.asyncDispose]();
     one = await restartOn("a", directory, one);
-    await goOn(signal);
+    await checkLocksSurvived(signal);
     const verified = await fetch(`http://127.0.0.1:${one.httpPort}/v1/locks/${lock}/verify`, {
       method: "POST",
       headers: { "distrilock-key": key },
@@ -90,7 +90,7 @@ Deno.test("[I-1] [I-6] [I-18] locks and waits survive a daemon restart and a tak
     deepEqual(await verified.json(), { lock, token });
   }
   one.kill("SIGKILL");
-  await goOn("other host");
+  await checkLocksSurvived("other host");
   await locks[0]!.release();
   await (await next).release();
   await soon("the name is free", () => rival.tryAcquire("job"));
@@ -116,7 +116,7 @@ Deno.test("[I-6] [I-18] a lock keeps its remaining time on a host whose clock is
   equal(await minutesLeft(), 30);
 });
 
-Deno.test("[I-18] the lease limits neither a minimum hold nor how long a Terraform lock outlives its daemon, until force-unlock", async () => {
+Deno.test("[I-18] the NFS lease limits neither a minimum hold nor how long a Terraform lock outlives its daemon, until force-unlock", async () => {
   const directory = exportedDirectory();
   await using first = await startOn("a", directory);
   const terraform = async (method: string, state = "prod", body = JSON.stringify({ ID: state })) => {
@@ -128,7 +128,7 @@ Deno.test("[I-18] the lease limits neither a minimum hold nor how long a Terrafo
   for (const state of ["prod", "killed"]) {
     await terraform("LOCK", state);
     const file = `${Deno.env.get("NFS_SRV")}${directory}/terraform%2F${state}.lck`;
-    await soon("the note of the holder", () => Deno.readTextFileSync(file).includes("host-a"));
+    await soon("the holder note is written", () => Deno.readTextFileSync(file).includes("host-a"));
   }
   first.kill("SIGTERM");
   await first[Symbol.asyncDispose]();

@@ -5,19 +5,22 @@
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { LockBusyError, type Party } from "../../../../client/mod.ts";
-import { NFS_RETRY_MS_MAX } from "../../../../server/store/directory/nfs/worker_claims.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../server/store/directory/nfs/worker_locks.ts";
 import { storeSuite } from "../../../conformance/store_suite.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { checkHistory, type History } from "../../../support/history.ts";
 import { randomFrom } from "../../../support/random.ts";
 import { severalDaemonsSuite } from "../../../support/several_daemons_suite.ts";
-import { DirectoryStage } from "../../../support/store_stage.ts";
+import { DirectoryHarness } from "../../../support/store_harness.ts";
 import { StormClient, StormDaemons } from "../../../support/storm.ts";
 import { runTool } from "../../../support/tools.ts";
 import { twoHosts } from "./holds.ts";
 import { exportedDirectory, type Host, mountOf, partitionHost, startOn } from "./fixture.ts";
 
-storeSuite("DirectoryStore on an NFS mount", () => new DirectoryStage({ mount: mountOf("a"), over: "nfs" }));
+storeSuite(
+  "DirectoryStore on an NFS mount",
+  () => new DirectoryHarness({ mount: mountOf("a"), over: "nfs" }),
+);
 severalDaemonsSuite({
   title: "on two hosts",
   options: { over: "nfs" },
@@ -29,26 +32,26 @@ Deno.test("[P-26] [P-40] [P-57] who, explain and blockedBy name a holder on the 
   await using hosts = await twoHosts();
   const { one, other, a, b } = hosts;
   await using _held = await a.acquire("report", { reason: "the books of May" });
-  const isHe = (party: Party | undefined) => {
+  const assertIsHolder = (party: Party | undefined) => {
     deepEqual([party?.client?.name, party?.reason, party?.mode], ["a", "the books of May", "EX"]);
     equal(party?.daemon, `host-a[${one.pid}]`);
   };
-  const { external, externalHolder } = await eventually("the note of the holder", async () => {
+  const { external, externalHolder } = await eventually("the holder note is written", async () => {
     const report = await b.who("report");
     return report.externalHolder ? report : undefined;
   });
   equal(external, "EX");
-  isHe(externalHolder);
+  assertIsHolder(externalHolder);
   const waiting = b.acquire("report", { wait: 3_000 });
   const refusal = waiting.then(() => undefined, (error) => error);
-  await eventually("the wait", async () => (await b.who("report")).waitingCount === 1);
+  await eventually("the request is queued", async () => (await b.who("report")).waitingCount === 1);
   const [explained] = await b.explain("report");
   equal(explained?.external, "EX");
-  isHe(explained?.externalHolder);
+  assertIsHolder(explained?.externalHolder);
   equal(explained?.waiting[0]?.client?.name, "b");
   const error = await refusal;
   ok(error instanceof LockBusyError, `${error}`);
-  isHe(error.blockedBy[0]);
+  assertIsHolder(error.blockedBy[0]);
   const metrics = await (await fetch(`http://127.0.0.1:${other.httpPort}/metrics`)).text();
   match(metrics, /^distrilock_store_operations_total\{operation="lock",result="refused"\} [1-9]/m);
   match(metrics, /^distrilock_store_operation_seconds_count\{operation="read"\} [1-9]/m);
@@ -62,10 +65,10 @@ Deno.test("[I-1] [I-2] the documented NFS cleanup removes only old files of free
   const free = await a.acquire("free");
   await free.release();
   await a.request("recent", () => {});
-  await eventually("the release at the server", async () => (await b.who("free")).external === null);
+  await eventually("host B sees the release", async () => (await b.who("free")).external === null);
   // A later holder note would update the files' modification times.
   for (const name of ["held", "shared"]) {
-    await eventually("the note of the holder", async () => (await b.who(name)).externalHolder);
+    await eventually("the holder note is written", async () => (await b.who(name)).externalHolder);
   }
   const path = mountOf("b") + directory;
   for (const name of ["held", "shared", "free"]) Deno.utimeSync(`${path}/${name}.lck`, 0, 0);
@@ -81,37 +84,39 @@ Deno.test("[I-1] [I-2] the documented NFS cleanup removes only old files of free
 
 Deno.test("[I-1] [I-2] [P-22] a two-host stress test with kills and disconnects causes no conflicting grants", async () => {
   const seed = Number(Deno.env.get("STORM_SEED") ?? crypto.getRandomValues(new Uint32Array(1))[0]);
-  console.log(`storm of seed ${seed}`);
+  console.log(`storm with seed ${seed}`);
   const directory = exportedDirectory();
-  await using daemons = new StormDaemons((place) =>
-    startOn((["a", "b"] as Host[])[place % 2] as Host, directory)
+  await using daemons = new StormDaemons((index) =>
+    startOn((["a", "b"] as Host[])[index % 2] as Host, directory)
   );
   await daemons.start();
   await daemons.start();
-  const history: History = { holds: [], asks: [] };
+  const history: History = { holds: [], requests: [] };
   const [clients, requests, kills] = [8, 60, 3];
   // On a slow CPU, a new daemon's first call to the file server can take longer than a try waits.
-  const mayRefuse = ["STORE_UNAVAILABLE"] as const;
+  const toleratedCodes = ["STORE_UNAVAILABLE"] as const;
   {
     await using stack = new AsyncDisposableStack();
-    const players = Array.from({ length: clients }, (_, index) => {
-      return stack.use(new StormClient(daemons, { random: randomFrom(seed + index), history, mayRefuse }));
+    const stormClients = Array.from({ length: clients }, (_, index) => {
+      return stack.use(
+        new StormClient(daemons, { random: randomFrom(seed + index), history, toleratedCodes }),
+      );
     });
-    const playing = players.map((player) => player.play(requests));
+    const workloads = stormClients.map((client) => client.play(requests));
     const killing = async () => {
       for (let count = 1; count <= kills; count++) {
         const due = count * clients * requests / (kills + 1);
-        await eventually(`${due} requests`, () => history.asks.length >= due, 120_000);
+        await eventually(`${due} requests`, () => history.requests.length >= due, 120_000);
         await daemons.replace(count % 2);
       }
     };
-    await Promise.all([...playing, killing()]);
+    await Promise.all([...workloads, killing()]);
   }
   deepEqual(checkHistory(history), []);
   console.log(
-    `${history.asks.length} requests, ${history.holds.length} locks, ${daemons.killed} daemons killed`,
+    `${history.requests.length} requests, ${history.holds.length} locks, ${daemons.killed} daemons killed`,
   );
-  ok(history.holds.length > history.asks.length / 5, "a storm in which little is granted shows little");
+  ok(history.holds.length > history.requests.length / 5, "enough locks were granted for a meaningful check");
 });
 
 Deno.test("[P-101] [P-108] each host sees the other's job runs at once, despite NFS caches", async () => {

@@ -15,8 +15,8 @@ const MAIN = fileURLToPath(new URL("../../../../server/main.ts", import.meta.url
 /** One of the two NFS clients. */
 export type Host = "a" | "b";
 
-/** The lease time of the server, in milliseconds. */
-export const LEASE_MS = Number(Deno.env.get("GUEST_LEASE") ?? 10) * 1_000;
+/** The NFS lease time of the server, in milliseconds. */
+export const NFS_LEASE_MS = Number(Deno.env.get("GUEST_NFS_LEASE") ?? 10) * 1_000;
 
 /** Returns the export's mount point on a host. */
 export function mountOf(host: Host): string {
@@ -51,16 +51,16 @@ export async function run(...command: readonly string[]): Promise<void> {
 /** Partitions a host from the file server until disposed. */
 export async function partitionHost(host: Host): Promise<AsyncDisposable & { heal(): Promise<void> }> {
   await run("nfs-cut", host);
-  let isCut = true;
+  let isPartitioned = true;
   const heal = async () => {
-    if (isCut) await run("nfs-heal", host);
-    isCut = false;
+    if (isPartitioned) await run("nfs-heal", host);
+    isPartitioned = false;
   };
   return { heal, [Symbol.asyncDispose]: heal };
 }
 
 /** A process's exit code and output. */
-export interface Ended {
+export interface ProcessResult {
   readonly code: number;
   readonly text: string;
 }
@@ -71,7 +71,7 @@ export const KILL_AFTER_SECONDS = "40";
 export const KILLED = 137;
 
 /** Runs distrilock to completion under the given host name. */
-export async function program(name: string, ...args: string[]): Promise<Ended> {
+export async function program(name: string, ...args: string[]): Promise<ProcessResult> {
   // Use a file, because a killed process keeps a pipe open for as long as it hangs in the kernel.
   const output = Deno.makeTempFileSync();
   const shell = `hostname "$0"; exec "$@" >${output} 2>&1`;
@@ -93,7 +93,7 @@ export async function program(name: string, ...args: string[]): Promise<Ended> {
 }
 
 /** Runs a daemon under the given host name until it exits. */
-export function serve(name: string, directory: string): Promise<Ended> {
+export function serve(name: string, directory: string): Promise<ProcessResult> {
   return program(name, "--directory", directory, "--address", "127.0.0.1:0", "--http-address", "off");
 }
 
@@ -113,9 +113,9 @@ export function pause(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-/** Polls until the callback returns a value, for up to a few lease times. */
-export function soon<T>(what: string, look: () => T | Promise<T>) {
-  return eventually(what, look, 4 * LEASE_MS);
+/** Polls until the callback returns a value, for up to a few NFS lease times. */
+export function soon<T>(what: string, probe: () => T | Promise<T>) {
+  return eventually(what, probe, 4 * NFS_LEASE_MS);
 }
 
 function environment(name: string): string {

@@ -17,7 +17,7 @@ import { exportedDirectory, startOn } from "./fixture.ts";
 
 /** Records hold intervals for `checkHistory`. */
 export class HoldRecorder {
-  readonly #history: History = { holds: [], asks: [] };
+  readonly #history: History = { holds: [], requests: [] };
   /** Starts a hold interval, which lasts until the lock's signal aborts or {@link end} is called. */
   begin({ name, mode, token, signal }: Lock): Hold {
     const hold: Hold = {
@@ -62,7 +62,7 @@ export interface TwoHosts extends AsyncDisposable {
   readonly a: Client;
   /** Client of the daemon on host B. */
   readonly b: Client;
-  readonly beliefs: HoldRecorder;
+  readonly recorder: HoldRecorder;
   /** The path below each mount. */
   readonly directory: string;
 }
@@ -82,15 +82,15 @@ export async function twoHosts(ofA: ConnectOptions = {}): Promise<TwoHosts> {
     a,
     b,
     directory,
-    beliefs: new HoldRecorder(),
+    recorder: new HoldRecorder(),
     [Symbol.asyncDispose]: () => all.disposeAsync(),
   };
 }
 
 /** Resolves to `granted`, or to the error code if the request is refused. */
-export async function codeOf(asked: Promise<unknown>): Promise<string> {
+export async function codeOf(request: Promise<unknown>): Promise<string> {
   try {
-    await asked;
+    await request;
     return "granted";
   } catch (error) {
     if (error instanceof LockError) return error.code;

@@ -49,9 +49,9 @@ await using graced = await connect(one.url, { grace: 5_000 });
 await using b = await connect(other.url, { grace: 0 });
 await Promise.all(Array.from({ length: NAMES }, (_, index) => pairs(a, `warm-${index}`, 3)));
 await pairs(a, "alone", 3);
-console.log(markdownTable(["load", "pairs/s", "ms a pair", "calls of host A a pair"], [
+console.log(markdownTable(["load", "pairs/s", "ms per pair", "calls of host A per pair"], [
   await counted("one client, one name", PAIRS, () => pairs(a, "alone", PAIRS)),
-  await counted("the same with a grace", PAIRS, () => pairs(graced, "alone", PAIRS)),
+  await counted("the same with a grace period", PAIRS, () => pairs(graced, "alone", PAIRS)),
   await counted(`one client, ${NAMES} names at a time`, 2 * PAIRS, async () => {
     const each = 2 * PAIRS / NAMES;
     await Promise.all(Array.from({ length: NAMES }, (_, index) => pairs(a, `warm-${index}`, each)));

@@ -10,8 +10,8 @@ import type { Hold } from "../../../support/history.ts";
 import { GuardedResource, type TwoHosts } from "./holds.ts";
 import { pause } from "./fixture.ts";
 
-/** The session's state on the partitioned host. `asks` and `leaves` happen during the partition. */
-export type PartitionedState = "holds" | "shares" | "waits" | "asks" | "leaves" | "idle";
+/** The session's state on the partitioned host. `requests` and `leaves` happen during the partition. */
+export type PartitionedState = "holds" | "shares" | "waits" | "requests" | "leaves" | "idle";
 /** The healthy host's action. To keep, release or pass on the lock, it acquires it before the partition. */
 export type HealthyAction = "nothing" | "keeps" | "releases" | "passes on" | "takes" | "takes and releases";
 
@@ -25,9 +25,9 @@ const ROWS: readonly (readonly [PartitionedState, HealthyAction])[] = [
   ["waits", "keeps"],
   ["waits", "releases"],
   ["waits", "passes on"],
-  ["asks", "nothing"],
-  ["asks", "takes"],
-  ["asks", "takes and releases"],
+  ["requests", "nothing"],
+  ["requests", "takes"],
+  ["requests", "takes and releases"],
   ["leaves", "takes"],
   ["idle", "nothing"],
   ["idle", "keeps"],
@@ -42,9 +42,9 @@ interface Held {
 }
 
 /** Resolves to the lock, or to the error code if the request is refused. */
-async function outcome(asked: Promise<Lock>): Promise<Lock | string> {
+async function outcome(request: Promise<Lock>): Promise<Lock | string> {
   try {
-    return await asked;
+    return await request;
   } catch (error) {
     if (error instanceof LockError) return error.code;
     throw error;
@@ -62,23 +62,23 @@ export async function rowsOf(hosts: TwoHosts): Promise<readonly Row[]> {
 /** One combination, tested on its own lock name. */
 class Row {
   readonly name: string;
-  readonly here: PartitionedState;
-  readonly #there: HealthyAction;
+  readonly state: PartitionedState;
+  readonly #healthyAction: HealthyAction;
   readonly #hosts: TwoHosts;
   readonly #resource = new GuardedResource();
   /** A second client on the partitioned host, which disconnects during the partition. */
   #leaver: Client | undefined;
   #ofA: Held | undefined;
   #ofB: Held | undefined;
-  #asked: Promise<Lock | string> | undefined;
-  #deed: Promise<void> = Promise.resolve();
+  #request: Promise<Lock | string> | undefined;
+  #action: Promise<void> = Promise.resolve();
   /** When the healthy host acquired the lock during the partition. */
   takenMs = Infinity;
 
-  constructor(hosts: TwoHosts, [here, there]: readonly [PartitionedState, HealthyAction]) {
-    this.name = `${here}/${there}`.replaceAll(" ", "-");
-    this.here = here;
-    this.#there = there;
+  constructor(hosts: TwoHosts, [state, healthyAction]: readonly [PartitionedState, HealthyAction]) {
+    this.name = `${state}/${healthyAction}`.replaceAll(" ", "-");
+    this.state = state;
+    this.#healthyAction = healthyAction;
     this.#hosts = hosts;
   }
 
@@ -89,42 +89,44 @@ class Row {
 
   async before(): Promise<void> {
     const { a, b, one } = this.#hosts;
-    const mode = this.here === "shares" ? "PR" : "EX";
-    if (this.here === "idle") {
+    const mode = this.state === "shares" ? "PR" : "EX";
+    if (this.state === "idle") {
       // Lock the name once, so that host A already has its file open.
       await this.#end(await this.#acquire(a));
     }
-    if (["keeps", "releases", "passes on"].includes(this.#there)) this.#ofB = await this.#acquire(b, mode);
-    if (this.here === "leaves") this.#leaver = await connect(one.url, { grace: 0, reconnect: false });
-    if (["holds", "shares", "leaves"].includes(this.here)) {
+    if (["keeps", "releases", "passes on"].includes(this.#healthyAction)) {
+      this.#ofB = await this.#acquire(b, mode);
+    }
+    if (this.state === "leaves") this.#leaver = await connect(one.url, { grace: 0, reconnect: false });
+    if (["holds", "shares", "leaves"].includes(this.state)) {
       this.#ofA = await this.#acquire(this.#leaver ?? a, mode);
     }
-    if (this.here === "waits") this.#asked = outcome(a.acquire(this.name));
+    if (this.state === "waits") this.#request = outcome(a.acquire(this.name));
   }
 
   /** Starts the actions during the partition. The healthy host's wait may complete later. */
   meanwhile(): void {
     const { a } = this.#hosts;
-    if (this.here === "asks") this.#asked = outcome(a.acquire(this.name));
+    if (this.state === "requests") this.#request = outcome(a.acquire(this.name));
     if (this.#leaver && this.#ofA) {
       const { hold } = this.#ofA;
       hold.toMs = Math.min(hold.toMs, performance.now());
-      this.#deed = this.#leaver.close();
+      this.#action = this.#leaver.close();
     }
-    this.#deed = Promise.all([this.#deed, this.#onTheOtherHost()]).then(() => {});
-    this.#deed.catch(() => {});
+    this.#action = Promise.all([this.#action, this.#onTheOtherHost()]).then(() => {});
+    this.#action.catch(() => {});
   }
 
   /** Resolves when the healthy host has completed its action. */
   done(): Promise<void> {
-    return this.#deed;
+    return this.#action;
   }
 
-  /** Checks the outcome of a partition longer than the lease validity. */
+  /** Checks the outcome of a partition longer than the validity period. */
   async afterLonger(): Promise<void> {
     const { a } = this.#hosts;
-    if (this.here === "holds" || this.here === "shares") ok(this.lost?.aborted, `${this.name} is lost`);
-    if (this.#asked) equal(await this.#asked, "STORE_UNAVAILABLE", this.name);
+    if (this.state === "holds" || this.state === "shares") ok(this.lost?.aborted, `${this.name} is lost`);
+    if (this.#request) equal(await this.#request, "STORE_UNAVAILABLE", this.name);
     await this.done();
     if (this.#ofB) {
       ok(!this.#ofB.lock.signal.aborted, `${this.name}: the other host loses nothing`);
@@ -136,7 +138,7 @@ class Row {
     if (old !== undefined) ok(!this.#resource.write(old), `${this.name}: the old holder's write is refused`);
   }
 
-  /** Checks the outcome of a partition shorter than the lease validity. */
+  /** Checks the outcome of a partition shorter than the validity period. */
   async afterShorter(): Promise<void> {
     if (this.#ofA && !this.#leaver) {
       ok(!this.lost?.aborted, `${this.name} is kept`);
@@ -145,23 +147,23 @@ class Row {
     }
     await this.done();
     await this.#endAll();
-    if (this.#asked) {
-      const lock = await this.#asked;
-      ok(typeof lock === "object", `${this.name} is granted after the cut: ${lock}`);
+    if (this.#request) {
+      const lock = await this.#request;
+      ok(typeof lock === "object", `${this.name} is granted after the partition: ${lock}`);
       ok(this.#resource.write(lock.token));
-      await this.#end({ lock, hold: this.#hosts.beliefs.begin(lock) });
+      await this.#end({ lock, hold: this.#hosts.recorder.begin(lock) });
     }
     await this.#final();
   }
 
   async #onTheOtherHost(): Promise<void> {
     const { b } = this.#hosts;
-    if (this.#there === "releases" || this.#there === "passes on") await this.#endAll();
-    if (this.#there === "passes on" || this.#there.startsWith("takes")) {
+    if (this.#healthyAction === "releases" || this.#healthyAction === "passes on") await this.#endAll();
+    if (this.#healthyAction === "passes on" || this.#healthyAction.startsWith("takes")) {
       this.#ofB = await this.#acquire(b);
       this.takenMs = performance.now();
     }
-    if (this.#there === "takes and releases") await this.#endAll();
+    if (this.#healthyAction === "takes and releases") await this.#endAll();
   }
 
   /** Checks that the reconnected host can acquire the free name, with the highest token so far. */
@@ -170,13 +172,13 @@ class Row {
   }
 
   async #acquire(client: Client, mode: "EX" | "PR" = "EX"): Promise<Held> {
-    const held = await this.#hosts.beliefs.acquire(client, this.name, mode);
+    const held = await this.#hosts.recorder.acquire(client, this.name, mode);
     ok(this.#resource.write(held.lock.token), `${this.name}: the resource takes the new token`);
     return held;
   }
 
   async #end({ lock, hold }: Held): Promise<void> {
-    await this.#hosts.beliefs.end(lock, hold);
+    await this.#hosts.recorder.end(lock, hold);
   }
 
   async #endAll(): Promise<void> {

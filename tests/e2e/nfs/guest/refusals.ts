@@ -32,7 +32,7 @@ for (const [what, [options, fault]] of Object.entries(BAD)) {
       const { code, text } = await serve("host-b", mountOf("b") + directory);
       equal(code, 69, text);
       match(text, fault);
-      match(text, /vers=4\.2,hard/, "it says what to change");
+      match(text, /vers=4\.2,hard/, "the error suggests mount options");
     } finally {
       await run("nfs-mount", "b");
     }
@@ -99,12 +99,12 @@ Deno.test(
     // complete.
     if (code === KILLED) {
       return console.log(
-        `hosts of one name: the newcomer hung for ${KILL_AFTER_SECONDS} s, and did not serve`,
+        `duplicate host name: the new daemon hung for ${KILL_AFTER_SECONDS} s, and did not serve`,
       );
     }
     equal(code, 69, text);
     match(text, /other hosts: host-a\[\d+\] at 10\.9\.1\.2 runs on another host that is also named host-a/);
     match(text, /nfs_client\/identifier/);
-    await soon("the proof that fails", () => signal.aborted);
+    await soon("the holder on host A loses its lock", () => signal.aborted);
   },
 );

@@ -6,28 +6,28 @@
 
 /** Timeout for any wait in a test case, in milliseconds. */
 export const CASE_TIMEOUT_MS = 30_000;
-const LOOK_MS = 5;
+const POLL_INTERVAL_MS = 5;
 
 /** Fails with `what` unless the value is truthy. */
 export function ok(value: unknown, what: string): asserts value {
-  if (!value) throw new Error(`not so: ${what}`);
+  if (!value) throw new Error(`Assertion failed: ${what}`);
 }
 
 /** Asserts that both values are equal as JSON, which ignores undefined fields. */
-export function equal(actual: unknown, wanted: unknown, what = "value"): void {
-  const [left, right] = [JSON.stringify(actual), JSON.stringify(wanted)];
-  if (left !== right) throw new Error(`${what} is ${left}, want ${right}`);
+export function equal(actual: unknown, expected: unknown, what = "value"): void {
+  const [left, right] = [JSON.stringify(actual), JSON.stringify(expected)];
+  if (left !== right) throw new Error(`${what} is ${left}, expected ${right}`);
 }
 
 /** Asserts that a promise rejects, and returns the reason. */
 export async function rejection(promise: Promise<unknown>): Promise<unknown> {
   let value: unknown;
   try {
-    value = await within("a rejection", promise);
+    value = await within("the promise rejects", promise);
   } catch (reason) {
     return reason;
   }
-  throw new Error(`fulfilled with ${value}, want a rejection`);
+  throw new Error(`fulfilled with ${value}, expected a rejection`);
 }
 
 /** Asserts that a promise rejects with the given error class, and returns the error. */
@@ -37,14 +37,17 @@ export async function failure<E extends Error>(
 ): Promise<E> {
   const reason = await rejection(promise);
   if (reason instanceof kind) return reason;
-  throw new Error(`rejected with ${reason}, want a ${kind.name}`, { cause: reason });
+  throw new Error(`rejected with ${reason}, expected a ${kind.name}`, { cause: reason });
 }
 
 /** Fails with `what` when a promise is not settled in time. */
 export async function within<T>(what: string, promise: Promise<T>): Promise<T> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const late = new Promise<never>((_resolve, reject) => {
-    timer = setTimeout(() => reject(new Error(`never in ${CASE_TIMEOUT_MS} ms: ${what}`)), CASE_TIMEOUT_MS);
+    timer = setTimeout(
+      () => reject(new Error(`Timed out after ${CASE_TIMEOUT_MS} ms waiting until ${what}`)),
+      CASE_TIMEOUT_MS,
+    );
   });
   try {
     return await Promise.race([promise, late]);
@@ -54,17 +57,19 @@ export async function within<T>(what: string, promise: Promise<T>): Promise<T> {
 }
 
 /** Polls until the condition holds. */
-export async function eventually(what: string, look: () => boolean | Promise<boolean>): Promise<void> {
-  for (const endMs = performance.now() + CASE_TIMEOUT_MS; !(await look());) {
-    if (performance.now() > endMs) throw new Error(`never in ${CASE_TIMEOUT_MS} ms: ${what}`);
-    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+export async function eventually(what: string, probe: () => boolean | Promise<boolean>): Promise<void> {
+  for (const endMs = performance.now() + CASE_TIMEOUT_MS; !(await probe());) {
+    if (performance.now() > endMs) {
+      throw new Error(`Timed out after ${CASE_TIMEOUT_MS} ms waiting until ${what}`);
+    }
+    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   }
 }
 
 /** Resolves when a signal is aborted, to its reason. */
 export function aborted(signal: AbortSignal): Promise<unknown> {
   return within(
-    "an abort",
+    "the signal aborts",
     new Promise((resolve) => {
       if (signal.aborted) return resolve(signal.reason);
       signal.addEventListener("abort", () => resolve(signal.reason), { once: true });

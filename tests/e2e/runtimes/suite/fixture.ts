@@ -7,7 +7,7 @@ import { type Client, connect, type ConnectedClient, type ConnectOptions } from 
 import { eventually } from "./check.ts";
 
 /** Test cases by title. A case fails by throwing. */
-export type Cases<S extends Fixture = Fixture> = Readonly<Record<string, (stage: S) => Promise<void>>>;
+export type Cases<S extends Fixture = Fixture> = Readonly<Record<string, (fixture: S) => Promise<void>>>;
 
 /** Opens a client. */
 export type Open = (options: ConnectOptions) => Promise<ConnectedClient>;
@@ -68,7 +68,7 @@ export class Fixture implements AsyncDisposable {
   /** Resolves once `name` has `count` waiters. */
   async waiters(client: Client, name: string, count: number): Promise<void> {
     await eventually(
-      `${count} wait for ${name}`,
+      `${name} has ${count} waiters`,
       async () => (await client.who(name)).waitingCount === count,
     );
   }
@@ -101,24 +101,24 @@ export class ConnectionFixture extends Fixture {
   }
 
   /** Starts a relay or another daemon. */
-  async prop(kind: "wires" | "daemons"): Promise<CaseResource> {
-    const response = await this.#tell("POST", `/${kind}?transport=${this.setting.transport}`);
+  async start(kind: "relays" | "daemons"): Promise<CaseResource> {
+    const response = await this.#control("POST", `/${kind}?transport=${this.setting.transport}`);
     return await response.json();
   }
 
   /** Drops a relay's current connections. */
-  async cut({ id }: CaseResource): Promise<void> {
-    await this.#tell("POST", `/wires/${id}/cut`);
+  async disconnect({ id }: CaseResource): Promise<void> {
+    await this.#control("POST", `/relays/${id}/cut`);
   }
 
   /** Stops a relay or a daemon permanently. */
-  async end(kind: "wires" | "daemons", { id }: CaseResource): Promise<void> {
-    await this.#tell("DELETE", `/${kind}/${id}`);
+  async stop(kind: "relays" | "daemons", { id }: CaseResource): Promise<void> {
+    await this.#control("DELETE", `/${kind}/${id}`);
   }
 
-  async #tell(method: string, path: string): Promise<Response> {
+  async #control(method: string, path: string): Promise<Response> {
     const response = await fetch(new URL(path, this.setting.hostUrl), { method });
-    if (!response.ok) throw new Error(`Cannot have ${method} ${path}: the host answered ${response.status}`);
+    if (!response.ok) throw new Error(`${method} ${path} failed with status ${response.status}`);
     return response;
   }
 }

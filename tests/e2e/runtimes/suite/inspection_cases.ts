@@ -9,12 +9,12 @@ import type { Cases } from "./fixture.ts";
 
 /** Inspection cases. */
 export const INSPECTION_CASES: Cases = {
-  "who lists holders and waiters": async (stage) => {
-    const [one, other] = [await stage.open("holder"), await stage.open("waiter")];
-    const lock = await one.acquire(stage.name(), { reason: "backup" });
-    const waiting = other.acquire(stage.name(), { mode: "PR" });
-    await stage.waiters(one, stage.name(), 1);
-    const { held, waiting: queue } = await other.who(stage.name());
+  "who lists holders and waiters": async (fixture) => {
+    const [one, other] = [await fixture.open("holder"), await fixture.open("waiter")];
+    const lock = await one.acquire(fixture.name(), { reason: "backup" });
+    const waiting = other.acquire(fixture.name(), { mode: "PR" });
+    await fixture.waiters(one, fixture.name(), 1);
+    const { held, waiting: queue } = await other.who(fixture.name());
     equal(held.map(({ client, reason, mode }) => [client?.name, reason, mode]), [["holder", "backup", "EX"]]);
     equal(queue.map(({ client, mode }) => [client?.name, mode]), [["waiter", "PR"]]);
     // A page has no process.
@@ -24,21 +24,21 @@ export const INSPECTION_CASES: Cases = {
     await (await waiting).release();
   },
 
-  "list iterates over names": async (stage) => {
-    const client = await stage.open();
-    for (const part of ["b", "a", "c"]) await client.acquire(stage.name(part));
+  "list iterates over names": async (fixture) => {
+    const client = await fixture.open();
+    for (const part of ["b", "a", "c"]) await client.acquire(fixture.name(part));
     const names: string[] = [];
-    for await (const { name } of client.list({ prefix: stage.prefix })) names.push(name);
-    equal(names, ["a", "b", "c"].map((part) => stage.name(part)));
+    for await (const { name } of client.list({ prefix: fixture.prefix })) names.push(name);
+    equal(names, ["a", "b", "c"].map((part) => fixture.name(part)));
   },
 
-  "explain reports who waits for whom": async (stage) => {
-    const [one, other] = [await stage.open(), await stage.open()];
-    const [a, b] = [stage.name("a"), stage.name("b")];
+  "explain reports who waits for whom": async (fixture) => {
+    const [one, other] = [await fixture.open(), await fixture.open()];
+    const [a, b] = [fixture.name("a"), fixture.name("b")];
     const first = await one.acquire(a);
     const second = await other.owner("job").acquire(b);
     const waiting = other.owner("job").acquire(a);
-    await stage.waiters(one, a, 1);
+    await fixture.waiters(one, a, 1);
     const [explained] = await one.explain(a);
     equal([explained?.name, explained?.held.length, explained?.waiting.length], [a, 1, 1]);
     equal(explained?.waiting[0]?.blockedBy[0]?.session, one.session);
@@ -47,12 +47,12 @@ export const INSPECTION_CASES: Cases = {
     await second.release();
   },
 
-  "watch delivers events in order": async (stage) => {
-    const [client, actor] = [await stage.open(), await stage.open()];
+  "watch delivers events in order": async (fixture) => {
+    const [client, actor] = [await fixture.open(), await fixture.open()];
     const events: string[] = [];
-    const watch = client.watch(stage.prefix);
+    const watch = client.watch(fixture.prefix);
     await watch.ready;
-    const lock = await actor.acquire(stage.name());
+    const lock = await actor.acquire(fixture.name());
     await lock.convert("PR");
     await lock.release();
     for await (const event of watch) {
@@ -62,28 +62,28 @@ export const INSPECTION_CASES: Cases = {
     equal(events, ["granted", "converted", "released"]);
   },
 
-  "a watch stops when its signal aborts": async (stage) => {
-    const client = await stage.open();
+  "a watch stops when its signal aborts": async (fixture) => {
+    const client = await fixture.open();
     const controller = new AbortController();
-    const seen: WatchedEvent[] = [];
-    const watch = client.watch(stage.prefix, { signal: controller.signal });
+    const received: WatchedEvent[] = [];
+    const watch = client.watch(fixture.prefix, { signal: controller.signal });
     await watch.ready;
     const watching = (async () => {
-      for await (const event of watch) seen.push(event);
+      for await (const event of watch) received.push(event);
     })();
     controller.abort();
-    await within("the end of the watch", watching);
-    equal(seen.length, 0);
+    await within("the watch stops", watching);
+    equal(received.length, 0);
   },
 
-  "the administrator sees sessions and the state of the daemon": async (stage) => {
-    const client = await stage.open("seen");
-    const seen: (string | undefined)[] = [];
+  "the administrator sees sessions and the state of the daemon": async (fixture) => {
+    const client = await fixture.open("seen");
+    const received: (string | undefined)[] = [];
     for await (const { session, client: profile } of client.administrator.sessions()) {
-      if (session === client.session) seen.push(profile?.name);
+      if (session === client.session) received.push(profile?.name);
     }
-    equal(seen, ["seen"]);
+    equal(received, ["seen"]);
     const status = await client.administrator.status();
-    ok(status.counts.sessions >= 1, "it counts sessions");
+    ok(status.counts.sessions >= 1, "the status counts this session");
   },
 };

@@ -9,9 +9,9 @@ import type { Cases } from "./fixture.ts";
 
 /** Lease and queue control cases. */
 export const LEASE_CASES: Cases = {
-  "a lease outlives its client, and another client renews and releases it by key": async (stage) => {
-    const [handler, worker] = [await stage.open(), await stage.open()];
-    const { name, key, token, isNew } = await handler.lease(stage.name(), { ttl: "1m" });
+  "a lease outlives its client, and another client renews and releases it by key": async (fixture) => {
+    const [handler, worker] = [await fixture.open(), await fixture.open()];
+    const { name, key, token, isNew } = await handler.lease(fixture.name(), { ttl: "1m" });
     await handler.close();
     equal([isNew, await worker.tryAcquire(name)], [true, null]);
     const lease = await worker.restoreLease(name, key);
@@ -23,20 +23,23 @@ export const LEASE_CASES: Cases = {
     ok((await worker.acquire(name, { wait: 5_000 })).token > token, "the next holder has a greater token");
   },
 
-  "a key of the caller's choice makes acquiring a lease idempotent": async (stage) => {
-    const [one, other] = [await stage.open(), await stage.open()];
-    const options = { ttl: "1m", wait: 0, key: stage.name("key") };
-    const leases = await Promise.all([one.lease(stage.name(), options), other.lease(stage.name(), options)]);
+  "a key of the caller's choice makes acquiring a lease idempotent": async (fixture) => {
+    const [one, other] = [await fixture.open(), await fixture.open()];
+    const options = { ttl: "1m", wait: 0, key: fixture.name("key") };
+    const leases = await Promise.all([
+      one.lease(fixture.name(), options),
+      other.lease(fixture.name(), options),
+    ]);
     equal(leases.map(({ isNew }) => isNew).sort(), [false, true]);
     equal(leases[0].token, leases[1].token);
-    await failure(other.lease(stage.name(), { ...options, key: "another" }), LockBusyError);
+    await failure(other.lease(fixture.name(), { ...options, key: "another" }), LockBusyError);
     await leases[0].release();
     await failure(leases[1].release(), LockLostError);
   },
 
-  "a wrong key, an expired key and a stale token get coded errors": async (stage) => {
-    const client = await stage.open();
-    const [name, key] = [stage.name(), stage.name("key")];
+  "a wrong key, an expired key and a stale token get coded errors": async (fixture) => {
+    const client = await fixture.open();
+    const [name, key] = [fixture.name(), fixture.name("key")];
     const expired = await client.lease(name, { ttl: 500, key });
     equal((await failure(client.restoreLease(name, "wrong"), LockLostError)).code, "NOT_HELD");
     await (await client.acquire(name)).release();
@@ -46,59 +49,59 @@ export const LEASE_CASES: Cases = {
     await current.release();
   },
 
-  "a lease waits its turn, and an aborted wait leaves no lease": async (stage) => {
-    const client = await stage.open();
-    const holder = await client.acquire(stage.name());
+  "a lease waits its turn, and an aborted wait leaves no lease": async (fixture) => {
+    const client = await fixture.open();
+    const holder = await client.acquire(fixture.name());
     const controller = new AbortController();
-    const aborted = client.lease(stage.name(), { ttl: "1m", signal: controller.signal });
-    await stage.waiters(client, stage.name(), 1);
-    const waiting = client.lease(stage.name(), { ttl: "1m" });
-    await stage.waiters(client, stage.name(), 2);
+    const aborted = client.lease(fixture.name(), { ttl: "1m", signal: controller.signal });
+    await fixture.waiters(client, fixture.name(), 1);
+    const waiting = client.lease(fixture.name(), { ttl: "1m" });
+    await fixture.waiters(client, fixture.name(), 2);
     controller.abort("no longer needed");
     equal(await rejection(aborted), "no longer needed");
     await holder.release();
     await (await waiting).release();
-    equal((await client.who(stage.name())).heldCount, 0);
+    equal((await client.who(fixture.name())).heldCount, 0);
   },
 
-  "a lease's key appears neither in its JSON nor in listings": async (stage) => {
-    const client = await stage.open();
-    const lease = await client.lease([stage.name("a"), stage.name("b")], { ttl: "1m" });
+  "a lease's key appears neither in its JSON nor in listings": async (fixture) => {
+    const client = await fixture.open();
+    const lease = await client.lease([fixture.name("a"), fixture.name("b")], { ttl: "1m" });
     const shown = JSON.stringify([lease, await client.query(), await client.explain(lease.name)]);
     ok(shown.includes(`${lease.token}`) && !shown.includes(lease.key), shown);
-    await (await client.restoreLease(stage.name("b"), lease.key)).release();
+    await (await client.restoreLease(fixture.name("b"), lease.key)).release();
   },
 
-  "a lease requires a ttl": async (stage) => {
-    const client = await stage.open();
-    await failure(client.lease(stage.name(), {} as { ttl: number }), InvalidRequestError);
+  "a lease requires a ttl": async (fixture) => {
+    const client = await fixture.open();
+    await failure(client.lease(fixture.name(), {} as { ttl: number }), InvalidRequestError);
   },
 
-  "1,024 slots, very short durations and a new minimum hold on renewal are accepted": async (stage) => {
-    const client = await stage.open();
-    await (await client.acquire(stage.name("ids"), { slots: 1_024 })).release();
-    await (await client.acquire(stage.name("brief"), { atLeast: 5 })).release();
+  "1,024 slots, very short durations and a new minimum hold on renewal are accepted": async (fixture) => {
+    const client = await fixture.open();
+    await (await client.acquire(fixture.name("ids"), { slots: 1_024 })).release();
+    await (await client.acquire(fixture.name("brief"), { atLeast: 5 })).release();
     // On a busy machine, such a short lock can expire before its grant arrives.
-    const outcome = await client.acquire(stage.name("short"), { ttl: 50 }).catch((error) => error);
+    const outcome = await client.acquire(fixture.name("short"), { ttl: 50 }).catch((error) => error);
     ok(!(outcome instanceof InvalidRequestError), `${outcome}`);
-    const lock = await client.acquire(stage.name(), { ttl: "2m", atLeast: "1m" });
+    const lock = await client.acquire(fixture.name(), { ttl: "2m", atLeast: "1m" });
     await lock.renew("2m", { atLeast: 0 });
     await lock.release();
-    await (await client.acquire(stage.name(), { wait: 5_000 })).release();
+    await (await client.acquire(fixture.name(), { wait: 5_000 })).release();
   },
 
-  "only the newest of the superseding waiters runs, after one with a higher priority": async (stage) => {
-    const client = await stage.open();
-    const name = stage.name();
+  "only the newest of the superseding waiters runs, after one with a higher priority": async (fixture) => {
+    const client = await fixture.open();
+    const name = fixture.name();
     const running = await client.acquire(name, { supersede: true });
     const order: string[] = [];
     const older = rejection(client.acquire(name, { supersede: true }));
-    await stage.waiters(client, name, 1);
+    await fixture.waiters(client, name, 1);
     const newest = client.request(name, { supersede: true }, () => order.push("newest"));
     const error = await older;
     ok(error instanceof LockError && error.code === "SUPERSEDED", `${error}`);
     const hotfix = client.request(name, { priority: 1 }, () => order.push("hotfix"));
-    await stage.waiters(client, name, 2);
+    await fixture.waiters(client, name, 2);
     await running.release();
     await Promise.all([newest, hotfix]);
     equal(order, ["hotfix", "newest"]);

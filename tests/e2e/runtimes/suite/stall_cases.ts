@@ -13,30 +13,30 @@ const STALL_MS = 2_500;
 
 /** Blocked thread cases. */
 export const STALL_CASES: Cases<ConnectionFixture> = {
-  "a blocked thread loses its lock and is notified": async (stage) => {
-    const lock = await (await stage.open()).acquire(stage.name(), { ttl: TTL_MS });
+  "a blocked thread loses its lock and is notified": async (fixture) => {
+    const lock = await (await fixture.open()).acquire(fixture.name(), { ttl: TTL_MS });
     stall();
-    ok(!lock.held, "its time is over, whatever the server says");
-    ok(lock.signal.reason instanceof LockLostError, "the signal tells");
+    ok(!lock.held, "the lock has expired by the client's clock");
+    ok(lock.signal.reason instanceof LockLostError, "the signal aborts with a LockLostError");
     equal(lock.signal.reason.reason, "expired");
   },
 
-  "a blocked thread keeps its lock with process liveness": async (stage) => {
-    const { worker, webSocket } = stage.setting;
+  "a blocked thread keeps its lock with process liveness": async (fixture) => {
+    const { worker, webSocket } = fixture.setting;
     const liveness = "process" as const;
     if (webSocket !== undefined) {
-      const error = await failure(stage.open("case", { liveness }), TypeError);
+      const error = await failure(fixture.open("case", { liveness }), TypeError);
       return ok(error.message.includes("a class cannot be passed to a worker"), error.message);
     }
-    const client = await stage.open("case", { liveness, worker });
-    const lock = await client.acquire(stage.name(), { ttl: TTL_MS });
+    const client = await fixture.open("case", { liveness, worker });
+    const lock = await client.acquire(fixture.name(), { ttl: TTL_MS });
     stall();
-    ok(lock.held && !lock.signal.aborted, "a worker renewed it");
-    ok(await lock.verify(), "the server says the same");
-    const other = await stage.open();
-    equal(await other.tryAcquire(stage.name()), null);
+    ok(lock.held && !lock.signal.aborted, "the worker has renewed the lock");
+    ok(await lock.verify(), "the server confirms the lock's state");
+    const other = await fixture.open();
+    equal(await other.tryAcquire(fixture.name()), null);
     await lock.release();
-    await (await other.acquire(stage.name(), { wait: 5_000 })).release();
+    await (await other.acquire(fixture.name(), { wait: 5_000 })).release();
   },
 };
 

@@ -56,13 +56,13 @@ export async function runSuite(
   run: string,
   order: "at once" | "one by one",
 ): Promise<readonly Outcome[]> {
-  const newStage = () => new ConnectionFixture(setting, nextPrefix(run));
+  const newFixture = () => new ConnectionFixture(setting, nextPrefix(run));
   const connection = { ...CONNECTION_CASES, ...setting.standalone ? {} : TWO_SERVER_CASES };
   const [together, alone] = order === "at once"
     ? [{ ...CASES, ...connection }, STALL_CASES]
     : [CASES, { ...connection, ...STALL_CASES }];
-  const outcomes = await runConcurrently(together, newStage);
-  for (const [name, play] of Object.entries(alone)) outcomes.push(await outcomeOf(name, play, newStage()));
+  const outcomes = await runConcurrently(together, newFixture);
+  for (const [name, body] of Object.entries(alone)) outcomes.push(await outcomeOf(name, body, newFixture()));
   return outcomes;
 }
 
@@ -78,18 +78,18 @@ function nextPrefix(run: string): string {
 }
 
 /** Runs cases concurrently. Each has its own names, clients, relays and servers. */
-function runConcurrently<S extends Fixture>(cases: Cases<S>, newStage: () => S): Promise<Outcome[]> {
-  return Promise.all(Object.entries(cases).map(([name, play]) => outcomeOf(name, play, newStage())));
+function runConcurrently<S extends Fixture>(cases: Cases<S>, newFixture: () => S): Promise<Outcome[]> {
+  return Promise.all(Object.entries(cases).map(([name, body]) => outcomeOf(name, body, newFixture())));
 }
 
 async function outcomeOf<S extends Fixture>(
   name: string,
-  play: (stage: S) => Promise<void>,
+  body: (fixture: S) => Promise<void>,
   opened: S,
 ): Promise<Outcome> {
   try {
-    await using stage = opened;
-    await within(name, play(stage));
+    await using fixture = opened;
+    await within(name, body(fixture));
     return { name, error: null };
   } catch (error) {
     return { name, error: textOf(error) };

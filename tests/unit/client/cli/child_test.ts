@@ -91,14 +91,14 @@ Deno.test("allProcesses and readProcess find the current process", {
 
 Deno.test("SignalProbe detects a signal when the probe's exit event arrives first", async () => {
   const probe = new SignalProbe(true);
-  const first = await eventually("the probe", () => probes()[0]);
+  const first = await eventually("the probe process starts", () => probes()[0]);
   process.kill(first!, "SIGINT");
   // A replacement probe shows that the exit event was handled.
-  await eventually("the next probe", () => probes().find((pid) => pid !== first));
+  await eventually("a new probe process replaces the first", () => probes().find((pid) => pid !== first));
   equal(await probe.wasSignalled("SIGINT"), true);
-  equal(await probe.wasSignalled("SIGINT"), false, "a second one that reached nobody else");
+  equal(await probe.wasSignalled("SIGINT"), false, "a second signal that missed the probe is not reported");
   probe.stop();
-  await eventually("its end", () => probes().length === 0);
+  await eventually("the probe process exits", () => probes().length === 0);
 });
 
 /** Returns the pids of live probes, excluding child processes of concurrent tests. */

@@ -19,13 +19,13 @@ const SPEC: ArgsSpec = {
 };
 
 Deno.test("the parser separates options, operands and the command after --", () => {
-  const words = new ParsedArgs(
+  const parsed = new ParsedArgs(
     ["a", "-qr", "why", "--label=x", "b", "--label", "-y", "--", "--quick", "c"],
     SPEC,
   );
-  deepEqual(words.operands, ["a", "b"]);
-  deepEqual(words.tail, ["--quick", "c"]);
-  deepEqual([words.has("quick"), words.text("reason"), words.texts("label")], [true, "why", ["x", "-y"]]);
+  deepEqual(parsed.operands, ["a", "b"]);
+  deepEqual(parsed.tail, ["--quick", "c"]);
+  deepEqual([parsed.has("quick"), parsed.text("reason"), parsed.texts("label")], [true, "why", ["x", "-y"]]);
   equal(new ParsedArgs(["a"], SPEC).tail, undefined);
 });
 
@@ -39,15 +39,15 @@ Deno.test("the parser rejects an unknown option and suggests a similar one", () 
 });
 
 Deno.test("the parser suggests equivalents of flock and Consul options", () => {
-  const wanted = {
+  const replacements = {
     "-c": "-- sh -c '…'",
     "-s": "--mode shared",
     "--nonblock": "--no-wait",
     "--timeout": "--wait",
     "-n=3": "--slots 3",
   };
-  for (const [option, want] of Object.entries(wanted)) {
-    const message = `Unknown option ${option} for "try". Use ${want}.`;
+  for (const [option, replacement] of Object.entries(replacements)) {
+    const message = `Unknown option ${option} for "try". Use ${replacement}.`;
     throws(() => new ParsedArgs(["a", option], SPEC), { message });
   }
   throws(() => new ParsedArgs(["-s"], { ...SPEC, operands: "NAME" }), {
@@ -65,48 +65,43 @@ Deno.test("the parser requires -- before a value that starts with a dash", () =>
 
 Deno.test("the parser rejects missing and extra option values", () => {
   for (
-    const words of [["--reason"], ["-r"], ["--reason", "--quick"], ["--quick=yes"], ["-r", "a", "-r", "b"]]
-  ) throws(() => new ParsedArgs(words, SPEC), UsageError, words.join(" "));
+    const args of [["--reason"], ["-r"], ["--reason", "--quick"], ["--quick=yes"], ["-r", "a", "-r", "b"]]
+  ) throws(() => new ParsedArgs(args, SPEC), UsageError, args.join(" "));
   equal(new ParsedArgs(["--reason=--quick"], SPEC).text("reason"), "--quick");
 });
 
 Deno.test("the parser validates operands against the usage string", () => {
-  const refusal = (operands: string, ...args: string[]) => {
+  /** Returns the number of operands, or the error message. */
+  const parse = (operands: string, ...args: string[]) => {
     try {
       return new ParsedArgs(args, { name: "try", operands, options: [] }).operands.length;
     } catch (error) {
       return (error as UsageError).message;
     }
   };
-  deepEqual([refusal("NAME [TEXT]", "a", "../b"), refusal("[PREFIX]"), refusal("a|b …", "b", "c", "d")], [
-    2,
-    0,
-    3,
-  ]);
-  equal(refusal("NAME"), 'Missing argument NAME for "try".');
-  equal(refusal("NAME", "--help"), 0);
-  equal(refusal("NAME --token N", "a", "b"), 'Invalid argument "b": try takes NAME --token N.');
-  equal(refusal("", "off"), 'Invalid argument "off": try takes options only.');
-  equal(refusal("a|b", "c"), 'Invalid argument "c": expected a|b.');
-  equal(refusal("NAME…", "a", ""), 'Invalid argument "": it is empty.');
+  equal(parse("NAME [TEXT]", "a", "../b"), 2);
+  equal(parse("[PREFIX]"), 0);
+  equal(parse("a|b …", "b", "c", "d"), 3);
+  equal(parse("NAME"), 'Missing argument NAME for "try".');
+  equal(parse("NAME", "--help"), 0);
+  equal(parse("NAME --token N", "a", "b"), 'Invalid argument "b": try takes NAME --token N.');
+  equal(parse("", "off"), 'Invalid argument "off": try takes options only.');
+  equal(parse("a|b", "c"), 'Invalid argument "c": expected a|b.');
+  equal(parse("NAME…", "a", ""), 'Invalid argument "": it is empty.');
   equal(
-    refusal("[PREFIX]", "b\nc"),
+    parse("[PREFIX]", "b\nc"),
     'Invalid argument "b\\nc": it has a control character.',
   );
-  equal(refusal("NAME", "a", "--", "true"), 'Unexpected --: "try" does not run a command.');
+  equal(parse("NAME", "a", "--", "true"), 'Unexpected --: "try" does not run a command.');
 });
 
 Deno.test("suggestions are limited to close matches", () => {
-  const words = ["lock", "ls", "who", "watch", "sessions"];
-  for (
-    const [word, meant] of [["lokc", "lock"], ["lcok", "lock"], ["session", "sessions"], [
-      "sess",
-      "sessions",
-    ]]
-  ) {
-    equal(closestMatch(word!, words), meant, word);
+  const commands = ["lock", "ls", "who", "watch", "sessions"];
+  const suggestions = { lokc: "lock", lcok: "lock", session: "sessions", sess: "sessions" };
+  for (const [typo, expected] of Object.entries(suggestions)) {
+    equal(closestMatch(typo, commands), expected, typo);
   }
-  for (const word of ["", "dance", "--", "x"]) equal(closestMatch(word, words), undefined, word);
+  for (const typo of ["", "dance", "--", "x"]) equal(closestMatch(typo, commands), undefined, typo);
 });
 
 Deno.test("parseDuration reads seconds and units", () => {

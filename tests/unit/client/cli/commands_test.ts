@@ -3,11 +3,11 @@
  *
  * @module
  */
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { EXIT_CODES, optionsOf } from "../../../../client/cli/command.ts";
 import { COMMANDS, SERVER_OPTIONS } from "../../../../client/cli/commands.ts";
 import { completion } from "../../../../client/cli/completion.ts";
-import { commandHelp, optionHead, programHelp } from "../../../../client/cli/main.ts";
+import { commandHelp, DAEMON_COMMANDS, optionHead, programHelp } from "../../../../client/cli/main.ts";
 import { OUTPUT_OPTION } from "../../../../client/cli/output.ts";
 
 const MANUAL = Deno.readTextFileSync(new URL("../../../../docs/reference/cli.md", import.meta.url));
@@ -61,13 +61,7 @@ Deno.test("docs/reference/cli.md documents exactly the existing commands, with t
     }
   }
   const written = [...MANUAL.matchAll(/^### distrilock ([\w-]+)$/gm)].map(([, name]) => name);
-  deepEqual(
-    written.filter((name) =>
-      !["serve", "init", "doctor", "raise-tokens", "repair", "access-key", "agents", "claims", "mcp", "guard"]
-        .includes(name!)
-    ),
-    ALL.map(({ name }) => name),
-  );
+  deepEqual(written.filter((name) => !DAEMON_COMMANDS.includes(name!)), ALL.map(({ name }) => name));
 });
 
 Deno.test("docs/reference/cli.md has every exit code and every variable", () => {
@@ -96,13 +90,19 @@ Deno.test("programHelp lists the commands and notes those missing from the clien
   const text = programHelp(ALL);
   for (const { name, summary } of ALL) ok(text.includes(name) && text.includes(summary));
   ok(text.includes("This client-only package omits serve"));
-  const whole = ["serve", "init", "doctor", "raise-tokens", "access-key", "agents", "claims", "mcp", "guard"]
-    .map((
-      name,
-    ) => ({
-      ...ALL[0]!,
-      name,
-    }));
-  equal(programHelp([...ALL, ...whole]).includes("client-only"), false);
+  const daemonCommands = DAEMON_COMMANDS.map((name) => ({ ...ALL[0]!, name }));
+  equal(programHelp([...ALL, ...daemonCommands]).includes("client-only"), false);
   for (const line of text.split("\n")) ok([...line].length <= 80, line);
+});
+
+Deno.test("programHelp groups the commands by task and omits empty groups", () => {
+  const text = programHelp(ALL);
+  match(text, /^Free stuck locks\n {2}break .*\n {2}kick .*\n\n/m);
+  doesNotMatch(text, /coding agents/);
+});
+
+Deno.test("the help of lock and once states each command's own default wait", () => {
+  const helpOf = (name: string) => commandHelp(ALL.find((command) => command.name === name)!);
+  match(helpOf("lock"), /\(default\s+unlimited\)/);
+  match(helpOf("once"), /\(default\s+until\s+the\s+period\s+ends/);
 });

@@ -18,8 +18,8 @@ import { withoutMargin } from "../../../../client/expiry_timer.ts";
 
 const LOCK = COMMANDS.find(({ name }) => name === "lock")!;
 
-function plan(words: readonly string[]): LockPlan {
-  return readLockPlan(new ParsedArgs(words, LOCK));
+function plan(args: readonly string[]): LockPlan {
+  return readLockPlan(new ParsedArgs(args, LOCK));
 }
 
 Deno.test("readLockPlan fills in the defaults", () => {
@@ -27,6 +27,9 @@ Deno.test("readLockPlan fills in the defaults", () => {
     names: ["a"],
     mode: "EX",
     tree: false,
+    any: undefined,
+    slots: undefined,
+    take: undefined,
     wait: undefined,
     reason: "echo",
     labels: undefined,
@@ -49,13 +52,16 @@ Deno.test("readLockPlan fills in the defaults", () => {
 });
 
 Deno.test("readLockPlan reads every option", () => {
-  const words =
+  const args =
     "-w 1.5m -m shared --tree -E 0 --reason why --label team=ops --label run=7=8 --on-lost term --kill-after 250ms " +
     "--grace 20s --ttl 1m --max-hold 1h --at-least 30s --priority -5 --supersede a -- cmd";
-  deepEqual(plan(words.split(" ")), {
+  deepEqual(plan(args.split(" ")), {
     names: ["a"],
     mode: "PR",
     tree: true,
+    any: undefined,
+    slots: undefined,
+    take: undefined,
     wait: 90_000,
     reason: "why",
     labels: { team: "ops", run: "7=8" },
@@ -86,7 +92,7 @@ Deno.test("readLockPlan omits a default reason that the server would reject", ()
 Deno.test("readLockPlan rejects invalid arguments", () => {
   const labels = Array.from({ length: 9 }, (_, index) => ["--label", `l${index}=v`]).flat();
   for (
-    const words of [
+    const args of [
       [],
       ["a"],
       ["a", "--"],
@@ -119,7 +125,7 @@ Deno.test("readLockPlan rejects invalid arguments", () => {
       ["a", "--label", "x=1", "--label", "x=2", "--", "cmd"],
       ["a", ...labels, "--", "cmd"],
     ]
-  ) throws(() => plan(words), UsageError, words.join(" "));
+  ) throws(() => plan(args), UsageError, args.join(" "));
 });
 
 const GRACEFUL = { isGraceful: true };
@@ -168,7 +174,7 @@ Deno.test("fitTimes defaults leave time to fail over from an unresponsive daemon
   }
 });
 
-Deno.test("fitTimes always leaves time for a renewal after a third of the lease", () => {
+Deno.test("fitTimes always leaves time for a renewal after a third of the lifetime", () => {
   const life = fc.option(fc.integer({ min: 1_000, max: 10_000_000 }), { nil: undefined });
   const given = fc.record({
     graceMs: life,
@@ -188,7 +194,7 @@ Deno.test("fitTimes always leaves time for a renewal after a third of the lease"
   }));
 });
 
-Deno.test("[P-18] fitToGuarantee fits the cleanup time within a healthy lease when there is no grace period", () => {
+Deno.test("[P-18] fitToGuarantee fits the cleanup time within the lock's validity when there is no grace period", () => {
   const times = fitTimes({ ...GRACEFUL, graceMs: 0 });
   const fitted = (guaranteedMs: number, guarantee: "local" | "nfs" | "quorum" = "quorum") => {
     const { killAfterMs, leadMs } = fitToGuarantee(times, { guarantee, guaranteedMs });

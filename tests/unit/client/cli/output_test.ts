@@ -16,7 +16,7 @@ import { jsonLine, tableLine } from "../../../../client/cli/requests.ts";
 import { clientText } from "../../../../client/protocol/text.ts";
 
 const NOW = Date.UTC(2026, 0, 2, 3, 4, 5);
-const LOOK = { nowMs: NOW, isWide: false, width: Infinity };
+const TABLE_OPTIONS = { nowMs: NOW, isWide: false, width: Infinity };
 
 Deno.test("partyTable shows holders, other processes, waiters and omitted counts", () => {
   const client = { name: "b", host: "h", pid: 3 };
@@ -24,7 +24,7 @@ Deno.test("partyTable shows holders, other processes, waiters and omitted counts
   const waiting = [{ session: "s2", request: 3, mode: "EX", since: NOW - 9_000, reason: "why" }] as const;
   const a = { name: "a", held, waiting, heldCount: 1, waitingCount: 3, external: "PR" } as const;
   equal(
-    partyTable([a], LOOK),
+    partyTable([a], TABLE_OPTIONS),
     [
       "NAME  STATE    MODE  FOR   TOKEN  CLIENT           REASON",
       "a     held     CR    2m5s  7      b@h[3]",
@@ -35,7 +35,7 @@ Deno.test("partyTable shows holders, other processes, waiters and omitted counts
     ].join("\n"),
   );
   const free = { name: "b", held: [], waiting, heldCount: 0, waitingCount: 1 };
-  const [heading] = partyTable([a, free], LOOK).split("\n");
+  const [heading] = partyTable([a, free], TABLE_OPTIONS).split("\n");
   equal(heading, "NAME  STATE    MODE  FOR   CLIENT           REASON");
 });
 
@@ -55,7 +55,7 @@ Deno.test("partyTable truncates to the terminal width unless the format is wide"
   const waiting = [{ session: "s2", request: 3, mode: "EX", since: NOW, daemon: "app4" }] as const;
   const state = { name: "a", held, waiting, heldCount: 1, waitingCount: 1 };
   equal(
-    partyTable([state], { ...LOOK, isWide: true }),
+    partyTable([state], { ...TABLE_OPTIONS, isWide: true }),
     [
       "NAME  STATE    MODE   FOR  TOKEN  ENDS    CLIENT  DAEMON  OWNER  LABELS           REASON",
       "a     held     PR→EX  0s   7      in 30s  s1              job    team=billing,x=  a very long reason",
@@ -64,7 +64,7 @@ Deno.test("partyTable truncates to the terminal width unless the format is wide"
     ].join("\n"),
   );
   equal(
-    partyTable([state], { ...LOOK, width: 60 }),
+    partyTable([state], { ...TABLE_OPTIONS, width: 60 }),
     [
       "NAME  STATE    MODE   FOR  TOKEN  CLIENT  DAEMON  REASON",
       "a     held     PR→EX  0s   7      s1              a very lo…",
@@ -84,7 +84,7 @@ Deno.test("a disconnected holder is shown with its lock's expiry", () => {
   }] as const;
   const state = { name: "x", held, waiting: [], heldCount: 1, waitingCount: 0, external: null } as const;
   equal(
-    partyTable([state], LOOK),
+    partyTable([state], TABLE_OPTIONS),
     "NAME  STATE  MODE  FOR  ENDS                     CLIENT\n" +
       "x     held   EX    0s   in 9m55s, not connected  billing@app3[7]\n",
   );
@@ -96,9 +96,9 @@ Deno.test("a disconnected holder is shown with its lock's expiry", () => {
 });
 
 Deno.test("partyTable is empty without locks", () => {
-  equal(partyTable([], LOOK), "");
+  equal(partyTable([], TABLE_OPTIONS), "");
   const free = { name: "a", held: [], waiting: [], heldCount: 0, waitingCount: 0, external: null };
-  equal(partyTable([free], LOOK), "");
+  equal(partyTable([free], TABLE_OPTIONS), "");
 });
 
 Deno.test("clientText falls back to the session id for an unidentified client", () => {
@@ -216,8 +216,8 @@ Deno.test("tableLine and jsonLine format events and resync markers", () => {
 
 Deno.test("resultText supports json and jsonl, and unknown formats are rejected", () => {
   const text = (form: string, found: unknown) => {
-    const words = new ParsedArgs(["-o", form], { name: "try", operands: "", options: [OUTPUT_OPTION] });
-    return resultText(words, found, () => "for people");
+    const args = new ParsedArgs(["-o", form], { name: "try", operands: "", options: [OUTPUT_OPTION] });
+    return resultText(args, found, () => "for people");
   };
   const names = [{ name: "a" }, { name: "b" }];
   deepEqual(JSON.parse(text("json", names)), names);

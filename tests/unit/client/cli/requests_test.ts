@@ -10,8 +10,8 @@ import { readBreak } from "../../../../client/cli/requests.ts";
 
 const BREAK = COMMANDS.find(({ name }) => name === "break")!;
 
-function plan(words: readonly string[]) {
-  return readBreak(new ParsedArgs(words, BREAK));
+function plan(args: readonly string[]) {
+  return readBreak(new ParsedArgs(args, BREAK));
 }
 
 Deno.test("readBreak reads a name, a token and a reason", () => {
@@ -26,7 +26,7 @@ Deno.test("readBreak reads a name, a token and a reason", () => {
 Deno.test("readBreak rejects invalid arguments", () => {
   const reason = ["--reason", "r"];
   for (
-    const words of [
+    const args of [
       [],
       ["--token", "1", ...reason],
       ["a", ...reason],
@@ -40,5 +40,5 @@ Deno.test("readBreak rejects invalid arguments", () => {
       ["a", "b", "--token", "1", ...reason],
       ["a\tb", "--token", "1", ...reason],
     ]
-  ) throws(() => plan(words), UsageError, words.join(" "));
+  ) throws(() => plan(args), UsageError, args.join(" "));
 });

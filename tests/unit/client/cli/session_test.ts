@@ -54,8 +54,8 @@ Deno.test("readServers reads a piped access key and CA only once", async () => {
   new Deno.Command("mkfifo", { args: [key, ca] }).outputSync();
   const script = `echo s3cret >"$1" && echo ${PEM} >"$2"`;
   const writer = new Deno.Command("sh", { args: ["-c", script, "sh", key, ca] }).spawn();
-  const words = ["x", "--server", SERVER_DEFAULT, "--access-key-file", key, "--ca-file", ca];
-  const servers = readServers(new ParsedArgs(words, WHO));
+  const args = ["x", "--server", SERVER_DEFAULT, "--access-key-file", key, "--ca-file", ca];
+  const servers = readServers(new ParsedArgs(args, WHO));
   for (let time = 0; time < 2; time++) {
     deepEqual([servers.accessKey(), servers.ca?.()], ["s3cret", `${PEM}\n`]);
   }
@@ -89,7 +89,6 @@ function runInNamespace(...args: readonly string[]): Deno.CommandOutput {
 }
 
 const hasMounts = runInNamespace("mount", "--bind", "/etc/hostname", "/etc/passwd").success;
-if (!hasMounts) console.warn("a user without HOME is not tested: mount namespaces cannot be made here");
 
 Deno.test("the CLI finds the user's client config when HOME is unset", {
   ignore: !hasMounts,
@@ -99,7 +98,7 @@ Deno.test("the CLI finds the user's client config when HOME is unset", {
   Deno.writeTextFileSync(`${home.path}/.config/distrilock/client.json`, '{"servers":["http://no"]}');
   Deno.writeTextFileSync(`${home.path}/passwd`, `root:x:0:0::${home.path}:/bin/sh\n`);
   const script = 'mount --bind "$0" /etc/passwd && exec env -u HOME -u DISTRILOCK_SERVER "$@"';
-  const words = commandArgv(["who", "job"]);
-  const { stderr } = runInNamespace("sh", "-c", script, `${home.path}/passwd`, ...words);
+  const args = commandArgv(["who", "job"]);
+  const { stderr } = runInNamespace("sh", "-c", script, `${home.path}/passwd`, ...args);
   match(new TextDecoder().decode(stderr), /http:\/\/no/);
 });

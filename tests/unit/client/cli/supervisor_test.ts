@@ -11,19 +11,19 @@ import { ManualClientClock } from "../manual_clock.ts";
 
 const NOT_RENEWED = "The lock could not be renewed. The server is not responding. Terminating the command.";
 
-/** Timing for a lock with a 10 s lease. */
+/** Timing for a lock with a 10 s TTL. */
 const LIFE_MS = 10_000;
 const KILL_AFTER_MS = 5_000;
 const LEAD_MS = 5_250;
 
-interface Stage {
+interface Fixture {
   readonly supervisor: Supervisor;
   readonly clock: ManualClientClock;
   /** Recorded actions, with timestamps in milliseconds. */
-  readonly done: readonly string[];
+  readonly actions: readonly string[];
   /** Makes the next read of the lock's signal detect a loss, as happens after a stall. */
   loseWhenRead(): void;
-  /** Renews the lease from the current time. */
+  /** Renews the lock from the current time. */
   renew(): void;
   lose(why: string): void;
   /** Simulates the exit of a process in the tree. */
@@ -35,52 +35,52 @@ function setUp(
     lifeMs = LIFE_MS,
     maxHoldMs = Infinity,
     killAfterMs = KILL_AFTER_MS,
-    family = [7],
-    immortal = false,
-    asked = false,
-    searchMs = 0,
+    pids = [7],
+    isUnkillable = false,
+    watchdogSentTerm = false,
+    scanMs = 0,
     feedStallsMs = [0],
   } = {},
-): Stage {
+): Fixture {
   const clock = new ManualClientClock();
   const controller = new AbortController();
-  const alive = new Set(family);
-  const done: string[] = [];
+  const alive = new Set(pids);
+  const actions: string[] = [];
   let sinceMs = 0;
-  const note = (what: string) => done.push(`${clock.now()} ${what}`);
+  const record = (action: string) => actions.push(`${clock.now()} ${action}`);
   const supervisor = new Supervisor({
     lock: { signal: controller.signal, remaining: () => Math.max(0, sinceMs + lifeMs - clock.now()) },
     child: {
       get processTree() {
-        clock.stall(searchMs);
+        clock.stall(scanMs);
         return [...alive];
       },
       signalTree(signal) {
-        clock.stall(searchMs);
-        if (done.at(-1)?.endsWith(signal) !== true) note(signal);
-        if (signal === "SIGKILL" && !immortal) alive.clear();
+        clock.stall(scanMs);
+        if (actions.at(-1)?.endsWith(signal) !== true) record(signal);
+        if (signal === "SIGKILL" && !isUnkillable) alive.clear();
       },
     },
     clock,
     killAfterMs,
     maxHoldMs,
     leadMs: killAfterMs + LEAD_MS - KILL_AFTER_MS,
-    report: (text) => note(text),
+    report: (text) => record(text),
     watchdog: {
       feed: (ms) => {
         clock.stall(feedStallsMs.shift() ?? 0);
-        note(`feed ${ms}`);
+        record(`feed ${ms}`);
       },
       expire: (ms) => {
-        note(`expire ${ms}`);
-        return Promise.resolve(!asked);
+        record(`expire ${ms}`);
+        return Promise.resolve(!watchdogSentTerm);
       },
     },
   });
   return {
     supervisor,
     clock,
-    done,
+    actions,
     loseWhenRead() {
       let isLost = false;
       checkWhenRead(controller.signal, () => {
@@ -95,7 +95,7 @@ function setUp(
   };
 }
 
-const actionsOf = ({ done }: Stage) => done.filter((what) => !/^\S+ (feed|expire)/.test(what));
+const actionsOf = ({ actions }: Fixture) => actions.filter((action) => !/^\S+ (feed|expire)/.test(action));
 
 Deno.test("Supervisor reports a lost lock only once", () => {
   const fixture = setUp();
@@ -112,10 +112,10 @@ Deno.test("Supervisor leaves a command alone while its lock is renewed", async (
   }
   deepEqual([actionsOf(fixture), fixture.supervisor.hasTerminated], [[], false]);
   fixture.supervisor.stop();
-  equal(fixture.clock.alarms, 0);
+  equal(fixture.clock.timers, 0);
 });
 
-Deno.test("Supervisor sends SIGTERM early enough to send SIGKILL before the lease expires", async () => {
+Deno.test("Supervisor sends SIGTERM early enough to send SIGKILL before the lock expires", async () => {
   const fixture = setUp();
   await fixture.clock.advance(LIFE_MS);
   deepEqual(actionsOf(fixture), [
@@ -125,24 +125,24 @@ Deno.test("Supervisor sends SIGTERM early enough to send SIGKILL before the leas
     "9750 SIGKILL",
   ]);
   await fixture.supervisor.terminated;
-  equal(fixture.clock.alarms, 0);
+  equal(fixture.clock.timers, 0);
 });
 
 Deno.test("Supervisor spends only one process scan of the command's cleanup time", async () => {
-  const fixture = setUp({ searchMs: 500 });
+  const fixture = setUp({ scanMs: 500 });
   await fixture.clock.advance(LIFE_MS);
   equal(actionsOf(fixture)[1], "5250 SIGTERM");
 });
 
 Deno.test("Supervisor skips SIGTERM if the watchdog sent it, but still sends SIGKILL", async () => {
-  const fixture = setUp({ asked: true });
+  const fixture = setUp({ watchdogSentTerm: true });
   await fixture.clock.advance(LIFE_MS);
   deepEqual(actionsOf(fixture), [`4750 ${NOT_RENEWED}`, "9750 SIGKILL"]);
   await fixture.supervisor.terminated;
 });
 
 Deno.test("Supervisor finishes as soon as the last process exits", async () => {
-  const fixture = setUp({ family: [7, 8] });
+  const fixture = setUp({ pids: [7, 8] });
   await fixture.clock.advance(4_750);
   fixture.end(7);
   await fixture.clock.advance(1_000);
@@ -152,12 +152,12 @@ Deno.test("Supervisor finishes as soon as the last process exits", async () => {
   fixture.end(8);
   await fixture.clock.advance(20);
   await over;
-  equal(actionsOf(fixture).some((what) => what.includes("SIGKILL")), false);
-  equal(fixture.clock.alarms, 0);
+  equal(actionsOf(fixture).some((action) => action.includes("SIGKILL")), false);
+  equal(fixture.clock.timers, 0);
 });
 
 Deno.test("Supervisor kills remaining subprocesses after the command exits", async () => {
-  const fixture = setUp({ family: [7, 8] });
+  const fixture = setUp({ pids: [7, 8] });
   await fixture.clock.advance(4_750);
   fixture.end(7);
   fixture.supervisor.stop();
@@ -176,12 +176,12 @@ Deno.test("Supervisor sends SIGKILL immediately when there is no cleanup time", 
 Deno.test("Supervisor terminates the command after an unexpected lock loss", async () => {
   const fixture = setUp({ lifeMs: Infinity });
   await fixture.clock.advance(1_000_000);
-  deepEqual([fixture.done, fixture.clock.alarms], [[], 0]);
+  deepEqual([fixture.actions, fixture.clock.timers], [[], 0]);
   fixture.lose("Cannot keep job");
   // Let the watchdog decide who sends SIGTERM.
   await fixture.clock.advance(0);
   await fixture.clock.advance(KILL_AFTER_MS);
-  deepEqual(actionsOf(fixture).map((what) => what.split(" ")[1]), [
+  deepEqual(actionsOf(fixture).map((action) => action.split(" ")[1]), [
     "Cannot",
     "SIGTERM",
     "SIGCONT",
@@ -227,18 +227,18 @@ Deno.test("[I-13] a late SIGTERM does not delay SIGKILL", async () => {
 });
 
 Deno.test("Supervisor reports unkillable processes and gives up", async () => {
-  const fixture = setUp({ immortal: true });
+  const fixture = setUp({ isUnkillable: true });
   await fixture.clock.advance(60_000);
-  match(fixture.done.at(-1) ?? "", /^14750 Cannot kill processes 7/);
+  match(fixture.actions.at(-1) ?? "", /^14750 Cannot kill processes 7/);
   await fixture.supervisor.terminated;
-  equal(fixture.clock.alarms, 0);
+  equal(fixture.clock.timers, 0);
 });
 
-Deno.test("the watchdog's deadline falls between the supervisor's deadline and lease expiry", async () => {
+Deno.test("the watchdog's deadline falls between the supervisor's deadline and the lock's expiry", async () => {
   const fixture = setUp();
   await fixture.clock.advance(LIFE_MS);
-  ok(fixture.done.includes("4750 expire 5125"));
-  for (const feed of fixture.done.filter((what) => what.includes("feed"))) {
+  ok(fixture.actions.includes("4750 expire 5125"));
+  for (const feed of fixture.actions.filter((action) => action.includes("feed"))) {
     const [atMs, , ms] = feed.split(" ").map(Number);
     const endMs = atMs! + ms!;
     ok(endMs > LIFE_MS - LEAD_MS, feed);
@@ -247,7 +247,7 @@ Deno.test("the watchdog's deadline falls between the supervisor's deadline and l
 });
 
 Deno.test("[I-13] Supervisor feeds the watchdog again after a stall within a check", async () => {
-  const { clock, done } = setUp({ feedStallsMs: [3_000] });
+  const { clock, actions } = setUp({ feedStallsMs: [3_000] });
   await clock.advance(0);
-  deepEqual(done, ["3000 feed 4875", "3000 feed 1875"]);
+  deepEqual(actions, ["3000 feed 4875", "3000 feed 1875"]);
 });

@@ -58,9 +58,9 @@ Deno.test("[P-80] all invalid keys get the same error, and anonymous clients nee
   equal(gate.allowsAnonymous, false);
   clock.ms = 24 * 3_600_000;
   deepEqual(gate.authenticate(ALICE), wrong);
-  const open = setUp("strangers anonymous read:status/*");
+  const open = setUp("guests anonymous read:status/*");
   equal(open.gate.allowsAnonymous, true);
-  equal(open.access().subject, "strangers");
+  equal(open.access().subject, "guests");
   equal(open.access().allows("read", "status/x"), true);
   equal(isAccess(open.gate.authenticate("")), false);
 });
@@ -101,9 +101,9 @@ Deno.test("[I-6] isReplaced does not scan every key", () => {
     (_, n) => line("alice", BOB + n, "read:*", "expires:2020-01-01"),
   );
   gate.load(parseAccessKeys(expired.toSpliced(50, 0, line("alice", BOB, "read:*")).join("\n")));
-  let looks = 0;
-  clock.wallMs = () => Date.UTC(2027, 0, 1) + looks++;
-  deepEqual([alice.isReplaced, looks], [true, 1]);
+  let clockReads = 0;
+  clock.wallMs = () => Date.UTC(2027, 0, 1) + clockReads++;
+  deepEqual([alice.isReplaced, clockReads], [true, 1]);
 });
 
 Deno.test("[P-84] AccessKeyGate reports and enforces the next key expiry", () => {
@@ -118,7 +118,7 @@ Deno.test("[P-84] AccessKeyGate reports and enforces the next key expiry", () =>
   notEqual(bob.ended, undefined);
   equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 3));
   clock.ms *= 2;
-  equal(gate.nextExpiryWallMs, Number.MAX_VALUE, "it has to be asked again: the clock may be set back");
+  equal(gate.nextExpiryWallMs, Number.MAX_VALUE, "expiry is still checked, in case the clock is set back");
   clock.ms = 0;
   equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 2));
   equal(setUp(line("alice", ALICE, "read:*")).gate.nextExpiryWallMs, Infinity);

@@ -6,9 +6,9 @@ const [A, B] = ["a".repeat(64), "B0".repeat(32)];
 
 Deno.test("parseAccessKeys handles comments, whitespace, CRLF and expiry dates", () => {
   const text = `# who\n\n  billing\tsha256:${A}  read:x* acquire:y   expires:2027-07-01 # till then\r\n` +
-    `ops sha256:${B} admin:*\nstrangers anonymous read:*`;
+    `ops sha256:${B} admin:*\nguests anonymous read:*`;
   const entries = parseAccessKeys(text);
-  deepEqual(entries.map(({ subject }) => subject), ["billing", "ops", "strangers"]);
+  deepEqual(entries.map(({ subject }) => subject), ["billing", "ops", "guests"]);
   deepEqual(entries.map(({ digest }) => digest?.toString("hex")), [A, B.toLowerCase(), undefined]);
   deepEqual(entries.map(({ expiresWallMs }) => expiresWallMs), [Date.UTC(2027, 6, 1), Infinity, Infinity]);
   deepEqual(entries[0]?.rules.map(({ permission, pattern, whole }) => [permission, pattern, whole]), [

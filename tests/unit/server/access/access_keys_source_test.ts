@@ -19,21 +19,17 @@ Deno.test("loading the file logs the key count and warns about loose file permis
   const path = `${files.path}/access-keys`;
   writeAccessKeys(path, { alice: "read:*", anonymous: "read:status/*" });
   const { open, events } = setUp(path);
-  for (
-    const [mode, warned] of [[0o600, false], [0o640, false], [0o644, true], [0o660, true], [
-      0o602,
-      true,
-    ]] as const
-  ) {
+  const cases = [[0o600, false], [0o640, false], [0o644, true], [0o660, true], [0o602, true]] as const;
+  for (const [mode, warned] of cases) {
     Deno.chmodSync(path, mode);
     const before = events().length;
     equal(isAccess(open().gate.authenticate(testAccessKey("alice"))), true);
-    const told = events().slice(before);
+    const logged = events().slice(before);
     deepEqual(
-      told.map(({ event }) => event),
+      logged.map(({ event }) => event),
       warned ? ["access_keys.exposed", "access_keys.loaded"] : ["access_keys.loaded"],
     );
-    deepEqual([told.at(-1).accessKeys, told.at(-1).anonymous], [1, true]);
+    deepEqual([logged.at(-1).accessKeys, logged.at(-1).anonymous], [1, true]);
   }
 });
 
@@ -55,11 +51,6 @@ Deno.test("errors name the file, and a failed reload keeps the old keys", () => 
   equal(isAccess(gate.authenticate(testAccessKey("alice"))), true);
   writeAccessKeys(path, { bob: "read:*" });
   reload();
-  deepEqual(
-    [isAccess(gate.authenticate(testAccessKey("alice"))), isAccess(gate.authenticate(testAccessKey("bob")))],
-    [
-      false,
-      true,
-    ],
-  );
+  equal(isAccess(gate.authenticate(testAccessKey("alice"))), false);
+  equal(isAccess(gate.authenticate(testAccessKey("bob"))), true);
 });

@@ -20,8 +20,8 @@ function rules(...texts: string[]): Rule[] {
 }
 
 Deno.test("the longest pattern wins, regardless of rule order", () => {
-  const told = ["read:*", "!read:a/*", "read:a/b/*", "!read:a/b/c"];
-  for (const list of [rules(...told), rules(...told.toReversed())]) {
+  const texts = ["read:*", "!read:a/*", "read:a/b/*", "!read:a/b/c"];
+  for (const list of [rules(...texts), rules(...texts.toReversed())]) {
     for (
       const [name, allowed] of [
         ["z", true],
@@ -87,11 +87,11 @@ const RULE: fc.Arbitrary<Rule> = fc.record({
 
 Deno.test("allows matches a naive reference implementation", () => {
   fc.assert(fc.property(fc.array(RULE, { maxLength: 6 }), PATTERN, (list, name) => {
-    const fitting = list.filter(({ permission, pattern, whole }) =>
+    const matching = list.filter(({ permission, pattern, whole }) =>
       permission === "read" && (whole ? pattern === name : name.startsWith(pattern))
     );
-    const ranks = fitting.map(({ pattern, whole }) => pattern.length + (whole ? 0.5 : 0));
-    const best = fitting.filter((_, index) => ranks[index] === Math.max(...ranks));
+    const ranks = matching.map(({ pattern, whole }) => pattern.length + (whole ? 0.5 : 0));
+    const best = matching.filter((_, index) => ranks[index] === Math.max(...ranks));
     equal(allows(list, "read", name), best.length > 0 && best.every((rule) => rule.allows));
   }));
 });

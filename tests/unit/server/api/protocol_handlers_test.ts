@@ -1,6 +1,6 @@
-import fc from "fast-check";
 // Protocol handler behavior that only appears with a slow store. The protocol rules themselves are tested in
 // tests/conformance/.
+import fc from "fast-check";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { HelloResponse, PingResponse } from "../../../../client/protocol/messages.ts";
 import type { Channel } from "../../../../server/api/protocol_handler.ts";
@@ -14,109 +14,109 @@ import { SessionFixture } from "../../../support/session_fixture.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
 import { ANY_TEXT } from "../../../support/any_text.ts";
 
-function begin(): { conversation: TextHandler; script: ScriptedSessions } {
+function connectText(): { handler: TextHandler; script: ScriptedSessions } {
   const script = new ScriptedSessions();
   return {
     script,
-    conversation: new TextHandler({ sessions: script.sessions, textSilenceMs: 50 }, script.wire),
+    handler: new TextHandler({ sessions: script.sessions, textSilenceMs: 50 }, script.channel),
   };
 }
 
 Deno.test("TextHandler responds in completion order", () => {
-  const { conversation, script } = begin();
-  for (const line of ["ON a 500 n1", "TRY b 600 n2"]) conversation.receive(line);
+  const { handler, script } = connectText();
+  for (const line of ["ON a 500 n1", "TRY b 600 n2"]) handler.receive(line);
   script.grant(2, "b", 7);
   script.grant(1, "a", 8);
-  deepEqual(script.said, ["GIVE n2 7", "GIVE n1 8"]);
+  deepEqual(script.frames, ["GIVE n2 7", "GIVE n1 8"]);
 });
 
 Deno.test("[T-9] TextHandler forgets a lock that was granted while its OFF was pending", () => {
-  const { conversation, script } = begin();
-  for (const line of ["ON a 500 n1", "OFF a n2"]) conversation.receive(line);
-  equal(script.asked.at(-1), "cancel 2 1");
+  const { handler, script } = connectText();
+  for (const line of ["ON a 500 n1", "OFF a n2"]) handler.receive(line);
+  equal(script.commands.at(-1), "cancel 2 1");
   script.grant(1, "a", 8);
-  script.tell({ type: "cancelled", request: 2, target: 1, was: "held" });
-  deepEqual(script.heard(), ["GIVE n1 8", "NO n2"]);
-  conversation.receive("REFRESH a 8 500 n3");
-  deepEqual(script.heard(), ["NO n3"]);
+  script.deliver({ type: "cancelled", request: 2, target: 1, was: "held" });
+  deepEqual(script.takeFrames(), ["GIVE n1 8", "NO n2"]);
+  handler.receive("REFRESH a 8 500 n3");
+  deepEqual(script.takeFrames(), ["NO n3"]);
 });
 
 Deno.test("[T-8] TextHandler starts a new acquire while an OFF is pending", () => {
-  const { conversation, script } = begin();
-  conversation.receive("ON a 500 n1");
+  const { handler, script } = connectText();
+  handler.receive("ON a 500 n1");
   script.grant(1, "a", 8);
-  for (const line of ["OFF a n2", "ON a 500 n3"]) conversation.receive(line);
-  equal(script.asked.at(-2), "release 2 1");
-  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
-  script.tell({ type: "released", request: 2, lock: 1 });
+  for (const line of ["OFF a n2", "ON a 500 n3"]) handler.receive(line);
+  equal(script.commands.at(-2), "release 2 1");
+  equal(script.commands.at(-1)?.slice(0, 9), "acquire 3");
+  script.deliver({ type: "released", request: 2, lock: 1 });
   script.grant(3, "a", 9);
-  deepEqual(script.heard(), ["GIVE n1 8", "NO n2", "GIVE n3 9"]);
-  conversation.receive("REFRESH a 9 500 n4");
-  equal(script.asked.at(-1), "renew 4 3 500");
+  deepEqual(script.takeFrames(), ["GIVE n1 8", "NO n2", "GIVE n3 9"]);
+  handler.receive("REFRESH a 9 500 n4");
+  equal(script.commands.at(-1), "renew 4 3 500");
 });
 
 Deno.test("[T-9] [T-15] TextHandler keeps a cancelled wait separate from a new wait for the same name", () => {
-  const { conversation, script } = begin();
-  for (const line of ["ON a 500 n1", "OFF a n2", "ON a 500 n3"]) conversation.receive(line);
-  script.tell({ type: "refused", request: 1, code: "CANCELLED", message: "" });
-  script.tell({ type: "cancelled", request: 2, target: 1, was: "waiting" });
-  conversation.receive("ON a 500 n4");
-  deepEqual(script.heard().map((line) => line.split(" ").slice(0, 3).join(" ")), [
+  const { handler, script } = connectText();
+  for (const line of ["ON a 500 n1", "OFF a n2", "ON a 500 n3"]) handler.receive(line);
+  script.deliver({ type: "refused", request: 1, code: "CANCELLED", message: "" });
+  script.deliver({ type: "cancelled", request: 2, target: 1, was: "waiting" });
+  handler.receive("ON a 500 n4");
+  deepEqual(script.takeFrames().map((line) => line.split(" ").slice(0, 3).join(" ")), [
     "NO n1",
     "NO n2",
     "ERR n4 DEADLOCK",
   ]);
   script.grant(3, "a", 9);
-  deepEqual(script.heard(), ["GIVE n3 9"]);
+  deepEqual(script.takeFrames(), ["GIVE n3 9"]);
 });
 
 Deno.test("[T-10] TextHandler responds NO when the store no longer has the lock", () => {
-  const { conversation, script } = begin();
-  conversation.receive("ON a 500 n1");
+  const { handler, script } = connectText();
+  handler.receive("ON a 500 n1");
   script.grant(1, "a", 8);
-  conversation.receive("REFRESH a 8 500 n2");
-  script.tell({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
-  deepEqual(script.heard(), ["GIVE n1 8", "NO n2"]);
+  handler.receive("REFRESH a 8 500 n2");
+  script.deliver({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
+  deepEqual(script.takeFrames(), ["GIVE n1 8", "NO n2"]);
 });
 
 Deno.test("[T-14] TextHandler silently forgets a lost lock and keeps the others", () => {
-  const { conversation, script } = begin();
-  conversation.receive("ON a 500 n1");
+  const { handler, script } = connectText();
+  handler.receive("ON a 500 n1");
   script.grant(1, "a", 8);
-  script.tell({ type: "lost", lock: 99, name: "a", token: 1, reason: "expired" });
-  conversation.receive("REFRESH a 8 500 n2");
-  equal(script.asked.at(-1), "renew 2 1 500");
-  script.tell({ type: "renewed", request: 2, lock: 1 });
-  script.tell({ type: "expiring", lock: 1, expiresInMs: 5 });
-  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
-  conversation.receive("REFRESH a 8 500 n3");
-  deepEqual(script.heard(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
+  script.deliver({ type: "lost", lock: 99, name: "a", token: 1, reason: "expired" });
+  handler.receive("REFRESH a 8 500 n2");
+  equal(script.commands.at(-1), "renew 2 1 500");
+  script.deliver({ type: "renewed", request: 2, lock: 1 });
+  script.deliver({ type: "expiring", lock: 1, expiresInMs: 5 });
+  script.deliver({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+  handler.receive("REFRESH a 8 500 n3");
+  deepEqual(script.takeFrames(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
 });
 
 Deno.test("[T-13] TextHandler ignores the idle timeout while a request is pending or a lock is held", () => {
-  const { conversation, script } = begin();
-  conversation.receive("ON a 500 n1");
-  conversation.onTimeout(50);
-  deepEqual(script.heard(), []);
+  const { handler, script } = connectText();
+  handler.receive("ON a 500 n1");
+  handler.onTimeout(50);
+  deepEqual(script.takeFrames(), []);
   script.grant(1, "a", 8);
-  conversation.onTimeout(50);
-  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
-  conversation.onTimeout(50);
-  deepEqual(script.heard(), ["GIVE n1 8"]);
-  conversation.onTimeout(50);
-  deepEqual(script.heard(), [
+  handler.onTimeout(50);
+  script.deliver({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+  handler.onTimeout(50);
+  deepEqual(script.takeFrames(), ["GIVE n1 8"]);
+  handler.onTimeout(50);
+  deepEqual(script.takeFrames(), [
     "ERR - TIMEOUT Connection timed out: no command within 50 ms.",
     "close 1008",
   ]);
-  conversation.onClose();
-  equal(script.asked.at(-1), "end");
+  handler.onClose();
+  equal(script.commands.at(-1), "end");
 });
 
 Deno.test("[T-16] TextHandler reports DRAINING and closes the connection", () => {
-  const { conversation, script } = begin();
-  script.full = true;
-  conversation.receive("TRY a 500 n1");
-  deepEqual(script.said, [
+  const { handler, script } = connectText();
+  script.isDraining = true;
+  handler.receive("TRY a 500 n1");
+  deepEqual(script.frames, [
     "ERR n1 DRAINING The server is shutting down. Retry, or use another server.",
     "close 1001",
   ]);
@@ -164,20 +164,20 @@ Deno.test("[T-3] parseTextLine errors are one printable line for any input", () 
   }));
 });
 
-function beginLegacy(): {
-  ask: (command: number, name: string) => void;
-  conversation: LegacyHandler;
+function connectLegacy(): {
+  send: (command: number, name: string) => void;
+  handler: LegacyHandler;
   script: ScriptedSessions;
 } {
   const script = new ScriptedSessions();
-  const conversation = new LegacyHandler(
+  const handler = new LegacyHandler(
     { sessions: script.sessions, access: OPEN_ACCESS },
-    script.wire,
+    script.channel,
   );
-  const ask = (Command: number, LockName: string) => {
-    conversation.receive(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName }));
+  const send = (Command: number, LockName: string) => {
+    handler.receive(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName }));
   };
-  return { ask, conversation, script };
+  return { send, handler, script };
 }
 
 /** Extracts the command, name, result and reason from each response. */
@@ -189,52 +189,63 @@ function summarize(frames: readonly string[]): unknown[] {
 }
 
 Deno.test("LegacyHandler matches delayed responses to their requests", () => {
-  const { ask, script } = beginLegacy();
-  ask(COMMAND.acquire, "a");
-  ask(COMMAND.acquire, "b");
-  script.tell({ type: "refused", request: 2, code: "BUSY", message: "", blockedBy: [] });
+  const { send, script } = connectLegacy();
+  send(COMMAND.acquire, "a");
+  send(COMMAND.acquire, "b");
+  script.deliver({ type: "refused", request: 2, code: "BUSY", message: "", blockedBy: [] });
   script.grant(1, "a", 8);
-  deepEqual(summarize(script.heard()), [
+  deepEqual(summarize(script.takeFrames()), [
     [2, "b", 1, "resource acquired by different process", true],
     [2, "a", 2, "", true],
   ]);
 });
 
 Deno.test("[L-8] LegacyHandler starts a new acquire while a release is pending", () => {
-  const { ask, script } = beginLegacy();
-  ask(COMMAND.acquire, "a");
+  const { send, script } = connectLegacy();
+  send(COMMAND.acquire, "a");
   script.grant(1, "a", 8);
-  ask(COMMAND.release, "a");
-  ask(COMMAND.acquire, "a");
-  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+  send(COMMAND.release, "a");
+  send(COMMAND.acquire, "a");
+  equal(script.commands.at(-1)?.slice(0, 9), "acquire 3");
 });
 
 Deno.test("[L-9] LegacyHandler reports and forgets a lock that fails verification", () => {
-  const { ask, script } = beginLegacy();
-  ask(COMMAND.acquire, "a");
+  const { send, script } = connectLegacy();
+  send(COMMAND.acquire, "a");
   script.grant(1, "a", 8);
-  ask(COMMAND.verify, "a");
-  script.tell({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
-  script.tell({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
-  deepEqual(summarize(script.heard()).at(-1), [4, "a", 1, "lock not found", false]);
-  ask(COMMAND.acquire, "a");
-  equal(script.asked.at(-1)?.slice(0, 9), "acquire 3");
+  send(COMMAND.verify, "a");
+  script.deliver({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
+  script.deliver({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
+  deepEqual(summarize(script.takeFrames()).at(-1), [4, "a", 1, "lock not found", false]);
+  send(COMMAND.acquire, "a");
+  equal(script.commands.at(-1)?.slice(0, 9), "acquire 3");
 });
 
 Deno.test("[L-11] LegacyHandler reports store errors", () => {
-  const { ask, script } = beginLegacy();
-  ask(COMMAND.acquire, "a");
-  script.tell({ type: "refused", request: 1, code: "STORE_UNAVAILABLE", message: "Cannot lock a.lck: EIO" });
-  script.full = true;
-  deepEqual(summarize(script.heard()), [[2, "a", 4, "STORE_UNAVAILABLE: Cannot lock a.lck: EIO", false]]);
+  const { send, script } = connectLegacy();
+  send(COMMAND.acquire, "a");
+  script.deliver({
+    type: "refused",
+    request: 1,
+    code: "STORE_UNAVAILABLE",
+    message: "Cannot lock a.lck: EIO",
+  });
+  script.isDraining = true;
+  deepEqual(summarize(script.takeFrames()), [[
+    2,
+    "a",
+    4,
+    "STORE_UNAVAILABLE: Cannot lock a.lck: EIO",
+    false,
+  ]]);
 });
 
 Deno.test("[L-11] LegacyHandler reports DRAINING and closes the connection", () => {
-  const { ask, script } = beginLegacy();
-  script.full = true;
-  ask(COMMAND.peek, "a");
-  const [answer = "", close] = script.heard();
-  deepEqual(summarize([answer]), [[
+  const { send, script } = connectLegacy();
+  script.isDraining = true;
+  send(COMMAND.peek, "a");
+  const [response = "", close] = script.takeFrames();
+  deepEqual(summarize([response]), [[
     1,
     "a",
     4,
@@ -244,10 +255,10 @@ Deno.test("[L-11] LegacyHandler reports DRAINING and closes the connection", () 
   equal(close, "close 1001");
 });
 
-/** Connects a native handler to the bench, and records the ids of its responses per batch. */
+/** Connects a native handler to the fixture. `send` returns the latest response. */
 function connectNative(fixture: SessionFixture) {
   let last = "null";
-  const wire: Channel = {
+  const channel: Channel = {
     transport: "tcp",
     peer: "127.0.0.1",
     unsentBytes: 0,
@@ -259,21 +270,21 @@ function connectNative(fixture: SessionFixture) {
   };
   const options: Omit<NativeOptions, "administration" | "jobs" | "leases" | "history"> = {
     sessions: fixture.sessions,
-    server: { name: "bench", version: "0" },
+    server: { name: "test", version: "0" },
     limits: { frameBytesMax: 1_000, locksPerSessionMax: 1, waitersPerSessionMax: 1 },
     heartbeatMs: 0,
   };
-  const conversation = new NativeHandler(options as NativeOptions, wire);
-  const ask = (request: object): HelloResponse & PingResponse => {
-    conversation.receive(JSON.stringify({ id: 1, ...request }));
+  const handler = new NativeHandler(options as NativeOptions, channel);
+  const send = (request: object): HelloResponse & PingResponse => {
+    handler.receive(JSON.stringify({ id: 1, ...request }));
     return JSON.parse(last);
   };
-  return { conversation, ask };
+  return { handler, send };
 }
 
 /** Returns a function that sends a request and returns the latest response. */
 function nativeClient(fixture: SessionFixture): (request: object) => HelloResponse & PingResponse {
-  return connectNative(fixture).ask;
+  return connectNative(fixture).send;
 }
 
 for (const transport of TRANSPORTS) {
@@ -294,24 +305,24 @@ for (const transport of TRANSPORTS) {
   });
 }
 
-Deno.test("[P-18] NativeHandler reports the lease validity in hello and ping responses", () => {
+Deno.test("[P-18] NativeHandler reports the validity period in hello and ping responses", () => {
   using fixture = new SessionFixture();
   let validForMs = 57_500;
   fixture.store.validForMs = () => validForMs;
-  const ask = nativeClient(fixture);
-  const { secret, session, validFor } = ask({ op: "hello", version: 1, grace: 1_000 });
+  const send = nativeClient(fixture);
+  const { secret, session, validFor } = send({ op: "hello", version: 1, grace: 1_000 });
   equal(validFor, 57_500);
   validForMs = 1_234.9;
-  equal(ask({ op: "ping" }).validFor, 1_234);
+  equal(send({ op: "ping" }).validFor, 1_234);
   validForMs = -5;
-  equal(ask({ op: "ping" }).validFor, 0);
+  equal(send({ op: "ping" }).validFor, 0);
   validForMs = 7;
   equal(nativeClient(fixture)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
 });
 
-Deno.test("[P-18] NativeHandler omits the lease validity on a store without leases", () => {
+Deno.test("[P-18] NativeHandler omits the validity period on a store whose locks stay valid", () => {
   using fixture = new SessionFixture();
-  const ask = nativeClient(fixture);
-  equal("validFor" in ask({ op: "hello", version: 1 }), false);
-  equal("validFor" in ask({ op: "ping" }), false);
+  const send = nativeClient(fixture);
+  equal("validFor" in send({ op: "hello", version: 1 }), false);
+  equal("validFor" in send({ op: "ping" }), false);
 });

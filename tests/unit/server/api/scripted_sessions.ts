@@ -7,19 +7,19 @@ import type { Channel, CloseCode } from "../../../../server/api/protocol_handler
 import { type Gate, OPEN_GATE } from "../../../../server/session/access.ts";
 import type { Command, Session, SessionListener } from "../../../../server/session/session.ts";
 import type { Sessions } from "../../../../server/session/sessions.ts";
-import type { Effect } from "../../../../server/store/store.ts";
+import type { Effect } from "../../../../server/lock/commands.ts";
 
 /** An effect without its session id. */
-type Told = Effect extends infer E ? E extends Effect ? Omit<E, "session"> : never : never;
+type SessionEffect = Effect extends infer E ? E extends Effect ? Omit<E, "session"> : never : never;
 
 /** A recording fake for both the sessions and the channel. */
 export class ScriptedSessions {
   /** The commands received, each with its id and arguments. */
-  readonly asked: string[] = [];
+  readonly commands: string[] = [];
   /** The frames sent. Closing is recorded as `close` and the code. */
-  readonly said: string[] = [];
+  readonly frames: string[] = [];
   /** Whether new sessions are rejected. */
-  full = false;
+  isDraining = false;
   /** Authenticates clients. */
   gate: Gate = OPEN_GATE;
   #listener: SessionListener | undefined;
@@ -29,18 +29,18 @@ export class ScriptedSessions {
     return this as unknown as Sessions;
   }
 
-  get wire(): Channel {
-    const { said } = this;
-    const wire = {
+  get channel(): Channel {
+    const { frames } = this;
+    const channel = {
       admit: () => undefined,
-      send: (frame: string) => said.push(frame),
-      close: (code: CloseCode) => said.push(`close ${code}`),
+      send: (frame: string) => frames.push(frame),
+      close: (code: CloseCode) => frames.push(`close ${code}`),
     };
-    return wire as unknown as Channel;
+    return channel as unknown as Channel;
   }
 
   open(listener: SessionListener): Session | undefined {
-    if (this.full) return undefined;
+    if (this.isDraining) return undefined;
     this.#listener = listener;
     const session = {
       id: "s",
@@ -48,27 +48,27 @@ export class ScriptedSessions {
       execute: ({ op, id, ...fields }: Command) => {
         // Except for acquire, record only the argument values.
         const shown = op === "acquire" ? [fields] : Object.values(fields);
-        this.asked.push([op, id, ...shown.map(text)].join(" "));
+        this.commands.push([op, id, ...shown.map(text)].join(" "));
       },
-      end: () => void this.asked.push("end"),
-      detach: () => void this.asked.push("end"),
+      end: () => void this.commands.push("end"),
+      detach: () => void this.commands.push("end"),
     };
     return session as unknown as Session;
   }
 
   /** Delivers an effect to the protocol handler. */
-  tell(effect: Told): void {
+  deliver(effect: SessionEffect): void {
     this.#listener?.onEffect({ session: "s", ...effect } as Effect);
   }
 
   /** Delivers an exclusive grant for one name. */
   grant(request: number, name: string, token: number): void {
-    this.tell({ type: "granted", request, mode: "EX", fenced: [{ name, token }] });
+    this.deliver({ type: "granted", request, mode: "EX", fenced: [{ name, token }] });
   }
 
   /** Returns the frames sent since the last call. */
-  heard(): string[] {
-    return this.said.splice(0);
+  takeFrames(): string[] {
+    return this.frames.splice(0);
   }
 }
 

@@ -108,7 +108,8 @@ Deno.test("[I-16] waiters keep their order through a handover, in whatever order
       client: { name },
     });
     await peer.send({ id: 2, op: "acquire", name: "x" });
-    await old.rest.untilWaiting("x", resumes.push({ session, secret }));
+    resumes.push({ session, secret });
+    await old.rest.untilWaiting("x", resumes.length);
   }
   await old.daemon.drain();
   for (const resume of resumes.toReversed()) {
@@ -159,7 +160,7 @@ Deno.test("[P-109] [I-4] [I-17] while etcd stalls, requests fail in time and the
   await cluster.start();
   const standby = await cluster.start();
   await using peer = await connectRaw(standby, "tcp");
-  cluster.etcd.fate = () => "response-lost";
+  cluster.etcd.faultFor = () => "response-lost";
   const sinceMs = performance.now();
   const [{ error }, { status }] = await Promise.all([
     peer.request({ id: 2, op: "acquire", name: "a", wait: 0, atLeast: 600_000 }),
@@ -167,7 +168,7 @@ Deno.test("[P-109] [I-4] [I-17] while etcd stalls, requests fail in time and the
   ]);
   deepEqual([error.code, status], ["STORE_UNAVAILABLE", 503]);
   ok(performance.now() - sinceMs < 4_000, "the errors do not wait for the daemon to step down");
-  cluster.etcd.fate = () => "fine";
+  cluster.etcd.faultFor = () => "fine";
   await eventually(
     "the names are free",
     async () => (await standby.rest.request("GET /v1/names")).body.names?.length === 0,
@@ -191,14 +192,14 @@ Deno.test("[P-109] a daemon that has been replaced without noticing answers no p
 
 Deno.test("[I-1] the lock of a session without a grace period stays reserved for validFor after a takeover", async () => {
   await using cluster = new TestCluster();
-  const flags = ["--etcd-lease", "3s"];
+  const flags = ["--cluster-validity", "3s"];
   const old = await cluster.start({ flags, name: "old" });
   const next = await cluster.start({ flags });
   await using peer = await connectRaw(old, "tcp");
   await peer.request({ id: 2, op: "acquire", name: "a" });
   const sentMs = performance.now();
   const { validFor } = await peer.request({ id: 3, op: "ping" });
-  cluster.etcd.fate = (_transaction, client) => client === "old" ? "request-lost" : "fine";
+  cluster.etcd.faultFor = (_transaction, client) => client === "old" ? "request-lost" : "fine";
   await eventually(
     "the standby takes over",
     async () => (await scrape(next.httpPort)).get("distrilock_active") === 1,
@@ -258,11 +259,9 @@ Deno.test("[I-10] the peer port serves only daemons that have read the term's ke
     await writeJson(socket, { key, link: "id", kind: "link", name: "intruder" });
     return await socket.read(new Uint8Array(1)) !== null;
   };
-  deepEqual([await isServed(""), await isServed(key.toLowerCase()), await isServed(key)], [
-    false,
-    false,
-    true,
-  ]);
+  equal(await isServed(""), false);
+  equal(await isServed(key.toLowerCase()), false);
+  equal(await isServed(key), true);
   await cluster.logged("cluster.peer_refused");
 });
 

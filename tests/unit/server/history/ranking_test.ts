@@ -20,8 +20,6 @@ Deno.test("[P-132] a prefix with very many different words becomes one group", (
     ranking.add({ name, waited: 0, longestWait: 0, grants: 1, failed: 0, losses: 0, longestHold: 0 });
   for (let length = 1; length <= 60; length++) add(`app:user/${"x".repeat(length)}/cart`);
   add("app:deploy/eu-1");
-  deepEqual(ranking.rows().map(({ name, grants }) => [name, grants]), [["app:user/*", 60], [
-    "app:deploy/eu-1",
-    1,
-  ]]);
+  const rows = ranking.rows().map(({ name, grants }) => [name, grants]);
+  deepEqual(rows, [["app:user/*", 60], ["app:deploy/eu-1", 1]]);
 });

@@ -40,11 +40,11 @@ Deno.test("[P-107] a daily job that is invoked hourly runs once a day", () => {
 Deno.test("[P-107] periods have no gaps or overlaps around a clock change", () => {
   const crons = ["30 2 * * *", "*/20 * * * *", "0 */2 * * *", "0,30 2,3 * * *", "0 0 29 2 *", "0 0 31 * *"];
   const fixed = [20, 90, 120, 150].map((minutes) => ({ every: minutes * MINUTE }));
-  for (const terms of [...crons.map((schedule) => ({ schedule })), ...fixed]) {
+  for (const options of [...crons.map((schedule) => ({ schedule })), ...fixed]) {
     for (const start of [berlin("2027-03-28"), berlin("2027-10-31")]) {
-      const at = (time: number) => periodAt({ ...terms, tz: "Europe/Berlin" }, time);
+      const at = (time: number) => periodAt({ ...options, tz: "Europe/Berlin" }, time);
       for (let [time, last] = [start, at(start)]; time < start + 5 * HOUR; time += 10 * MINUTE) {
-        const [period, what] = [at(time), JSON.stringify([terms, new Date(time)])];
+        const [period, what] = [at(time), JSON.stringify([options, new Date(time)])];
         ok(period.due <= time && time < period.next, what);
         equal(period.due, time < last.next ? last.due : last.next, what);
         last = period;
@@ -56,9 +56,15 @@ Deno.test("[P-107] periods have no gaps or overlaps around a clock change", () =
 Deno.test("[P-107] the period is that of the invocation, by the caller's clock", () => {
   const job = nightly();
   ok(job.invoke(NIGHT));
-  ok(!job.invoke(NIGHT + DAY + HOUR, { waited: DAY }), "waited for a long run");
+  ok(
+    !job.invoke(NIGHT + DAY + HOUR, { waited: DAY }),
+    "the invocation belongs to the period in which it began to wait",
+  );
   ok(!job.invoke(NIGHT + DAY - MINUTE));
-  ok(job.invoke(NIGHT + DAY - MINUTE, { now: NIGHT + DAY - 2 }), "a fast clock and an early timer");
+  ok(
+    job.invoke(NIGHT + DAY - MINUTE, { now: NIGHT + DAY - 2 }),
+    "the caller's clock is within 2 ms of the next period",
+  );
   ok(!job.invoke(NIGHT + DAY));
 });
 
@@ -69,7 +75,7 @@ Deno.test("[P-107] a wrong clock does not block later runs", () => {
     message: /60 minutes ahead/,
   });
   throws(() => job.invoke(NIGHT, { now: 0 }), /behind/);
-  ok(job.invoke(NIGHT + 400 * DAY), "the daemon's clock is wrong too");
+  ok(job.invoke(NIGHT + 400 * DAY), "the job runs while both clocks are 400 days ahead");
   deepEqual([job.invoke(NIGHT), job.invoke(NIGHT)], [true, false]);
 });
 
@@ -177,12 +183,15 @@ Deno.test("[P-108] a job for the first Sunday of the month is not overdue on the
 });
 
 Deno.test("[P-124] a new job can start with the next period, and is overdue if it then does not", () => {
-  const terms = { schedule: "0 6 1 * *", startNext: true };
-  const job = new SimulatedJob(terms);
+  const options = { schedule: "0 6 1 * *", startNext: true };
+  const job = new SimulatedJob(options);
   deepEqual(["03-15", "03-16"].map((day) => job.attempt(berlin(`2027-${day}`))), ["deferred", "deferred"]);
   deepEqual(["04-01", "04-02"].map((day) => job.status(berlin(`2027-${day}`))), ["ok", "overdue"]);
   ok(job.invoke(berlin("2027-04-02")), "the option affects only the first period");
-  ok(new SimulatedJob(terms).invoke(berlin("2027-04-01T06:00:02")), "cron's first call is the scheduled run");
+  ok(
+    new SimulatedJob(options).invoke(berlin("2027-04-01T06:00:02")),
+    "cron's first call is the scheduled run",
+  );
 });
 
 Deno.test("[P-125] a pause and its end raise no alert, but the next missed run does", () => {

@@ -36,7 +36,7 @@ Deno.test("[P-122] every schedule constant of NestJS agrees with the cron librar
   }
 });
 
-Deno.test("[P-122] schedules of crontab, Kubernetes, Spring and Quartz are due when they are there", () => {
+Deno.test("[P-122] crontab, Kubernetes, Spring and Quartz schedules are due at the same times as in those systems", () => {
   const nextTwo = {
     "0 */5 * * * *": "03-02T00:05 03-02T00:10",
     "0/5 * * * *": "03-02T00:05 03-02T00:10",

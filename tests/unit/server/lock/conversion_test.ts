@@ -5,15 +5,15 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
-import { TRY_ADMISSION_MS } from "../../../../server/lock/claims.ts";
+import { TRY_ADMISSION_MS } from "../../../../server/lock/admission.ts";
 import { LockFixture } from "../../../support/lock_fixture.ts";
 import { isNoStronger } from "../../../support/lock_model_state.ts";
 import { LockPair } from "../../../support/lock_pair.ts";
-import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
+import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 import { sampleOf, slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-38] a downward conversion is immediate, keeps the token and unblocks waiters", () => {
-  const fixture = play(`
+  const fixture = runScenario(`
     a 1 EX         -> +a1
     b 1 PR         ->
     c 1 PR         ->
@@ -47,17 +47,17 @@ Deno.test("[P-38] an uncontended upward conversion is immediate and gets a new t
   ok(refused?.type === "refused" && refused.code === "BUSY");
   equal(refused.blockedBy?.[0]?.token, converted.token);
   fixture.effects = [];
-  playOn(
+  runScenarioOn(
     fixture,
     `
     a 1 EX         -> -a1 BAD_REQUEST  # it was acquired in PR
-    a 1 PR         -> +a1              # the same acquire again: the lock as it is now
+    a 1 PR         -> +a1              # a retry returns the converted lock
     a off 1        -> =a1`,
   );
 });
 
 Deno.test("[P-39] a later conversion can unblock an earlier conversion", () => {
-  play(`
+  runScenario(`
     a 1 NL         -> +a1
     b 1 PR         -> +b1
     c 1 CR         -> +c1
@@ -68,7 +68,7 @@ Deno.test("[P-39] a later conversion can unblock an earlier conversion", () => {
 });
 
 Deno.test("[I-7] [P-38] a timed-out, cancelled or busy conversion keeps the old mode", () => {
-  play(`
+  runScenario(`
     a 1 PR         -> +a1
     b 1 PR         -> +b1
     a conv 1 EX as 7 wait 0 -> -a7 BUSY
@@ -110,7 +110,7 @@ Deno.test("[P-26] [P-38] a conversion's BUSY or TIMEOUT error lists its blockers
 Deno.test("[P-38] a conversion's event precedes the grants it causes, and a no-op has no event", () => {
   const fixture = new LockFixture();
   fixture.watch();
-  playOn(
+  runScenarioOn(
     fixture,
     `
     a 1 EX         -> +a1
@@ -127,20 +127,20 @@ Deno.test("[P-38] a conversion's event precedes the grants it causes, and a no-o
 });
 
 slowTest("[P-39] many waiting conversions are granted together once unblocked", () => {
-  const most = 3_000;
+  const count = 3_000;
   const fixture = new LockFixture();
   fixture.open("h", "s", "t");
   fixture.acquire("h", 1, "EX");
-  for (let id = 1; id <= most; id++) fixture.acquire("s", id, "NL");
-  for (let id = 1; id <= most; id++) fixture.convert("s", id, "PR", { request: most + id });
+  for (let id = 1; id <= count; id++) fixture.acquire("s", id, "NL");
+  for (let id = 1; id <= count; id++) fixture.convert("s", id, "PR", { request: count + id });
   fixture.effects = [];
   fixture.release("h", 1);
-  equal(fixture.effects.filter((effect) => effect.type === "converted").length, most);
+  equal(fixture.effects.filter((effect) => effect.type === "converted").length, count);
   fixture.check();
 });
 
 Deno.test("[P-42] a convert cannot reuse the id of another active request", () => {
-  play(`
+  runScenario(`
     a 1 PR         -> +a1
     a 2 PR y       -> +a2
     b 1 PR         -> +b1
@@ -155,7 +155,7 @@ Deno.test("[P-42] a convert cannot reuse the id of another active request", () =
 });
 
 Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", () => {
-  play(
+  runScenario(
     `
     h 1 EX y       -> +h1
     a 1 PR         -> +a1
@@ -174,38 +174,38 @@ Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", 
   );
 });
 
-Deno.test("[P-38] async claims: a conversion waits if externally blocked, and fails on an error", () => {
-  const fixture = play(`
+Deno.test("[P-38] async admission: a conversion waits if externally blocked, and fails on an error", () => {
+  const fixture = runScenario(`
     a 1 PR         -> +a1
     world later    ->
     a conv 1 EX as 7 ->
-    late a 7 outside ->
+    late a 7 external ->
     b 1 PR wait 0  -> -b1 BUSY`);
-  deepEqual(fixture.claims.pending, [], "what the world just refused is not asked for again at once");
-  playOn(
+  deepEqual(fixture.admitter.pending, [], "an externally blocked conversion is not retried immediately");
+  runScenarioOn(
     fixture,
     `
     retry          ->
     late a 7 LIMIT -> -a7 LIMIT
     a conv 1 EX as 8 wait 0 ->
-    late a 8 outside -> -a8 BUSY
+    late a 8 external -> -a8 BUSY
     world yes      ->
     b 2 PR         -> +b2`,
   );
 });
 
-Deno.test("[P-38] async claims: conversions behind an externally blocked try-convert are attempted", () => {
-  play(`
+Deno.test("[P-38] async admission: conversions behind an externally blocked try-convert are attempted", () => {
+  runScenario(`
     a 1 NL         -> +a1
     world later    ->
     a conv 1 PW as 7 wait 0 ->
     b 1 PW         ->
-    late a 7 outside -> -a7 BUSY
+    late a 7 external -> -a7 BUSY
     late b 1 yes   -> +b1`);
 });
 
-Deno.test("[P-23] [P-38] async claims: a stalled try-convert is refused after TRY_ADMISSION_MS", () => {
-  play(`
+Deno.test("[P-23] [P-38] async admission: a stalled try-convert is refused after TRY_ADMISSION_MS", () => {
+  runScenario(`
     a 1 PR         -> +a1
     world later    ->
     a conv 1 EX as 7 wait 0 ->
@@ -216,9 +216,9 @@ Deno.test("[P-23] [P-38] async claims: a stalled try-convert is refused after TR
     b 1 PR         -> +b1`);
 });
 
-Deno.test("[P-38] async claims: a late result for an ended lock does not affect the next holder", () => {
+Deno.test("[P-38] async admission: a late result for an ended lock does not affect the next holder", () => {
   for (const answer of ["yes", "external", "LIMIT"]) {
-    const fixture = play(`
+    const fixture = runScenario(`
       a 1 PR         -> +a1
       world later    ->
       a conv 1 EX as 7 ->
@@ -228,20 +228,20 @@ Deno.test("[P-38] async claims: a late result for an ended lock does not affect 
       late a 7 ${answer} ->
       c 1 EX wait 0  -> -c1 BUSY
       b off 1        -> =b1`);
-    equal(fixture.claims.claimed.size, 0);
-    const lonely = play(`
+    equal(fixture.admitter.admitted.size, 0);
+    const withoutSuccessor = runScenario(`
       a 1 PR         -> +a1
       world later    ->
       a conv 1 EX as 7 ->
       a end          ->
       late a 7 ${answer} ->`);
-    equal(lonely.claims.claimed.size, 0);
-    equal(lonely.table.resources.size, 0);
+    equal(withoutSuccessor.admitter.admitted.size, 0);
+    equal(withoutSuccessor.table.resources.size, 0);
   }
 });
 
-Deno.test("[P-38] async claims: converting from PR to CW claims both modes", () => {
-  const fixture = play(`
+Deno.test("[P-38] async admission: converting from PR to CW requires both modes", () => {
+  const fixture = runScenario(`
     a 1 PR         -> +a1
     b 1 NL         -> +b1
     world later    ->
@@ -249,22 +249,22 @@ Deno.test("[P-38] async claims: converting from PR to CW claims both modes", () 
     world yes      ->
     b off 1        -> =b1`);
   const { resources } = fixture.table;
-  equal(fixture.claims.claimed.get("x"), "PW", "what is settled meanwhile covers the old and the new mode");
+  equal(fixture.admitter.admitted.get("x"), "PW", "a pending conversion keeps both modes admitted");
   equal(resources.get("x")?.heldModes, 8);
-  playOn(fixture, "late a 7 yes -> ~a7 CW");
-  equal(fixture.claims.claimed.get("x"), "CW");
+  runScenarioOn(fixture, "late a 7 yes -> ~a7 CW");
+  equal(fixture.admitter.admitted.get("x"), "CW");
 });
 
 /**
  * The tests below compare the lock table with the reference model for all 36 conversions, each combined with
  * all 36 mode pairs of two other sessions.
  */
-const WIDE = { locksPerSessionMax: 9, waitersPerSessionMax: 9, queueLengthMax: 9 };
+const LIMITS = { locksPerSessionMax: 9, waitersPerSessionMax: 9, queueLengthMax: 9 };
 const pairsOfModes = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
 
 /** Sets up a table and a model in which session a holds the lock, and b and c share it or wait for it. */
 function setUp(modes: readonly [Mode, Mode, Mode], owner?: string): LockPair {
-  const pair = new LockPair(WIDE);
+  const pair = new LockPair(LIMITS);
   ["a", "b", "c"].forEach((session, index) => {
     pair.open(session);
     const mode = modes[index] as Mode;
@@ -278,7 +278,7 @@ function releaseAll(pair: LockPair): void {
   for (;;) {
     const free = pair.model.requests.find((one) => one.state === "held" && !one.conversion);
     if (!free) return;
-    pair.release(free.wish.session, 1, 9);
+    pair.release(free.command.session, 1, 9);
   }
 }
 
@@ -298,13 +298,13 @@ Deno.test("[P-38] [P-39] all 36 × 36 conversion cases match the model, and ever
       else waited++;
       if (isNoStronger(to, from)) equal(stateOf(pair, "a"), `held ${to}`, `${from} to ${to} is done at once`);
       else if (!pair.model.find("a", 1)?.conversion) equal(stateOf(pair, "a"), `held ${to}`);
-      else equal(stateOf(pair, "a"), `held ${from}`, "the old mode until then");
+      else equal(stateOf(pair, "a"), `held ${from}`, "a waiting conversion keeps the old mode");
       for (const session of ["b", "c"]) {
         if (stateOf(pair, session).startsWith("held")) pair.release(session, 1, 9);
       }
       equal(stateOf(pair, "a"), `held ${to}`, `${from} to ${to} is done when ${other} and ${third} are gone`);
       releaseAll(pair);
-      deepEqual([...pair.fixture.table.resources.keys()], [], "nobody was forgotten");
+      deepEqual([...pair.fixture.table.resources.keys()], [], "every waiter was served");
     }
   }
   deepEqual([done, waited], [1_019, 277]);
@@ -330,7 +330,11 @@ Deno.test("[P-38] all 36 × 36 conversion cases keep the old mode on failure", (
         if (!waits) continue;
         equal(stateOf(pair, "a"), `held ${from}`, `${from} to ${to} beside ${other} and ${third}: ${ending}`);
         if (ending === "drain") continue;
-        deepEqual(["b", "c"].map((session) => stateOf(pair, session)), before, "nobody got or lost anything");
+        deepEqual(
+          ["b", "c"].map((session) => stateOf(pair, session)),
+          before,
+          "the other sessions are unaffected",
+        );
       }
     }
   }
@@ -344,7 +348,7 @@ Deno.test("[P-39] [P-33] concurrent conversions are refused only as needed to pr
         pair.convert("a", { id: 7, lock: 1, mode: to, wait: Infinity });
         pair.convert("b", { id: 7, lock: 1, mode: otherTo, wait: Infinity });
         pair.convert("c", { id: 7, lock: 1, mode: to, wait: Infinity });
-        ok((pair.said.DEADLOCK ?? 0) <= 2);
+        ok((pair.outcomes.DEADLOCK ?? 0) <= 2);
         releaseAll(pair);
         deepEqual([...pair.fixture.table.resources.keys()], [], `${from} to ${to}, ${other} to ${otherTo}`);
       }
@@ -359,13 +363,13 @@ Deno.test("[P-86] finishing a conversion does not scan the other conversions of 
   for (let id = 1; id <= 1_000; id++) fixture.acquire("b", id, "NL");
   for (let id = 1; id <= 1_000; id++) fixture.convert("b", id, "CR", { request: 1_000 + id });
   const conversions = [...fixture.table.resources.get("x")!.conversions];
-  let looks = 0;
-  Object.defineProperty(conversions.at(-1), "mode", { get: () => (looks++, "CR") });
+  let visits = 0;
+  Object.defineProperty(conversions.at(-1), "mode", { get: () => (visits++, "CR") });
   for (let id = 1; id <= 200; id++) {
     fixture.cancel("b", 1_000 + id);
     fixture.timers.run(fixture.now);
   }
   fixture.release("a", 1);
   equal(fixture.effects.filter(({ type }) => type === "converted").length, 800);
-  ok(looks < 100, `${looks} looks at the last one`);
+  ok(visits < 100, `the last conversion was visited ${visits} times`);
 });

@@ -12,7 +12,7 @@ import { explain, pathHolders } from "../../../../server/lock/responses.ts";
 import type { Effect, SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockFixture } from "../../../support/lock_fixture.ts";
-import { play } from "../../../support/lock_scenario.ts";
+import { runScenario } from "../../../support/lock_scenario.ts";
 import { slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the error lists the cycle", () => {
@@ -24,7 +24,7 @@ Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the
   fixture.acquire("b", 2, "PR", { name: "x", owner: "p" });
   fixture.acquire("b", 3, "CR", { name: "z", owner: "p" });
   const [, , refused, ...rest] = fixture.effects;
-  equal(rest.length, 1, "the others are not touched");
+  equal(rest.length, 1, "only the request for z has another effect");
   ok(refused?.type === "refused");
   equal(refused.code, "DEADLOCK");
   const reported = refused.cycle?.map(({ session, request, name, mode, owner, reason }) => {
@@ -48,7 +48,7 @@ Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the
 });
 
 Deno.test("[P-33] [P-39] detects a cycle created by a conversion that overtakes a waiter", () => {
-  play(`
+  runScenario(`
     h 1 NL x       -> +h1
     b 1 CR x owner p -> +b1
     c 1 PR x       -> +c1
@@ -60,7 +60,7 @@ Deno.test("[P-33] [P-39] detects a cycle created by a conversion that overtakes 
 });
 
 Deno.test("[P-33] [P-39] detects a cycle created by a conversion that is not blocked itself", () => {
-  play(`
+  runScenario(`
     a 1 NL x owner o -> +a1
     c 1 PR x       -> +c1
     w 1 EX y owner q -> +w1
@@ -72,10 +72,10 @@ Deno.test("[P-33] [P-39] detects a cycle created by a conversion that is not blo
     w off 1        -> =w1, +a2`);
 });
 
-Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after its claim fails", () => {
+Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after its admission fails", () => {
   // c waits for w, and w waits for n on name u. The conversion of b waits for c and n, and moves ahead of n
   // once n is requeued.
-  play(`
+  runScenario(`
     b 1 NL x       -> +b1
     c 1 CR x owner r -> +c1
     w 1 EX y owner q -> +w1
@@ -84,7 +84,7 @@ Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after it
     n 1 PR u,x     ->
     w 2 EX u owner q ->
     b conv 1 EX as 7 ->
-    late n 1 outside x -> -b7 DEADLOCK: b1 x c2 y w2 u n1 x
+    late n 1 external x -> -b7 DEADLOCK: b1 x c2 y w2 u n1 x
     world yes      ->
     late n 1 yes u -> +n1
     n off 1        -> =n1, +w2`);
@@ -148,12 +148,13 @@ Deno.test("[P-33] a few owners that wait for many names can exceed the search li
   const fixture = new LockFixture();
   fixture.open("s");
   let id = 0;
-  const ask = (owner: string, ...names: string[]) => fixture.acquire("s", ++id, "PR", { owner, names });
+  const acquireShared = (owner: string, ...names: string[]) =>
+    fixture.acquire("s", ++id, "PR", { owner, names });
   const names = Array.from({ length: 32 }, (_, index) => `n${index}`);
   for (const name of names) fixture.acquire("s", ++id, "EX", { name });
-  ask("me", "mine");
+  acquireShared("me", "mine");
   fixture.acquire("s", ++id, "EX", { name: "mine" });
-  for (let owner = 0; owner < 700; owner++) ask(`o${owner}`, ...names);
+  for (let owner = 0; owner < 700; owner++) acquireShared(`o${owner}`, ...names);
   fixture.effects = [];
   fixture.acquire("s", ++id, "EX", { names, owner: "me" });
   const [refused] = fixture.effects;
@@ -174,12 +175,13 @@ Deno.test("[P-33] the search visits the waiters of each name and mode only once"
   ok(refused?.type === "refused" && refused.code === "DEADLOCK");
 });
 
-/** Runs `explain` on a test's table. */
+/** A lock that another process holds. */
 interface External {
   readonly mode: Mode;
   readonly holder?: Party;
 }
 
+/** Runs `explain` on a fixture's table. */
 function explained(
   fixture: LockFixture,
   name: string,
@@ -212,10 +214,10 @@ Deno.test("[P-57] [P-86] explain follows the waits of an owner once, however man
   fixture.acquire("b", 1, "EX", { name: "y" });
   for (let id = 1; id <= 100; id++) fixture.acquire("a", id, "PR", { owner: "o" });
   for (let id = 101; id <= 1_100; id++) fixture.acquire("a", id, "PR", { name: "y", owner: "o" });
-  const looks = fixture.countAccesses(() =>
+  const accesses = fixture.countAccesses(() =>
     deepEqual(explained(fixture, "x").map(({ name }) => name), ["x", "y"])
   );
-  ok(looks < 10_000, `${looks}`);
+  ok(accesses < 10_000, `${accesses}`);
 });
 
 Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth", () => {
@@ -224,10 +226,10 @@ Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth
   const directory = "x/".repeat(20);
   const paths = [`${directory}one`];
   for (let id = 1; id <= 100; id++) fixture.acquire("a", id, "PR", { names: namesOfPaths(paths), paths });
-  const looks = fixture.countAccesses(() => {
+  const accesses = fixture.countAccesses(() => {
     deepEqual(pathHolders(fixture.table.resources, `${directory}two`, { limit: 10, epochMs: 0 }), []);
   });
-  equal(looks, 100 * namesOfPaths(paths).length);
+  equal(accesses, 100 * namesOfPaths(paths).length);
 });
 
 Deno.test("[P-33] a long cycle is reported with its length and its first 100 steps", () => {
@@ -362,15 +364,15 @@ Deno.test("[P-33] earlier compatible conversions do not count toward the search 
   deepEqual(fixture.effects, []);
 });
 
-Deno.test("[P-86] a failed async claim starts no search from conversions that it did not block", () => {
+Deno.test("[P-86] a failed async admission starts no search from conversions that it did not block", () => {
   const fixture = new LockFixture();
   fixture.open("ana", "eve");
   fixture.acquire("ana", 1, "PW");
   for (let id = 1; id <= 300; id++) fixture.acquire("eve", id, "NL");
   for (let id = 1; id <= 300; id++) fixture.convert("eve", id, "PW", { request: 300 + id });
-  fixture.claims.answer = () => "later";
+  fixture.admitter.resultFor = () => "later";
   fixture.acquire("eve", 601, "CR");
   fixture.acquire("eve", 602, "EX");
-  const looks = fixture.countAccesses(() => fixture.admitted(fixture.pendingOf("eve", 601)!, "external"));
-  ok(looks < 300, `${looks} looks`);
+  const accesses = fixture.countAccesses(() => fixture.admitted(fixture.pendingOf("eve", 601)!, "external"));
+  ok(accesses < 300, `${accesses} accesses`);
 });

@@ -7,7 +7,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockFixture } from "../../../support/lock_fixture.ts";
-import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
+import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 
 Deno.test("[P-32] all names are granted together, sorted and with tokens, and one release frees them", () => {
   const fixture = new LockFixture();
@@ -19,10 +19,10 @@ Deno.test("[P-32] all names are granted together, sorted and with tokens, and on
   equal(new Set(grant.fenced.map(({ token }) => token)).size, 3);
   ok(grant.fenced.every(({ token }) => token > 0));
   fixture.effects = [];
-  playOn(
+  runScenarioOn(
     fixture,
     `
-    a 1 EX y,z,x   -> +a1          # in whatever order it is asked for again
+    a 1 EX y,z,x   -> +a1          # a retry may list the names in any order
     a 1 EX x,y     -> -a1 BAD_REQUEST
     b 1 EX x       ->
     b 2 EX y       ->
@@ -57,7 +57,7 @@ Deno.test("[P-26] a multi-name error lists all holders before any waiter", () =>
 Deno.test("[P-32] watches get an event for every name of a request", () => {
   const fixture = new LockFixture();
   fixture.watch();
-  playOn(
+  runScenarioOn(
     fixture,
     `
     a 1 EX y       -> +a1
@@ -77,14 +77,14 @@ Deno.test("[P-32] immediately refused multi-name requests leak no state", () => 
   fixture.open("h", "s");
   fixture.acquire("h", 1, "EX", { names });
   for (let id = 1; id <= 5_000; id++) fixture.acquire("s", id, "EX", { names });
-  fixture.claims.answer = () => "STORE_UNAVAILABLE";
+  fixture.admitter.resultFor = () => "STORE_UNAVAILABLE";
   fixture.release("h", 1);
   equal(fixture.effects.filter((effect) => effect.type === "refused").length, 5_000);
   equal(fixture.table.resources.size, 0);
 });
 
-Deno.test("[P-32] [P-50] a claim that is lost while others are pending is not used for the grant", () => {
-  const fixture = play(`
+Deno.test("[P-32] [P-50] an admission that is lost while others are pending is not used for the grant", () => {
+  const fixture = runScenario(`
     world later    ->
     a 1 EX x,y     ->
     late a 1 yes x ->
@@ -92,18 +92,18 @@ Deno.test("[P-32] [P-50] a claim that is lost while others are pending is not us
     late a 1 yes y ->
     late a 1 yes x ->
     late a 1 yes y -> +a1`);
-  deepEqual([...fixture.claims.claimed].sort(), [["x", "EX"], ["y", "EX"]]);
+  deepEqual([...fixture.admitter.admitted].sort(), [["x", "EX"], ["y", "EX"]]);
 });
 
 Deno.test("[P-24] [P-32] a delayed request's token is not lower than that of a grant that overtook it", () => {
   const fixture = new LockFixture();
   fixture.open("a", "b", "c");
-  fixture.claims.answer = ({ resource: { name } }) => name === "y" ? "later" : "yes";
+  fixture.admitter.resultFor = ({ resource: { name } }) => name === "y" ? "later" : "yes";
   fixture.acquire("a", 1, "PR", { names: ["x", "y"] });
   fixture.acquire("b", 1, "PR", { name: "x" });
-  const [asked] = fixture.claims.pending;
-  ok(asked);
-  fixture.admitted(asked, "yes");
+  const [pending] = fixture.admitter.pending;
+  ok(pending);
+  fixture.admitted(pending, "yes");
   fixture.release("a", 1);
   fixture.release("b", 1);
   fixture.acquire("c", 1, "EX", { name: "x" });
@@ -115,11 +115,11 @@ Deno.test("[P-24] [P-32] a delayed request's token is not lower than that of a g
 });
 
 Deno.test("[P-32] [P-53] an orphaned entry does not cause a duplicate yield notice", () => {
-  play(`
+  runScenario(`
     world x later  ->
     a 1 PR x,y yield ->
     world yes      ->
-    lose y         -> +a1            # both were asked for anew; the first answer for x is still to come
+    lose y         -> +a1            # both admissions are repeated, while the first for x is still pending
     b 1 EX x       -> %a1 x b1
     lose x         -> !a1
     late a 1 yes x -> +b1`);
@@ -132,11 +132,11 @@ Deno.test("[P-86] a path lock skips waiters on sibling paths, but grants the wai
     fixture.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path] });
   lock("eve", 1, "EX", "repo/eve");
   for (let id = 2; id <= 2_000; id++) lock("eve", id, "PR", "repo/eve");
-  const looks = fixture.countAccesses(() => {
+  const accesses = fixture.countAccesses(() => {
     lock("ana", 1, "EX", "repo/ana");
     fixture.release("ana", 1);
   });
-  ok(looks < 100, `${looks} looks`);
+  ok(accesses < 100, `${accesses} accesses`);
   lock("ana", 2, "EX", "repo/ana");
   lock("ana", 3, "PR", "repo");
   fixture.release("eve", 1);

@@ -5,9 +5,9 @@
  */
 import fc from "fast-check";
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
+import { compatible, covers, type Mode, MODE_BIT, MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { compatible, covers, MODE_BIT, union } from "../../../../server/lock/mode.ts";
+import { union } from "../../../../server/lock/mode.ts";
 import { EntryList, WaitQueue } from "../../../../server/lock/queue.ts";
 import {
   Conversion,
@@ -24,8 +24,8 @@ import { areCompatible } from "../../../support/lock_model_state.ts";
 const SESSION = new SessionLocks("s" as SessionId, undefined);
 
 function request(mode: Mode, arrival: number, waitMs = 7): LockRequest {
-  const wanted = { session: SESSION.id, request: arrival, names: ["x"], mode, waitMs };
-  return new LockRequest(SESSION, wanted, arrival, 100);
+  const command = { session: SESSION.id, request: arrival, names: ["x"], mode, waitMs };
+  return new LockRequest(SESSION, command, arrival, 100);
 }
 
 /** Creates a queue entry for a single-name request or, optionally, a two-name request. */
@@ -34,10 +34,10 @@ function entry(
   arrival: number,
   { resource = new Resource("x"), several = false } = {},
 ): QueueEntry {
-  const one = request(mode, arrival);
-  one.entries = [new QueueEntry(one, resource, mode)];
-  if (several) one.entries = [...one.entries, new QueueEntry(one, new Resource("y"), mode)];
-  return one.entry;
+  const owner = request(mode, arrival);
+  owner.entries = [new QueueEntry(owner, resource, mode)];
+  if (several) owner.entries = [...owner.entries, new QueueEntry(owner, new Resource("y"), mode)];
+  return owner.entry;
 }
 
 const ids = (entries: Iterable<QueueEntry>) => [...entries].map((one) => one.request.id);
@@ -47,44 +47,45 @@ Deno.test("EntryList keeps arrival order across inserts and removals", () => {
   const steps = fc.array(fc.record({ arrival: fc.nat(40), remove: fc.boolean() }), { maxLength: 60 });
   fc.assert(fc.property(steps, (steps) => {
     const list = new EntryList<QueueEntry>();
-    let plain: QueueEntry[] = [];
+    let model: QueueEntry[] = [];
     for (const { arrival, remove } of steps) {
-      const known = plain.find((one) => one.request.arrival === arrival);
+      const known = model.find((one) => one.request.arrival === arrival);
       if (known && remove) {
         list.remove(known);
-        plain = plain.filter((one) => one !== known);
+        model = model.filter((one) => one !== known);
         deepEqual([known.previous, known.next], [undefined, undefined]);
       } else if (!known) {
         const added = entry("EX", arrival);
         list.insert(added);
-        plain = [...plain, added].sort((a, b) => a.request.arrival - b.request.arrival);
+        model = [...model, added].sort((a, b) => a.request.arrival - b.request.arrival);
       }
-      deepEqual(ids(list), ids(plain));
-      equal(list.size, plain.length);
-      equal(list.first, plain[0]);
-      equal(list.last, plain.at(-1));
+      deepEqual(ids(list), ids(model));
+      equal(list.size, model.length);
+      equal(list.first, model[0]);
+      equal(list.last, model.at(-1));
     }
   }));
 });
 
 Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are not ready, but they still block others", () => {
   const step = fc.record({ mode: modes, remove: fc.boolean(), at: fc.nat(20), several: fc.boolean() });
-  const kept = fc.uniqueArray(fc.nat(40));
+  const notReady = fc.uniqueArray(fc.nat(40));
   fc.assert(
-    fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), kept, (steps, held, kept) => {
+    fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), notReady, (steps, held, notReady) => {
       const queue = new WaitQueue<QueueEntry>();
-      const plain: QueueEntry[] = [];
-      for (const change of steps) alter(queue, plain, change);
-      const ready = ({ request: { id, entries } }: QueueEntry) => entries.length === 1 || !kept.includes(id);
+      const model: QueueEntry[] = [];
+      for (const change of steps) alter(queue, model, change);
+      const ready = ({ request: { id, entries } }: QueueEntry) =>
+        entries.length === 1 || !notReady.includes(id);
       const conflictsBefore = (mode: Mode, index: number) =>
-        plain.slice(0, index).some((earlier) => !areCompatible(earlier.mode, mode));
-      const expected = plain.find((one, index) =>
+        model.slice(0, index).some((earlier) => !areCompatible(earlier.mode, mode));
+      const expected = model.find((one, index) =>
         MODES.every((mode) => !(held & MODE_BIT[mode]) || areCompatible(mode, one.mode)) &&
         !conflictsBefore(one.mode, index) && ready(one)
       );
       equal(queue.grantable(() => held, () => 0, ready).next().value?.request.id, expected?.request.id);
       for (const mode of MODES) {
-        plain.forEach(({ request: { arrival } }, index) => {
+        model.forEach(({ request: { arrival } }, index) => {
           equal(
             queue.conflictsAhead(mode, { priority: 0, arrival }),
             conflictsBefore(mode, index),
@@ -92,7 +93,7 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
           );
         });
       }
-      deepEqual(ids(queue.inOrder()), ids(plain));
+      deepEqual(ids(queue.inOrder()), ids(model));
     }),
     { numRuns: 1_000 },
   );
@@ -101,41 +102,41 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
 /** Adds or removes a waiter in both the queue and the reference array. */
 function alter(
   queue: WaitQueue<QueueEntry>,
-  plain: QueueEntry[],
+  model: QueueEntry[],
   { mode, remove, at, several = false }: { mode: Mode; remove: boolean; at: number; several?: boolean },
 ): void {
-  const known = plain[at];
+  const known = model[at];
   if (remove && known) {
-    plain.splice(at, 1);
+    model.splice(at, 1);
     queue.remove(known);
   } else {
-    const added = entry(mode, (plain.at(-1)?.request.arrival ?? 0) + 1, { several });
-    plain.push(added);
+    const added = entry(mode, (model.at(-1)?.request.arrival ?? 0) + 1, { several });
+    model.push(added);
     queue.add(added);
   }
 }
 
 Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
   const resource = new Resource("x");
-  const made = (mode: Mode, arrival: number, state: RequestState, orphan = false) => {
-    const one = entry(mode, arrival, { resource });
-    one.request.state = state;
-    one.orphan = orphan;
-    if (state === "waiting") resource.enqueue(one);
-    else resource.hold(one);
-    return one.request;
+  const addRequest = (mode: Mode, arrival: number, state: RequestState, orphan = false) => {
+    const added = entry(mode, arrival, { resource });
+    added.request.state = state;
+    added.orphan = orphan;
+    if (state === "waiting") resource.enqueue(added);
+    else resource.hold(added);
+    return added.request;
   };
-  const admitting = made("CW", 1, "admitting");
-  made("CR", 2, "held");
-  made("CW", 3, "held");
-  made("CW", 4, "ended", true);
-  made("PR", 5, "waiting");
-  const waiter = made("PR", 6, "waiting");
-  made("EX", 7, "waiting");
-  deepEqual(ids(blockersOf(waiter)), [3, 1], "CR and PR are compatible, 4 is no one's any more");
+  const admitting = addRequest("CW", 1, "admitting");
+  addRequest("CR", 2, "held");
+  addRequest("CW", 3, "held");
+  addRequest("CW", 4, "ended", true);
+  addRequest("PR", 5, "waiting");
+  const waiter = addRequest("PR", 6, "waiting");
+  addRequest("EX", 7, "waiting");
+  deepEqual(ids(blockersOf(waiter)), [3, 1], "compatible modes and the orphaned entry 4 do not block");
   const late = entry("EX", 6.5, { resource }).request;
   deepEqual(ids(blockersOf(late)), [2, 3, 1, 5, 6]);
-  deepEqual(ids(blockersOf(admitting)), [], "its own reservation is not in its way");
+  deepEqual(ids(blockersOf(admitting)), [], "a request does not block itself");
   deepEqual(ids(resource.pendingEntries()), [1, 5, 6, 7]);
 });
 
@@ -143,7 +144,7 @@ const WAITERS = 10_000;
 
 /**
  * Counts list traversals until disposed. The tests below check that long queues are served in linear time by
- * counting traversals and claim calls, rather than by measuring time.
+ * counting traversals and admission calls, rather than by measuring time.
  */
 class WalkCounter implements Disposable {
   steps = 0;
@@ -154,8 +155,8 @@ class WalkCounter implements Disposable {
     const original = this.#original;
     EntryList.prototype.insert = function (entry): void {
       const { arrival } = entry.request;
-      const comesBack = this.last && this.last.request.arrival > arrival;
-      for (let at = comesBack ? this.first : undefined; at; at = at.next) {
+      const isRequeued = this.last && this.last.request.arrival > arrival;
+      for (let at = isRequeued ? this.first : undefined; at; at = at.next) {
         if (at.request.arrival > arrival) break;
         count();
       }
@@ -186,8 +187,8 @@ Deno.test(`[P-23] LockTable grants ${WAITERS} waiters of one name one after the 
     effect.request
   );
   deepEqual(granted, [1, ...Array.from({ length: WAITERS }, (_, index) => index + 1)]);
-  ok(fixture.claims.count.admit <= WAITERS + 1, `${fixture.claims.count.admit} admissions`);
-  ok(fixture.claims.count.settle <= 2 * WAITERS + 2, `${fixture.claims.count.settle} settlements`);
+  ok(fixture.admitter.count.admit <= WAITERS + 1, `${fixture.admitter.count.admit} admissions`);
+  ok(fixture.admitter.count.settle <= 2 * WAITERS + 2, `${fixture.admitter.count.settle} settlements`);
   equal(fixture.table.resources.size, 0);
   equal(fixture.table.deadlineCount, 0);
 });
@@ -200,43 +201,43 @@ Deno.test(`[P-23] LockTable grants ${WAITERS} readers of one name at once`, () =
     effect.request
   );
   deepEqual(granted, Array.from({ length: WAITERS }, (_, index) => index + 1));
-  ok(fixture.claims.count.settle <= 2);
+  ok(fixture.admitter.count.settle <= 2);
   fixture.table.endSession("s" as SessionId, 0);
   equal(fixture.table.lockCount, 0);
-  // The claim is settled once for the name, not once per lock.
-  ok(fixture.claims.count.settle <= 3);
+  // The admission is settled once for the name, not once per lock.
+  ok(fixture.admitter.count.settle <= 3);
 });
 
-Deno.test(`[P-31] cancelling one of ${WAITERS} waiters requests no claims for the others`, () => {
+Deno.test(`[P-31] cancelling one of ${WAITERS} waiters requests no admission for the others`, () => {
   const fixture = queued("EX");
   const middleOut = Array.from({ length: WAITERS }, (_, index) => {
     return WAITERS / 2 + (index % 2 ? (index + 1) / 2 : -index / 2);
   });
   for (const id of middleOut) equal(fixture.cancel("s", id), "waiting");
-  equal(fixture.claims.count.admit, 1);
-  ok(fixture.claims.count.settle <= WAITERS + 1);
+  equal(fixture.admitter.count.admit, 1);
+  ok(fixture.admitter.count.settle <= WAITERS + 1);
   equal(fixture.table.deadlineCount, 0);
   fixture.check();
 });
 
-Deno.test("requeuing after a failed async claim does not scan the whole queue", () => {
+Deno.test("requeuing after a failed async admission does not scan the whole queue", () => {
   using walks = new WalkCounter();
   const fixture = new LockFixture();
   fixture.open("s");
-  fixture.claims.answer = () => "later";
+  fixture.admitter.resultFor = () => "later";
   for (let id = 1; id <= WAITERS; id++) fixture.acquire("s", id, "EX");
   for (let round = 0; round < 100; round++) {
-    const [asked] = fixture.claims.pending;
-    ok(asked === fixture.pendingOf("s", 1), "the first stays the first");
-    ok(asked);
-    fixture.admitted(asked, "external");
+    const [pending] = fixture.admitter.pending;
+    ok(pending === fixture.pendingOf("s", 1), "request 1 stays at the head of the queue");
+    ok(pending);
+    fixture.admitted(pending, "external");
     fixture.table.retry("x", 0);
   }
   ok(walks.steps <= 100, `${walks.steps} steps`);
 });
 
 /** Kinds of waits that can all be granted at once. Session `h` holds the lock that blocks them. */
-const CROWDS: Readonly<Record<string, (fixture: LockFixture, id: number) => void>> = {
+const WAIT_KINDS: Readonly<Record<string, (fixture: LockFixture, id: number) => void>> = {
   "one name": (fixture, id) => fixture.acquire("s", id, "PR"),
   "several names": (fixture, id) => fixture.acquire("s", id, "PR", { names: ["x", `y${id}`] }),
   "a name each": (fixture, id) => {
@@ -249,21 +250,21 @@ const CROWDS: Readonly<Record<string, (fixture: LockFixture, id: number) => void
   },
 };
 
-for (const [what, wait] of Object.entries(CROWDS)) {
+for (const [what, wait] of Object.entries(WAIT_KINDS)) {
   Deno.test(`[P-23] LockTable grants a hundred waits in order (${what})`, () => {
     const fixture = new LockFixture();
     fixture.open("h", "s");
     fixture.acquire("h", 1, "EX");
     const ids = Array.from({ length: 100 }, (_, index) => index + 1);
     for (const id of ids) wait(fixture, id);
-    const takeEnded = () => {
+    const takeGranted = () => {
       return fixture.effects.splice(0).flatMap((effect) => {
         return effect.type === "granted" || effect.type === "converted" ? effect.request : [];
       });
     };
-    takeEnded();
+    takeGranted();
     fixture.table.releaseAll("h" as SessionId, 1_000, 0);
-    deepEqual(takeEnded(), ids);
+    deepEqual(takeGranted(), ids);
     fixture.check();
   });
 }
@@ -288,13 +289,13 @@ Deno.test("[P-32] blocked multi-name waiters are skipped once, not once per gran
   fixture.acquire("holder", 2, "EX");
   for (let id = 1; id <= 100; id++) fixture.acquire("s", id, "CR", { names: ["x", "y"] });
   for (let id = 101; id <= 200; id++) fixture.acquire("s", id, "CR");
-  let looks = 0;
+  let visits = 0;
   const y = fixture.table.resources.get("y") as Resource;
-  const lets = y.canGrant.bind(y);
-  y.canGrant = (entry) => (looks++, lets(entry));
+  const canGrant = y.canGrant.bind(y);
+  y.canGrant = (entry) => (visits++, canGrant(entry));
   fixture.release("holder", 2);
   equal(fixture.table.lockCount, 101);
-  ok(looks <= 200, `${looks} looks at y`);
+  ok(visits <= 200, `y was checked ${visits} times`);
 });
 
 Deno.test("[P-26] a BUSY error lists up to 8 blockers, holders first, and summarizes them", () => {
@@ -319,7 +320,7 @@ Deno.test("[P-26] a BUSY error lists up to 8 blockers, holders first, and summar
   equal(timeout.message, 'Cannot lock "x" in EX mode: held in CR by a and 4 more, with at least 3 waiting.');
   deepEqual(
     timeout.blockedBy?.map((party) => party.token !== undefined),
-    [..."11111000"].map((bit) => bit === "1"),
+    [true, true, true, true, true, false, false, false],
   );
 });
 
@@ -342,7 +343,7 @@ function* possibleSets(): Generator<Mode[]> {
 }
 
 const bitsOf = (set: readonly Mode[]) => set.reduce((bits, mode) => bits | MODE_BIT[mode], 0);
-const keptOut = (set: readonly Mode[]) =>
+const excludedBy = (set: readonly Mode[]) =>
   MODES.filter((mode) => set.some((held) => !areCompatible(held, mode)));
 
 Deno.test("[P-22] compatible matches the matrix for all 36 pairs", () => {
@@ -365,7 +366,7 @@ Deno.test("the union of compatible modes excludes exactly what those modes exclu
   let sets = 0;
   for (const set of possibleSets()) {
     const mode = union(bitsOf(set));
-    deepEqual(keptOut([mode]), keptOut(set), `{${set}} as ${mode}`);
+    deepEqual(excludedBy([mode]), excludedBy(set), `{${set}} as ${mode}`);
     if (set.length > 0) ok(set.includes(mode), `the union of {${set}} is one of them`);
     sets++;
   }
@@ -376,12 +377,12 @@ Deno.test("the union of compatible modes excludes exactly what those modes exclu
 
 Deno.test("a mode covers another if it excludes everything that the other excludes", () => {
   for (const held of MODES) {
-    for (const wanted of MODES) {
-      const out = keptOut([held]);
+    for (const requested of MODES) {
+      const excluded = excludedBy([held]);
       equal(
-        covers(held, wanted),
-        keptOut([wanted]).every((mode) => out.includes(mode)),
-        `${held}, ${wanted}`,
+        covers(held, requested),
+        excludedBy([requested]).every((mode) => excluded.includes(mode)),
+        `${held}, ${requested}`,
       );
     }
   }
@@ -389,9 +390,9 @@ Deno.test("a mode covers another if it excludes everything that the other exclud
 
 Deno.test("[P-86] blockersOf does not visit compatible holders and conversions", () => {
   const resource = new Resource("x");
-  let looks = 0;
+  let visits = 0;
   const counted = <T extends { mode: Mode }>(one: T, { mode } = one) =>
-    Object.defineProperty(one, "mode", { get: () => (looks++, mode) });
+    Object.defineProperty(one, "mode", { get: () => (visits++, mode) });
   const convert = (lock: QueueEntry, mode: Mode) => new Conversion(lock, 0, mode, 7, lock.request.arrival, 0);
   for (let arrival = 1; arrival <= 1_000; arrival++) {
     const lock = counted(entry("NL", arrival, { resource }));
@@ -403,9 +404,9 @@ Deno.test("[P-86] blockersOf does not visit compatible holders and conversions",
   resource.addConversion(convert(next, "PW"));
   const blockers = () => [...blockersOf(entry("PR", 2_000, { resource }).request)];
   deepEqual(blockers().map(({ request }) => request.id), [1_001, 1_002]);
-  looks = 0;
+  visits = 0;
   resource.change(writer, "CR");
   resource.hold(entry("CW", 1_003, { resource }));
   deepEqual(blockers().map(({ request }) => request.id), [1_003, 1_002]);
-  equal(looks, 0);
+  equal(visits, 0);
 });

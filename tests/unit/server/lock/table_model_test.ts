@@ -58,9 +58,9 @@ class Run {
     const { session, id: target } = this.#target(command);
     switch (command.verb) {
       case "acquire":
-        return pair.acquire({ ...command, ...this.#life(command), id: this.#newId(session, pick) });
+        return pair.acquire({ ...command, ...this.#lifetimes(command), id: this.#newId(session, pick) });
       case "again": {
-        const known = this.#pick(session, pick)?.wish;
+        const known = this.#pick(session, pick)?.command;
         return pair.acquire({ ...command, ...(known && pick % 4 ? known : { id: target }) });
       }
       case "convert":
@@ -78,7 +78,7 @@ class Run {
       case "world":
         return this.#changeWorld(name, mode, pick);
       case "answer":
-        return this.#answerLate(pick);
+        return this.#completeAdmission(pick);
       case "retry":
         return this.#retry(name);
       case "lose":
@@ -109,24 +109,31 @@ class Run {
   finish(): void {
     const { pair: { fixture }, pair } = this;
     for (const session of SESSIONS) this.#end(session);
-    while (fixture.claims.pending[0]) pair.answerLate(0, "yes");
+    while (fixture.admitter.pending[0]) pair.completeAdmission(0, "yes");
     for (const session of SESSIONS) fixture.table.endSession(session as SessionId, fixture.now);
     equal(fixture.table.resources.size, 0);
     equal(fixture.table.deadlineCount, 0);
     equal(fixture.table.lockCount, 0);
-    equal(fixture.claims.claimed.size, 0);
+    equal(fixture.admitter.admitted.size, 0);
   }
 
   #convert({ session, mode, wait, pick }: Command, lock: number): void {
-    const living = this.pair.model.conversions.find(({ request }) => request.wish.session === session);
-    const again = living && pick % 3 === 0;
-    const id = again ? living.id : this.#newId(session, pick);
-    const target = again && pick % 2 ? living.request.wish.id : lock;
-    this.pair.convert(session, { id, lock: target, mode: again && pick % 5 ? living.mode : mode, wait });
+    const pendingConversion = this.pair.model.conversions.find(({ request }) =>
+      request.command.session === session
+    );
+    const isRetry = pendingConversion && pick % 3 === 0;
+    const id = isRetry ? pendingConversion.id : this.#newId(session, pick);
+    const target = isRetry && pick % 2 ? pendingConversion.request.command.id : lock;
+    this.pair.convert(session, {
+      id,
+      lock: target,
+      mode: isRetry && pick % 5 ? pendingConversion.mode : mode,
+      wait,
+    });
   }
 
   /** Lifetimes are unique, so that locks granted together expire in a defined order. */
-  #life({ ttl, maxHold }: Command): { ttl: number | undefined; maxHold: number | undefined } {
+  #lifetimes({ ttl, maxHold }: Command): { ttl: number | undefined; maxHold: number | undefined } {
     const more = this.#step / 64;
     return { ttl: ttl && ttl + more, maxHold: maxHold && maxHold + more };
   }
@@ -153,18 +160,18 @@ class Run {
   /** Picks a command's target, usually a lock that some session holds. */
   #target({ verb, session, pick }: Command): { session: string; id: number } {
     const held = this.pair.model.requests.filter(({ state }) => state === "held");
-    const aims = ["release", "convert", "renew"].includes(verb) && pick % 8 > 0;
-    const one = aims ? held[pick % Math.max(held.length, 1)] : this.#pick(session, pick);
-    return one?.wish ?? { session, id: pick % 9 };
+    const targetsHeldLock = ["release", "convert", "renew"].includes(verb) && pick % 8 > 0;
+    const one = targetsHeldLock ? held[pick % Math.max(held.length, 1)] : this.#pick(session, pick);
+    return one?.command ?? { session, id: pick % 9 };
   }
 
   #pick(session: string, pick: number): ModelRequest | undefined {
-    const mine = this.pair.model.requests.filter(({ wish }) => wish.session === session);
+    const mine = this.pair.model.requests.filter(({ command }) => command.session === session);
     return mine[pick % Math.max(mine.length, 1)];
   }
 
   #conversionId(session: string): number | undefined {
-    return this.pair.model.conversions.find(({ request }) => request.wish.session === session)?.id;
+    return this.pair.model.conversions.find(({ request }) => request.command.session === session)?.id;
   }
 
   /**
@@ -187,20 +194,20 @@ class Run {
 
   #retry(name: string): void {
     this.pair.step(`retry ${name}`, (fixture, model) => {
-      fixture.claims.awaited.delete(name);
+      fixture.admitter.awaited.delete(name);
       fixture.table.retry(name, fixture.now);
       model.retry(name);
     });
   }
 
-  #answerLate(pick: number): void {
-    const { fixture: { claims: { pending } }, world } = this.pair;
+  #completeAdmission(pick: number): void {
+    const { fixture: { admitter: { pending } }, world } = this.pair;
     const index = pick % Math.max(pending.length, 1);
     const candidate = pending[index];
     if (!candidate) return;
-    const friendly = areCompatible(world.external.get(candidate.resource.name) ?? "NL", candidate.mode);
-    const answer = friendly && pick % 5 > 0 ? "yes" : "external";
-    this.pair.answerLate(index, pick % 7 === 0 ? "broken" : answer);
+    const isCompatible = areCompatible(world.external.get(candidate.resource.name) ?? "NL", candidate.mode);
+    const answer = isCompatible && pick % 5 > 0 ? "yes" : "external";
+    this.pair.completeAdmission(index, pick % 7 === 0 ? "broken" : answer);
   }
 
   #break(name: string, pick: number): void {
@@ -209,28 +216,30 @@ class Run {
     const chosen = pick % 4 === 0 ? undefined : held[pick % Math.max(held.length, 1)];
     const token = chosen ? this.pair.tokenOf(chosen, name) : -1;
     // Grants that are compatible may share a token.
-    const meant = held.filter((one) => one.mode !== "NL" && this.pair.tokenOf(one, name) === token);
+    const expectedBroken = held.filter((one) => one.mode !== "NL" && this.pair.tokenOf(one, name) === token);
     this.pair.step(`break ${name} ${token}`, (fixture) => {
-      const wanted = { session: "z" as SessionId, request: 0, name, token, reason: "why" };
-      fixture.table.break(wanted, fixture.now);
-      model.break(name, meant);
+      const params = { session: "z" as SessionId, request: 0, name, token, reason: "why" };
+      fixture.table.break(params, fixture.now);
+      model.break(name, expectedBroken);
     });
   }
 }
 
 Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] [P-39] [P-44] LockTable matches the reference model on random commands", () => {
-  const said: Record<string, number> = {};
+  const totals: Record<string, number> = {};
   fc.assert(
     fc.property(fc.array(command, { minLength: 20, maxLength: COMMANDS_MAX, size: "max" }), (commands) => {
       const run = new Run();
       for (const one of commands) run.run(one);
       run.finish();
-      for (const [word, count] of Object.entries(run.pair.said)) said[word] = (said[word] ?? 0) + count;
+      for (const [outcome, count] of Object.entries(run.pair.outcomes)) {
+        totals[outcome] = (totals[outcome] ?? 0) + count;
+      }
     }),
     // A few random runs could miss the coverage thresholds below by chance.
     { numRuns: RUNS, ...IS_SHORT && { seed: 1 } },
   );
-  const words = ["granted", "converted", "released", "lost", "renewed", "expiring", "yield", "broken"];
+  const effectTypes = ["granted", "converted", "released", "lost", "renewed", "expiring", "yield", "broken"];
   const codes = [
     "BUSY",
     "TIMEOUT",
@@ -241,14 +250,14 @@ Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] 
     "BAD_REQUEST",
     "NOT_HELD",
   ];
-  for (const word of [...words, ...codes, "STALE_TOKEN", "STORE_UNAVAILABLE", "DRAINING"]) {
-    ok((said[word] ?? 0) > RUNS / 20, `the commands lead to something: ${word} ${said[word]} times`);
+  for (const outcome of [...effectTypes, ...codes, "STALE_TOKEN", "STORE_UNAVAILABLE", "DRAINING"]) {
+    ok((totals[outcome] ?? 0) > RUNS / 20, `${outcome} occurred only ${totals[outcome]} times`);
   }
 });
 
 Deno.test("losing a name retries each waiter once, not once per lost lock", () => {
   const { pair } = new Run();
-  const wish = {
+  const defaults = {
     session: "a",
     mode: "NL",
     wait: 0,
@@ -257,32 +266,32 @@ Deno.test("losing a name retries each waiter once, not once per lost lock", () =
     maxHold: undefined,
     yields: false,
   } as const;
-  for (const id of [1, 2]) pair.acquire({ ...wish, id, names: ["y"] });
+  for (const id of [1, 2]) pair.acquire({ ...defaults, id, names: ["y"] });
   pair.world.external.set("z", "EX");
   pair.world.delayed.add("y");
-  pair.acquire({ ...wish, id: 3, names: ["y", "z"], mode: "CW", wait: Infinity });
+  pair.acquire({ ...defaults, id: 3, names: ["y", "z"], mode: "CW", wait: Infinity });
   pair.step("lose y", (fixture, model) => {
     fixture.table.lose("y", "store", fixture.now);
     model.lose("y");
   });
-  equal(pair.fixture.claims.pending.length, pair.model.orphans.length);
+  equal(pair.fixture.admitter.pending.length, pair.model.orphans.length);
 });
 
 Deno.test("losing a name requeues admitting requests in arrival order", () => {
   const { pair } = new Run();
-  const wish = { session: "a", owner: undefined, ttl: undefined, maxHold: undefined, yields: false };
+  const defaults = { session: "a", owner: undefined, ttl: undefined, maxHold: undefined, yields: false };
   const names = ["x", "y", "z"];
-  pair.acquire({ ...wish, id: 1, names: ["x"], mode: "PR", wait: 0 });
+  pair.acquire({ ...defaults, id: 1, names: ["x"], mode: "PR", wait: 0 });
   pair.world.delayed.add("x");
-  pair.acquire({ ...wish, id: 2, names, mode: "CW", wait: 200 });
-  pair.acquire({ ...wish, id: 3, names: ["z"], mode: "NL", wait: 0, owner: "o" });
-  pair.acquire({ ...wish, id: 4, names, mode: "CR", wait: 0 });
+  pair.acquire({ ...defaults, id: 2, names, mode: "CW", wait: 200 });
+  pair.acquire({ ...defaults, id: 3, names: ["z"], mode: "NL", wait: 0, owner: "o" });
+  pair.acquire({ ...defaults, id: 4, names, mode: "CR", wait: 0 });
   pair.release("a", 1, 5);
-  pair.acquire({ ...wish, id: 6, names: ["x"], mode: "PR", wait: Infinity, owner: "o" });
+  pair.acquire({ ...defaults, id: 6, names: ["x"], mode: "PR", wait: Infinity, owner: "o" });
   pair.convert("a", { id: 7, lock: 3, mode: "EX", wait: Infinity });
   pair.step("lose y", (fixture, model) => {
     fixture.table.lose("y", "store", fixture.now);
     model.lose("y");
   });
-  equal(pair.said.DEADLOCK, 1);
+  equal(pair.outcomes.DEADLOCK, 1);
 });

@@ -6,14 +6,14 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { nameState } from "../../../../server/lock/responses.ts";
-import { TRY_ADMISSION_MS } from "../../../../server/lock/claims.ts";
+import { TRY_ADMISSION_MS } from "../../../../server/lock/admission.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { type AcquireOverrides, LockFixture } from "../../../support/lock_fixture.ts";
-import { play, playOn, takeLockEvents } from "../../../support/lock_scenario.ts";
+import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/lock_scenario.ts";
 
 Deno.test("[P-23] compatible waiters at the head of the queue are granted together", () => {
-  play(`
+  runScenario(`
     a 1 EX     -> +a1
     b 1 PR     ->
     c 1 CR     ->
@@ -28,7 +28,7 @@ Deno.test("[P-23] compatible waiters at the head of the queue are granted togeth
 });
 
 Deno.test("[P-27] [P-31] a cancel that arrives before its acquire prevents the grant", () => {
-  play(`
+  runScenario(`
     a 1 CR y       -> +a1
     a cancel 3     -> was ended
     a 3 EX         -> -a3 NOT_HELD
@@ -37,7 +37,7 @@ Deno.test("[P-27] [P-31] a cancel that arrives before its acquire prevents the g
 });
 
 Deno.test("[P-13] endSession releases the session's locks and cancels its waits", () => {
-  play(`
+  runScenario(`
     a 1 EX         -> +a1
     a 2 EX y       -> +a2
     b 1 PR         ->
@@ -53,16 +53,16 @@ Deno.test("[P-13] endSession releases the session's locks and cancels its waits"
 });
 
 Deno.test("waiters are granted when a new request finds the external holder gone", () => {
-  play(`
-    world outside  ->
+  runScenario(`
+    world external  ->
     a 1 PR         ->
     b 1 PR         ->
     world yes      ->
     c 1 PR         -> +c1, +a1, +b1`);
 });
 
-Deno.test("async claims: an error refuses the request and tries the next waiter", () => {
-  play(`
+Deno.test("async admission: an error refuses the request and tries the next waiter", () => {
+  runScenario(`
     world later    ->
     a 1 EX         ->
     b 1 EX         ->
@@ -71,20 +71,20 @@ Deno.test("async claims: an error refuses the request and tries the next waiter"
     a 1 EX         -> -a1 NOT_HELD`);
 });
 
-Deno.test("[P-23] [P-27] async claims: a stalled try-lock fails after TRY_ADMISSION_MS and is never granted", () => {
-  play(`
+Deno.test("[P-23] [P-27] async admission: a stalled try-lock fails after TRY_ADMISSION_MS and is never granted", () => {
+  runScenario(`
     world later    ->
     a 1 EX wait 0  ->
     at ${TRY_ADMISSION_MS - 1} ->
     at ${TRY_ADMISSION_MS} -> -a1 STORE_UNAVAILABLE
-    b 1 EX         ->                # waits for the answer to a
-    late a 1 yes   ->                # b is asked for next
+    b 1 EX         ->                # waits for the admission of a
+    late a 1 yes   ->                # the admission of b starts next
     late b 1 yes   -> +b1
     a off 1        -> -a1 NOT_HELD`);
 });
 
-Deno.test("[P-29] a request whose claim is pending counts toward the session's limit", () => {
-  play(
+Deno.test("[P-29] a request whose admission is pending counts toward the session's limit", () => {
+  runScenario(
     `
     world later    ->
     a 1 EX         ->
@@ -99,7 +99,7 @@ Deno.test("[P-29] a request whose claim is pending counts toward the session's l
 Deno.test("[P-26] a stalled request's blockers include neither itself nor withdrawn requests", () => {
   const fixture = new LockFixture();
   fixture.open("a", "b", "c");
-  fixture.claims.answer = () => "later";
+  fixture.admitter.resultFor = () => "later";
   fixture.acquire("a", 1, "EX", { waitMs: 50 });
   fixture.acquire("b", 1, "EX", { waitMs: 60 });
   fixture.timers.run(fixture.now = 70);
@@ -109,7 +109,7 @@ Deno.test("[P-26] a stalled request's blockers include neither itself nor withdr
   ok(first?.type === "refused" && second?.type === "refused" && third?.type === "refused");
   deepEqual(first.blockedBy, []);
   match(first.message, /the store has not responded yet/);
-  deepEqual(second.blockedBy, [], "a has gone");
+  deepEqual(second.blockedBy, [], "the request of a has timed out, and no longer blocks");
   deepEqual(third.blockedBy, []);
 });
 
@@ -117,7 +117,7 @@ Deno.test("[P-40] nameState lists admitting requests as waiters, in arrival orde
   const fixture = new LockFixture();
   fixture.open("a");
   fixture.acquire("a", 1, "CR");
-  fixture.claims.answer = () => "later";
+  fixture.admitter.resultFor = () => "later";
   fixture.acquire("a", 2, "PR");
   fixture.acquire("a", 3, "EX");
   fixture.acquire("a", 4, "EX");
@@ -125,14 +125,14 @@ Deno.test("[P-40] nameState lists admitting requests as waiters, in arrival orde
   const { held, waiting, heldCount, waitingCount } = nameState(fixture.table.resources, "x", 8, 0);
   deepEqual([held, waiting].map((list) => list.map((party) => party.request)), [[1], [2, 3]]);
   deepEqual([heldCount, waitingCount], [1, 2]);
-  fixture.admitted(fixture.claims.pending[0] as never, "yes");
+  fixture.admitted(fixture.admitter.pending[0] as never, "yes");
   // The holder with the highest token is always included.
   deepEqual(nameState(fixture.table.resources, "x", 1, 0).held.map((party) => party.request), [2]);
   deepEqual(nameState(fixture.table.resources, "x", 1, 0).heldCount, 2);
 });
 
 Deno.test("[P-52] a holder is warned when a third of ttl or maxHold remains, whichever is shorter", () => {
-  play(`
+  runScenario(`
     a 1 EX x ttl 90 hold 900 -> +a1 until 90
     a 2 EX y ttl 900 hold 90 -> +a2 until 90
     at 59          ->
@@ -160,7 +160,7 @@ Deno.test("[P-44] break revokes the lock with the given token and notifies its h
   const why = "host is gone";
   deepEqual(lost, { type: "lost", session: "a", lock: 1, name: "x", token, reason: "broken", why });
   deepEqual([next.session, next.request], ["b", 1]);
-  ok(next.fenced[0].token > token, "[P-24] the next one has a greater token");
+  ok(next.fenced[0].token > token, "[P-24] the next holder has a greater token");
   deepEqual(takeLockEvents(fixture), [
     "granted a1 x",
     "waiting b1 x",
@@ -175,7 +175,7 @@ Deno.test("[P-44] [P-86] one break revokes at most 1,000 readers that share a to
   fixture.open("a");
   for (let id = 1; id <= 1_500; id++) fixture.acquire("a", id, "PR");
   const [session, name, token] = ["a" as SessionId, "x", 7];
-  for (const place of fixture.table.resources.get(name)!.held) place.token = token;
+  for (const entry of fixture.table.resources.get(name)!.held) entry.token = token;
   for (const left of [500, 0]) {
     fixture.table.break({ session, request: 9_999, name, token, reason: "too many" }, fixture.now);
     equal(fixture.table.lockCount, left);
@@ -183,7 +183,7 @@ Deno.test("[P-44] [P-86] one break revokes at most 1,000 readers that share a to
 });
 
 Deno.test("[P-44] a break with a stale token reports the current token", () => {
-  const fixture = play("a 1 EX -> +a1");
+  const fixture = runScenario("a 1 EX -> +a1");
   fixture.table.break({ session: "z" as never, request: 9, name: "x", token: 7, reason: "" }, 0);
   const [refused] = fixture.effects;
   ok(refused?.type === "refused");
@@ -193,33 +193,38 @@ Deno.test("[P-44] a break with a stale token reports the current token", () => {
 Deno.test("[P-53] [P-86] finding yield notices takes linear time in locks and waits", () => {
   const COUNT = 200;
   const path = { names: namesOfPaths(["x"]), paths: ["x"] };
-  const many = (fixture: LockFixture, session: string, mode: Mode, wish: AcquireOverrides = {}) => {
-    for (let id = 1; id <= COUNT; id++) fixture.acquire(session, id, mode, wish);
+  const acquireMany = (
+    fixture: LockFixture,
+    session: string,
+    mode: Mode,
+    overrides: AcquireOverrides = {},
+  ) => {
+    for (let id = 1; id <= COUNT; id++) fixture.acquire(session, id, mode, overrides);
   };
-  const crowds: Record<string, (fixture: LockFixture) => void> = {
+  const scenarios: Record<string, (fixture: LockFixture) => void> = {
     "its own waits": (fixture) => {
       fixture.acquire("b", 1, "EX");
-      many(fixture, "a", "EX", { yieldNotice: true });
+      acquireMany(fixture, "a", "EX", { yieldNotice: true });
     },
     "conversions that it does not block": (fixture) => {
       fixture.acquire("c", 1, "CW");
-      many(fixture, "a", "CR", { yieldNotice: true });
-      many(fixture, "b", "NL");
+      acquireMany(fixture, "a", "CR", { yieldNotice: true });
+      acquireMany(fixture, "b", "NL");
       for (let id = 1; id <= COUNT; id++) {
         fixture.convert("b", id, id < COUNT ? "PR" : "EX", { request: -id });
       }
     },
     "waits for its own path": (fixture) => {
-      many(fixture, "a", "PR", { ...path, yieldNotice: true });
-      many(fixture, "b", "EX", path);
+      acquireMany(fixture, "a", "PR", { ...path, yieldNotice: true });
+      acquireMany(fixture, "b", "EX", path);
     },
   };
-  for (const [what, crowd] of Object.entries(crowds)) {
+  for (const [what, setUp] of Object.entries(scenarios)) {
     const fixture = new LockFixture();
     fixture.open("a", "b", "c");
-    crowd(fixture);
-    const looks = fixture.countAccesses(() => fixture.table.resendYieldNotices("a" as SessionId));
-    ok(looks < 30 * COUNT, `${what}: ${looks}`);
+    setUp(fixture);
+    const accesses = fixture.countAccesses(() => fixture.table.resendYieldNotices("a" as SessionId));
+    ok(accesses < 30 * COUNT, `${what}: ${accesses}`);
   }
 });
 
@@ -250,20 +255,20 @@ Deno.test("[P-53] of two equivalent locks, the converting lock gets no yield not
 });
 
 Deno.test("[P-53] a waiter that is repeatedly blocked externally causes one yield notice", () => {
-  const fixture = play(`
+  const fixture = runScenario(`
     a 1 CR yield   -> +a1
     world later    ->
     b 1 PR         ->
-    late b 1 outside ->`);
+    late b 1 external ->`);
   fixture.watch();
-  playOn(
+  runScenarioOn(
     fixture,
     `
     c 1 EX         -> %a1 x c1
     retry          ->
-    late b 1 outside ->
+    late b 1 external ->
     retry          ->
-    late b 1 outside ->
+    late b 1 external ->
     world yes      ->
     a off 1        -> =a1, +b1`,
   );
@@ -273,11 +278,11 @@ Deno.test("[P-53] a waiter that is repeatedly blocked externally causes one yiel
 Deno.test("the watcher receives each name's events in order", () => {
   const fixture = new LockFixture();
   fixture.watch();
-  playOn(
+  runScenarioOn(
     fixture,
     `
     a 1 EX ttl 90  -> +a1 until 90
-    a 1 EX         -> +a1 until 90    # no grant anew
+    a 1 EX         -> +a1 until 90    # a retry causes no second event
     b 1 PR         ->
     b 1 PR         ->
     c 1 PR wait 50 ->
@@ -305,7 +310,7 @@ Deno.test("the watcher receives each name's events in order", () => {
 Deno.test("a refused request produces an event only if it had waited", () => {
   const fixture = new LockFixture();
   fixture.watch();
-  playOn(
+  runScenarioOn(
     fixture,
     `
     a 1 EX         -> +a1
@@ -321,7 +326,7 @@ Deno.test("a refused request produces an event only if it had waited", () => {
     d 3 EX         ->
     late d 3 LIMIT -> -d3 LIMIT
     d 4 EX         ->
-    late d 4 outside ->
+    late d 4 external ->
     retry          ->
     late d 4 LIMIT -> -d4 LIMIT`,
   );
@@ -348,13 +353,16 @@ Deno.test("an event includes the public details of the holder or waiter", () => 
 
 Deno.test("a truncated blocker count is reported as a lower bound", () => {
   for (
-    const [mode, says] of [["PR", /and at least 7 more\.$/], ["EX", /, with at least 7 waiting\.$/]] as const
+    const [mode, expected] of [["PR", /and at least 7 more\.$/], [
+      "EX",
+      /, with at least 7 waiting\.$/,
+    ]] as const
   ) {
     const fixture = new LockFixture();
     fixture.open("a");
     for (let id = 1; id <= 20; id++) fixture.acquire("a", id, mode);
     fixture.acquire("a", 21, "EX", { waitMs: 0 });
     const refused = fixture.effects.at(-1);
-    ok(refused?.type === "refused" && says.test(refused.message), JSON.stringify(refused));
+    ok(refused?.type === "refused" && expected.test(refused.message), JSON.stringify(refused));
   }
 });

@@ -14,7 +14,7 @@ function setUp(peer: Peer) {
 
 class Peer implements ProtocolHandler {
   isHandshakeDone = true;
-  readonly said: string[] = [];
+  readonly events: string[] = [];
   readonly liveness = new Liveness({ handler: this });
   idleTimeoutMs?: number;
   backlog: Promise<void> | undefined = undefined;
@@ -26,12 +26,12 @@ class Peer implements ProtocolHandler {
   onClose(): void {}
 
   ping(): void {
-    this.said.push("ping");
+    this.events.push("ping");
     this.liveness.hasWritten = true;
   }
 
   onTimeout(afterMs: number): void {
-    this.said.push(`timed out after ${afterMs}`);
+    this.events.push(`timed out after ${afterMs}`);
   }
 }
 
@@ -40,13 +40,13 @@ Deno.test("[P-17] a silent peer is pinged after one heartbeat interval and times
   monitor.received(peer.liveness, 1_000);
   equal(timers.nextMs(), 1_100);
   timers.run(1_099);
-  deepEqual(peer.said, []);
+  deepEqual(peer.events, []);
   timers.run(1_100);
-  deepEqual(peer.said, ["ping"]);
+  deepEqual(peer.events, ["ping"]);
   timers.run(1_299);
-  deepEqual(peer.said, ["ping"]);
+  deepEqual(peer.events, ["ping"]);
   timers.run(1_300);
-  deepEqual(peer.said, ["ping", "timed out after 300"]);
+  deepEqual(peer.events, ["ping", "timed out after 300"]);
   equal(timers.nextMs(), Infinity);
 });
 
@@ -55,13 +55,13 @@ Deno.test("[P-17] a shorter ping interval does not shorten the timeout", () => {
   monitor.received(peer.liveness, 1_000);
   monitor.received(peer.liveness, 1_020);
   timers.run(1_049);
-  deepEqual(peer.said, []);
+  deepEqual(peer.events, []);
   timers.run(1_050);
-  deepEqual(peer.said, ["ping"]);
+  deepEqual(peer.events, ["ping"]);
   timers.run(1_319);
-  deepEqual(peer.said, ["ping"]);
+  deepEqual(peer.events, ["ping"]);
   timers.run(1_320);
-  deepEqual(peer.said, ["ping", "timed out after 300"]);
+  deepEqual(peer.events, ["ping", "timed out after 300"]);
 });
 
 Deno.test("[P-17] any frame counts as a heartbeat", () => {
@@ -70,14 +70,14 @@ Deno.test("[P-17] any frame counts as a heartbeat", () => {
     monitor.received(peer.liveness, now);
     timers.run(now + 89);
   }
-  deepEqual(peer.said, []);
+  deepEqual(peer.events, []);
   timers.run(1_090);
-  deepEqual(peer.said, ["ping"]);
+  deepEqual(peer.events, ["ping"]);
   monitor.received(peer.liveness, 1_200);
   timers.run(1_299);
-  deepEqual(peer.said, ["ping"]);
+  deepEqual(peer.events, ["ping"]);
   timers.run(1_300);
-  deepEqual(peer.said, ["ping", "ping"]);
+  deepEqual(peer.events, ["ping", "ping"]);
 });
 
 Deno.test("[P-17] a peer does not time out while backpressure pauses reading", () => {
@@ -86,10 +86,10 @@ Deno.test("[P-17] a peer does not time out while backpressure pauses reading", (
   timers.run(100);
   peer.backlog = Promise.resolve();
   timers.run(300);
-  deepEqual(peer.said, ["ping", "ping"]);
+  deepEqual(peer.events, ["ping", "ping"]);
   peer.backlog = undefined;
   timers.run(500);
-  deepEqual(peer.said, ["ping", "ping", "timed out after 300"]);
+  deepEqual(peer.events, ["ping", "ping", "timed out after 300"]);
 });
 
 Deno.test("[P-17] a stall of this process does not count against peers", () => {
@@ -97,9 +97,9 @@ Deno.test("[P-17] a stall of this process does not count against peers", () => {
   monitor.received(peer.liveness, 0);
   timers.run(100);
   timers.run(60_000);
-  deepEqual(peer.said, ["ping", "ping"]);
+  deepEqual(peer.events, ["ping", "ping"]);
   timers.run(60_200);
-  deepEqual(peer.said, ["ping", "ping", "timed out after 300"]);
+  deepEqual(peer.events, ["ping", "ping", "timed out after 300"]);
 });
 
 Deno.test("[T-5] traffic does not extend the hello timeout", () => {
@@ -109,9 +109,9 @@ Deno.test("[T-5] traffic does not extend the hello timeout", () => {
   monitor.received(peer.liveness, 100);
   monitor.sent(peer.liveness, 100);
   timers.run(199);
-  deepEqual(peer.said, []);
+  deepEqual(peer.events, []);
   timers.run(200);
-  deepEqual(peer.said, ["timed out after 200"]);
+  deepEqual(peer.events, ["timed out after 200"]);
 });
 
 Deno.test("[T-13] the idle timeout counts from the last response", () => {
@@ -121,9 +121,9 @@ Deno.test("[T-13] the idle timeout counts from the last response", () => {
     monitor.sent(peer.liveness, now);
   }
   timers.run(129);
-  deepEqual(peer.said, []);
+  deepEqual(peer.events, []);
   timers.run(130);
-  deepEqual(peer.said, ["timed out after 50"]);
+  deepEqual(peer.events, ["timed out after 50"]);
 });
 
 Deno.test("[P-17] [I-14] heartbeats start with a late response to the hello", () => {
@@ -132,7 +132,7 @@ Deno.test("[P-17] [I-14] heartbeats start with a late response to the hello", ()
   equal(timers.nextMs(), 250);
   timers.run(250);
   timers.run(450);
-  deepEqual(peer.said, ["ping", "timed out after 300"]);
+  deepEqual(peer.events, ["ping", "timed out after 300"]);
 });
 
 Deno.test("[I-19] a removed connection has no deadline, even after more traffic", () => {

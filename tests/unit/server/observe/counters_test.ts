@@ -11,7 +11,7 @@ import {
   StoreCounters,
 } from "../../../../server/observe/counters.ts";
 import { observers } from "../../../../server/session/sessions.ts";
-import type { Acquire, SessionId } from "../../../../server/store/store.ts";
+import type { Acquire, SessionId } from "../../../../server/lock/commands.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 import { AssertionError } from "../../../../server/runtime/assert.ts";
 import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/statistics.ts";
@@ -55,12 +55,12 @@ Deno.test("LockCounters counts a held lock by mode and class, and records its ho
   using fixture = new SessionFixture();
   const session = fixture.open(new RecordingListener());
   fixture.acquire(session, 1, { name: JOB });
-  deepEqual(heldCell(fixture.tally), ["EX jobs"]);
+  deepEqual(heldCell(fixture.counters), ["EX jobs"]);
   fixture.pass(2_000);
   session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([held(fixture.tally), waiting(fixture.tally)], [0, 0]);
-  const [cell = -1] = fixture.tally.holds.cells();
-  deepEqual([fixture.tally.cells[cell], fixture.tally.holds.of(cell)?.sum], [
+  deepEqual([held(fixture.counters), waiting(fixture.counters)], [0, 0]);
+  const [cell = -1] = fixture.counters.holds.cells();
+  deepEqual([fixture.counters.cells[cell], fixture.counters.holds.of(cell)?.sum], [
     { mode: "EX", className: "jobs" },
     2,
   ]);
@@ -71,25 +71,26 @@ Deno.test("LockCounters keeps counting a lock that survives a retried releaseAll
   const session = fixture.open(new RecordingListener());
   for (const id of [1, 2]) fixture.acquire(session, id);
   for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
-  deepEqual([fixture.store.lockCount, held(fixture.tally)], [1, 1]);
+  deepEqual([fixture.store.lockCount, held(fixture.counters)], [1, 1]);
 });
 
 Deno.test("LockCounters counts waiters and wait times by class", () => {
   using fixture = new SessionFixture();
   const session = fixture.open(new RecordingListener());
-  for (const name of ["x", JOB]) fixture.acquire(session, name === "x" ? 1 : 2, { name });
+  fixture.acquire(session, 1, { name: "x" });
+  fixture.acquire(session, 2, { name: JOB });
   fixture.acquire(session, 3, { name: JOB });
   fixture.pass(1_500);
   fixture.acquire(session, 4);
   fixture.pass(500);
-  deepEqual(fixture.tally.classNames, ["other", "jobs"]);
-  deepEqual(fixture.tally.oldestMs("waiting", fixture.nowMs), [500, 2_000]);
-  deepEqual(fixture.tally.oldestMs("held", fixture.nowMs), [2_000, 2_000]);
-  equal(waiting(fixture.tally), 2);
+  deepEqual(fixture.counters.classNames, ["other", "jobs"]);
+  deepEqual(fixture.counters.oldestMs("waiting", fixture.nowMs), [500, 2_000]);
+  deepEqual(fixture.counters.oldestMs("held", fixture.nowMs), [2_000, 2_000]);
+  equal(waiting(fixture.counters), 2);
   session.execute({ id: 5, op: "release", lock: 2 });
-  deepEqual(fixture.tally.oldestMs("waiting", fixture.nowMs), [500, 0]);
-  deepEqual(fixture.tally.oldestMs("held", fixture.nowMs), [2_000, 0]);
-  equal(sum(fixture.tally, (cell) => fixture.tally.waits.of(cell)?.sum ?? 0), 2);
+  deepEqual(fixture.counters.oldestMs("waiting", fixture.nowMs), [500, 0]);
+  deepEqual(fixture.counters.oldestMs("held", fixture.nowMs), [2_000, 0]);
+  equal(sum(fixture.counters, (cell) => fixture.counters.waits.of(cell)?.sum ?? 0), 2);
 });
 
 Deno.test("LockCounters counts each request once, by result", () => {
@@ -103,11 +104,11 @@ Deno.test("LockCounters counts each request once, by result", () => {
   fixture.acquire(other, 3);
   fixture.pass(100);
   other.execute({ id: 4, op: "cancel", request: 3 });
-  deepEqual(results(fixture.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
+  deepEqual(results(fixture.counters), { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
   fixture.acquire(other, 5);
   fixture.sessions.drain(1_000);
   fixture.acquire(other, 6);
-  deepEqual(results(fixture.tally), { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
+  deepEqual(results(fixture.counters), { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
   fixture.check();
 });
 
@@ -118,9 +119,9 @@ Deno.test("LockCounters counts the waits and lost locks of a closed session", ()
   fixture.acquire(other, 1);
   other.end();
   holder.end();
-  deepEqual(results(fixture.tally), { granted: 1, session_ended: 1 });
-  equal(fixture.tally.losses.session, 1);
-  deepEqual([held(fixture.tally), waiting(fixture.tally)], [0, 0]);
+  deepEqual(results(fixture.counters), { granted: 1, session_ended: 1 });
+  equal(fixture.counters.losses.session, 1);
+  deepEqual([held(fixture.counters), waiting(fixture.counters)], [0, 0]);
 });
 
 Deno.test("LockCounters counts the pending conversions of a closed session", () => {
@@ -131,7 +132,11 @@ Deno.test("LockCounters counts the pending conversions of a closed session", () 
   }
   one.execute({ id: 2, op: "convert", lock: 1, mode: "EX" });
   one.end();
-  deepEqual([fixture.tally.conversions.session_ended, fixture.tally.losses.session, waiting(fixture.tally)], [
+  deepEqual([
+    fixture.counters.conversions.session_ended,
+    fixture.counters.losses.session,
+    waiting(fixture.counters),
+  ], [
     1,
     1,
     0,
@@ -148,9 +153,9 @@ Deno.test("LockCounters counts breaks, and losses by cause", () => {
   const [, granted] = listener.effects.filter((effect) => effect.type === "granted");
   admin.execute({ id: 1, op: "break", name: "x", token: granted?.fenced[0].token ?? 0, reason: "test" });
   admin.execute({ id: 2, op: "break", name: "x", token: 1, reason: "nobody holds it" });
-  deepEqual(fixture.tally.losses, { "store": 0, "broken": 1, "expired": 1, "max-hold": 0, "session": 0 });
-  equal(fixture.tally.breaks, 1);
-  equal(held(fixture.tally), 0);
+  deepEqual(fixture.counters.losses, { "store": 0, "broken": 1, "expired": 1, "max-hold": 0, "session": 0 });
+  equal(fixture.counters.breaks, 1);
+  equal(held(fixture.counters), 0);
 });
 
 Deno.test("LockCounters moves a converted lock to its new mode and counts the result", () => {
@@ -161,13 +166,13 @@ Deno.test("LockCounters moves a converted lock to its new mode and counts the re
   }
   one.execute({ id: 2, op: "convert", lock: 1, mode: "EX", wait: 0 });
   one.execute({ id: 3, op: "convert", lock: 1, mode: "EX" });
-  deepEqual([heldCell(fixture.tally), waiting(fixture.tally)], [["PR other"], 1]);
+  deepEqual([heldCell(fixture.counters), waiting(fixture.counters)], [["PR other"], 1]);
   two.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([heldCell(fixture.tally), waiting(fixture.tally)], [["EX other"], 0]);
+  deepEqual([heldCell(fixture.counters), waiting(fixture.counters)], [["EX other"], 0]);
   one.execute({ id: 4, op: "convert", lock: 1, mode: "NL", wait: 0 });
   one.execute({ id: 5, op: "convert", lock: 9, mode: "NL", wait: 0 });
-  deepEqual(heldCell(fixture.tally), ["NL other"]);
-  deepEqual([fixture.tally.conversions.granted, fixture.tally.conversions.busy], [2, 1]);
+  deepEqual(heldCell(fixture.counters), ["NL other"]);
+  deepEqual([fixture.counters.conversions.granted, fixture.counters.conversions.busy], [2, 1]);
   fixture.check();
 });
 
@@ -177,7 +182,7 @@ Deno.test("LockCounters drops locks on releaseAll but keeps waiters", () => {
   fixture.acquire(two, 1, { name: "z" });
   for (const [id, name] of [[1, "x"], [2, "y"], [3, "z"]] as const) fixture.acquire(one, id, { name });
   one.execute({ id: 4, op: "releaseAll" });
-  deepEqual([held(fixture.tally), waiting(fixture.tally)], [1, 1]);
+  deepEqual([held(fixture.counters), waiting(fixture.counters)], [1, 1]);
   fixture.check();
 });
 
@@ -198,9 +203,9 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
       let lastId = 30;
       for (const { what, who, id, name, mode } of steps) {
         const session = sessions[who] ?? fixture.open(new RecordingListener());
-        const wish = { names: [name], mode, ttlMs: 40 * (id + 1) };
-        if (what === "acquire") session.execute({ id: lastId++, op: "acquire", ...wish, wait: 50 });
-        else if (what === "try") session.execute({ id: lastId++, op: "acquire", ...wish, wait: 0 });
+        const params = { names: [name], mode, ttlMs: 40 * (id + 1) };
+        if (what === "acquire") session.execute({ id: lastId++, op: "acquire", ...params, wait: 50 });
+        else if (what === "try") session.execute({ id: lastId++, op: "acquire", ...params, wait: 0 });
         else if (what === "release") session.execute({ id: lastId++, op: "release", lock: 30 + id });
         else if (what === "convert") {
           session.execute({ id: lastId++, op: "convert", lock: 30 + id, mode, wait: 30 });
@@ -211,8 +216,8 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
           session.end();
           sessions[who] = fixture.open(new RecordingListener());
         }
-        equal(held(fixture.tally), fixture.store.lockCount);
-        equal(waiting(fixture.tally), fixture.store.waiterCount);
+        equal(held(fixture.counters), fixture.store.lockCount);
+        equal(waiting(fixture.counters), fixture.store.waiterCount);
         fixture.check();
       }
     }),
@@ -221,19 +226,26 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
 });
 
 Deno.test("observers notifies every observer in order", () => {
-  const seen: string[] = [];
+  const calls: string[] = [];
   const each = (name: string) => ({
-    onAcquire: () => seen.push(`${name} asked`),
-    onConvert: () => seen.push(`${name} converts`),
-    onEffect: () => seen.push(`${name} told`),
-    onRestore: () => seen.push(`${name} continued`),
-    onSessionEnd: () => seen.push(`${name} ended`),
+    onAcquire: () => calls.push(`${name} onAcquire`),
+    onConvert: () => calls.push(`${name} onConvert`),
+    onEffect: () => calls.push(`${name} onEffect`),
+    onRestore: () => calls.push(`${name} onRestore`),
+    onSessionEnd: () => calls.push(`${name} onSessionEnd`),
   });
   const both = observers(each("a"), each("b"));
   both.onAcquire({ session: "s" as SessionId } as Acquire, 0);
   both.onRestore("s" as SessionId, []);
   both.onSessionEnd("s" as SessionId, 0, false);
-  deepEqual(seen, ["a asked", "b asked", "a continued", "b continued", "a ended", "b ended"]);
+  deepEqual(calls, [
+    "a onAcquire",
+    "b onAcquire",
+    "a onRestore",
+    "b onRestore",
+    "a onSessionEnd",
+    "b onSessionEnd",
+  ]);
   const alone = each("c");
   equal(observers(alone), alone);
 });

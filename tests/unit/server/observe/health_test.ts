@@ -3,25 +3,25 @@ import { deepEqual, equal, match } from "node:assert/strict";
 import { describeChecks, isHealthy, readinessChecks } from "../../../../server/observe/health.ts";
 import { Statistics, STATISTICS_SAMPLES_MAX } from "../../../../server/observe/statistics.ts";
 
-const WELL = { store: { available: true }, sessions: { draining: false }, refusal: () => undefined };
+const HEALTHY = { store: { available: true }, sessions: { draining: false }, refusal: () => undefined };
 
 Deno.test("readinessChecks reports each check with its failure reason", () => {
   const faults = (sources: Parameters<typeof readinessChecks>[0]) =>
     readinessChecks(sources).flatMap(({ name, fault }) => fault === undefined ? [] : [`${name}: ${fault}`]);
-  deepEqual(faults(WELL), []);
-  deepEqual(faults({ ...WELL, store: { available: false } }), ["store: the store is unavailable"]);
-  deepEqual(faults({ ...WELL, sessions: { draining: true } }), ["draining: the server is shutting down"]);
-  deepEqual(faults({ ...WELL, refusal: () => ({ message: "10 are open" }) }), ["accepting: 10 are open"]);
+  deepEqual(faults(HEALTHY), []);
+  deepEqual(faults({ ...HEALTHY, store: { available: false } }), ["store: the store is unavailable"]);
+  deepEqual(faults({ ...HEALTHY, sessions: { draining: true } }), ["draining: the server is shutting down"]);
+  deepEqual(faults({ ...HEALTHY, refusal: () => ({ message: "10 are open" }) }), ["accepting: 10 are open"]);
 });
 
 Deno.test("readinessChecks warns about a degraded but available store", () => {
-  const checks = readinessChecks({ ...WELL, store: { available: true, problem: "a file is locked" } });
+  const checks = readinessChecks({ ...HEALTHY, store: { available: true, problem: "a file is locked" } });
   equal(isHealthy(checks), true);
   match(describeChecks("readyz", checks), /^\[\+\]store ok, but a file is locked$/m);
 });
 
 Deno.test("describeChecks reports failure if any check fails", () => {
-  const checks = readinessChecks({ ...WELL, store: { available: false } });
+  const checks = readinessChecks({ ...HEALTHY, store: { available: false } });
   equal(isHealthy(checks), false);
   equal(
     describeChecks("readyz", checks),

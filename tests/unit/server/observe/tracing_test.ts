@@ -5,7 +5,7 @@ import { NameClasses } from "../../../../server/observe/name_classes.ts";
 import { Tracing } from "../../../../server/observe/tracing.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 
-interface Written {
+interface RecordedSpan {
   readonly name: string;
   readonly parent: Context | undefined;
   readonly links: readonly string[];
@@ -16,7 +16,7 @@ interface Written {
 
 /** A tracer whose spans are in `spans`; the active context is `active`. */
 class RecordingTracer {
-  readonly spans: Written[] = [];
+  readonly spans: RecordedSpan[] = [];
   active = { name: "none" } as unknown as Context;
   readonly tracing = new Tracing({
     tracer: { startSpan: (name, options, parent) => this.#start(name, options, parent) },
@@ -26,7 +26,7 @@ class RecordingTracer {
 
   #start(name: string, { attributes = {}, links = [] }: SpanOptions = {}, parent?: Context): Span {
     const linked = links.map(({ context }: Link) => context.spanId);
-    const written = {
+    const recorded = {
       name,
       parent,
       links: linked,
@@ -34,38 +34,38 @@ class RecordingTracer {
       failed: false,
       ended: false,
     };
-    const spanId = String(this.spans.push(written));
+    const spanId = String(this.spans.push(recorded));
     const span = {
       spanContext: () => ({ traceId: "t", spanId, traceFlags: 1 }),
       setAttribute(key: string, value: AttributeValue) {
-        written.attributes[key] = value;
+        recorded.attributes[key] = value;
         return span;
       },
       setStatus() {
-        written.failed = true;
+        recorded.failed = true;
         return span;
       },
-      end: () => written.ended = true,
+      end: () => recorded.ended = true,
     } as unknown as Span;
     return span;
   }
 }
 
-function setUp(): { notebook: RecordingTracer; fixture: SessionFixture; dispose: () => void } {
-  const notebook = new RecordingTracer();
-  const fixture = new SessionFixture({}, undefined, [notebook.tracing]);
-  return { notebook, fixture, dispose: () => fixture[Symbol.dispose]() };
+function setUp(): { recorder: RecordingTracer; fixture: SessionFixture; dispose: () => void } {
+  const recorder = new RecordingTracer();
+  const fixture = new SessionFixture({}, undefined, [recorder.tracing]);
+  return { recorder, fixture, dispose: () => fixture[Symbol.dispose]() };
 }
 
 Deno.test("Tracing parents both spans to the context of the request", () => {
-  const { notebook, fixture, dispose } = setUp();
+  const { recorder, fixture, dispose } = setUp();
   const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
   fixture.acquire(one, 1, { name: "job/7" });
-  const parent = notebook.active = { name: "a request with a traceparent" } as unknown as Context;
+  const parent = recorder.active = { name: "a request with a traceparent" } as unknown as Context;
   fixture.acquire(two, 1, { name: "job/7" });
-  notebook.active = { name: "something else" } as unknown as Context;
+  recorder.active = { name: "something else" } as unknown as Context;
   one.execute({ id: 2, op: "release", lock: 1 });
-  const [wait, hold] = notebook.spans.slice(2);
+  const [wait, hold] = recorder.spans.slice(2);
   deepEqual([wait?.name, wait?.parent, hold?.name, hold?.parent], ["lock.wait", parent, "lock.hold", parent]);
   deepEqual([wait?.links, hold?.links], [["2"], ["3"]]);
   deepEqual(wait?.attributes, {
@@ -78,16 +78,16 @@ Deno.test("Tracing parents both spans to the context of the request", () => {
 });
 
 Deno.test("Tracing keeps the span of a lock that survives a retried releaseAll", () => {
-  const { notebook, fixture, dispose } = setUp();
+  const { recorder, fixture, dispose } = setUp();
   const session = fixture.open(new RecordingListener());
   for (const id of [1, 2]) fixture.acquire(session, id);
   for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
-  deepEqual(notebook.spans.filter(({ ended }) => !ended).map(({ name }) => name), ["lock.hold"]);
+  deepEqual(recorder.spans.filter(({ ended }) => !ended).map(({ name }) => name), ["lock.hold"]);
   dispose();
 });
 
 Deno.test("Tracing ends every span with its outcome", () => {
-  const { notebook, fixture, dispose } = setUp();
+  const { recorder, fixture, dispose } = setUp();
   const [one, two, admin] = [
     fixture.open(new RecordingListener()),
     fixture.open(new RecordingListener()),
@@ -107,11 +107,11 @@ Deno.test("Tracing ends every span with its outcome", () => {
   fixture.acquire(two, 6);
   one.end();
   two.end();
-  const told = notebook.spans.map(({ name, attributes, failed, ended }) => {
+  const summaries = recorder.spans.map(({ name, attributes, failed, ended }) => {
     const end = attributes["lock.result"] ?? attributes["lock.end"];
     return `${name} ${attributes["lock.mode"]} ${end}${failed ? " failed" : ""}${ended ? "" : " open"}`;
   });
-  deepEqual(told, [
+  deepEqual(summaries, [
     "lock.wait EX granted",
     "lock.hold EX expired failed",
     "lock.wait EX busy failed",
@@ -125,6 +125,6 @@ Deno.test("Tracing ends every span with its outcome", () => {
     "lock.wait EX granted",
     "lock.hold EX session failed",
   ]);
-  equal(notebook.tracing.size, 0);
+  equal(recorder.tracing.size, 0);
   dispose();
 });

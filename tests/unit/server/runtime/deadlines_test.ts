@@ -33,7 +33,7 @@ Deno.test("Heap.remove removes only the given entry and is idempotent", () => {
   deadlines.remove(b);
   equal(deadlines.size, 0);
   deadlines.add(a);
-  equal(deadlines.takeDue(10), a, "a withdrawn entry may come back");
+  equal(deadlines.takeDue(10), a, "a removed entry can be added again");
 });
 
 Deno.test("Heap.remove preserves the order of the remaining entries", () => {
@@ -96,14 +96,14 @@ Deno.test("Heap.remove asserts that the entry is in this heap", () => {
   const stray = entry(1);
   there.add(stray);
   throws(() => here.remove(stray), AssertionError);
-  equal(there.takeDue(1), stray, "and leaves it where it is");
+  equal(there.takeDue(1), stray, "the entry stays in its own heap");
 });
 
 Deno.test("Deadlines schedules itself for its earliest entry and expires each due entry", () => {
   const timers = new Timers();
-  const heard: number[] = [];
+  const expired: number[] = [];
   const [some, others] = [1, 2].map((kind) =>
-    new Deadlines<Entry>(timers, ({ dueMs }, now) => heard.push(kind, dueMs, now))
+    new Deadlines<Entry>(timers, ({ dueMs }, now) => expired.push(kind, dueMs, now))
   ) as [Deadlines<Entry>, Deadlines<Entry>];
   const first = entry(5);
   for (const each of [entry(20), first, entry(10)]) some.add(each);
@@ -112,19 +112,19 @@ Deno.test("Deadlines schedules itself for its earliest entry and expires each du
   some.remove(first);
   equal(timers.nextMs(), 7);
   timers.run(10);
-  deepEqual(heard, [2, 7, 10, 1, 10, 10]);
+  deepEqual(expired, [2, 7, 10, 1, 10, 10]);
   equal(timers.nextMs(), 20);
   timers.run(20);
   equal(timers.nextMs(), Infinity);
 });
 
 Deno.test("Deadlines.run defers the remaining entries when its budget is spent", () => {
-  const heard: number[] = [];
-  const timers = new Timers(() => 1_000 + heard.length);
-  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => heard.push(dueMs));
+  const expired: number[] = [];
+  const timers = new Timers(() => 1_000 + expired.length);
+  const deadlines = new Deadlines<Entry>(timers, ({ dueMs }) => expired.push(dueMs));
   for (let dueMs = 0; dueMs < 20; dueMs++) deadlines.add(entry(dueMs));
   timers.run(1_000);
-  deepEqual([heard, timers.nextMs()], [[0, 1, 2], 3]);
+  deepEqual([expired, timers.nextMs()], [[0, 1, 2], 3]);
 });
 
 Deno.test("Timers.run runs each task once, even if it is immediately due again", () => {

@@ -41,25 +41,25 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     eventReplayMax: 256,
     eventReplayMs: 10_000,
     drainTimeoutMs: 30_000,
-    etcdLeaseMs: 10_000,
+    clusterValidityMs: 10_000,
     etcdCallMs: 2_000,
   });
 });
 
 Deno.test("checkLimits accepts the defaults and every minimum", () => {
   checkLimits(DEFAULT_LIMITS);
-  const least = Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, LIMIT_RULES[limit][1]]));
-  checkLimits(least as unknown as Limits);
+  const min = Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, LIMIT_RULES[limit][1]]));
+  checkLimits(min as unknown as Limits);
 });
 
 Deno.test("checkLimits rejects out-of-range and fractional values", async (t) => {
   for (const limit of LIMIT_NAMES) {
-    const [, least, most] = LIMIT_RULES[limit];
-    for (const value of [least - 1, most + 1, least + 0.5, NaN, Infinity]) {
+    const [, min, max] = LIMIT_RULES[limit];
+    for (const value of [min - 1, max + 1, min + 0.5, NaN, Infinity]) {
       await t.step(`${limit} = ${value}`, () => {
         throws(() => checkLimits({ ...DEFAULT_LIMITS, [limit]: value }), {
           name: "LimitsError",
-          message: `Cannot set ${limit} to ${value}: expected an integer from ${least} to ${most}.`,
+          message: `Cannot set ${limit} to ${value}: expected an integer from ${min} to ${max}.`,
         });
       });
     }
@@ -90,19 +90,20 @@ Deno.test("checkLimits uses the caller's names for limits", () => {
   );
 });
 
-const PLANS: readonly [softLimit: number, asked: number, connectionsMax: number, lockFilesMax: number][] = [
-  [192, 10_000, 16, 48],
-  [1_024, 10_000, 154, 445],
-  [1_024, 100, 100, 613],
-  [1_024, 1, 1, 925],
-  [1_048_576, 10_000, 10_000, 1_016_980],
-  [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 31_596],
-];
+const PLANS: readonly [softLimit: number, requested: number, connectionsMax: number, lockFilesMax: number][] =
+  [
+    [192, 10_000, 16, 48],
+    [1_024, 10_000, 154, 445],
+    [1_024, 100, 100, 613],
+    [1_024, 1, 1, 925],
+    [1_048_576, 10_000, 10_000, 1_016_980],
+    [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 31_596],
+  ];
 
 Deno.test("planDescriptors divides the soft limit between connections and lock files", async (t) => {
-  for (const [softLimit, asked, connectionsMax, lockFilesMax] of PLANS) {
-    await t.step(`${asked} connections of ${softLimit} descriptors`, () => {
-      deepEqual(planDescriptors(softLimit, { connectionsMax: asked }), { connectionsMax, lockFilesMax });
+  for (const [softLimit, requested, connectionsMax, lockFilesMax] of PLANS) {
+    await t.step(`${requested} connections of ${softLimit} descriptors`, () => {
+      deepEqual(planDescriptors(softLimit, { connectionsMax: requested }), { connectionsMax, lockFilesMax });
     });
   }
 });
@@ -125,12 +126,12 @@ Deno.test("planDescriptors stays between the minimum and the soft limit", () => 
     fc.property(
       fc.integer({ min: 192, max: 2 ** 31 - 1 }),
       fc.integer({ min: 1, max: 2 ** 31 - 1 }),
-      (soft, asked) => {
-        const plan = planDescriptors(soft, { connectionsMax: asked });
+      (soft, requested) => {
+        const plan = planDescriptors(soft, { connectionsMax: requested });
         const spare = spareConnections(plan.connectionsMax);
         equal(3 * (plan.connectionsMax + spare) + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
-        ok(plan.connectionsMax <= asked);
-        ok(plan.connectionsMax >= Math.min(asked, DESCRIPTORS_MIN));
+        ok(plan.connectionsMax <= requested);
+        ok(plan.connectionsMax >= Math.min(requested, DESCRIPTORS_MIN));
         ok(plan.lockFilesMax >= DESCRIPTORS_MIN);
       },
     ),

@@ -63,9 +63,9 @@ Deno.test("createLog renders the stack of an error at debug", () => {
 
 Deno.test("createLog writes the event even if a field cannot be serialized", () => {
   const { log, last } = captured("info");
-  const ring: Record<string, unknown> = {};
-  ring["self"] = ring;
-  log.info("odd", { ring });
+  const circular: Record<string, unknown> = {};
+  circular["self"] = circular;
+  log.info("odd", { circular });
   equal(last()["event"], "odd");
   match(last()["unloggable"] as string, /circular/i);
   const trap = {
@@ -149,11 +149,11 @@ Deno.test("LineWriter flushes all lines at exit, even beyond the pipe's capacity
 Deno.test("LineWriter does not block on a stalled reader, and reports dropped lines", async () => {
   const count = 30_000;
   const child = startLogging(`for (let id = 0; id < ${count}; id++) log.info("next", { id });
-    console.log("goes on");
+    console.log("not blocked");
     await Deno.stdin.read(new Uint8Array(1));
     log.info("last");`);
   const { value } = await child.stdout.pipeThrough(new TextDecoderStream()).getReader().read();
-  equal(value, "goes on\n");
+  equal(value, "not blocked\n");
   let text = "";
   for await (const part of child.stderr.pipeThrough(new TextDecoderStream())) {
     text += part;
@@ -173,15 +173,15 @@ Deno.test("SILENT_LOG writes nothing", () => {
 Deno.test("Throttle writes the first line immediately and summarizes repeats", () => {
   const lines: string[] = [];
   using throttle = new Throttle();
-  const say = (by: string, text: string) =>
+  const write = (by: string, text: string) =>
     throttle.write("denied", by, ({ count = 1 }) => lines.push(`${by} ${text} ${count}`));
-  for (const text of ["a", "b", "c"]) say("eve", text);
-  say("mallory", "a");
+  for (const text of ["a", "b", "c"]) write("eve", text);
+  write("mallory", "a");
   deepEqual(lines.splice(0), ["eve a 1", "mallory a 1"]);
   throttle.flush();
   deepEqual(lines.splice(0), ["eve c 2"]);
-  say("eve", "d");
-  say("mallory", "b");
+  write("eve", "d");
+  write("mallory", "b");
   deepEqual(lines.splice(0), ["mallory b 1"]);
   throttle.flush();
   deepEqual(lines.splice(0), ["eve d 1"]);
@@ -207,16 +207,16 @@ Deno.test("throttledLog throttles warnings per event, but not lower levels", () 
     using throttle = new Throttle();
     const throttled = throttledLog(log, throttle);
     for (const id of [1, 2, 3]) {
-      throttled.warn("cut", { id });
-      throttled.info("said", { id });
+      throttled.warn("warning", { id });
+      throttled.info("notice", { id });
     }
   }
   const lines = text.trim().split("\n").map((line) => JSON.parse(line));
   deepEqual(lines.map(({ event, id, count }) => [event, id, count]), [
-    ["cut", 1, undefined],
-    ["said", 1, undefined],
-    ["said", 2, undefined],
-    ["said", 3, undefined],
-    ["cut", 3, 2],
+    ["warning", 1, undefined],
+    ["notice", 1, undefined],
+    ["notice", 2, undefined],
+    ["notice", 3, undefined],
+    ["warning", 3, 2],
   ]);
 });

@@ -45,7 +45,7 @@ Deno.test("[H-64] a dead endpoint is logged without its URL", async () => {
   await webhook[Symbol.asyncDispose]();
   await using notifier = openNotifier(webhook.url);
   notifier.notify("a");
-  const line = await eventually("the log line", () => notifier.lines[0]);
+  const line = await eventually("the failure is logged", () => notifier.lines[0]);
   match(line, /notify\.failed.*cannot connect/);
   ok(!line.includes("secret") && !line.includes("127.0.0.1"), line);
 });

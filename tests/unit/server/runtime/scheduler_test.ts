@@ -14,7 +14,10 @@ Deno.test("[P-86] busy connections alternate, with a poll whenever the budget is
   await Promise.all([..."abc"].map(async (name) => {
     await undefined;
     for (let count = 0; count < 3; count++) {
-      await scheduler.run(() => [nowMs, trace] = [nowMs + WORK_BUDGET_MS / 2, trace + name]);
+      await scheduler.run(() => {
+        nowMs += WORK_BUDGET_MS / 2;
+        trace += name;
+      });
     }
   }));
   equal(trace, "ab|ca|bc|ab|c");

@@ -4,11 +4,11 @@ import { Administration } from "../../../../server/session/administration.ts";
 import { type Gate, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import type { WatchEvent } from "../../../../server/session/watches.ts";
 import type { Session } from "../../../../server/session/session.ts";
-import type { Effect } from "../../../../server/store/store.ts";
+import type { Effect } from "../../../../server/lock/commands.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 
-function refusals({ effects }: RecordingListener): string[] {
+function outcomes({ effects }: RecordingListener): string[] {
   return effects.map((effect) => effect.type === "refused" ? effect.code : effect.type);
 }
 
@@ -24,7 +24,7 @@ Deno.test("[P-81] a denied command never reaches the store", () => {
   const session = fixture.open(listener, 0, new PartialAccess("eve", "read:a*", "acquire:b*"));
   const other = fixture.open(new RecordingListener());
   fixture.acquire(other, 1, { name: "c" });
-  const wishes: ((session: Session) => void)[] = [
+  const deniedCommands: ((session: Session) => void)[] = [
     (session) => session.execute({ id: 1, op: "acquire", names: ["a1"], mode: "EX", wait: 0 }),
     (session) => session.execute({ id: 2, op: "acquire", names: ["b1", "a1"], mode: "EX", wait: 0 }),
     (session) => session.execute({ id: 3, op: "who", name: "c" }),
@@ -33,8 +33,8 @@ Deno.test("[P-81] a denied command never reaches the store", () => {
     (session) => session.execute({ id: 6, op: "list", prefix: "c", after: "", limit: 10 }),
     (session) => session.execute({ id: 7, op: "watch", prefix: "c" }),
   ];
-  for (const wish of wishes) wish(session);
-  deepEqual(refusals(listener), wishes.map(() => "DENIED"));
+  for (const send of deniedCommands) send(session);
+  deepEqual(outcomes(listener), deniedCommands.map(() => "DENIED"));
   match(
     (listener.effects[0] as { message: string }).message,
     /^Cannot lock "a1": eve lacks the acquire permission for this name\.$/,
@@ -55,7 +55,7 @@ Deno.test("[P-81] a path lock requires permission for the whole subtree", () => 
     session.execute({ id: index + 1, op: "acquire", names: [name], tree: true, mode: "EX", wait: 0 });
   }
   session.execute({ id: 8, op: "acquire", names: ["a"], mode: "EX", wait: 0 });
-  deepEqual(refusals(listener), [...Array(4).fill("DENIED"), ...Array(4).fill("granted")]);
+  deepEqual(outcomes(listener), [...Array(4).fill("DENIED"), ...Array(4).fill("granted")]);
 });
 
 Deno.test("[P-82] list returns and paginates only readable names", () => {
@@ -110,9 +110,9 @@ Deno.test("[P-82] an error hides the blockers on unreadable names", () => {
   const session = fixture.open(listener, 0, new PartialAccess("eve", "acquire:*", "read:a*"));
   for (const [index, names] of [["b"], ["a", "b"], ["b", "a"]].entries()) {
     session.execute({ id: index + 1, op: "acquire", names: names as [string], mode: "EX", wait: 0 });
-    const { code, ...told } = last(listener, "refused");
+    const { code, ...details } = last(listener, "refused");
     equal(code, "BUSY");
-    equal(JSON.stringify(told).includes("top-secret"), false);
+    equal(JSON.stringify(details).includes("top-secret"), false);
   }
   session.execute({ id: 9, op: "acquire", names: ["a"], mode: "EX", wait: 0 });
   equal(last(listener, "refused").blockedBy?.[0]?.client?.name, "top-secret");
@@ -142,10 +142,10 @@ Deno.test("[P-82] a path lock's error shows a blocker whose path is readable", (
 Deno.test("[P-82] explain omits unreadable names from the wait chain", () => {
   using fixture = new SessionFixture();
   const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
-  const wish = { mode: "EX", wait: Infinity } as const;
-  one.execute({ id: 1, op: "acquire", names: ["a"], ...wish, owner: "o" });
-  two.execute({ id: 1, op: "acquire", names: ["secret"], ...wish, owner: "o" });
-  one.execute({ id: 2, op: "acquire", names: ["secret"], ...wish, owner: "o" });
+  const params = { mode: "EX", wait: Infinity } as const;
+  one.execute({ id: 1, op: "acquire", names: ["a"], ...params, owner: "o" });
+  two.execute({ id: 1, op: "acquire", names: ["secret"], ...params, owner: "o" });
+  one.execute({ id: 2, op: "acquire", names: ["secret"], ...params, owner: "o" });
   const listener = new RecordingListener();
   fixture.open(listener, 0, new PartialAccess("eve", "read:a*")).execute({ id: 1, op: "explain", name: "a" });
   deepEqual(last(listener, "explained").names.map(({ name }) => name), ["a"]);
@@ -160,14 +160,14 @@ Deno.test("[P-82] explain hides the holders of unreadable paths", () => {
     fixture.open(new RecordingListener()),
     new RecordingListener(),
   ];
-  const wish = { mode: "EX", wait: Infinity, tree: true } as const;
-  holder.execute({ id: 1, op: "acquire", names: ["shop"], ...wish, reason: "top-secret" });
-  waiter.execute({ id: 1, op: "acquire", names: ["shop/a"], ...wish });
+  const params = { mode: "EX", wait: Infinity, tree: true } as const;
+  holder.execute({ id: 1, op: "acquire", names: ["shop"], ...params, reason: "top-secret" });
+  waiter.execute({ id: 1, op: "acquire", names: ["shop/a"], ...params });
   const eve = fixture.open(listener, 0, new PartialAccess("eve", "read:shop/*"));
   eve.execute({ id: 1, op: "explain", name: "shop/a" });
-  const told = last(listener, "explained").names.flatMap(({ waiting }) => waiting);
+  const waiters = last(listener, "explained").names.flatMap(({ waiting }) => waiting);
   deepEqual(
-    new Set(told.map(({ session, path }) => [session, path].join())),
+    new Set(waiters.map(({ session, path }) => [session, path].join())),
     new Set([`${waiter.id},shop/a`]),
   );
   equal(JSON.stringify(listener.effects).includes("top-secret"), false);
@@ -214,11 +214,11 @@ Deno.test("[P-82] a deadlock cycle omits the steps on unreadable names", () => {
   const listener = new RecordingListener();
   const eve = fixture.open(listener, 0, new PartialAccess("eve", "acquire:*", "read:a*"));
   const other = fixture.open(new RecordingListener());
-  const wish = { mode: "EX", wait: Infinity, owner: "o" } as const;
-  eve.execute({ id: 1, op: "acquire", names: ["a"], ...wish });
-  other.execute({ id: 1, op: "acquire", names: ["secret"], ...wish, reason: "top-secret" });
-  other.execute({ id: 2, op: "acquire", names: ["a"], ...wish, reason: "seen" });
-  eve.execute({ id: 2, op: "acquire", names: ["secret"], ...wish });
+  const params = { mode: "EX", wait: Infinity, owner: "o" } as const;
+  eve.execute({ id: 1, op: "acquire", names: ["a"], ...params });
+  other.execute({ id: 1, op: "acquire", names: ["secret"], ...params, reason: "top-secret" });
+  other.execute({ id: 2, op: "acquire", names: ["a"], ...params, reason: "seen" });
+  eve.execute({ id: 2, op: "acquire", names: ["secret"], ...params });
   const { code, cycle, message } = last(listener, "refused");
   equal(code, "DEADLOCK");
   deepEqual(cycle?.map(({ name, reason }) => [name, reason]), [["a", "seen"]]);
@@ -227,14 +227,18 @@ Deno.test("[P-82] a deadlock cycle omits the steps on unreadable names", () => {
 
 Deno.test("[P-82] a yield notice identifies the waiter only if the name is readable", () => {
   using fixture = new SessionFixture();
-  for (const [rules, told] of [[["acquire:*"], undefined], [["acquire,read:*"], "why"]] as const) {
+  for (const [rules, expectedReason] of [[["acquire:*"], undefined], [["acquire,read:*"], "why"]] as const) {
     const listener = new RecordingListener();
     const eve = fixture.open(listener, 0, new PartialAccess("eve", ...rules));
     eve.execute({ id: 1, op: "acquire", names: ["a"], mode: "EX", wait: 0, yield: true });
     const other = fixture.open(new RecordingListener());
     other.execute({ id: 1, op: "acquire", names: ["a"], mode: "EX", reason: "why" });
     const { by } = last(listener, "yield");
-    deepEqual([by.reason, by.session === "hidden", by.mode], [told, told === undefined, "EX"]);
+    deepEqual([by.reason, by.session === "hidden", by.mode], [
+      expectedReason,
+      expectedReason === undefined,
+      "EX",
+    ]);
     eve.end();
     other.end();
   }
@@ -245,11 +249,11 @@ Deno.test("[P-82] deadlock cycles and yield notices hide unreadable paths", () =
   const listener = new RecordingListener();
   const eve = fixture.open(listener, 0, new PartialAccess("eve", "acquire:*", "read:*", "!read:a/secret"));
   const other = fixture.open(new RecordingListener());
-  const wish = { mode: "EX", wait: Infinity, owner: "o" } as const;
-  eve.execute({ id: 1, op: "acquire", names: ["a"], ...wish, tree: true, yield: true });
-  other.execute({ id: 1, op: "acquire", names: ["b"], ...wish });
-  other.execute({ id: 2, op: "acquire", names: ["a/secret"], ...wish, tree: true });
-  eve.execute({ id: 2, op: "acquire", names: ["b"], ...wish });
+  const params = { mode: "EX", wait: Infinity, owner: "o" } as const;
+  eve.execute({ id: 1, op: "acquire", names: ["a"], ...params, tree: true, yield: true });
+  other.execute({ id: 1, op: "acquire", names: ["b"], ...params });
+  other.execute({ id: 2, op: "acquire", names: ["a/secret"], ...params, tree: true });
+  eve.execute({ id: 2, op: "acquire", names: ["b"], ...params });
   deepEqual(listener.effectTypes, ["granted", "yield", "refused"]);
   equal(JSON.stringify(listener.effects).includes("secret"), false);
 });
@@ -274,13 +278,13 @@ Deno.test("[P-83] a resume requires the same subject, and applies the new key's 
     }),
     undefined,
   );
-  equal(session.stage, "detached");
+  equal(session.state, "detached");
   const newer = new PartialAccess("alice", "acquire:b*");
-  const again = new RecordingListener();
-  equal(fixture.sessions.resume(again, resume, { attempt: 3, access: newer, transport: "tcp" }), session);
+  const resumed = new RecordingListener();
+  equal(fixture.sessions.resume(resumed, resume, { attempt: 3, access: newer, transport: "tcp" }), session);
   fixture.acquire(session, 2, { name: "a" });
   fixture.acquire(session, 3, { name: "b" });
-  deepEqual(refusals(again), ["DENIED", "granted"]);
+  deepEqual(outcomes(resumed), ["DENIED", "granted"]);
   fixture.check();
 });
 
@@ -297,8 +301,12 @@ Deno.test("[P-84] revoking a key terminates its open and detached sessions, with
   detached.detach(listeners[1]);
   accesses[0].ended = "the key was revoked";
   fixture.sessions.terminateRevoked();
-  deepEqual([connected.stage, detached.stage, spared.stage], ["ended", "ended", "open"]);
-  deepEqual(listeners.map(({ hungUp }) => hungUp), ["the key was revoked", undefined, undefined]);
+  deepEqual([connected.state, detached.state, spared.state], ["ended", "ended", "open"]);
+  deepEqual(listeners.map(({ disconnectReason }) => disconnectReason), [
+    "the key was revoked",
+    undefined,
+    undefined,
+  ]);
   equal(fixture.store.lockCount, 1);
   deepEqual(fixture.audited.map(([event]) => event), ["session.revoked", "session.revoked"]);
   fixture.check();
@@ -308,32 +316,32 @@ Deno.test("[P-84] a session with a grace period survives key rotation, but must 
   using fixture = new SessionFixture();
   const access = new PartialAccess("a", "acquire:*");
   const listeners = [new RecordingListener(), new RecordingListener()] as const;
-  const [brief, lasting] = [
+  const [withoutGrace, withGrace] = [
     fixture.open(listeners[0], 0, access),
     fixture.open(listeners[1], 60_000, access),
   ];
-  fixture.acquire(lasting, 1, { name: "x" });
+  fixture.acquire(withGrace, 1, { name: "x" });
   access.ended = "the key was revoked";
   access.isReplaced = true;
-  for (let look = 0; look < 2; look++) {
+  for (let round = 0; round < 2; round++) {
     fixture.sessions.terminateRevoked();
-    deepEqual([brief.stage, lasting.stage, fixture.store.lockCount], ["ended", "detached", 1]);
+    deepEqual([withoutGrace.state, withGrace.state, fixture.store.lockCount], ["ended", "detached", 1]);
   }
-  equal(listeners[1].hungUp, null);
+  equal(listeners[1].disconnectReason, null);
   fixture.check();
 });
 
 Deno.test("[P-84] a session is terminated if its key was revoked during the resume", () => {
   using fixture = new SessionFixture();
   const access = new PartialAccess("a", "acquire:*");
-  const [listener, again] = [new RecordingListener(), new RecordingListener()];
+  const [listener, resumed] = [new RecordingListener(), new RecordingListener()];
   const session = fixture.open(listener, 60_000, access);
   const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
   session.detach(listener);
   access.ended = "the key was revoked";
-  equal(fixture.sessions.resume(again, resume, { attempt: 2, access, transport: "tcp" }), session);
+  equal(fixture.sessions.resume(resumed, resume, { attempt: 2, access, transport: "tcp" }), session);
   fixture.pass(1);
-  deepEqual([session.stage, again.hungUp], ["ended", "the key was revoked"]);
+  deepEqual([session.state, resumed.disconnectReason], ["ended", "the key was revoked"]);
 });
 
 Deno.test("[P-84] key rotation closes an event stream, which cannot reauthenticate", () => {
@@ -346,31 +354,31 @@ Deno.test("[P-84] key rotation closes an event stream, which cannot reauthentica
   if (lock) fixture.acquire(lock, 1, { name: "x" });
   Object.assign(access, { ended: "the key was revoked", isReplaced: true });
   fixture.sessions.terminateRevoked();
-  deepEqual([stream?.stage, lock?.stage], ["ended", "open"]);
+  deepEqual([stream?.state, lock?.state], ["ended", "open"]);
 });
 
 Deno.test("[P-84] a session is terminated automatically when its key expires", () => {
   const access = new PartialAccess("a", "acquire:*");
-  const ends = { wallMs: Infinity };
+  const expiry = { wallMs: Infinity };
   const gate: Gate = {
     allowsAnonymous: false,
     knows: () => true,
     get nextExpiryWallMs() {
-      return ends.wallMs;
+      return expiry.wallMs;
     },
     authenticate: () => access,
   };
   using probe = new SessionFixture();
-  ends.wallMs = probe.sessions.clock.wallMs() + 500;
+  expiry.wallMs = probe.sessions.clock.wallMs() + 500;
   using fixture = new SessionFixture({}, gate);
   const session = fixture.open(new RecordingListener(), 0, access);
   equal(fixture.timers.nextMs(), fixture.nowMs + 500);
   fixture.pass(499);
-  equal(session.stage, "open");
+  equal(session.state, "open");
   access.ended = "its token has expired";
-  ends.wallMs = Infinity;
+  expiry.wallMs = Infinity;
   fixture.pass(1);
-  equal(session.stage, "ended");
+  equal(session.state, "ended");
   equal(fixture.timers.nextMs(), Infinity);
 });
 

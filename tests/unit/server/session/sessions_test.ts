@@ -9,49 +9,49 @@ import { Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
-import { DirectoryStage } from "../../../support/store_stage.ts";
+import { DirectoryHarness } from "../../../support/store_harness.ts";
 
 const GRACE_MS = 10_000;
 
 Deno.test("[P-15] when the grace period expires, the session ends and its locks pass to waiters", () => {
   using fixture = new SessionFixture();
-  const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+  const [listener, successor] = [new RecordingListener(), new RecordingListener()];
   const session = fixture.open(listener, GRACE_MS);
   fixture.acquire(session, 1);
-  fixture.acquire(fixture.open(heir), 1);
+  fixture.acquire(fixture.open(successor), 1);
   session.detach(listener);
   equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS);
   fixture.pass(GRACE_MS - 1);
-  deepEqual(heir.effectTypes, []);
+  deepEqual(successor.effectTypes, []);
   fixture.pass(1);
-  deepEqual(heir.effectTypes, ["granted"]);
-  deepEqual([session.stage, fixture.sessions.size, fixture.timers.nextMs()], ["ended", 1, Infinity]);
+  deepEqual(successor.effectTypes, ["granted"]);
+  deepEqual([session.state, fixture.sessions.size, fixture.timers.nextMs()], ["ended", 1, Infinity]);
 });
 
 Deno.test("[P-15] resume attaches a new listener and stops the grace period", () => {
   using fixture = new SessionFixture();
-  const [listener, again] = [new RecordingListener(), new RecordingListener()];
+  const [listener, resumed] = [new RecordingListener(), new RecordingListener()];
   const session = fixture.open(listener, GRACE_MS);
   const secret = session.secret?.reveal() ?? "";
   fixture.acquire(session, 1);
   session.detach(listener);
   fixture.pass(GRACE_MS - 1);
   equal(
-    fixture.sessions.resume(again, { session: session.id, secret }, {
+    fixture.sessions.resume(resumed, { session: session.id, secret }, {
       attempt: 1,
       access: OPEN_ACCESS,
       transport: "websocket",
     }),
     session,
   );
-  deepEqual([session.stage, session.transport, listener.hungUp], ["open", "websocket", undefined]);
+  deepEqual([session.state, session.transport, listener.disconnectReason], ["open", "websocket", undefined]);
   fixture.pass(2 * GRACE_MS);
   session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual(again.effectTypes, ["released"]);
+  deepEqual(resumed.effectTypes, ["released"]);
   // Every disconnect starts a new grace period.
-  session.detach(again);
+  session.detach(resumed);
   fixture.pass(GRACE_MS - 1);
-  equal(session.stage, "detached");
+  equal(session.state, "detached");
 });
 
 Deno.test("[P-15] recent losses are remembered whether or not the client is connected", () => {
@@ -87,23 +87,23 @@ Deno.test("[P-15] the detached session limit only refuses sessions that request 
   equal(fixture.refusal(0), undefined);
   // A grace period that was already granted is honored.
   late.detach(second);
-  deepEqual([late.stage, fixture.sessions.detachedCount], ["detached", 2]);
+  deepEqual([late.state, fixture.sessions.detachedCount], ["detached", 2]);
   fixture.pass(GRACE_MS);
   equal(fixture.refusal(GRACE_MS), undefined);
 });
 
 Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
   using fixture = new SessionFixture({ detachedSessionsMax: 2 });
-  const left = (name?: string) => {
+  const openDetached = (name?: string) => {
     const listener = new RecordingListener();
     const session = fixture.open(listener, GRACE_MS);
     if (name) fixture.acquire(session, 1, { name });
     session.detach(listener);
     return session;
   };
-  const all = [left(), left("a"), left(), left()];
-  deepEqual(all.map(({ stage }) => stage), ["ended", "detached", "ended", "detached"]);
-  left("b");
+  const all = [openDetached(), openDetached("a"), openDetached(), openDetached()];
+  deepEqual(all.map(({ state }) => state), ["ended", "detached", "ended", "detached"]);
+  openDetached("b");
   equal(fixture.refusal(GRACE_MS)?.code, "LIMIT");
 });
 
@@ -155,7 +155,7 @@ Deno.test("[P-90] the detached session quota leaves room for other subjects", ()
     fixture.refusal(GRACE_MS, "eve")?.message ?? "",
     /eve has reached its quota \(7 of 8.*detachedSessionsMax/,
   );
-  equal(fixture.open(new RecordingListener(), GRACE_MS, ana).stage, "open");
+  equal(fixture.open(new RecordingListener(), GRACE_MS, ana).state, "open");
 });
 
 Deno.test("[P-90] sessions that detach beyond their quota do not starve other clients", () => {
@@ -211,7 +211,7 @@ Deno.test("[P-15] the grace period is capped at graceMsMax", () => {
 
 Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for their grace period", () => {
   using fixture = new SessionFixture();
-  const [listener, again] = [new RecordingListener(), new RecordingListener()];
+  const [listener, resumed] = [new RecordingListener(), new RecordingListener()];
   const [holder, waiter] = [fixture.open(listener, GRACE_MS), fixture.open(listener, GRACE_MS)];
   const secret = holder.secret?.reveal() ?? "";
   fixture.acquire(holder, 1);
@@ -220,19 +220,19 @@ Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for the
   waiter.detach(listener);
   fixture.sessions.drain(30_000);
   equal(fixture.sessions.disconnect("idle"), 1);
-  deepEqual([holder.stage, waiter.stage], ["detached", "ended"]);
+  deepEqual([holder.state, waiter.state], ["detached", "ended"]);
   equal(fixture.refusal()?.code, "DRAINING");
   fixture.pass(4_000);
   equal(fixture.sessions.drainsInMs, 26_000);
   equal(
-    fixture.sessions.resume(again, { session: holder.id, secret }, {
+    fixture.sessions.resume(resumed, { session: holder.id, secret }, {
       attempt: 5,
       access: OPEN_ACCESS,
       transport: "tcp",
     }),
     holder,
   );
-  holder.detach(again);
+  holder.detach(resumed);
   fixture.pass(GRACE_MS);
   equal(fixture.sessions.disconnect("idle"), 0);
 });
@@ -243,13 +243,13 @@ Deno.test("[P-86] a drain does not scan thousands of sessions after every reques
   for (const holder of holders) holder.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
   fixture.sessions.drain(30_000);
   const locksOf = fixture.store.locksOf.bind(fixture.store);
-  let looks = 0;
-  fixture.store.locksOf = (id) => (looks++, locksOf(id));
+  let visits = 0;
+  fixture.store.locksOf = (id) => (visits++, locksOf(id));
   for (const holder of holders) {
     equal(fixture.sessions.isDrained(), false);
     holder.execute({ id: 2, op: "release", lock: 1 });
   }
-  ok(looks <= 2 * holders.length, `${looks} looks`);
+  ok(visits <= 2 * holders.length, `${visits} sessions were visited`);
   // The daemon checks again when the timer fires.
   fixture.pass(fixture.timers.nextMs() - fixture.nowMs);
   deepEqual([fixture.sessions.isDrained(), fixture.sessions.size], [true, 0]);
@@ -277,14 +277,14 @@ Deno.test("[P-53] a slow or detached holder later gets a yield notice for each l
   listener.unsentBytes = 0;
   fixture.pass(CATCH_UP_INTERVAL_MS);
   deepEqual(yields(), [x, y]);
-  deepEqual([waitFor("x"), waitFor("y")], yields(), "it reads again");
+  deepEqual([waitFor("x"), waitFor("y")], yields(), "notices are immediate once the holder has caught up");
   holder.detach(listener);
   waitFor("x");
   fixture.pass(1_000);
   const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
   fixture.sessions.resume(listener, resume, { attempt: 3, access: OPEN_ACCESS, transport: "tcp" });
   fixture.pass(0);
-  deepEqual(yields(), [first, y], "its connection may have been dead when the notice was sent");
+  deepEqual(yields(), [first, y], "a resume repeats the notices, which may have been lost");
 });
 
 Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once their locks end", () => {
@@ -318,18 +318,18 @@ Deno.test("[P-53] a resumed holder gets exactly one yield notice for each of man
     fixture.acquire(waiter, index + 1, { name });
   }
   holder.detach(listener);
-  const back = new RecordingListener();
+  const resumed = new RecordingListener();
   // Each message stays unread for a while.
-  Object.defineProperty(back, "unsentBytes", { get: () => 10_000 * (back.effects.length - read) });
+  Object.defineProperty(resumed, "unsentBytes", { get: () => 10_000 * (resumed.effects.length - read) });
   let read = 0;
   const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
-  fixture.sessions.resume(back, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
-  for (let turn = 0; turn < 20; turn++) {
+  fixture.sessions.resume(resumed, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
+  for (let round = 0; round < 20; round++) {
     fixture.pass(CATCH_UP_INTERVAL_MS);
-    ok(back.effects.length - read < 30, "no more at once than it may have unread");
-    read = back.effects.length;
+    ok(resumed.effects.length - read < 30, "the notices stay within the output buffer limit");
+    read = resumed.effects.length;
   }
-  deepEqual(back.effects.map((effect) => effect.type === "yield" && effect.name), names);
+  deepEqual(resumed.effects.map((effect) => effect.type === "yield" && effect.name), names);
 });
 
 Deno.test("[P-26] errors for a slow reader omit the blockers", () => {
@@ -359,17 +359,19 @@ Deno.test("the secret is revealed once and never appears when a session is print
   ok(!shown().includes("secret of"));
 });
 
-const LEAST_MS = 60_000;
+const MINIMUM_HOLD_MS = 60_000;
 
 for (
-  const [title, terms] of [["", {}], [", also when another name stays taken", { atLeast: LEAST_MS }]] as const
+  const [title, params] of [["", {}], [", also when another name stays taken", {
+    atLeast: MINIMUM_HOLD_MS,
+  }]] as const
 ) {
   Deno.test(`[P-45] the releaseAll response precedes the grants it causes in the same session${title}`, () => {
     using fixture = new SessionFixture();
     const listener = new RecordingListener();
     const session = fixture.open(listener);
     fixture.acquire(session, 1);
-    acquire(session, 2, { names: ["other"], ...terms });
+    acquire(session, 2, { names: ["other"], ...params });
     fixture.acquire(session, 3);
     session.execute({ id: 4, op: "releaseAll" });
     deepEqual(listener.effectTypes, ["granted", "granted", "released-all", "granted"]);
@@ -397,9 +399,9 @@ Deno.test("[I-5] [P-45] a retried releaseAll spares locks granted after the firs
 function acquire(
   session: Session,
   request: number,
-  wish: Partial<Extract<Command, { op: "acquire" }>> = {},
+  overrides: Partial<Extract<Command, { op: "acquire" }>> = {},
 ): void {
-  session.execute({ id: request, op: "acquire", names: ["x"], mode: "EX", ...wish });
+  session.execute({ id: request, op: "acquire", names: ["x"], mode: "EX", ...overrides });
 }
 
 /** Counts the sessions that exist only for a minimum hold. */
@@ -425,18 +427,18 @@ const ENDS: Readonly<Record<string, (session: Session, listener: RecordingListen
 for (const [how, end] of Object.entries(ENDS)) {
   Deno.test(`[P-59] [P-100] the minimum hold applies when the holder ${how}, and the next holder gets the value`, () => {
     using fixture = new SessionFixture();
-    const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+    const [listener, successor] = [new RecordingListener(), new RecordingListener()];
     const session = fixture.open(listener);
-    acquire(session, 1, { atLeast: LEAST_MS });
+    acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
     session.execute({ id: 2, op: "set", lock: 1, value: "page 7" });
     end(session, listener);
-    const isReleased = session.stage === "open";
+    const isReleased = session.state === "open";
     session.end();
-    acquire(fixture.open(heir), 1);
-    fixture.pass(LEAST_MS - 1);
-    deepEqual(heir.effectTypes, []);
+    acquire(fixture.open(successor), 1);
+    fixture.pass(MINIMUM_HOLD_MS - 1);
+    deepEqual(successor.effectTypes, []);
     fixture.pass(1);
-    const [grant] = heir.effects;
+    const [grant] = successor.effects;
     deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "page 7", valid: isReleased });
     deepEqual([keptCount(fixture), fixture.store.lockCount], [0, 1]);
   });
@@ -444,26 +446,26 @@ for (const [how, end] of Object.entries(ENDS)) {
 
 Deno.test("[P-100] a lock is released immediately once its minimum hold has elapsed", () => {
   using fixture = new SessionFixture();
-  const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+  const [listener, successor] = [new RecordingListener(), new RecordingListener()];
   const session = fixture.open(listener);
-  acquire(session, 1, { atLeast: LEAST_MS });
-  acquire(fixture.open(heir), 1);
-  fixture.pass(LEAST_MS);
-  deepEqual(heir.effectTypes, []);
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
+  acquire(fixture.open(successor), 1);
+  fixture.pass(MINIMUM_HOLD_MS);
+  deepEqual(successor.effectTypes, []);
   session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([listener.effectTypes, heir.effectTypes], [["granted", "released"], ["granted"]]);
+  deepEqual([listener.effectTypes, successor.effectTypes], [["granted", "released"], ["granted"]]);
 });
 
 Deno.test("[P-100] a lock cannot be converted to NL during its minimum hold", () => {
   using fixture = new SessionFixture();
   const listener = new RecordingListener();
   const session = fixture.open(listener);
-  acquire(session, 1, { atLeast: LEAST_MS });
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
   session.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
   equal(last(listener), "BAD_REQUEST");
   session.execute({ id: 3, op: "convert", lock: 1, mode: "PR" });
   equal(last(listener), "converted");
-  fixture.pass(LEAST_MS);
+  fixture.pass(MINIMUM_HOLD_MS);
   session.execute({ id: 4, op: "convert", lock: 1, mode: "NL" });
   equal(last(listener), "converted");
 });
@@ -472,23 +474,23 @@ Deno.test("[P-100] a kept lock appears released to its former holder", () => {
   using fixture = new SessionFixture();
   const listener = new RecordingListener();
   const session = fixture.open(listener);
-  acquire(session, 1, { atLeast: LEAST_MS });
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
   session.execute({ id: 2, op: "release", lock: 1 });
-  const asked: (() => void)[] = [
+  const commands: (() => void)[] = [
     () => session.execute({ id: 3, op: "release", lock: 1 }),
     () => session.execute({ id: 4, op: "renew", lock: 1, ttl: 1_000 }),
     () => session.execute({ id: 5, op: "convert", lock: 1, mode: "PR", wait: 0 }),
     () => session.execute({ id: 6, op: "verify", lock: 1 }),
     () => session.execute({ id: 7, op: "set", lock: 1, value: "late" }),
-    () => acquire(session, 1, { atLeast: LEAST_MS }),
+    () => acquire(session, 1, { atLeast: MINIMUM_HOLD_MS }),
   ];
-  for (const ask of asked) {
-    ask();
+  for (const send of commands) {
+    send();
     equal(last(listener), "NOT_HELD");
   }
-  fixture.pass(LEAST_MS);
+  fixture.pass(MINIMUM_HOLD_MS);
   equal(fixture.store.lockCount, 0);
-  equal(listener.effects.length, 2 + asked.length);
+  equal(listener.effects.length, 2 + commands.length);
 });
 
 for (const how of ["releases it", "releases all", "cancels its acquire"]) {
@@ -497,7 +499,7 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
     const [listener, other] = [new RecordingListener(), new RecordingListener()];
     const session = fixture.open(listener);
     const reader = fixture.open(other);
-    acquire(session, 1, { mode: "CR", atLeast: LEAST_MS });
+    acquire(session, 1, { mode: "CR", atLeast: MINIMUM_HOLD_MS });
     acquire(reader, 1, { mode: "CR" });
     session.execute({ id: 2, op: "convert", lock: 1, mode: "EX" });
     // Refused because a conversion is already pending.
@@ -515,11 +517,15 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
 
 Deno.test("[P-100] a session with a kept lock loses its other locks and waits when it ends, and its value is invalid", () => {
   using fixture = new SessionFixture();
-  const [listener, other, heir] = [new RecordingListener(), new RecordingListener(), new RecordingListener()];
+  const [listener, other, successor] = [
+    new RecordingListener(),
+    new RecordingListener(),
+    new RecordingListener(),
+  ];
   const holder = fixture.open(other);
   acquire(holder, 1, { names: ["held"] });
   const session = fixture.open(listener);
-  acquire(session, 1, { atLeast: LEAST_MS });
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
   acquire(session, 2, { names: ["y"] });
   acquire(session, 3, { names: ["held"] });
   session.execute({ id: 4, op: "set", lock: 1, value: "half" });
@@ -527,30 +533,30 @@ Deno.test("[P-100] a session with a kept lock loses its other locks and waits wh
   acquire(holder, 5, { names: ["y"], wait: 0 });
   equal(last(other), "granted");
   deepEqual(fixture.store.waiterCount, 0);
-  fixture.pass(LEAST_MS);
-  acquire(fixture.open(heir), 1);
-  const [grant] = heir.effects;
+  fixture.pass(MINIMUM_HOLD_MS);
+  acquire(fixture.open(successor), 1);
+  const [grant] = successor.effects;
   deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "half", valid: false });
 });
 
 Deno.test("[P-100] a break overrides the minimum hold, but a renewal cannot shorten it", () => {
   using fixture = new SessionFixture();
-  const [listener, heir] = [new RecordingListener(), new RecordingListener()];
+  const [listener, successor] = [new RecordingListener(), new RecordingListener()];
   const session = fixture.open(listener);
-  acquire(session, 1, { atLeast: LEAST_MS, ttl: LEAST_MS });
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS, ttl: MINIMUM_HOLD_MS });
   session.execute({ id: 2, op: "renew", lock: 1, ttl: 100 });
-  fixture.pass(LEAST_MS - 1);
+  fixture.pass(MINIMUM_HOLD_MS - 1);
   const [grant] = listener.effects;
   const token = grant?.type === "granted" ? grant.fenced[0].token : 0;
   session.execute({ id: 3, op: "release", lock: 1 });
-  const next = fixture.open(heir);
+  const next = fixture.open(successor);
   next.execute({ id: 1, op: "who", name: "x" });
-  const [described] = heir.effects;
+  const [described] = successor.effects;
   const [party] = described?.type === "described" ? described.state.held : [];
-  equal(party?.keptUntil, (party?.since ?? 0) + LEAST_MS);
+  equal(party?.keptUntil, (party?.since ?? 0) + MINIMUM_HOLD_MS);
   next.execute({ id: 2, op: "break", name: "x", token, reason: "now" });
   acquire(next, 3, { wait: 0 });
-  equal(last(heir), "granted");
+  equal(last(successor), "granted");
   equal(last(listener), "released");
 });
 
@@ -558,7 +564,7 @@ Deno.test("[P-100] a drain does not wait for kept locks", () => {
   using fixture = new SessionFixture();
   const listener = new RecordingListener();
   const session = fixture.open(listener, 10_000);
-  acquire(session, 1, { atLeast: LEAST_MS });
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
   fixture.sessions.drain(30_000);
   equal(fixture.sessions.disconnect("idle"), 1);
   session.execute({ id: 2, op: "release", lock: 1 });
@@ -570,7 +576,7 @@ Deno.test("[P-100] a drain still waits for a held lock after the session's kept 
   using fixture = new SessionFixture();
   const [listener, other] = [new RecordingListener(), new RecordingListener()];
   const session = fixture.open(listener);
-  acquire(session, 1, { atLeast: LEAST_MS });
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
   const [grant] = listener.effects;
   const token = grant?.type === "granted" ? grant.fenced[0].token : 0;
   session.execute({ id: 2, op: "release", lock: 1 });
@@ -584,21 +590,21 @@ Deno.test("[P-100] a drain still waits for a held lock after the session's kept 
 });
 
 Deno.test("[P-100] minimum holds are limited by graceMsMax, also in a renewal", () => {
-  using fixture = new SessionFixture({ graceMsMax: LEAST_MS });
+  using fixture = new SessionFixture({ graceMsMax: MINIMUM_HOLD_MS });
   const listener = new RecordingListener();
   const session = fixture.open(listener);
-  acquire(session, 1, { atLeast: LEAST_MS + 1 });
+  acquire(session, 1, { atLeast: MINIMUM_HOLD_MS + 1 });
   equal(last(listener), "LIMIT");
-  acquire(session, 2, { atLeast: LEAST_MS });
-  session.execute({ id: 3, op: "renew", lock: 2, atLeast: LEAST_MS + 1 });
+  acquire(session, 2, { atLeast: MINIMUM_HOLD_MS });
+  session.execute({ id: 3, op: "renew", lock: 2, atLeast: MINIMUM_HOLD_MS + 1 });
   equal(last(listener), "LIMIT");
 });
 
-for (const atLeast of [0, 1_000, LEAST_MS]) {
+for (const atLeast of [0, 1_000, MINIMUM_HOLD_MS]) {
   Deno.test(`[P-100] a renewal replaces the minimum hold by one of ${atLeast} ms from now`, () => {
     using fixture = new SessionFixture();
     const session = fixture.open(new RecordingListener());
-    acquire(session, 1, { atLeast: LEAST_MS, ttl: LEAST_MS });
+    acquire(session, 1, { atLeast: MINIMUM_HOLD_MS, ttl: MINIMUM_HOLD_MS });
     fixture.pass(5_000);
     session.execute({ id: 2, op: "renew", lock: 1, atLeast });
     session.execute({ id: 3, op: "release", lock: 1 });
@@ -616,18 +622,18 @@ Deno.test("[P-90] [P-100] kept locks count against their account's quota, and do
   const [greedy, polite] = [new RecordingListener(), new RecordingListener()];
   const eve = fixture.open(greedy, 0, new PartialAccess("eve", "acquire:*"));
   for (let id = 1; id < 50; id += 2) {
-    acquire(eve, id, { mode: "PR", atLeast: LEAST_MS });
+    acquire(eve, id, { mode: "PR", atLeast: MINIMUM_HOLD_MS });
     eve.execute({ id: id + 1, op: "release", lock: id });
   }
-  acquire(eve, 52, { names: ["y"], atLeast: LEAST_MS });
+  acquire(eve, 52, { names: ["y"], atLeast: MINIMUM_HOLD_MS });
   equal(last(greedy), "LIMIT");
   acquire(fixture.open(polite, 0, new PartialAccess("ana", "acquire:*")), 1, {
     names: ["y"],
-    atLeast: LEAST_MS,
+    atLeast: MINIMUM_HOLD_MS,
   });
   equal(last(polite), "granted");
-  fixture.pass(LEAST_MS);
-  acquire(eve, 53, { names: ["z"], atLeast: LEAST_MS });
+  fixture.pass(MINIMUM_HOLD_MS);
+  acquire(eve, 53, { names: ["z"], atLeast: MINIMUM_HOLD_MS });
   equal(last(greedy), "granted");
 });
 
@@ -641,7 +647,7 @@ const LIMITS = {
 };
 
 /** A session layer on an NFS store, which responds asynchronously. */
-class Fixture extends DirectoryStage {
+class NfsFixture extends DirectoryHarness {
   #ids = 0;
   readonly sessions: Sessions = new Sessions({
     store: this.stores[0],
@@ -659,8 +665,8 @@ class Fixture extends DirectoryStage {
   }
 }
 
-async function holding(
-  fixture: Fixture,
+async function openHolder(
+  fixture: NfsFixture,
   listener: RecordingListener,
 ): Promise<{ id: string; secret: string }> {
   const session = fixture.sessions.open(listener, { name: "a" }, {
@@ -676,9 +682,9 @@ async function holding(
 for (const isEarly of [true, false]) {
   const when = isEarly ? "before" : "after";
   Deno.test(`[I-5] [P-45] on NFS, a releaseAll retried ${when} its response releases nothing more`, async () => {
-    await using fixture = new Fixture();
+    await using fixture = new NfsFixture();
     const listener = new RecordingListener();
-    const session = fixture.sessions.find((await holding(fixture, listener)).id)!;
+    const session = fixture.sessions.find((await openHolder(fixture, listener)).id)!;
     acquire(session, 2);
     await fixture.settle();
     session.execute({ id: 3, op: "releaseAll" });
@@ -693,7 +699,7 @@ for (const isEarly of [true, false]) {
 }
 
 Deno.test("[P-100] the minimum hold applies even if the holder gives up before the store grants the lock", async () => {
-  await using fixture = new Fixture();
+  await using fixture = new NfsFixture();
   const listeners = [new RecordingListener(), new RecordingListener()];
   const [session, other] = listeners.map((listener) =>
     fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!
@@ -713,7 +719,7 @@ Deno.test("[P-100] the minimum hold applies even if the holder gives up before t
 });
 
 Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast do not block other commands`, async () => {
-  await using fixture = new Fixture();
+  await using fixture = new NfsFixture();
   const listener = new RecordingListener();
   const session = fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
   acquire(session, 1, { atLeast: 5_000 });
@@ -730,19 +736,19 @@ Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast d
 
 for (const isQueryOnly of [false, true]) {
   Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
-    await using fixture = new Fixture();
-    const daemon = fixture.sessions;
-    if (isQueryOnly) daemon.drain(30_000);
-    const session = daemon.open(new RecordingListener(), undefined, {
+    await using fixture = new NfsFixture();
+    const sessions = fixture.sessions;
+    if (isQueryOnly) sessions.drain(30_000);
+    const session = sessions.open(new RecordingListener(), undefined, {
       access: OPEN_ACCESS,
       isQueryOnly,
     })!;
     session.execute({ id: 1, op: "who", name: "x" });
-    daemon.drain(30_000);
-    equal(daemon.isDrained(), false);
+    sessions.drain(30_000);
+    equal(sessions.isDrained(), false);
     await fixture.settle();
     session.execute({ id: 2, op: "who", name: "x" });
-    equal(daemon.isDrained(), true);
+    equal(sessions.isDrained(), true);
   });
 
   Deno.test(`[P-51] a drain waits 7 s for a ${isQueryOnly ? "query session" : "client"} that does not read`, () => {
@@ -765,36 +771,36 @@ const FINAL_RESPONSES = {
   "releases all": "released-all",
   "cancels its acquire": "cancelled",
 };
-for (const [how, answer] of Object.entries(FINAL_RESPONSES)) {
+for (const [how, response] of Object.entries(FINAL_RESPONSES)) {
   Deno.test(`[P-51] a drain responds to the last holder when it ${how}`, async () => {
-    for (const terms of [{}, { atLeast: 5_000 }]) {
-      await using fixture = new Fixture();
-      const [listener, daemon] = [new RecordingListener(), fixture.sessions];
-      const session = daemon.open(listener, undefined, { access: OPEN_ACCESS })!;
-      acquire(session, 1, terms);
+    for (const params of [{}, { atLeast: 5_000 }]) {
+      await using fixture = new NfsFixture();
+      const [listener, sessions] = [new RecordingListener(), fixture.sessions];
+      const session = sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
+      acquire(session, 1, params);
       session.execute({ id: 8, op: "watch", prefix: "y" });
       await fixture.settle();
       session.execute({ id: 9, op: "cancel", request: 8 });
-      daemon.drain(30_000);
+      sessions.drain(30_000);
       const before = listener.effects.length;
       ENDS[how]!(session, listener);
       session.execute({ id: 4, op: "who", name: "x" });
-      equal(daemon.isDrained(), false);
+      equal(sessions.isDrained(), false);
       await fixture.settle();
-      equal(daemon.isDrained(), true);
+      equal(sessions.isDrained(), true);
       deepEqual(
         new Set(listener.effects.slice(before).map(({ type }) => type)),
-        new Set([answer, "described"]),
+        new Set([response, "described"]),
       );
     }
   });
 }
 
 Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer released before exiting", async () => {
-  await using fixture = new Fixture();
-  const one = fixture.sessions;
+  await using fixture = new NfsFixture();
+  const sessions = fixture.sessions;
   const [writer, listener] = [
-    one.open(new RecordingListener(), undefined, { access: OPEN_ACCESS }),
+    sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS }),
     new RecordingListener(),
   ];
   for (const [index, name] of ["released", "not released"].entries()) {
@@ -806,16 +812,16 @@ Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer 
   await fixture.settle();
   writer?.end();
   await fixture.at(fixture.nowMs + 500);
-  const heir = one.open(listener, undefined, { access: OPEN_ACCESS });
-  heir?.execute({ id: 1, op: "acquire", names: ["released"], mode: "EX" });
-  heir?.execute({ id: 2, op: "acquire", names: ["not released"], mode: "EX" });
+  const successor = sessions.open(listener, undefined, { access: OPEN_ACCESS });
+  successor?.execute({ id: 1, op: "acquire", names: ["released"], mode: "EX" });
+  successor?.execute({ id: 2, op: "acquire", names: ["not released"], mode: "EX" });
   await fixture.settle();
   const values = listener.effects.map((effect) => effect.type === "granted" && effect.fenced[0].value);
   deepEqual(values, [{ text: "released", valid: true }, { text: "not released", valid: false }]);
 });
 
 Deno.test("[P-45] on NFS, a wait unblocked by releaseAll is granted after the response", async () => {
-  await using fixture = new Fixture();
+  await using fixture = new NfsFixture();
   const listener = new RecordingListener();
   const session = fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
   for (const id of [1, 2]) acquire(session, id);

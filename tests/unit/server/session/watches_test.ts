@@ -8,7 +8,7 @@ import fc from "fast-check";
 import { deepEqual, equal } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
-import type { LockEvent, SessionId } from "../../../../server/store/store.ts";
+import type { LockEvent, SessionId } from "../../../../server/lock/commands.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
 
 const OUTPUT_BYTES_MAX = 1_600;
@@ -19,8 +19,8 @@ const B = "b" as SessionId;
 class Fixture {
   readonly unsent = new Map<SessionId, number>();
   readonly accesses = new Map<SessionId, Pick<Access, "allows">>();
-  readonly said: string[] = [];
-  readonly listens: boolean[] = [];
+  readonly effects: string[] = [];
+  readonly listenCalls: boolean[] = [];
   readonly timers = new Timers();
   readonly watches: Watches;
 
@@ -28,16 +28,16 @@ class Fixture {
     this.watches = new Watches({
       timers: this.timers,
       limits: { watchesPerSessionMax, outputBytesMax: OUTPUT_BYTES_MAX },
-      emit: (effect) => effect.type !== "yield" && this.said.push(summarize(effect)),
+      emit: (effect) => effect.type !== "yield" && this.effects.push(summarize(effect)),
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
       accessOf: (session) => this.accesses.get(session) ?? OPEN_ACCESS,
       resendYieldNotices: () => {},
       store: { holdingOf: () => undefined, locksOf: () => 0 },
-      listen: (isWanted) => this.listens.push(isWanted),
+      listen: (isEnabled) => this.listenCalls.push(isEnabled),
     });
   }
 
-  happen(name: string, now = 0, reason?: string): void {
+  publish(name: string, now = 0, reason?: string): void {
     this.watches.publish(lockEvent(name, reason), now);
     this.watches.checkInvariants();
     this.timers.run(now);
@@ -45,7 +45,7 @@ class Fixture {
   }
 
   take(): string[] {
-    return this.said.splice(0);
+    return this.effects.splice(0);
   }
 }
 
@@ -77,20 +77,20 @@ Deno.test("[P-55] a watch receives only matching events, in order and numbered",
   fixture.watches.begin(A, 2, "");
   fixture.watches.begin(B, 1, "in/1");
   fixture.take();
-  for (const name of ["in/1", "in", "in/2"]) fixture.happen(name);
-  fixture.happen("in/11", 0, "why");
-  deepEqual(fixture.said.filter((word) => word.startsWith("a1")), [
+  for (const name of ["in/1", "in", "in/2"]) fixture.publish(name);
+  fixture.publish("in/11", 0, "why");
+  deepEqual(fixture.effects.filter((line) => line.startsWith("a1")), [
     "a1 #1 in/1",
     "a1 #2 in/2",
     "a1 #3 in/11 why",
   ]);
-  deepEqual(fixture.said.filter((word) => word.startsWith("a2")), [
+  deepEqual(fixture.effects.filter((line) => line.startsWith("a2")), [
     "a2 #1 in/1",
     "a2 #2 in",
     "a2 #3 in/2",
     "a2 #4 in/11 why",
   ]);
-  deepEqual(fixture.said.filter((word) => word.startsWith("b1")), ["b1 #1 in/1", "b1 #2 in/11 why"]);
+  deepEqual(fixture.effects.filter((line) => line.startsWith("b1")), ["b1 #1 in/1", "b1 #2 in/11 why"]);
 });
 
 Deno.test("store events are enabled only while there is a watch", () => {
@@ -98,15 +98,15 @@ Deno.test("store events are enabled only while there is a watch", () => {
   const { watches } = fixture;
   watches.begin(A, 1, "x");
   watches.begin(B, 1, "x");
-  deepEqual(fixture.listens, [true]);
+  deepEqual(fixture.listenCalls, [true]);
   watches.endSession(A);
   watches.endSession("nobody" as SessionId);
-  deepEqual(fixture.listens, [true]);
+  deepEqual(fixture.listenCalls, [true]);
   watches.end(B, 1);
-  deepEqual(fixture.listens, [true, false]);
+  deepEqual(fixture.listenCalls, [true, false]);
   fixture.take();
-  fixture.happen("x");
-  deepEqual(fixture.said, []);
+  fixture.publish("x");
+  deepEqual(fixture.effects, []);
 });
 
 Deno.test("[P-62] a slow session's events are dropped, followed by a resync", () => {
@@ -115,23 +115,28 @@ Deno.test("[P-62] a slow session's events are dropped, followed by a resync", ()
   for (const session of [A, B]) watches.begin(session, 1, "");
   fixture.take();
   unsent.set(A, OUTPUT_BYTES_MAX / 4);
-  fixture.happen("just so much");
+  fixture.publish("at the limit");
   unsent.set(A, OUTPUT_BYTES_MAX / 4 + 1);
   equal(timers.nextMs(), Infinity);
-  fixture.happen("too much", 1_000);
+  fixture.publish("over the limit", 1_000);
   unsent.set(A, 0);
   // No event is delivered between the gap and the resync.
-  fixture.happen("later", 1_001);
-  deepEqual(fixture.take(), ["a1 #1 just so much", "b1 #1 just so much", "b1 #2 too much", "b1 #3 later"]);
+  fixture.publish("later", 1_001);
+  deepEqual(fixture.take(), [
+    "a1 #1 at the limit",
+    "b1 #1 at the limit",
+    "b1 #2 over the limit",
+    "b1 #3 later",
+  ]);
   equal(timers.nextMs(), 1_000 + CATCH_UP_INTERVAL_MS);
   unsent.set(A, OUTPUT_BYTES_MAX / 16 + 1);
   timers.run(timers.nextMs() - 1);
   timers.run(timers.nextMs());
-  deepEqual(fixture.take(), [], "some of it is still unsent");
+  deepEqual(fixture.take(), [], "no resync is sent until the output buffer has drained");
   equal(timers.nextMs(), 1_000 + 2 * CATCH_UP_INTERVAL_MS);
   unsent.set(A, OUTPUT_BYTES_MAX / 16);
   timers.run(timers.nextMs());
-  fixture.happen("again", 1_200);
+  fixture.publish("again", 1_200);
   deepEqual(fixture.take(), ["a1 #2 resync", "b1 #4 again", "a1 #3 again"]);
   equal(timers.nextMs(), Infinity);
 });
@@ -142,7 +147,7 @@ Deno.test("[P-62] a detached session is not polled until it resumes", () => {
   watches.begin(A, 1, "");
   fixture.take();
   unsent.set(A, Infinity);
-  fixture.happen("missed", 10);
+  fixture.publish("missed", 10);
   equal(timers.nextMs(), Infinity);
   unsent.set(A, 0);
   watches.onResume(A, 20);
@@ -157,10 +162,10 @@ Deno.test("[P-62] every watch gets a resync when the store misses events", () =>
   watches.begin(A, 1, "one");
   watches.begin(B, 1, "");
   fixture.take();
-  watches.missed(10);
+  watches.resyncAll(10);
   watches.checkInvariants();
   timers.run(timers.nextMs());
-  fixture.happen("one", 100);
+  fixture.publish("one", 100);
   deepEqual(fixture.take(), ["a1 #1 resync", "b1 #1 resync", "b1 #2 one", "a1 #2 one"]);
 });
 
@@ -169,13 +174,13 @@ Deno.test("a watch that ends while behind gets no resync", () => {
   const { timers, watches, unsent } = fixture;
   watches.begin(A, 1, "");
   unsent.set(A, OUTPUT_BYTES_MAX);
-  fixture.happen("missed", 0);
+  fixture.publish("missed", 0);
   watches.end(A, 1);
   watches.checkInvariants();
   unsent.set(A, 0);
   fixture.take();
   timers.run(1_000);
-  deepEqual(fixture.said, []);
+  deepEqual(fixture.effects, []);
 });
 
 Deno.test("[P-87] events are delivered before any later message to the session", () => {
@@ -196,23 +201,23 @@ Deno.test("[P-87] events are delivered before any later message to the session",
 
 Deno.test("[P-55] prefix matching stays correct as watches are added and removed", () => {
   const text = fc.string({ unit: fc.constantFrom("a", "b", "/"), maxLength: 5 });
-  const step = fc.record({ what: fc.constantFrom("begin", "end", "happen"), id: fc.nat(15), text });
+  const step = fc.record({ what: fc.constantFrom("begin", "end", "publish"), id: fc.nat(15), text });
   fc.assert(fc.property(fc.array(step, { size: "large", maxLength: 100 }), (steps) => {
     const fixture = new Fixture();
     const prefixes = new Map<string, string>();
     for (const { what, id, text } of steps) {
       const session = `s${id}:` as SessionId;
-      if (what !== "happen" && prefixes.delete(session)) fixture.watches.endSession(session);
+      if (what !== "publish" && prefixes.delete(session)) fixture.watches.endSession(session);
       if (what === "begin") {
         fixture.watches.begin(session, 1, text);
         prefixes.set(session, text);
       }
       fixture.take();
-      fixture.happen(text);
-      const wanted = [...prefixes].filter(([, prefix]) => text.startsWith(prefix)).map(([session]) =>
+      fixture.publish(text);
+      const expected = [...prefixes].filter(([, prefix]) => text.startsWith(prefix)).map(([session]) =>
         session
       );
-      deepEqual(fixture.take().map((word) => `${word.split(":")[0]}:`).sort(), wanted.sort());
+      deepEqual(fixture.take().map((line) => `${line.split(":")[0]}:`).sort(), expected.sort());
     }
   }));
 });
@@ -221,7 +226,7 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
   const sessions = [A, B, "c" as SessionId];
   const prefixes = ["", "a", "ab", "b", "abc"];
   const step = fc.record({
-    what: fc.constantFrom("begin", "end", "endSession", "happen", "slow", "fast", "tick"),
+    what: fc.constantFrom("begin", "end", "endSession", "publish", "slow", "fast", "tick"),
     session: fc.constantFrom(...sessions),
     id: fc.integer({ min: 1, max: 4 }),
     prefix: fc.constantFrom(...prefixes),
@@ -238,20 +243,20 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
       else if (what === "endSession") {
         watches.endSession(session);
         for (let each = 1; each <= 4; each++) ended.push(`${session}${each}`);
-      } else if (what === "happen") watches.publish(lockEvent(`${prefix}x`), now);
+      } else if (what === "publish") watches.publish(lockEvent(`${prefix}x`), now);
       else if (what === "slow") unsent.set(session, OUTPUT_BYTES_MAX);
       else if (what === "fast") unsent.set(session, 0);
       else timers.run(now = Math.min(timers.nextMs(), now + 1_000));
       watches.checkInvariants();
-      for (const word of fixture.take()) {
-        const [watch = "", seq = ""] = word.split(" ");
+      for (const line of fixture.take()) {
+        const [watch = "", seq = ""] = line.split(" ");
         if (!seq.startsWith("#")) continue;
         equal(Number(seq.slice(1)), (seqs.get(watch) ?? 0) + 1);
         seqs.set(watch, Number(seq.slice(1)));
       }
       for (const watch of ended) seqs.delete(watch);
     }
-    equal(fixture.listens.at(-1) ?? false, watches.size > 0);
+    equal(fixture.listenCalls.at(-1) ?? false, watches.size > 0);
   }));
 });
 
@@ -271,7 +276,7 @@ Deno.test("[P-62] a resumed session gets a resync", () => {
   fixture.acquire(other, 1);
   fixture.pass(0);
   session.detach(listener);
-  equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS, "nothing is to be done for it meanwhile");
+  equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS, "a detached watch schedules no timer");
   other.execute({ id: 2, op: "release", lock: 1 });
   fixture.pass(0);
   fixture.sessions.resume(again, { session: session.id, secret }, {
@@ -292,7 +297,11 @@ Deno.test("[P-62] a resumed session gets a resync", () => {
   fixture.pass(0);
   other.execute({ id: 4, op: "release", lock: 3 });
   fixture.pass(0);
-  deepEqual(third.effectTypes, ["resync", "event"], "what was written to the last connection may be lost");
+  deepEqual(
+    third.effectTypes,
+    ["resync", "event"],
+    "every resume causes a resync, since events may have been lost",
+  );
 });
 
 Deno.test("[P-56] a watch is removed however its session ends", () => {
@@ -334,13 +343,13 @@ Deno.test("[P-31] cancel ends both a watch and an acquire that share an id", () 
 
 Deno.test("[P-82] a slow watch gets no resync for a name that it may not read", () => {
   const fixture = new Fixture();
-  fixture.accesses.set(A, { allows: (_right, name) => name !== "secret" });
+  fixture.accesses.set(A, { allows: (_permission, name) => name !== "secret" });
   for (const session of [A, B]) {
     fixture.watches.begin(session, 1, "");
     fixture.unsent.set(session, OUTPUT_BYTES_MAX);
   }
   fixture.take();
-  fixture.happen("secret");
+  fixture.publish("secret");
   fixture.unsent.clear();
   fixture.timers.run(CATCH_UP_INTERVAL_MS);
   deepEqual(fixture.take(), ["b1 #1 resync"]);

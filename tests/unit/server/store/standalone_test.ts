@@ -1,24 +1,23 @@
 // The standalone store's persistence, with a simulated clock.
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
-import { MODES } from "../../../../client/protocol/modes.ts";
-import { compatible } from "../../../../server/lock/mode.ts";
+import { compatible, MODES } from "../../../../client/protocol/modes.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
-import { LIMIT_STEP } from "../../../../server/store/directory/ledger.ts";
-import { openFile, RecordFile } from "../../../../server/store/standalone/files.ts";
+import { LIMIT_STEP } from "../../../../server/store/format/ledger.ts";
+import { openFile } from "../../../../server/store/standalone/files.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/standalone/journal.ts";
 import { exportLockFiles } from "../../../../server/store/standalone/migration.ts";
 import { pathOf, shareDirectory } from "../../../../server/store/standalone/owner.ts";
 import { readFloor, TokenCounter } from "../../../../server/store/standalone/token_counter.ts";
-import type { SessionId } from "../../../../server/store/store.ts";
+import type { SessionId } from "../../../../server/lock/commands.ts";
 import { type FixtureDaemon, LIBC, StoreFixture } from "../../../support/store_fixture.ts";
 
 const GRACE_MS = 2_000;
-const GRACED = { session: "g", graceMs: GRACE_MS };
+const WITH_GRACE = { session: "g", graceMs: GRACE_MS };
 
-function restart(fixture: StoreFixture): Promise<FixtureDaemon> {
+function restart(fixture: StoreFixture, disk?: FaultyDisk): Promise<FixtureDaemon> {
   fixture.daemons.at(-1)?.kill();
-  return fixture.standalone();
+  return fixture.standalone(disk && { openRecordFile: (path) => disk.open(path) });
 }
 
 function restartShared(fixture: StoreFixture): FixtureDaemon {
@@ -41,17 +40,37 @@ function valueOf(daemon: FixtureDaemon, request: number, name = "x") {
   return daemon.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === request)?.value;
 }
 
-/** Replaces a method of all record files until the result is disposed. */
-function intercept(method: "append" | "sync" | "beginCompaction", replacement: () => void): Disposable {
-  const original = RecordFile.prototype[method];
-  RecordFile.prototype[method] = replacement;
-  return { [Symbol.dispose]: () => void Object.assign(RecordFile.prototype, { [method]: original }) };
+/** Opens real files, records their syncs, and fails their writes while it is full. */
+class FaultyDisk {
+  isFull = false;
+  syncs = 0;
+  /** Each file's content at its last sync, by inode, which a rename does not change. */
+  readonly #synced = new Map<number | null, Uint8Array>();
+
+  open(path: string): Deno.FsFile {
+    const file = openFile(path);
+    const write = file.writeSync.bind(file);
+    file.writeSync = (bytes) => {
+      if (this.isFull) throw new Error("ENOSPC");
+      return write(bytes);
+    };
+    file.syncDataSync = () => {
+      this.syncs++;
+      this.#synced.set(file.statSync().ino, Deno.readFileSync(path));
+    };
+    return file;
+  }
+
+  /** Reverts a file to its last sync, as a power failure would. */
+  loseUnsyncedWrites(path: string): void {
+    Deno.writeFileSync(path, this.#synced.get(Deno.statSync(path).ino) ?? new Uint8Array());
+  }
 }
 
 Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting modes, and can be resumed", async () => {
   using fixture = new StoreFixture();
   const first = await restart(fixture);
-  const tokens = MODES.map((mode, index) => first.grant(index + 1, mode, { ...GRACED, name: mode }));
+  const tokens = MODES.map((mode, index) => first.grant(index + 1, mode, { ...WITH_GRACE, name: mode }));
   await restart(fixture);
   const daemon = await restart(fixture);
   let id = 0;
@@ -70,7 +89,7 @@ Deno.test("[I-1] [I-2] a killed daemon's locks block exactly the conflicting mod
 
 Deno.test("[I-12] a lock is reserved for one grace period despite restarts and clock steps, and then stays lost", async () => {
   using fixture = new StoreFixture();
-  (await restart(fixture)).grant(1, "EX", GRACED);
+  (await restart(fixture)).grant(1, "EX", WITH_GRACE);
   await restart(fixture);
   fixture.pass(500);
   fixture.wallOffsetMs += 3_600_000;
@@ -84,7 +103,7 @@ Deno.test("[I-12] a lock is reserved for one grace period despite restarts and c
 Deno.test("[P-59] values survive a kill, and an unreleased value is valid only while its writer can resume", async () => {
   using fixture = new StoreFixture();
   const first = await restart(fixture);
-  first.grant(1, "EX", GRACED);
+  first.grant(1, "EX", WITH_GRACE);
   first.setValue(1, "open", "g");
   for (const [id, name] of [[1, "done"], [2, "dead"]] as const) {
     first.grant(id, "EX", { name });
@@ -105,19 +124,15 @@ Deno.test("[P-59] values survive a kill, and an unreleased value is valid only w
 
 Deno.test("[P-59] an acknowledged value survives a power failure", async () => {
   using fixture = new StoreFixture();
-  const first = await restart(fixture);
-  const path = pathOf(fixture.directory, "values");
-  let synced = Deno.readFileSync(path);
-  {
-    using _syncs = intercept("sync", () => synced = Deno.readFileSync(path));
-    for (const [index, text] of ["one", "two"].entries()) {
-      first.grant(index + 1, "EX");
-      first.setValue(index + 1, text);
-      first.release(index + 1);
-    }
+  const disk = new FaultyDisk();
+  const first = await restart(fixture, disk);
+  for (const [index, text] of ["one", "two"].entries()) {
+    first.grant(index + 1, "EX");
+    first.setValue(index + 1, text);
+    first.release(index + 1);
   }
   first.kill();
-  Deno.writeFileSync(path, synced);
+  disk.loseUnsyncedWrites(pathOf(fixture.directory, "values"));
   fixture.boot = "second";
   equal(valueOf(await restart(fixture), 1)?.text, "two");
 });
@@ -127,7 +142,7 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
   const first = await restart(fixture);
   const path = pathOf(fixture.directory, "sessions");
   const synced = Deno.readFileSync(path);
-  first.grant(1, "EX", GRACED);
+  first.grant(1, "EX", WITH_GRACE);
   first.kill();
   Deno.writeFileSync(path, synced);
   fixture.boot = "second";
@@ -135,7 +150,7 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
   fixture.nowMs = 86_400_000;
   const paused = await restart(fixture);
   equal(paused.refusal(1, "EX"), "STORE_UNAVAILABLE");
-  match(JSON.stringify(paused.answer(1)), /grants no locks for 2 s after starting/);
+  match(JSON.stringify(paused.responseTo(1)), /grants no locks for 2 s after starting/);
   throws(() => restartShared(fixture), /Run the server with --standalone for 2 s first/);
   equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
   equal(waitedMs(fixture, await restart(fixture)), 0);
@@ -143,27 +158,25 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
 
 Deno.test("[I-12] only locks that could outlast the recovery pause are synced", async () => {
   using fixture = new StoreFixture();
-  const daemon = await restart(fixture);
-  let syncs = 0;
-  using _counting = intercept("sync", () => syncs++);
+  const disk = new FaultyDisk();
+  const daemon = await restart(fixture, disk);
+  disk.syncs = 0;
   daemon.grant(1, "PR", { graceMs: UNSYNCED_GRACE_MS_MAX });
-  equal(syncs, 0);
+  equal(disk.syncs, 0);
   daemon.grant(1, "PR", { session: "long", graceMs: UNSYNCED_GRACE_MS_MAX + 1 });
-  equal(syncs, 1);
+  equal(disk.syncs, 1);
 });
 
 Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and resumable once there is space", async () => {
   for (const isRepaired of [false, true]) {
     using fixture = new StoreFixture();
-    const first = await restart(fixture);
-    first.grant(1, "EX", { ...GRACED, name: "released" });
-    {
-      using _full = intercept("append", () => {
-        throw new Error("ENOSPC");
-      });
-      first.grant(2, "EX", GRACED);
-      first.release(1, "g");
-    }
+    const disk = new FaultyDisk();
+    const first = await restart(fixture, disk);
+    first.grant(1, "EX", { ...WITH_GRACE, name: "released" });
+    disk.isFull = true;
+    first.grant(2, "EX", WITH_GRACE);
+    first.release(1, "g");
+    disk.isFull = false;
     if (isRepaired) fixture.pass(1_000);
     const daemon = await restart(fixture);
     if (!isRepaired) equal(waitedMs(fixture, daemon), GRACE_MS);
@@ -173,22 +186,17 @@ Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and 
 });
 
 Deno.test("[I-12] the pause after a full disk covers the held and restored locks, but not released ones", async () => {
-  const fail = () => {
-    throw new Error("ENOSPC");
-  };
   for (const isRestored of [false, true]) {
     using fixture = new StoreFixture();
-    let daemon = await restart(fixture);
-    daemon.grant(1, "EX", GRACED);
-    if (isRestored) daemon = await restart(fixture);
+    const disk = new FaultyDisk();
+    let daemon = await restart(fixture, disk);
+    daemon.grant(1, "EX", WITH_GRACE);
+    if (isRestored) daemon = await restart(fixture, disk);
     daemon.grant(1, "EX", { name: "released", graceMs: 86_400_000 });
-    {
-      using _append = intercept("append", fail);
-      using _rewrite = intercept("beginCompaction", fail);
-      daemon.release(1);
-      fixture.pass(1_000);
-      daemon.kill();
-    }
+    disk.isFull = true;
+    daemon.release(1);
+    fixture.pass(1_000);
+    daemon.kill();
     equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
   }
 });
@@ -207,7 +215,7 @@ for (const name of ["order/1", "@".repeat(190)]) {
       ok(daemon.grant(902, "EX", { name }) > token);
       daemon.setValue(902, `${round}`);
       daemon.release(902);
-      token = daemon.grant(1, "EX", { ...GRACED, name });
+      token = daemon.grant(1, "EX", { ...WITH_GRACE, name });
     }
     deepEqual(fixture.lockFiles(), []);
   });
@@ -215,13 +223,13 @@ for (const name of ["order/1", "@".repeat(190)]) {
 
 Deno.test("compaction keeps values, held locks and restored locks", async () => {
   using fixture = new StoreFixture();
-  (await restart(fixture)).grant(1, "EX", GRACED);
+  (await restart(fixture)).grant(1, "EX", WITH_GRACE);
   const daemon = await restart(fixture);
   daemon.grant(1, "EX", { name: "held", graceMs: GRACE_MS });
   daemon.setValue(1, "kept");
   const text = "x".repeat(1_500_000);
   for (let id = 2; id < 16; id++) {
-    daemon.grant(id, "EX", { name: "big", terms: { reason: text } });
+    daemon.grant(id, "EX", { name: "big", params: { reason: text } });
     daemon.setValue(id, text);
     daemon.release(id);
     fixture.pass(2);
@@ -238,11 +246,11 @@ Deno.test("[I-1] a snapshot does not erase a lock that reuses the ids of an ende
   using fixture = new StoreFixture();
   const daemon = await restart(fixture);
   const retrying = { session: "terraform", graceMs: GRACE_MS };
-  for (let id = 1; id <= 1_000; id++) daemon.grant(id, "EX", { ...GRACED, name: `${id}` });
+  for (let id = 1; id <= 1_000; id++) daemon.grant(id, "EX", { ...WITH_GRACE, name: `${id}` });
   daemon.wait(1, "EX", { ...retrying, name: "1" });
   const next = `${pathOf(fixture.directory, "sessions")}.new`;
   for (let id = 1_001; !existsSync(next); id++) {
-    daemon.grant(id, "EX", { ...GRACED, terms: { reason: "x".repeat(1_000_000) } });
+    daemon.grant(id, "EX", { ...WITH_GRACE, params: { reason: "x".repeat(1_000_000) } });
     daemon.release(id, "g");
   }
   fixture.pass(1);

@@ -1,7 +1,6 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { EventName, NameState, Party } from "../../../../client/protocol/messages.ts";
-import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
-import { compatible } from "../../../../server/lock/mode.ts";
+import { compatible, type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import { modeAt, namesOfPaths } from "../../../../server/lock/paths.ts";
 import { type Blocker, Board, findBlockers, type Queue, STUCK_MS } from "../../../../server/web/board.js";
 import { slowTest } from "../../../support/short_run.ts";
@@ -89,8 +88,8 @@ Deno.test("Board.takeStale: truncated entries are refetched once", () => {
 });
 
 Deno.test("Board.markExpiredStale: an exited daemon's lock is kept, and refetched when it expires", () => {
-  const left = party(1, { detachedUntil: NOW });
-  const board = boardWith(state("a", [left]), state("b", [party(2)]));
+  const detached = party(1, { detachedUntil: NOW });
+  const board = boardWith(state("a", [detached]), state("b", [party(2)]));
   board.markExpiredStale(NOW);
   equal(board.takeStale(), undefined);
   board.put({ ...state("a", []), external: "EX", externalHolder: party(1, { keptUntil: NOW }) });
@@ -103,10 +102,10 @@ Deno.test("Board.markExpiredStale: an exited daemon's lock is kept, and refetche
 });
 
 Deno.test("Board.markReleasedStale: only detached holders missing from a page are refetched", () => {
-  const left = (name: string) => state(name, [party(1, { detachedUntil: NOW })]);
-  const board = boardWith(state("a", [party(2)]), ...["b", "c", "d", "e"].map(left));
+  const detached = (name: string) => state(name, [party(1, { detachedUntil: NOW })]);
+  const board = boardWith(state("a", [party(2)]), ...["b", "c", "d", "e"].map(detached));
   deepEqual(["", "bb", "e"].map((after) => board.beforeDetached(after)), ["a", "bb", undefined]);
-  board.markReleasedStale({ names: [left("d")], next: "d" }, "b");
+  board.markReleasedStale({ names: [detached("d")], next: "d" }, "b");
   deepEqual([board.takeStale(), board.takeStale()], ["c", undefined]);
 });
 
@@ -159,11 +158,11 @@ function boardOf(...lines: readonly string[]): Board {
 function formatBlockers(blockers: readonly Blocker[]): string[] {
   const queue = ({ name, waits }: Queue): string =>
     `${name}(${waits.map(({ party, holds }) => party.session + holds.map(queue).join("")).join(" ")})`;
-  return blockers.map(({ holder, cycle, count, queues }) =>
-    `${cycle.map(({ session }) => session).join("+") || (holder?.session ?? "external")} ${count}: ${
-      queues.map(queue).join(" ")
-    }`
-  );
+  return blockers.map(({ holder, cycle, count, queues }) => {
+    const members = cycle.map(({ session }) => session).join("+");
+    const root = members || (holder?.session ?? "external");
+    return `${root} ${count}: ${queues.map(queue).join(" ")}`;
+  });
 }
 
 Deno.test("findBlockers: reports the root of a chain with all its waiters", () => {
@@ -176,7 +175,11 @@ Deno.test("findBlockers: a multi-name request is blocked on the names that are h
   const both = party(2, { since: NOW - 50_000 });
   const board = boardWith(state("a", [party(1, { session: "x", since: 0 })], [both]), state("b", [], [both]));
   deepEqual(formatBlockers(findBlockers(board, NOW)), ["x 1: a(s)"]);
-  equal(findBlockers(boardWith(state("b", [], [both])), NOW).length, 1, "another process has it");
+  equal(
+    findBlockers(boardWith(state("b", [], [both])), NOW).length,
+    1,
+    "a waiter without a local holder is blocked externally",
+  );
 });
 
 Deno.test("findBlockers: a waiter on a free name is blocked by an earlier multi-name request", () => {
@@ -186,7 +189,7 @@ Deno.test("findBlockers: a waiter on a free name is blocked by an earlier multi-
   deepEqual(formatBlockers(findBlockers(chain, NOW + STUCK_MS)), ["x 3: a(sb(yc(z)))"]);
   const elsewhere = { ...state("a", [], [party(2)]), external: "EX" } as const;
   deepEqual(formatBlockers(findBlockers(boardWith(elsewhere, state("b", [], [party(2)])), NOW + STUCK_MS)), [
-    "outside 1: a(s)",
+    "external 1: a(s)",
   ]);
   const sameClient = boardWith(held, state("b", [], [party(2), party(3)]));
   deepEqual(formatBlockers(findBlockers(sameClient, NOW + STUCK_MS)), ["x 2: a(sb(s))"]);
@@ -215,7 +218,7 @@ Deno.test("findBlockers: a client with concurrent tasks is not blocked by one wa
 Deno.test("findBlockers: ignores short waits, and reports holders on other daemons", () => {
   deepEqual(findBlockers(boardOf("a: x < y 1"), NOW), []);
   deepEqual(formatBlockers(findBlockers(boardOf("a: x < y 1"), NOW + STUCK_MS)), ["x 1: a(y)"]);
-  deepEqual(formatBlockers(findBlockers(boardOf("a: < y 10"), NOW)), ["outside 1: a(y)"]);
+  deepEqual(formatBlockers(findBlockers(boardOf("a: < y 10"), NOW)), ["external 1: a(y)"]);
 });
 
 Deno.test("findBlockers: reports a cycle once", () => {
@@ -258,22 +261,23 @@ Deno.test("findBlockers: a conversion is blocked by the other holders from when 
 Deno.test("findBlockers: agrees with the daemon's conflict rules", () => {
   const locks = MODES.flatMap((mode) =>
     ["a", "a/b", "a/b/c", "a/bc"].flatMap((name) => [
-      { name, names: [name], wanted: { mode }, told: { mode } },
-      { name, names: namesOfPaths([name]), wanted: { mode, paths: [name] }, told: { mode, path: name } },
+      { name, names: [name], command: { mode }, reported: { mode } },
+      { name, names: namesOfPaths([name]), command: { mode, paths: [name] }, reported: { mode, path: name } },
     ])
   );
   for (const held of locks) {
-    for (const asked of locks) {
+    for (const requested of locks) {
       const board = new Board();
-      applyEvent(board, "granted", held.name, party(1, { session: "x", ...held.told }));
-      applyEvent(board, "waiting", asked.name, party(2, asked.told));
+      applyEvent(board, "granted", held.name, party(1, { session: "x", ...held.reported }));
+      applyEvent(board, "waiting", requested.name, party(2, requested.reported));
       const blocks = held.names.some((name) =>
-        asked.names.includes(name) && !compatible(modeAt(held.wanted, name), modeAt(asked.wanted, name))
+        requested.names.includes(name) &&
+        !compatible(modeAt(held.command, name), modeAt(requested.command, name))
       );
       deepEqual(
         findBlockers(board, NOW + STUCK_MS).map(({ holder, names }) => [holder?.session, ...names]),
-        [blocks ? ["x", held.name] : [undefined, asked.name]],
-        JSON.stringify([held, asked]),
+        [blocks ? ["x", held.name] : [undefined, requested.name]],
+        JSON.stringify([held, requested]),
       );
     }
   }
@@ -324,12 +328,9 @@ Deno.test("findBlockers: a semaphore or `any` request deadlocks only without eno
   const [x, z] = ["x", "z"].map((session) => party(7, { session, since: 0 })) as [Party, Party];
   for (const take of [1, 2]) {
     const y = party(8, { session: "y", since: 1, take });
-    for (
-      const states of [[{ ...state("a", [x, z], [y]), slots: 2 }], [
-        state("a", [x], [y]),
-        state("c", [z], [y]),
-      ]]
-    ) {
+    const semaphore = [{ ...state("a", [x, z], [y]), slots: 2 }];
+    const anyOfTwo = [state("a", [x], [y]), state("c", [z], [y])];
+    for (const states of [semaphore, anyOfTwo]) {
       const board = boardOf("b: y < x 10");
       for (const each of states) board.put(each);
       deepEqual(formatBlockers(findBlockers(board, NOW)).map((line) => line.split(":")[0]), [
@@ -339,7 +340,7 @@ Deno.test("findBlockers: a semaphore or `any` request deadlocks only without eno
   }
 });
 
-slowTest("findBlockers: of a long chain or cycle all are counted, and the first are listed", () => {
+slowTest("findBlockers: counts every waiter of a long chain or cycle, but lists only the first few", () => {
   const links = Array.from(
     { length: 10_000 },
     (_, at) => `n${at}: o${at} < o${at + 1} ${at < 9_999 ? 10 : 50}`,

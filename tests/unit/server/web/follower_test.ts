@@ -48,17 +48,17 @@ class ScriptedApi extends Api {
     });
   }
 
-  tell(
-    told: Omit<Extract<StreamEvent, { type: "event" }>, "seq" | "type"> | { readonly type: "resync" },
+  emit(
+    message: Omit<Extract<StreamEvent, { type: "event" }>, "seq" | "type"> | { readonly type: "resync" },
   ): void {
     const seq = ++this.#seq;
     this.#stream?.enqueue(
-      eventText("w", "type" in told ? { type: "resync", seq } : { type: "event", ...told, seq }),
+      eventText("w", "type" in message ? { type: "resync", seq } : { type: "event", ...message, seq }),
     );
   }
 }
 
-const NOBODY: Page = { names: [], next: null };
+const EMPTY_PAGE: Page = { names: [], next: null };
 
 function party(request: number): Party {
   return { session: "s", request, mode: "EX", since: 0 };
@@ -68,61 +68,61 @@ function held(name: string, request: number): NameState {
   return { name, held: [party(request)], waiting: [], heldCount: 1, waitingCount: 0 };
 }
 
-function follow(): { api: ScriptedApi; board: Board; follower: Follower; heard: string[] } & Disposable {
+function follow(): { api: ScriptedApi; board: Board; follower: Follower; received: string[] } & Disposable {
   const api = new ScriptedApi("http://localhost/");
   const board = new Board();
-  const heard: string[] = [];
+  const received: string[] = [];
   const follower = new Follower({
     api,
     board,
     onChange: () => {},
-    onEvent: ({ event, name }) => heard.push(`${event} ${name}`),
+    onEvent: ({ event, name }) => received.push(`${event} ${name}`),
   });
   follower.start();
-  return { api, board, follower, heard, [Symbol.dispose]: () => follower.stop() };
+  return { api, board, follower, received, [Symbol.dispose]: () => follower.stop() };
 }
 
 async function nextList(api: ScriptedApi): Promise<PromiseWithResolvers<Page>> {
-  return await eventually("a list is asked for", () => api.lists.shift());
+  return await eventually("the follower requests a list", () => api.lists.shift());
 }
 
 Deno.test("Follower: an older list response does not undo an event", async () => {
-  using stage = follow();
-  const { api, board, follower, heard } = stage;
+  using fixture = follow();
+  const { api, board, follower, received } = fixture;
   const list = await nextList(api);
-  api.tell({ event: { what: "released", name: "a", party: party(1) } });
-  api.tell({ event: { what: "granted", name: "b", party: party(2) } });
-  await eventually("both are heard", () => heard.length === 2);
+  api.emit({ event: { what: "released", name: "a", party: party(1) } });
+  api.emit({ event: { what: "granted", name: "b", party: party(2) } });
+  await eventually("the follower receives both events", () => received.length === 2);
   // The list was generated before both events.
   list.resolve({ names: [held("a", 1), held("c", 3)], next: null });
-  await eventually("it is live", () => follower.phase === "live");
+  await eventually("the follower is live", () => follower.phase === "live");
   deepEqual(board.names, ["b", "c"]);
 });
 
 Deno.test("Follower: loads every page, and drops missing names after a resync", async () => {
-  using stage = follow();
-  const { api, board, follower } = stage;
+  using fixture = follow();
+  const { api, board, follower } = fixture;
   (await nextList(api)).resolve({ names: [held("a", 1), held("b", 2)], next: "b" });
   (await nextList(api)).resolve({ names: [held("c", 3)], next: null });
-  await eventually("it is live", () => follower.phase === "live");
+  await eventually("the follower is live", () => follower.phase === "live");
   deepEqual(board.names, ["a", "b", "c"]);
-  api.tell({ type: "resync" });
+  api.emit({ type: "resync" });
   (await nextList(api)).resolve({ names: [held("c", 3), held("d", 4)], next: null });
-  await eventually("the lists are new", () => board.size === 2);
+  await eventually("the board is reloaded", () => board.size === 2);
   deepEqual(board.names, ["c", "d"]);
 });
 
 Deno.test("Follower: reloads the list after a clock step", async () => {
-  using stage = follow();
-  const { api, follower } = stage;
+  using fixture = follow();
+  const { api, follower } = fixture;
   api.clock.record({ dateMs: 0, sentMs: 0, receivedMs: 1 });
-  (await nextList(api)).resolve(NOBODY);
-  await eventually("it is live", () => follower.phase === "live");
+  (await nextList(api)).resolve(EMPTY_PAGE);
+  await eventually("the follower is live", () => follower.phase === "live");
   for (const [dateMs, loads] of [[0, 0], [7_200_000, 1]] as const) {
-    const looking = follower.poll();
+    const polling = follower.poll();
     api.clock.record({ dateMs, sentMs: 2, receivedMs: 3 });
-    (await nextList(api)).resolve(NOBODY);
-    await looking;
+    (await nextList(api)).resolve(EMPTY_PAGE);
+    await polling;
     equal(api.lists.length, loads);
   }
 });
@@ -136,28 +136,28 @@ Deno.test("Follower: sends no requests after a denial until it is restarted", as
   const options = { api, board: new Board(), onChange: () => {}, onEvent: () => {} };
   const follower = new Follower(options);
   follower.start();
-  await eventually("it is refused", () => follower.phase === "refused");
+  await eventually("the follower is refused", () => follower.phase === "refused");
   equal(follower.why, "Authentication required: provide an access key.");
   await follower.poll();
   deepEqual([api.lastIds, api.lists], [[undefined], []]);
   api.refusal = undefined;
   follower.restart();
-  (await nextList(api)).resolve(NOBODY);
-  await eventually("it is live", () => follower.phase === "live");
+  (await nextList(api)).resolve(EMPTY_PAGE);
+  await eventually("the follower is live", () => follower.phase === "live");
   follower.stop();
   equal(follower.phase, "paused");
 });
 
 Deno.test("Follower: keeps its data when stopped and resumes from the last event", async () => {
-  using stage = follow();
-  const { api, board, follower } = stage;
+  using fixture = follow();
+  const { api, board, follower } = fixture;
   (await nextList(api)).resolve({ names: [held("a", 1)], next: null });
-  await eventually("it is live", () => follower.phase === "live");
-  api.tell({ event: { what: "granted", name: "b", party: party(2) } });
-  await eventually("it is heard", () => board.size === 2);
+  await eventually("the follower is live", () => follower.phase === "live");
+  api.emit({ event: { what: "granted", name: "b", party: party(2) } });
+  await eventually("the board shows the new lock", () => board.size === 2);
   follower.stop();
   follower.start();
-  await eventually("it is live again", () => follower.phase === "live");
+  await eventually("the follower is live again", () => follower.phase === "live");
   deepEqual(api.lastIds, [undefined, "w.1"]);
   deepEqual(board.names, ["a", "b"]);
   deepEqual(api.lists, []);
@@ -173,25 +173,29 @@ Deno.test("SseParser: parses the daemon's output in any chunking", () => {
   deepEqual(whole.map(({ type }) => type), ["granted", "resync", "draining"]);
   deepEqual(JSON.parse(whole[0]!.data), { event: "granted", name: "a", party: PARTY });
   for (let cut = 0; cut <= STREAM.length; cut++) {
-    const text = new SseParser();
-    deepEqual([...text.read(STREAM.slice(0, cut)), ...text.read(STREAM.slice(cut))], whole, `cut at ${cut}`);
-    equal(text.lastId, "w.2");
+    const parser = new SseParser();
+    deepEqual(
+      [...parser.read(STREAM.slice(0, cut)), ...parser.read(STREAM.slice(cut))],
+      whole,
+      `cut at ${cut}`,
+    );
+    equal(parser.lastId, "w.2");
   }
 });
 
 Deno.test("SseParser: handles comments, CRLF, empty fields and multi-line data", () => {
-  const text = new SseParser();
-  deepEqual(text.read(":x\r\ndata: a\r\ndata:b\r\n\r\ndata\n\nevent: e\n\n"), [{
+  const parser = new SseParser();
+  deepEqual(parser.read(":x\r\ndata: a\r\ndata:b\r\n\r\ndata\n\nevent: e\n\n"), [{
     type: "message",
     data: "a\nb",
   }]);
-  equal(text.lastId, undefined);
+  equal(parser.lastId, undefined);
 });
 
 /** The timing of a response, given the daemon's clock offset and the latency in each direction. */
-function answer(aheadMs: number, sentMs: number, [wayMs, backMs]: readonly [number, number]) {
-  const dateMs = Math.floor((sentMs + wayMs + aheadMs) / 1_000) * 1_000;
-  return { dateMs, sentMs, receivedMs: sentMs + wayMs + backMs };
+function responseTiming(aheadMs: number, sentMs: number, [requestMs, responseMs]: readonly [number, number]) {
+  const dateMs = Math.floor((sentMs + requestMs + aheadMs) / 1_000) * 1_000;
+  return { dateMs, sentMs, receivedMs: sentMs + requestMs + responseMs };
 }
 
 Deno.test("ServerClock: converges on the true offset with any latency", () => {
@@ -201,25 +205,25 @@ Deno.test("ServerClock: converges on the true offset with any latency", () => {
     (aheadMs, steps) => {
       const clock = new ServerClock();
       let now = 1_700_000_000_000;
-      for (const [passedMs, wayMs, backMs] of steps) {
+      for (const [passedMs, requestMs, responseMs] of steps) {
         now += passedMs;
-        clock.record(answer(aheadMs, now, [wayMs, backMs]));
+        clock.record(responseTiming(aheadMs, now, [requestMs, responseMs]));
         ok(Math.abs(clock.aheadMs - aheadMs) <= 1_080 / 2 + 1, `${clock.aheadMs} for ${aheadMs}`);
-        now += wayMs + backMs;
+        now += requestMs + responseMs;
       }
     },
   ));
   const clock = new ServerClock();
   for (let step = 0; step < 50; step++) {
-    clock.record(answer(123_456, 1_700_000_000_000 + step * 2_017, [5, 5]));
+    clock.record(responseTiming(123_456, 1_700_000_000_000 + step * 2_017, [5, 5]));
   }
   ok(Math.abs(clock.aheadMs - 123_456) < 50, `${clock.aheadMs}`);
 });
 
 Deno.test("ServerClock: follows a clock step immediately", () => {
   const clock = new ServerClock();
-  clock.record(answer(0, 1_700_000_000_000, [5, 5]));
-  clock.record(answer(90_000, 1_700_000_002_000, [5, 5]));
+  clock.record(responseTiming(0, 1_700_000_000_000, [5, 5]));
+  clock.record(responseTiming(90_000, 1_700_000_002_000, [5, 5]));
   ok(Math.abs(clock.aheadMs - 90_000) < 600);
 });
 

@@ -90,15 +90,15 @@ const REQUESTS: readonly (readonly [
 
 for (const [what, headers, open, guarded] of REQUESTS) {
   Deno.test(`[P-85] OriginGuard ${open ? "accepts" : "rejects"} ${what}${open === guarded ? "" : ", unless access keys are required"}`, () => {
-    for (const [admitsStrangers, answered] of [[true, open], [false, guarded]] as const) {
+    for (const [allowsAnonymous, isAccepted] of [[true, open], [false, guarded]] as const) {
       const guard = new OriginGuard({
         origins: [APP],
         host: "locks.internal",
         isLoopback: true,
-        allowsAnonymous: () => admitsStrangers,
+        allowsAnonymous: () => allowsAnonymous,
       });
       const refusal = guard.refusal(new Headers(headers));
-      equal(refusal === undefined, answered, refusal?.message);
+      equal(refusal === undefined, isAccepted, refusal?.message);
       if (refusal) equal(refusal.code, "DENIED");
     }
   });
@@ -133,20 +133,20 @@ Deno.test("[P-85] OriginGuard accepts any host on a non-loopback address, but st
     isLoopback: false,
     allowsAnonymous: () => true,
   });
-  const ask = (headers: Record<string, string>) => guard.refusal(new Headers(headers));
-  equal(ask({ host: "distrilock:13124" }), undefined);
-  equal(ask({ host: "distrilock:13124", origin: "https://evil.example" })?.code, "DENIED");
+  const refusalOf = (headers: Record<string, string>) => guard.refusal(new Headers(headers));
+  equal(refusalOf({ host: "distrilock:13124" }), undefined);
+  equal(refusalOf({ host: "distrilock:13124", origin: "https://evil.example" })?.code, "DENIED");
 });
 
 /** Runs `work` against a daemon that allows the origin {@link APP}. */
-async function withPages(work: (peer: RestPeer, own: string) => Promise<void>): Promise<void> {
+async function withAllowedOrigin(work: (peer: RestPeer, ownOrigin: string) => Promise<void>): Promise<void> {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, ["--allow-origin", APP, "--api-key", "k3y"]);
   await work(new RestPeer(daemon), `http://127.0.0.1:${daemon.httpPort}`);
 }
 
 Deno.test("[H-4] allowed origins get CORS headers on all responses, including errors", () =>
-  withPages(async (peer) => {
+  withAllowedOrigin(async (peer) => {
     const lines: readonly [line: string, status: number][] = [
       ["GET /v1/status", 200],
       ["POST /v1/locks", 400],
@@ -157,9 +157,9 @@ Deno.test("[H-4] allowed origins get CORS headers on all responses, including er
       ["GET /status?auth=x", 401],
     ];
     for (const [line, status] of lines) {
-      const answer = await peer.request(line, { headers: { origin: APP } });
-      equal(answer.status, status, line);
-      deepEqual([...answer.headers].filter(([name]) => /^(access-control|vary)/.test(name)), [
+      const response = await peer.request(line, { headers: { origin: APP } });
+      equal(response.status, status, line);
+      deepEqual([...response.headers].filter(([name]) => /^(access-control|vary)/.test(name)), [
         ["access-control-allow-origin", APP],
         ["access-control-expose-headers", "location, retry-after, allow"],
         ["vary", "Origin"],
@@ -168,44 +168,48 @@ Deno.test("[H-4] allowed origins get CORS headers on all responses, including er
   }));
 
 Deno.test("[H-4] a preflight from an allowed origin always succeeds", () =>
-  withPages(async (peer) => {
-    const answer = await peer.request("OPTIONS /v1/locks", {
+  withAllowedOrigin(async (peer) => {
+    const response = await peer.request("OPTIONS /v1/locks", {
       headers: { origin: APP, "access-control-request-method": "POST" },
     });
-    equal(answer.status, 204);
-    equal(answer.headers.get("access-control-allow-origin"), APP);
-    equal(answer.headers.get("access-control-allow-methods"), "GET, HEAD, POST, PUT, DELETE");
+    equal(response.status, 204);
+    equal(response.headers.get("access-control-allow-origin"), APP);
+    equal(response.headers.get("access-control-allow-methods"), "GET, HEAD, POST, PUT, DELETE");
     const names = ["distrilock-key", "idempotency-key", "authorization", "content-type", "last-event-id"];
     for (const name of names) {
-      equal(answer.headers.get("access-control-allow-headers")?.includes(name), true, name);
+      equal(response.headers.get("access-control-allow-headers")?.includes(name), true, name);
     }
     const plain = await peer.request("OPTIONS /v1/locks", { headers: { origin: APP } });
     deepEqual([plain.status, plain.headers.get("allow")], [204, "POST, OPTIONS"]);
   }));
 
 Deno.test("[H-4] lookalikes of an allowed origin are rejected", () =>
-  withPages(async (peer, own) => {
+  withAllowedOrigin(async (peer, ownOrigin) => {
     const origins = [
       `${APP}.evil`,
       "http://app.example",
       `${APP}:444`,
       "null",
       "https://APP.example",
-      `${own}.evil`,
+      `${ownOrigin}.evil`,
     ];
     for (const origin of origins) {
       for (const line of ["GET /v1/status", "OPTIONS /v1/locks"]) {
         const headers = { origin, "access-control-request-method": "POST" };
-        const answer = await peer.request(line, { headers });
-        deepEqual([answer.status, answer.headers.get("access-control-allow-origin")], [403, null], origin);
+        const response = await peer.request(line, { headers });
+        deepEqual(
+          [response.status, response.headers.get("access-control-allow-origin")],
+          [403, null],
+          origin,
+        );
       }
     }
   }));
 
 Deno.test("[H-4] non-browser and same-origin requests need no --allow-origin", () =>
-  withPages(async (peer, own) => {
-    for (const headers of [{}, { origin: own }]) {
-      const answer = await peer.request("GET /v1/status", { headers });
-      deepEqual([answer.status, answer.headers.get("access-control-allow-origin")], [200, null]);
+  withAllowedOrigin(async (peer, ownOrigin) => {
+    for (const headers of [{}, { origin: ownOrigin }]) {
+      const response = await peer.request("GET /v1/status", { headers });
+      deepEqual([response.status, response.headers.get("access-control-allow-origin")], [200, null]);
     }
   }));

@@ -14,20 +14,18 @@ import {
   TIME_SLICE_MS,
   YIELD_BACKOFF_MS,
 } from "../../../../../server/store/directory/local_arbiter.ts";
-import { NFS_RETRY_MS_MAX } from "../../../../../server/store/directory/nfs/worker_claims.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../../server/store/directory/nfs/worker_locks.ts";
 import {
   NOTE_TEXT_AT,
   readHolderNote,
   VALUE_AT,
   writeHolderNote,
 } from "../../../../../server/store/directory/notes.ts";
-import { LINE_BYTES, writeLine } from "../../../../../server/store/directory/record.ts";
-import type { SessionId } from "../../../../../server/store/store.ts";
+import { LINE_BYTES, writeLine } from "../../../../../server/store/format/record.ts";
+import type { SessionId } from "../../../../../server/lock/commands.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import type { CallKind } from "../../../../support/faulty_files.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
-// Runs the store suite with the local arbiter, and with the NFS arbiter on local files with an in-thread
-// worker.
 import { severalDaemonsSuite } from "../../../../support/several_daemons_suite.ts";
 import { slowTest } from "../../../../support/short_run.ts";
 import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";
@@ -37,8 +35,8 @@ function tryToConvert(fixture: StoreFixture, daemon: FixtureDaemon, mode: Mode):
   const request = 100 + daemon.effects.length;
   daemon.store.convert({ session: "s" as SessionId, request, lock: 1, mode, waitMs: 0 }, fixture.nowMs);
   daemon.work();
-  const answer = daemon.effects.find((one) => "request" in one && one.request === request);
-  return answer?.type === "refused" ? answer.code : answer?.type;
+  const response = daemon.effects.find((one) => "request" in one && one.request === request);
+  return response?.type === "refused" ? response.code : response?.type;
 }
 
 /** Returns the modes that a new daemon could acquire now. */
@@ -56,14 +54,14 @@ Deno.test("[P-13] a bulk release takes effect immediately on its daemon, and soo
   const names = Array.from({ length: 700 }, (_, index) => `n${index}`);
   names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
   one.end();
-  // A claim queued for release must not be mistaken for one in use.
+  // A kernel lock queued for release must not be mistaken for one in use.
   one.grant(1, "PR", { name: "n699", session: "next" });
   other.grant(1, "PR", { name: "n699" });
   fixture.pass(4);
   names.slice(0, 699).forEach((name, index) => other.grant(index + 2, "EX", { name }));
 });
 
-Deno.test("[P-22] a claim has no gap while the stronger of two locks is released and reacquired", () => {
+Deno.test("[P-22] a kernel lock has no gap while the stronger of two locks is released and reacquired", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   let id = 0;
@@ -72,13 +70,13 @@ Deno.test("[P-22] a claim has no gap while the stronger of two locks is released
     one.grant(++id, mode, { session: "a" });
     deepEqual(
       grantableModes(other, id * 100),
-      MODES.filter((wanted) => areCompatible(mode, wanted)),
+      MODES.filter((requested) => areCompatible(mode, requested)),
       `CR with ${mode}`,
     );
     one.release(id, "a");
     deepEqual(
       grantableModes(other, id * 100 + 6),
-      MODES.filter((wanted) => wanted !== "EX"),
+      MODES.filter((requested) => requested !== "EX"),
       `CR after ${mode}`,
     );
   }
@@ -103,11 +101,11 @@ Deno.test("[P-40] who reports the strongest mode held on other daemons", () => {
     fixture.daemon(),
   ];
   equal(observer.external(), null);
-  deepEqual(fixture.lockFiles(), [], "asking makes no file");
+  deepEqual(fixture.lockFiles(), [], "a query creates no file");
   MODES.forEach((mode, index) => {
     one.grant(index + 1, mode);
     equal(observer.external(), mode === "NL" ? null : mode);
-    equal(one.external(), null, "a daemon's own locks are not outside of it");
+    equal(one.external(), null, "a daemon's own locks are not external");
     one.release(index + 1);
     equal(observer.external(), null);
   });
@@ -123,7 +121,7 @@ Deno.test("[P-40] who reports the strongest mode held on other daemons", () => {
       MODES[Math.max(MODES.indexOf(first), MODES.indexOf(second))],
       `${first}, ${second}`,
     );
-    equal(one.external(), second, "without its own");
+    equal(one.external(), second, "a daemon does not count its own mode");
     for (const daemon of [one, other, third]) daemon.release(id);
   }
 });
@@ -154,11 +152,11 @@ for (const over of ["local", "nfs"] as const) {
     fixture.pass(1_000);
     daemon.wait(3, "EX", { name: "awaited" });
     const before = daemon.calls.calls;
-    const answer = daemon.acquire(4, "EX", { name: "new" });
-    ok(answer?.type === "refused");
-    equal(answer.code, "STORE_UNAVAILABLE");
-    ok(answer.message.endsWith("ledger locked. It may be paused or disconnected."), answer.message);
-    ok(daemon.calls.calls - before < 20, "the ledger is not waited for");
+    const response = daemon.acquire(4, "EX", { name: "new" });
+    ok(response?.type === "refused");
+    equal(response.code, "STORE_UNAVAILABLE");
+    ok(response.message.endsWith("ledger locked. It may be paused or disconnected."), response.message);
+    ok(daemon.calls.calls - before < 20, "the daemon does not spin on the ledger");
     fixture.libc.close(fd);
     fixture.until(() => daemon.holds(3), 1_000);
   });
@@ -173,7 +171,7 @@ class LoadGenerator {
   readonly #daemon: FixtureDaemon;
   readonly #mode: Mode;
   readonly #holdMs: number;
-  readonly #people: { readonly session: string; id: number; sinceMs: number }[] = [];
+  readonly #clients: { readonly session: string; id: number; sinceMs: number }[] = [];
   /** The number of grants so far. */
   served = 0;
 
@@ -185,36 +183,36 @@ class LoadGenerator {
     [this.#fixture, this.#daemon, this.#mode, this.#holdMs] = [fixture, daemon, mode, holdMs];
     for (let index = 0; index < size; index++) {
       // Stagger the sessions, so that a shared lock always has a holder.
-      this.#people.push({ session: `${mode}${index}`, id: 0, sinceMs: index - holdMs });
+      this.#clients.push({ session: `${mode}${index}`, id: 0, sinceMs: index - holdMs });
     }
   }
 
   step(): void {
-    for (const person of this.#people) {
-      const { session } = person;
-      const held = this.#daemon.holds(person.id, session);
-      if (held && person.sinceMs < 0) {
+    for (const client of this.#clients) {
+      const { session } = client;
+      const held = this.#daemon.holds(client.id, session);
+      if (held && client.sinceMs < 0) {
         this.served++;
-        person.sinceMs = this.#fixture.nowMs;
+        client.sinceMs = this.#fixture.nowMs;
       }
-      if (held && this.#fixture.nowMs - person.sinceMs >= this.#holdMs) {
-        this.#daemon.release(person.id, session);
+      if (held && this.#fixture.nowMs - client.sinceMs >= this.#holdMs) {
+        this.#daemon.release(client.id, session);
       }
-      if (held && this.#daemon.holds(person.id, session) || this.#waits(person.id, session)) continue;
-      this.#daemon.acquire(++person.id, this.#mode, { session, waitMs: Infinity });
-      person.sinceMs = this.#daemon.holds(person.id, session) ? this.#fixture.nowMs : -1;
-      if (person.sinceMs >= 0) this.served++;
+      if (held && this.#daemon.holds(client.id, session) || this.#waits(client.id, session)) continue;
+      this.#daemon.acquire(++client.id, this.#mode, { session, waitMs: Infinity });
+      client.sinceMs = this.#daemon.holds(client.id, session) ? this.#fixture.nowMs : -1;
+      if (client.sinceMs >= 0) this.served++;
     }
   }
 
   #waits(id: number, session: string): boolean {
-    return id > 0 && this.#daemon.answer(id, session) === undefined;
+    return id > 0 && this.#daemon.responseTo(id, session) === undefined;
   }
 }
 
-function run(fixture: StoreFixture, crowds: LoadGenerator[], ms: number): void {
+function run(fixture: StoreFixture, loads: LoadGenerator[], ms: number): void {
   for (let step = 0; step < ms; step++) {
-    for (const crowd of crowds) crowd.step();
+    for (const load of loads) load.step();
     fixture.pass(1);
   }
 }
@@ -222,12 +220,12 @@ function run(fixture: StoreFixture, crowds: LoadGenerator[], ms: number): void {
 slowTest("two daemons with endless waiters both keep getting the lock", () => {
   for (const modes of [["EX", "EX"], ["EX", "PR"], ["CW", "PR"], ["PW", "PW"]] as const) {
     using fixture = new StoreFixture();
-    const crowds = modes.map((mode) => new LoadGenerator(fixture, fixture.daemon(), { mode }));
+    const loads = modes.map((mode) => new LoadGenerator(fixture, fixture.daemon(), { mode }));
     for (let round = 0; round < 10; round++) {
-      const before = crowds.map((crowd) => crowd.served);
-      run(fixture, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
-      crowds.forEach((crowd, index) => {
-        ok(crowd.served > (before[index] ?? 0), `${modes[index]} of ${modes} is served in round ${round}`);
+      const before = loads.map((load) => load.served);
+      run(fixture, loads, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
+      loads.forEach((load, index) => {
+        ok(load.served > (before[index] ?? 0), `${modes[index]} of ${modes} is served in round ${round}`);
       });
     }
   }
@@ -235,15 +233,13 @@ slowTest("two daemons with endless waiters both keep getting the lock", () => {
 
 slowTest("three daemons with endless waiters all keep getting the lock", () => {
   using fixture = new StoreFixture();
-  const crowds = (["EX", "PW", "EX"] as const).map((mode) =>
+  const loads = (["EX", "PW", "EX"] as const).map((mode) =>
     new LoadGenerator(fixture, fixture.daemon(), { mode })
   );
   for (let round = 0; round < 5; round++) {
-    const before = crowds.map((crowd) => crowd.served);
-    run(fixture, crowds, 15 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
-    crowds.forEach((crowd, index) =>
-      ok(crowd.served > (before[index] ?? 0), `daemon ${index}, round ${round}`)
-    );
+    const before = loads.map((load) => load.served);
+    run(fixture, loads, 15 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
+    loads.forEach((load, index) => ok(load.served > (before[index] ?? 0), `daemon ${index}, round ${round}`));
   }
 });
 
@@ -271,30 +267,30 @@ Deno.test("overlapping readers on two daemons do not starve a writer on a third"
   for (let id = 1; id <= 5; id++) {
     writer.wait(id, "EX");
     for (let ms = 0; !writer.holds(id); ms++) {
-      ok(ms < 2_000, "the writer gets its turn");
+      ok(ms < 2_000, "the writer is granted within 2 s");
       run(fixture, readers, 1);
     }
     writer.release(id);
-    const before = readers.map((crowd) => crowd.served);
+    const before = readers.map((load) => load.served);
     run(fixture, readers, 300);
-    readers.forEach((crowd, index) => ok(crowd.served > (before[index] ?? 0), "and the readers go on"));
+    readers.forEach((load, index) =>
+      ok(load.served > (before[index] ?? 0), "the readers are served after the writer")
+    );
   }
 });
 
-Deno.test("a daemon with a long-lived compatible lock still yields the rest of its claim", () => {
+Deno.test("a daemon with a long-lived compatible lock still yields the rest of its kernel lock", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "CR", { session: "lasting" });
-  const crowds = [
+  const loads = [
     new LoadGenerator(fixture, one, { mode: "PW" }),
     new LoadGenerator(fixture, other, { mode: "PW" }),
   ];
   for (let round = 0; round < 10; round++) {
-    const before = crowds.map((crowd) => crowd.served);
-    run(fixture, crowds, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
-    crowds.forEach((crowd, index) =>
-      ok(crowd.served > (before[index] ?? 0), `daemon ${index}, round ${round}`)
-    );
+    const before = loads.map((load) => load.served);
+    run(fixture, loads, 4 * (TIME_SLICE_MS + YIELD_BACKOFF_MS));
+    loads.forEach((load, index) => ok(load.served > (before[index] ?? 0), `daemon ${index}, round ${round}`));
   }
   ok(one.holds(1, "lasting"));
 });
@@ -306,9 +302,9 @@ Deno.test("[P-23] a daemon past its time slice still grants locks that block no 
   fixture.pass(2 * TIME_SLICE_MS);
   other.wait(1, "PR");
   one.wait(2, "PW");
-  one.grant(3, "CR", { session: "warm" }); // finds the note, which CR does not conflict with
+  one.grant(3, "CR", { session: "warm" }); // Reads the wait note, which does not conflict with CR.
   one.release(3, "warm");
-  one.release(1); // its turn is over: request 2 has to wait
+  one.release(1); // The time slice has ended, so request 2 must wait.
   ok(!one.holds(2));
   one.grant(4, "NL");
   one.grant(5, "CR", { session: "reader" });
@@ -324,7 +320,7 @@ Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while
   fixture.pass(2 * TIME_SLICE_MS);
   other.wait(1, "PR");
   fixture.pass(1);
-  equal(one.refusal(1, "CW", { session: "b" }), "BUSY", "another CW would keep the PR out for longer");
+  equal(one.refusal(1, "CW", { session: "b" }), "BUSY", "another CW would delay the remote PR");
   one.grant(2, "CR", { session: "b" });
   one.grant(3, "NL", { session: "b" });
 });
@@ -417,7 +413,7 @@ for (const mode of ["NL", "CR"] as const) {
     const session = "s" as SessionId;
     other.store.acquire({ session, request: 2, names: ["x"], mode: "PR", waitMs: 0 }, fixture.nowMs);
     other.grant(3, mode);
-    equal(other.answer(2)?.type, "refused");
+    equal(other.responseTo(2)?.type, "refused");
     equal(one.external(), mode === "NL" ? null : mode);
   });
 }
@@ -431,7 +427,7 @@ Deno.test("[P-53] a daemon writes wait notes again once the waiter it yielded to
   equal(one.refusal(2, "CR"), "BUSY");
   third.end();
   fixture.pass(1_000);
-  other.grant(1, "PW", { terms: { yieldNotice: true } });
+  other.grant(1, "PW", { params: { yieldNotice: true } });
   one.wait(3, "PR");
   fixture.until(() => other.effects.some(({ type }) => type === "yield"), 1_000);
 });
@@ -443,7 +439,7 @@ Deno.test("a dead daemon's wait note expires quickly", () => {
   dead.wait(1, "EX");
   dead.kill();
   one.release(1);
-  one.wait(2, "EX"); // finds the note of somebody who seems to wait
+  one.wait(2, "EX"); // Defers to the dead daemon's wait note.
   ok(fixture.until(() => one.holds(2), NOTE_FRESH_MS) <= NOTE_FRESH_MS);
   one.release(2);
   fixture.pass(NOTE_FRESH_MS);
@@ -455,10 +451,10 @@ Deno.test("a backward clock step does not let readers starve a writer", () => {
   const readers = new LoadGenerator(fixture, fixture.daemon(), { mode: "PR", holdMs: 5 });
   const writer = fixture.daemon();
   run(fixture, [readers], 1);
-  writer.wait(1, "EX"); // its note says when
+  writer.wait(1, "EX"); // Writes a wait note with the time before the step.
   fixture.wallOffsetMs -= 3_600_000;
   for (let ms = 0; !writer.holds(1); ms++) {
-    ok(ms < 1_000, "the writer gets its turn");
+    ok(ms < 1_000, "the writer is granted within 1 s");
     run(fixture, [readers], 1);
   }
 });
@@ -551,16 +547,17 @@ for (const [kind, errno] of FAULTS) {
     const token = daemon.grant(1, "EX");
     daemon.calls.fail({ kind, errno, times: Infinity });
     equal(daemon.verified(1), undefined);
-    const said = daemon.effects.at(-1);
-    ok(said?.type === "refused");
-    equal(said.code, "STORE_UNAVAILABLE");
+    const response = daemon.effects.at(-1);
+    ok(response?.type === "refused");
+    equal(response.code, "STORE_UNAVAILABLE");
     daemon.calls.heal();
     deepEqual([daemon.holds(1), other.refusal(1, "EX")], [true, "BUSY"]);
     equal(daemon.verified(1), token);
-    deepEqual(daemon.calls.openDescriptors.length, 2, "the ledger and the lock file");
+    deepEqual(daemon.calls.openDescriptors.length, 2, "only the ledger and the lock file are open");
   });
 }
 
+// The suite runs with the local arbiter, and with the NFS arbiter on local files with an in-thread worker.
 severalDaemonsSuite({ title: "on a local directory", options: {}, handOverMs: RETRY_MS_MAX + 1 });
 severalDaemonsSuite({
   title: "through workers, on a local directory",
@@ -579,10 +576,13 @@ for (const over of ["local", "nfs"] as const) {
       daemon.store.explain("s" as SessionId, 2, "x", fixture.nowMs);
       daemon.work();
       equal(daemon.effects.length, 2);
-      for (const said of daemon.effects) {
-        ok(said.type === "refused" && said.code === "STORE_UNAVAILABLE", `${kind}: ${JSON.stringify(said)}`);
+      for (const response of daemon.effects) {
+        ok(
+          response.type === "refused" && response.code === "STORE_UNAVAILABLE",
+          `${kind}: ${JSON.stringify(response)}`,
+        );
         match(
-          said.message,
+          response.message,
           new RegExp(`^Cannot determine who holds lock "x": reading its file failed: .*${errno}`),
         );
       }

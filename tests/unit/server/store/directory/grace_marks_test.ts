@@ -9,44 +9,44 @@ import {
   IDLE_FILE_MS,
   RETRY_MS_MAX,
 } from "../../../../../server/store/directory/local_arbiter.ts";
-import { NFS_RETRY_MS_MAX } from "../../../../../server/store/directory/nfs/worker_claims.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../../server/store/directory/nfs/worker_locks.ts";
 import {
   GraceMarks,
   hasMarks,
   MARK_RETRY_MS,
   readMark,
 } from "../../../../../server/store/directory/grace_marks.ts";
-import { slotsOfJournals } from "../../../../../server/store/directory/journal.ts";
+import { cellsOfJournals } from "../../../../../server/store/directory/journal.ts";
 import { Ledger } from "../../../../../server/store/directory/ledger.ts";
 import { LockFile } from "../../../../../server/store/directory/lock_files.ts";
-import { HEAD_BYTES, MARK_SLOTS, slotAt, writeLine } from "../../../../../server/store/directory/record.ts";
+import { cellAt, HEAD_BYTES, MARK_CELLS, writeLine } from "../../../../../server/store/format/record.ts";
 import { forwarded } from "../../../../support/inline_worker_pool.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import {
   convert,
   GRACE_MS,
-  GRACED,
+  isOneGracePeriod,
   marks,
   markSummaries,
-  waited,
-  waitedOut,
+  measureWaitMs,
+  WITH_GRACE,
 } from "../../../../support/mark_scenario.ts";
 import { FIXTURE_START_MS, StoreFixture } from "../../../../support/store_fixture.ts";
 
 for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX]] as const) {
   Deno.test(`[I-12] a killed daemon's locks are protected for their grace period, for all 36 mode pairs (${over})`, () => {
     for (const held of MODES) {
-      for (const wanted of MODES) {
+      for (const requested of MODES) {
         using fixture = new StoreFixture();
         const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
-        one.grant(1, held, GRACED);
+        one.grant(1, held, WITH_GRACE);
         fixture.pass(7);
         one.kill();
-        const ms = waited(fixture, other, 1, wanted);
-        if (areCompatible(held, wanted)) equal(ms, 0, `${wanted} after ${held}`);
-        else ok(waitedOut(ms, retryMs), `${wanted} after ${held} came after ${ms} ms`);
-        const stays = areCompatible(held, wanted) && held !== "NL";
-        deepEqual(markSummaries(fixture), stays ? [[held, GRACE_MS]] : [], `${wanted} after ${held}`);
+        const ms = measureWaitMs(fixture, other, 1, requested);
+        if (areCompatible(held, requested)) equal(ms, 0, `${requested} after ${held}`);
+        else ok(isOneGracePeriod(ms, retryMs), `${requested} after ${held} came after ${ms} ms`);
+        const stays = areCompatible(held, requested) && held !== "NL";
+        deepEqual(markSummaries(fixture), stays ? [[held, GRACE_MS]] : [], `${requested} after ${held}`);
       }
     }
   });
@@ -57,7 +57,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
       const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over, ...limits })];
       const names = ["x", "y", "z"];
       let id = 0;
-      for (const name of names) one.grant(++id, "EX", { ...GRACED, name });
+      for (const name of names) one.grant(++id, "EX", { ...WITH_GRACE, name });
       one.kill();
       for (const name of names) equal(other.refusal(++id, "EX", { name }), "BUSY");
       for (let round = 0; round < 40; round++) {
@@ -76,9 +76,9 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
       fixture.daemon({ over }),
       fixture.daemon({ over }),
     ];
-    one.grant(1, "PW", GRACED);
+    one.grant(1, "PW", WITH_GRACE);
     third.grant(1, "CR");
-    // From here on, each daemon has its own slot.
+    // From here on, each daemon has its own cell.
     other.grant(2, "EX", { name: "y" });
     one.kill();
     equal(other.refusal(3, "PW"), "BUSY");
@@ -89,7 +89,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
   Deno.test(`[I-14] closing an idle file does not restart the grace period for try-locks (${over})`, () => {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
     // Longer than the idle file timeout.
@@ -100,7 +100,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
   Deno.test(`[I-12] an unexpired mark survives closing its file (${over})`, () => {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over, idleFilesMax: 0 })];
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
     fixture.pass(GRACE_MS - 1);
@@ -111,11 +111,11 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
   Deno.test(`a lock without a grace period, or a released lock, is available immediately (${over})`, () => {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     deepEqual(markSummaries(fixture), [["EX", GRACE_MS]]);
     one.release(1, "g");
     deepEqual(markSummaries(fixture), []);
-    one.grant(2, "PR", GRACED);
+    one.grant(2, "PR", WITH_GRACE);
     deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
     one.end("g");
     one.grant(1, "EX", { session: "without" });
@@ -128,7 +128,7 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
 Deno.test("[I-15] when two daemons wait out a grace period, the first one's mark does not delay the second", () => {
   using fixture = new StoreFixture();
   const [one, early, late] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
   early.wait(1, "EX");
   fixture.pass(GRACE_MS / 2);
@@ -141,40 +141,40 @@ Deno.test("[I-15] when two daemons wait out a grace period, the first one's mark
 Deno.test("[I-12] the grace period restarts if the waiting daemon is killed", () => {
   using fixture = new StoreFixture();
   const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
-  other.wait(1, "EX", GRACED);
+  other.wait(1, "EX", WITH_GRACE);
   fixture.pass(GRACE_MS - 1);
   other.kill();
-  ok(waitedOut(waited(fixture, third, 1, "PR")));
+  ok(isOneGracePeriod(measureWaitMs(fixture, third, 1, "PR")));
 });
 
 Deno.test("[I-12] a second crash starts a new grace period", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
-  ok(waitedOut(waited(fixture, other, 1, "EX")));
+  ok(isOneGracePeriod(measureWaitMs(fixture, other, 1, "EX")));
   other.release(1);
-  // Reuse the first daemon's slot.
-  fixture.nowMs = Math.ceil(fixture.nowMs / MARK_SLOTS) * MARK_SLOTS - fixture.daemons.length;
+  // Reuse the first daemon's cell.
+  fixture.nowMs = Math.ceil(fixture.nowMs / MARK_CELLS) * MARK_CELLS - fixture.daemons.length;
   const again = fixture.daemon();
-  again.grant(1, "EX", GRACED);
+  again.grant(1, "EX", WITH_GRACE);
   again.kill();
-  ok(waitedOut(waited(fixture, other, 2, "EX")));
+  ok(isOneGracePeriod(measureWaitMs(fixture, other, 2, "EX")));
 });
 
 Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waited out only once", () => {
   using fixture = new StoreFixture();
   const [one, reader, other] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "CW", GRACED);
+  one.grant(1, "CW", WITH_GRACE);
   reader.grant(1, "CR");
   one.kill();
-  // A new daemon has the slot.
-  fixture.nowMs = MARK_SLOTS - fixture.daemons.length;
+  // A new daemon has the cell.
+  fixture.nowMs = MARK_CELLS - fixture.daemons.length;
   fixture.daemon();
-  ok(waitedOut(waited(fixture, other, 1, "PR")));
-  deepEqual(markSummaries(fixture), [["CW", GRACE_MS]], "the reader is in the way");
+  ok(isOneGracePeriod(measureWaitMs(fixture, other, 1, "PR")));
+  deepEqual(markSummaries(fixture), [["CW", GRACE_MS]], "the reader prevents clearing the mark");
   equal(other.external(), "CR");
   other.release(1);
   equal(other.acquire(2, "PW")?.type, "granted");
@@ -182,34 +182,34 @@ Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waite
   reader.release(1);
   equal(other.acquire(3, "PR")?.type, "granted");
   deepEqual(markSummaries(fixture), []);
-  equal(reader.acquire(2, "PR")?.type, "granted", "the claim is PR again");
+  equal(reader.acquire(2, "PR")?.type, "granted", "the kernel lock is PR again");
   equal(reader.acquire(3, "CW")?.type, "refused");
 });
 
-Deno.test("[I-12] a daemon does not overwrite a dead daemon's valid mark in its slot", () => {
+Deno.test("[I-12] a daemon does not overwrite a dead daemon's valid mark in its cell", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon();
-  one.grant(1, "PR", GRACED);
+  one.grant(1, "PR", WITH_GRACE);
   one.kill();
-  fixture.nowMs = MARK_SLOTS - 1;
+  fixture.nowMs = MARK_CELLS - 1;
   const again = fixture.daemon();
   again.grant(1, "PR", { session: "without" });
-  again.grant(1, "NL", GRACED);
-  again.wait(2, "PR", GRACED);
+  again.grant(1, "NL", WITH_GRACE);
+  again.wait(2, "PR", WITH_GRACE);
   fixture.pass(GRACE_MS - 1);
   ok(!again.holds(2, "g"));
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
   fixture.until(() => again.holds(2, "g"), RETRY_MS_MAX);
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
   again.kill();
-  ok(waitedOut(waited(fixture, fixture.daemon(), 1, "EX")));
+  ok(isOneGracePeriod(measureWaitMs(fixture, fixture.daemon(), 1, "EX")));
 });
 
 Deno.test("[I-7] [I-12] an upgrade waits out a grace period while keeping its old mode", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "PW", GRACED);
-  other.grant(1, "CR", GRACED);
+  one.grant(1, "PW", WITH_GRACE);
+  other.grant(1, "CR", WITH_GRACE);
   one.kill();
   convert(fixture, other, 1, "PR");
   equal(other.effects.at(-1)?.type, "granted");
@@ -223,7 +223,7 @@ Deno.test("[I-7] [I-12] an upgrade waits out a grace period while keeping its ol
 Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace period", () => {
   using fixture = new StoreFixture();
   const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", { ...GRACED, name: "b" });
+  one.grant(1, "EX", { ...WITH_GRACE, name: "b" });
   one.kill();
   equal(other.acquireAll(1, ["a", "b"], Infinity, { graceMs: GRACE_MS }), undefined);
   deepEqual(markSummaries(fixture, "a.lck"), []);
@@ -237,30 +237,31 @@ Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace
 Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees it", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  const token = one.grant(1, "EX", GRACED);
+  const token = one.grant(1, "EX", WITH_GRACE);
   fixture.pass(160);
   let id = 0;
-  const breakIt = (token: number) => {
-    const wanted = { session: "s" as SessionId, request: ++id, name: "x", token, reason: "burnt" };
-    other.store.break(wanted, fixture.nowMs);
-    const said = other.effects.at(-1);
-    return said?.type === "refused" ? said.message : said?.type;
+  const breakLock = (token: number) => {
+    const params = { session: "s" as SessionId, request: ++id, name: "x", token, reason: "burnt" };
+    other.store.break(params, fixture.nowMs);
+    const response = other.effects.at(-1);
+    return response?.type === "refused" ? response.message : response?.type;
   };
   const keptUntil = () => {
-    const answer = other.acquire(++id, "EX");
-    return answer?.type === "refused" ? answer.blockedBy?.[0]?.keptUntil : 0;
+    const response = other.acquire(++id, "EX");
+    return response?.type === "refused" ? response.blockedBy?.[0]?.keptUntil : 0;
   };
   equal(keptUntil(), undefined);
-  match(breakIt(token) ?? "", /: it is held by g through daemon-0\.$/);
+  match(breakLock(token) ?? "", /: it is held by g through daemon-0\.$/);
   one.kill();
   keptUntil();
   fixture.pass(1_000);
   const untilWallMs = keptUntil() ?? 0;
-  const restMs = untilWallMs - fixture.wallOffsetMs - fixture.nowMs;
-  ok(Math.abs(restMs - (GRACE_MS - 1_000)) < 5, `${restMs}`);
-  ok(breakIt(token - 1)?.endsWith(`(minimum hold until ${new Date(untilWallMs).toISOString()}).`));
-  equal(breakIt(token), "broken");
-  other.release((other.grant(++id, "EX"), id));
+  const remainingMs = untilWallMs - fixture.wallOffsetMs - fixture.nowMs;
+  ok(Math.abs(remainingMs - (GRACE_MS - 1_000)) < 5, `${remainingMs}`);
+  ok(breakLock(token - 1)?.endsWith(`(minimum hold until ${new Date(untilWallMs).toISOString()}).`));
+  equal(breakLock(token), "broken");
+  other.grant(++id, "EX");
+  other.release(id);
   deepEqual(markSummaries(fixture), []);
   deepEqual(other.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "broken", why: "burnt" }]);
   equal(other.verified(1, "g"), undefined);
@@ -269,29 +270,29 @@ Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees i
 Deno.test("[P-44] one break ends both a local lock and an abandoned lock", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  const token = one.grant(1, "PR", GRACED);
+  const token = one.grant(1, "PR", WITH_GRACE);
   equal(other.grant(1, "PR"), token);
   one.kill();
   const session = "s" as SessionId;
   other.store.break({ session, request: 9, name: "x", token, reason: "" }, fixture.nowMs);
-  const said = other.effects.find(({ type }) => type === "broken");
-  equal(said?.type === "broken" && said.parties.length, 2);
+  const response = other.effects.find(({ type }) => type === "broken");
+  equal(response?.type === "broken" && response.parties.length, 2);
   other.grant(10, "EX");
 });
 
 Deno.test("[P-23] [P-40] a wait during a grace period times out, names the holder, and leaks nothing", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   fixture.pass(160);
   one.kill();
   equal(other.external(), "EX");
   other.wait(1, "EX", { waitMs: 300 });
   fixture.pass(300);
   for (const id of [1, 2]) {
-    const answer = id === 1 ? other.answer(1) : other.acquire(id, "PR");
-    ok(answer?.type === "refused" && answer.code === (id === 1 ? "TIMEOUT" : "BUSY"));
-    deepEqual(answer.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
+    const response = id === 1 ? other.responseTo(1) : other.acquire(id, "PR");
+    ok(response?.type === "refused" && response.code === (id === 1 ? "TIMEOUT" : "BUSY"));
+    deepEqual(response.blockedBy?.map((party) => [party.daemon, party.mode]), [["daemon-0", "EX"]]);
   }
   fixture.pass(RETRY_MS_MAX);
   equal(other.nextDueMs - fixture.nowMs <= CLEANUP_INTERVAL_MS, true);
@@ -305,7 +306,7 @@ Deno.test("[I-15] an occasional try-lock succeeds once the grace period has expi
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   const graceMs = 6 * IDLE_FILE_MS;
-  one.grant(1, "PW", { ...GRACED, graceMs });
+  one.grant(1, "PW", { ...WITH_GRACE, graceMs });
   one.kill();
   const tries = 5;
   for (let id = 1; id < tries; id++) {
@@ -321,7 +322,7 @@ Deno.test("truncating or deleting an unheld lock file blocks nobody", () => {
   for (const clean of [Deno.removeSync, (path: string) => Deno.truncateSync(path)]) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(), fixture.daemon()];
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.kill();
     other.wait(1, "EX");
     fixture.pass(10);
@@ -330,52 +331,52 @@ Deno.test("truncating or deleting an unheld lock file blocks nobody", () => {
   }
 });
 
-Deno.test("[I-12] a mark is downgraded before its claim, so a new holder never sees a conflicting mark", () => {
+Deno.test("[I-12] a mark is downgraded before its kernel lock, so a new holder never sees a conflicting mark", () => {
   using fixture = new StoreFixture();
   let next: (() => void) | undefined;
   const wrap = (calls: FileCalls): FileCalls => ({
     ...forwarded(calls),
     tryLock: (fd, type, start, length) => {
-      const answer = calls.tryLock(fd, type, start, length);
+      const response = calls.tryLock(fd, type, start, length);
       if (type === LOCK_UNLOCK) next?.();
-      return answer;
+      return response;
     },
   });
   const [one, other] = [fixture.daemon({ wrap }), fixture.daemon()];
-  const got: (string | undefined)[] = [];
+  const results: (string | undefined)[] = [];
   let id = 0;
-  const asks = (mode: Mode) => () => got.push(other.acquire(++id, mode)?.type);
-  one.grant(1, "EX", GRACED);
-  next = asks("PR");
+  const tryAcquire = (mode: Mode) => () => results.push(other.acquire(++id, mode)?.type);
+  one.grant(1, "EX", WITH_GRACE);
+  next = tryAcquire("PR");
   convert(fixture, one, 1, "PR");
   next = undefined;
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
   other.end();
-  next = asks("EX");
+  next = tryAcquire("EX");
   one.release(1, "g");
   // A conversion may unlock in several steps, of which only the last lets a PR in.
-  deepEqual([got.at(-2), got.at(-1)], ["granted", "granted"]);
+  deepEqual([results.at(-2), results.at(-1)], ["granted", "granted"]);
 });
 
 Deno.test("[I-12] a mark covers the modes and the longest grace period of all holders", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon();
-  one.grant(1, "CR", GRACED);
+  one.grant(1, "CR", WITH_GRACE);
   one.grant(1, "CR", { session: "longer", graceMs: 2 * GRACE_MS });
   one.grant(1, "PW", { session: "without" });
   deepEqual(markSummaries(fixture), [["CR", 2 * GRACE_MS]]);
   one.release(1, "without");
   const before = marks(fixture);
-  one.grant(2, "CR", GRACED);
-  deepEqual(marks(fixture), before, "what stands will do");
-  one.grant(3, "PR", GRACED);
+  one.grant(2, "CR", WITH_GRACE);
+  deepEqual(marks(fixture), before, "a sufficient mark is not rewritten");
+  one.grant(3, "PR", WITH_GRACE);
   deepEqual(markSummaries(fixture), [["PR", 2 * GRACE_MS]]);
   one.release(3, "g");
   deepEqual(markSummaries(fixture), [["CR", 2 * GRACE_MS]]);
   one.end("g");
   one.end("longer");
   deepEqual(markSummaries(fixture), []);
-  one.grant(4, "PW", { ...GRACED, session: "writer" });
+  one.grant(4, "PW", { ...WITH_GRACE, session: "writer" });
   deepEqual(markSummaries(fixture), [["PW", GRACE_MS]]);
   one.grant(1, "CR", { session: "longer again", graceMs: 2 * GRACE_MS });
   deepEqual(markSummaries(fixture), [["PW", 2 * GRACE_MS]]);
@@ -385,13 +386,13 @@ Deno.test("a lock file is removed only if it has no mark", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   const longMs = GRACE_MS + IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
-  one.grant(1, "CR", GRACED);
+  one.grant(1, "CR", WITH_GRACE);
   one.kill();
   other.grant(1, "PR");
   other.release(1);
   fixture.pass(longMs);
   deepEqual(fixture.lockFiles(), ["x.lck"]);
-  ok(waitedOut(waited(fixture, other, 2, "EX")));
+  ok(isOneGracePeriod(measureWaitMs(fixture, other, 2, "EX")));
   other.release(2);
   fixture.pass(longMs);
   deepEqual(fixture.lockFiles(), []);
@@ -400,8 +401,8 @@ Deno.test("a lock file is removed only if it has no mark", () => {
 Deno.test("the mark in a recreated file reflects only its current holders", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon();
-  one.grant(1, "EX", GRACED);
-  one.wait(2, "PR", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
+  one.wait(2, "PR", WITH_GRACE);
   Deno.removeSync(fixture.path("x.lck"));
   fixture.until(() => one.holds(2, "g"), CLEANUP_INTERVAL_MS + 1);
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
@@ -410,10 +411,10 @@ Deno.test("the mark in a recreated file reflects only its current holders", () =
 Deno.test("[I-12] shutdown keeps marks only for sessions that can be resumed", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", { ...GRACED, name: "left" });
+  one.grant(1, "EX", { ...WITH_GRACE, name: "left" });
   one.grant(1, "EX", { name: "without" });
-  one.grant(1, "EX", { ...GRACED, session: "ended", name: "ended" });
-  one.wait(1, "EX", { ...GRACED, session: "waits", name: "left" });
+  one.grant(1, "EX", { ...WITH_GRACE, session: "ended", name: "ended" });
+  one.wait(1, "EX", { ...WITH_GRACE, session: "waits", name: "left" });
   const leaves = (session: string) => one.store.leaveSession(session as SessionId);
   deepEqual(["g", "s", "waits", "nobody"].map(leaves), [true, false, false, false]);
   one.end("ended");
@@ -434,7 +435,7 @@ Deno.test("a grant fails with STORE_UNAVAILABLE and holds nothing if its mark ca
     // EX writes its mark with the token, and PW after it.
     for (const [mode, from] of [["EX", 1], ["PW", 2]] as const) {
       one.calls.fail({ errno: ERRNO.ENOSPC, kind: "write", from, effect });
-      equal(one.refusal(from + (effect === "none" ? 0 : 2), mode, GRACED), "STORE_UNAVAILABLE");
+      equal(one.refusal(from + (effect === "none" ? 0 : 2), mode, WITH_GRACE), "STORE_UNAVAILABLE");
       one.calls.heal();
       one.check();
       deepEqual(markSummaries(fixture), [], effect);
@@ -446,54 +447,54 @@ Deno.test("a grant fails with STORE_UNAVAILABLE and holds nothing if its mark ca
 Deno.test("[I-12] a leftover mark delays other daemons once, never its owner, and is distinct from later marks", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write", times: Infinity });
   one.release(1, "g");
   const [left] = marks(fixture);
   equal(left?.mode, "EX");
-  ok(waitedOut(waited(fixture, other, 1, "EX")));
+  ok(isOneGracePeriod(measureWaitMs(fixture, other, 1, "EX")));
   one.calls.heal();
   other.release(1);
-  one.grant(2, "EX", GRACED);
+  one.grant(2, "EX", WITH_GRACE);
   notDeepEqual(marks(fixture), [left]);
   one.release(2, "g");
-  one.grant(3, "EX", GRACED);
+  one.grant(3, "EX", WITH_GRACE);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(3, "g");
   one.calls.heal();
   const [again] = marks(fixture);
-  one.grant(4, "EX", GRACED);
-  notDeepEqual(marks(fixture), [again], "who has waited that one out waits for the new one");
+  one.grant(4, "EX", WITH_GRACE);
+  notDeepEqual(marks(fixture), [again], "the new mark differs, so it starts a new grace period");
   one.release(4, "g");
   other.grant(2, "EX");
 });
 
-Deno.test("[I-12] a conversion between CW and PR updates the mark before the claim", () => {
+Deno.test("[I-12] a conversion between CW and PR updates the mark before the kernel lock", () => {
   for (const [from, to] of [["CW", "PR"], ["PR", "CW"]] as const) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(), fixture.daemon()];
-    one.grant(1, "CR", { ...GRACED, session: "stays" });
-    one.grant(1, from, GRACED);
+    one.grant(1, "CR", { ...WITH_GRACE, session: "stays" });
+    one.grant(1, from, WITH_GRACE);
     one.wait(1, to);
     one.release(1, "g");
     ok(one.holds(1));
     deepEqual(markSummaries(fixture), [["CR", GRACE_MS]]);
     equal(other.acquire(1, to)?.type, "granted");
     one.release(1);
-    one.grant(2, from === "CW" ? "PR" : "CW", GRACED);
+    one.grant(2, from === "CW" ? "PR" : "CW", WITH_GRACE);
   }
 });
 
-Deno.test("[I-12] the claim stays strong while its mark cannot be downgraded", () => {
+Deno.test("[I-12] the kernel lock stays strong while its mark cannot be downgraded", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "CR", { ...GRACED, session: "stays" });
-  one.grant(1, "PW", GRACED);
+  one.grant(1, "CR", { ...WITH_GRACE, session: "stays" });
+  one.grant(1, "PW", WITH_GRACE);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(1, "g");
   deepEqual(markSummaries(fixture), [["PW", GRACE_MS]]);
   equal(other.refusal(1, "PR"), "BUSY");
-  one.grant(2, "PR", GRACED);
+  one.grant(2, "PR", WITH_GRACE);
   one.release(2, "g");
   deepEqual(markSummaries(fixture), [["CR", GRACE_MS]]);
   other.grant(2, "PR");
@@ -502,7 +503,7 @@ Deno.test("[I-12] the claim stays strong while its mark cannot be downgraded", (
 Deno.test("a leftover mark is cleared with the next lock", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon();
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
   one.release(1, "g");
   equal(markSummaries(fixture).length, 1);
@@ -511,60 +512,60 @@ Deno.test("a leftover mark is cleared with the next lock", () => {
   deepEqual(markSummaries(fixture), []);
 });
 
-Deno.test("[I-12] GraceMarks keeps using an existing mark's slot after the ledger assigns another", () => {
+Deno.test("[I-12] GraceMarks keeps using an existing mark's cell after the ledger assigns another", () => {
   using fixture = new StoreFixture();
   const path = fixture.path("x.lck");
   const file = new LockFile(fixture.libc, "x", path, fixture.libc.open(path, "create-new"), true, 0);
-  const ledger = { slot: 3, whileFree: () => {} };
+  const ledger = { cell: 3, whileFree: () => {} };
   const marks = new GraceMarks(fixture.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   file.convert("EX");
-  for (const [slot, mode] of [[3, "PR"], [5, "EX"]] as const) {
-    ledger.slot = slot;
+  for (const [cell, mode] of [[3, "PR"], [5, "EX"]] as const) {
+    ledger.cell = cell;
     marks.ensureMark(file, new Uint8Array(HEAD_BYTES), { mode, graceMs: GRACE_MS });
     deepEqual(markSummaries(fixture), [[mode, GRACE_MS]]);
   }
   ok(marks.weaken(file, "NL"));
   deepEqual(markSummaries(fixture), []);
   marks.ensureMark(file, new Uint8Array(HEAD_BYTES), { mode: "EX", graceMs: GRACE_MS });
-  equal(file.marks.slot, 5);
+  equal(file.marks.cell, 5);
   fixture.libc.close(file.fd);
 });
 
-Deno.test("[I-12] GraceMarks honours a dead daemon's mark in a slot that it used to own", () => {
+Deno.test("[I-12] GraceMarks honours a dead daemon's mark in a cell that it used to own", () => {
   using fixture = new StoreFixture();
   const path = fixture.path("x.lck");
   const file = new LockFile(fixture.libc, "x", path, fixture.libc.open(path, "create-new"), true, 0);
-  const ledger = { slot: 3, whileFree: () => {} };
+  const ledger = { cell: 3, whileFree: () => {} };
   const marks = new GraceMarks(fixture.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   const head = new Uint8Array(HEAD_BYTES);
-  const wanted = { mode: "EX", graceMs: GRACE_MS } as const;
+  const params = { mode: "EX", graceMs: GRACE_MS } as const;
   file.convert("EX");
-  marks.ensureMark(file, head, wanted);
+  marks.ensureMark(file, head, params);
   ok(marks.weaken(file, "NL"));
-  ledger.slot = 5;
-  writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "EX", origin: "d" });
+  ledger.cell = 5;
+  writeLine(head, cellAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "EX", origin: "d" });
   equal(marks.strongest(file, head)?.mode, "EX");
-  ok(marks.blocksGrant(file, head, wanted, 0));
+  ok(marks.blocksGrant(file, head, params, 0));
   fixture.libc.close(file.fd);
 });
 
-Deno.test("[I-12] GraceMarks never moves a mark to a slot that invalidates it, or writes an unchecked slot", () => {
+Deno.test("[I-12] GraceMarks never moves a mark to a cell that invalidates it, or writes an unchecked cell", () => {
   using fixture = new StoreFixture();
   const path = fixture.path("x.lck");
   const file = new LockFile(fixture.libc, "x", path, fixture.libc.open(path, "create-new"), true, 0);
   // The ledger is opened again during the move.
-  const ledger = { slot: 3, whileFree: (_: number, work: () => void) => (ledger.slot = 5, work()) };
+  const ledger = { cell: 3, whileFree: (_: number, work: () => void) => (ledger.cell = 5, work()) };
   const marks = new GraceMarks(fixture.libc, { now: () => 0, wallMs: () => 0 }, ledger);
-  marks.runs = { run: 2, isFinished: (slot) => slot === 0 };
+  marks.runs = { run: 2, isFinished: (cell) => cell === 0 };
   const head = new Uint8Array(HEAD_BYTES);
-  for (const slot of [3, 5]) {
-    writeLine(head, slotAt(slot), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
+  for (const cell of [3, 5]) {
+    writeLine(head, cellAt(cell), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
   }
   fixture.libc.write(file.fd, head, 0);
   file.convert("CR");
-  throws(() => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 }), /slot still protects another lock/);
+  throws(() => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 }), /cell still protects another lock/);
   fixture.libc.read(file.fd, head, 0);
-  deepEqual([0, 1, 5].map((slot) => readMark(head, slot)?.mode), [undefined, "PR", "PR"]);
+  deepEqual([0, 1, 5].map((cell) => readMark(head, cell)?.mode), [undefined, "PR", "PR"]);
   fixture.libc.close(file.fd);
 });
 
@@ -574,13 +575,13 @@ Deno.test("GraceMarks reports which call failed when it cannot move a mark", () 
   // With an invalid descriptor, reads return nothing and writes fail.
   const calls = { read: () => 0, write: () => -ERRNO.EIO } as unknown as FileCalls;
   const file = new LockFile(calls, "x", path, -1, true, 0);
-  const ledger = { slot: 3, whileFree: (_: number, work: () => void) => work() };
+  const ledger = { cell: 3, whileFree: (_: number, work: () => void) => work() };
   const marks = new GraceMarks(calls, { now: () => 0, wallMs: () => 0 }, ledger);
   const head = new Uint8Array(HEAD_BYTES);
-  writeLine(head, slotAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
+  writeLine(head, cellAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
   const take = () => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 });
   throws(take, /Cannot write .*EIO/);
-  marks.runs = { run: 2, slotsOfJournals: () => slotsOfJournals(fixture.path("gone")) };
+  marks.runs = { run: 2, cellsOfJournals: () => cellsOfJournals(fixture.path("gone")) };
   throws(take, /Cannot list the journals: No such file/);
 });
 
@@ -588,42 +589,42 @@ Deno.test("a corrupt mark is ignored", () => {
   for (let at = 0; at < 31; at += 3) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(), fixture.daemon()];
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.kill();
     const bytes = Deno.readFileSync(fixture.path("x.lck"));
-    const slot = bytes.indexOf("G".charCodeAt(0), slotAt(0));
-    bytes[slot + at] = 0x7e;
+    const cell = bytes.indexOf("G".charCodeAt(0), cellAt(0));
+    bytes[cell + at] = 0x7e;
     Deno.writeFileSync(fixture.path("x.lck"), bytes);
     equal(other.acquire(1, "EX")?.type, "granted", `byte ${at}`);
   }
 });
 
-Deno.test("Ledger assigns distinct slots per worker, preferring a daemon's previous slot", () => {
+Deno.test("Ledger assigns distinct cells per worker, preferring a daemon's previous cell", () => {
   using fixture = new StoreFixture();
   const path = fixture.path(".distrilock/ledger");
-  const open = (lane: number, slot = -1) =>
-    Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS, workerIndex: lane, slot });
-  const ledgers = Array.from({ length: MARK_SLOTS }, () => open(0));
-  equal(new Set(ledgers.map(({ slot }) => slot)).size, MARK_SLOTS);
-  ok(ledgers.every(({ slot }) => slot >= 0 && slot < MARK_SLOTS));
+  const open = (lane: number, cell = -1) =>
+    Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS, workerIndex: lane, cell });
+  const ledgers = Array.from({ length: MARK_CELLS }, () => open(0));
+  equal(new Set(ledgers.map(({ cell }) => cell)).size, MARK_CELLS);
+  ok(ledgers.every(({ cell }) => cell >= 0 && cell < MARK_CELLS));
   const [other, late] = [open(1, 7), open(0)];
-  deepEqual([other.slot, late.slot], [7, -1]);
+  deepEqual([other.cell, late.cell], [7, -1]);
   ledgers[5]?.close();
   const next = open(0, 7);
-  equal(next.slot, ledgers[5]?.slot);
+  equal(next.cell, ledgers[5]?.cell);
   for (const ledger of [...ledgers.filter((_, index) => index !== 5), other, late, next]) ledger.close();
 });
 
-Deno.test("a daemon without a free slot warns and runs without marks", () => {
+Deno.test("a daemon without a free cell warns and runs without marks", () => {
   using fixture = new StoreFixture();
   const path = fixture.path(".distrilock/ledger");
   const ledgers = Array.from(
-    { length: MARK_SLOTS },
+    { length: MARK_CELLS },
     () => Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS }),
   );
   const [late, other] = [fixture.daemon(), fixture.daemon()];
   deepEqual([late.reports, other.reports], [["unmarked"], ["unmarked"]]);
-  late.grant(1, "EX", GRACED);
+  late.grant(1, "EX", WITH_GRACE);
   ok(!hasMarks(Deno.readFileSync(fixture.path("x.lck")).subarray(0, HEAD_BYTES)));
   late.kill();
   other.grant(1, "EX");

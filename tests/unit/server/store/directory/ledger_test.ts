@@ -5,7 +5,7 @@ import {
   CLEANUP_INTERVAL_MS,
   YIELD_BACKOFF_MS,
 } from "../../../../../server/store/directory/local_arbiter.ts";
-import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../server/store/format/private_directory.ts";
 import { StoreFixture } from "../../../../support/store_fixture.ts";
 
 Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of the replacement ledger", () => {
@@ -64,8 +64,8 @@ Deno.test("a full, failing or read-only disk refuses new locks, keeps existing o
       const before = daemon.grant(1, "EX", { name: "held" });
       daemon.calls.fail({ errno, kind, times: Infinity });
       const codes = Array.from({ length: 3 }, (_, index) => {
-        const answer = daemon.acquire(10 + index, "EX", { name: `new-${index}` });
-        return answer?.type === "refused" ? answer.code : answer?.type;
+        const response = daemon.acquire(10 + index, "EX", { name: `new-${index}` });
+        return response?.type === "refused" ? response.code : response?.type;
       });
       // A new name needs no fsync while tokens are far below the limit.
       deepEqual(codes, codes.map(() => kind === "sync" ? "granted" : "STORE_UNAVAILABLE"));

@@ -14,13 +14,13 @@ import {
   IDLE_FILE_MS,
   SWEEP_INTERVAL_MS,
 } from "../../../../../server/store/directory/local_arbiter.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../server/store/format/private_directory.ts";
 import {
   type ByteRange,
-  claimRange,
   FIELD,
   FIELD_END,
   FIELD_LENGTH,
-  PRIVATE_DIRECTORY,
+  lockRange,
 } from "../../../../../server/store/directory/lock_files.ts";
 import { FILE_NAME_BYTES_MAX, lockFileName, lockNameOf } from "../../../../../server/store/file_names.ts";
 import { NOTE_TEXT_AT } from "../../../../../server/store/directory/notes.ts";
@@ -36,9 +36,9 @@ const openFiles = (daemon: FixtureDaemon) => daemon.calls.openDescriptors.length
 const LONG_MS = IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
 
 function refusalText(daemon: FixtureDaemon, request: number): string {
-  const answer = daemon.answer(request);
-  ok(answer?.type === "refused");
-  return `${answer.code}: ${answer.message}`;
+  const response = daemon.responseTo(request);
+  ok(response?.type === "refused");
+  return `${response.code}: ${response.message}`;
 }
 
 Deno.test("a lock file is created on demand, reused, and removed after the idle timeout", () => {
@@ -47,7 +47,7 @@ Deno.test("a lock file is created on demand, reused, and removed after the idle 
   daemon.grant(1, "EX");
   deepEqual(fixture.lockFiles(), ["x.lck"]);
   fixture.pass(LONG_MS);
-  equal(openFiles(daemon), 1, "a file in use stays");
+  equal(openFiles(daemon), 1, "a held file stays open");
   daemon.release(1);
   fixture.pass(IDLE_FILE_MS - CLEANUP_INTERVAL_MS);
   equal(openFiles(daemon), 1);
@@ -159,15 +159,15 @@ Deno.test("[P-59] a lock file can be removed again after its value is cleared", 
   }
 });
 
-/** Makes the creation of a file fail while the directory has `most` lock files. */
+/** Makes the creation of a file fail while the directory has `filesMax` lock files. */
 function limitFiles(
   fixture: StoreFixture,
   { calls }: FixtureDaemon,
-  most: number,
+  filesMax: number,
   errno: number = ERRNO.ENOSPC,
 ): void {
   calls.open = (path, mode) =>
-    mode !== "existing" && fixture.lockFiles().length >= most
+    mode !== "existing" && fixture.lockFiles().length >= filesMax
       ? -errno
       : FaultyFiles.prototype.open.call(calls, path, mode);
 }
@@ -182,7 +182,8 @@ Deno.test("idle files are evicted when inodes run out", () => {
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(fixture.lockFiles(), ["c.lck", "d.lck"]);
   limitFiles(fixture, daemon, 0);
-  match(refusalText(daemon, (daemon.refusal(5, "EX", { name: "e" }), 5)), /^STORE_UNAVAILABLE: .*ENOSPC/);
+  daemon.refusal(5, "EX", { name: "e" });
+  match(refusalText(daemon, 5), /^STORE_UNAVAILABLE: .*ENOSPC/);
   match(daemon.store.problem ?? "", /could not be written: .*ENOSPC/);
   limitFiles(fixture, daemon, 0, ERRNO.EROFS);
   daemon.refusal(6, "EX", { name: "e" });
@@ -230,7 +231,8 @@ Deno.test("an inaccessible file causes a health warning until it is fixed", () =
   equal(daemon.store.problem, undefined);
   Deno.writeTextFileSync(fixture.path("x.lck"), "");
   daemon.calls.fail({ kind: "open", errno: ERRNO.EACCES, times: Infinity });
-  match(refusalText(daemon, (daemon.refusal(1, "EX"), 1)), /^STORE_UNAVAILABLE: .*EACCES/);
+  daemon.refusal(1, "EX");
+  match(refusalText(daemon, 1), /^STORE_UNAVAILABLE: .*EACCES/);
   match(daemon.store.problem ?? "", /^Permission denied for 1 lock file.*chown/);
   daemon.calls.heal();
   equal(daemon.store.problem, undefined);
@@ -291,7 +293,7 @@ Deno.test("[P-29] LIMIT when the process has no descriptor left, and idle files 
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(fixture.lockFiles(), ["a.lck", "c.lck", "d.lck"]);
   limitFiles(fixture, daemon, Infinity);
-  daemon.calls.fail({ errno: 24, kind: "open", times: Infinity });
+  daemon.calls.fail({ errno: ERRNO.EMFILE, kind: "open", times: Infinity });
   equal(daemon.refusal(5, "EX", { name: "e" }), "LIMIT");
   match(refusalText(daemon, 5), /too many open files \(EMFILE\)/);
   daemon.calls.heal();
@@ -316,9 +318,9 @@ Deno.test("after all stores are closed no lock file and no descriptor is left", 
 
 Deno.test("a file created by one daemon and first used by another is eventually removed", () => {
   using fixture = new StoreFixture();
-  const [maker, user] = [fixture.daemon(), fixture.daemon()];
+  const [creator, user] = [fixture.daemon(), fixture.daemon()];
   let used = false;
-  // The other daemon runs between the file's creation and its first claim.
+  // The other daemon runs between the file's creation and its first kernel lock.
   const { tryLock } = fixture.libc;
   fixture.libc.tryLock = (...args) => {
     fixture.libc.tryLock = tryLock;
@@ -326,7 +328,7 @@ Deno.test("a file created by one daemon and first used by another is eventually 
     used = true;
     return fixture.libc.tryLock(...args);
   };
-  equal(maker.refusal(1, "EX"), "BUSY");
+  equal(creator.refusal(1, "EX"), "BUSY");
   ok(used);
   user.release(1);
   fixture.pass(LONG_MS);
@@ -334,25 +336,25 @@ Deno.test("a file created by one daemon and first used by another is eventually 
 });
 
 Deno.test("STORE_UNAVAILABLE for a name whose file is a directory, a link or a pipe, until it is gone", () => {
-  for (const plant of ["directory", "link", "dangling link", "pipe"] as const) {
+  for (const obstacle of ["directory", "link", "dangling link", "pipe"] as const) {
     using fixture = new StoreFixture();
     const path = fixture.path("x.lck");
     const target = fixture.path(".distrilock/target");
-    if (plant === "directory") Deno.mkdirSync(path);
-    else if (plant === "pipe") new Deno.Command("mkfifo", { args: [path] }).outputSync();
+    if (obstacle === "directory") Deno.mkdirSync(path);
+    else if (obstacle === "pipe") new Deno.Command("mkfifo", { args: [path] }).outputSync();
     else {
-      if (plant === "link") Deno.writeTextFileSync(target, "precious");
+      if (obstacle === "link") Deno.writeTextFileSync(target, "precious");
       Deno.symlinkSync(target, path);
     }
     const daemon = fixture.daemon();
-    equal(daemon.refusal(1, "EX"), "STORE_UNAVAILABLE", plant);
+    equal(daemon.refusal(1, "EX"), "STORE_UNAVAILABLE", obstacle);
     match(refusalText(daemon, 1), /Cannot (open|use) .*x\.lck: /);
-    equal(daemon.refusal(2, "EX", { waitMs: Infinity }), "STORE_UNAVAILABLE", plant);
+    equal(daemon.refusal(2, "EX", { waitMs: Infinity }), "STORE_UNAVAILABLE", obstacle);
     daemon.grant(3, "EX", { name: "y" });
-    equal(openFiles(daemon), 1, "nothing of it stays open");
+    equal(openFiles(daemon), 1, "only the file of y is open");
     fixture.pass(LONG_MS);
-    deepEqual(fixture.lockFiles(), ["x.lck", "y.lck"], "and it is not removed");
-    if (plant === "link") equal(Deno.readTextFileSync(target), "precious");
+    deepEqual(fixture.lockFiles(), ["x.lck", "y.lck"], "the obstacle is not removed");
+    if (obstacle === "link") equal(Deno.readTextFileSync(target), "precious");
     Deno.removeSync(path);
     daemon.grant(4, "EX");
   }
@@ -515,7 +517,7 @@ Deno.test("lockFileName leaves the names of the original distrilock as they are"
 });
 
 Deno.test("lockFileName hashes exactly the names that would exceed NAME_MAX", () => {
-  const longest = "/".repeat(0) + "a" + ":".repeat(83) + "b";
+  const longest = "a" + ":".repeat(83) + "b";
   equal(lockFileName(longest), "a" + "%3A".repeat(83) + "b.lck");
   equal(lockFileName(longest).length, FILE_NAME_BYTES_MAX);
   match(lockFileName(longest + "c"), /^=[0-9a-f]{64}\.lck$/);
@@ -523,9 +525,9 @@ Deno.test("lockFileName hashes exactly the names that would exceed NAME_MAX", ()
   match(lockFileName("=" + "0".repeat(64)), /^%3D/);
 });
 
-/** A model of claims as byte ranges. `between_daemons_test.ts` tests them against the kernel. */
-type Claimed = Exclude<Mode, "NL">;
-const CLAIMED = MODES.filter((mode): mode is Claimed => mode !== "NL");
+/** A model of kernel locks as byte ranges. `between_daemons_test.ts` tests them against the kernel. */
+type LockedMode = Exclude<Mode, "NL">;
+const LOCKED_MODES = MODES.filter((mode): mode is LockedMode => mode !== "NL");
 
 const endOf = ({ start, length }: ByteRange) => length === LOCK_TO_END ? Infinity : start + length;
 
@@ -535,22 +537,22 @@ function collide(one: ByteRange, other: ByteRange): boolean {
   return one.start < endOf(other) && other.start < endOf(one);
 }
 
-Deno.test("[P-22] claimRange: two claims collide exactly when their modes conflict", () => {
-  for (const one of CLAIMED) {
-    for (const other of CLAIMED) {
+Deno.test("[P-22] lockRange: two kernel locks collide exactly when their modes conflict", () => {
+  for (const one of LOCKED_MODES) {
+    for (const other of LOCKED_MODES) {
       for (
         const [mine, theirs] of [[FIELD, FIELD + 1], [FIELD_END - 1, FIELD], [77, FIELD_END - 1]] as const
       ) {
-        const hit = collide(claimRange(one, mine), claimRange(other, theirs));
+        const hit = collide(lockRange(one, mine), lockRange(other, theirs));
         equal(hit, !areCompatible(one, other), `${one} beside ${other}`);
       }
     }
   }
 });
 
-Deno.test("claimRange stays within the kernel's offset range", () => {
-  for (const mode of CLAIMED) {
-    const { start, length } = claimRange(mode, FIELD + FIELD_LENGTH - 1);
+Deno.test("lockRange stays within the kernel's offset range", () => {
+  for (const mode of LOCKED_MODES) {
+    const { start, length } = lockRange(mode, FIELD + FIELD_LENGTH - 1);
     ok(Number.isSafeInteger(start + length) && start >= 0);
   }
 });
@@ -575,11 +577,11 @@ for (const kind of ["local", "left by a dead daemon"]) {
     }
     // Each call takes 10 ms.
     daemon.runningMs = () => fixture.nowMs + 10 * count;
-    for (let turn = 0; turn < 3_000; turn++, count = 0) {
-      if (turn === 100 && !isLeft) daemon.end();
+    for (let batch = 0; batch < 3_000; batch++, count = 0) {
+      if (batch === 100 && !isLeft) daemon.end();
       fixture.nowMs += 50;
       daemon.tick();
-      ok(count <= 10, `${count} calls in turn ${turn}`);
+      ok(count <= 10, `${count} calls in batch ${batch}`);
     }
     deepEqual(fixture.lockFiles(), []);
   });

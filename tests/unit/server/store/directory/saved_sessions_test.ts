@@ -15,18 +15,24 @@ import {
   STALE_MARKS_INTERVAL_MS,
 } from "../../../../../server/store/directory/local_arbiter.ts";
 import { MARK_RETRY_MS } from "../../../../../server/store/directory/grace_marks.ts";
-import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/lock_files.ts";
-import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_claims.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../server/store/format/private_directory.ts";
+import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_arbiter.ts";
 import { secretOf } from "../../../../../server/store/directory/secret.ts";
-import { MARK_SLOTS, slotAt } from "../../../../../server/store/directory/record.ts";
+import { cellAt, MARK_CELLS } from "../../../../../server/store/format/record.ts";
 import type { Adopted } from "../../../../../server/store/store.ts";
 import { type CallKind, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { forgetfulFiles } from "../../../../support/forgetful_files.ts";
 import { forwarded } from "../../../../support/inline_worker_pool.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
-import { convert, GRACE_MS, GRACED, markSummaries, waited } from "../../../../support/mark_scenario.ts";
 import {
-  FIXTURE_LEASE_MS,
+  convert,
+  GRACE_MS,
+  markSummaries,
+  measureWaitMs,
+  WITH_GRACE,
+} from "../../../../support/mark_scenario.ts";
+import {
+  FIXTURE_NFS_LEASE_MS,
   FIXTURE_START_MS,
   type FixtureAcquire,
   type FixtureDaemon,
@@ -49,9 +55,9 @@ const SAVES: Readonly<Record<string, FixtureOptions>> = {
 };
 
 /** Registers a multi-daemon test for both a local directory and NFS. */
-function testLocalAndNfs(title: string, play: (saves: FixtureOptions) => void): void {
+function testLocalAndNfs(title: string, scenario: (saves: FixtureOptions) => void): void {
   for (const kind of ["local", "NFS"]) {
-    Deno.test(`${title} (${kind})`, () => play(SAVES[kind] as FixtureOptions));
+    Deno.test(`${title} (${kind})`, () => scenario(SAVES[kind] as FixtureOptions));
   }
 }
 
@@ -62,19 +68,23 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       using fixture = new StoreFixture();
       const one = fixture.daemon(saves);
       for (let lock = 1; lock < 4; lock++) {
-        one.grant(lock, earlier, GRACED);
+        one.grant(lock, earlier, WITH_GRACE);
         one.release(lock, "g");
       }
-      const token = one.grant(4, mode, GRACED);
+      const token = one.grant(4, mode, WITH_GRACE);
       one.kill();
       fixture.pass(1);
       const other = fixture.daemon(saves);
       deepEqual(other.adopt("g")?.lost, [], mode);
       equal(other.verified(4, "g"), token, mode);
-      for (const wanted of MODES) {
-        const answer = other.acquire(10 + MODES.indexOf(wanted), wanted);
-        equal(answer?.type, areCompatible(mode, wanted) ? "granted" : "refused", `${wanted} beside ${mode}`);
-        if (answer?.type === "granted") other.release(10 + MODES.indexOf(wanted));
+      for (const requested of MODES) {
+        const response = other.acquire(10 + MODES.indexOf(requested), requested);
+        equal(
+          response?.type,
+          areCompatible(mode, requested) ? "granted" : "refused",
+          `${requested} beside ${mode}`,
+        );
+        if (response?.type === "granted") other.release(10 + MODES.indexOf(requested));
       }
       other.release(4, "g");
       // On NFS, the dead daemon's other sessions may still resume a shared lock.
@@ -93,10 +103,10 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       // Another daemon shares the lock throughout.
       if (kind === "local") fixture.daemon(saves).grant(1, "PR");
       let daemon = fixture.daemon(saves);
-      daemon.grant(1, "PR", GRACED);
-      for (let restart = 0; restart < MARK_SLOTS + 6; restart++) {
+      daemon.grant(1, "PR", WITH_GRACE);
+      for (let restart = 0; restart < MARK_CELLS + 6; restart++) {
         daemon.kill();
-        // The clock picks the same slot each time.
+        // The clock picks the same cell each time.
         fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length;
         daemon = fixture.daemon(saves);
         deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
@@ -104,7 +114,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
         fixture.nowMs += pauseMs;
         fixture.pass(1);
         // Let the journal be written and expired journals be deleted.
-        daemon.grant(2 + restart, "EX", { ...GRACED, name: "y" });
+        daemon.grant(2 + restart, "EX", { ...WITH_GRACE, name: "y" });
         daemon.release(2 + restart, "g");
       }
     });
@@ -116,7 +126,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
     for (const [mode, pauseMs] of [["EX", 0], ["PR", 0], ["EX", 100_000], ["PR", 100_000]] as const) {
       using fixture = new StoreFixture();
       let daemon = fixture.daemon(saves);
-      daemon.grant(1, mode, GRACED);
+      daemon.grant(1, mode, WITH_GRACE);
       for (let restart = 0; restart < 6; restart++) {
         daemon.kill();
         daemon = fixture.daemon(saves);
@@ -126,7 +136,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       }
       // Each mark makes the next resume slower.
       const marks = Deno.readTextFileSync(fixture.path("x.lck")).match(/G\d/g)?.length;
-      if (mode === "EX" && pauseMs > 0) equal(marks, 2, "of this daemon and the last one");
+      if (mode === "EX" && pauseMs > 0) equal(marks, 2, "only this daemon and its predecessor have marks");
       daemon.release(1, "g");
       fixture.pass(2 * IDLE_FILE_MS);
       ok(!existsSync(fixture.path("x.lck")), `${mode}, ${pauseMs} ms between restarts`);
@@ -137,7 +147,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
     for (const mode of ["EX", "PR"] as const) {
       using fixture = new StoreFixture();
       const one = fixture.daemon(saves);
-      one.grant(1, mode, { ...GRACED, graceMs: 3_600_000 });
+      one.grant(1, mode, { ...WITH_GRACE, graceMs: 3_600_000 });
       one.kill();
       const other = fixture.daemon(saves);
       equal(other.acquire(2, "EX")?.type, "refused");
@@ -151,7 +161,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
   Deno.test(`[I-1] [I-18] a detached reader keeps its lock when another reader's file is closed (${kind})`, () => {
     using fixture = new StoreFixture();
     let daemon = fixture.daemon(saves);
-    daemon.grant(1, "PR", GRACED);
+    daemon.grant(1, "PR", WITH_GRACE);
     daemon.grant(1, "PR", { session: "away", graceMs: 3_600_000 });
     for (let restart = 0; restart < 2; restart++) {
       daemon.kill();
@@ -176,22 +186,22 @@ function holdLong(
 ): void {
   const session = id as SessionId;
   daemon.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-  const wanted = { session, request: 1, names: [id], mode: "PR", waitMs: 0, ttlMs: LIFE_MS_MAX } as const;
-  daemon.store.acquire({ ...wanted, ...more }, fixture.nowMs);
+  const params = { session, request: 1, names: [id], mode: "PR", waitMs: 0, ttlMs: LIFE_MS_MAX } as const;
+  daemon.store.acquire({ ...params, ...more }, fixture.nowMs);
   daemon.work();
   ok(daemon.holds(1, id));
 }
 
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
-  slowTest(`[I-18] a shared lock is restored even if every slot has a journal with locks (${kind})`, () => {
+  slowTest(`[I-18] a shared lock is restored even if every cell has a journal with locks (${kind})`, () => {
     using fixture = new StoreFixture();
     let daemon = fixture.daemon(saves);
-    daemon.grant(1, "PR", GRACED);
-    for (let restart = 0; restart <= MARK_SLOTS; restart++) {
+    daemon.grant(1, "PR", WITH_GRACE);
+    for (let restart = 0; restart <= MARK_CELLS; restart++) {
       holdLong(fixture, daemon, `http${restart}`, { names: ["x"] });
       daemon.kill();
       fixture.nowMs += 100;
-      // The clock picks the slot of the daemon that has just ended.
+      // The clock picks the cell of the daemon that has just ended.
       fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length + restart;
       daemon = fixture.daemon(saves);
       deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
@@ -202,33 +212,33 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
 Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remaining locks are blocked", () => {
   const pairs = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
   for (const [offset, left] of MODES.entries()) {
-    for (const [released, wanted] of sampleOf(pairs, offset)) {
+    for (const [released, requested] of sampleOf(pairs, offset)) {
       if (!areCompatible(left, released)) continue;
       using fixture = new StoreFixture();
       const one = fixture.daemon({ saves: true });
-      one.grant(1, left, GRACED);
+      one.grant(1, left, WITH_GRACE);
       one.grant(1, released, { session: "released", graceMs: GRACE_MS });
       one.kill();
       const other = fixture.daemon({ saves: true });
       deepEqual(other.adopt("released")?.lost, []);
       other.release(1, "released");
-      const what = `${wanted} beside ${left}, after ${released}`;
-      equal(other.acquire(2, wanted)?.type, areCompatible(left, wanted) ? "granted" : "refused", what);
+      const what = `${requested} beside ${left}, after ${released}`;
+      equal(other.acquire(2, requested)?.type, areCompatible(left, requested) ? "granted" : "refused", what);
       deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, [], what);
     }
   }
 });
 
 testLocalAndNfs(
-  "[I-12] several sessions' locks on one name are restored one by one, in any slot",
+  "[I-12] several sessions' locks on one name are restored one by one, in any cell",
   (saves) => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
     one.grant(1, "CR", { session: "reader", graceMs: GRACE_MS });
     one.grant(1, "PR", { session: "guard", graceMs: GRACE_MS });
     one.kill();
-    // The clock picks the slot: this daemon would get that of the dead one.
-    fixture.wallOffsetMs += MARK_SLOTS - 1;
+    // The clock picks the cell: this daemon would get that of the dead one.
+    fixture.wallOffsetMs += MARK_CELLS - 1;
     const other = fixture.daemon(saves);
     deepEqual(other.adopt("reader")?.lost, []);
     equal(other.acquire(1, "PW")?.type, "refused");
@@ -242,9 +252,9 @@ testLocalAndNfs(
     using fixture = new StoreFixture();
     const limited = { ...saves, lockFilesMax: 8 };
     const [one, neighbour] = [fixture.daemon(limited), fixture.daemon(saves)];
-    for (let lock = 1; lock < 5; lock++) one.grant(lock, "EX", { ...GRACED, name: `a${lock}` });
+    for (let lock = 1; lock < 5; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `a${lock}` });
     neighbour.grant(1, "EX", { name: "a5" });
-    one.wait(5, "EX", { ...GRACED, name: "a5" });
+    one.wait(5, "EX", { ...WITH_GRACE, name: "a5" });
     one.kill();
     const other = fixture.daemon(limited);
     for (let lock = 1; lock < 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
@@ -261,7 +271,7 @@ testLocalAndNfs("[P-91] restored names above a client's quota leave capacity for
   using fixture = new StoreFixture();
   const limited = { ...saves, lockFilesMax: 8 };
   const one = fixture.daemon(limited);
-  for (let lock = 1; lock <= 7; lock++) one.grant(lock, "EX", { ...GRACED, name: `a${lock}` });
+  for (let lock = 1; lock <= 7; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `a${lock}` });
   one.kill();
   const other = fixture.daemon(limited);
   for (let lock = 1; lock <= 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
@@ -270,16 +280,16 @@ testLocalAndNfs("[P-91] restored names above a client's quota leave capacity for
 });
 
 /** Takes locks in a new session until that is refused, and returns their number. */
-function acquireUntilRefused(daemon: FixtureDaemon, session: string, wanted: FixtureAcquire = {}): number {
+function acquireUntilRefused(daemon: FixtureDaemon, session: string, params: FixtureAcquire = {}): number {
   daemon.work();
   for (let count = 0;; count++) {
-    const answer = daemon.acquire(count + 1, "NL", { ...GRACED, account: "eve", session, ...wanted });
-    if (answer?.type === "granted") continue;
-    match(answer?.type === "refused" ? answer.message : "", /its quota \(\d+ of \d+, limit: locksMax/);
+    const response = daemon.acquire(count + 1, "NL", { ...WITH_GRACE, account: "eve", session, ...params });
+    if (response?.type === "granted") continue;
+    match(response?.type === "refused" ? response.message : "", /its quota \(\d+ of \d+, limit: locksMax/);
     return count;
   }
 }
-const LONG = { terms: { reason: "long".repeat(400) } };
+const LONG = { params: { reason: "long".repeat(400) } };
 
 testLocalAndNfs("[P-92] abandoned locks count towards their client's quota after every restart", (saves) => {
   using fixture = new StoreFixture();
@@ -289,7 +299,7 @@ testLocalAndNfs("[P-92] abandoned locks count towards their client's quota after
   });
   deepEqual(counts, [31, 0, 0]);
   const daemon = fixture.daemons[2]!;
-  match(JSON.stringify(daemon.answer(1, "e2")), /Sessions from before a restart still account for 31\./);
+  match(JSON.stringify(daemon.responseTo(1, "e2")), /Sessions from before a restart still account for 31\./);
   equal(acquireUntilRefused(daemon, "a", { account: "ana" }), 7);
   daemon.end("a");
   deepEqual(daemon.adopt("e0")?.lost, []);
@@ -309,12 +319,12 @@ testLocalAndNfs(
 );
 
 testLocalAndNfs("[P-92] quota is freed when abandoned sessions expire or resume elsewhere", (saves) => {
-  for (const how of ["over", "over beside a long ttl", "resumed"]) {
+  for (const how of ["expired", "expired beside a long TTL", "resumed"]) {
     using fixture = new StoreFixture();
     const one = fixture.daemon({ ...saves, locksMax: 40 });
     acquireUntilRefused(one, "e0", LONG);
-    const hasTtl = how === "over beside a long ttl";
-    if (hasTtl) one.grant(1, "EX", { ...GRACED, name: "y", terms: { ttlMs: LIFE_MS_MAX } });
+    const hasTtl = how === "expired beside a long TTL";
+    if (hasTtl) one.grant(1, "EX", { ...WITH_GRACE, name: "y", params: { ttlMs: LIFE_MS_MAX } });
     one.kill();
     const next = fixture.daemon({ ...saves, locksMax: 40 });
     equal(acquireUntilRefused(next, "e1"), 0, how);
@@ -351,15 +361,15 @@ testLocalAndNfs(
 Deno.test("[I-12] a restored lock does not overwrite the mark of a daemon without a journal", () => {
   using fixture = new StoreFixture();
   const [one, two] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "PR", { session: "believer", graceMs: 2 * GRACE_MS });
-  two.grant(1, "CR", GRACED);
+  one.grant(1, "PR", { session: "unjournaled", graceMs: 2 * GRACE_MS });
+  two.grant(1, "CR", WITH_GRACE);
   for (const name of journals(fixture).filter((name) => name.startsWith("journal-0-"))) {
     Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
   }
   one.kill();
   two.kill();
-  // The clock picks the slot of the first one.
-  fixture.wallOffsetMs += MARK_SLOTS - 2;
+  // The clock picks the cell of the first one.
+  fixture.wallOffsetMs += MARK_CELLS - 2;
   const next = fixture.daemon({ saves: true });
   deepEqual(next.adopt("g")?.lost, []);
   next.kill();
@@ -372,12 +382,12 @@ Deno.test("[I-12] a restored lock does not overwrite the mark of a daemon withou
 
 Deno.test("[I-12] two daemons that relocate marks concurrently preserve both marks", () => {
   using fixture = new StoreFixture();
-  const daemonAt = (slot: number) => {
-    fixture.wallOffsetMs = FIXTURE_START_MS - fixture.daemons.length + slot;
+  const daemonAt = (cell: number) => {
+    fixture.wallOffsetMs = FIXTURE_START_MS - fixture.daemons.length + cell;
     return fixture.daemon(SAVES.local);
   };
-  for (const [slot, mode] of [[10, "CR"], [11, "PR"], [20, "CR"], [21, "CR"]] as const) {
-    daemonAt(slot).grant(1, mode, { ...GRACED, session: `at${slot}` });
+  for (const [cell, mode] of [[10, "CR"], [11, "PR"], [20, "CR"], [21, "CR"]] as const) {
+    daemonAt(cell).grant(1, mode, { ...WITH_GRACE, session: `at${cell}` });
   }
   for (const name of journals(fixture).filter((name) => name.startsWith("journal-1"))) {
     Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
@@ -386,7 +396,7 @@ Deno.test("[I-12] two daemons that relocate marks concurrently preserve both mar
   const [one, other] = [daemonAt(10), daemonAt(11)];
   const write = one.calls.write.bind(one.calls);
   one.calls.write = (fd, from, offset) => {
-    if (offset === slotAt(0)) other.adopt("at21");
+    if (offset === cellAt(0)) other.adopt("at21");
     return write(fd, from, offset);
   };
   one.adopt("at20");
@@ -395,12 +405,12 @@ Deno.test("[I-12] two daemons that relocate marks concurrently preserve both mar
 });
 
 testLocalAndNfs(
-  "[I-18] readers on two daemons resume even if every slot of their file has a mark",
+  "[I-18] readers on two daemons resume even if every cell of their file has a mark",
   (saves) => {
     using fixture = new StoreFixture();
     let daemons = [fixture.daemon(saves), fixture.daemon(saves)];
-    daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...GRACED, session: `g${index}` }));
-    for (let restart = 0; restart < MARK_SLOTS; restart++) {
+    daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...WITH_GRACE, session: `g${index}` }));
+    for (let restart = 0; restart < MARK_CELLS; restart++) {
       const earlier = journals(fixture);
       for (const daemon of daemons) daemon.kill();
       daemons = [fixture.daemon(saves), fixture.daemon(saves)];
@@ -422,11 +432,11 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-18] a lock is restored after its earlier daemons' tombstones are gone (${kind})`, () => {
     using fixture = new StoreFixture();
     let daemon = fixture.daemon(saves);
-    for (const [lock, mode] of MODES.entries()) daemon.grant(lock + 1, mode, { ...GRACED, name: mode });
-    for (let restart = 0; restart < MARK_SLOTS + 6; restart++) {
+    for (const [lock, mode] of MODES.entries()) daemon.grant(lock + 1, mode, { ...WITH_GRACE, name: mode });
+    for (let restart = 0; restart < MARK_CELLS + 6; restart++) {
       const earlier = journals(fixture);
       daemon.kill();
-      // The clock picks the same slot each time.
+      // The clock picks the same cell each time.
       fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length;
       daemon = fixture.daemon(saves);
       deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
@@ -439,9 +449,9 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     for (const mode of MODES) {
       using fixture = new StoreFixture();
       let daemon = fixture.daemon(saves);
-      daemon.grant(1, mode, GRACED);
+      daemon.grant(1, mode, WITH_GRACE);
       for (let restart = 0; restart < 2; restart++) {
-        for (let look = 0; look < 3; look++) {
+        for (let round = 0; round < 3; round++) {
           fixture.nowMs += STALE_MARKS_INTERVAL_MS;
           fixture.pass(2);
         }
@@ -450,7 +460,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
         deleteTombstones(fixture);
         daemon = fixture.daemon(saves);
         // The existing mark then covers the restored lock.
-        if (mode === "PR") daemon.grant(1, mode, { ...GRACED, session: "new" });
+        if (mode === "PR") daemon.grant(1, mode, { ...WITH_GRACE, session: "new" });
         deepEqual(daemon.adopt("g")?.lost, []);
         daemon.end("new");
       }
@@ -461,39 +471,39 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 }
 
 Deno.test("[P-55] [P-59] a refused resume emits no loss event and leaves the value block unchanged", () => {
-  for (const comesBack of [false, true]) {
+  for (const resumes of [false, true]) {
     using fixture = new StoreFixture();
     const one = fixture.daemon(SAVES.local);
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.setValue(1, "half done", "g");
-    one.grant(2, "EX", { ...GRACED, name: "y" });
+    one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
     one.kill();
     const next = fixture.daemon(SAVES.local);
-    const told: string[] = [];
-    next.store.watch(({ what }) => told.push(what));
+    const events: string[] = [];
+    next.store.watch(({ what }) => events.push(what));
     const open = next.calls.open.bind(next.calls);
     next.calls.open = (path, mode) => path.endsWith("/y.lck") ? -ERRNO.EIO : open(path, mode);
-    deepEqual([next.adopt("g"), next.adoptFault, told], [undefined, "STORE_UNAVAILABLE", []]);
+    deepEqual([next.adopt("g"), next.adoptFault, events], [undefined, "STORE_UNAVAILABLE", []]);
     next.calls.open = open;
-    if (comesBack) {
+    if (resumes) {
       next.adopt("g");
       next.release(1, "g");
     }
-    waited(fixture, next, 1, "EX");
-    deepEqual(next.grants().at(-1)?.value, { text: "half done", valid: comesBack });
+    measureWaitMs(fixture, next, 1, "EX");
+    deepEqual(next.grants().at(-1)?.value, { text: "half done", valid: resumes });
   }
 });
 
 Deno.test("[I-12] the grace period applies even if rewriting the journal ran out of descriptors", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", { ...GRACED, name: "y" });
+  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
   one.store.commit();
   const open = one.calls.open.bind(one.calls);
   one.calls.open = (path, mode) => path.includes("journal-") ? -ERRNO.EMFILE : open(path, mode);
   // This triggers a journal rewrite.
   fixture.wallOffsetMs += 5_000;
-  one.grant(2, "EX", GRACED);
+  one.grant(2, "EX", WITH_GRACE);
   one.store.commit();
   deepEqual(one.reports, ["store.journal_write_failed"]);
   one.kill();
@@ -504,9 +514,9 @@ Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores noth
   for (const lacks of ["write", "open"] as const) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.setValue(1, "draft", "g");
-    one.grant(2, "EX", { ...GRACED, name: "y" });
+    one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
     one.kill();
     const { calls } = other;
     const [write, open] = [calls.write.bind(calls), calls.open.bind(calls)];
@@ -525,14 +535,26 @@ Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores noth
 });
 
 testLocalAndNfs(
+  "[I-18] a session resumes on a host that starts after others have detected the crash",
+  (saves) => {
+    using fixture = new StoreFixture();
+    const [one, other, last] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
+    one.grant(1, "EX", WITH_GRACE);
+    one.kill();
+    for (const daemon of [other, last, last]) equal(daemon.adopt("unknown"), undefined);
+    deepEqual(last.adopt("g")?.lost, []);
+  },
+);
+
+testLocalAndNfs(
   "[I-18] a lock is not restored after an intervening holder, even with a reader on a third daemon",
   (saves) => {
     using fixture = new StoreFixture();
     const [one, other, reader] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
     reader.grant(1, "CR");
-    one.grant(1, "PR", GRACED);
+    one.grant(1, "PR", WITH_GRACE);
     one.kill();
-    waited(fixture, other, 1, "CW");
+    measureWaitMs(fixture, other, 1, "CW");
     other.release(1);
     const last = fixture.daemon(saves);
     last.adopt("g");
@@ -543,7 +565,7 @@ testLocalAndNfs(
 Deno.test("[I-12] a dead daemon's names are free after one grace period, even across short-lived daemons", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.grant(1, "EX", { name: "y", session: "patient", graceMs: 60 * GRACE_MS });
   one.kill();
   for (let passed = 0; passed <= GRACE_MS; passed += GRACE_MS / 4) {
@@ -558,9 +580,9 @@ Deno.test("[I-12] a dead daemon's names are free after one grace period, even ac
 Deno.test("a session's age is correct after a clock step and a restart", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   fixture.wallOffsetMs += 3_600_000;
-  one.grant(2, "EX", { ...GRACED, name: "y" });
+  one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
   one.kill();
   equal(fixture.daemon({ saves: true }).adopt("g")?.sinceWallMs, fixture.wallOffsetMs);
 });
@@ -568,8 +590,8 @@ Deno.test("a session's age is correct after a clock step and a restart", () => {
 Deno.test("a daemon that cannot list journals keeps running and reports no session as gone", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", GRACED);
-  other.grant(1, "EX", { ...GRACED, session: "h", name: "y" });
+  one.grant(1, "EX", WITH_GRACE);
+  other.grant(1, "EX", { ...WITH_GRACE, session: "h", name: "y" });
   one.kill();
   const [there, away] = [fixture.path(PRIVATE_DIRECTORY), `${fixture.directory}-away`];
   Deno.renameSync(there, away);
@@ -579,6 +601,21 @@ Deno.test("a daemon that cannot list journals keeps running and reports no sessi
   deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
   Deno.renameSync(away, there);
   deepEqual(other.adopt("g")?.lost, []);
+});
+
+Deno.test("a timeout on a journal's takeover lock does not report the session as gone", () => {
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
+  const token = one.grant(1, "EX", WITH_GRACE);
+  one.kill();
+  const other = fixture.daemon({ saves: true });
+  const tryLock = other.calls.tryLock.bind(other.calls);
+  other.calls.tryLock = () => -ERRNO.EAGAIN;
+  deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
+  other.calls.tryLock = tryLock;
+  fixture.nowMs += 1_000;
+  deepEqual(other.adopt("g")?.lost, []);
+  equal(other.verified(1, "g"), token);
 });
 
 Deno.test("startup deletes week-old journal leftovers and nothing else", () => {
@@ -599,10 +636,10 @@ Deno.test("startup deletes week-old journal leftovers and nothing else", () => {
 });
 
 Deno.test("[I-6] [I-12] a stall during a resume does not change a lock's expiry", () => {
-  for (const terms of [{ ttlMs: 15_000 }, { maxHoldMs: 15_000 }]) {
+  for (const params of [{ ttlMs: 15_000 }, { maxHoldMs: 15_000 }]) {
     using fixture = new StoreFixture();
     const one = fixture.daemon({ saves: true });
-    one.grant(1, "EX", { ...GRACED, graceMs: 60_000, terms });
+    one.grant(1, "EX", { ...WITH_GRACE, graceMs: 60_000, params });
     one.kill();
     const next = fixture.daemon({ saves: true });
     next.clock.freeze(fixture.nowMs);
@@ -618,13 +655,13 @@ Deno.test("[I-6] [I-12] a stall during a resume does not change a lock's expiry"
 Deno.test("[I-12] a grace period starts at the crash, even if the observing daemon is stalled", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   other.clock.freeze(fixture.nowMs);
   fixture.nowMs += GRACE_MS;
   one.kill();
   equal(other.refusal(1, "EX"), "BUSY");
   other.clock.freeze(undefined);
-  ok(waited(fixture, other, 2, "EX") >= GRACE_MS);
+  ok(measureWaitMs(fixture, other, 2, "EX") >= GRACE_MS);
 });
 
 Deno.test("[H-6] a renewal counts if it arrives while the restoring daemon is stalled", () => {
@@ -644,15 +681,17 @@ Deno.test("[H-6] a renewal counts if it arrives while the restoring daemon is st
 });
 
 Deno.test("[P-34] [P-35] a lock that expired while no daemon had it is reported as lost", () => {
-  const ends = [["expired", { ttlMs: 1_000 }], ["expired", { ttlMs: 500, maxHoldMs: 1_000 }], ["max-hold", {
-    maxHoldMs: 1_000,
-  }]] as const;
+  const ends = [
+    ["expired", { ttlMs: 1_000 }],
+    ["expired", { ttlMs: 500, maxHoldMs: 1_000 }],
+    ["max-hold", { maxHoldMs: 1_000 }],
+  ] as const;
   for (const [reason, times] of ends) {
     using fixture = new StoreFixture();
     const one = fixture.daemon({ saves: true });
     one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
-    const wanted = { names: ["x"], mode: "EX", waitMs: 0, ...times } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, fixture.nowMs);
+    const params = { names: ["x"], mode: "EX", waitMs: 0, ...times } as const;
+    one.store.acquire({ session: "g" as SessionId, request: 1, ...params }, fixture.nowMs);
     one.work();
     one.kill();
     fixture.pass(1_001);
@@ -666,7 +705,7 @@ Deno.test("[P-34] [P-35] a lock that expired while no daemon had it is reported 
 Deno.test("[I-12] a grant that never reached its client is free immediately", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", { ...GRACED, name: "y" });
+  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
   one.store.acquire(
     { session: "g" as SessionId, request: 2, names: ["x"], mode: "EX", waitMs: 0 },
     fixture.nowMs,
@@ -691,7 +730,7 @@ testLocalAndNfs(
     one.store.renew({ session, request: 2, lock: 1, ttlMs: 60_000 }, fixture.nowMs);
     one.work();
     one.kill();
-    ok(waited(fixture, other, 1, "EX") >= GRACE_MS);
+    ok(measureWaitMs(fixture, other, 1, "EX") >= GRACE_MS);
   },
 );
 
@@ -700,8 +739,8 @@ testLocalAndNfs("[I-18] [H-6] an uncontended HTTP lock is restored even after it
   const one = fixture.daemon(saves);
   const session = "http" as SessionId;
   one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-  const wanted = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
-  one.store.acquire(wanted, fixture.nowMs);
+  const params = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
+  one.store.acquire(params, fixture.nowMs);
   one.work();
   one.kill();
   const other = fixture.daemon(saves);
@@ -717,8 +756,8 @@ testLocalAndNfs(
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
     one.store.openSession("k" as SessionId, undefined, fixture.nowMs, {});
-    const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-    one.store.acquire({ session: "k" as SessionId, request: 1, ...wanted }, fixture.nowMs);
+    const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
+    one.store.acquire({ session: "k" as SessionId, request: 1, ...params }, fixture.nowMs);
     one.work();
     one.kill();
     equal(other.refusal(1, "EX"), "BUSY");
@@ -728,26 +767,26 @@ testLocalAndNfs(
   },
 );
 
-for (const isBack of [true, false]) {
-  const title = isBack ? "and its session has it no more" : "though its session is not resumed";
+for (const isResumed of [true, false]) {
+  const title = isResumed ? "and the resumed session does not hold it" : "though its session is not resumed";
   Deno.test(`[P-100] a released lock's minimum hold expires on time after a crash, ${title}`, () => {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    one.grant(1, "EX", { ...GRACED, name: "y" });
+    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
     const session = "g" as SessionId;
-    const wanted = { session, names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 1_000 } as const;
+    const params = { session, names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 1_000 } as const;
     const untilMs = fixture.wallOffsetMs + fixture.nowMs + 1_000;
-    one.store.acquire({ ...wanted, request: 2 }, fixture.nowMs);
+    one.store.acquire({ ...params, request: 2 }, fixture.nowMs);
     one.work();
     one.store.release({ session, request: 3, lock: 2 }, fixture.nowMs);
     one.work();
     one.kill();
-    if (isBack) deepEqual(other.adopt("g")?.lost, []);
-    if (isBack) deepEqual(other.store.holdingsOf(session).locks.map(({ lock }) => lock), [1]);
+    if (isResumed) deepEqual(other.adopt("g")?.lost, []);
+    if (isResumed) deepEqual(other.store.holdingsOf(session).locks.map(({ lock }) => lock), [1]);
     fixture.pass(990);
-    const answer = other.acquire(1, "EX");
-    ok(answer?.type === "refused");
-    deepEqual([answer.code, answer.blockedBy?.[0]?.keptUntil], ["BUSY", untilMs]);
+    const response = other.acquire(1, "EX");
+    ok(response?.type === "refused");
+    deepEqual([response.code, response.blockedBy?.[0]?.keptUntil], ["BUSY", untilMs]);
     fixture.pass(10 + MARK_RETRY_MS);
     other.grant(2, "EX");
   });
@@ -757,9 +796,9 @@ Deno.test("[P-100] another session's long grace period does not restart a minimu
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "EX", { name: "y", session: "long", graceMs: 100 * GRACE_MS });
-  one.grant(1, "EX", { ...GRACED, name: "z" });
-  const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 6 * GRACE_MS } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
+  one.grant(1, "EX", { ...WITH_GRACE, name: "z" });
+  const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 6 * GRACE_MS } as const;
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
   one.work();
   fixture.pass(4 * GRACE_MS);
   one.kill();
@@ -773,11 +812,11 @@ Deno.test("[P-100] another session's long grace period does not restart a minimu
 Deno.test("[P-41] [P-44] after a crash, NL locks cannot be broken and expired minimum holds are not listed", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  const token = one.grant(1, "PR", GRACED);
-  equal(one.grant(2, "NL", GRACED), token);
+  const token = one.grant(1, "PR", WITH_GRACE);
+  equal(one.grant(2, "NL", WITH_GRACE), token);
   one.store.openSession("kept" as SessionId, undefined, fixture.nowMs);
-  const wanted = { request: 1, names: ["x"], mode: "PR", waitMs: 0, atLeastMs: 100 } as const;
-  one.store.acquire({ session: "kept" as SessionId, ...wanted }, fixture.nowMs);
+  const params = { request: 1, names: ["x"], mode: "PR", waitMs: 0, atLeastMs: 100 } as const;
+  one.store.acquire({ session: "kept" as SessionId, ...params }, fixture.nowMs);
   one.work();
   one.kill();
   const other = fixture.daemon({ saves: true });
@@ -791,17 +830,17 @@ Deno.test("[P-41] [P-44] after a crash, NL locks cannot be broken and expired mi
 });
 
 Deno.test("[P-100] after a crash, a lock is protected for its grace period or only the rest of its minimum hold", () => {
-  for (const restMs of [0, 2 * GRACE_MS]) {
+  for (const remainingMs of [0, 2 * GRACE_MS]) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    one.grant(1, "EX", { ...GRACED, name: "y" });
-    const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 10 * GRACE_MS } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
+    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+    const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 10 * GRACE_MS } as const;
+    one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
     one.work();
-    fixture.pass(10 * GRACE_MS - restMs);
+    fixture.pass(10 * GRACE_MS - remainingMs);
     one.kill();
     equal(other.refusal(1, "EX"), "BUSY");
-    fixture.pass(Math.max(GRACE_MS, restMs) - 10);
+    fixture.pass(Math.max(GRACE_MS, remainingMs) - 10);
     equal(other.refusal(2, "EX"), "BUSY");
     fixture.pass(20 + MARK_RETRY_MS);
     other.grant(3, "EX");
@@ -811,7 +850,7 @@ Deno.test("[P-100] after a crash, a lock is protected for its grace period or on
 Deno.test("[I-21] an incomplete final journal line is skipped, and long lines are read", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
   const [name = ""] = journals(fixture);
   const path = fixture.path(`${PRIVATE_DIRECTORY}/${name}`);
@@ -828,10 +867,35 @@ Deno.test("[I-21] an incomplete final journal line is skipped, and long lines ar
   deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, []);
 });
 
+Deno.test("a failed journal rewrite leaves no data in the next attempt", () => {
+  using fixture = new StoreFixture();
+  const one = fixture.daemon({ saves: true });
+  one.grant(1, "EX", WITH_GRACE);
+  for (let lock = 2; lock < 30; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `n${lock}` });
+  const write = one.calls.write.bind(one.calls);
+  // Only part of the journal fits.
+  one.calls.write = (fd, from, offset) =>
+    from.length > 200 ? write(fd, from.subarray(0, from.length - 100), offset) : write(fd, from, offset);
+  one.grant(30, "EX", { ...WITH_GRACE, name: "n30" });
+  one.grant(31, "EX", { ...WITH_GRACE, name: "n31" });
+  fixture.nowMs += 2_000;
+  one.grant(32, "EX", { ...WITH_GRACE, name: "n32" });
+  one.calls.write = write;
+  fixture.nowMs += 2_000;
+  for (let lock = 1; lock < 32; lock++) {
+    one.store.release({ session: "g" as SessionId, request: 100 + lock, lock }, fixture.nowMs);
+  }
+  one.store.commit();
+  one.kill();
+  const other = fixture.daemon({ saves: true });
+  deepEqual(other.adopt("g")?.lost, []);
+  deepEqual(other.store.holdingsOf("g" as SessionId).locks.map(({ lock }) => lock), [32]);
+});
+
 testLocalAndNfs("a dead daemon's journal is deleted once no client can resume", (saves) => {
   using fixture = new StoreFixture();
   const one = fixture.daemon(saves);
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   const session = "http" as SessionId;
   one.store.openSession(session, undefined, fixture.nowMs, { graceMs: 3_600_000, isConnectionless: true });
   one.store.acquire({ session, request: 1, names: ["y"], mode: "EX", waitMs: 0, ttlMs: 100 }, fixture.nowMs);
@@ -848,10 +912,31 @@ testLocalAndNfs("a dead daemon's journal is deleted once no client can resume", 
   fixture.until(() => next.holds(1), GRACE_MS + 1_000);
 });
 
+Deno.test("[I-2] a token is correct when its request triggers the deletion of an old journal", () => {
+  using fixture = new StoreFixture();
+  const saves = { saves: true };
+  const [one, two, other] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
+  one.grant(1, "EX", WITH_GRACE);
+  one.kill();
+  equal(other.adopt("unknown"), undefined);
+  let token = 0;
+  for (let lock = 1; lock < 200; lock++) {
+    token = two.grant(lock, "EX", { ...WITH_GRACE, name: "y" });
+    two.release(lock, "g");
+  }
+  // This grant never reaches its client.
+  const params = { names: ["y"], mode: "EX", waitMs: 0 } as const;
+  two.store.acquire({ session: "g" as SessionId, request: 200, ...params }, fixture.nowMs);
+  two.kill();
+  fixture.nowMs += 100_000;
+  ok(other.grant(1, "EX", { name: "y" }) > token);
+  equal(journals(fixture).length, 2);
+});
+
 Deno.test("[I-2] tokens do not decrease when a client resumes late on the only daemon", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
   const other = fixture.daemon({ saves: true });
   other.wait(1, "EX");
@@ -868,9 +953,9 @@ testLocalAndNfs("a dead daemon's journal is kept while any of its locks has TTL 
   using fixture = new StoreFixture();
   const one = fixture.daemon(saves);
   const hour = 3_600_000;
-  one.grant(1, "EX", { ...GRACED, name: "y" });
-  const wanted = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: hour } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
+  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+  const params = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: hour } as const;
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
   one.work();
   one.kill();
   const other = fixture.daemon(saves);
@@ -895,7 +980,7 @@ testLocalAndNfs(
     equal(next.adopt("unknown"), undefined);
     deepEqual(next.reports, []);
     passMinutes(fixture, next);
-    fixture.pass(FIXTURE_LEASE_MS / 2);
+    fixture.pass(FIXTURE_NFS_LEASE_MS / 2);
     ok(next.reports.some((report) => report === "store.locks_dropped"), `${next.reports}`);
     const gone = Array.from({ length: 34 }, (_, run) => run).filter((run) => !next.adopt(`http${run}`));
     // On NFS, the time of a daemon's death is not recorded.
@@ -928,7 +1013,7 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.setValue(1, "half", "g");
     one.kill();
     const other = fixture.daemon(saves);
@@ -937,6 +1022,18 @@ testLocalAndNfs(
     equal(again?.type === "granted" && again.fenced[0].value, undefined);
   },
 );
+
+Deno.test("a restored lock is free as soon as it is released", () => {
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  one.grant(1, "EX", WITH_GRACE);
+  one.kill();
+  deepEqual(other.adopt("g")?.lost, []);
+  fixture.nowMs += 100_000;
+  equal(other.adopt("unknown"), undefined);
+  other.release(1, "g");
+  fixture.daemon({ saves: true }).grant(1, "EX");
+});
 
 /** Advances time until dead daemons' journals are deleted. */
 function passMinutes(fixture: StoreFixture, daemon: FixtureDaemon): void {
@@ -948,8 +1045,8 @@ function passMinutes(fixture: StoreFixture, daemon: FixtureDaemon): void {
 Deno.test("[I-12] a shared name is free once all holders release it, including one after a restart", () => {
   using fixture = new StoreFixture();
   const [one, neighbour] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "PR", GRACED);
-  neighbour.grant(1, "PR", { ...GRACED, session: "h" });
+  one.grant(1, "PR", WITH_GRACE);
+  neighbour.grant(1, "PR", { ...WITH_GRACE, session: "h" });
   one.close();
   const next = fixture.daemon({ saves: true });
   deepEqual(next.adopt("g")?.lost, []);
@@ -962,7 +1059,7 @@ Deno.test("[I-12] a shared name is free once all holders release it, including o
 for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "NFS")) {
   Deno.test(`[I-12] a lock restored twice in quick succession is free on release (${kind})`, () => {
     using fixture = new StoreFixture();
-    fixture.daemon(saves).grant(1, "EX", GRACED);
+    fixture.daemon(saves).grant(1, "EX", WITH_GRACE);
     let daemon = fixture.daemons[0] as FixtureDaemon;
     for (let restart = 0; restart < 2; restart++) {
       daemon.kill();
@@ -979,11 +1076,11 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
 Deno.test("[I-12] a shared name is free on its last release, even if another holder died long ago", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "PR", GRACED);
+  one.grant(1, "PR", WITH_GRACE);
   const session = "http" as SessionId;
   other.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-  const wanted = { session, request: 1, names: ["x"], mode: "PR", waitMs: 0, ttlMs: 3_600_000 } as const;
-  other.store.acquire(wanted, fixture.nowMs);
+  const params = { session, request: 1, names: ["x"], mode: "PR", waitMs: 0, ttlMs: 3_600_000 } as const;
+  other.store.acquire(params, fixture.nowMs);
   other.work();
   one.kill();
   other.kill();
@@ -998,7 +1095,7 @@ Deno.test("[I-12] a shared name is free on its last release, even if another hol
 Deno.test("[I-1] a lock restored during a bulk release still excludes others", () => {
   using fixture = new StoreFixture();
   const [one, other, third] = [1, 2, 3].map(() => fixture.daemon({ saves: true })) as Trio;
-  one.grant(1, "PR", GRACED);
+  one.grant(1, "PR", WITH_GRACE);
   for (let lock = 1; lock <= 400; lock++) {
     other.grant(lock, "PR", { name: lock === 400 ? "x" : `${lock}`, session: "m" });
   }
@@ -1012,7 +1109,7 @@ Deno.test("[I-1] a lock restored during a bulk release still excludes others", (
 Deno.test("[I-12] a name shared by a released lock and a session without a grace period is free long after a crash", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  one.grant(1, "PR", GRACED);
+  one.grant(1, "PR", WITH_GRACE);
   one.grant(1, "PR");
   one.release(1, "g");
   one.kill();
@@ -1020,7 +1117,7 @@ Deno.test("[I-12] a name shared by a released lock and a session without a grace
   other.grant(1, "PR");
   for (let lock = 2; lock < 5; lock++) {
     fixture.nowMs += 61_000;
-    other.grant(lock, "EX", { ...GRACED, name: `${lock}` });
+    other.grant(lock, "EX", { ...WITH_GRACE, name: `${lock}` });
     fixture.pass(1);
   }
   equal(journals(fixture).length, 1);
@@ -1031,7 +1128,7 @@ Deno.test("[I-12] a name shared by a released lock and a session without a grace
 Deno.test("[I-12] the next daemon finds all names free after a bulk release", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  for (let lock = 1; lock <= 400; lock++) one.grant(lock, "EX", { ...GRACED, name: `${lock}` });
+  for (let lock = 1; lock <= 400; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `${lock}` });
   one.end("g");
   one.close();
   const other = fixture.daemon({ saves: true });
@@ -1043,7 +1140,7 @@ Deno.test("[I-18] a lock survives a crash during a conversion to any mode", () =
   for (const [from, to] of MODES.flatMap((from) => MODES.map((to) => [from, to] as const))) {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    one.grant(1, from, GRACED);
+    one.grant(1, from, WITH_GRACE);
     convert(fixture, one, 1, to);
     one.kill();
     deepEqual(fixture.daemon(saves).adopt("g")?.lost, [], `${from} to ${to}`);
@@ -1053,24 +1150,24 @@ Deno.test("[I-18] a lock survives a crash during a conversion to any mode", () =
 Deno.test("[I-6] [I-18] a resume can be retried while a paused daemon has one of its files locked", () => {
   using fixture = new StoreFixture();
   const [one, paused, next] = [1, 2, 3].map(() => fixture.daemon(SAVES.local)) as Trio;
-  const tokens = [one.grant(1, "EX", { ...GRACED, name: "y" }), one.grant(2, "EX", GRACED)];
+  const tokens = [one.grant(1, "EX", { ...WITH_GRACE, name: "y" }), one.grant(2, "EX", WITH_GRACE)];
   one.kill();
-  const answers: unknown[] = [];
+  const responses: unknown[] = [];
   const [tryLock, wait] = [paused.calls.tryLock.bind(paused.calls), Atomics.wait];
   using _ = { [Symbol.dispose]: () => void (Atomics.wait = wait) };
-  paused.calls.tryLock = (...words) => {
-    const result = tryLock(...words);
-    while (answers.length < 2) {
+  paused.calls.tryLock = (...args) => {
+    const result = tryLock(...args);
+    while (responses.length < 2) {
       let hasBlocked = false;
       Atomics.wait = () => (hasBlocked = true, "timed-out");
-      answers.push([next.adopt("g"), next.adoptFault, hasBlocked]);
+      responses.push([next.adopt("g"), next.adoptFault, hasBlocked]);
       fixture.nowMs += 100;
     }
     return result;
   };
   equal(paused.refusal(1, "EX"), "BUSY");
   // Only the first attempt blocks other clients.
-  deepEqual(answers, [[undefined, "STORE_UNAVAILABLE", true], [undefined, "STORE_UNAVAILABLE", false]]);
+  deepEqual(responses, [[undefined, "STORE_UNAVAILABLE", true], [undefined, "STORE_UNAVAILABLE", false]]);
   equal(paused.refusal(2, "EX", { name: "y" }), "BUSY");
   deepEqual(next.adopt("g")?.lost, []);
   deepEqual([next.verified(1, "g"), next.verified(2, "g")], tokens);
@@ -1080,8 +1177,8 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-6] [P-58] an NL lock can be verified, converted and restored after its file was closed (${kind})`, () => {
     for (const first of ["NL", "EX"] as const) {
       using fixture = new StoreFixture();
-      const one = fixture.daemon({ ...saves, lanes: 1 });
-      const token = one.grant(1, first, GRACED);
+      const one = fixture.daemon({ ...saves, workerCount: 1 });
+      const token = one.grant(1, first, WITH_GRACE);
       convert(fixture, one, 1, "NL");
       one.grant(1, "NL");
       fixture.pass(4 * IDLE_FILE_MS);
@@ -1104,20 +1201,20 @@ Deno.test("[I-1] a late client loses its lock to an intervening holder, even if 
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
   one.grant(1, "CR", { session: "long", graceMs: 100 * GRACE_MS });
-  one.grant(1, "PW", GRACED);
+  one.grant(1, "PW", WITH_GRACE);
   one.kill();
   const other = fixture.daemon({ saves: true });
   equal(other.refusal(1, "PW"), "BUSY");
   fixture.pass(GRACE_MS + MARK_RETRY_MS);
   const isTaken = other.acquire(2, "PW")?.type === "granted";
-  const isBack = other.adopt("g")?.lost.length === 0;
-  equal(isTaken && isBack, false);
+  const isResumed = other.adopt("g")?.lost.length === 0;
+  equal(isTaken && isResumed, false);
 });
 
 Deno.test("[I-18] a lock survives a crash during a conversion that others are waiting for", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  one.grant(1, "PR", GRACED);
+  one.grant(1, "PR", WITH_GRACE);
   one.wait(1, "CW");
   one.store.convert({ session: "g" as SessionId, request: 2, lock: 1, mode: "CR", waitMs: 0 }, fixture.nowMs);
   one.kill();
@@ -1128,7 +1225,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-40] a restored lock is not reported as external, and leaks nothing (${kind})`, () => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.kill();
     fixture.pass(1);
     const other = fixture.daemon(saves);
@@ -1145,16 +1242,16 @@ Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client
   const one = fixture.daemon({ saves: true });
   const session = "job" as SessionId;
   one.store.openSession(session, { name: "rotate" }, fixture.nowMs);
-  const wanted = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-  one.store.acquire({ session, request: 1, ...wanted, owner: "o" }, fixture.nowMs);
+  const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
+  one.store.acquire({ session, request: 1, ...params, owner: "o" }, fixture.nowMs);
   one.store.release({ session, request: 2, lock: 1 }, fixture.nowMs);
   one.work();
   one.kill();
   const other = fixture.daemon({ saves: true });
   other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
-  const answer = other.effects.at(-1);
-  ok(answer?.type === "listed");
-  deepEqual(answer.names[0]?.held.map(({ client, owner }) => [client, owner]), [[
+  const response = other.effects.at(-1);
+  ok(response?.type === "listed");
+  deepEqual(response.names[0]?.held.map(({ client, owner }) => [client, owner]), [[
     { name: "rotate" },
     undefined,
   ]]);
@@ -1164,37 +1261,37 @@ Deno.test("[P-41] an abandoned lock is listed for its own session's grace period
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
   one.store.openSession("long" as SessionId, undefined, fixture.nowMs, { graceMs: 100 * GRACE_MS });
-  const wanted = { request: 1, names: ["y"], mode: "EX", waitMs: 0 } as const;
-  one.store.acquire({ session: "long" as SessionId, ...wanted }, fixture.nowMs);
-  one.grant(1, "EX", GRACED);
+  const params = { request: 1, names: ["y"], mode: "EX", waitMs: 0 } as const;
+  one.store.acquire({ session: "long" as SessionId, ...params }, fixture.nowMs);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
   const other = fixture.daemon({ saves: true });
   const listed = () => {
     other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
-    const answer = other.effects.findLast(({ type }) => type === "listed");
-    return answer?.type === "listed" ? answer.names.map(({ name }) => name) : [];
+    const response = other.effects.findLast(({ type }) => type === "listed");
+    return response?.type === "listed" ? response.names.map(({ name }) => name) : [];
   };
   deepEqual(listed(), ["x", "y"]);
   fixture.pass(2 * GRACE_MS);
   deepEqual(listed(), ["y"]);
 });
 
-for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
+for (const how of ["its grace period ends before its TTL", "its file is deleted"]) {
   Deno.test(`[P-40] [P-41] an abandoned lock is hidden once its name is available: ${how}`, () => {
     using fixture = new StoreFixture();
     const one = fixture.daemon({ saves: true });
     const session = "http" as SessionId;
     one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-    const wanted = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
-    one.store.acquire(wanted, fixture.nowMs);
+    const params = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
+    one.store.acquire(params, fixture.nowMs);
     one.work();
     one.kill();
     const [next, last] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     const listed = () => {
       last.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
-      const answer = last.effects.at(-1);
-      ok(answer?.type === "listed");
-      return answer.names.map(({ held }) => held.map((party) => [party.session, party.detachedUntil]));
+      const response = last.effects.at(-1);
+      ok(response?.type === "listed");
+      return response.names.map(({ held }) => held.map((party) => [party.session, party.detachedUntil]));
     };
     deepEqual(listed(), [[["http", FIXTURE_START_MS + 2 + GRACE_MS]]]);
     if (how === "its file is deleted") Deno.removeSync(fixture.path("x.lck"));
@@ -1204,11 +1301,11 @@ for (const how of ["its grace is over before its ttl", "its file is deleted"]) {
     const free = last.effects.at(-1);
     ok(free?.type === "described");
     equal(free.externalHolder, undefined);
-    const token = next.grant(1, "EX", GRACED);
+    const token = next.grant(1, "EX", WITH_GRACE);
     next.kill();
     last.store.who("s" as SessionId, 2, "x", fixture.nowMs);
-    const answer = last.effects.at(-1);
-    equal(answer?.type === "described" && answer.externalHolder?.token, token);
+    const response = last.effects.at(-1);
+    equal(response?.type === "described" && response.externalHolder?.token, token);
   });
 }
 
@@ -1223,9 +1320,9 @@ testLocalAndNfs("[P-40] other daemons see the holder of a downgraded lock", (sav
     fixture.pass(1_000);
     other.store.who(session, 1 + index, "x", fixture.nowMs);
     other.work();
-    const answer = other.effects.at(-1);
-    ok(answer?.type === "described");
-    deepEqual([answer.externalHolder?.mode, answer.externalHolder?.token], [mode, token]);
+    const response = other.effects.at(-1);
+    ok(response?.type === "described");
+    deepEqual([response.externalHolder?.mode, response.externalHolder?.token], [mode, token]);
   }
 });
 
@@ -1234,8 +1331,8 @@ Deno.test("[I-11] session lookups are limited by a quota during an NFS outage", 
   const daemon = fixture.daemon(SAVES.NFS);
   let refused = 0;
   const search = (account: string, id: number) => {
-    const asker = { account, isAuthentic: () => true, isConnected: () => false };
-    daemon.store.adoptSession(`${id}` as SessionId, asker, (found) => refused += found ? 1 : 0);
+    const requester = { account, isAuthentic: () => true, isConnected: () => false };
+    daemon.store.adoptSession(`${id}` as SessionId, requester, (found) => refused += found ? 1 : 0);
   };
   for (let id = 0; id <= SEARCHES_MAX; id++) search("greedy", id);
   equal(refused, SEARCHES_MAX / 4);
@@ -1249,14 +1346,14 @@ Deno.test("an older NL lock does not hide the holder, whether its daemon is aliv
   for (const isKilled of [false, true]) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    one.grant(1, "NL", GRACED);
-    const token = one.grant(2, "EX", GRACED);
+    one.grant(1, "NL", WITH_GRACE);
+    const token = one.grant(2, "EX", WITH_GRACE);
     if (isKilled) one.kill();
     else fixture.pass(1_000);
     other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
-    const answer = other.effects.at(-1);
-    ok(answer?.type === "described");
-    deepEqual([answer.externalHolder?.mode, answer.externalHolder?.token], ["EX", token]);
+    const response = other.effects.at(-1);
+    ok(response?.type === "described");
+    deepEqual([response.externalHolder?.mode, response.externalHolder?.token], ["EX", token]);
   }
 });
 
@@ -1267,21 +1364,21 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       const query = { prefix: "", after: "", isVisible: () => true, limit: 100 };
       daemon.store.list("s" as SessionId, 1, query);
       daemon.work();
-      const answer = daemon.effects.findLast(({ type }) => type === "listed");
-      ok(answer?.type === "listed");
-      const ends = new Set(answer.names.flatMap(({ held }) => held.map((party) => party.detachedUntil)));
-      const names = answer.names.map(({ held, ...state }) => {
+      const response = daemon.effects.findLast(({ type }) => type === "listed");
+      ok(response?.type === "listed");
+      const ends = new Set(response.names.flatMap(({ held }) => held.map((party) => party.detachedUntil)));
+      const names = response.names.map(({ held, ...state }) => {
         return { ...state, held: held.map(({ detachedUntil: _, ...party }) => party) };
       });
       return { names, ends: [...ends] };
     };
     const one = fixture.daemon(saves);
     const paths = ["repo/src"];
-    for (const session of ["g", "h"]) one.grant(1, "PR", { ...GRACED, session });
-    const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0, reason: "nightly" } as const;
-    one.store.acquire({ ...wanted, request: 2, names: ["a", "b"], ttlMs: 4_000 }, fixture.nowMs);
-    one.store.acquire({ ...wanted, request: 3, names: ["t"], slots: 3, take: 2 }, fixture.nowMs);
-    one.store.acquire({ ...wanted, request: 4, names: namesOfPaths(paths), paths }, fixture.nowMs);
+    for (const session of ["g", "h"]) one.grant(1, "PR", { ...WITH_GRACE, session });
+    const params = { session: "g" as SessionId, mode: "EX", waitMs: 0, reason: "nightly" } as const;
+    one.store.acquire({ ...params, request: 2, names: ["a", "b"], ttlMs: 4_000 }, fixture.nowMs);
+    one.store.acquire({ ...params, request: 3, names: ["t"], slots: 3, take: 2 }, fixture.nowMs);
+    one.store.acquire({ ...params, request: 4, names: namesOfPaths(paths), paths }, fixture.nowMs);
     one.work();
     const before = listed(one);
     deepEqual(before.names.map(({ name, heldCount }) => `${name} ${heldCount}`), [
@@ -1307,14 +1404,14 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 Deno.test("[P-56] breaking an abandoned lock emits a watch event", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
-  const token = one.grant(1, "EX", GRACED);
+  const token = one.grant(1, "EX", WITH_GRACE);
   one.kill();
   const { store } = fixture.daemon({ saves: true });
-  const told: unknown[] = [];
-  store.watch(({ what, name, party, reason }) => told.push([what, name, party.session, reason]));
+  const events: unknown[] = [];
+  store.watch(({ what, name, party, reason }) => events.push([what, name, party.session, reason]));
   const command = { session: "s" as SessionId, request: 1, name: "x", token, reason: "host is gone" };
   store.break(command, fixture.nowMs);
-  deepEqual(told, [["broken", "x", "g", "host is gone"]]);
+  deepEqual(events, [["broken", "x", "g", "host is gone"]]);
 });
 
 /** Breaks a lock. Returns the sessions that had it, or the code of the refusal. */
@@ -1329,10 +1426,10 @@ function breakLock(
   const session = "s" as SessionId;
   daemon.store.break({ session, request: 99, name, token, slot, reason: "gone" }, fixture.nowMs);
   daemon.work();
-  const answer = () =>
+  const response = () =>
     daemon.effects.slice(from).find((one) => one.type === "broken" || one.type === "refused");
-  fixture.until(() => answer() !== undefined, 1_001);
-  const found = answer()!;
+  fixture.until(() => response() !== undefined, 1_001);
+  const found = response()!;
   return found.type === "broken" ? found.parties.map(({ session }) => session) : found.code;
 }
 
@@ -1340,18 +1437,25 @@ testLocalAndNfs(
   "[P-44] breaking an abandoned EX lock requires its token, and its holder receives the reason",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon({ ...saves, lanes: 4 }), fixture.daemon({ ...saves, lanes: 4 })];
+    const [one, other] = [
+      fixture.daemon({ ...saves, workerCount: 4 }),
+      fixture.daemon({ ...saves, workerCount: 4 }),
+    ];
     const names = ["a", "b", "c", "d"];
-    const tokens = names.map((name, index) => one.grant(1 + index, "EX", { ...GRACED, name }));
+    const tokens = names.map((name, index) => one.grant(1 + index, "EX", { ...WITH_GRACE, name }));
     const pool = { names: ["t"], slots: 2, take: 1, mode: "EX", waitMs: 0 } as const;
     one.store.acquire({ session: "g" as SessionId, request: 5, ...pool }, fixture.nowMs);
     one.work();
-    const kept = one.grant(6, "EX", GRACED);
+    const kept = one.grant(6, "EX", WITH_GRACE);
     fixture.pass(300);
-    equal(breakLock(fixture, other, "x", kept), "NOT_HELD", "its daemon lives");
+    equal(
+      breakLock(fixture, other, "x", kept),
+      "NOT_HELD",
+      "the lock of a live daemon cannot be broken from another",
+    );
     one.kill();
     equal(breakLock(fixture, other, "x", kept - 1), "NOT_HELD");
-    const slot = one.answer(5, "g");
+    const slot = one.responseTo(5, "g");
     ok(slot?.type === "granted");
     deepEqual(breakLock(fixture, other, "t", slot.fenced[0].token), ["g"]);
     for (const [index, name] of names.entries()) {
@@ -1372,12 +1476,12 @@ testLocalAndNfs(
 testLocalAndNfs(
   "[P-44] a break after a crash frees a path and all names, even after a later NL grant",
   (saves) => {
-    for (const asked of [{ names: ["a", "b"] }, { names: namesOfPaths(["a"]), paths: ["a"] }]) {
+    for (const target of [{ names: ["a", "b"] }, { names: namesOfPaths(["a"]), paths: ["a"] }]) {
       using fixture = new StoreFixture();
       const acquire = (daemon: FixtureDaemon, session: string) => {
-        const wanted = { session: session as SessionId, request: 2, mode: "EX", waitMs: 0 } as const;
-        daemon.grant(1, "NL", { ...GRACED, session, name: "z" });
-        daemon.store.acquire({ ...wanted, ...asked }, fixture.nowMs);
+        const params = { session: session as SessionId, request: 2, mode: "EX", waitMs: 0 } as const;
+        daemon.grant(1, "NL", { ...WITH_GRACE, session, name: "z" });
+        daemon.store.acquire({ ...params, ...target }, fixture.nowMs);
         daemon.work();
         ok(daemon.holds(2, session));
       };
@@ -1398,7 +1502,7 @@ testLocalAndNfs(
  */
 function withEachFailure(
   saves: FixtureOptions,
-  play: (
+  scenario: (
     fixture: StoreFixture,
     faulty: FixtureOptions,
     failure: { begin(kind?: CallKind): void; end(): void },
@@ -1409,7 +1513,7 @@ function withEachFailure(
       using fixture = new StoreFixture();
       let files!: FaultyFiles;
       try {
-        play(fixture, { ...saves, wrap: (calls) => files = new FaultyFiles(calls) }, {
+        scenario(fixture, { ...saves, wrap: (calls) => files = new FaultyFiles(calls) }, {
           begin: (kind) => files.fail({ errno: ERRNO.ENOMEM, from, times, ...kind && { kind } }),
           end: () => files.heal(),
         });
@@ -1426,17 +1530,17 @@ testLocalAndNfs("[P-44] whichever call fails, a break frees all names or can be 
   withEachFailure(saves, (fixture, faulty, failure) => {
     const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
     const names = ["a", "b"];
-    one.grant(1, "NL", GRACED);
+    one.grant(1, "NL", WITH_GRACE);
     one.store.acquire({ session: "g" as SessionId, request: 2, names, mode: "EX", waitMs: 0 }, fixture.nowMs);
     one.work();
     one.kill();
     const { token } = one.grants("a")[0]!;
     failure.begin();
-    const answer = breakLock(fixture, other, "a", token);
+    const response = breakLock(fixture, other, "a", token);
     failure.end();
     fixture.pass(1_000);
-    if (answer === "STORE_UNAVAILABLE") breakLock(fixture, other, "a", token);
-    else deepEqual(answer, ["g"]);
+    if (response === "STORE_UNAVAILABLE") breakLock(fixture, other, "a", token);
+    else deepEqual(response, ["g"]);
     for (const [index, name] of names.entries()) other.grant(1 + index, "EX", { name });
     deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [2]);
   });
@@ -1451,9 +1555,9 @@ testLocalAndNfs(
         const token = daemon.grant(1, "EX");
         if (isDeleted) Deno.removeSync(fixture.path("x.lck"));
         failure.begin();
-        const answer = daemon.verified(1);
+        const response = daemon.verified(1);
         failure.end();
-        equal(answer ?? daemon.verified(1), isDeleted ? undefined : token);
+        equal(response ?? daemon.verified(1), isDeleted ? undefined : token);
       });
     }
   },
@@ -1464,15 +1568,15 @@ testLocalAndNfs(
   (saves) => {
     withEachFailure(saves, (fixture, faulty, failure) => {
       const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
-      const token = one.grant(1, "EX", GRACED);
+      const token = one.grant(1, "EX", WITH_GRACE);
       one.kill();
-      let answer: Adopted | Fault | undefined;
+      let response: Adopted | Fault | undefined;
       failure.begin();
-      other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => answer = found);
+      other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => response = found);
       other.work();
       failure.end();
       fixture.pass(1_001);
-      deepEqual((answer && "code" in answer ? other.adopt("g") : answer)?.lost, []);
+      deepEqual((response && "code" in response ? other.adopt("g") : response)?.lost, []);
       equal(other.verified(1, "g"), token);
     });
   },
@@ -1482,7 +1586,7 @@ testLocalAndNfs("[I-2] whichever call fails, a lock is not restored after an int
   for (const [mode, next] of [["PR", "EX"], ["EX", "PR"]] as const) {
     withEachFailure(saves, (fixture, faulty, failure) => {
       const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
-      one.grant(1, mode, GRACED);
+      one.grant(1, mode, WITH_GRACE);
       one.kill();
       equal(other.refusal(1, next), "BUSY");
       fixture.pass(GRACE_MS + 1);
@@ -1509,7 +1613,7 @@ testLocalAndNfs("[P-44] whichever call fails, a local shared lock can be broken"
 Deno.test("[I-15] whichever write fails during a resume, a release frees the lock", () => {
   withEachFailure({ saves: true }, (fixture, faulty, failure) => {
     const [one, other] = [fixture.daemon(SAVES.local), fixture.daemon(faulty)];
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.kill();
     failure.begin("write");
     const adopted = other.adopt("g");
@@ -1527,7 +1631,7 @@ Deno.test("[I-15] whichever write fails during a release or downgrade, others ge
   for (const next of ["nothing", "conversion", "reader"]) {
     withEachFailure({ saves: true }, (fixture, faulty, failure) => {
       const [one, other] = [fixture.daemon(faulty), fixture.daemon(SAVES.local)];
-      one.grant(1, "EX", GRACED);
+      one.grant(1, "EX", WITH_GRACE);
       failure.begin("write");
       if (next === "conversion") convert(fixture, one, 1, "PR");
       else one.release(1, "g");
@@ -1576,9 +1680,9 @@ testLocalAndNfs("[P-40] whichever call fails, who reports another daemon's mode 
     other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
     other.work();
     failure.end();
-    const answer = other.effects.pop();
-    if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
-    else equal(answer?.type === "described" && answer.external, "EX");
+    const response = other.effects.pop();
+    if (response?.type === "refused") equal(response.code, "STORE_UNAVAILABLE");
+    else equal(response?.type === "described" && response.external, "EX");
   });
 });
 
@@ -1590,13 +1694,14 @@ testLocalAndNfs("[P-59] whichever call fails, a grant includes the name's value"
     one.work();
     one.release(1);
     failure.begin();
-    const answer = other.acquire(1, "EX");
+    const response = other.acquire(1, "EX");
     failure.end();
-    if (answer?.type === "refused") equal(answer.code, "STORE_UNAVAILABLE");
-    else {deepEqual(
-        other.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === 1)?.value,
-        { text: "done", valid: true },
-      );}
+    if (response?.type === "refused") {
+      equal(response.code, "STORE_UNAVAILABLE");
+    } else {
+      const granted = other.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === 1);
+      deepEqual(granted?.value, { text: "done", valid: true });
+    }
   });
 });
 
@@ -1611,8 +1716,8 @@ testLocalAndNfs(
     const other = fixture.daemon(saves);
     other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
     other.work();
-    const answer = other.effects.pop();
-    equal(answer?.type === "described" && answer.externalHolder?.token, token);
+    const response = other.effects.pop();
+    equal(response?.type === "described" && response.externalHolder?.token, token);
   },
 );
 
@@ -1632,11 +1737,11 @@ testLocalAndNfs(
 Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared lock nor a later lock", () => {
   using fixture = new StoreFixture();
   const [one, second, third] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
-  const old = one.grant(1, "EX", GRACED);
+  const old = one.grant(1, "EX", WITH_GRACE);
   one.kill();
-  second.wait(1, "EX", { ...GRACED, session: "h" });
+  second.wait(1, "EX", { ...WITH_GRACE, session: "h" });
   fixture.until(() => second.holds(1, "h"), 2 * GRACE_MS);
-  const shared = second.grant(2, "PR", { ...GRACED, session: "h", name: "y" });
+  const shared = second.grant(2, "PR", { ...WITH_GRACE, session: "h", name: "y" });
   second.kill();
   deepEqual([breakLock(fixture, third, "x", old), breakLock(fixture, third, "y", shared)], [
     "NOT_HELD",
@@ -1648,12 +1753,12 @@ Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared loc
 Deno.test("[P-44] [I-17] only local locks can be broken during an NFS outage, and lost locks afterwards", () => {
   using fixture = new StoreFixture();
   const daemon = fixture.daemon(SAVES.NFS);
-  const [lost, held] = [daemon.grant(1, "EX", GRACED), daemon.grant(2, "EX", { name: "y" })];
+  const [lost, held] = [daemon.grant(1, "EX", WITH_GRACE), daemon.grant(2, "EX", { name: "y" })];
   fixture.pass(300);
   daemon.pool!.cutOff = true;
   deepEqual(breakLock(fixture, daemon, "y", held), ["s"]);
   equal(breakLock(fixture, daemon, "z", 1), "STORE_UNAVAILABLE");
-  fixture.pass(FIXTURE_LEASE_MS);
+  fixture.pass(FIXTURE_NFS_LEASE_MS);
   daemon.pool!.cutOff = false;
   fixture.pass(10);
   equal(daemon.refusal(3, "EX"), "BUSY");
@@ -1664,7 +1769,7 @@ Deno.test("[P-44] [I-17] only local locks can be broken during an NFS outage, an
 testLocalAndNfs("restored waits keep their order, whichever client resumes first", (saves) => {
   using fixture = new StoreFixture();
   const one = fixture.daemon(saves);
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   for (const session of ["a", "b", "c"]) {
     fixture.pass(1);
     one.wait(1, "EX", { session, graceMs: GRACE_MS });
@@ -1692,10 +1797,10 @@ Deno.test("a daemon starts on a full disk and creates its journal once there is 
   };
   const one = fixture.daemon({ saves: true, wrap });
   deepEqual(one.reports, ["store.journal_write_failed"]);
-  const token = one.grant(1, "EX", GRACED);
+  const token = one.grant(1, "EX", WITH_GRACE);
   isFull = false;
   fixture.pass(1_000);
-  one.grant(2, "EX", { ...GRACED, name: "y" });
+  one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
   one.kill();
   const other = fixture.daemon({ saves: true });
   deepEqual(other.adopt("g")?.lost, []);
@@ -1715,9 +1820,9 @@ function withLimitedSpace(calls: FileCalls, room: { left: number }): FileCalls {
   const write: FileCalls["write"] = (fd, from, offset) => {
     if (!journals.has(fd)) return calls.write(fd, from, offset);
     calls.status(fd, status);
-    const most = Math.max(0, status.size - offset) + room.left;
-    if (most === 0) return -ERRNO.ENOSPC;
-    const written = calls.write(fd, from.subarray(0, most), offset);
+    const limit = Math.max(0, status.size - offset) + room.left;
+    if (limit === 0) return -ERRNO.ENOSPC;
+    const written = calls.write(fd, from.subarray(0, limit), offset);
     room.left -= Math.max(0, offset + written - status.size);
     return written;
   };
@@ -1730,19 +1835,19 @@ function withLimitedSpace(calls: FileCalls, room: { left: number }): FileCalls {
 }
 
 testLocalAndNfs("[I-18] after a restart on a full disk, a session resumes once there is space", (saves) => {
-  for (let left = 0, isBack = false; !isBack; left += 20 * STRIDE) {
+  for (let left = 0, isResumed = false; !isResumed; left += 20 * STRIDE) {
     using fixture = new StoreFixture();
     const room = { left };
     const one = fixture.daemon(saves);
-    const token = one.grant(1, "EX", GRACED);
+    const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
     const other = fixture.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
-    isBack = other.adopt("g") !== undefined;
-    if (!isBack) equal(other.adoptFault, "STORE_UNAVAILABLE");
+    isResumed = other.adopt("g") !== undefined;
+    if (!isResumed) equal(other.adoptFault, "STORE_UNAVAILABLE");
     equal(other.refusal(1, "EX"), "BUSY");
     room.left = Infinity;
     fixture.pass(1_001);
-    if (!isBack) deepEqual(other.adopt("g")?.lost, []);
+    if (!isResumed) deepEqual(other.adopt("g")?.lost, []);
     other.kill();
     const next = fixture.daemon(saves);
     deepEqual([next.adopt("g")?.lost, next.verified(1, "g")], [[], token], `room for ${left} bytes`);
@@ -1757,18 +1862,18 @@ testLocalAndNfs(
       using fixture = new StoreFixture();
       const room = { left: Infinity };
       const one = fixture.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
-      one.grant(1, "EX", { ...GRACED, name: "before" });
-      one.grant(2, "EX", { ...GRACED, name: "released" });
+      one.grant(1, "EX", { ...WITH_GRACE, name: "before" });
+      one.grant(2, "EX", { ...WITH_GRACE, name: "released" });
       room.left = left;
       fixture.wallOffsetMs += stepMs;
-      one.grant(3, "EX", GRACED);
+      one.grant(3, "EX", WITH_GRACE);
       one.release(2, "g");
       one.kill();
       const next = fixture.daemon(saves);
       deepEqual([next.adopt("g"), next.adoptFault], [undefined, undefined]);
       next.grant(1, "EX", { name: "released" });
       equal(next.refusal(2, "EX", { name: "before" }), "BUSY");
-      ok(waited(fixture, next, 3, "EX") >= GRACE_MS);
+      ok(measureWaitMs(fixture, next, 3, "EX") >= GRACE_MS);
     }
   },
 );
@@ -1777,16 +1882,16 @@ slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after 
   for (const [steps, isFull] of [[0, false], [2, false], [2, true], [9, false]] as const) {
     using fixture = new StoreFixture();
     const one = fixture.daemon({ saves: true });
-    const isBegun = () => journals(fixture).some((name) => name.endsWith(".new"));
+    const isCompacting = () => journals(fixture).some((name) => name.endsWith(".new"));
     for (const session of ["g", "idle"]) one.grant(1, "PR", { session, graceMs: GRACE_MS });
     one.release(1, "idle");
-    const wanted = { session: "g" as SessionId, names: ["x"], mode: "PR", waitMs: 0 } as const;
+    const params = { session: "g" as SessionId, names: ["x"], mode: "PR", waitMs: 0 } as const;
     let last = 1;
-    while (!isBegun() && last < 2_000) {
-      one.store.acquire({ ...wanted, request: ++last, reason: "r".repeat(4_000) }, fixture.nowMs);
+    while (!isCompacting() && last < 2_000) {
+      one.store.acquire({ ...params, request: ++last, reason: "r".repeat(4_000) }, fixture.nowMs);
       one.work();
     }
-    ok(isBegun(), "not at once");
+    ok(isCompacting(), "the compaction is in progress");
     const held = new Set(Array.from({ length: last }, (_, index) => index + 1));
     for (let step = 1; step <= steps; step++) {
       if (isFull && step === steps) one.calls.fail({ kind: "write", errno: ERRNO.ENOSPC, from: 2 });
@@ -1798,7 +1903,7 @@ slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after 
       }
       one.grant(1 + step, "PR", { session: "idle" });
     }
-    equal(isBegun(), steps < 9 && !isFull);
+    equal(isCompacting(), steps < 9 && !isFull);
     if (isFull) fixture.pass(1_000);
     one.kill();
     const other = fixture.daemon({ saves: true });
@@ -1810,14 +1915,14 @@ slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after 
     fixture.pass(80);
     fixture.nowMs += 3_600_000;
     other.adopt("nobody");
-    equal(journals(fixture).length, 1, "nothing is left of the first daemon");
+    equal(journals(fixture).length, 1, "the first daemon's journal is deleted");
   }
 });
 
 Deno.test("[I-18] a session resumes with all its locks while the previous daemon is still closing files", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  for (const lock of [1, 2, 3]) one.grant(lock, "EX", { ...GRACED, name: `n${lock}` });
+  for (const lock of [1, 2, 3]) one.grant(lock, "EX", { ...WITH_GRACE, name: `n${lock}` });
   const close = one.calls.close.bind(one.calls);
   let adopted: ReturnType<typeof other.adopt>;
   // Simulate a busy machine, where the other daemon runs after each file.
@@ -1835,29 +1940,46 @@ Deno.test("[I-18] a session resumes with all its locks while the previous daemon
 testLocalAndNfs("[I-18] a session that was empty during compaction keeps its next lock", (saves) => {
   using fixture = new StoreFixture();
   const one = fixture.daemon(saves);
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.release(1, "g");
   fixture.wallOffsetMs += 5_000;
   one.grant(1, "EX", { session: "h", name: "y", graceMs: GRACE_MS });
-  const token = one.grant(2, "EX", GRACED);
+  const token = one.grant(2, "EX", WITH_GRACE);
   one.kill();
   const next = fixture.daemon(saves);
   deepEqual([next.adopt("g")?.lost, next.verified(2, "g")], [[], token]);
 });
 
-for (const setMs of [7_200_000, -7_200_000]) {
+testLocalAndNfs("a backward clock step during a restart does not extend a TTL", (saves) => {
+  using fixture = new StoreFixture();
+  const one = fixture.daemon(saves);
+  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+  const params = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: 2_000 } as const;
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
+  one.work();
+  one.kill();
+  fixture.wallOffsetMs -= 3_600_000;
+  const other = fixture.daemon(saves);
+  deepEqual(other.adopt("g")?.lost, []);
+  ok(other.holds(2, "g"));
+  fixture.pass(2_000);
+  ok(!other.holds(2, "g"));
+  ok(other.holds(1, "g"));
+});
+
+for (const stepMs of [7_200_000, -7_200_000]) {
   testLocalAndNfs(
-    `[I-18] [P-34] a clock step of ${setMs} ms before a restart changes no TTL`,
+    `[I-18] [P-34] a clock step of ${stepMs} ms before a restart changes no TTL`,
     (saves) => {
       using fixture = new StoreFixture();
       const one = fixture.daemon(saves);
-      one.grant(1, "EX", { ...GRACED, name: "y" });
+      one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
       // On NFS the TTL restarts after a kill, capped by `maxHold`.
-      const life = saves.over === "nfs" ? { ttlMs: 2_000, maxHoldMs: 2_000 } : { ttlMs: 2_000 };
-      const wanted = { names: ["x"], mode: "EX", waitMs: 0, ...life } as const;
-      one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
+      const lifetime = saves.over === "nfs" ? { ttlMs: 2_000, maxHoldMs: 2_000 } : { ttlMs: 2_000 };
+      const params = { names: ["x"], mode: "EX", waitMs: 0, ...lifetime } as const;
+      one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
       one.work();
-      fixture.wallOffsetMs += setMs;
+      fixture.wallOffsetMs += stepMs;
       fixture.pass(500);
       one.kill();
       const other = fixture.daemon(saves);
@@ -1871,33 +1993,33 @@ for (const setMs of [7_200_000, -7_200_000]) {
 }
 
 for (
-  const [when, boot, isOver] of [
+  const [when, boot, isExpired] of [
     ["as the daemon is restarted", "first", false],
     ["right after that", "first", false],
     ["as the machine is restarted", "second", true],
   ] as const
 ) {
-  Deno.test(`[I-1] [I-18] a forward clock step ${when} ${isOver ? "expires locks" : "expires nothing"}`, () => {
+  Deno.test(`[I-1] [I-18] a forward clock step ${when} ${isExpired ? "expires locks" : "expires nothing"}`, () => {
     using fixture = new StoreFixture();
     const one = fixture.daemon({ saves: true });
     const http = "http" as SessionId;
     one.store.openSession(http, undefined, fixture.nowMs, { graceMs: 3_600_000, isConnectionless: true });
     one.store.acquire({ session: http, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 30_000 }, 0);
-    one.grant(1, "EX", { ...GRACED, name: "y" });
-    const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ ...wanted, request: 2, names: ["job"], maxHoldMs: 45_000 }, fixture.nowMs);
+    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+    const params = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
+    one.store.acquire({ ...params, request: 2, names: ["job"], maxHoldMs: 45_000 }, fixture.nowMs);
     one.wait(1, "EX", { session: "waits", graceMs: GRACE_MS, name: "y", waitMs: 50_000 });
     one.kill();
     fixture.boot = boot;
     const other = fixture.daemon({ saves: true });
     if (when === "right after that") equal(other.refusal(1, "EX"), "BUSY");
     fixture.wallOffsetMs += 60_000;
-    equal(other.acquire(2, "EX")?.type, isOver ? "granted" : "refused");
-    deepEqual(other.adopt("g")?.lost.map(({ name }) => name), isOver ? ["job"] : []);
+    equal(other.acquire(2, "EX")?.type, isExpired ? "granted" : "refused");
+    deepEqual(other.adopt("g")?.lost.map(({ name }) => name), isExpired ? ["job"] : []);
     ok(other.adopt("waits"));
     fixture.pass(1);
-    equal(other.answer(1, "waits")?.type, isOver ? "refused" : undefined);
-    if (isOver) return;
+    equal(other.responseTo(1, "waits")?.type, isExpired ? "refused" : undefined);
+    if (isExpired) return;
     deepEqual(other.adopt("http")?.lost, []);
     fixture.pass(29_990);
     ok(other.holds(1, "http"));
@@ -1909,10 +2031,10 @@ for (
 testLocalAndNfs("[P-27] waits that timed out while no daemon ran are not granted", (saves) => {
   using fixture = new StoreFixture();
   const one = fixture.daemon(saves);
-  one.grant(1, "EX", GRACED);
-  const terms = { session: "waits", graceMs: GRACE_MS };
-  for (const request of [1, 2]) one.wait(request, "EX", { ...terms, waitMs: 300 });
-  one.wait(3, "EX", terms);
+  one.grant(1, "EX", WITH_GRACE);
+  const params = { session: "waits", graceMs: GRACE_MS };
+  for (const request of [1, 2]) one.wait(request, "EX", { ...params, waitMs: 300 });
+  one.wait(3, "EX", params);
   fixture.pass(100);
   one.kill();
   fixture.pass(300);
@@ -1921,12 +2043,12 @@ testLocalAndNfs("[P-27] waits that timed out while no daemon ran are not granted
   other.release(1, "g");
   ok(other.adopt("waits"));
   fixture.pass(100);
-  const answers = [1, 2, 3].map((request) => other.answer(request, "waits"));
+  const responses = [1, 2, 3].map((request) => other.responseTo(request, "waits"));
   deepEqual(
-    answers.map((answer) => answer?.type === "refused" ? answer.code : answer?.type),
+    responses.map((response) => response?.type === "refused" ? response.code : response?.type),
     ["TIMEOUT", "TIMEOUT", "granted"],
   );
-  const [first] = answers;
+  const [first] = responses;
   equal(first?.type === "refused" && first.message, 'Cannot lock "x" in EX mode: the wait timed out.');
 });
 
@@ -1935,11 +2057,11 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    one.grant(1, "EX", { ...GRACED, name: "y" });
-    const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ ...wanted, request: 2, names: ["short"], maxHoldMs: 900 }, fixture.nowMs);
+    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+    const params = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
+    one.store.acquire({ ...params, request: 2, names: ["short"], maxHoldMs: 900 }, fixture.nowMs);
     one.store.acquire(
-      { ...wanted, request: 3, names: ["both"], maxHoldMs: 900, ttlMs: 2_000 },
+      { ...params, request: 3, names: ["both"], maxHoldMs: 900, ttlMs: 2_000 },
       fixture.nowMs,
     );
     one.work();
@@ -1977,7 +2099,7 @@ testLocalAndNfs(
     };
     // A daemon that has run for a while.
     for (let lock = 1; lock < 9; lock++) daemon.grant(lock, "EX", { name: "y" + lock });
-    daemon.grant(1, "EX", GRACED);
+    daemon.grant(1, "EX", WITH_GRACE);
     daemon.wait(1, "EX", { session: "first", graceMs: GRACE_MS });
     daemon.wait(1, "EX", { session: "second", graceMs: GRACE_MS });
     restart("g", "second");
@@ -1993,12 +2115,12 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-    const terms = { names: ["x"], slots: 3, take: 1 };
-    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
+    const params = { names: ["x"], slots: 3, take: 1 };
+    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, params });
     const [, , token] = [take(1), take(2), take(3)];
     for (const request of [1, 2]) one.release(request, "g");
     fixture.pass(60_000);
-    const told = () => {
+    const externalHolders = () => {
       other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
       other.store.explain("s" as SessionId, 2, "x", fixture.nowMs);
       other.work();
@@ -2008,19 +2130,19 @@ testLocalAndNfs(
         { external, externalHolder },
       ) => [external, externalHolder?.slot]);
     };
-    deepEqual(told(), [["EX", 2], ["EX", 2]]);
-    equal(one.external(), null, "its own slots are not outside");
+    deepEqual(externalHolders(), [["EX", 2], ["EX", 2]]);
+    equal(one.external(), null, "a daemon's own slots are not external");
     other.grant(9, "NL", { session: "here" });
-    deepEqual(told(), [["EX", 2], ["EX", 2]], "also beside a lock in NL");
+    deepEqual(externalHolders(), [["EX", 2], ["EX", 2]], "a local NL lock does not hide the remote slot");
     other.release(9, "here");
     one.kill();
-    deepEqual(told(), [["EX", 2], ["EX", 2]]);
-    other.grant(10, "EX", { session: "here", terms });
-    deepEqual(told(), [["EX", 2], ["EX", 2]], "also beside a slot that is held here");
+    deepEqual(externalHolders(), [["EX", 2], ["EX", 2]]);
+    other.grant(10, "EX", { session: "here", params });
+    deepEqual(externalHolders(), [["EX", 2], ["EX", 2]], "a local slot does not hide the remote slot");
     const broken = { session: "s" as SessionId, request: 3, name: "x", token, slot: 2, reason: "gone" };
     other.store.break(broken, fixture.nowMs);
     other.work();
-    deepEqual(told(), [[null, undefined], [null, undefined]]);
+    deepEqual(externalHolders(), [[null, undefined], [null, undefined]]);
   },
 );
 
@@ -2029,8 +2151,8 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    const terms = { names: ["x"], slots: 2, take: 1 };
-    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, terms });
+    const params = { names: ["x"], slots: 2, take: 1 };
+    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, params });
     const [, token] = [take(1), take(2)];
     one.release(1, "g");
     one.kill();
@@ -2059,9 +2181,9 @@ Deno.test("[P-104] a slot lost in a restart is reported under the semaphore's na
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
   one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
-  const wanted = { session: "g" as SessionId, mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
+  const params = { session: "g" as SessionId, mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
   for (const request of [1, 2]) {
-    one.store.acquire({ ...wanted, request, names: ["t"], slots: 2, take: 1 }, fixture.nowMs);
+    one.store.acquire({ ...params, request, names: ["t"], slots: 2, take: 1 }, fixture.nowMs);
   }
   one.work();
   one.kill();
@@ -2075,29 +2197,29 @@ for (const others of [[], ["else"]]) {
     (saves) => {
       using fixture = new StoreFixture();
       const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-      const ask = (
+      const send = (
         daemon: FixtureDaemon,
         session: string,
         request: number,
         mode: Mode,
         ...names: string[]
       ) => {
-        const wanted = { request, names, mode, waitMs: Infinity, owner: "o" };
-        daemon.store.acquire({ session: session as SessionId, ...wanted }, fixture.nowMs);
+        const params = { request, names, mode, waitMs: Infinity, owner: "o" };
+        daemon.store.acquire({ session: session as SessionId, ...params }, fixture.nowMs);
         daemon.work();
       };
       for (const session of ["a", "b", "c", "d"]) {
         one.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
       }
-      ask(one, "d", 1, "EX", "z", "else");
-      ask(one, "c", 1, "PR", "x");
-      ask(one, "b", 1, "EX", "y");
-      for (const name of others) ask(one, "a", 1, "EX", name);
-      ask(one, "a", 2, "EX", "x");
-      ask(one, "b", 2, "PR", "x", "z");
+      send(one, "d", 1, "EX", "z", "else");
+      send(one, "c", 1, "PR", "x");
+      send(one, "b", 1, "EX", "y");
+      for (const name of others) send(one, "a", 1, "EX", name);
+      send(one, "a", 2, "EX", "x");
+      send(one, "b", 2, "PR", "x", "z");
       one.kill();
       for (const session of ["d", "c", "b"]) ok(other.adopt(session));
-      ask(other, "c", 2, "EX", "y");
+      send(other, "c", 2, "EX", "y");
       // Now a waits for c, c for b, and b behind a.
       ok(other.adopt("a"));
       const refusals = other.effects.filter((effect) => effect.type === "refused");
@@ -2113,7 +2235,7 @@ for (const others of [[], ["else"]]) {
 Deno.test("[P-33] a wait is restored however long the queue ahead of it is", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   // A session may have a hundred waits.
   const sessions = Array.from({ length: 54 }, (_, index) => `w${index}` as SessionId);
   for (const session of sessions) {
@@ -2137,30 +2259,30 @@ testLocalAndNfs("[I-9] deadlocks from restored waits get one victim each, resolv
   const ids = Array.from({ length: 30 }, (_, index) => index + 1);
   const waiters = Array.from({ length: 10 }, (_, index) => `b${index}`);
   const waiterOf = (id: number) => waiters[id % waiters.length]!;
-  const ask = (daemon: FixtureDaemon, session: string, request: number, name: string) => {
-    const wanted = { names: [name], mode: "EX", waitMs: Infinity, owner: `${request % 100}` } as const;
-    daemon.store.acquire({ session: session as SessionId, request, ...wanted }, fixture.nowMs);
+  const send = (daemon: FixtureDaemon, session: string, request: number, name: string) => {
+    const params = { names: [name], mode: "EX", waitMs: Infinity, owner: `${request % 100}` } as const;
+    daemon.store.acquire({ session: session as SessionId, request, ...params }, fixture.nowMs);
     daemon.work();
-    return daemon.answer(request, session);
+    return daemon.responseTo(request, session);
   };
   for (const session of ["a", ...waiters]) {
     one.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
   }
   for (const id of ids) {
-    equal(ask(one, "a", id, `of-a${id}`)?.type, "granted");
-    equal(ask(one, waiterOf(id), id, `of-b${id}`)?.type, "granted");
+    equal(send(one, "a", id, `of-a${id}`)?.type, "granted");
+    equal(send(one, waiterOf(id), id, `of-b${id}`)?.type, "granted");
   }
-  for (const id of ids) equal(ask(one, waiterOf(id), 100 + id, `of-a${id}`), undefined);
+  for (const id of ids) equal(send(one, waiterOf(id), 100 + id, `of-a${id}`), undefined);
   one.kill();
   ok(other.adopt("a"));
   // The daemon does not know this lock's owner yet.
-  for (const id of ids) equal(ask(other, "a", 100 + id, `of-b${id}`), undefined);
-  let looks = 0;
-  other.runningMs = () => 0.7 * looks++;
+  for (const id of ids) equal(send(other, "a", 100 + id, `of-b${id}`), undefined);
+  let clockReads = 0;
+  other.runningMs = () => 0.7 * clockReads++;
   for (const session of waiters) ok(other.adopt(session));
   const refusals = () => {
-    return ids.map((id) => other.answer(100 + id, waiterOf(id))).filter((answer) =>
-      answer?.type === "refused"
+    return ids.map((id) => other.responseTo(100 + id, waiterOf(id))).filter((response) =>
+      response?.type === "refused"
     );
   };
   const { length } = refusals();
@@ -2178,25 +2300,30 @@ testLocalAndNfs("[I-9] deadlocks from restored waits get one victim each, resolv
 testLocalAndNfs("[P-53] a resumed holder gets a yield notice for existing waiters", (saves) => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-  one.grant(1, "PR", GRACED);
-  const wanted = { names: ["x"], mode: "PR", waitMs: 0, yieldNotice: true } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...wanted }, fixture.nowMs);
+  one.grant(1, "PR", WITH_GRACE);
+  const params = { names: ["x"], mode: "PR", waitMs: 0, yieldNotice: true } as const;
+  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
   one.work();
   one.kill();
   other.wait(1, "EX");
   other.wait(2, "EX");
   deepEqual(other.adopt("g")?.lost, []);
   other.store.resendYieldNotices("g" as SessionId);
-  const told = other.effects.filter((effect) => effect.type === "yield");
-  deepEqual(told.map(({ session, lock, by }) => [session, lock, by.session, by.request]), [["g", 2, "s", 1]]);
+  const notices = other.effects.filter((effect) => effect.type === "yield");
+  deepEqual(notices.map(({ session, lock, by }) => [session, lock, by.session, by.request]), [[
+    "g",
+    2,
+    "s",
+    1,
+  ]]);
 });
 
 Deno.test("[P-53] a resumed holder gets a new yield notice for a waiter on another daemon", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
-  const wanted = { names: ["x"], mode: "EX", waitMs: 0, yieldNotice: true } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 1, ...wanted }, fixture.nowMs);
+  const params = { names: ["x"], mode: "EX", waitMs: 0, yieldNotice: true } as const;
+  one.store.acquire({ session: "g" as SessionId, request: 1, ...params }, fixture.nowMs);
   other.wait(1, "EX");
   const yields = () => one.effects.filter(({ type }) => type === "yield").length;
   fixture.until(() => yields() === 1, 2_000);
@@ -2246,117 +2373,119 @@ Deno.test("a symlink in place of the secret is replaced without reading its targ
 /** Forwards a limited number of calls, then closes all files as if the process had been killed. */
 function crashAfterCalls(
   calls: FileCalls,
-  most: number,
+  limit: number,
 ): { readonly calls: FileCalls; readonly isDead: boolean } {
   const open = new Set<number>();
   let count = 0;
-  const call = (name: keyof FileCalls) => (...words: [number]) => {
-    if (++count > most) {
+  const call = (name: keyof FileCalls) => (...args: [number]) => {
+    if (++count > limit) {
       for (const fd of open) calls.close(fd);
       open.clear();
       throw new Error("killed");
     }
-    const result = (calls[name] as (...words: [number]) => number)(...words);
+    const result = (calls[name] as (...args: [number]) => number)(...args);
     if (name === "open" && result >= 0) open.add(result);
-    if (name === "close") open.delete(words[0]);
+    if (name === "close") open.delete(args[0]);
     return result;
   };
   return {
     calls: new Proxy(calls, { get: (_, name) => call(name as keyof FileCalls) }),
     get isDead() {
-      return count > most;
+      return count > limit;
     },
   };
 }
 
 Deno.test("[I-1] [I-12] [I-18] a kill at any call during a takeover loses nothing", () => {
-  let isWhole = false;
-  for (let most = 0; !isWhole; most += STRIDE) {
+  let isComplete = false;
+  for (let limit = 0; !isComplete; limit += STRIDE) {
     using fixture = new StoreFixture();
     const [one, rival] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    const tokens = [one.grant(1, "EX", GRACED), one.grant(2, "PR", { ...GRACED, name: "y" })];
+    const tokens = [one.grant(1, "EX", WITH_GRACE), one.grant(2, "PR", { ...WITH_GRACE, name: "y" })];
     one.grant(1, "PR", { name: "y", session: "other", graceMs: GRACE_MS });
-    one.wait(3, "PW", { ...GRACED, name: "y" });
+    one.wait(3, "PW", { ...WITH_GRACE, name: "y" });
     one.kill();
-    let life: ReturnType<typeof crashAfterCalls> | undefined;
+    let lifetime: ReturnType<typeof crashAfterCalls> | undefined;
     try {
-      const heir = fixture.daemon({
+      const successor = fixture.daemon({
         saves: true,
-        wrap: (calls) => (life = crashAfterCalls(calls, most)).calls,
+        wrap: (calls) => (lifetime = crashAfterCalls(calls, limit)).calls,
       });
-      heir.adopt("g");
-      isWhole = true;
-      heir.kill();
+      successor.adopt("g");
+      isComplete = true;
+      successor.kill();
     } catch (error) {
-      ok(life?.isDead, `${error}`);
+      ok(lifetime?.isDead, `${error}`);
       fixture.daemons.length = 2;
     }
-    equal(rival.refusal(1 + most, "EX"), "BUSY", `x after ${most} calls`);
-    equal(rival.refusal(1_000 + most, "EX", { name: "y" }), "BUSY", `y after ${most} calls`);
+    equal(rival.refusal(1 + limit, "EX"), "BUSY", `x after ${limit} calls`);
+    equal(rival.refusal(1_000 + limit, "EX", { name: "y" }), "BUSY", `y after ${limit} calls`);
     const next = fixture.daemon({ saves: true });
-    deepEqual(next.adopt("g")?.lost, [], `after ${most} calls`);
-    deepEqual([next.verified(1, "g"), next.verified(2, "g")], tokens, `after ${most} calls`);
-    deepEqual(next.adopt("other")?.lost, [], `after ${most} calls`);
+    deepEqual(next.adopt("g")?.lost, [], `after ${limit} calls`);
+    deepEqual([next.verified(1, "g"), next.verified(2, "g")], tokens, `after ${limit} calls`);
+    deepEqual(next.adopt("other")?.lost, [], `after ${limit} calls`);
     next.release(1, "other");
     next.release(2, "g");
-    ok(next.holds(3, "g"), `after ${most} calls`);
+    ok(next.holds(3, "g"), `after ${limit} calls`);
     equal(next.adopt("g"), undefined);
   }
 });
 
 Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protected", () => {
-  let isWhole = false;
-  for (let turn = 0; !isWhole; turn += STRIDE) {
-    const [most, isFull] = [turn >> 1, turn % 2 === 1];
+  let isComplete = false;
+  for (let round = 0; !isComplete; round += STRIDE) {
+    const [limit, isFull] = [round >> 1, round % 2 === 1];
     const room = { left: Infinity };
     using fixture = new StoreFixture();
     const rival = fixture.daemon({ saves: true });
     /** The modes of the client's locks, by lock id. */
-    let told: Readonly<Record<number, Mode>> = {};
-    let life: ReturnType<typeof crashAfterCalls> | undefined;
-    const tell = (answer: typeof told) => {
-      if (life?.isDead) throw new Error("killed before the answer");
-      told = answer;
+    let acknowledged: Readonly<Record<number, Mode>> = {};
+    let lifetime: ReturnType<typeof crashAfterCalls> | undefined;
+    const acknowledge = (response: typeof acknowledged) => {
+      if (lifetime?.isDead) throw new Error("killed before the response");
+      acknowledged = response;
     };
     try {
       const one = fixture.daemon({
         saves: true,
-        wrap: (calls) => (life = crashAfterCalls(withLimitedSpace(calls, room), most)).calls,
+        wrap: (calls) => (lifetime = crashAfterCalls(withLimitedSpace(calls, room), limit)).calls,
       });
-      one.grant(1, "EX", GRACED);
-      tell({ 1: "EX" });
-      one.grant(2, "PR", { ...GRACED, name: "y" });
-      tell({ 1: "EX", 2: "PR" });
+      one.grant(1, "EX", WITH_GRACE);
+      acknowledge({ 1: "EX" });
+      one.grant(2, "PR", { ...WITH_GRACE, name: "y" });
+      acknowledge({ 1: "EX", 2: "PR" });
       if (isFull) room.left = 0;
       // Until the response arrives, the lock may be held in either mode.
-      tell({ 2: "PR" });
+      acknowledge({ 2: "PR" });
       convert(fixture, one, 1, "CR");
       one.work();
-      tell({ 1: "CR", 2: "PR" });
+      acknowledge({ 1: "CR", 2: "PR" });
       convert(fixture, one, 2, "EX");
       one.work();
-      tell({ 1: "CR", 2: "EX" });
-      tell({ 1: "CR" });
+      acknowledge({ 1: "CR", 2: "EX" });
+      acknowledge({ 1: "CR" });
       one.release(2, "g");
       rival.grant(9_000, "EX", { name: "y" });
       rival.release(9_000);
-      isWhole = isFull;
+      isComplete = isFull;
       one.kill();
     } catch (error) {
-      ok(life?.isDead, `${error}`);
+      ok(lifetime?.isDead, `${error}`);
       fixture.daemons.length = 1;
     }
     const names = ["", "x", "y"];
-    for (const [lock, mode] of Object.entries(told)) {
+    for (const [lock, mode] of Object.entries(acknowledged)) {
       const name = names[Number(lock)]!;
-      const wanted = mode === "EX" ? "PR" : mode === "PR" ? "CW" : "EX";
-      equal(rival.refusal(10_000 + Number(lock), wanted, { name }), "BUSY", `${name}, ${most} calls`);
+      const conflicting = MODES.find((other) => !areCompatible(mode, other))!;
+      equal(rival.refusal(10_000 + Number(lock), conflicting, { name }), "BUSY", `${name}, ${limit} calls`);
     }
     // A full disk costs the journal, so only the grace marks remain.
     if (room.left === 0) continue;
     const next = fixture.daemon({ saves: true });
     next.adopt("g");
-    for (const lock of Object.keys(told)) ok(next.holds(Number(lock), "g"), `${lock} after ${most} calls`);
+    for (const lock of Object.keys(acknowledged)) {
+      ok(next.holds(Number(lock), "g"), `${lock} after ${limit} calls`);
+    }
   }
 });
 
@@ -2364,12 +2493,8 @@ testLocalAndNfs(
   "only one of two daemons wins a concurrent resume, and the session can move on from there",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other, third] = [1, 2, 3].map(() => fixture.daemon(saves)) as [
-      FixtureDaemon,
-      FixtureDaemon,
-      FixtureDaemon,
-    ];
-    const token = one.grant(1, "EX", GRACED);
+    const [one, other, third] = [1, 2, 3].map(() => fixture.daemon(saves)) as Trio;
+    const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
     deepEqual(other.adopt("g")?.lost, []);
     equal(third.adopt("g"), undefined);
@@ -2382,20 +2507,16 @@ testLocalAndNfs(
 testLocalAndNfs(
   "[I-1] a client that resumes after its grace period loses the locks that others acquired",
   (saves) => {
-    for (const [mode, wanted] of [["EX", "EX"], ["EX", "CR"], ["PR", "CW"], ["PW", "PR"]] as const) {
+    for (const [mode, requested] of [["EX", "EX"], ["EX", "CR"], ["PR", "CW"], ["PW", "PR"]] as const) {
       using fixture = new StoreFixture();
-      const [one, other, third] = [1, 2, 3].map(() => fixture.daemon(saves)) as [
-        FixtureDaemon,
-        FixtureDaemon,
-        FixtureDaemon,
-      ];
-      const token = one.grant(1, mode, GRACED);
-      one.grant(2, "EX", { ...GRACED, name: "y" });
+      const [one, other, third] = [1, 2, 3].map(() => fixture.daemon(saves)) as Trio;
+      const token = one.grant(1, mode, WITH_GRACE);
+      one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
       one.kill();
-      other.wait(1, wanted);
+      other.wait(1, requested);
       fixture.until(() => other.holds(1), GRACE_MS + 1_000);
       const lost = third.adopt("g")?.lost;
-      deepEqual(lost, [{ lock: 1, name: "x", token, reason: "store" }], `${wanted} after ${mode}`);
+      deepEqual(lost, [{ lock: 1, name: "x", token, reason: "store" }], `${requested} after ${mode}`);
       ok(third.holds(2, "g"));
       ok(other.verified(1) !== undefined);
     }
@@ -2407,7 +2528,7 @@ Deno.test("[I-1] a shared lock is not restored after an intervening exclusive ho
     for (const [kind, saves] of Object.entries(SAVES)) {
       using fixture = new StoreFixture();
       const one = fixture.daemon(saves);
-      const token = one.grant(1, mode, GRACED);
+      const token = one.grant(1, mode, WITH_GRACE);
       one.kill();
       const other = fixture.daemon(saves);
       other.wait(1, "EX");
@@ -2424,7 +2545,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     for (const isBefore of [true, false]) {
       using fixture = new StoreFixture();
       const one = fixture.daemon(saves);
-      const token = one.grant(1, "EX", GRACED);
+      const token = one.grant(1, "EX", WITH_GRACE);
       one.kill();
       fixture.pass(1_000);
       const other = fixture.daemon(saves);
@@ -2438,11 +2559,30 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
+Deno.test("[I-12] a name is not granted while a slow NFS server delays restoring its lock", () => {
+  using fixture = new StoreFixture();
+  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+  const token = one.grant(1, "EX", WITH_GRACE);
+  one.kill();
+  const responses: unknown[] = [];
+  const send = () =>
+    other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => responses.push(found));
+  send();
+  // The session has been found, and its lock is still being restored.
+  for (let step = 0; step < 2; step++) {
+    other.pool?.work();
+    other.store.tick(fixture.nowMs);
+  }
+  equal(other.refusal(1, "EX"), "BUSY");
+  deepEqual(responses.length, 1);
+  equal(other.verified(1, "g"), token);
+});
+
 Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requesting its name", () => {
   using fixture = new StoreFixture();
   const [one, third, other] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   third.grant(1, "PR");
-  const token = one.grant(1, "PR", GRACED);
+  const token = one.grant(1, "PR", WITH_GRACE);
   one.kill();
   const session = "w" as SessionId;
   other.store.openSession(session, undefined, fixture.nowMs, {});
@@ -2461,7 +2601,7 @@ Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requ
 Deno.test("[I-18] on NFS, a lock survives repeated crashes during takeover", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon(SAVES.NFS);
-  const token = one.grant(1, "EX", GRACED);
+  const token = one.grant(1, "EX", WITH_GRACE);
   one.kill();
   for (let deaths = 0; deaths < 2; deaths++) {
     const next = fixture.daemon(SAVES.NFS);
@@ -2484,11 +2624,11 @@ function renew(fixture: StoreFixture, daemon: FixtureDaemon, ttlMs: number): voi
 }
 
 /** Single-steps a daemon's NFS worker, and kills the daemon at the first response of the given type. */
-function killAt(fixture: StoreFixture, daemon: FixtureDaemon, type: string, ask: () => void): void {
+function killAt(fixture: StoreFixture, daemon: FixtureDaemon, type: string, send: () => void): void {
   const known = daemon.effects.length;
-  ask();
+  send();
   for (let steps = 0; !daemon.effects.slice(known).some((effect) => effect.type === type); steps++) {
-    ok(steps < 20, `it says ${type}`);
+    ok(steps < 20, `the daemon responds with ${type} within 20 steps`);
     daemon.store.commit();
     daemon.pool?.work(1);
     daemon.store.tick(fixture.nowMs);
@@ -2501,8 +2641,8 @@ for (const hasWaited of [false, true]) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
     const [first, next] = ["g", "next"] as [SessionId, SessionId];
-    one.grant(1, "EX", GRACED);
-    one.grant(1, "EX", { ...GRACED, session: next, name: "y" });
+    one.grant(1, "EX", WITH_GRACE);
+    one.grant(1, "EX", { ...WITH_GRACE, session: next, name: "y" });
     if (hasWaited) one.wait(2, "EX", { session: next });
     killAt(fixture, one, "granted", () => {
       one.store.release({ session: first, request: 2, lock: 1 }, fixture.nowMs);
@@ -2512,7 +2652,7 @@ for (const hasWaited of [false, true]) {
     for (const session of [first, next]) ok(other.adopt(session));
     deepEqual([other.store.lockCount, other.store.waiterCount], [1, 0]);
     other.store.endSession(first, fixture.nowMs);
-    ok(waited(fixture, other, 1, "EX") >= GRACE_MS);
+    ok(measureWaitMs(fixture, other, 1, "EX") >= GRACE_MS);
   });
 }
 
@@ -2521,7 +2661,7 @@ Deno.test("[I-5] on NFS, a restored waiter is not granted again after a crash at
   const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   // The holder has no grace period, so the name is free by the time that the waiter is restored.
   one.grant(1, "EX");
-  one.wait(1, "EX", GRACED);
+  one.wait(1, "EX", WITH_GRACE);
   one.kill();
   killAt(fixture, two, "granted", () => {
     two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
@@ -2535,21 +2675,21 @@ Deno.test("[I-1] on NFS, a lock is never restored with a superseded mode or TTL"
   for (const change of ["NL", "CR", "PR", "PW", "ttl"] as const) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-    one.grant(1, change === "ttl" ? "EX" : change, GRACED);
+    one.grant(1, change === "ttl" ? "EX" : change, WITH_GRACE);
     renew(fixture, one, 1_000);
     one.work();
     if (change === "ttl") killAt(fixture, one, "renewed", () => renew(fixture, one, 60_000));
     else killAt(fixture, one, "converted", () => convert(fixture, one, 1, "EX"));
     ok(other.adopt("g"));
     equal(other.store.lockCount, 0, change);
-    ok(waited(fixture, other, 1, "PR") >= GRACE_MS, change);
+    ok(measureWaitMs(fixture, other, 1, "PR") >= GRACE_MS, change);
   }
 });
 
 Deno.test("[I-12] on NFS, a renewal during a partition survives a crash, but raising the TTL is refused", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   renew(fixture, one, 3_000);
   one.work();
   one.pool!.cutOff = true;
@@ -2562,13 +2702,13 @@ Deno.test("[I-12] on NFS, a renewal during a partition survives a crash, but rai
   ]);
   one.kill();
   deepEqual(other.adopt("g")?.lost, []);
-  equal(waited(fixture, other, 1, "EX"), 3_000);
+  equal(measureWaitMs(fixture, other, 1, "EX"), 3_000);
 });
 
 Deno.test("[I-18] on NFS, a clean shutdown preserves a lock as last acknowledged", async () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   renew(fixture, one, 3_000);
   one.work();
   renew(fixture, one, 60_000);
@@ -2577,15 +2717,15 @@ Deno.test("[I-18] on NFS, a clean shutdown preserves a lock as last acknowledged
   one.kill();
   deepEqual(other.adopt("g")?.lost, []);
   // The clock of the second daemon is a millisecond ahead.
-  equal(waited(fixture, other, 1, "EX"), 999);
+  equal(measureWaitMs(fixture, other, 1, "EX"), 999);
 });
 
 Deno.test("[I-1] on NFS, a reassigned lock is not restored alongside its successor", () => {
   using fixture = new StoreFixture();
   const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
-  two.wait(1, "EX", { ...GRACED, session: "next" });
+  two.wait(1, "EX", { ...WITH_GRACE, session: "next" });
   fixture.until(() => two.holds(1, "next"), 2 * GRACE_MS);
   two.kill();
   last.store.adoptSession("next" as SessionId, { isAuthentic: () => true }, () => {});
@@ -2597,7 +2737,7 @@ Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", as
   for (const steps of [1, 2]) {
     using fixture = new StoreFixture();
     const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
-    const token = one.grant(1, "EX", GRACED);
+    const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
     two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
     for (let step = 0; step < steps; step++) {
@@ -2614,7 +2754,7 @@ Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", as
 Deno.test("on NFS, a daemon survives a ledger failure during a takeover", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon(SAVES.NFS);
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
   const wrap = (calls: FileCalls): FileCalls => ({
     ...forwarded(calls),
@@ -2627,14 +2767,14 @@ Deno.test("on NFS, a daemon survives a ledger failure during a takeover", () => 
   });
   fixture.pass(GRACE_MS);
   deepEqual(reasons, ["store"]);
-  ok(waited(fixture, fixture.daemon(SAVES.NFS), 1, "EX") >= GRACE_MS);
+  ok(measureWaitMs(fixture, fixture.daemon(SAVES.NFS), 1, "EX") >= GRACE_MS);
 });
 
 Deno.test("[I-18] on NFS, a lock is restored despite a briefly locked or failing file", () => {
   for (const fault of ["locked", "/x.lck", "/ledger"]) {
     using fixture = new StoreFixture();
     const one = fixture.daemon(SAVES.NFS);
-    const token = one.grant(1, "EX", GRACED);
+    const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
     const fd = fixture.libc.open(fixture.path("x.lck"), "existing");
     if (fault === "locked") fixture.libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
@@ -2655,7 +2795,7 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     const wrap = (calls: FileCalls): FileCalls => ({
       ...forwarded(calls),
       open: (path, mode) => {
@@ -2673,7 +2813,7 @@ testLocalAndNfs(
     other.pool?.work();
     fixture.pass(1);
     one.release(1, "g");
-    const token = one.grant(1, "EX", { ...GRACED, session: "next" });
+    const token = one.grant(1, "EX", { ...WITH_GRACE, session: "next" });
     one.kill();
     other.adopt("g");
     ok(!other.holds(1, "g"));
@@ -2682,18 +2822,33 @@ testLocalAndNfs(
   },
 );
 
+testLocalAndNfs("[I-18] a session with a temporarily unreadable journal is not reported as gone", (saves) => {
+  for (const kind of ["read", "status", "conflicting"] as const) {
+    using fixture = new StoreFixture();
+    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+    fixture.pass(1);
+    one.grant(1, "EX", WITH_GRACE);
+    one.kill();
+    other.calls.fail({ kind, errno: ERRNO.EIO, times: Infinity });
+    deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"], kind);
+    other.calls.heal();
+    fixture.pass(1_000);
+    deepEqual(other.adopt("g")?.lost, [], kind);
+  }
+});
+
 Deno.test("[I-1] on NFS, an outdated journal that cannot be deleted does not revive a released lock", () => {
   for (const [outageMs, afterMs] of [[0, 0], [2_000, 2_000]] as const) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
     fixture.pass(1);
-    one.grant(1, "PR", GRACED);
+    one.grant(1, "PR", WITH_GRACE);
     one.calls.fail({ errno: ERRNO.EACCES, times: Infinity });
     one.release(1, "g");
     fixture.pass(outageMs);
     one.calls.heal();
     fixture.pass(afterMs);
-    one.acquire(1, "EX", { ...GRACED, session: "next", waitMs: Infinity });
+    one.acquire(1, "EX", { ...WITH_GRACE, session: "next", waitMs: Infinity });
     fixture.until(() => one.holds(1, "next"), 2 * GRACE_MS + 2_000);
     one.kill();
     other.adopt("g");
@@ -2706,9 +2861,9 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash"
     for (let steps = 1; steps < 8; steps++) {
       using fixture = new StoreFixture();
       const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
-      one.grant(1, mode, GRACED);
+      one.grant(1, mode, WITH_GRACE);
       one.kill();
-      two.wait(1, "EX", { ...GRACED, session: "next" });
+      two.wait(1, "EX", { ...WITH_GRACE, session: "next" });
       fixture.until(() => two.holds(1, "next"), 2 * GRACE_MS);
       two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
       for (let step = 0; step < steps; step++) {
@@ -2726,7 +2881,7 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash"
 Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken over", () => {
   using fixture = new StoreFixture();
   const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
   two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
   two.pool?.work();
@@ -2749,9 +2904,9 @@ Deno.test("on NFS, a daemon survives a failure to list the directory", () => {
 
 Deno.test("[P-59] on NFS, a grant waiting for the journal does not pass a stale value to later grants", () => {
   using fixture = new StoreFixture();
-  const daemon = fixture.daemon({ ...SAVES.NFS, lanes: 4 });
+  const daemon = fixture.daemon({ ...SAVES.NFS, workerCount: 4 });
   const [{ store }, session] = [daemon, "g" as SessionId];
-  daemon.grant(1, "EX", { ...GRACED, name: "b" });
+  daemon.grant(1, "EX", { ...WITH_GRACE, name: "b" });
   daemon.setValue(1, "old", "g");
   daemon.acquireAll(1, ["b", "f"], Infinity);
   store.acquire({ session, request: 2, names: ["b"], mode: "NL", waitMs: 0 }, 0);
@@ -2769,7 +2924,7 @@ Deno.test("[P-59] on NFS, a grant waiting for the journal does not pass a stale 
 Deno.test("[I-6] on NFS, renewals waiting for the journal keep their lock and their order", () => {
   using fixture = new StoreFixture();
   const daemon = fixture.daemon(SAVES.NFS);
-  daemon.grant(1, "EX", GRACED);
+  daemon.grant(1, "EX", WITH_GRACE);
   renew(fixture, daemon, 2_000);
   fixture.pass(1_500);
   daemon.pool!.cutOff = true;
@@ -2777,15 +2932,15 @@ Deno.test("[I-6] on NFS, renewals waiting for the journal keep their lock and th
   fixture.pass(600);
   renew(fixture, daemon, 1_000);
   daemon.pool!.cutOff = false;
-  equal(waited(fixture, daemon, 1, "EX"), 1_000);
+  equal(measureWaitMs(fixture, daemon, 1, "EX"), 1_000);
 });
 
 Deno.test("[I-18] on NFS, a multi-name wait is restored even if one name was free at the crash", () => {
   for (let steps = 0; steps < 8; steps++) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-    other.grant(1, "EX", GRACED);
-    one.acquireAll(1, ["a", "x"], Infinity, GRACED);
+    other.grant(1, "EX", WITH_GRACE);
+    one.acquireAll(1, ["a", "x"], Infinity, WITH_GRACE);
     for (let step = 0; step < steps; step++) {
       one.store.tick(fixture.nowMs += 100);
       one.store.commit();
@@ -2812,7 +2967,7 @@ Deno.test("[P-24] on NFS an EX lock keeps its token when an NL lock is granted b
 });
 
 for (const way of ["leave", "come to"]) {
-  Deno.test(`[I-18] on NFS, locks can ${way} an idle daemon whose lease had expired`, () => {
+  Deno.test(`[I-18] on NFS, locks can ${way} an idle daemon whose NFS lease had expired`, () => {
     using fixture = new StoreFixture();
     const { calls, forget } = forgetfulFiles(fixture.libc);
     const [forgotten, other] = [
@@ -2823,9 +2978,9 @@ for (const way of ["leave", "come to"]) {
     forget();
     // The other daemon mistakes the unlocked journal for a dead daemon's.
     equal(other.adopt("unknown"), undefined);
-    fixture.pass(FIXTURE_LEASE_MS);
+    fixture.pass(FIXTURE_NFS_LEASE_MS);
     const [from, to] = way === "leave" ? [forgotten, other] : [other, forgotten];
-    const token = from.grant(1, "EX", GRACED);
+    const token = from.grant(1, "EX", WITH_GRACE);
     from.kill();
     deepEqual(to.adopt("g")?.lost, []);
     equal(to.verified(1, "g"), token);
@@ -2835,10 +2990,10 @@ for (const way of ["leave", "come to"]) {
 testLocalAndNfs("[I-18] an idle daemon warns once and repairs its journal when there is space", (saves) => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-  const token = one.grant(1, "EX", GRACED);
+  const token = one.grant(1, "EX", WITH_GRACE);
   one.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
-  one.wait(2, "EX", GRACED);
-  fixture.pass(FIXTURE_LEASE_MS);
+  one.wait(2, "EX", WITH_GRACE);
+  fixture.pass(FIXTURE_NFS_LEASE_MS);
   one.calls.heal();
   fixture.pass(1_000);
   equal(one.reports.filter((event) => event === "store.journal_write_failed").length, 1);
@@ -2850,9 +3005,9 @@ testLocalAndNfs("[I-18] an idle daemon warns once and repairs its journal when t
 testLocalAndNfs("an unwritable journal causes a health warning until it is repaired", (saves) => {
   using fixture = new StoreFixture();
   const daemon = fixture.daemon(saves);
-  daemon.grant(1, "EX", GRACED);
+  daemon.grant(1, "EX", WITH_GRACE);
   daemon.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
-  daemon.wait(2, "EX", GRACED);
+  daemon.wait(2, "EX", WITH_GRACE);
   fixture.pass(2_000);
   ok(daemon.store.problem?.includes("journal"));
   daemon.calls.heal();
@@ -2863,7 +3018,7 @@ testLocalAndNfs("an unwritable journal causes a health warning until it is repai
 Deno.test("[I-18] on NFS, a resume with a wrong secret does not block a valid resume", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
   other.store.adoptSession("g" as SessionId, { isAuthentic: () => false }, () => {});
   deepEqual(other.adopt("g")?.lost, []);
@@ -2872,27 +3027,28 @@ Deno.test("[I-18] on NFS, a resume with a wrong secret does not block a valid re
 Deno.test("on NFS, a session cannot be resumed twice concurrently", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", GRACED);
+  one.grant(1, "EX", WITH_GRACE);
   one.kill();
-  const answers: ("code" | "adopted" | "none")[] = [];
-  const ask = () =>
+  const responses: ("code" | "adopted" | "none")[] = [];
+  const send = () =>
     other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => {
-      answers.push(!found ? "none" : "code" in found ? "code" : "adopted");
+      if (!found) responses.push("none");
+      else responses.push("code" in found ? "code" : "adopted");
     });
-  ask();
-  ask();
+  send();
+  send();
   other.work();
-  deepEqual(answers, ["code", "adopted"]);
+  deepEqual(responses, ["code", "adopted"]);
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-25] [P-59] a grant replayed after a restart includes the name's value (${kind})`, () => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    one.grant(1, "EX", GRACED);
+    one.grant(1, "EX", WITH_GRACE);
     one.setValue(1, "page 7", "g");
     one.release(1, "g");
-    one.grant(2, "EX", GRACED);
+    one.grant(2, "EX", WITH_GRACE);
     one.kill();
     const other = fixture.daemon(saves);
     deepEqual(other.adopt("g")?.lost, []);
@@ -2907,7 +3063,7 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     const one = fixture.daemon(saves);
-    one.grant(1, "PW", GRACED);
+    one.grant(1, "PW", WITH_GRACE);
     one.setValue(1, "own", "g");
     const convert = { session: "g" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 } as const;
     one.store.convert(convert, fixture.nowMs);
@@ -2927,17 +3083,17 @@ testLocalAndNfs(
 /** The ways in which request 2 of session g can finish. Another session holds the name "taken". */
 const ENDS: Readonly<Record<string, (daemon: FixtureDaemon, fixture: StoreFixture) => void>> = {
   released(daemon) {
-    daemon.grant(2, "EX", { ...GRACED, name: "y" });
+    daemon.grant(2, "EX", { ...WITH_GRACE, name: "y" });
     daemon.release(2, "g");
   },
-  "cancelled in the turn of its arrival"(daemon, { nowMs }) {
+  "cancelled in the batch of its arrival"(daemon, { nowMs }) {
     const session = "g" as SessionId;
     daemon.store.acquire({ session, request: 2, names: ["y"], mode: "EX", waitMs: 0 }, nowMs);
     daemon.store.cancel(session, 1_000, 2, nowMs);
     daemon.work();
   },
   "timed out"(daemon, fixture) {
-    daemon.wait(2, "EX", { ...GRACED, name: "taken", waitMs: 5 });
+    daemon.wait(2, "EX", { ...WITH_GRACE, name: "taken", waitMs: 5 });
     fixture.pass(5);
   },
 };
@@ -2950,7 +3106,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
           using fixture = new StoreFixture();
           let daemon = fixture.daemon(saves);
           daemon.grant(1, "EX", { name: "taken" });
-          daemon.grant(1, "EX", GRACED);
+          daemon.grant(1, "EX", WITH_GRACE);
           end(daemon, fixture);
           for (let restart = 0; restart < restarts; restart++) {
             // A clock step triggers a journal rewrite.
@@ -2975,8 +3131,8 @@ testLocalAndNfs(
     for (let round = 0; round < 16; round++) {
       using fixture = new StoreFixture();
       const daemons = [fixture.daemon(saves), fixture.daemon(saves)];
-      const token = daemons[round % 2]!.grant(1, "EX", GRACED);
-      daemons[1 - round % 2]!.wait(1, "EX", GRACED);
+      const token = daemons[round % 2]!.grant(1, "EX", WITH_GRACE);
+      daemons[1 - round % 2]!.wait(1, "EX", WITH_GRACE);
       for (const daemon of daemons) daemon.kill();
       const next = fixture.daemon(saves);
       deepEqual(next.adopt("g")?.lost, []);
@@ -2989,7 +3145,7 @@ Deno.test("[I-12] [I-18] a lock survives a fatal disk failure at any write of it
   for (let failing = 1, isDone = false; !isDone; failing++) {
     using fixture = new StoreFixture();
     const first = fixture.daemon({ saves: true });
-    const token = first.grant(1, "EX", GRACED);
+    const token = first.grant(1, "EX", WITH_GRACE);
     first.kill();
     let [writes, hasEnded] = [0, false];
     const second = fixture.daemon({ saves: true, onBroken: () => hasEnded = true });
@@ -3036,10 +3192,10 @@ for (const work of ["break", "resume"]) {
         wrap: (calls) => withOwnDescriptors(calls, () => before()),
       });
       const [first, second] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-      const token = first.grant(1, "EX", { ...GRACED, name: work === "break" ? "x" : "y" });
+      const token = first.grant(1, "EX", { ...WITH_GRACE, name: work === "break" ? "x" : "y" });
       if (work === "resume") {
         second.grant(1, "EX");
-        first.wait(2, "EX", GRACED);
+        first.wait(2, "EX", WITH_GRACE);
         second.release(1);
       }
       first.kill();
@@ -3052,7 +3208,7 @@ for (const work of ["break", "resume"]) {
         fixture.nowMs += 61_000;
         second.adopt("none");
         held = names.filter((name, at) =>
-          second.acquire(1 + at, "EX", { ...GRACED, session: "h", name })?.type === "granted"
+          second.acquire(1 + at, "EX", { ...WITH_GRACE, session: "h", name })?.type === "granted"
         );
         second.kill();
       };
@@ -3069,14 +3225,14 @@ for (const work of ["break", "resume"]) {
   });
 }
 
-Deno.test("[I-18] a daemon stalled during startup avoids the slot of one that started and died meanwhile", () => {
+Deno.test("[I-18] a daemon stalled during startup avoids the cell of one that started and died meanwhile", () => {
   using fixture = new StoreFixture();
   const stall = () => {
     if (fixture.daemons.length > 0) return;
     const other = fixture.daemon({ saves: true });
-    other.grant(1, "PR", GRACED);
-    // The clock picks the same slot.
-    fixture.nowMs += 100 * MARK_SLOTS;
+    other.grant(1, "PR", WITH_GRACE);
+    // The clock picks the same cell.
+    fixture.nowMs += 100 * MARK_CELLS;
     other.kill();
   };
   const slow = fixture.daemon({ saves: true, wrap: (calls) => withOwnDescriptors(calls, stall) });

@@ -6,16 +6,16 @@ import { forwarded } from "../../../../support/inline_worker_pool.ts";
 import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";
 import { STRIDE } from "../../../../support/short_run.ts";
 
-const GRACED = { session: "g", graceMs: 3_000 };
+const WITH_GRACE = { session: "g", graceMs: 3_000 };
 
-interface Scene {
+interface StallControls {
   readonly start: () => FixtureDaemon;
   /** Runs `meanwhile` before one of the file calls of `work`, or after the last. */
   readonly stall: (work: () => void, meanwhile: () => void) => void;
 }
 
 /** Runs a scenario once for each file call at which it can stall. */
-function testStalls(title: string, story: (scene: Scene) => void): void {
+function testStalls(title: string, scenario: (scene: StallControls) => void): void {
   for (const over of ["local", "nfs"] as const) {
     // On NFS, a stall can make the other daemon wait for the ledger in real time.
     const stride = over === "nfs" ? STRIDE : 1;
@@ -30,7 +30,7 @@ function testStalls(title: string, story: (scene: Scene) => void): void {
               return call(...all);
             }]),
           ) as unknown as FileCalls;
-        story({
+        scenario({
           start: () => {
             const daemon = fixture.daemon({ saves: true, over, wrap });
             // On NFS the first grant opens the ledger, for which others would wait.
@@ -39,7 +39,9 @@ function testStalls(title: string, story: (scene: Scene) => void): void {
           },
           stall: (work, meanwhile) => {
             count = 0;
-            before = () => void (count++ === stallAt && meanwhile());
+            before = () => {
+              if (count++ === stallAt) meanwhile();
+            };
             work();
             before = () => {};
             if (count <= stallAt) meanwhile();
@@ -52,9 +54,9 @@ function testStalls(title: string, story: (scene: Scene) => void): void {
 }
 
 /** Returns two daemons after a full restart. The first has restored a PW lock. */
-function restarted(start: Scene["start"]): [FixtureDaemon, FixtureDaemon] {
+function restarted(start: StallControls["start"]): [FixtureDaemon, FixtureDaemon] {
   const first = start();
-  first.grant(1, "PW", GRACED);
+  first.grant(1, "PW", WITH_GRACE);
   first.kill();
   const [writer, reader] = [start(), start()];
   deepEqual(writer.adopt("g")?.lost, []);
@@ -67,7 +69,7 @@ testStalls("[P-59] a value survives the first CR grant after a restart", ({ star
     writer.store.setValue({ session: "g" as SessionId, request: 2, lock: 1, value: "new" });
     writer.work();
   });
-  if (writer.answer(2, "g")?.type === "refused") writer.setValue(1, "new", "g");
+  if (writer.responseTo(2, "g")?.type === "refused") writer.setValue(1, "new", "g");
   writer.release(1, "g");
   writer.grant(1, "CR");
   deepEqual(writer.grants().at(-1)?.value, { text: "new", valid: true });

@@ -6,7 +6,7 @@ import { Libc } from "../../../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../../../../server/runtime/clock.ts";
 import { DEFAULT_LIMITS } from "../../../../../server/runtime/limits.ts";
 import { DirectoryStore } from "../../../../../server/store/directory/directory_store.ts";
-import type { Effect, SessionId } from "../../../../../server/store/store.ts";
+import type { Effect, SessionId } from "../../../../../server/lock/commands.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";
 import { StoreFixture } from "../../../../support/store_fixture.ts";
@@ -20,13 +20,8 @@ const BUDGET: Readonly<Record<Mode, { acquire: number; release: number }>> = {
   EX: { acquire: 4, release: 1 },
 };
 
-for (
-  const [who, graceMs] of [["without a grace", 0], [
-    "with a grace, and one more for its mark",
-    5_000,
-  ]] as const
-) {
-  Deno.test(`DirectoryStore grants an uncontended lock on an open file synchronously, with at most four system calls for a session ${who}`, () => {
+for (const graceMs of [0, 5_000]) {
+  Deno.test(`DirectoryStore grants an uncontended lock on an open file synchronously, in at most four system calls plus one for a grace mark (grace period: ${graceMs} ms)`, () => {
     for (const mode of MODES) assertCallBudget(mode, graceMs);
   });
 }

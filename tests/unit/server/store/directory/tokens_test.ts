@@ -5,20 +5,20 @@
  */
 import fc from "fast-check";
 import { deepEqual, equal, fail, match, ok, throws } from "node:assert/strict";
-import { MODE_BIT } from "../../../../../server/lock/mode.ts";
-import { type Mode, MODES } from "../../../../../client/protocol/modes.ts";
+import { type Mode, MODE_BIT, MODES } from "../../../../../client/protocol/modes.ts";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
 import { AssertionError } from "../../../../../server/runtime/assert.ts";
-import { LedgerError, LIMIT_STEP, TOKENS_RESERVED } from "../../../../../server/store/directory/ledger.ts";
+import { LedgerError, LIMIT_STEP } from "../../../../../server/store/format/ledger.ts";
+import { TOKENS_RESERVED } from "../../../../../server/store/directory/ledger.ts";
 import {
   LINE_BYTES,
   readMode,
   readNumber,
   readOrigin,
+  type TokenRecord,
   writeLine,
-} from "../../../../../server/store/directory/record.ts";
-import type { TokenRecord } from "../../../../../server/store/directory/record.ts";
+} from "../../../../../server/store/format/record.ts";
 import { nextToken } from "../../../../../server/store/directory/tokens.ts";
 import { DurableFiles, restoreDirectory, snapshotDirectory } from "../../../../support/durable_files.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
@@ -33,7 +33,7 @@ class TokenChecker {
   readonly #last = new Map<string, number>();
   #id = 0;
 
-  grow(daemon: FixtureDaemon, modes: readonly Mode[] = ["EX", "PR", "CR", "EX", "CW"]): void {
+  checkGrants(daemon: FixtureDaemon, modes: readonly Mode[] = ["EX", "PR", "CR", "EX", "CW"]): void {
     for (const name of NAMES) {
       let before: Mode | undefined;
       for (const mode of modes) {
@@ -51,28 +51,28 @@ class TokenChecker {
 
 Deno.test("[P-24] tokens increase across a restart and a kill", () => {
   using fixture = new StoreFixture();
-  const grower = new TokenChecker();
+  const checker = new TokenChecker();
   for (const end of ["close", "kill", "kill", "close"] as const) {
     const daemon = fixture.daemon();
-    grower.grow(daemon);
-    grower.grow(daemon);
+    checker.checkGrants(daemon);
+    checker.checkGrants(daemon);
     daemon[end]();
   }
-  grower.grow(fixture.daemon());
+  checker.checkGrants(fixture.daemon());
 });
 
 Deno.test("[P-24] tokens increase when daemons alternate", () => {
   using fixture = new StoreFixture();
-  const grower = new TokenChecker();
+  const checker = new TokenChecker();
   const daemons = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  for (let round = 0; round < 30; round++) grower.grow(daemons[round % 3] as FixtureDaemon);
+  for (let round = 0; round < 30; round++) checker.checkGrants(daemons[round % 3] as FixtureDaemon);
   daemons[0]?.kill();
-  grower.grow(fixture.daemon());
-  for (const daemon of daemons.slice(1)) grower.grow(daemon);
+  checker.checkGrants(fixture.daemon());
+  for (const daemon of daemons.slice(1)) checker.checkGrants(daemon);
 });
 
 Deno.test("[P-24] tokens increase after unheld lock files are deleted, overwritten or truncated", () => {
-  const spoil: ((path: string) => void)[] = [
+  const damages: ((path: string) => void)[] = [
     (path) => Deno.removeSync(path),
     (path) => Deno.writeTextFileSync(path, ""),
     (path) => Deno.writeTextFileSync(path, "4711\n"),
@@ -80,48 +80,48 @@ Deno.test("[P-24] tokens increase after unheld lock files are deleted, overwritt
     (path) => Deno.truncateSync(path, LINE_BYTES - 3),
     (path) => Deno.truncateSync(path, 1),
   ];
-  for (const one of spoil) {
+  for (const damage of damages) {
     for (const restart of [false, true]) {
       using fixture = new StoreFixture();
-      const grower = new TokenChecker();
+      const checker = new TokenChecker();
       let daemon = fixture.daemon({ keepFiles: true });
       for (let round = 0; round < 3; round++) {
-        grower.grow(daemon);
+        checker.checkGrants(daemon);
         if (restart) daemon.close();
-        for (const file of fixture.lockFiles()) one(fixture.path(file));
+        for (const file of fixture.lockFiles()) damage(fixture.path(file));
         if (restart) daemon = fixture.daemon({ keepFiles: true });
       }
-      grower.grow(daemon);
+      checker.checkGrants(daemon);
     }
   }
 });
 
 Deno.test("[P-24] tokens increase after lock files are restored from a backup while no daemon runs", () => {
   using fixture = new StoreFixture();
-  const grower = new TokenChecker();
+  const checker = new TokenChecker();
   const first = fixture.daemon({ keepFiles: true });
-  grower.grow(first);
+  checker.checkGrants(first);
   const old = snapshotDirectory(fixture.directory);
-  grower.grow(first);
+  checker.checkGrants(first);
   first.close();
   const ledger = Deno.readFileSync(fixture.path(LEDGER));
   restoreDirectory(fixture.directory, new Map([...old, [LEDGER, ledger]]));
-  grower.grow(fixture.daemon());
+  checker.checkGrants(fixture.daemon());
 });
 
 /** Simulates a power failure, after which only the given snapshot remains on disk. */
 function simulatePowerFailure(restore: (durable: DurableFiles, fixture: StoreFixture) => void): void {
   using fixture = new StoreFixture();
   const durable = new DurableFiles(fixture.directory);
-  const grower = new TokenChecker();
+  const checker = new TokenChecker();
   const wrap = durable.wrap.bind(durable);
-  for (let life = 0; life < 4; life++) {
+  for (let run = 0; run < 4; run++) {
     const daemons = [fixture.daemon({ wrap }), fixture.daemon({ wrap })] as const;
-    for (let round = 0; round < 6; round++) grower.grow(daemons[round % 2] as FixtureDaemon);
+    for (let round = 0; round < 6; round++) checker.checkGrants(daemons[round % 2] as FixtureDaemon);
     for (const daemon of daemons) daemon.kill();
     restore(durable, fixture);
   }
-  grower.grow(fixture.daemon({ wrap }));
+  checker.checkGrants(fixture.daemon({ wrap }));
   ok(durable.syncs >= 4);
 }
 
@@ -182,13 +182,13 @@ Deno.test("[P-24] no token is issued under a limit that may not be durable", () 
   equal(
     daemon.refusal(3, "EX"),
     "STORE_UNAVAILABLE",
-    "the next one does not believe the line that was not synced",
+    "the next request does not trust the unsynced limit",
   );
   daemon.calls.heal();
   const token = other.grant(1, "EX");
   for (const one of [daemon, other]) one.kill();
   restoreDirectory(fixture.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
-  ok(fixture.daemon().grant(1, "EX") > token, "nor does another daemon");
+  ok(fixture.daemon().grant(1, "EX") > token, "the other daemon synced the limit before its grant");
 });
 
 Deno.test("a new name never waits for another daemon's fsync", () => {
@@ -207,33 +207,33 @@ Deno.test("a new name never waits for another daemon's fsync", () => {
     });
   const second = fixture.daemon({ wrap });
   second.grant(1, "EX");
-  ok(syncs > 0, "it knows a limit that is on the disk");
+  ok(syncs > 0, "the second daemon synced the ledger");
 });
 
 Deno.test("[P-24] tokens increase after the directory is wiped, thanks to the clock", () => {
   using fixture = new StoreFixture();
-  const grower = new TokenChecker();
-  for (let life = 0; life < 3; life++) {
+  const checker = new TokenChecker();
+  for (let run = 0; run < 3; run++) {
     const daemon = fixture.daemon();
-    grower.grow(daemon);
-    grower.grow(daemon);
+    checker.checkGrants(daemon);
+    checker.checkGrants(daemon);
     daemon.close();
     restoreDirectory(fixture.directory, new Map());
     fixture.nowMs += 2_000;
   }
-  grower.grow(fixture.daemon());
+  checker.checkGrants(fixture.daemon());
 });
 
 Deno.test("[P-24] tokens increase after the wall clock steps back", () => {
   using fixture = new StoreFixture();
-  const grower = new TokenChecker();
-  for (let life = 0; life < 3; life++) {
+  const checker = new TokenChecker();
+  for (let run = 0; run < 3; run++) {
     const daemon = fixture.daemon();
-    grower.grow(daemon);
+    checker.checkGrants(daemon);
     daemon.kill();
     fixture.wallOffsetMs -= 86_400_000;
   }
-  grower.grow(fixture.daemon());
+  checker.checkGrants(fixture.daemon());
 });
 
 Deno.test("STORE_UNAVAILABLE when the ledger is deleted under a running daemon, and no lock is lost", () => {
@@ -243,10 +243,10 @@ Deno.test("STORE_UNAVAILABLE when the ledger is deleted under a running daemon, 
   daemon.wait(2, "EX", { name: "held" });
   Deno.removeSync(fixture.path(LEDGER));
   equal(daemon.refusal(3, "EX", { name: "new" }), "STORE_UNAVAILABLE");
-  const answer = daemon.answer(3);
-  ok(answer?.type === "refused");
+  const response = daemon.responseTo(3);
+  ok(response?.type === "refused");
   match(
-    answer.message,
+    response.message,
     /^Cannot use .*ledger: it was deleted or moved while in use\. Restart all servers/,
   );
   ok(daemon.holds(1, "s"));
@@ -273,15 +273,15 @@ Deno.test("[P-24] startup fails if the ledger is unreadable or tokens are exhaus
 Deno.test("[P-24] tokens survive one corrupt ledger line", () => {
   for (const offset of [0, 512, 1024, 1536]) {
     using fixture = new StoreFixture();
-    const grower = new TokenChecker();
+    const checker = new TokenChecker();
     const daemon = fixture.daemon();
-    grower.grow(daemon);
+    checker.checkGrants(daemon);
     daemon.close();
     const file = Deno.openSync(fixture.path(LEDGER), { write: true });
     file.seekSync(offset, Deno.SeekMode.Start);
     file.writeSync(new TextEncoder().encode("torn"));
     file.close();
-    grower.grow(fixture.daemon());
+    checker.checkGrants(fixture.daemon());
   }
 });
 
@@ -346,12 +346,12 @@ Deno.test("[P-24] a joining daemon continues the token sequence, whichever daemo
   }
   const [first = 0] = tokens;
   ok(tokens.every((token, index) => index === 0 || token > (tokens[index - 1] ?? 0)), String(tokens));
-  ok(tokens.every((token) => token < first + LIMIT_STEP), "no new life of the directory began");
+  ok(tokens.every((token) => token < first + LIMIT_STEP), "no daemon made a cold start");
 });
 
 /**
  * Model-checks the token rule: all legal sequences of up to `GRANTS` grants by two daemons, with every
- * interleaving of their steps (claim, read, write), and releases and crashes at every point.
+ * interleaving of their steps (kernel lock, read, write), and releases and crashes at every point.
  */
 const GRANTS = IS_SHORT ? 4 : 5;
 
@@ -364,85 +364,87 @@ interface Attempt {
   readonly read: TokenRecord | null;
 }
 
-interface Situation {
+interface State {
   readonly left: number;
   readonly record: TokenRecord;
   /** The modes currently held. */
   readonly held: readonly Mode[];
   /** The greatest token that was granted in each mode so far. */
-  readonly given: Readonly<Record<Mode, number>>;
+  readonly issued: Readonly<Record<Mode, number>>;
   readonly attempts: readonly [Attempt | null, Attempt | null];
 }
 
 const NEVER = -1_000;
 
 function withAttempt(
-  { attempts: [a, b] }: Situation,
+  { attempts: [a, b] }: State,
   daemon: number,
   attempt: Attempt | null,
-): Situation["attempts"] {
+): State["attempts"] {
   return daemon === 0 ? [attempt, b] : [a, attempt];
 }
 
-function* begin(now: Situation, daemon: number): Generator<Situation> {
-  const claimed = [...now.held, ...now.attempts.flatMap((attempt) => attempt ? [attempt.mode] : [])];
+function* begin(state: State, daemon: number): Generator<State> {
+  const locked = [...state.held, ...state.attempts.flatMap((attempt) => attempt ? [attempt.mode] : [])];
   for (const mode of MODES) {
-    if (!claimed.every((other) => areCompatible(other, mode))) continue;
-    const conflicting = MODES.filter((other) => !areCompatible(other, mode)).map((other) => now.given[other]);
+    if (!locked.every((other) => areCompatible(other, mode))) continue;
+    const conflicting = MODES.filter((other) => !areCompatible(other, mode)).map((other) =>
+      state.issued[other]
+    );
     const above = Math.max(NEVER, ...conflicting);
-    const least = Math.max(...MODES.map((other) => now.given[other]));
-    const attempts = withAttempt(now, daemon, { mode, above, least, read: null });
-    yield { ...now, left: now.left - 1, attempts };
+    const least = Math.max(...MODES.map((other) => state.issued[other]));
+    const attempts = withAttempt(state, daemon, { mode, above, least, read: null });
+    yield { ...state, left: state.left - 1, attempts };
   }
 }
 
 function finish(
-  now: Situation,
+  state: State,
   daemon: number,
   { mode, above, least, read }: Attempt & { read: TokenRecord },
-): Situation {
+): State {
   const { token, write } = nextToken(mode, read);
-  const record = write ?? now.record;
+  const record = write ?? state.record;
   const rules = {
     "a token is above all that its grant conflicts with": token > above,
     "tokens never go down": token >= least,
     "the record is not below a token that was given": record.number >= token,
   };
   for (const [rule, holds] of Object.entries(rules)) {
-    if (!holds) fail(`[P-24] ${rule}: ${token} for ${mode} after ${JSON.stringify(now)}`);
+    if (!holds) fail(`[P-24] ${rule}: ${token} for ${mode} after ${JSON.stringify(state)}`);
   }
-  const given = { ...now.given, [mode]: Math.max(now.given[mode], token) };
+  const issued = { ...state.issued, [mode]: Math.max(state.issued[mode], token) };
   return {
-    ...now,
+    ...state,
     record,
-    given,
-    held: [...now.held, mode].sort(),
-    attempts: withAttempt(now, daemon, null),
+    issued,
+    held: [...state.held, mode].sort(),
+    attempts: withAttempt(state, daemon, null),
   };
 }
 
-function* steps(now: Situation): Generator<Situation> {
+function* steps(state: State): Generator<State> {
   for (const daemon of [0, 1]) {
-    const attempt = now.attempts[daemon];
+    const attempt = state.attempts[daemon];
     if (!attempt) {
-      if (now.left > 0) yield* begin(now, daemon);
+      if (state.left > 0) yield* begin(state, daemon);
       continue;
     }
     const { read } = attempt;
-    if (read) yield finish(now, daemon, { ...attempt, read });
-    else yield { ...now, attempts: withAttempt(now, daemon, { ...attempt, read: now.record }) };
-    // The daemon crashes, before or after its write, and loses its claim.
-    yield { ...now, attempts: withAttempt(now, daemon, null) };
+    if (read) yield finish(state, daemon, { ...attempt, read });
+    else yield { ...state, attempts: withAttempt(state, daemon, { ...attempt, read: state.record }) };
+    // The daemon crashes, before or after its write, and loses its kernel lock.
+    yield { ...state, attempts: withAttempt(state, daemon, null) };
     const write = read && nextToken(attempt.mode, read).write;
-    if (write) yield { ...now, record: write, attempts: withAttempt(now, daemon, null) };
+    if (write) yield { ...state, record: write, attempts: withAttempt(state, daemon, null) };
   }
-  for (const mode of new Set(now.held)) {
-    yield { ...now, held: now.held.toSpliced(now.held.indexOf(mode), 1) };
+  for (const mode of new Set(state.held)) {
+    yield { ...state, held: state.held.toSpliced(state.held.indexOf(mode), 1) };
   }
 }
 
 /** Returns a state's canonical key, ignoring token offsets and the order of daemons. */
-function keyOf({ left, record, held, given, attempts }: Situation): string {
+function keyOf({ left, record, held, issued, attempts }: State): string {
   // A character for each field: there are millions of these keys.
   const number = (number: number) => number === NEVER ? 0 : 64 + number - record.number;
   const mode = (mode: Mode) => MODE_BIT[mode];
@@ -452,32 +454,32 @@ function keyOf({ left, record, held, given, attempts }: Situation): string {
     const [readNumber, readMode] = read ? [number(read.number), mode(read.mode)] : [0, 0];
     return String.fromCharCode(mode(attempt.mode), number(above), number(least), readNumber, readMode);
   });
-  const tokens = MODES.map((mode) => number(given[mode]));
+  const tokens = MODES.map((mode) => number(issued[mode]));
   const rest = String.fromCharCode(left, mode(record.mode), ...tokens, held.length, ...held.map(mode));
   return a < b ? rest + a + b : rest + b + a;
 }
 
 Deno.test(`[P-24] nextToken orders all sequences of ${GRANTS} grants by two daemons, however their steps interleave`, () => {
-  const seen = new Set<string>();
-  const given = { NL: NEVER, CR: NEVER, CW: NEVER, PR: NEVER, PW: NEVER, EX: NEVER };
-  const start: Situation = {
+  const visited = new Set<string>();
+  const issued = { NL: NEVER, CR: NEVER, CW: NEVER, PR: NEVER, PW: NEVER, EX: NEVER };
+  const start: State = {
     left: GRANTS,
     record: { number: 0, mode: "NL" },
     held: [],
-    given,
+    issued,
     attempts: [null, null],
   };
-  const open: Situation[] = [start];
-  for (let now = open.pop(); now; now = open.pop()) {
-    for (const next of steps(now)) {
+  const open: State[] = [start];
+  for (let state = open.pop(); state; state = open.pop()) {
+    for (const next of steps(state)) {
       const key = keyOf(next);
-      if (seen.has(key)) continue;
-      seen.add(key);
+      if (visited.has(key)) continue;
+      visited.add(key);
       open.push(next);
     }
   }
 
-  ok(seen.size > (IS_SHORT ? 40_000 : 400_000), `${seen.size} situations`);
+  ok(visited.size > (IS_SHORT ? 40_000 : 400_000), `${visited.size} situations`);
 });
 
 Deno.test("[P-24] nextToken shares a token only among consecutive grants in the same shared mode", () => {
@@ -509,8 +511,11 @@ Deno.test("readNumber, readMode and readOrigin round-trip writeLine at any offse
     equal(readNumber(bytes, offset, line.letter), line.number);
     equal(readMode(bytes, offset), line.mode);
     equal(readOrigin(bytes, offset), line.origin);
-    ok(bytes.subarray(0, offset).every((byte) => byte === 0x55), "nothing before it is touched");
-    ok(bytes.subarray(offset + LINE_BYTES).every((byte) => byte === 0x55), "nothing behind it is touched");
+    ok(bytes.subarray(0, offset).every((byte) => byte === 0x55), "the bytes before the line are unchanged");
+    ok(
+      bytes.subarray(offset + LINE_BYTES).every((byte) => byte === 0x55),
+      "the bytes after the line are unchanged",
+    );
   }));
 });
 

@@ -19,7 +19,8 @@ import {
   UnsupportedDirectoryError,
 } from "../../../../../server/store/doctor/directory.ts";
 import type { Finding } from "../../../../../server/store/doctor/finding.ts";
-import { Ledger, LIMIT_STEP } from "../../../../../server/store/directory/ledger.ts";
+import { LIMIT_STEP } from "../../../../../server/store/format/ledger.ts";
+import { Ledger } from "../../../../../server/store/directory/ledger.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 
 const NOW_MS = Date.UTC(2026, 6, 1);
@@ -28,8 +29,8 @@ const NOW_MS = Date.UTC(2026, 6, 1);
 function stubbed(libc: Libc, stubs: Partial<CheckCalls>): CheckCalls {
   return new Proxy(libc, {
     get(target, key) {
-      const lie = (stubs as Record<PropertyKey, unknown>)[key];
-      if (lie !== undefined) return lie;
+      const stub = (stubs as Record<PropertyKey, unknown>)[key];
+      if (stub !== undefined) return stub;
       const real = Reflect.get(target, key, target);
       return typeof real === "function" ? real.bind(target) : real;
     },
@@ -64,10 +65,10 @@ Deno.test("checkDirectory passes a healthy directory and leaves no files behind"
   using libc = Libc.open();
   // Other tests in this process have descriptors open too.
   const open = new Set<number>();
-  const noted = (fd: number) => (open.add(fd), fd);
+  const track = (fd: number) => (open.add(fd), fd);
   const calls = stubbed(libc, {
-    open: (path, mode) => noted(libc.open(path, mode)),
-    openForReading: (path) => noted(libc.openForReading(path)),
+    open: (path, mode) => track(libc.open(path, mode)),
+    openForReading: (path) => track(libc.openForReading(path)),
     close: (fd) => (open.delete(fd), libc.close(fd)),
   });
   deepEqual(verdicts(checkDirectory(options(calls, directory.path))), GOOD);
@@ -80,7 +81,7 @@ Deno.test("checkDirectory passes a healthy directory and leaves no files behind"
 Deno.test("checkDirectory evaluates the file system information from the kernel", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
-  const told = (type: bigint, flags = 0n) => () => {
+  const fakeStatfs = (type: bigint, flags = 0n) => () => {
     const words = new BigUint64Array(32);
     // Type, free blocks, inodes (total, free), block size, flags.
     for (const [at, value] of [[0, type], [4, 1n], [5, 9n], [6, 8n], [9, 4_096n], [10, flags]] as const) {
@@ -93,11 +94,14 @@ Deno.test("checkDirectory evaluates the file system information from the kernel"
     path.startsWith("/proc") ? -ERRNO.ENOENT : libc.openForReading(path);
   const examine = (stubs: Partial<CheckCalls>) =>
     checkDirectory(options(stubbed(libc, stubs), directory.path));
-  const nfs = examine({ fileSystem: told(0x6969n), openForReading });
+  const nfs = examine({ fileSystem: fakeStatfs(0x6969n), openForReading });
   deepEqual(verdicts(nfs), { ...GOOD, "file system": "fail", mount: "skip", "free space": "warn" });
   // Some kernels sign-extend a 32-bit magic number into the wider field.
-  match(examine({ fileSystem: told(0xffff_ffff_ff53_4d42n), openForReading })[0]!.text, /^cifs is a network/);
-  deepEqual(verdicts(examine({ fileSystem: told(0xef53n, 1n) })).mount, "fail");
+  match(
+    examine({ fileSystem: fakeStatfs(0xffff_ffff_ff53_4d42n), openForReading })[0]!.text,
+    /^cifs is a network/,
+  );
+  deepEqual(verdicts(examine({ fileSystem: fakeStatfs(0xef53n, 1n) })).mount, "fail");
   deepEqual(verdicts(examine({ fileSystem: () => -ERRNO.ENOSYS })), {
     ...Object.fromEntries(
       Object.entries(GOOD).filter(([check]) => check !== "mount" && check !== "free space"),
@@ -144,14 +148,14 @@ Deno.test("checkDirectory compares the clock with an existing ledger", () => {
   equal(clock(), "warn");
   ok(LIMIT_STEP / 65_536 < 3_600, "one start puts the ledger less than an hour ahead");
   Deno.writeTextFileSync(path, "rubbish");
-  equal(clock(), "ok", "what cannot be read is told by whoever opens it");
+  equal(clock(), "ok", "the clock check ignores a corrupt ledger");
 });
 
 Deno.test("probeDirectory detects each kind of broken locking", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const path = `${directory.path}/trial`;
-  const tried = (
+  const probe = (
     stubs: Partial<FileCalls>,
     rival: Parameters<typeof probeDirectory>[2] = () => ({ result: "refused" }),
   ) => {
@@ -159,7 +163,7 @@ Deno.test("probeDirectory detects each kind of broken locking", () => {
     deepEqual([...Deno.readDirSync(directory.path)], [], "the file is removed");
     return findings;
   };
-  const locks = (stubs: Partial<FileCalls>) => tried(stubs).find(({ check }) => check === "locks");
+  const locks = (stubs: Partial<FileCalls>) => probe(stubs).find(({ check }) => check === "locks");
   // Like classic record locks, locks within one process do not conflict.
   deepEqual(locks({ tryLock: () => 0 })?.text, "two descriptors were granted the same lock");
   match(locks({ tryLock: () => -ERRNO.ENOLCK })?.text ?? "", /cannot lock: ENOLCK/);
@@ -170,26 +174,26 @@ Deno.test("probeDirectory detects each kind of broken locking", () => {
   const tryLock: FileCalls["tryLock"] = (fd, type, start, length) =>
     type === LOCK_UNLOCK ? 0 : libc.tryLock(fd, type, start, length);
   match(locks({ tryLock })?.text ?? "", /released lock cannot be acquired again: EAGAIN/);
-  const rivals = (answer: ReturnType<Parameters<typeof probeDirectory>[2]>) =>
-    tried({}, () => answer).find(({ check }) => check === "two processes")?.verdict;
-  equal(rivals({ result: "refused" }), "ok");
-  equal(rivals({ result: "granted" }), "fail");
-  equal(rivals({ result: "error", text: "ENOLCK" }), "fail");
-  equal(rivals({ result: "nothing", text: "no permission" }), "skip");
+  const verdictFor = (response: ReturnType<Parameters<typeof probeDirectory>[2]>) =>
+    probe({}, () => response).find(({ check }) => check === "two processes")?.verdict;
+  equal(verdictFor({ result: "refused" }), "ok");
+  equal(verdictFor({ result: "granted" }), "fail");
+  equal(verdictFor({ result: "error", text: "ENOLCK" }), "fail");
+  equal(verdictFor({ result: "nothing", text: "no permission" }), "skip");
 });
 
 Deno.test("probeDirectory holds the lock while the second process tries to take it", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
-  let asked = 0;
+  let attempts = 0;
   probeDirectory(libc, `${directory.path}/trial`, (path) => {
-    asked++;
+    attempts++;
     const fd = libc.open(path, "existing");
     equal(libc.tryLock(fd, 1, 0, 0), -ERRNO.EAGAIN);
     libc.close(fd);
     return { result: "refused" };
   });
-  equal(asked, 1);
+  equal(attempts, 1);
 });
 
 Deno.test("probeDirectory reports which call failed", () => {
@@ -214,32 +218,33 @@ Deno.test("checkDirectoryAtStartup throws on failures unless forced, and logs wa
   using libc = Libc.open();
   const lines: string[] = [];
   const log = createLog({ level: "info", clock: SYSTEM_CLOCK, write: (line) => void lines.push(line) });
-  const { rival: _rival, ...examined } = options(libc, directory.path);
-  checkDirectoryAtStartup({ ...examined, log, force: false });
+  const { rival: _rival, ...checkOptions } = options(libc, directory.path);
+  checkDirectoryAtStartup({ ...checkOptions, log, force: false });
   deepEqual(lines, []);
-  checkDirectoryAtStartup({ ...examined, wallMs: 0, log, force: false });
+  checkDirectoryAtStartup({ ...checkOptions, wallMs: 0, log, force: false });
   const [line = "", ...others] = lines.splice(0);
   deepEqual(others, []);
   const { event, verdict, check } = JSON.parse(line);
   deepEqual([event, verdict, check], ["directory.check_warning", "warn", "clock"]);
   const broken = stubbed(libc, { tryLock: () => 0 });
   throws(
-    () => checkDirectoryAtStartup({ ...examined, calls: broken, log: SILENT_LOG, force: false }),
+    () => checkDirectoryAtStartup({ ...checkOptions, calls: broken, log: SILENT_LOG, force: false }),
     (error) =>
       error instanceof UnsupportedDirectoryError && error.message.includes("--force") &&
       error.message.includes("two descriptors"),
   );
-  checkDirectoryAtStartup({ ...examined, calls: broken, log, force: true });
+  checkDirectoryAtStartup({ ...checkOptions, calls: broken, log, force: true });
   deepEqual(lines.map((each) => JSON.parse(each).verdict), ["fail"]);
 });
 
 Deno.test("checkDirectoryAtStartup does not suggest --force for an inaccessible directory", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
-  const examined = { ...options(libc, directory.path), log: SILENT_LOG, force: false };
+  const checkOptions = { ...options(libc, directory.path), log: SILENT_LOG, force: false };
   for (const call of ["openForReading", "open"]) {
     throws(
-      () => checkDirectoryAtStartup({ ...examined, calls: stubbed(libc, { [call]: () => -ERRNO.EACCES }) }),
+      () =>
+        checkDirectoryAtStartup({ ...checkOptions, calls: stubbed(libc, { [call]: () => -ERRNO.EACCES }) }),
       ({ message }: Error) => message.includes("chown") && !message.includes("--force"),
     );
   }
@@ -250,9 +255,9 @@ Deno.test("checkDirectoryAtStartup only warns about a full disk, so that a daemo
   using libc = Libc.open();
   const lines: string[] = [];
   const log = createLog({ level: "info", clock: SYSTEM_CLOCK, write: (line) => void lines.push(line) });
-  const { rival: _rival, ...examined } = options(libc, directory.path);
+  const { rival: _rival, ...checkOptions } = options(libc, directory.path);
   const open: FileCalls["open"] = (path, mode) =>
     mode === "create-new" ? -ERRNO.ENOSPC : libc.open(path, mode);
-  checkDirectoryAtStartup({ ...examined, calls: stubbed(libc, { open }), log, force: false });
+  checkDirectoryAtStartup({ ...checkOptions, calls: stubbed(libc, { open }), log, force: false });
   deepEqual(lines.map((line) => JSON.parse(line).text), ["cannot create a file: ENOSPC"]);
 });

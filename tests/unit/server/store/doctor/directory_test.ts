@@ -61,7 +61,7 @@ Deno.test("assessFileSystem accepts local types, rejects unsafe ones and warns a
   for (const [magic, type, verdict] of cases) {
     const finding = assessFileSystem(magic, type === undefined ? undefined : mount(type));
     equal(finding.verdict, verdict, `${magic.toString(16)} ${type}`);
-    equal(finding.advice === undefined, verdict === "ok", "only what is wrong is to be changed");
+    equal(finding.advice === undefined, verdict === "ok", "only warnings and failures have advice");
     if (type !== undefined) ok(finding.text.startsWith(`${type} (/dev/sdb1 on /srv)`), finding.text);
   }
   match(assessFileSystem(0x65735546, mount("virtiofs")).text, /another kernel/);
@@ -98,15 +98,15 @@ Deno.test("assessWriting gives advice for each kind of failure", () => {
 });
 
 Deno.test("assessDescriptors requires enough descriptors for 90% of the connection limit", () => {
-  const wanted = { connectionsMax: 1_000 };
+  const limits = { connectionsMax: 1_000 };
   deepEqual(
-    [191, 192, 5_495, 5_496, Infinity].map((hard) => assessDescriptors(hard, wanted).verdict),
+    [191, 192, 5_495, 5_496, Infinity].map((hard) => assessDescriptors(hard, limits).verdict),
     ["fail", "warn", "warn", "ok", "ok"],
   );
   // The suggested limit passes the check.
-  const { advice = "" } = assessDescriptors(1_000, wanted);
+  const { advice = "" } = assessDescriptors(1_000, limits);
   const [, number] = /limit to (\d+)/.exec(advice) ?? [];
-  equal(assessDescriptors(Number(number), wanted).verdict, "ok");
+  equal(assessDescriptors(Number(number), limits).verdict, "ok");
 });
 
 Deno.test("assessSpace warns when disk space or inodes run low", () => {
@@ -158,7 +158,7 @@ Deno.test("findMount finds a mount by id, with or without optional fields", () =
   });
   equal(findMount(table, 22)?.type, "proc");
   equal(findMount(table, 1), undefined);
-  equal(findMount(table, 37), undefined, "a line that the kernel would not write");
+  equal(findMount(table, 37), undefined, "a malformed line is ignored");
 });
 
 Deno.test("findings are formatted as lines and summarized by the worst verdict", () => {

@@ -16,7 +16,7 @@ const HEALTHY: MemberStatus = {
 const DOWN = new EtcdFault("connection refused", { ambiguous: true, reason: "failed" });
 
 /** Returns the findings that are not `ok`, formatted as `check verdict`. */
-function complaints({ members = [{}, {}, {}], isFull = false, trial = 5 }: {
+function problems({ members = [{}, {}, {}], isFull = false, trial = 5 }: {
   members?: readonly (Partial<MemberStatus> | EtcdFault)[];
   isFull?: boolean | undefined;
   trial?: ClusterState["trial"];
@@ -34,27 +34,31 @@ function complaints({ members = [{}, {}, {}], isFull = false, trial = 5 }: {
 }
 
 Deno.test("assessCluster accepts three healthy members", () => {
-  deepEqual(complaints(), []);
+  deepEqual(problems(), []);
 });
 
 Deno.test("assessCluster counts the responding members", () => {
-  deepEqual(complaints({ members: [{}, {}, DOWN] }), ["members warn"]);
-  deepEqual(complaints({ members: [DOWN, DOWN] }), ["members fail"]);
-  deepEqual(complaints({ members: [{}] }), ["members warn"]);
-  deepEqual(complaints({ members: [{ hasLeader: false }, DOWN, DOWN] }), ["members fail"]);
+  deepEqual(problems({ members: [{}, {}, DOWN] }), ["members warn"]);
+  deepEqual(problems({ members: [DOWN, DOWN] }), ["members fail"]);
+  deepEqual(problems({ members: [{}] }), ["members warn"]);
+  deepEqual(problems({ members: [{ hasLeader: false }, DOWN, DOWN] }), ["members fail"]);
   const silent = assessCluster({ members: [{ endpoint: "e", fault: DOWN }], isFull: undefined, trial: DOWN });
-  match(silent[0]?.advice ?? "", /https.*--etcd-cert/, "a refused certificate does not show");
+  match(
+    silent[0]?.advice ?? "",
+    /https.*--etcd-cert/,
+    "the advice mentions TLS, since a rejected certificate looks like an outage",
+  );
 });
 
 Deno.test("assessCluster detects an endpoint of another cluster, even if others are down", () => {
-  deepEqual(complaints({ members: [{}, {}, { clusterId: "abd" }] }), ["members fail"]);
-  deepEqual(complaints({ members: [{}, { clusterId: "abd" }, DOWN] }), ["members fail"]);
+  deepEqual(problems({ members: [{}, {}, { clusterId: "abd" }] }), ["members fail"]);
+  deepEqual(problems({ members: [{}, { clusterId: "abd" }, DOWN] }), ["members fail"]);
 });
 
 Deno.test("assessCluster flags unsupported and unknown versions", () => {
   const verdicts = ["3.3.27", "3.4.23", "3.5.23", "3.6.5", "4.0.1", "dev"].map(
     (version) => {
-      return complaints({ members: [{ version }, {}, {}] }).join();
+      return problems({ members: [{ version }, {}, {}] }).join();
     },
   );
   deepEqual(verdicts, ["version fail", "", "", "", "", "version warn"]);
@@ -69,17 +73,17 @@ Deno.test("assessCluster lists the checks that it skips when etcd restricts Stat
 });
 
 Deno.test("assessCluster checks the database size", () => {
-  deepEqual(complaints({ members: [{ dbBytes: 1_900 * MB, dbBytesInUse: 1_900 * MB }, {}, {}] }), [
+  deepEqual(problems({ members: [{ dbBytes: 1_900 * MB, dbBytesInUse: 1_900 * MB }, {}, {}] }), [
     "space warn",
   ]);
-  deepEqual(complaints({ members: [{ dbBytes: 600 * MB }, {}, {}] }), ["space warn"]);
-  deepEqual(complaints({ isFull: true }), ["alarm fail"]);
-  deepEqual(complaints({ members: [{ errors: ["memberID:1 alarm:NOSPACE"] }, {}, {}] }), ["errors warn"]);
+  deepEqual(problems({ members: [{ dbBytes: 600 * MB }, {}, {}] }), ["space warn"]);
+  deepEqual(problems({ isFull: true }), ["alarm fail"]);
+  deepEqual(problems({ members: [{ errors: ["memberID:1 alarm:NOSPACE"] }, {}, {}] }), ["errors warn"]);
 });
 
 Deno.test("assessCluster reports the write test and missing permissions", () => {
-  deepEqual(complaints({ trial: DOWN }), ["trial fail"]);
-  deepEqual(complaints({ trial: 900 }), ["trial warn"]);
+  deepEqual(problems({ trial: DOWN }), ["trial fail"]);
+  deepEqual(problems({ trial: 900 }), ["trial warn"]);
   const denied = new EtcdFault("permission denied", { ambiguous: false, reason: "denied" });
   const [finding] = assessCluster({ members: [], isFull: undefined, trial: denied }).slice(-1);
   equal(finding?.advice, "grant the user read and write permission on --etcd-prefix");

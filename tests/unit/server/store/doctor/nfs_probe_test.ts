@@ -13,8 +13,8 @@ import { FaultyFiles } from "../../../../support/faulty_files.ts";
 import { directCalls } from "../../../../support/inline_worker_pool.ts";
 import { FIXTURE_START_MS } from "../../../../support/store_fixture.ts";
 
-const ME: HostIdentity = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
-const TWIN: HostIdentity = { ...ME, bootId: "b2", address: "10.0.0.4" };
+const SELF: HostIdentity = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
+const DUPLICATE: HostIdentity = { ...SELF, bootId: "b2", address: "10.0.0.4" };
 const MOUNT = {
   type: "nfs4",
   point: "/srv/locks",
@@ -33,10 +33,10 @@ class Fixture implements Disposable {
   serverAheadMs = 0;
   sleptMs = 0;
   /** Runs whenever the probe sleeps. */
-  meanwhile = () => {};
+  onSleep = () => {};
 
   /** Registers a daemon in the roster. */
-  enter(daemon: string, host: HostIdentity) {
+  register(daemon: string, host: HostIdentity) {
     const entry = new Registration({ daemon, host, wallMs: () => this.nowMs, onCollision: () => {} });
     const roster = new Roster(new DirectFiles(this.#calls), `${this.#directory.path}/roster`);
     const sign = () => void roster.register(entry.text());
@@ -45,14 +45,14 @@ class Fixture implements Disposable {
   }
 
   /** Adds a roster entry without a lock, as if the daemon was killed or the server dropped its lock. */
-  leave(daemon: string, host: HostIdentity): void {
+  addUnlockedEntry(daemon: string, host: HostIdentity): void {
     const entry = new Registration({ daemon, host, wallMs: () => this.nowMs, onCollision: () => {} });
     const text = entry.text().padEnd(511) + "\n";
     Deno.writeTextFileSync(`${this.#directory.path}/roster`, text);
   }
 
-  tried(): Record<string, Finding> {
-    const facts: NfsFacts = { mount: MOUNT, leaseMs: 10_000, recoversLostLocks: false, host: ME };
+  probe(): Record<string, Finding> {
+    const facts: NfsFacts = { mount: MOUNT, nfsLeaseMs: 10_000, recoversLostLocks: false, host: SELF };
     const findings = probeNfs({
       calls: { ...this.#calls, changedMs: () => this.nowMs + this.serverAheadMs },
       rosterPath: `${this.#directory.path}/roster`,
@@ -62,14 +62,14 @@ class Fixture implements Disposable {
       sleep: (ms) => {
         this.sleptMs += ms;
         this.nowMs += ms;
-        this.meanwhile();
+        this.onSleep();
       },
     });
     return Object.fromEntries(findings.map((finding) => [finding.check, finding]));
   }
 
   verdicts(): Record<string, string> {
-    return Object.fromEntries(Object.entries(this.tried()).map(([check, { verdict }]) => [check, verdict]));
+    return Object.fromEntries(Object.entries(this.probe()).map(([check, { verdict }]) => [check, verdict]));
   }
 
   [Symbol.dispose](): void {
@@ -90,47 +90,47 @@ Deno.test("probeNfs finds no peers in a new directory, leaves no files, and chec
 
 Deno.test("probeNfs sees live daemons and rejects a duplicate client identity", () => {
   using fixture = new Fixture();
-  const other = fixture.enter("app4[1]", { ...TWIN, hostname: "app4" });
-  const same = fixture.enter("app3[2]", ME);
-  const good = fixture.tried();
+  const other = fixture.register("app4[1]", { ...DUPLICATE, hostname: "app4" });
+  const same = fixture.register("app3[2]", SELF);
+  const good = fixture.probe();
   equal(good["other hosts"]?.verdict, "ok");
   match(good["two daemons"]?.text ?? "", /app4\[1\], app3\[2\] are visible/);
-  const twin = fixture.enter("app3[3]", TWIN);
-  equal(fixture.tried()["other hosts"]?.verdict, "fail");
-  equal(fixture.sleptMs, 0, "its lock is seen: nothing is to be waited for");
-  for (const daemon of [other, same, twin]) daemon.close();
-  equal(fixture.tried()["other hosts"]?.verdict, "ok");
+  const duplicate = fixture.register("app3[3]", DUPLICATE);
+  equal(fixture.probe()["other hosts"]?.verdict, "fail");
+  equal(fixture.sleptMs, 0, "the probe does not wait if the duplicate's lock is visible");
+  for (const daemon of [other, same, duplicate]) daemon.close();
+  equal(fixture.probe()["other hosts"]?.verdict, "ok");
 });
 
 Deno.test("probeNfs watches a duplicate host without a lock until its heartbeat arrives or is overdue", () => {
   using fixture = new Fixture();
-  fixture.leave("app3[3]", TWIN);
-  equal(fixture.tried()["other hosts"]?.verdict, "ok", "it does not write any more");
+  fixture.addUnlockedEntry("app3[3]", DUPLICATE);
+  equal(fixture.probe()["other hosts"]?.verdict, "ok", "a duplicate without heartbeats counts as dead");
   const watchedMs = fixture.sleptMs;
-  ok(watchedMs > 2 * 10_000 / 4, "a daemon writes four times in a lease time");
-  fixture.meanwhile = () => fixture.leave("app4[1]", { ...TWIN, hostname: "app4" });
-  equal(fixture.tried()["other hosts"]?.verdict, "ok", "its place is somebody else's now");
-  fixture.leave("app3[3]", TWIN);
+  ok(watchedMs > 2 * 10_000 / 4, "the probe waits for more than two heartbeat intervals");
+  fixture.onSleep = () => fixture.addUnlockedEntry("app4[1]", { ...DUPLICATE, hostname: "app4" });
+  equal(fixture.probe()["other hosts"]?.verdict, "ok", "another host has replaced the duplicate's entry");
+  fixture.addUnlockedEntry("app3[3]", DUPLICATE);
   fixture.sleptMs = 0;
-  fixture.meanwhile = () => fixture.leave("app3[3]", TWIN);
+  fixture.onSleep = () => fixture.addUnlockedEntry("app3[3]", DUPLICATE);
   deepEqual(
     fixture.verdicts(),
     { "other hosts": "fail" },
-    "it lives, and nothing more is asked of the server",
+    "a live duplicate fails the check, and the other checks are omitted",
   );
-  ok(fixture.sleptMs < watchedMs / 4, "it is seen as soon as it writes");
-  fixture.meanwhile = () => {};
+  ok(fixture.sleptMs < watchedMs / 4, "the probe stops at the first heartbeat");
+  fixture.onSleep = () => {};
   fixture.sleptMs = 0;
   fixture.nowMs += 3_600_000;
-  equal(fixture.tried()["other hosts"]?.verdict, "ok");
-  equal(fixture.sleptMs, 0, "nobody waits for one that wrote long ago");
+  equal(fixture.probe()["other hosts"]?.verdict, "ok");
+  equal(fixture.sleptMs, 0, "the probe does not wait for an old entry");
 });
 
 Deno.test("probeNfs reports an unreadable roster", () => {
   using fixture = new Fixture();
-  fixture.enter("app4[1]", { ...TWIN, hostname: "app4" }).close();
+  fixture.register("app4[1]", { ...DUPLICATE, hostname: "app4" }).close();
   fixture.files.fail({ errno: ERRNO.EACCES, kind: "open" });
-  const { "other hosts": found } = fixture.tried();
+  const { "other hosts": found } = fixture.probe();
   equal(found?.verdict, "fail");
   match(found.text, /roster: EACCES/);
   match(found.advice ?? "", /read and write permission/);

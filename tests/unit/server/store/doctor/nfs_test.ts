@@ -4,7 +4,7 @@
  * @module
  */
 import { deepEqual, equal, match } from "node:assert/strict";
-import { leaseMsOf, type NfsFacts } from "../../../../../server/store/directory/nfs/mount.ts";
+import { type NfsFacts, nfsLeaseMsOf } from "../../../../../server/store/directory/nfs/mount.ts";
 import { assessDuplicateHost, assessNfs, assessServerClock } from "../../../../../server/store/doctor/nfs.ts";
 
 const HOST = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
@@ -12,7 +12,7 @@ const HOST = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.
 /** Returns the settings of a healthy mount, with some options overridden. */
 function facts(options: readonly string[], more: Partial<NfsFacts> = {}): NfsFacts {
   const mount = { type: "nfs4", point: "/srv/locks", source: "nas:/locks", options: ["rw", ...options] };
-  return { mount, leaseMs: 90_000, recoversLostLocks: false, host: HOST, ...more };
+  return { mount, nfsLeaseMs: 90_000, recoversLostLocks: false, host: HOST, ...more };
 }
 
 const GOOD = ["vers=4.2", "hard", "local_lock=none"];
@@ -20,7 +20,7 @@ const GOOD = ["vers=4.2", "hard", "local_lock=none"];
 /** The checks that are not ok, with their verdicts. */
 function faults(found: NfsFacts): Record<string, string> {
   const bad = assessNfs(found).filter(({ verdict }) => verdict !== "ok");
-  for (const { check, advice } of bad) match(advice ?? "", /\w+/, `${check} says what to change`);
+  for (const { check, advice } of bad) match(advice ?? "", /\w+/, `${check} has advice`);
   return Object.fromEntries(bad.map(({ check, verdict }) => [check, verdict]));
 }
 
@@ -29,7 +29,7 @@ Deno.test("assessNfs accepts only NFS 4.1 and 4.2 with server-side locks", () =>
     ["4.2", facts(GOOD), {}],
     ["4.1", facts(["vers=4.1", "hard", "local_lock=none"]), {}],
     ["4.0", facts(["vers=4.0", "hard", "local_lock=none"]), { "NFS version": "fail" }],
-    ["3", facts(["vers=3", "hard", "local_lock=none"], { leaseMs: undefined }), {
+    ["3", facts(["vers=3", "hard", "local_lock=none"], { nfsLeaseMs: undefined }), {
       "NFS version": "fail",
       "lease time": "fail",
     }],
@@ -39,8 +39,8 @@ Deno.test("assessNfs accepts only NFS 4.1 and 4.2 with server-side locks", () =>
     ["local_lock=posix", facts(["vers=4.2", "hard", "local_lock=posix"]), { "NFS options": "fail" }],
     ["recover_lost_locks", facts(GOOD, { recoversLostLocks: true }), { "lost locks": "fail" }],
     ["recover_lost_locks unknown", facts(GOOD, { recoversLostLocks: undefined }), { "lost locks": "warn" }],
-    ["a short lease", facts(GOOD, { leaseMs: 4_000 }), { "lease time": "fail" }],
-    ["a long lease", facts(GOOD, { leaseMs: 600_000 }), { "lease time": "warn" }],
+    ["a short lease", facts(GOOD, { nfsLeaseMs: 4_000 }), { "lease time": "fail" }],
+    ["a long lease", facts(GOOD, { nfsLeaseMs: 600_000 }), { "lease time": "warn" }],
     ["localhost", facts(GOOD, { host: { ...HOST, hostname: "localhost" } }), { "host name": "fail" }],
     [
       "localhost with an identifier",
@@ -48,7 +48,7 @@ Deno.test("assessNfs accepts only NFS 4.1 and 4.2 with server-side locks", () =>
       {},
     ],
   ];
-  for (const [what, found, wanted] of cases) deepEqual(faults(found), wanted, what);
+  for (const [what, found, expected] of cases) deepEqual(faults(found), expected, what);
 });
 
 Deno.test("assessDuplicateHost fails if another host has the same client identity", () => {
@@ -68,13 +68,13 @@ Deno.test("assessServerClock warns about seconds of skew in either direction", (
   equal(assessServerClock(-60_000).verdict, "warn");
 });
 
-Deno.test("leaseMsOf finds a mount point's lease time, even with escaped characters", () => {
+Deno.test("nfsLeaseMsOf finds a mount point's lease time, even with escaped characters", () => {
   const block = (point: string, seconds: number) =>
     `device nas:/locks mounted on ${point} with fstype nfs4 statvers=1.1\n\topts:\trw,vers=4.2\n\tnfsv4:\tbm0=0x1,sessions,lease_time=${seconds},lease_expired=0\n`;
   const text = "device proc mounted on /proc with fstype proc\n" + block("/srv/a", 90) +
     block("/srv/a\\040b", 30) + block("/srv/a", 45);
-  equal(leaseMsOf(text, "/srv/a"), 45_000, "what is mounted last hides the others");
-  equal(leaseMsOf(text, "/srv/a b"), 30_000);
-  equal(leaseMsOf(text, "/srv"), undefined);
-  equal(leaseMsOf("device s:/ mounted on /m with fstype nfs statvers=1.1\n", "/m"), undefined);
+  equal(nfsLeaseMsOf(text, "/srv/a"), 45_000, "the last mount on a mount point wins");
+  equal(nfsLeaseMsOf(text, "/srv/a b"), 30_000);
+  equal(nfsLeaseMsOf(text, "/srv"), undefined);
+  equal(nfsLeaseMsOf("device s:/ mounted on /m with fstype nfs statvers=1.1\n", "/m"), undefined);
 });

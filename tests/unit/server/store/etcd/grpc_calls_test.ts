@@ -6,7 +6,7 @@ const header = (clusterId: bigint, revision: number) => ({ clusterId, revision: 
 
 Deno.test("ClusterIdentity accepts a lagging member and an advancing revision", () => {
   const identity = new ClusterIdentity(() => {
-    throw new Error("it is the same cluster");
+    throw new Error("unexpected change of cluster identity");
   });
   identity.check(header(7n, 10), 0);
   // A watch on a lagging member, and responses that arrive out of order.
@@ -20,19 +20,18 @@ Deno.test("ClusterIdentity accepts a lagging member and an advancing revision", 
 });
 
 Deno.test("ClusterIdentity reports a changed id or a revision rollback once, and keeps failing", () => {
-  for (
-    const [answer, words] of [[header(8n, 11), /id changed from 7 to 8/], [
-      header(7n, 9),
-      /revision went back from 10 to 9/,
-    ]] as const
-  ) {
-    let told = 0;
-    const identity = new ClusterIdentity(() => told++);
+  const cases = [[header(8n, 11), /id changed from 7 to 8/], [
+    header(7n, 9),
+    /revision went back from 10 to 9/,
+  ]] as const;
+  for (const [response, expected] of cases) {
+    let reports = 0;
+    const identity = new ClusterIdentity(() => reports++);
     identity.check(header(7n, 10));
-    throws(() => identity.check(answer, identity.revision), words);
-    throws(() => identity.check(header(7n, 12), 10), words);
-    throws(() => identity.check(), words);
-    equal(told, 1);
+    throws(() => identity.check(response, identity.revision), expected);
+    throws(() => identity.check(header(7n, 12), 10), expected);
+    throws(() => identity.check(), expected);
+    equal(reports, 1);
   }
 });
 
@@ -43,15 +42,15 @@ Deno.test("a status call leaves no connection to a member that is not in use", a
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = listener.addr as Deno.NetAddr;
   const calls = new GrpcCalls({ endpoints: ["http://127.0.0.1:1", `http://127.0.0.1:${port}`], callMs: 200 });
-  const asked = calls.status();
+  const pending = calls.status();
   using connection = await listener.accept();
   await connection.write(SETTINGS);
   const ended = (async () => {
     const buffer = new Uint8Array(4_096);
     while (await connection.read(buffer) !== null);
   })();
-  const [, answer] = await asked;
-  ok(answer && "fault" in answer, "it has never answered");
+  const [, response] = await pending;
+  ok(response && "fault" in response, "the unresponsive member is reported as a fault");
   equal(await within("the connection ends", ended), undefined);
   calls.close();
 });

@@ -2,7 +2,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { Libc } from "../../../../../../ffi/libc.ts";
 import { emptyStatus, LOCK_TO_END, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
-import { instrumentCalls } from "../../../../../../server/store/directory/nfs/claim_host.ts";
+import { instrumentCalls } from "../../../../../../server/store/directory/nfs/worker_host.ts";
 import type { CallSample } from "../../../../../../server/store/directory/nfs/worker_pool.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { directCalls } from "../../../../../support/inline_worker_pool.ts";
@@ -11,8 +11,8 @@ Deno.test("instrumentCalls records each call's outcome and duration once, and fo
   using directory = temporaryDirectory();
   using libc = Libc.open();
   let nowMs = 0;
-  const notes: CallSample[] = [];
-  const calls = instrumentCalls(directCalls(libc, { bootMs: () => nowMs += 500 }), notes);
+  const samples: CallSample[] = [];
+  const calls = instrumentCalls(directCalls(libc, { bootMs: () => nowMs += 500 }), samples);
   const path = `${directory.path}/a`;
   equal(calls.openDirect(path, "existing"), -2);
   const [one, two] = [calls.openDirect(path, "create-new"), calls.open(path, "existing")];
@@ -26,10 +26,10 @@ Deno.test("instrumentCalls records each call's outcome and duration once, and fo
   equal(calls.unlink(path), 0);
   deepEqual([calls.close(one), calls.close(two)], [0, 0]);
   ok(calls.read(-1, new Uint8Array(9), 0) < 0);
-  deepEqual(notes.map(({ operation, outcome }) => `${operation} ${outcome}`), [
+  deepEqual(samples.map(({ operation, outcome }) => `${operation} ${outcome}`), [
     ...["open ok", "open ok", "open ok", "open ok", "close ok", "lock ok", "lock refused", "query ok"],
     ...["write ok", "read ok", "sync ok", "status ok", "status ok", "unlink ok", "close ok", "close ok"],
     "read failed",
   ]);
-  ok(notes.every(({ seconds }) => seconds === 0.5));
+  ok(samples.every(({ seconds }) => seconds === 0.5));
 });

@@ -10,30 +10,30 @@ const LINE = new Uint8Array(8);
 /** Fake calls that are logged, take one second each, and all return the same result. */
 class SlowCalls implements DirectCalls {
   nowMs = 0;
-  answer = FD;
-  readonly asked: string[] = [];
+  result = FD;
+  readonly log: string[] = [];
 
-  open = (path: string, mode: string) => this.#asked(`open ${path} ${mode}`);
+  open = (path: string, mode: string) => this.#log(`open ${path} ${mode}`);
   changedMs = () => 0;
-  openDirect = (path: string, mode: string) => this.#asked(`openDirect ${path} ${mode}`);
-  openForReading = (path: string) => this.#asked(`openForReading ${path}`);
-  close = (fd: number) => this.#asked(`close ${fd}`);
-  tryLock = () => this.#asked("tryLock");
-  conflicting = () => this.#asked("conflicting");
-  read = () => this.#asked("read");
-  write = () => this.#asked("write");
-  sync = () => this.#asked("sync");
-  status = () => this.#asked("status");
-  statusAt = () => this.#asked("status");
-  links = () => this.#asked("links");
-  linksAt = (fd: number, path: string) => this.#asked(`linksAt ${fd} ${path}`);
-  unlink = () => this.#asked("unlink");
+  openDirect = (path: string, mode: string) => this.#log(`openDirect ${path} ${mode}`);
+  openForReading = (path: string) => this.#log(`openForReading ${path}`);
+  close = (fd: number) => this.#log(`close ${fd}`);
+  tryLock = () => this.#log("tryLock");
+  conflicting = () => this.#log("conflicting");
+  read = () => this.#log("read");
+  write = () => this.#log("write");
+  sync = () => this.#log("sync");
+  status = () => this.#log("status");
+  statusAt = () => this.#log("status");
+  links = () => this.#log("links");
+  linksAt = (fd: number, path: string) => this.#log(`linksAt ${fd} ${path}`);
+  unlink = () => this.#log("unlink");
   bootMs = () => this.nowMs;
 
-  #asked(what: string): number {
-    this.asked.push(what);
+  #log(what: string): number {
+    this.log.push(what);
     this.nowMs += 1_000;
-    return this.answer;
+    return this.result;
   }
 }
 
@@ -46,10 +46,10 @@ Deno.test("DirectFiles always uses O_DIRECT, and refreshes the directory before 
   const { calls, files } = fixture();
   equal(files.open("/d/x", "open-or-create"), FD);
   equal(files.open("/d/x", "create-new"), FD);
-  deepEqual(calls.asked.splice(0), ["openDirect /d/x open-or-create", "openDirect /d/x open-or-create"]);
+  deepEqual(calls.log.splice(0), ["openDirect /d/x open-or-create", "openDirect /d/x open-or-create"]);
   equal(files.open("/d/x", "existing"), FD);
-  deepEqual(calls.asked, ["openForReading /d", `close ${FD}`, "openDirect /d/x existing"]);
-  calls.answer = -ERRNO.EACCES;
+  deepEqual(calls.log, ["openForReading /d", `close ${FD}`, "openDirect /d/x existing"]);
+  calls.result = -ERRNO.EACCES;
   equal(files.open("/d/x", "existing"), -ERRNO.EACCES);
 });
 
@@ -60,24 +60,24 @@ Deno.test("DirectFiles dates a proof from the start of the read", () => {
   equal(files.provenMs(FD), 0);
   calls.nowMs = 5_000;
   equal(files.prove(FD, LINE), 5_000);
-  calls.answer = -ERRNO.EIO;
+  calls.result = -ERRNO.EIO;
   files.read(FD, LINE, 0);
   equal(files.provenMs(FD), 0, "a read that failed proves nothing");
-  calls.answer = 0;
+  calls.result = 0;
   files.write(FD, LINE, 0);
   files.tryLock(FD, LOCK_WRITE, 0, 1);
-  equal(files.provenMs(FD), 0, "nor does what says nothing of the locks that there are");
+  equal(files.provenMs(FD), 0, "a write or a lock call is not a proof");
   files.close(FD);
-  equal(files.provenMs(FD), -Infinity, "the next file with that number is another one");
+  equal(files.provenMs(FD), -Infinity, "a reused descriptor number inherits no proof");
 });
 
 Deno.test("DirectFiles.prove distinguishes a lost lock from a closed descriptor", () => {
   const { calls, files } = fixture();
   for (const errno of [ERRNO.EIO, ERRNO.ESTALE]) {
-    calls.answer = -errno;
+    calls.result = -errno;
     equal(files.prove(FD, LINE), "lost");
   }
-  calls.answer = -ERRNO.EBADF;
+  calls.result = -ERRNO.EBADF;
   equal(files.prove(FD, LINE), "closed");
 });
 
@@ -90,10 +90,10 @@ Deno.test("DirectFiles marks a descriptor as broken after any call reports a los
   };
   for (const [what, call] of Object.entries(calls)) {
     const { calls, files } = fixture();
-    calls.answer = -ERRNO.ENOSPC;
+    calls.result = -ERRNO.ENOSPC;
     equal(call(files), -ERRNO.ENOSPC);
-    equal(files.isBroken(FD), false, `${what}: a full disk takes no lock away`);
-    calls.answer = -ERRNO.EIO;
+    equal(files.isBroken(FD), false, `${what}: a full disk does not lose the lock`);
+    calls.result = -ERRNO.EIO;
     equal(call(files), -ERRNO.EIO);
     equal(files.isBroken(FD), true, what);
     files.close(FD);

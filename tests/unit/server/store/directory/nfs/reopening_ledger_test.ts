@@ -2,9 +2,10 @@
 import { deepEqual, equal, notEqual, ok, throws } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
-import { LedgerBusyError, LedgerError } from "../../../../../../server/store/directory/ledger.ts";
-import { LEASE_MS_MIN } from "../../../../../../server/store/directory/nfs/lease_validity.ts";
-import { ReopeningLedger } from "../../../../../../server/store/directory/nfs/claim_host.ts";
+import { LedgerError } from "../../../../../../server/store/format/ledger.ts";
+import { LedgerBusyError } from "../../../../../../server/store/directory/ledger.ts";
+import { NFS_LEASE_MS_MIN } from "../../../../../../server/store/directory/nfs/nfs_lease.ts";
+import { ReopeningLedger } from "../../../../../../server/store/directory/nfs/worker_host.ts";
 import { FIXTURE_START_MS } from "../../../../../support/store_fixture.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { forwarded } from "../../../../../support/inline_worker_pool.ts";
@@ -36,7 +37,7 @@ Deno.test("ReopeningLedger reopens transparently after losing its locks, and tok
     wallMs: () => FIXTURE_START_MS,
     bootMs: () => 0,
   });
-  equal(other.floor, ledger.floor, "whoever comes later finds that this one lives");
+  equal(other.floor, ledger.floor, "a later daemon sees a live ledger and keeps its floor");
   other.close();
   ledger.close();
   deepEqual(files.openDescriptors, []);
@@ -69,7 +70,7 @@ Deno.test("ReopeningLedger reports a persistent failure once, leaks no descripto
   ledger.close();
 });
 
-Deno.test("[I-12] ReopeningLedger stops using a lost slot that another daemon has acquired", () => {
+Deno.test("[I-12] ReopeningLedger stops using a lost cell that another daemon has acquired", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const { calls, forget } = forgetfulFiles(libc);
@@ -81,13 +82,13 @@ Deno.test("[I-12] ReopeningLedger stops using a lost slot that another daemon ha
     bootMs: () => bootMs,
   };
   const [ledger, other] = [new ReopeningLedger(calls, options), new ReopeningLedger(libc, options)];
-  const { slot } = ledger;
+  const { cell } = ledger;
   forget();
-  equal(other.slot, slot);
+  equal(other.cell, cell);
   // No server drops locks sooner than this.
-  bootMs = LEASE_MS_MIN;
-  notEqual(ledger.slot, slot);
-  equal(other.slot, slot);
+  bootMs = NFS_LEASE_MS_MIN;
+  notEqual(ledger.cell, cell);
+  equal(other.cell, cell);
   for (const one of [ledger, other]) one.close();
 });
 
@@ -114,6 +115,6 @@ slowTest(
     throws(() => base(ledger), LedgerBusyError);
     ledger.close();
     busyTries = Infinity;
-    ledger.whileFree(1, () => ok(false, "a slot is not known to be free while the ledger is busy"));
+    ledger.whileFree(1, () => ok(false, "a cell is not known to be free while the ledger is busy"));
   },
 );

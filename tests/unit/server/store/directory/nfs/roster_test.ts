@@ -9,8 +9,8 @@ import {
   parseRosterEntry,
   Registration,
   Roster,
-  ROSTER_SLOT_BYTES,
-  ROSTER_SLOTS,
+  ROSTER_CELL_BYTES,
+  ROSTER_CELLS,
   RosterError,
 } from "../../../../../../server/store/directory/nfs/roster.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
@@ -24,19 +24,19 @@ class Files extends FaultyFiles {
   }
 }
 
-Deno.test("Roster gives each daemon a slot, lists the others, and frees the slot on close", () => {
+Deno.test("Roster gives each daemon a cell, lists the others, and frees the cell on close", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const files = new Files(libc);
   const path = `${directory.path}/roster`;
   const rosters = [1, 2, 3].map(() => new Roster(files, path));
-  deepEqual([...(rosters[0] as Roster).read()], [], "nobody has signed, and looking makes no file");
+  deepEqual([...(rosters[0] as Roster).read()], [], "the roster starts empty");
   deepEqual([...Deno.readDirSync(directory.path)], []);
   rosters.forEach((roster, index) => roster.register(`{"n":${index}}`));
   deepEqual(rosters[0]?.register(`{"n":"new"}`), [`{"n":1}`, `{"n":2}`]);
   const observer = new Roster(files, path);
   deepEqual([...observer.read().values()], [`{"n":"new"}`, `{"n":1}`, `{"n":2}`]);
-  deepEqual([0, 1, 2, 3].map((place) => observer.isAlive(place)), [true, true, true, false]);
+  deepEqual([0, 1, 2, 3].map((index) => observer.isAlive(index)), [true, true, true, false]);
   rosters[1]?.close();
   deepEqual([...observer.read().keys()], [0, 2]);
   equal(observer.isAlive(1), false);
@@ -46,7 +46,7 @@ Deno.test("Roster gives each daemon a slot, lists the others, and frees the slot
   deepEqual(files.openDescriptors, []);
 });
 
-Deno.test("Roster reacquires a slot after the server drops its lock", () => {
+Deno.test("Roster reacquires a cell after the server drops its lock", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const { calls, forget } = forgetfulFiles(libc);
@@ -70,12 +70,12 @@ Deno.test("Roster reports oversized entries, I/O errors and a full roster", () =
   const files = new Files(libc);
   const roster = new Roster(files, `${directory.path}/roster`);
   roster.register(`{"n":2}`);
-  throws(() => roster.register("x".repeat(ROSTER_SLOT_BYTES)), RosterError);
+  throws(() => roster.register("x".repeat(ROSTER_CELL_BYTES)), RosterError);
   files.fail({ errno: ERRNO.EIO, kind: "write" });
   throws(() => roster.register(`{"n":3}`), /Cannot write .*roster: EIO/);
   files.heal();
   const others = Array.from(
-    { length: ROSTER_SLOTS - 1 },
+    { length: ROSTER_CELLS - 1 },
     () => new Roster(files, `${directory.path}/roster`),
   );
   for (const other of others) other.register("{}");
@@ -101,14 +101,14 @@ Deno.test("identitiesCollide detects distinct hosts with the same name and ident
 });
 
 Deno.test("Registration stops the newer of two colliding daemons, and ignores dead ones", () => {
-  const twins: string[] = [];
+  const collisions: string[] = [];
   let wallMs = 100;
   const entry = (daemon: string, host: HostIdentity) =>
     new Registration({
       daemon,
       host,
       wallMs: () => wallMs,
-      onCollision: (twin) => twins.push(`${daemon} for ${twin.daemon}`),
+      onCollision: (peer) => collisions.push(`${daemon} for ${peer.daemon}`),
     });
   const earlier = entry("one", HOST);
   wallMs = 200;
@@ -120,7 +120,7 @@ Deno.test("Registration stops the newer of two colliding daemons, and ignores de
   for (wallMs = 300; wallMs <= 500; wallMs += 100) {
     for (const one of [earlier, later, other]) one.checkPeers([...texts(), dead]);
   }
-  deepEqual([...new Set(twins)], ["two for one"]);
+  deepEqual([...new Set(collisions)], ["two for one"]);
 });
 
 Deno.test("parseRosterEntry rejects malformed entries", () => {

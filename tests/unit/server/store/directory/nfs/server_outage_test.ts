@@ -5,23 +5,27 @@ import type { FileCalls } from "../../../../../../ffi/file_calls.ts";
 import { forgetfulFiles } from "../../../../../support/forgetful_files.ts";
 import { forwarded } from "../../../../../support/inline_worker_pool.ts";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
-import { leaseValidityOf } from "../../../../../../server/store/directory/nfs/lease_validity.ts";
-import { HEAD_BYTES } from "../../../../../../server/store/directory/record.ts";
-import { slotNames } from "../../../../../../server/lock/slots.ts";
-import type { SessionId } from "../../../../../../server/store/store.ts";
-import { GRACED, markSummaries, waited } from "../../../../../support/mark_scenario.ts";
-import { FIXTURE_LEASE_MS, type FixtureDaemon, StoreFixture } from "../../../../../support/store_fixture.ts";
+import { nfsLeaseTimingOf } from "../../../../../../server/store/directory/nfs/nfs_lease.ts";
+import { HEAD_BYTES } from "../../../../../../server/store/format/record.ts";
+import { slotNames } from "../../../../../../server/lock/slot_names.ts";
+import type { SessionId } from "../../../../../../server/lock/commands.ts";
+import { markSummaries, measureWaitMs, WITH_GRACE } from "../../../../../support/mark_scenario.ts";
+import {
+  FIXTURE_NFS_LEASE_MS,
+  type FixtureDaemon,
+  StoreFixture,
+} from "../../../../../support/store_fixture.ts";
 
-const { validMs, heartbeatIntervalMs } = leaseValidityOf(FIXTURE_LEASE_MS);
+const { validMs, heartbeatIntervalMs } = nfsLeaseTimingOf(FIXTURE_NFS_LEASE_MS);
 const NFS = { over: "nfs" } as const;
 
 function losses(daemon: FixtureDaemon): string[] {
   return daemon.effects.filter((one) => one.type === "lost").map(({ lock, reason }) => `${lock} ${reason}`);
 }
 
-function cut(daemon: FixtureDaemon, isCut = true): void {
+function partition(daemon: FixtureDaemon, isPartitioned = true): void {
   ok(daemon.pool);
-  daemon.pool.cutOff = isCut;
+  daemon.pool.cutOff = isPartitioned;
 }
 
 function heartbeatCount(daemon: FixtureDaemon): number {
@@ -37,26 +41,26 @@ Deno.test("[P-50] a partitioned daemon keeps its locks exactly until the last pr
   fixture.until(() => heartbeatCount(daemon) > 0, 2 * heartbeatIntervalMs);
   const provenMs = fixture.nowMs;
   fixture.pass(100);
-  cut(daemon);
+  partition(daemon);
   fixture.pass(provenMs + validMs - fixture.nowMs - 1);
   deepEqual(losses(daemon), []);
   fixture.pass(1);
-  deepEqual(losses(daemon), ["1 store", "2 store"], "NL keeps nobody out, and there is nothing to lose");
+  deepEqual(losses(daemon), ["1 store", "2 store"], "the NL lock excludes nobody, so it is not lost");
   equal(daemon.store.lockCount, 1);
   daemon.check();
 });
 
-Deno.test("each lock costs one read and one check per quarter of the lease time", () => {
+Deno.test("each lock costs one read and one check per quarter of the NFS lease time", () => {
   using fixture = new StoreFixture();
   const daemon = fixture.daemon(NFS);
   daemon.grant(1, "EX");
   daemon.grant(2, "CR", { name: "y" });
   fixture.pass(600);
   const before = daemon.calls.calls;
-  fixture.pass(6 * FIXTURE_LEASE_MS);
+  fixture.pass(6 * FIXTURE_NFS_LEASE_MS);
   deepEqual(losses(daemon), []);
-  const perBeat = (daemon.calls.calls - before) / (6 * FIXTURE_LEASE_MS / heartbeatIntervalMs);
-  ok(perBeat <= 6, `${perBeat} calls a beat: a read and a check for each of two names, two for the roster`);
+  const perHeartbeat = (daemon.calls.calls - before) / (6 * FIXTURE_NFS_LEASE_MS / heartbeatIntervalMs);
+  ok(perHeartbeat <= 6, `${perHeartbeat} calls per heartbeat, expected two per name and two for the roster`);
 });
 
 Deno.test("[I-17] requests time out with STORE_UNAVAILABLE in an outage, and fail fast in a long one", () => {
@@ -64,32 +68,32 @@ Deno.test("[I-17] requests time out with STORE_UNAVAILABLE in an outage, and fai
   const daemon = fixture.daemon(NFS);
   daemon.grant(1, "EX");
   fixture.pass(10);
-  cut(daemon);
+  partition(daemon);
   equal(daemon.acquire(2, "EX", { name: "try" }), undefined);
   equal(daemon.acquire(3, "EX", { name: "wait", waitMs: 3_000 }), undefined);
   equal(daemon.acquire(4, "EX", { name: "ever", waitMs: Infinity }), undefined);
-  equal(daemon.acquire(5, "EX", { waitMs: 500 }), undefined, "one that waits for a lock of this daemon");
+  equal(daemon.acquire(5, "EX", { waitMs: 500 }), undefined, "request 5 waits for a local holder");
   const codeOf = (request: number) => {
-    const answer = daemon.answer(request);
-    return answer?.type === "refused" ? answer.code : answer?.type;
+    const response = daemon.responseTo(request);
+    return response?.type === "refused" ? response.code : response?.type;
   };
   equal(fixture.until(() => codeOf(2) !== undefined, 1_000), 1_000);
   equal(codeOf(2), "STORE_UNAVAILABLE");
-  equal(codeOf(5), "TIMEOUT", "the lock is held, which the daemon knows");
+  equal(codeOf(5), "TIMEOUT", "a wait behind a local holder times out normally");
   equal(daemon.store.available, false);
   equal(fixture.until(() => codeOf(3) !== undefined, 2_000), 2_000);
   equal(codeOf(3), "STORE_UNAVAILABLE");
   equal(
     daemon.refusal(6, "EX", { name: "try" }),
     "STORE_UNAVAILABLE",
-    "behind one that hangs nobody waits for nothing",
+    "a try behind a stalled operation fails immediately",
   );
   fixture.until(() => codeOf(4) !== undefined, validMs);
   equal(codeOf(4), "STORE_UNAVAILABLE");
   equal(daemon.refusal(7, "EX", { name: "new" }), "STORE_UNAVAILABLE");
   deepEqual(daemon.reports, ["lost 1", "down"]);
   daemon.check();
-  cut(daemon, false);
+  partition(daemon, false);
   fixture.pass(2);
   equal(daemon.store.available, true);
   deepEqual(daemon.reports, ["lost 1", "down", "back"]);
@@ -100,11 +104,11 @@ Deno.test("[P-27] an operation that completes after its request was refused is r
   using fixture = new StoreFixture();
   const [daemon, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   daemon.grant(1, "PR");
-  cut(daemon);
+  partition(daemon);
   daemon.wait(2, "EX", { name: "y" });
   daemon.wait(3, "EX", { name: "z", waitMs: 50 });
-  fixture.pass(2 * FIXTURE_LEASE_MS);
-  cut(daemon, false);
+  fixture.pass(2 * FIXTURE_NFS_LEASE_MS);
+  partition(daemon, false);
   fixture.pass(10);
   deepEqual(daemon.grants("y").concat(daemon.grants("z")), []);
   for (const name of ["x", "y", "z"]) other.grant(name.charCodeAt(0), "EX", { name });
@@ -129,8 +133,8 @@ Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait 
   daemon.grant(1, "EX");
   daemon.release(1);
   slowMs = validMs;
-  const answer = daemon.acquire(2, "EX");
-  equal(answer?.type === "refused" && answer.code, "STORE_UNAVAILABLE");
+  const response = daemon.acquire(2, "EX");
+  equal(response?.type === "refused" && response.code, "STORE_UNAVAILABLE");
   other.grant(1, "EX");
   other.release(1);
   equal(daemon.acquire(3, "EX", { waitMs: Infinity }), undefined);
@@ -138,7 +142,7 @@ Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait 
   fixture.until(() => daemon.holds(3), heartbeatIntervalMs);
 });
 
-Deno.test("[P-50] the next heartbeat detects a dropped claim, which is never silently reacquired", () => {
+Deno.test("[P-50] the next heartbeat detects a dropped kernel lock, which is never silently reacquired", () => {
   using fixture = new StoreFixture();
   const [daemon, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   const token = daemon.grant(1, "EX");
@@ -147,22 +151,22 @@ Deno.test("[P-50] the next heartbeat detects a dropped claim, which is never sil
   fixture.until(() => losses(daemon).length > 0, heartbeatIntervalMs + 1_000);
   deepEqual(losses(daemon), ["1 store"]);
   daemon.calls.heal();
-  fixture.pass(2 * FIXTURE_LEASE_MS);
+  fixture.pass(2 * FIXTURE_NFS_LEASE_MS);
   equal(daemon.grants().length, 1);
   ok(other.grant(1, "EX") > token);
   other.release(1);
   ok(daemon.grant(2, "EX") > token);
 });
 
-Deno.test("[P-50] any operation detects a dropped claim, which is never silently reacquired", () => {
-  const asks: Record<string, (daemon: FixtureDaemon) => void> = {
-    "another grant under the same claim": (daemon) => daemon.acquire(3, "CR", { session: "t" }),
-    "a stronger claim": (daemon) => daemon.acquire(3, "PW", { session: "t" }),
-    "a weaker claim": (daemon) => daemon.release(2, "t"),
-    "a look at it": (daemon) => equal(daemon.verified(1), undefined),
+Deno.test("[P-50] any operation detects a dropped kernel lock, which is never silently reacquired", () => {
+  const operations: Record<string, (daemon: FixtureDaemon) => void> = {
+    "another grant under the same kernel lock": (daemon) => daemon.acquire(3, "CR", { session: "t" }),
+    "a stronger kernel lock": (daemon) => daemon.acquire(3, "PW", { session: "t" }),
+    "a weaker kernel lock": (daemon) => daemon.release(2, "t"),
+    "a verification": (daemon) => equal(daemon.verified(1), undefined),
     "nothing": () => {},
   };
-  for (const [what, ask] of Object.entries(asks)) {
+  for (const [what, operation] of Object.entries(operations)) {
     using fixture = new StoreFixture();
     let forget = () => {};
     const wrap = (calls: FileCalls) => {
@@ -172,13 +176,13 @@ Deno.test("[P-50] any operation detects a dropped claim, which is never silently
     };
     const [daemon, other] = [fixture.daemon({ ...NFS, wrap }), fixture.daemon(NFS)];
     const token = daemon.grant(1, "CR");
-    if (what === "a weaker claim") daemon.grant(2, "PW", { session: "t" });
+    if (what === "a weaker kernel lock") daemon.grant(2, "PW", { session: "t" });
     fixture.pass(10);
     forget();
     // Another client acquires and releases the lock, so reacquiring it would succeed.
     const between = other.grant(1, "EX");
     other.release(1);
-    ask(daemon);
+    operation(daemon);
     fixture.pass(what === "nothing" ? heartbeatIntervalMs + 1_000 : 200);
     ok(losses(daemon).includes("1 store"), what);
     ok(!daemon.holds(1), what);
@@ -193,22 +197,22 @@ Deno.test("who and explain respond within a second during an outage", () => {
   const daemon = fixture.daemon(NFS);
   daemon.grant(1, "EX");
   fixture.pass(10);
-  cut(daemon);
+  partition(daemon);
   daemon.store.who("s" as SessionId, 10, "x", fixture.nowMs);
   daemon.store.explain("s" as SessionId, 11, "x", fixture.nowMs);
   daemon.store.verify({ session: "s" as SessionId, request: 12, lock: 1 }, fixture.nowMs);
   fixture.pass(1_000);
-  const said = daemon.effects.filter((one) => "request" in one && one.request >= 10);
-  deepEqual(said.map((one) => one.type).sort(), ["described", "explained", "refused"]);
-  ok(said.some((one) => one.type === "refused" && one.code === "STORE_UNAVAILABLE"));
-  ok(daemon.holds(1), "that nobody answers is no proof of a loss");
+  const responses = daemon.effects.filter((one) => "request" in one && one.request >= 10);
+  deepEqual(responses.map((one) => one.type).sort(), ["described", "explained", "refused"]);
+  ok(responses.some((one) => one.type === "refused" && one.code === "STORE_UNAVAILABLE"));
+  ok(daemon.holds(1), "an unresponsive server does not prove a loss");
 });
 
 Deno.test("[P-40] who and explain report no name as free during an outage", () => {
   using fixture = new StoreFixture();
   const [holder, daemon] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   holder.grant(1, "EX");
-  cut(daemon);
+  partition(daemon);
   daemon.store.who("s" as SessionId, 10, "x", fixture.nowMs);
   daemon.store.explain("s" as SessionId, 11, "x", fixture.nowMs);
   fixture.pass(1_000);
@@ -221,26 +225,26 @@ Deno.test("[P-40] who and explain report no name as free during an outage", () =
 
 /** Advances a daemon by one NFS round trip of 10 ms. */
 function roundTrip(fixture: StoreFixture, daemon: FixtureDaemon): void {
-  cut(daemon);
+  partition(daemon);
   fixture.pass(10);
-  cut(daemon, false);
+  partition(daemon, false);
   daemon.pool?.work();
-  cut(daemon);
+  partition(daemon);
 }
 
-for (const others of ["keep all others", "pass each on among themselves"]) {
+for (const others of ["hold all other slots", "keep reacquiring every slot"]) {
   Deno.test(`[I-15] [P-104] with a slow server, a waiter gets a slot although clients of another daemon ${others}`, () => {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
     const names = slotNames("t", 16);
-    const held = others === "keep all others" ? names.slice(0, -1) : names;
-    const slot = { name: "t", terms: { slots: 16, take: 1 } };
+    const held = others === "hold all other slots" ? names.slice(0, -1) : names;
+    const slot = { name: "t", params: { slots: 16, take: 1 } };
     let id = 0;
     held.forEach(() => one.grant(++id, "EX", slot));
-    cut(other);
+    partition(other);
     other.acquireAll(1, ["t"], Infinity, { slots: 16, take: 1 });
     for (let trips = 0; !other.holds(1); trips++) {
-      ok(trips < 200, "it is granted");
+      ok(trips < 200, "the waiter is granted within 200 round trips");
       roundTrip(fixture, other);
       // Infrequently, so that no wait note is present by chance.
       if (held !== names || trips % 40 !== 39) continue;
@@ -256,11 +260,11 @@ Deno.test("[I-12] every grace period is honoured, however many grants came since
     using fixture = new StoreFixture();
     const server = forgetfulFiles(fixture.libc);
     const [one, other] = [fixture.daemon({ ...NFS, wrap: () => server.calls }), fixture.daemon(NFS)];
-    const graced = { ...GRACED, graceMs: 100 };
+    const graced = { ...WITH_GRACE, graceMs: 100 };
     one.grant(1, "EX", graced);
     server.forget();
     equal(one.verified(1, "g"), undefined);
-    waited(fixture, other, 1, "EX");
+    measureWaitMs(fixture, other, 1, "EX");
     other.release(1);
     for (let id = 2; id < 2 + between; id++) one.grant(id, "EX", { ...graced, name: `other-${id}` });
     one.grant(100, "EX", graced);
@@ -273,12 +277,12 @@ for (const graceMs of [0, 100]) {
   Deno.test(`[I-12] a waiter with a ${graceMs} ms grace period neither inherits a longer one nor shortens a holder's`, () => {
     using fixture = new StoreFixture();
     const daemon = fixture.daemon(NFS);
-    daemon.grant(1, "PR", GRACED);
+    daemon.grant(1, "PR", WITH_GRACE);
     daemon.grant(2, "PR", { graceMs });
-    deepEqual(markSummaries(fixture), [["PR", GRACED.graceMs]]);
+    deepEqual(markSummaries(fixture), [["PR", WITH_GRACE.graceMs]]);
     daemon.release(2);
     daemon.wait(3, "EX", { graceMs });
-    daemon.release(1, GRACED.session);
+    daemon.release(1, WITH_GRACE.session);
     ok(daemon.holds(3));
     deepEqual(markSummaries(fixture), graceMs === 0 ? [] : [["EX", graceMs]]);
   });
@@ -303,9 +307,9 @@ Deno.test("a dead host's wait note does not block infrequent try-locks", () => {
 /** Advances one millisecond, in which the server completes one operation per daemon. */
 function stepSlowServer(fixture: StoreFixture): void {
   for (const daemon of fixture.daemons) {
-    cut(daemon, false);
+    partition(daemon, false);
     daemon.pool?.work(1);
-    cut(daemon);
+    partition(daemon);
   }
   fixture.pass(1);
 }
@@ -315,7 +319,7 @@ for (const [count, take, holdMs] of [[1, undefined, 100], [8, undefined, 10], [1
     using fixture = new StoreFixture();
     const names = Array.from({ length: count }, (_, index) => `n${index}`);
     const clients = [0, 1].map(() => ({ daemon: fixture.daemon(NFS), id: 0, sinceMs: 0, heldMs: 0 }));
-    for (const { daemon } of clients) cut(daemon);
+    for (const { daemon } of clients) partition(daemon);
     while (fixture.nowMs < 6_000) {
       for (const client of clients) {
         const { daemon, id } = client;
@@ -340,7 +344,7 @@ Deno.test("[I-15] [P-104] with a slow server, semaphore waiters are granted in o
   const ids = [1, 2, 3, 4, 5, 6];
   names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
   for (const id of ids) other.acquireAll(id, ["t"], Infinity, { slots: 8, take: 1 });
-  cut(other);
+  partition(other);
   for (const id of ids) {
     one.release(names.length + 1 - id);
     const granted = () => ids.filter((each) => other.holds(each));
@@ -372,7 +376,11 @@ for (const fault of ["deleted", "stale"]) {
     const wrap = (calls: FileCalls): FileCalls => ({
       ...forwarded(calls),
       close: (fd) => (stale.delete(fd), calls.close(fd)),
-      tryLock: (fd, ...range) => stale.has(fd) ? -ERRNO.EBADF : (locked.add(fd), calls.tryLock(fd, ...range)),
+      tryLock: (fd, ...range) => {
+        if (stale.has(fd)) return -ERRNO.EBADF;
+        locked.add(fd);
+        return calls.tryLock(fd, ...range);
+      },
       read: (fd, ...range) => stale.has(fd) ? -ERRNO.EBADF : calls.read(fd, ...range),
     });
     const [one, other] = [
@@ -389,7 +397,7 @@ for (const fault of ["deleted", "stale"]) {
     other.grant(4, "EX", { name: "try" });
     one.grant(1, "EX", { name: "who" });
     equal(other.external("who"), "EX");
-    const token = one.grant(1, "EX", GRACED);
+    const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
     deepEqual(other.adopt("g")?.lost, []);
     equal(other.verified(1, "g"), token);
@@ -399,21 +407,21 @@ for (const fault of ["deleted", "stale"]) {
 Deno.test("[P-40] other hosts see the holder, however long a grant or conversion waits for the server", () => {
   using fixture = new StoreFixture();
   const [daemon, other] = [fixture.daemon({ ...NFS, saves: true }), fixture.daemon(NFS)];
-  daemon.grant(1, "NL", { ...GRACED, name: "z" });
+  daemon.grant(1, "NL", { ...WITH_GRACE, name: "z" });
   const session = "g" as SessionId;
   const stepSlowServer = () => {
     for (let step = 0; step < 20; step++) {
       daemon.pool?.work(1);
-      cut(daemon);
+      partition(daemon);
       fixture.pass(300);
-      cut(daemon, false);
+      partition(daemon, false);
     }
   };
-  const noted = (name: string) => {
+  const externalHolderMode = (name: string) => {
     other.store.who("s" as SessionId, 1, name, fixture.nowMs);
     other.work();
-    const answer = other.effects.pop();
-    return answer?.type === "described" && answer.externalHolder?.mode;
+    const response = other.effects.pop();
+    return response?.type === "described" && response.externalHolder?.mode;
   };
   daemon.store.acquire(
     { session, request: 2, names: ["a", "b"], mode: "EX", waitMs: Infinity },
@@ -421,8 +429,8 @@ Deno.test("[P-40] other hosts see the holder, however long a grant or conversion
   );
   daemon.store.acquire({ session, request: 3, names: ["x"], mode: "PR", waitMs: Infinity }, fixture.nowMs);
   stepSlowServer();
-  deepEqual(["a", "b", "x"].map(noted), ["EX", "EX", "PR"]);
+  deepEqual(["a", "b", "x"].map(externalHolderMode), ["EX", "EX", "PR"]);
   daemon.store.convert({ session, request: 4, lock: 3, mode: "EX", waitMs: Infinity }, fixture.nowMs);
   stepSlowServer();
-  equal(noted("x"), "EX");
+  equal(externalHolderMode("x"), "EX");
 });

@@ -17,16 +17,16 @@ function setup(more: Partial<WorkerSetup> = {}): WorkerSetup {
 
 Deno.test("ThreadPool runs each worker's jobs in order", async () => {
   const calls: string[] = [];
-  const courier = new ThreadPool(setup(), {
+  const pool = new ThreadPool(setup(), {
     workerCount: 2,
     onBroken: (error) => reportError(error),
     onCall: ({ operation, outcome }) => calls.push(`${operation} ${outcome}`),
   });
-  const heard: string[] = [];
+  const results: string[] = [];
   const all = Promise.withResolvers<void>();
-  courier.onReply = (lane: number, { id, answer }: Reply) => {
-    heard.push(`${lane} ${id} ${answer.type}`);
-    if (heard.length === 5) all.resolve();
+  pool.onReply = (lane: number, { id, result: answer }: Reply) => {
+    results.push(`${lane} ${id} ${answer.type}`);
+    if (results.length === 5) all.resolve();
   };
   const operations: readonly (readonly [lane: number, Operation])[] = [
     [0, { op: "admit", name: "x", mode: "EX", union: "EX", graceMs: 0, reportsHolder: true }],
@@ -35,25 +35,25 @@ Deno.test("ThreadPool runs each worker's jobs in order", async () => {
     [2, { op: "heartbeat", descriptors: [1_000_000] }],
     [0, { op: "close" }],
   ];
-  operations.forEach(([lane, operation], id) => courier.send(lane, { id, operation }));
-  await within("all answers", all.promise);
-  deepEqual(heard.filter((one) => one.startsWith("0")), ["0 0 refused", "0 1 done", "0 4 done"]);
-  deepEqual(heard.filter((one) => !one.startsWith("0")).sort(), ["1 2 refused", "2 3 heartbeat"]);
-  ok(calls.includes("open ok"), "a file that is not there is what was to be found out");
+  operations.forEach(([lane, operation], id) => pool.send(lane, { id, operation }));
+  await within("every job has a result", all.promise);
+  deepEqual(results.filter((one) => one.startsWith("0")), ["0 0 refused", "0 1 done", "0 4 done"]);
+  deepEqual(results.filter((one) => !one.startsWith("0")).sort(), ["1 2 refused", "2 3 heartbeat"]);
+  ok(calls.includes("open ok"), "a missing file does not count as a failed call");
   ok(calls.includes("read failed"), `${calls}`);
-  courier.end();
+  pool.end();
 });
 
 Deno.test("ThreadPool reports a crashed worker", async () => {
   const broken = Promise.withResolvers<unknown>();
-  const courier = new ThreadPool(setup({ libc: "/nowhere/libc.so.6" }), {
+  const pool = new ThreadPool(setup({ libc: "/nowhere/libc.so.6" }), {
     workerCount: 1,
     onBroken: broken.resolve,
     onCall: () => {},
   });
-  const error = await within("the word of it", broken.promise);
+  const error = await within("the crash is reported", broken.promise);
   match(String(error), /NFS worker \d crashed: .*Cannot open the C library/);
-  courier.end();
+  pool.end();
 });
 
 Deno.test("checkWorkersAllowed names the missing permission", async () => {

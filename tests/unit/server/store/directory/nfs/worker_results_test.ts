@@ -2,7 +2,7 @@
 // timing.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import {
-  LEASE_TIMING,
+  NFS_LEASE_TIMING,
   ScriptedNfsStore as Fixture,
   SESSION,
 } from "../../../../../support/scripted_nfs_store.ts";
@@ -11,178 +11,178 @@ import { MODES } from "../../../../../../client/protocol/modes.ts";
 import type { Command, SessionId } from "../../../../../../server/lock/commands.ts";
 import type { TableStore } from "../../../../../../server/store/table_store.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../../../../../ffi/file_calls.ts";
-import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/nfs/worker_claims.ts";
-import { idleTimeoutMs } from "../../../../../../server/store/directory/nfs/lease_validity.ts";
+import { NFS_RETRY_MS_MAX } from "../../../../../../server/store/directory/nfs/worker_locks.ts";
+import { idleTimeoutMs } from "../../../../../../server/store/directory/nfs/nfs_lease.ts";
 
-Deno.test("a late grant under a lost claim is ignored", () => {
+Deno.test("a late grant under a lost kernel lock is ignored", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "CR");
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick();
   fixture.acquire(2, "CW");
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
-  fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: ["lost"] });
-  fixture.pool.answer("admit", fixture.granted(2));
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
+  fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: ["lost"] });
+  fixture.pool.respond("admit", fixture.granted(2));
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 1", "lost 1"]);
-  const { lane } = fixture.pool.find("drop");
+  deepEqual(fixture.takeEffects(), ["granted 1", "lost 1"]);
+  const { workerIndex } = fixture.pool.find("drop");
   equal(
-    lane,
-    fixture.pool.find("await").lane,
-    "the claim is dropped before it is asked for again, in the same lane",
+    workerIndex,
+    fixture.pool.find("await").workerIndex,
+    "the same worker drops the kernel lock before requesting it again",
   );
   fixture.pool.completeVoidJobs();
   fixture.tick(100);
-  fixture.pool.answer("admit", fixture.granted(3));
+  fixture.pool.respond("admit", fixture.granted(3));
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 2"]);
+  deepEqual(fixture.takeEffects(), ["granted 2"]);
 });
 
 Deno.test("a result wakes the daemon once and is delivered in the next batch", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
   equal(fixture.store.nextDueMs > 0 || fixture.woken === 0, true);
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   equal(fixture.woken, 1);
-  deepEqual(fixture.said(), []);
+  deepEqual(fixture.takeEffects(), []);
   equal(fixture.store.nextDueMs, 0);
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 1"]);
+  deepEqual(fixture.takeEffects(), ["granted 1"]);
 });
 
 Deno.test("a heartbeat on a closed descriptor does not count as a loss", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
-  fixture.pool.answer("admit", fixture.granted(1));
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
-  fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: ["closed"] });
+  fixture.pool.respond("admit", fixture.granted(1));
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
+  fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: ["closed"] });
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 1"]);
-  fixture.tick(LEASE_TIMING.validMs);
-  deepEqual(fixture.said(), ["lost 1"], "but no proof either");
+  deepEqual(fixture.takeEffects(), ["granted 1"]);
+  fixture.tick(NFS_LEASE_TIMING.validMs);
+  deepEqual(fixture.takeEffects(), ["lost 1"], "the heartbeat did not extend the validity either");
 });
 
 Deno.test("while one worker hangs, heartbeats keep its locks and other workers keep serving", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "CR");
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick();
   // During its grace period, an NFS server serves reads but no new locks.
   fixture.acquire(2, "PW");
-  for (let ms = 0; ms < 6 * LEASE_TIMING.leaseMs; ms += 250) {
+  for (let ms = 0; ms < 6 * NFS_LEASE_TIMING.nfsLeaseMs; ms += 250) {
     fixture.tick(250);
     if (fixture.pool.open.some(({ job }) => job.operation.op === "heartbeat")) {
-      equal(fixture.pool.find("heartbeat").lane, fixture.pool.workerCount);
-      fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: [fixture.nowMs] });
+      equal(fixture.pool.find("heartbeat").workerIndex, fixture.pool.workerCount);
+      fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: [fixture.nowMs] });
     }
   }
-  deepEqual(fixture.said(), ["granted 1"]);
-  fixture.pool.answer("admit", fixture.granted(2));
+  deepEqual(fixture.takeEffects(), ["granted 1"]);
+  fixture.pool.respond("admit", fixture.granted(2));
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 2"]);
+  deepEqual(fixture.takeEffects(), ["granted 2"]);
 });
 
 Deno.test("[P-18] validForMs is the remaining validity of a session's locks, capped by that of future grants", () => {
   const fixture = new Fixture();
   const validForMs = () => fixture.store.validForMs(SESSION, fixture.nowMs);
-  const promisedMs = idleTimeoutMs(LEASE_TIMING);
-  equal(validForMs(), promisedMs, "it holds nothing");
+  const promisedMs = idleTimeoutMs(NFS_LEASE_TIMING);
+  equal(validForMs(), promisedMs, "a session without locks gets the default validity");
   fixture.acquire(1, "EX");
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick();
   equal(
     validForMs(),
     promisedMs,
-    "and no more than that, since what is granted next may have been proven earlier",
+    "the validity is capped, because the next grant may have an older proof",
   );
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
   equal(validForMs(), promisedMs);
   // The server is unavailable. The validity must not end earlier than first promised.
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
-  equal(validForMs(), LEASE_TIMING.validMs - 2 * LEASE_TIMING.heartbeatIntervalMs);
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
+  equal(validForMs(), NFS_LEASE_TIMING.validMs - 2 * NFS_LEASE_TIMING.heartbeatIntervalMs);
   ok(validForMs() < promisedMs);
-  fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: [fixture.nowMs] });
+  fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: [fixture.nowMs] });
   fixture.tick();
   equal(validForMs(), promisedMs);
-  fixture.nowMs += 2 * LEASE_TIMING.leaseMs;
-  ok(validForMs() < 0, "also when nobody has noticed yet");
+  fixture.nowMs += 2 * NFS_LEASE_TIMING.nfsLeaseMs;
+  ok(validForMs() < 0, "the validity ends even before the daemon notices the loss");
 });
 
 Deno.test("[P-18] no lock is granted with less validity than clients were promised", () => {
   const fixture = new Fixture();
-  const staleMs = LEASE_TIMING.validMs - idleTimeoutMs(LEASE_TIMING);
+  const staleMs = NFS_LEASE_TIMING.validMs - idleTimeoutMs(NFS_LEASE_TIMING);
   for (const [request, ageMs] of [[1, staleMs], [2, staleMs + 1]] as const) {
     fixture.acquire(request, "CR");
-    const answer = fixture.granted(request);
+    const response = fixture.granted(request);
     fixture.tick(ageMs);
-    fixture.pool.answer("admit", answer);
+    fixture.pool.respond("admit", response);
     fixture.tick();
   }
-  deepEqual(fixture.said(), ["granted 1"]);
+  deepEqual(fixture.takeEffects(), ["granted 1"]);
   fixture.tick(NFS_RETRY_MS_MAX);
-  fixture.pool.answer("admit", fixture.granted(3));
+  fixture.pool.respond("admit", fixture.granted(3));
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 2"]);
+  deepEqual(fixture.takeEffects(), ["granted 2"]);
 });
 
 Deno.test("[P-18] a multi-name lock is not granted if one name's proof is stale", () => {
   const fixture = new Fixture();
   const names = ["x", "y"];
   fixture.store.acquire({ session: SESSION, request: 1, names, mode: "EX", waitMs: Infinity }, fixture.nowMs);
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick();
-  fixture.tick(LEASE_TIMING.validMs - idleTimeoutMs(LEASE_TIMING) + 1);
-  fixture.pool.answer("admit", fixture.granted(2));
+  fixture.tick(NFS_LEASE_TIMING.validMs - idleTimeoutMs(NFS_LEASE_TIMING) + 1);
+  fixture.pool.respond("admit", fixture.granted(2));
   fixture.tick();
-  deepEqual(fixture.said(), []);
+  deepEqual(fixture.takeEffects(), []);
   fixture.tick(NFS_RETRY_MS_MAX);
-  for (const token of [3, 4]) fixture.pool.answer("admit", fixture.granted(token));
+  for (const token of [3, 4]) fixture.pool.respond("admit", fixture.granted(token));
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 1"]);
+  deepEqual(fixture.takeEffects(), ["granted 1"]);
 });
 
 Deno.test("close terminates unresponsive workers", async () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
   const closed = fixture.store.close();
-  fixture.pool.answer("close", { type: "done" });
-  for (const { lane, job } of fixture.pool.open.filter(({ job }) => job.operation.op === "close")) {
-    fixture.pool.onReply(lane, { id: job.id, answer: { type: "done" } });
+  fixture.pool.respond("close", { type: "done" });
+  for (const { workerIndex, job } of fixture.pool.open.filter(({ job }) => job.operation.op === "close")) {
+    fixture.pool.onReply(workerIndex, { id: job.id, result: { type: "done" } });
   }
   await closed;
   ok(fixture.pool.ended);
 });
 
-Deno.test("[I-6] a heartbeat for a lost claim does not affect its successor", () => {
+Deno.test("[I-6] a heartbeat for a lost kernel lock does not affect its successor", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
-  fixture.pool.answer("admit", fixture.granted(1));
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
+  fixture.pool.respond("admit", fixture.granted(1));
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
   // The name's worker detects the loss before the heartbeat worker does.
   for (const request of [50, 51]) fixture.store.verify({ session: SESSION, request, lock: 1 }, fixture.nowMs);
-  for (const _request of [50, 51]) fixture.pool.answer("verify", { type: "lost" });
+  for (const _request of [50, 51]) fixture.pool.respond("verify", { type: "lost" });
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 1", "lost 1", "refused 50 NOT_HELD", "refused 51 NOT_HELD"]);
-  deepEqual(fixture.reports, ["lost 1"], "once, however often the worker says so");
+  deepEqual(fixture.takeEffects(), ["granted 1", "lost 1", "refused 50 NOT_HELD", "refused 51 NOT_HELD"]);
+  deepEqual(fixture.reports, ["lost 1"], "the loss is reported only once");
   fixture.acquire(2, "EX");
-  fixture.pool.answer("drop", { type: "done" });
-  fixture.pool.answer("admit", fixture.granted(2));
+  fixture.pool.respond("drop", { type: "done" });
+  fixture.pool.respond("admit", fixture.granted(2));
   fixture.tick();
-  fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: ["lost"] });
+  fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: ["lost"] });
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 2"]);
-  equal(fixture.leaseValidityMs, LEASE_TIMING.validMs);
+  deepEqual(fixture.takeEffects(), ["granted 2"]);
+  equal(fixture.remainingValidityMs, NFS_LEASE_TIMING.validMs);
 });
 
 Deno.test("a heartbeat result after the release reports no loss", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
-  fixture.pool.answer("admit", fixture.granted(1));
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
+  fixture.pool.respond("admit", fixture.granted(1));
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
   fixture.release(1);
-  fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: ["lost"] });
+  fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: ["lost"] });
   fixture.tick();
-  deepEqual(fixture.said(), ["granted 1", "released 101"]);
+  deepEqual(fixture.takeEffects(), ["granted 1", "released 101"]);
   deepEqual(fixture.reports, []);
   ok(!fixture.open.includes("drop"));
 });
@@ -190,71 +190,71 @@ Deno.test("a heartbeat result after the release reports no loss", () => {
 Deno.test("an out-of-order proof does not shorten the validity", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "CR");
-  fixture.pool.answer("admit", fixture.granted(1));
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
+  fixture.pool.respond("admit", fixture.granted(1));
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
   const beatMs = fixture.bootMs;
   fixture.acquire(2, "CR");
   fixture.tick(100);
-  fixture.pool.answer("admit", fixture.granted(1, beatMs + 50));
-  fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: [beatMs] });
+  fixture.pool.respond("admit", fixture.granted(1, beatMs + 50));
+  fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: [beatMs] });
   fixture.tick();
   equal(
-    fixture.leaseValidityMs,
-    LEASE_TIMING.validMs - 50,
-    "the beat began before the read under the second grant",
+    fixture.remainingValidityMs,
+    NFS_LEASE_TIMING.validMs - 50,
+    "the validity counts from the second grant, which is the later proof",
   );
-  fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
+  fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
   const laterMs = fixture.bootMs;
   fixture.acquire(3, "CR");
-  fixture.pool.answer("heartbeat", { type: "heartbeat", proofs: [laterMs] });
+  fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: [laterMs] });
   fixture.tick();
-  fixture.pool.answer("admit", fixture.granted(1, laterMs - 50));
+  fixture.pool.respond("admit", fixture.granted(1, laterMs - 50));
   fixture.tick();
-  equal(fixture.leaseValidityMs, LEASE_TIMING.validMs);
+  equal(fixture.remainingValidityMs, NFS_LEASE_TIMING.validMs);
 });
 
 Deno.test("[P-50] locks are lost after a suspend that outlasts their validity", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick(10);
-  fixture.sleptMs = LEASE_TIMING.validMs;
+  fixture.sleptMs = NFS_LEASE_TIMING.validMs;
   fixture.tick(1);
-  deepEqual(fixture.said(), ["granted 1", "lost 1"]);
+  deepEqual(fixture.takeEffects(), ["granted 1", "lost 1"]);
 });
 
 Deno.test("unheld names get no heartbeats and keep no state", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
   fixture.store.cancel(SESSION, 90, 1, fixture.nowMs);
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick();
   fixture.acquire(3, "EX");
-  fixture.pool.answer("admit", fixture.granted(3));
+  fixture.pool.respond("admit", fixture.granted(3));
   fixture.tick();
   fixture.release(3);
   fixture.acquire(4, "NL");
-  fixture.pool.answer("admit", fixture.granted(3));
+  fixture.pool.respond("admit", fixture.granted(3));
   fixture.tick();
-  for (let ms = 0; ms < 3 * LEASE_TIMING.leaseMs; ms += 250) {
+  for (let ms = 0; ms < 3 * NFS_LEASE_TIMING.nfsLeaseMs; ms += 250) {
     fixture.tick(250);
     for (const op of ["settle", "note", "sign"] as const) {
-      if (fixture.open.includes(op)) fixture.pool.answer(op, { type: "done" });
+      if (fixture.open.includes(op)) fixture.pool.respond(op, { type: "done" });
     }
     ok(!fixture.open.includes("heartbeat"));
   }
   deepEqual(fixture.reports, []);
   fixture.release(4);
   fixture.tick(250);
-  equal(fixture.claims?.size, 0);
+  equal(fixture.arbiter?.size, 0);
 });
 
 Deno.test("a roster write failure is logged once per cause and is not fatal", () => {
   const fixture = new Fixture();
   const sign = (message?: string) => {
-    fixture.tick(LEASE_TIMING.heartbeatIntervalMs);
+    fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
     const refusal = { code: "STORE_UNAVAILABLE", message: message ?? "" } as const;
-    fixture.pool.answer("sign", message ? { type: "refused", refusal } : { type: "signed", peers: [] });
+    fixture.pool.respond("sign", message ? { type: "refused", refusal } : { type: "signed", peers: [] });
     fixture.tick();
     return fixture.reports.splice(0);
   };
@@ -265,58 +265,58 @@ Deno.test("two compatible waiters do not busy-poll a name that another host hold
   for (const modes of [["PW", "CR"], ["CR", "PW"], ["PR", "CR"]] as const) {
     const fixture = new Fixture();
     modes.forEach((mode, index) => fixture.acquire(index + 1, mode));
-    let asked = 0;
-    const answerAll = () => {
-      for (; fixture.open.includes("admit") && asked < 100; asked++) {
+    let attempts = 0;
+    const refuseAll = () => {
+      for (; fixture.open.includes("admit") && attempts < 100; attempts++) {
         fixture.pool.completeVoidJobs();
-        fixture.pool.answer("admit", { type: "external" });
+        fixture.pool.respond("admit", { type: "external" });
         fixture.tick();
       }
     };
-    answerAll();
-    ok(asked <= 4, `${modes}: ${asked} asked before the first retry`);
+    refuseAll();
+    ok(attempts <= 4, `${modes}: ${attempts} attempts before the first retry`);
     // The retry sends an admission for each waiter.
-    const before = asked;
+    const before = attempts;
     fixture.tick(NFS_RETRY_MS_MAX);
-    answerAll();
-    ok(asked > before && asked <= before + 4, `${modes}: ${asked - before} asked at a retry`);
+    refuseAll();
+    ok(attempts > before && attempts <= before + 4, `${modes}: ${attempts - before} attempts at a retry`);
     fixture.tick(NFS_RETRY_MS_MAX);
     for (let token = 1; fixture.open.includes("admit"); token++) {
-      fixture.pool.answer("admit", fixture.granted(token));
+      fixture.pool.respond("admit", fixture.granted(token));
       fixture.tick();
     }
-    deepEqual(fixture.said().sort(), ["granted 1", "granted 2"]);
+    deepEqual(fixture.takeEffects().sort(), ["granted 1", "granted 2"]);
   }
 });
 
 Deno.test("[I-11] a name released before its holder note is written keeps no state", () => {
   const fixture = new Fixture();
   fixture.tick(1_000);
-  fixture.pool.answer("sign", { type: "signed", peers: [] });
+  fixture.pool.respond("sign", { type: "signed", peers: [] });
   fixture.tick();
   fixture.acquire(1, "EX");
-  fixture.pool.answer("admit", fixture.granted(1));
+  fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick();
   fixture.release(1);
-  fixture.pool.answer("settle", { type: "done" });
+  fixture.pool.respond("settle", { type: "done" });
   fixture.tick();
   fixture.tick(1_000);
-  equal(fixture.claims?.size, 0);
+  equal(fixture.arbiter?.size, 0);
 });
 
 Deno.test("two waiters do not busy-poll after a stronger waiter ahead of them gives up", () => {
   const fixture = new Fixture();
   (["EX", "PR", "CR"] as const).forEach((mode, index) => fixture.acquire(index + 1, mode));
-  fixture.pool.answer("admit", { type: "external" });
+  fixture.pool.respond("admit", { type: "external" });
   fixture.tick();
   fixture.store.cancel(SESSION, 99, 1, fixture.nowMs);
-  let asked = 0;
-  for (; fixture.open.includes("admit") && asked < 100; asked++) {
+  let attempts = 0;
+  for (; fixture.open.includes("admit") && attempts < 100; attempts++) {
     fixture.pool.completeVoidJobs();
-    fixture.pool.answer("admit", { type: "external" });
+    fixture.pool.respond("admit", { type: "external" });
     fixture.tick();
   }
-  ok(asked <= 4, `${asked} asked before the first retry`);
+  ok(attempts <= 4, `${attempts} attempts before the first retry`);
 });
 
 Deno.test("a multi-name waiter backs off between attempts, whatever mode waited before it", () => {
@@ -350,12 +350,12 @@ const FLOODS: Record<string, (store: TableStore, command: Command) => void> = {
   resume: (store, { request }) =>
     store.adoptSession(
       `r${request}` as SessionId,
-      { account: "stranger", isAuthentic: () => false },
+      { account: "unauthenticated", isAuthentic: () => false },
       () => {},
     ),
 };
 
-for (const [what, ask] of Object.entries(FLOODS)) {
+for (const [what, send] of Object.entries(FLOODS)) {
   Deno.test(`[P-86] on NFS backpressure bounds how long a grant waits behind pipelined ${what} requests`, () => {
     using fixture = new StoreFixture();
     const daemon = fixture.daemon({ over: "nfs", saves: true });
@@ -363,7 +363,7 @@ for (const [what, ask] of Object.entries(FLOODS)) {
     daemon.pool!.cutOff = true;
     let request = 1;
     while (request < 299 && !daemon.store.backlogOf(SESSION)) {
-      ask(daemon.store, { session: SESSION, request: ++request });
+      send(daemon.store, { session: SESSION, request: ++request });
     }
     daemon.wait(1, "EX", { session: "polite", name: "polite", graceMs: 5_000 });
     daemon.pool!.cutOff = false;
@@ -373,8 +373,8 @@ for (const [what, ask] of Object.entries(FLOODS)) {
     }
     ok(daemon.holds(1, "polite"));
     daemon.work();
-    const answers = daemon.effects.filter((one) => one.type !== "refused" && one.session === SESSION);
-    equal(answers.length, what === "resume" ? 1 : request);
+    const responses = daemon.effects.filter((one) => one.type !== "refused" && one.session === SESSION);
+    equal(responses.length, what === "resume" ? 1 : request);
   });
 }
 
@@ -533,7 +533,7 @@ Deno.test("[I-18] [P-18] on NFS, a slow resume keeps its earliest locks and repo
   perform(fixture, other, 3);
   perform(fixture, other, 1, 4_000);
   equal(other.store.countsOf(SESSION).locks, 2);
-  equal(other.store.validForMs(SESSION, fixture.nowMs), LEASE_TIMING.validMs - 4_000);
+  equal(other.store.validForMs(SESSION, fixture.nowMs), NFS_LEASE_TIMING.validMs - 4_000);
 });
 
 Deno.test("[I-18] on NFS, a name locked by another program does not make a resume's other locks expire", () => {
@@ -563,15 +563,15 @@ Deno.test("[I-18] on NFS, concurrent resumes are batched and each session is res
   const resumeAt = (daemon: FixtureDaemon, unproven?: string) => {
     const resumed: string[] = [];
     for (const id of ids) {
-      const asker = { account: id, isAuthentic: () => id !== unproven };
-      daemon.store.adoptSession(id, asker, (adopted) => adopted && resumed.push(id));
+      const requester = { account: id, isAuthentic: () => id !== unproven };
+      daemon.store.adoptSession(id, requester, (adopted) => adopted && resumed.push(id));
     }
     daemon.work();
     equal(daemon.store.lockCount, resumed.length);
     return resumed;
   };
   deepEqual(resumeAt(other, "s7"), ids.filter((id) => id !== "s7"));
-  equal(other.pool!.performed.filter(({ op }) => op === "find").length, 5, "not two for each");
+  equal(other.pool!.performed.filter(({ op }) => op === "find").length, 5, "the lookups are batched");
   deepEqual(resumeAt(third), ["s7"]);
 });
 

@@ -24,7 +24,10 @@ async function startSleeper(
   const child = new Deno.Command("sh", { args, stdin: "piped", stdout: "null", stderr: "null" }).spawn();
   onSpawn?.(child.pid);
   await child.stdin.close();
-  await eventually("it has its name", () => Deno.readTextFileSync(`/proc/${child.pid}/comm`) === `${name}\n`);
+  await eventually(
+    "the process has changed its name",
+    () => Deno.readTextFileSync(`/proc/${child.pid}/comm`) === `${name}\n`,
+  );
   return child;
 }
 
@@ -35,57 +38,57 @@ function startOf(pid: number): string {
 }
 
 Deno.test("MemberDirectory is locked by one daemon at a time", () => {
-  using place = temporaryDirectory();
+  using root = temporaryDirectory();
   using libc = Libc.open();
   {
-    using _one = open(place.path, libc);
-    throws(() => open(place.path, libc), (error) => {
+    using _one = open(root.path, libc);
+    throws(() => open(root.path, libc), (error) => {
       ok(error instanceof MemberError);
       equal(
         error.message,
-        `Cannot run etcd: another daemon is using "${place.path}". Stop it, or use another directory.`,
+        `Cannot run etcd: another daemon is using "${root.path}". Stop it, or use another directory.`,
       );
       return true;
     });
   }
-  using _next = open(place.path, libc);
+  using _next = open(root.path, libc);
 });
 
 Deno.test("[I-2] MemberDirectory detects data restored one level too high", () => {
-  using place = temporaryDirectory();
+  using root = temporaryDirectory();
   using libc = Libc.open();
-  Deno.mkdirSync(`${place.path}/member/wal`, { recursive: true });
-  throws(() => open(place.path, libc), /misplaced data in \S+\/member\. Move it to \S+\/etcd\/member\.$/);
+  Deno.mkdirSync(`${root.path}/member/wal`, { recursive: true });
+  throws(() => open(root.path, libc), /misplaced data in \S+\/member\. Move it to \S+\/etcd\/member\.$/);
 });
 
 Deno.test("MemberDirectory detects history by the write-ahead log, and clears data without one", () => {
-  using place = temporaryDirectory();
+  using root = temporaryDirectory();
   using libc = Libc.open();
-  using directory = open(place.path, libc);
+  using directory = open(root.path, libc);
   equal(directory.hasHistory, false);
-  Deno.mkdirSync(`${place.path}/etcd/member/wal`, { recursive: true });
-  Deno.mkdirSync(`${place.path}/etcd/member/snap`);
-  equal(directory.hasHistory, false, "an empty folder is no log");
+  Deno.mkdirSync(`${root.path}/etcd/member/wal`, { recursive: true });
+  Deno.mkdirSync(`${root.path}/etcd/member/snap`);
+  equal(directory.hasHistory, false, "an empty WAL directory is not history");
   directory.clear();
-  equal([...Deno.readDirSync(`${place.path}/etcd`)].length, 0);
-  Deno.mkdirSync(`${place.path}/etcd/member/wal`, { recursive: true });
-  Deno.writeTextFileSync(`${place.path}/etcd/member/wal/0-0.wal`, "");
+  equal([...Deno.readDirSync(`${root.path}/etcd`)].length, 0);
+  Deno.mkdirSync(`${root.path}/etcd/member/wal`, { recursive: true });
+  Deno.writeTextFileSync(`${root.path}/etcd/member/wal/0-0.wal`, "");
   equal(directory.hasHistory, true);
   throws(() => directory.clear());
 });
 
 Deno.test("MemberDirectory terminates an orphaned etcd", async () => {
-  using place = temporaryDirectory();
+  using root = temporaryDirectory();
   using libc = Libc.open();
-  let left;
+  let orphan;
   {
-    using before = open(place.path, libc);
-    equal(await before.stopOrphan(), undefined, "there is none yet");
-    left = await startSleeper(place.path, "etcd-3.5", (pid) => before.writePid(pid));
+    using before = open(root.path, libc);
+    equal(await before.stopOrphan(), undefined, "there is no orphan yet");
+    orphan = await startSleeper(root.path, "etcd-3.5", (pid) => before.writePid(pid));
   }
-  using after = open(place.path, libc);
-  equal(await after.stopOrphan(), left.pid);
-  equal((await left.status).signal, "SIGTERM");
+  using after = open(root.path, libc);
+  equal(await after.stopOrphan(), orphan.pid);
+  equal((await orphan.status).signal, "SIGTERM");
   equal(await after.stopOrphan(), undefined);
 });
 
@@ -99,41 +102,38 @@ print(port.getsockname()[1], flush=True)
 ctypes.CDLL(None).pthread_exit(None)
 `;
 
-const PYTHON = hasPython();
-if (!PYTHON) console.log("skipped: an etcd that ends thread by thread: there is no python3");
-
 Deno.test({
   name: "MemberDirectory waits for all of an orphan's threads to exit",
-  ignore: !PYTHON,
+  ignore: !hasPython(),
   async fn() {
-    using place = temporaryDirectory();
+    using root = temporaryDirectory();
     using libc = Libc.open();
-    const left = new Deno.Command("python3", { args: ["-c", HEADLESS], stdin: "null", stdout: "piped" })
+    const orphan = new Deno.Command("python3", { args: ["-c", HEADLESS], stdin: "null", stdout: "piped" })
       .spawn();
-    const reader = left.stdout.pipeThrough(new TextDecoderStream()).getReader();
+    const reader = orphan.stdout.pipeThrough(new TextDecoderStream()).getReader();
     const port = Number((await reader.read()).value);
-    await eventually("its first thread has ended", () => {
-      return / Z /.test(Deno.readTextFileSync(`/proc/${left.pid}/stat`));
+    await eventually("the orphan's main thread has exited", () => {
+      return / Z /.test(Deno.readTextFileSync(`/proc/${orphan.pid}/stat`));
     });
-    Deno.writeTextFileSync(`${place.path}/etcd.pid`, `${left.pid} ${startOf(left.pid)}`);
-    using directory = open(place.path, libc);
-    equal(await directory.stopOrphan(), left.pid);
+    Deno.writeTextFileSync(`${root.path}/etcd.pid`, `${orphan.pid} ${startOf(orphan.pid)}`);
+    using directory = open(root.path, libc);
+    equal(await directory.stopOrphan(), orphan.pid);
     Deno.listen({ hostname: "127.0.0.1", port }).close();
-    equal((await left.status).signal, "SIGTERM");
+    equal((await orphan.status).signal, "SIGTERM");
     await reader.cancel();
   },
 });
 
 Deno.test("MemberDirectory spares a process with a different name or start time", async () => {
-  using place = temporaryDirectory();
+  using root = temporaryDirectory();
   using libc = Libc.open();
-  const other = await startSleeper(place.path, "other");
-  const etcd = await startSleeper(place.path, "etcd");
+  const other = await startSleeper(root.path, "other");
+  const etcd = await startSleeper(root.path, "etcd");
   for (
     const note of [`${other.pid} ${startOf(other.pid)}`, `${etcd.pid} 1`, `${etcd.pid}`, "", "etcd", "-1 5"]
   ) {
-    Deno.writeTextFileSync(`${place.path}/etcd.pid`, note);
-    using directory = open(place.path, libc);
+    Deno.writeTextFileSync(`${root.path}/etcd.pid`, note);
+    using directory = open(root.path, libc);
     equal(await directory.stopOrphan(), undefined, note);
   }
   for (const process of [other, etcd]) {
@@ -143,13 +143,13 @@ Deno.test("MemberDirectory spares a process with a different name or start time"
 });
 
 Deno.test("MemberDirectory does not write through a symbolic link", () => {
-  using place = temporaryDirectory();
+  using root = temporaryDirectory();
   using libc = Libc.open();
-  Deno.writeTextFileSync(`${place.path}/precious`, "kept");
-  Deno.symlinkSync(`${place.path}/precious`, `${place.path}/etcd.pid`);
+  Deno.writeTextFileSync(`${root.path}/precious`, "kept");
+  Deno.symlinkSync(`${root.path}/precious`, `${root.path}/etcd.pid`);
   throws(() => {
-    using directory = open(place.path, libc);
+    using directory = open(root.path, libc);
     directory.writePid(Deno.pid);
   }, /etcd\.pid is a symbolic link/);
-  equal(Deno.readTextFileSync(`${place.path}/precious`), "kept");
+  equal(Deno.readTextFileSync(`${root.path}/precious`), "kept");
 });

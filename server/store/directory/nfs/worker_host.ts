@@ -1,6 +1,7 @@
 /**
- * The worker side of NFS claims. Operations run sequentially with blocking system calls, so an unresponsive
- * server blocks only this thread. It uses `WorkerClaims` with direct I/O, and adds detection of lost claims.
+ * The worker side of locking on NFS. Operations run sequentially with blocking system calls, so an
+ * unresponsive server blocks only this thread. It uses `WorkerLocks` with direct I/O, and adds detection of
+ * lost kernel locks.
  *
  * @module
  */
@@ -8,23 +9,26 @@ import type { Fault } from "../../../../client/protocol/codes.ts";
 import type { Party } from "../../../../client/protocol/messages.ts";
 import { ERRNO, errnoText, lockRefused } from "../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../ffi/file_calls.ts";
-import { type Admission, TRY_ADMISSION_MS } from "../../../lock/claims.ts";
-import { compatible, covers, MODE_BIT, union as unionOf } from "../../../lock/mode.ts";
+import { type Admission, TRY_ADMISSION_MS } from "../../../lock/admission.ts";
+import { compatible, covers, MODE_BIT } from "../../../../client/protocol/modes.ts";
+import { union as unionOf } from "../../../lock/mode.ts";
 import type { AbandonedName } from "../../store.ts";
 import { Recovery } from "../recovery.ts";
-import { JournalWriter, slotsOfJournals } from "../journal.ts";
+import { cellsOfJournals, JournalWriter } from "../journal.ts";
 import { type Entry } from "../../journal/records.ts";
 import { entriesOf, type TakenSession } from "../takeover.ts";
-import { type BreakRequest, slotOf, type Slots } from "../grace_marks.ts";
-import { Ledger, LedgerBusyError, LedgerError } from "../ledger.ts";
-import { LockFiles, PRIVATE_DIRECTORY } from "../lock_files.ts";
+import { type BreakRequest, cellOf, type Cells } from "../grace_marks.ts";
+import { LedgerError } from "../../format/ledger.ts";
+import { Ledger, LedgerBusyError } from "../ledger.ts";
+import { PRIVATE_DIRECTORY } from "../../format/private_directory.ts";
+import { LockFiles } from "../lock_files.ts";
 import { readHolderNote, writeHolderNote } from "../notes.ts";
-import { LINE_BYTES, readMode, readNumber } from "../record.ts";
+import { LINE_BYTES, readMode, readNumber } from "../../format/record.ts";
 import type { TokenSource } from "../tokens.ts";
 import type { CallSample, Operation, OperationResult, WorkerSetup } from "./worker_pool.ts";
 import { type DirectCalls, DirectFiles } from "./direct_files.ts";
 import { Roster, RosterError } from "./roster.ts";
-import { WorkerClaims } from "./worker_claims.ts";
+import { WorkerLocks } from "./worker_locks.ts";
 
 const DONE: OperationResult = { type: "done" };
 const LOST: OperationResult = { type: "lost" };
@@ -32,29 +36,29 @@ const LOST: OperationResult = { type: "lost" };
 const CLEANUP_INTERVAL_MS = 1_000;
 const IDLE_FILE_MS = 30_000;
 
-type ClaimOperation = Exclude<Extract<Operation, { name: string }>, { op: "look" | "break" | "drop" }>;
+type FileOperation = Exclude<Extract<Operation, { name: string }>, { op: "inspect" | "break" | "drop" }>;
 
-/** Options of {@link ClaimHost}. */
-export interface ClaimHostOptions extends Omit<WorkerSetup, "libc"> {
+/** Options of {@link WorkerHost}. */
+export interface WorkerHostOptions extends Omit<WorkerSetup, "libc"> {
   readonly calls: DirectCalls;
   readonly wallMs: () => number;
 }
 
 /** Executes one worker's operations. */
-export class ClaimHost {
+export class WorkerHost {
   readonly #calls: DirectFiles;
   readonly #bootMs: () => number;
   readonly #files: LockFiles;
-  readonly #claims: WorkerClaims;
+  readonly #kernelLocks: WorkerLocks;
   readonly #ledger: ReopeningLedger;
   readonly #roster: Roster;
   readonly #journal: JournalWriter;
   readonly #recovery: Recovery;
   /**
-   * Empty journals that reserve additional grace mark slots. They are needed when a daemon that started
-   * concurrently took the slot named by our main journal.
+   * Empty journals that reserve additional grace mark cells. They are needed when a daemon that started
+   * concurrently took the cell named by our main journal.
    */
-  readonly #slotReservations: JournalWriter[] = [];
+  readonly #cellReservations: JournalWriter[] = [];
   /** Sessions taken over but not yet in the lock table. They must be added to every journal snapshot. */
   readonly #taken = new Map<string, readonly Entry[]>();
   readonly #line = new Uint8Array(LINE_BYTES);
@@ -62,9 +66,9 @@ export class ClaimHost {
   /** The number of abandoned locks dropped. Workers cannot log, so the next roster update reports it. */
   #dropped = 0;
 
-  constructor({ calls, directory, workerIndex, run, wallMs, limits }: ClaimHostOptions) {
+  constructor({ calls, directory, workerIndex, run, wallMs, limits }: WorkerHostOptions) {
     const direct = this.#calls = new DirectFiles(calls);
-    const slot = slotOf(run);
+    const cell = cellOf(run);
     const bootMs = this.#bootMs = () => calls.bootMs();
     const files = this.#files = new LockFiles({ calls: direct, directory, ...limits, keepFiles: true });
     const path = `${directory}/${PRIVATE_DIRECTORY}`;
@@ -73,27 +77,27 @@ export class ClaimHost {
       wallMs,
       bootMs,
       workerIndex,
-      slot,
-      slotsAvoided: () => {
+      cell,
+      cellsAvoided: () => {
         try {
-          return slotsOfJournals(directory, run);
+          return cellsOfJournals(directory, run);
         } catch (error) {
           throw new LedgerError(`Cannot read ${path}: ${error instanceof Error ? error.message : error}`);
         }
       },
-      onOtherSlot: (taken) => {
+      onOtherCell: (taken) => {
         const journal = journalIn(taken, () => 0);
         journal.replace([]);
-        this.#slotReservations.push(journal);
+        this.#cellReservations.push(journal);
       },
     });
     const clock = { now: bootMs, wallMs };
-    this.#claims = new WorkerClaims({ calls: direct, files, ledger, clock });
-    this.#claims.runs = { run, slotsOfJournals: () => slotsOfJournals(directory) };
+    this.#kernelLocks = new WorkerLocks({ calls: direct, files, ledger, clock });
+    this.#kernelLocks.runs = { run, cellsOfJournals: () => cellsOfJournals(directory) };
     const common = { calls: direct, directory, clock };
-    const journalIn = (slot: number, generation: () => number) =>
-      new JournalWriter({ ...common, run: { run, slot, isOnNfs: true }, generation });
-    this.#journal = journalIn(slot, () => this.#recovery.generation());
+    const journalIn = (cell: number, generation: () => number) =>
+      new JournalWriter({ ...common, run: { run, cell, isOnNfs: true }, generation });
+    this.#journal = journalIn(cell, () => this.#recovery.generation());
     this.#recovery = new Recovery({
       ...common,
       ownRun: () => this.#journal.run,
@@ -105,21 +109,21 @@ export class ClaimHost {
   perform(operation: Operation): OperationResult {
     const now = this.#bootMs();
     const file = "name" in operation ? this.#files.get(operation.name) : undefined;
-    const wasIdle = file?.claim === "NL";
-    let answer = this.#perform(operation, now);
-    // The server may invalidate the handle of a deleted file. Without a claim nothing is lost, so reopen and
-    // retry.
-    if (wasIdle && (answer === LOST || this.#calls.isBroken(file.fd))) {
+    const wasIdle = file?.lockedMode === "NL";
+    let result = this.#perform(operation, now);
+    // The server may invalidate the handle of a deleted file. Without a kernel lock nothing is lost, so
+    // reopen and retry.
+    if (wasIdle && (result === LOST || this.#calls.isBroken(file.fd))) {
       this.#files.discard(file.name);
-      answer = this.#perform(operation, now);
+      result = this.#perform(operation, now);
     }
     if (now >= this.#tidyDueMs) {
       this.#tidyDueMs = now + CLEANUP_INTERVAL_MS;
-      this.#claims.clearStaleNotes(now);
+      this.#kernelLocks.clearStaleNotes(now);
       this.#files.closeIdle(now, IDLE_FILE_MS);
       this.#ledger.tidy();
     }
-    return answer;
+    return result;
   }
 
   #perform(operation: Operation, now: number): OperationResult {
@@ -129,8 +133,8 @@ export class ClaimHost {
           type: "heartbeat",
           proofs: operation.descriptors.map((fd) => this.#calls.prove(fd, this.#line)),
         };
-      case "look": {
-        const { fault, mode, holder } = this.#claims.externalLocks(operation.name);
+      case "inspect": {
+        const { fault, mode, holder } = this.#kernelLocks.externalLocks(operation.name);
         if (fault) return { type: "refused", refusal: fault };
         return { type: "external", mode, holder };
       }
@@ -142,12 +146,12 @@ export class ClaimHost {
         return this.#save(operation);
       case "find":
         return this.#find(operation);
-      case "left":
+      case "abandoned":
         return this.#listAbandoned();
       case "tidy": {
-        let answer = DONE;
-        this.#recovery.tidy((weights) => answer = { type: "tidied", weights });
-        return answer;
+        let result = DONE;
+        this.#recovery.tidy((weights) => result = { type: "tidied", weights });
+        return result;
       }
       case "leave":
         this.#journal.close(operation.isEmpty);
@@ -157,7 +161,7 @@ export class ClaimHost {
         this.#files.close();
         this.#ledger.close();
         this.#roster.close();
-        for (const journal of this.#slotReservations) journal.close(false);
+        for (const journal of this.#cellReservations) journal.close(false);
         return DONE;
       case "drop":
         this.#files.discard(operation.name);
@@ -166,9 +170,9 @@ export class ClaimHost {
         const isDeleted = this.#isDeleted(operation, now);
         if (typeof isDeleted === "object") return { type: "refused", refusal: isDeleted };
         if (!isDeleted) {
-          const answer = this.#performOnClaim(operation, now);
+          const result = this.#performOnFile(operation, now);
           const file = this.#files.get(operation.name);
-          if (!file || !this.#calls.isBroken(file.fd)) return answer;
+          if (!file || !this.#calls.isBroken(file.fd)) return result;
         }
         this.#files.discard(operation.name);
         return LOST;
@@ -176,12 +180,14 @@ export class ClaimHost {
     }
   }
 
-  /** Whether an already claimed file has been unlinked. `WorkerClaims` checks this only for new claims. */
-  #isDeleted({ op, name }: ClaimOperation, now: number): boolean | Fault {
+  /**
+   * Whether an already locked file has been unlinked. `WorkerLocks` checks this only for new kernel locks.
+   */
+  #isDeleted({ op, name }: FileOperation, now: number): boolean | Fault {
     const file = this.#files.get(name);
-    if (!file || file.claim === "NL") return false;
-    // A claim with frequent grants needs no heartbeats, so it never gets the `check` that follows one.
-    const isDue = op === "admit" && now >= Math.max(file.claimedMs, file.checkedMs) + CLEANUP_INTERVAL_MS;
+    if (!file || file.lockedMode === "NL") return false;
+    // A kernel lock with frequent grants needs no heartbeats, so it never gets the `check` that follows one.
+    const isDue = op === "admit" && now >= Math.max(file.lockedMs, file.checkedMs) + CLEANUP_INTERVAL_MS;
     if (!isDue && op !== "check" && op !== "verify") return false;
     const links = this.#calls.links(file.fd);
     if (links < 0) {
@@ -191,47 +197,47 @@ export class ClaimHost {
     return links === 0;
   }
 
-  #performOnClaim(operation: ClaimOperation, now: number): OperationResult {
+  #performOnFile(operation: FileOperation, now: number): OperationResult {
     const { name } = operation;
     const file = this.#files.get(name);
     switch (operation.op) {
       case "admit": {
-        const admission = this.#claims.admit(name, operation, operation.union, now);
+        const admission = this.#kernelLocks.admit(name, operation, operation.union, now);
         return this.#admitted(name, admission, operation);
       }
-      case "reclaim":
-        return this.#admitted(name, this.#reclaim(operation, now), { reportsHolder: false });
+      case "readmit":
+        return this.#admitted(name, this.#readmit(operation, now), { reportsHolder: false });
       case "settle": {
         const { union } = operation;
         // An earlier upgrade may have failed without the main thread knowing yet. Never upgrade here.
-        if (!file || file.claim === union || !covers(file.claim, union)) return DONE;
+        if (!file || file.lockedMode === union || !covers(file.lockedMode, union)) return DONE;
         // Unlocking resets the kernel's lost-lock flag, so check the flag with a read before a partial
         // unlock.
         if (union !== "NL" && this.#calls.read(file.fd, this.#line, 0) < 0) return DONE;
-        this.#claims.downgrade(file, union, now);
+        this.#kernelLocks.downgrade(file, union, now);
         return DONE;
       }
       case "check":
         return DONE;
       case "close-value":
-        this.#claims.closeValue(name, operation.how);
+        this.#kernelLocks.closeValue(name, operation.how);
         return DONE;
       case "await":
-        this.#claims.beginAwaiting(name, operation.mode, now);
+        this.#kernelLocks.beginAwaiting(name, operation.mode, now);
         return DONE;
       case "clear-wait-note":
-        this.#claims.endAwaiting(name);
+        this.#kernelLocks.endAwaiting(name);
         return DONE;
       case "note":
-        if (file && file.claim !== "NL") writeHolderNote(this.#calls, file.fd, operation.party);
+        if (file && file.lockedMode !== "NL") writeHolderNote(this.#calls, file.fd, operation.party);
         return DONE;
       case "value": {
-        if (!file || !covers(file.claim, "PW")) return LOST;
-        const refusal = this.#claims.setValue({ value: operation.text }, name);
+        if (!file || !covers(file.lockedMode, "PW")) return LOST;
+        const refusal = this.#kernelLocks.setValue({ value: operation.text }, name);
         return refusal ? { type: "refused", refusal } : DONE;
       }
       case "verify": {
-        const held = this.#claims.verdict(name, operation);
+        const held = this.#kernelLocks.verdict(name, operation);
         if (typeof held === "object") return { type: "refused", refusal: held };
         return { type: "verified", held, provenMs: file ? this.#calls.provenMs(file.fd) : -Infinity };
       }
@@ -254,7 +260,7 @@ export class ClaimHost {
     return { type: "external", holder: readHolderNote(this.#calls, file.fd) };
   }
 
-  #reclaim({ name, runs, ...lock }: Extract<Operation, { op: "reclaim" }>, now: number): Admission {
+  #readmit({ name, runs, ...lock }: Extract<Operation, { op: "readmit" }>, now: number): Admission {
     const file = this.#files.open(name, now);
     if ("code" in file) return file;
     const refusal = this.#files.reopenIfDeleted(file);
@@ -268,11 +274,11 @@ export class ClaimHost {
     const lastToken = readNumber(this.#line, 0, "T") - (lastMode === "EX" ? 1 : 0);
     const hasSuccessor = lastToken > lock.token && !compatible(lastMode, lock.mode);
     if (hasSuccessor && (runs.length > 1 || lock.mode === "EX")) return "external";
-    // Only the worker knows the actual claim. The main thread's view includes refused requests.
-    const claim = unionOf(MODE_BIT[file.claim] | MODE_BIT[lock.mode]);
+    // Only the worker knows the actual kernel lock. The main thread's view includes refused requests.
+    const lockedMode = unionOf(MODE_BIT[file.lockedMode] | MODE_BIT[lock.mode]);
     try {
       for (const run of runs) {
-        const isHeld = this.#claims.reclaimFile(file, lock, run, claim, now);
+        const isHeld = this.#kernelLocks.readmitTo(file, lock, run, lockedMode, now);
         if (isHeld) return isHeld === true ? lock.token : isHeld;
       }
     } catch (error) {
@@ -288,17 +294,17 @@ export class ClaimHost {
       if (target.mode !== "EX") return false;
       let isFreed = false;
       for (const entry of entries) {
-        const wiped = entry.mode === "EX" && this.#claims.clearMarksOf(entry, run, now);
+        const wiped = entry.mode === "EX" && this.#kernelLocks.clearMarksOf(entry, run, now);
         if (typeof wiped === "object") return wiped;
         isFreed ||= wiped;
       }
       return isFreed;
     });
     if ("code" in broken || broken.length > 0 || slot > 0) return broken;
-    // A lock is in no journal if its daemon lost the claim, or died right after granting it.
-    const { holder, fault } = this.#claims.externalLocks(name);
+    // A lock is in no journal if its daemon lost the kernel lock, or died right after granting it.
+    const { holder, fault } = this.#kernelLocks.externalLocks(name);
     if (holder?.token !== token) return fault ?? [];
-    const wiped = this.#claims.clearMarksOf(breaking, undefined, now);
+    const wiped = this.#kernelLocks.clearMarksOf(breaking, undefined, now);
     return wiped === true ? [holder] : wiped || [];
   }
 
@@ -327,12 +333,12 @@ export class ClaimHost {
         const saved = { ...session.saved, earlierRuns: [session.run, ...session.saved.earlierRuns ?? []] };
         return { id, session, entries: entriesOf(id, { ...session, saved }) };
       });
-      const answer = this.#save({
+      const result = this.#save({
         op: "save",
         isSnapshot: false,
         entries: copies.flatMap((one) => one.entries),
       });
-      const refusal = answer.type === "refused" ? answer.refusal : undefined;
+      const refusal = result.type === "refused" ? result.refusal : undefined;
       for (const { id, session, entries } of copies) {
         found.set(id, refusal ?? session);
         if (!refusal) this.#taken.set(id, entries);
@@ -350,7 +356,7 @@ export class ClaimHost {
         if (locks) left.set(name, locks);
       }
     });
-    return { type: "left", left };
+    return { type: "abandoned", left };
   }
 
   #updateRoster(text: string, now: number): OperationResult {
@@ -367,7 +373,9 @@ export class ClaimHost {
   }
 }
 
-/** How long a successful read proves our ledger locks. The server keeps them for at least one lease time. */
+/**
+ * How long a successful read proves our ledger locks. The server keeps them for at least one NFS lease time.
+ */
 const PROOF_MS = 1_000;
 
 /** Options of {@link ReopeningLedger}. */
@@ -376,34 +384,34 @@ export interface ReopeningLedgerOptions {
   readonly wallMs: () => number;
   readonly bootMs: () => number;
   /**
-   * The worker's index. It handles the same names in every daemon, and has its own set of grace mark slots.
+   * The worker's index. It handles the same names in every daemon, and has its own set of grace mark cells.
    */
   readonly workerIndex: number;
-  /** The preferred slot. */
-  readonly slot?: number;
-  /** Slots to use only as a last resort. */
-  readonly slotsAvoided?: () => ReadonlySet<number>;
-  /** Called with the slot we got if the preferred slot was taken. May throw. */
-  readonly onOtherSlot?: (slot: number) => void;
+  /** The preferred cell. */
+  readonly cell?: number;
+  /** Cells to use only as a last resort. */
+  readonly cellsAvoided?: () => ReadonlySet<number>;
+  /** Called with the cell we got if the preferred cell was taken. May throw. */
+  readonly onOtherCell?: (cell: number) => void;
 }
 
 /**
  * The ledger on NFS. Its descriptor can lose its locks like any other, so it is opened on demand and reopened
  * after any error.
  */
-export class ReopeningLedger implements TokenSource, Slots {
+export class ReopeningLedger implements TokenSource, Cells {
   readonly #calls: FileCalls;
   readonly #options: ReopeningLedgerOptions;
   #ledger: Ledger | undefined;
-  /** Our most recent slot, where our existing marks are, or -1. */
-  #slot: number;
+  /** Our most recent cell, where our existing marks are, or -1. */
+  #cell: number;
   /** When the last read that proved our ledger locks started. */
   #provenMs = -Infinity;
 
   constructor(calls: FileCalls, options: ReopeningLedgerOptions) {
     this.#calls = calls;
     this.#options = options;
-    this.#slot = options.slot ?? -1;
+    this.#cell = options.cell ?? -1;
   }
 
   get floor(): number {
@@ -411,17 +419,17 @@ export class ReopeningLedger implements TokenSource, Slots {
   }
 
   /**
-   * Our slot, after confirming that we still own it. If the server had dropped our lock, we could overwrite
+   * Our cell, after confirming that we still own it. If the server had dropped our lock, we could overwrite
    * another daemon's marks.
    */
-  get slot(): number {
+  get cell(): number {
     return this.#use((ledger) => {
       const startMs = this.#options.bootMs();
       if (startMs - this.#provenMs >= PROOF_MS) {
         ledger.prove();
         this.#provenMs = startMs;
       }
-      return ledger.slot;
+      return ledger.cell;
     });
   }
 
@@ -433,17 +441,17 @@ export class ReopeningLedger implements TokenSource, Slots {
     this.#use((ledger) => ledger.cover(token));
   }
 
-  whileFree(...[slot, work, options]: Parameters<Ledger["whileFree"]>): void {
+  whileFree(...[cell, work, options]: Parameters<Ledger["whileFree"]>): void {
     try {
       this.#use((ledger) =>
-        ledger.whileFree(slot, () => {
-          // Check for lost locks now, because unlocking the slot resets the kernel's lost-lock flag.
+        ledger.whileFree(cell, () => {
+          // Check for lost locks now, because unlocking the cell resets the kernel's lost-lock flag.
           ledger.prove();
           work();
         }, options)
       );
     } catch (error) {
-      // Skip the work, since we cannot tell whether the slot has an owner.
+      // Skip the work, since we cannot tell whether the cell has an owner.
       if (!(error instanceof LedgerError)) throw error;
     }
   }
@@ -459,10 +467,10 @@ export class ReopeningLedger implements TokenSource, Slots {
   }
 
   #open(): Ledger {
-    const { path, wallMs, bootMs, workerIndex, slotsAvoided, onOtherSlot } = this.#options;
+    const { path, wallMs, bootMs, workerIndex, cellsAvoided, onOtherCell } = this.#options;
     this.#provenMs = bootMs();
-    const avoided = slotsAvoided?.();
-    const preference = { slot: this.#slot, avoidance: (slot: number) => avoided?.has(slot) ? 1 : 0 };
+    const avoided = cellsAvoided?.();
+    const preference = { cell: this.#cell, avoidance: (cell: number) => avoided?.has(cell) ? 1 : 0 };
     // Wait longer than locally: a transaction takes several round trips, and every worker of every daemon
     // competes.
     const ledger = Ledger.open(this.#calls, path, {
@@ -471,15 +479,15 @@ export class ReopeningLedger implements TokenSource, Slots {
       timeoutMs: TRY_ADMISSION_MS,
       ...preference,
     });
-    if (ledger.slot !== this.#slot && ledger.slot >= 0) {
+    if (ledger.cell !== this.#cell && ledger.cell >= 0) {
       try {
-        onOtherSlot?.(ledger.slot);
+        onOtherCell?.(ledger.cell);
       } catch (error) {
         ledger.close();
         throw new LedgerError(error instanceof Error ? error.message : `${error}`);
       }
     }
-    this.#slot = ledger.slot;
+    this.#cell = ledger.cell;
     return ledger;
   }
 
@@ -526,17 +534,17 @@ export function instrumentCalls(calls: DirectCalls, samples: CallSample[]): Dire
     const call = calls[name as keyof typeof COUNTED_AS].bind(calls) as (...values: unknown[]) => number;
     return [name, (...values: unknown[]) => {
       const startMs = calls.bootMs();
-      const answer = call(...values);
+      const result = call(...values);
       const seconds = (calls.bootMs() - startMs) / 1_000;
-      samples.push({ operation, outcome: outcomeOf(operation, answer), seconds });
-      return answer;
+      samples.push({ operation, outcome: outcomeOf(operation, result), seconds });
+      return result;
     }];
   });
   return { ...Object.fromEntries(wrapped), bootMs: () => calls.bootMs() };
 }
 
-function outcomeOf(operation: CallSample["operation"], answer: number): CallSample["outcome"] {
+function outcomeOf(operation: CallSample["operation"], result: number): CallSample["outcome"] {
   // A missing file is an expected result.
-  if (answer >= 0 || (operation === "open" && answer === -ERRNO.ENOENT)) return "ok";
-  return operation === "lock" && lockRefused(-answer) ? "refused" : "failed";
+  if (result >= 0 || (operation === "open" && result === -ERRNO.ENOENT)) return "ok";
+  return operation === "lock" && lockRefused(-result) ? "refused" : "failed";
 }

@@ -10,7 +10,7 @@ const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const HOLDER = fileURLToPath(new URL("./holder.ts", import.meta.url));
 
 /** A child process. */
-export interface Actor {
+export interface Subprocess {
   readonly pid: number;
   readonly ended: Promise<Deno.CommandStatus>;
   /** Reads the next line of output. */
@@ -19,13 +19,13 @@ export interface Actor {
 }
 
 /** A daemon process. */
-export interface DaemonActor extends Actor {
+export interface DaemonProcess extends Subprocess {
   readonly url: string;
 }
 
 /** Owns the resources of one scenario. */
-export class Stage implements AsyncDisposable {
-  readonly directory = Deno.makeTempDirSync({ prefix: "distrilock-story-" });
+export class Fixture implements AsyncDisposable {
+  readonly directory = Deno.makeTempDirSync({ prefix: "distrilock-scenario-" });
   readonly #cleanup = new AsyncDisposableStack();
   readonly #start = performance.now();
 
@@ -40,8 +40,8 @@ export class Stage implements AsyncDisposable {
   }
 
   /** Starts a daemon on the scenario's directory. */
-  async daemon(...flags: string[]): Promise<DaemonActor> {
-    const actor = this.#spawn([
+  async daemon(...flags: string[]): Promise<DaemonProcess> {
+    const subprocess = this.#spawn([
       MAIN,
       "--directory",
       this.directory,
@@ -52,27 +52,27 @@ export class Stage implements AsyncDisposable {
       ...flags,
     ], "stderr");
     for (;;) {
-      const { event, tcp } = JSON.parse(await actor.nextLine());
-      if (event === "daemon.ready") return { ...actor, url: `distrilock://${tcp}` };
+      const { event, tcp } = JSON.parse(await subprocess.nextLine());
+      if (event === "daemon.ready") return { ...subprocess, url: `distrilock://${tcp}` };
     }
   }
 
   /** Connects a client whose locks are bound to its connection. */
-  async client(daemon: DaemonActor, options: ConnectOptions): Promise<Client> {
+  async client(daemon: DaemonProcess, options: ConnectOptions): Promise<Client> {
     return this.#cleanup.use(await connect(daemon.url, { grace: 0, ...options }));
   }
 
   /** Starts a process that acquires and holds a lock. The process prints a line if it loses the lock. */
   async holder(
-    daemon: DaemonActor,
+    daemon: DaemonProcess,
     name: string,
     ttl?: number,
-  ): Promise<{ readonly actor: Actor; readonly token: number }> {
-    const actor = this.#spawn(
+  ): Promise<{ readonly subprocess: Subprocess; readonly token: number }> {
+    const subprocess = this.#spawn(
       [HOLDER, daemon.url, name, ...(ttl === undefined ? [] : [String(ttl)])],
       "stdout",
     );
-    return { actor, token: Number(await actor.nextLine()) };
+    return { subprocess, token: Number(await subprocess.nextLine()) };
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -80,7 +80,7 @@ export class Stage implements AsyncDisposable {
     Deno.removeSync(this.directory, { recursive: true });
   }
 
-  #spawn(args: string[], from: "stdout" | "stderr"): Actor {
+  #spawn(args: string[], from: "stdout" | "stderr"): Subprocess {
     const child = new Deno.Command(Deno.execPath(), {
       args: ["run", "--quiet", "-A", ...args],
       stdin: "null",

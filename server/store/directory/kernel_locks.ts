@@ -1,7 +1,7 @@
 /**
- * One daemon's claims on a directory. A claim is a kernel lock on a lock file, which excludes other daemons.
+ * One daemon's kernel locks in a directory: `fcntl` locks on lock files, which exclude other daemons.
  * This file has the steps that are the same on every file system. `local_arbiter.ts` completes them for a
- * local directory, and `nfs/worker_claims.ts` for NFS.
+ * local directory, and `nfs/worker_locks.ts` for NFS.
  *
  * See `WaitNotes` in `notes.ts` for fairness between daemons, and `grace_marks.ts` for how locks stay
  * protected after their daemon dies.
@@ -11,37 +11,37 @@
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { SLOTS_MAX } from "../../../client/protocol/limits.ts";
 import type { ValueBlock } from "../../../client/protocol/messages.ts";
-import { type Mode, MODES } from "../../../client/protocol/modes.ts";
+import { covers, type Mode, MODES } from "../../../client/protocol/modes.ts";
 import { errnoText, lockRefused } from "../../../ffi/errno.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
-import type { Admission, Candidate } from "../../lock/claims.ts";
+import type { Admission, Candidate } from "../../lock/admission.ts";
 import type { SetValue } from "../../lock/commands.ts";
-import { covers } from "../../lock/mode.ts";
 import { displayName, isSubtreeName } from "../../lock/paths.ts";
-import { OTHER_SLOTS, slotName } from "../../lock/slots.ts";
-import { GraceMarks, type Runs, type Slots } from "./grace_marks.ts";
-import { LedgerBusyError, LedgerError } from "./ledger.ts";
+import { OTHER_SLOTS, slotName } from "../../lock/slot_names.ts";
+import { type Cells, GraceMarks, type Runs } from "./grace_marks.ts";
+import { LedgerError } from "../format/ledger.ts";
+import { LedgerBusyError } from "./ledger.ts";
 import { lockedByOthers, type LockFile, LockFiles } from "./lock_files.ts";
 import { type FairnessTiming, readHolderNote, ValueBlocks, type ValueReader, WaitNotes } from "./notes.ts";
-import { hasValue, HEAD_BYTES, LINE_BYTES, LockFileError, readNumber, readOrigin } from "./record.ts";
+import { hasValue, HEAD_BYTES, LINE_BYTES, LockFileError, readNumber, readOrigin } from "../format/record.ts";
 import { Tokens, type TokenSource } from "./tokens.ts";
 import { type ExternalLocks, NO_EXTERNAL_LOCKS, unknownExternalLocks, type Verdict } from "../arbiter.ts";
 
 /** Maximum attempts to reopen a lock file that was deleted between opening and locking it. */
 const REOPEN_TRIES = 100;
 
-/** Options of {@link FileClaims}. */
-export interface FileClaimsOptions {
+/** Options of {@link KernelLocks}. */
+export interface KernelLocksOptions {
   readonly calls: FileCalls;
   readonly files: LockFiles;
-  readonly ledger: TokenSource & Slots;
+  readonly ledger: TokenSource & Cells;
   readonly clock: Clock;
 }
 
-/** The fields of a `Candidate` that a claim depends on. */
-export type ClaimRequest = Pick<Candidate, "mode" | "graceMs"> & {
+/** The fields of a `Candidate` that a kernel lock depends on. */
+export type AdmissionRequest = Pick<Candidate, "mode" | "graceMs"> & {
   /** For a conversion, the lock's current mode. */
   readonly from?: Mode;
   /**
@@ -57,10 +57,10 @@ export type ClaimRequest = Pick<Candidate, "mode" | "graceMs"> & {
 };
 
 /** A dead daemon's lock that is to be restored, with its fencing token. */
-export type ClaimedLock = ClaimRequest & { readonly token: number; readonly valueOpen: boolean };
+export type AdmittedLock = AdmissionRequest & { readonly token: number; readonly valueOpen: boolean };
 
-/** The operations on claimed files. All are synchronous, and none sets a timer. */
-export abstract class FileClaims {
+/** The operations on locked files. All are synchronous, and none sets a timer. */
+export abstract class KernelLocks {
   /** Identifies the notes of this daemon. */
   protected readonly writer = crypto.randomUUID();
   protected readonly calls: FileCalls;
@@ -78,7 +78,7 @@ export abstract class FileClaims {
    */
   protected abstract readonly combinesWrites: boolean;
 
-  constructor({ calls, files, ledger, clock }: FileClaimsOptions, fairness: FairnessTiming) {
+  constructor({ calls, files, ledger, clock }: KernelLocksOptions, fairness: FairnessTiming) {
     this.calls = calls;
     this.files = files;
     this.#tokens = new Tokens(calls, files, ledger);
@@ -89,28 +89,28 @@ export abstract class FileClaims {
   }
 
   /**
-   * Claims a file for a lock whose grace mark is intact. Returns "external" if another daemon may have the
+   * Locks a file for a lock whose grace mark is intact. Returns "external" if another daemon may have the
    * file locked, and "foreign" if another program has.
    */
-  protected abstract claimToRestore(
+  protected abstract lockToRestore(
     file: LockFile,
     union: Exclude<Mode, "NL">,
     now: number,
-  ): ClaimRefusal | "foreign" | undefined;
+  ): KernelRefusal | "foreign" | undefined;
 
   /** Whether a lock is still held, or a negative errno. */
   protected abstract isHeld(file: LockFile, lock: KnownLock): boolean | number;
 
-  /** Raises the claim to `union`, and returns the token for a grant unless it must wait or fails. */
-  protected admitTo(file: LockFile, claimRequest: ClaimRequest, union: Mode, now: number): Admission {
-    const { mode, graceMs: sessionMs, from = "NL", competes = false } = claimRequest;
+  /** Raises the kernel lock to `union`, and returns the token for a grant unless it must wait or fails. */
+  protected admitTo(file: LockFile, candidate: AdmissionRequest, union: Mode, now: number): Admission {
+    const { mode, graceMs: sessionMs, from = "NL", competes = false } = candidate;
     // NL conflicts with no other mode.
     const graceMs = mode === "NL" ? 0 : sessionMs;
-    const before = file.claim;
+    const before = file.lockedMode;
     const covered = before !== "NL" && covers(before, union);
     if (!covered) {
       if (this.notes.isDeferring(file, { from, union }, now)) return "external";
-      const refused = this.claim(file, union, now);
+      const refused = this.upgrade(file, union, now);
       if (refused) return refused;
     }
     try {
@@ -126,7 +126,7 @@ export abstract class FileClaims {
       const token = this.#tokens.next(file, mode, this.head, staged);
       if (!covered) this.notes.clear(file);
       file.value = this.#valueFor(file, { mode });
-      if (claimRequest.isOnly && file.marks.graceMs > graceMs) this.marks.weaken(file, "NL");
+      if (candidate.isOnly && file.marks.graceMs > graceMs) this.marks.weaken(file, "NL");
       if (graceMs > 0 && !staged) this.marks.ensureMark(file, this.head, { mode, graceMs });
       if (file.isNew) this.files.creationFailure = undefined;
       file.isNew = false;
@@ -136,7 +136,7 @@ export abstract class FileClaims {
         // Another daemon is in a ledger transaction. Retry as if that daemon held the lock.
         if (before === "NL") this.marks.weaken(file, "NL");
         if (!covered) file.convert(before);
-        return claimRequest.isTry && error.isStalled
+        return candidate.isTry && error.isStalled
           ? { code: "STORE_UNAVAILABLE", message: error.message }
           : "external";
       }
@@ -163,15 +163,15 @@ export abstract class FileClaims {
   }
 
   /** Restores a lock of the dead run `run`. Returns false if the lock is lost. */
-  reclaimFile(file: LockFile, entry: ClaimedLock, run: number, union: Mode, now: number): boolean | Fault {
-    const before = file.claim;
+  readmitTo(file: LockFile, entry: AdmittedLock, run: number, union: Mode, now: number): boolean | Fault {
+    const before = file.lockedMode;
     try {
       if (!this.#isIntact(file, entry, run)) return false;
       // An earlier request may have started a backoff because of this lock's own grace mark.
       file.deferUntilMs = 0;
       const refused = union === "NL" || covers(before, union)
         ? undefined
-        : this.claimToRestore(file, union, now);
+        : this.lockToRestore(file, union, now);
       if (refused === "foreign") return false;
       if (refused) {
         // Other daemons respect the mark, so let the client retry. Dropping the lock would free the name
@@ -180,7 +180,7 @@ export abstract class FileClaims {
         return { code: "STORE_UNAVAILABLE", message: refused === "external" ? busy : refused.message };
       }
       if (!this.#isIntact(file, entry, run)) {
-        if (this.marks.weaken(file, before) && file.claim !== before) file.convert(before);
+        if (this.marks.weaken(file, before) && file.lockedMode !== before) file.convert(before);
         return false;
       }
       file.value = this.#valueFor(file, entry);
@@ -198,7 +198,7 @@ export abstract class FileClaims {
    * Whether a dead daemon's token and grace mark are intact, which proves that no conflicting lock has been
    * granted since.
    */
-  #isIntact(file: LockFile, entry: ClaimedLock, run: number): boolean {
+  #isIntact(file: LockFile, entry: AdmittedLock, run: number): boolean {
     const head = this.readHead(file);
     return this.marks.covers(head, run, entry.mode) && hasToken(head, entry);
   }
@@ -210,7 +210,7 @@ export abstract class FileClaims {
     return this.head.fill(0, bytes);
   }
 
-  /** Lowers the grace mark and the claim to `union`. After an I/O error, either may stay as it was. */
+  /** Lowers the grace mark and the kernel lock to `union`. After an I/O error, either may stay as it was. */
   downgrade(file: LockFile, union: Mode, now: number): void {
     if (file.value && !covers(union, "PW")) this.#values.forgetWriter(file);
     if (
@@ -225,7 +225,7 @@ export abstract class FileClaims {
 
   setValue({ value: text }: Pick<SetValue, "value">, name: string): Fault | undefined {
     const file = this.files.get(name);
-    assert(file && covers(file.claim, "PW"), "setting a value requires a PW or EX claim");
+    assert(file && covers(file.lockedMode, "PW"), "setting a value requires a PW or EX kernel lock");
     try {
       // With this order, a failure leaves either the old value or no value.
       const record = this.#tokens.recordOf(file);
@@ -241,8 +241,9 @@ export abstract class FileClaims {
   closeValue(name: string, how: "released" | "died"): void {
     const file = this.files.get(name);
     const isEmpty = file && this.#values.close(file, how);
-    // If the claim was lost, the record must not be rewritten: other daemons may have issued newer tokens.
-    if (!isEmpty || !covers(file.claim, "PW")) return;
+    // If the kernel lock was lost, the record must not be rewritten: other daemons may have issued newer
+    // tokens.
+    if (!isEmpty || !covers(file.lockedMode, "PW")) return;
     file.value = undefined;
     try {
       this.#tokens.markValue(file, "removed");
@@ -293,21 +294,21 @@ export abstract class FileClaims {
    */
   externalLocks(name: string): ExternalLocks {
     if (name.endsWith(OTHER_SLOTS)) return this.#externalLocksInSlots(name.slice(0, -OTHER_SLOTS.length));
-    const seen = this.files.inspect(name, (fd) => this.#externalLocksIn(fd, name));
-    if (typeof seen !== "number") return seen ?? NO_EXTERNAL_LOCKS;
-    return unknownExternalLocks(name, `reading its file failed: ${errnoText(-seen)}`);
+    const found = this.files.inspect(name, (fd) => this.#externalLocksIn(fd, name));
+    if (typeof found !== "number") return found ?? NO_EXTERNAL_LOCKS;
+    return unknownExternalLocks(name, `reading its file failed: ${errnoText(-found)}`);
   }
 
   /** Returns the first semaphore slot after slot 0 that another process holds. */
   #externalLocksInSlots(name: string): ExternalLocks {
     for (let number = 1, missing = 0; number < SLOTS_MAX && missing < this.missingSlotsMax; number++) {
       const slot = slotName(name, number);
-      const seen = this.files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
-      if (typeof seen === "number") {
-        return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-seen)}`);
+      const found = this.files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
+      if (typeof found === "number") {
+        return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-found)}`);
       }
-      if (!seen) missing++;
-      if (seen?.mode) return seen;
+      if (!found) missing++;
+      if (found?.mode) return found;
     }
     return NO_EXTERNAL_LOCKS;
   }
@@ -332,10 +333,10 @@ export abstract class FileClaims {
     return { mode, holder: holder && keptUntil !== undefined ? { ...holder, keptUntil } : holder };
   }
 
-  /** Upgrades the claim on a file, and checks that the file has not been unlinked. */
-  protected claim(file: LockFile, union: Mode, now: number): ClaimRefusal | undefined {
+  /** Upgrades the kernel lock on a file, and checks that the file has not been unlinked. */
+  protected upgrade(file: LockFile, union: Mode, now: number): KernelRefusal | undefined {
     // From CW to PR or back: the remaining holders have CR at most.
-    const isWeaker = !covers(union, file.claim) || !covers(union, file.marks.mode);
+    const isWeaker = !covers(union, file.lockedMode) || !covers(union, file.marks.mode);
     if (isWeaker && !this.marks.weaken(file, "CR")) {
       return {
         code: "STORE_UNAVAILABLE",
@@ -343,14 +344,14 @@ export abstract class FileClaims {
       };
     }
     for (let tries = REOPEN_TRIES; tries > 0; tries--) {
-      const fresh = file.claim === "NL";
+      const fresh = file.lockedMode === "NL";
       const result = file.convert(union);
       if (result < 0) {
         if (lockRefused(-result)) return "external";
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}.` };
       }
       if (!fresh) return undefined;
-      file.claimedMs = now;
+      file.lockedMs = now;
       if (this.calls.links(file.fd) > 0) return undefined;
       // Reset our grace mark, which the replacement file will not contain.
       this.marks.weaken(file, "NL");
@@ -366,13 +367,13 @@ export abstract class FileClaims {
 
   #fail(file: LockFile, before: Mode, message: string): Fault {
     if (file.isNew) this.files.creationFailure = "the disk may be full";
-    if (this.marks.weaken(file, before) && file.claim !== before) file.convert(before);
+    if (this.marks.weaken(file, before) && file.lockedMode !== before) file.convert(before);
     return { code: "STORE_UNAVAILABLE", message };
   }
 }
 
-/** Why a claim was not granted: another process has a conflicting lock, or a system call failed. */
-export type ClaimRefusal = "external" | Fault;
+/** Why a kernel lock was not granted: another process has a conflicting lock, or a system call failed. */
+export type KernelRefusal = "external" | Fault;
 
 /** A lock as known to its holder. */
 export interface KnownLock {

@@ -12,7 +12,8 @@ import { EtcdJournal } from "../../server/store/etcd/journal.ts";
 import { Keys } from "../../server/store/etcd/keys.ts";
 import type { TableStore } from "../../server/store/table_store.ts";
 import { MemoryStore } from "../../server/store/memory_store.ts";
-import type { Effect, SessionId, Store } from "../../server/store/store.ts";
+import type { Effect, SessionId } from "../../server/lock/commands.ts";
+import type { Store } from "../../server/store/store.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
 import { FIXTURE_START_MS, StoreFixture } from "./store_fixture.ts";
 
@@ -24,7 +25,7 @@ const LIMITS = {
 };
 
 /** Stores with a manual clock and recorded effects. */
-export abstract class StoreStage implements AsyncDisposable {
+export abstract class StoreHarness implements AsyncDisposable {
   abstract readonly stores: readonly Store[];
   nowMs = 0;
   effects: Effect[] = [];
@@ -32,23 +33,24 @@ export abstract class StoreStage implements AsyncDisposable {
   readonly timers = new Timers();
   protected readonly sessionParams = { graceMs: 0 };
   /** The index of each session's store. */
-  readonly #homes = new Map<string, number>();
+  readonly #storeIndexes = new Map<string, number>();
 
   /** Resolves when no operation is in flight. */
   abstract settle(): Promise<void>;
   abstract [Symbol.asyncDispose](): Promise<void>;
 
   /** Returns a session's store, opening the session on first use. */
-  home(session: string): Store {
-    const isNew = !this.#homes.has(session);
-    const store = this.stores[this.#homes.getOrInsert(session, this.#homes.size % this.stores.length)]!;
+  storeOf(session: string): Store {
+    const isNew = !this.#storeIndexes.has(session);
+    const store = this
+      .stores[this.#storeIndexes.getOrInsert(session, this.#storeIndexes.size % this.stores.length)]!;
     if (isNew) store.openSession(session as SessionId, { name: session }, this.nowMs, this.sessionParams);
     return store;
   }
 
   /** Records that a session has closed. */
   forget(session: string): void {
-    this.#homes.delete(session);
+    this.#storeIndexes.delete(session);
   }
 
   /** Runs due timers. */
@@ -65,7 +67,7 @@ export abstract class StoreStage implements AsyncDisposable {
   }
 }
 
-export interface DirectoryStageOptions {
+export interface DirectoryHarnessOptions {
   readonly limits?: Partial<typeof LIMITS>;
   /** The NFS mount point. Absent for a local directory. */
   readonly mount?: string;
@@ -83,11 +85,11 @@ const HAND_OVER_MS = 500;
 const POLL_INTERVAL_MS = 25;
 
 /** One store on a directory, or several. */
-export class DirectoryStage extends StoreStage {
+export class DirectoryHarness extends StoreHarness {
   readonly stores: readonly [TableStore, ...TableStore[]];
   readonly #fixture: StoreFixture;
 
-  constructor({ mount, over = "local", daemons = 1, limits, deliver }: DirectoryStageOptions = {}) {
+  constructor({ mount, over = "local", daemons = 1, limits, deliver }: DirectoryHarnessOptions = {}) {
     super();
     this.#fixture = new StoreFixture(mount ? [mount] : undefined);
     const wiring = {
@@ -121,7 +123,7 @@ export class DirectoryStage extends StoreStage {
 }
 
 /** A standalone store without persistence. */
-export class StandaloneStage extends StoreStage {
+export class StandaloneHarness extends StoreHarness {
   readonly stores = [
     new MemoryStore({
       effects: (effect) => this.effects.push(effect),
@@ -140,42 +142,42 @@ export class StandaloneStage extends StoreStage {
   }
 }
 
-export interface EtcdStageOptions {
+export interface EtcdHarnessOptions {
   /** Default: a fake etcd. */
   readonly calls?: EtcdCalls;
   readonly prefix?: string;
   readonly limits?: Partial<typeof LIMITS>;
-  /** Whether {@link EtcdStage.settle} also replaces the store by one that is restored from the journal. */
+  /** Whether {@link EtcdHarness.settle} also replaces the store by one that is restored from the journal. */
   readonly failsOver?: boolean;
 }
 
 /** The store of a cluster's active daemon, on a real or fake etcd. */
-export class EtcdStage extends StoreStage {
+export class EtcdHarness extends StoreHarness {
   stores: readonly MemoryStore[] = [];
   protected override readonly sessionParams = { graceMs: 10_000 };
   readonly #calls: EtcdCalls;
   readonly #keys: Keys;
-  readonly #options: EtcdStageOptions;
+  readonly #options: EtcdHarnessOptions;
   #journal!: EtcdJournal;
   #onCommitted: { readonly mark: number; resolve(): void } = { mark: 0, resolve() {} };
 
-  private constructor(options: EtcdStageOptions) {
+  private constructor(options: EtcdHarnessOptions) {
     super();
     this.#calls = options.calls ?? new FakeEtcd().calls();
     this.#keys = new Keys(options.prefix ?? "t/");
     this.#options = options;
   }
 
-  static async open(options: EtcdStageOptions = {}): Promise<EtcdStage> {
-    const stage = new EtcdStage(options);
-    await stage.#takeOver();
-    return stage;
+  static async open(options: EtcdHarnessOptions = {}): Promise<EtcdHarness> {
+    const harness = new EtcdHarness(options);
+    await harness.#takeOver();
+    return harness;
   }
 
   async #takeOver(): Promise<void> {
     const [calls, keys, { clock, timers }, log] = [this.#calls, this.#keys, this, SILENT_LOG];
     const election = new Election(calls, keys);
-    const active = { term: crypto.randomUUID(), name: "stage", host: "", port: 0, key: "" };
+    const active = { term: crypto.randomUUID(), name: "active", host: "", port: 0, key: "" };
     const won = (await election.takeOver(await election.read(), active, clock.wallMs()))!;
     const times = { stepDownMs: Infinity, availableMs: Infinity };
     const journal = this.#journal = new EtcdJournal({ calls, keys, clock, log, won, ...times });
@@ -235,10 +237,10 @@ export class EtcdStage extends StoreStage {
 }
 
 /** A fixture factory for each kind of store, keyed by the name used in test titles. */
-export const STAGES: Readonly<Record<string, () => StoreStage | Promise<StoreStage>>> = {
-  "a directory": () => new DirectoryStage(),
-  "two daemons of a directory": () => new DirectoryStage({ daemons: 2 }),
-  "a directory on NFS": () => new DirectoryStage({ over: "nfs" }),
-  "a standalone store": () => new StandaloneStage(),
-  "etcd with a failover after every step": () => EtcdStage.open({ failsOver: true }),
+export const STORE_HARNESSES: Readonly<Record<string, () => StoreHarness | Promise<StoreHarness>>> = {
+  "a directory": () => new DirectoryHarness(),
+  "two daemons of a directory": () => new DirectoryHarness({ daemons: 2 }),
+  "a directory on NFS": () => new DirectoryHarness({ over: "nfs" }),
+  "a standalone store": () => new StandaloneHarness(),
+  "etcd with a failover after every step": () => EtcdHarness.open({ failsOver: true }),
 };

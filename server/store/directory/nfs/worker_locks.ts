@@ -1,25 +1,24 @@
 /**
- * The claims of one NFS worker. A worker never sleeps and has no timers: the main thread decides when to
- * retry a claim or write a note.
+ * The kernel locks of one NFS worker. A worker never sleeps and has no timers: the main thread decides when
+ * to retry a kernel lock or write a note.
  *
  * @module
  */
 import type { Fault } from "../../../../client/protocol/codes.ts";
-import type { Mode } from "../../../../client/protocol/modes.ts";
-import type { Admission } from "../../../lock/claims.ts";
+import { covers, type Mode } from "../../../../client/protocol/modes.ts";
+import type { Admission } from "../../../lock/admission.ts";
 import type { Break } from "../../../lock/commands.ts";
-import { covers } from "../../../lock/mode.ts";
 import type { LockFile } from "../lock_files.ts";
 import type { FairnessTiming } from "../notes.ts";
-import { LockFileError, readMode, readNumber } from "../record.ts";
+import { LockFileError, readMode, readNumber } from "../../format/record.ts";
 import {
+  type AdmissionRequest,
   checkToken,
-  type ClaimRefusal,
-  type ClaimRequest,
-  FileClaims,
-  type FileClaimsOptions,
+  KernelLocks,
+  type KernelLocksOptions,
+  type KernelRefusal,
   type KnownLock,
-} from "../claims.ts";
+} from "../kernel_locks.ts";
 
 /**
  * Lock attempts for a break on NFS. A competing daemon holds the lock for four round trips, and an attempt
@@ -41,29 +40,29 @@ export const NFS_FAIRNESS: FairnessTiming = {
   noteAge: "by sight",
 };
 
-/** Claims on NFS. */
-export class WorkerClaims extends FileClaims {
+/** Kernel locks on NFS. */
+export class WorkerLocks extends KernelLocks {
   /** Slots are tried in order and NFS lock files are never removed, so the first missing file is the end. */
   protected readonly missingSlotsMax = 1;
   /** A round trip separates the read from the write, so too many wait notes would be erased. */
   protected readonly combinesWrites = false;
 
-  constructor(options: FileClaimsOptions) {
+  constructor(options: KernelLocksOptions) {
     super(options, NFS_FAIRNESS);
   }
 
-  admit(name: string, request: ClaimRequest, union: Mode, now: number): Admission {
+  admit(name: string, request: AdmissionRequest, union: Mode, now: number): Admission {
     const file = this.files.open(name, now);
     return "code" in file ? file : this.admitTo(file, request, union, now);
   }
 
-  protected claimToRestore(file: LockFile, union: Mode, now: number): ClaimRefusal | undefined {
-    return this.claim(file, union, now);
+  protected lockToRestore(file: LockFile, union: Mode, now: number): KernelRefusal | undefined {
+    return this.upgrade(file, union, now);
   }
 
   /** A successful read proves that the server still has our lock. */
   protected isHeld(file: LockFile, lock: KnownLock): boolean | number {
-    return covers(file.claim, lock.mode) && checkToken(this.calls, file, lock);
+    return covers(file.lockedMode, lock.mode) && checkToken(this.calls, file, lock);
   }
 
   /**
@@ -79,11 +78,11 @@ export class WorkerClaims extends FileClaims {
   ): boolean | Fault {
     const file = this.files.open(name, now);
     if ("code" in file) return file;
-    if (file.claim !== "NL") return false;
+    if (file.lockedMode !== "NL") return false;
     file.deferUntilMs = 0;
-    let refused = this.claim(file, "EX", now);
+    let refused = this.upgrade(file, "EX", now);
     for (let tries = 1; refused === "external" && tries < BREAK_TRIES; tries++) {
-      refused = this.claim(file, "EX", now);
+      refused = this.upgrade(file, "EX", now);
     }
     if (typeof refused === "object") return refused;
     try {

@@ -18,7 +18,7 @@ import {
   MemberMachine,
   VictimMachine,
 } from "./fault_machines.ts";
-import type { Fault, PairMeasure } from "./faults.ts";
+import type { Fault, PairResult } from "./faults.ts";
 import type { Hold } from "./history.ts";
 import { type NetNamespace, NetNamespaces } from "./net_namespaces.ts";
 import type { Random } from "./random.ts";
@@ -34,7 +34,7 @@ const GRACE_MS = 15_000;
 /** Grace period for faulted clients. It is short because the test waits for it to expire. */
 const VICTIM_GRACE_MS = 3_000;
 const FLAGS = [
-  ...["--etcd-lease", "3000ms", withLimit("etcdCallMs", 1_000)],
+  ...["--cluster-validity", "3000ms", withLimit("etcdCallMs", 1_000)],
   ...["--heartbeat", "500ms", "--drain-timeout", "5s"],
 ];
 /** Durations of the three phases: first fault only, both faults, second fault only. */
@@ -50,8 +50,8 @@ interface Succession {
 }
 
 /** The cluster, its workload and the fault injector. */
-export class FaultStage implements AsyncDisposable {
-  readonly players: StormWorkload;
+export class FaultCluster implements AsyncDisposable {
+  readonly workload: StormWorkload;
   readonly #members: readonly MemberMachine[];
   readonly #daemons: readonly DaemonMachine[];
   readonly #victims: readonly VictimMachine[];
@@ -61,7 +61,7 @@ export class FaultStage implements AsyncDisposable {
   #successions: readonly Succession[] = [];
   #kept: readonly Lock[] = [];
   #successors: readonly Client[] = [];
-  #playing: Promise<unknown> = Promise.resolve();
+  #running: Promise<unknown> = Promise.resolve();
 
   private constructor(
     directory: string,
@@ -69,7 +69,7 @@ export class FaultStage implements AsyncDisposable {
     spaces: readonly NetNamespace[],
     cluster: EtcdCluster,
   ) {
-    this.players = new StormWorkload(random);
+    this.workload = new StormWorkload(random);
     this.#members = cluster.members.map((member, index) => new MemberMachine(member, spaces[index]!));
     const hosts = spaces.slice(0, 6).map(({ host }) => host);
     const daemonPorts = freePorts(3);
@@ -83,23 +83,28 @@ export class FaultStage implements AsyncDisposable {
     });
   }
 
-  static async open(directory: string, random: Random): Promise<FaultStage> {
+  static async open(directory: string, random: Random): Promise<FaultCluster> {
     await using stack = new AsyncDisposableStack();
     const spaces = stack.use(new NetNamespaces(8)).all;
-    const stage = new FaultStage(directory, random, spaces, stack.use(await EtcdCluster.start({ spaces })));
-    stage.#stack.use(stack.move());
+    const faultCluster = new FaultCluster(
+      directory,
+      random,
+      spaces,
+      stack.use(await EtcdCluster.start({ spaces })),
+    );
+    faultCluster.#stack.use(stack.move());
     try {
-      await stage.#start();
-      return stage;
+      await faultCluster.#start();
+      return faultCluster;
     } catch (error) {
-      await stage[Symbol.asyncDispose]();
+      await faultCluster[Symbol.asyncDispose]();
       throw error;
     }
   }
 
   /** Injects two faults. The second starts during the first and outlasts it. */
-  async play(one: Fault, other: Fault): Promise<PairMeasure> {
-    const { players, players: { history } } = this;
+  async play(one: Fault, other: Fault): Promise<PairResult> {
+    const { workload, workload: { history } } = this;
     const clients = [one, other].filter(({ who }) => who === "client").length;
     this.#successions = await Promise.all(
       this.#victims.slice(0, clients).map((machine, index) =>
@@ -108,7 +113,7 @@ export class FaultStage implements AsyncDisposable {
     );
     const fromMs = performance.now();
     const before = history.holds.length;
-    const nextMs = await players.trouble(async () => {
+    const nextMs = await workload.duringFault(async () => {
       const first = this.#inject(one, ALONE_MS + TOGETHER_MS);
       await pause(ALONE_MS);
       const second = this.#inject(other, TOGETHER_MS + REST_MS);
@@ -120,7 +125,7 @@ export class FaultStage implements AsyncDisposable {
     const lost = holds.filter(({ lost, lives }) => lost && lives.length === 0).length;
     return {
       locks: holds.length,
-      gapMs: players.gapMs(fromMs, performance.now()),
+      gapMs: workload.gapMs(fromMs, performance.now()),
       lost: lost + this.#kept.filter(({ signal }) => signal.aborted).length,
       nextMs: nextMs.length === 0 ? undefined : Math.max(...nextMs),
     };
@@ -128,17 +133,20 @@ export class FaultStage implements AsyncDisposable {
 
   /** Stops all clients and returns the violations found. */
   async end(): Promise<string[]> {
-    this.players.isOver = true;
-    await this.#withDiagnostics(within("the players end", this.#playing, RECOVERY_TIMEOUT_MS));
+    this.workload.isOver = true;
+    await this.#withDiagnostics(within("the workload stops", this.#running, RECOVERY_TIMEOUT_MS));
     this.#watching.abort();
     for (const lock of this.#kept) await lock.release();
     await using client = await connect(this.#servers(0), { name: "last" });
-    await eventually("nothing is left", async () => (await Array.fromAsync(client.list())).length === 0);
-    return this.players.faults();
+    await eventually(
+      "no lock or waiter is left",
+      async () => (await Array.fromAsync(client.list())).length === 0,
+    );
+    return this.workload.faults();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    this.players.isOver = true;
+    this.workload.isOver = true;
     this.#watching.abort();
     for (const victim of this.#victims) await victim[Symbol.asyncDispose]();
     for (const daemon of this.#daemons) await daemon[Symbol.asyncDispose]();
@@ -152,19 +160,19 @@ export class FaultStage implements AsyncDisposable {
         await connect(this.#servers(index), { name: `${name}-${index}`, grace: GRACE_MS }),
       );
     };
-    const { players } = this;
+    const { workload } = this;
     const observer = await open("observer", 2);
-    const seeing = players.observe(observer, this.#watching.signal);
-    const playing = [];
-    for (let index = 0; index < PLAYERS; index++) playing.push(players.play(await open("player", index)));
+    const observing = workload.observe(observer, this.#watching.signal);
+    const running = [];
+    for (let index = 0; index < PLAYERS; index++) running.push(workload.play(await open("player", index)));
     for (let index = 0; index < RELAYS; index++) {
       const [one, other] = [await open("runner", index), await open("runner", index + 1)];
-      playing.push(players.relay(one, other, `relay/${index}`));
+      running.push(workload.relay(one, other, `relay/${index}`));
     }
-    this.#playing = Promise.all(playing);
+    this.#running = Promise.all(running);
     // The error surfaces when the promise is awaited later.
-    this.#playing.catch(() => {});
-    seeing.catch(() => {});
+    this.#running.catch(() => {});
+    observing.catch(() => {});
     const kept: Lock[] = [];
     for (let index = 0; index < KEEPERS; index++) {
       kept.push(await (await open("keeper", index)).acquire(`kept/${index}`));
@@ -196,11 +204,11 @@ export class FaultStage implements AsyncDisposable {
   }
 
   async #targets(who: Fault["who"]): Promise<Machine[]> {
-    const well = <T extends Machine>(all: readonly T[]) => all.filter((one) => !this.#faulted.has(one));
-    if (who === "daemon") return well(this.#daemons).slice(0, 1);
-    if (who === "client") return well(this.#victims).slice(0, 1);
-    const members = well(this.#members);
-    const leader = members.length < 2 ? members[0] : await eventually("somebody leads", async () => {
+    const healthy = <T extends Machine>(all: readonly T[]) => all.filter((one) => !this.#faulted.has(one));
+    if (who === "daemon") return healthy(this.#daemons).slice(0, 1);
+    if (who === "client") return healthy(this.#victims).slice(0, 1);
+    const members = healthy(this.#members);
+    const leader = members.length < 2 ? members[0] : await eventually("etcd has a leader", async () => {
       for (const each of members) if (await each.member.leads()) return each;
       return undefined;
     });
@@ -220,38 +228,47 @@ export class FaultStage implements AsyncDisposable {
     // If the machine stalled, the lock may have been lost earlier.
     hold.lives[0]!.endedMs = hold.toMs = Math.min(fromMs + VICTIM_GRACE_MS, victim.lostMs ?? Infinity);
     hold.lost = true;
-    const lock = await within("the lock of a client is given on", next, RECOVERY_TIMEOUT_MS);
-    const heard: Hold = {
-      ...{ name: lock.name, mode: lock.mode, token: lock.token, lives: [] },
-      ...{ fromMs: performance.now(), toMs: Infinity, lost: false },
+    const lock = await within("the faulted client's lock passes to its successor", next, RECOVERY_TIMEOUT_MS);
+    const nextHold: Hold = {
+      name: lock.name,
+      mode: lock.mode,
+      token: lock.token,
+      lives: [],
+      fromMs: performance.now(),
+      toMs: Infinity,
+      lost: false,
     };
-    this.players.history.holds.push(heard);
+    this.workload.history.holds.push(nextHold);
     if (how !== "kill -9") {
       await heal([machine], how);
       const lostMs = await eventually(
-        "the client knows of its loss",
+        "the faulted client reports its lost lock",
         () => victim.lostMs,
         RECOVERY_TIMEOUT_MS,
       );
       // A partitioned holder keeps running and reports when it gave up the lock.
       if (how === "cut") hold.lives[0]!.endedMs = hold.toMs = lostMs;
     }
-    heard.toMs = performance.now();
+    nextHold.toMs = performance.now();
     await retryUntilSuccess(() => lock.release());
     await machine[Symbol.asyncDispose]();
-    return heard.fromMs - fromMs;
+    return nextHold.fromMs - fromMs;
   }
 
   /** Starts a holder and queues its successor. */
-  async #succession(machine: VictimMachine, heir: Client): Promise<Succession> {
+  async #succession(machine: VictimMachine, successor: Client): Promise<Succession> {
     await machine.start();
     const hold: Hold = {
-      ...{ name: machine.name, mode: "EX" as const, token: machine.victim.token },
+      name: machine.name,
+      mode: "EX" as const,
+      token: machine.victim.token,
       lives: [{ what: machine.name, endedMs: Infinity }],
-      ...{ fromMs: performance.now(), toMs: Infinity, lost: false },
+      fromMs: performance.now(),
+      toMs: Infinity,
+      lost: false,
     };
-    this.players.history.holds.push(hold);
-    const next = retryUntilSuccess(() => heir.acquire(machine.name));
+    this.workload.history.holds.push(hold);
+    const next = retryUntilSuccess(() => successor.acquire(machine.name));
     next.catch(() => {});
     return { machine, hold, next };
   }
@@ -261,12 +278,14 @@ export class FaultStage implements AsyncDisposable {
     try {
       return await promise;
     } catch (error) {
-      console.error(this.players.faults().join("\n"));
+      console.error(this.workload.faults().join("\n"));
       for (const { url } of this.#daemons) {
         await using client = await connect(url, { grace: 0, reconnect: false });
         for await (const { name, held, waiting } of client.list()) {
-          const wishes = held.map(({ reason }) => this.players.queues.wishes.find(({ id }) => id === reason));
-          console.error(url, name, held, waiting, wishes);
+          const requests = held.map(({ reason }) =>
+            this.workload.queues.requests.find(({ id }) => id === reason)
+          );
+          console.error(url, name, held, waiting, requests);
         }
       }
       throw error;
@@ -277,18 +296,20 @@ export class FaultStage implements AsyncDisposable {
   async #settle(): Promise<void> {
     const serve = (daemon: DaemonMachine, index: number) =>
       retryUntilSuccess(() => daemon.serve(`probe/${index}`));
-    await within("all daemons serve", Promise.all(this.#daemons.map(serve)), RECOVERY_TIMEOUT_MS);
-    const asked = this.players.queues.wishes.filter(({ answeredMs }) => answeredMs === Infinity);
-    const areAnswered = () => asked.every(({ answeredMs }) => answeredMs < Infinity);
-    await this.#withDiagnostics(eventually("all clients are answered", areAnswered, RECOVERY_TIMEOUT_MS));
+    await within("every daemon grants locks", Promise.all(this.#daemons.map(serve)), RECOVERY_TIMEOUT_MS);
+    const pending = this.workload.queues.requests.filter(({ respondedMs }) => respondedMs === Infinity);
+    const haveResponses = () => pending.every(({ respondedMs }) => respondedMs < Infinity);
+    await this.#withDiagnostics(
+      eventually("every pending request has a response", haveResponses, RECOVERY_TIMEOUT_MS),
+    );
   }
 }
 
 /** Retries a request that may fail during a fault. */
-async function retryUntilSuccess<T>(ask: () => Promise<T>): Promise<T> {
+async function retryUntilSuccess<T>(send: () => Promise<T>): Promise<T> {
   for (;;) {
     try {
-      return await ask();
+      return await send();
     } catch (error) {
       if (!(error instanceof LockError)) throw error;
       await pause(50);

@@ -5,12 +5,12 @@
  */
 import { eventually } from "./eventually.ts";
 import type { RawMessage, RawPeer } from "./raw_peer.ts";
-import type { Stage } from "./stage.ts";
+import type { ProtocolFixture } from "./protocol_fixture.ts";
 
-type Connect = Stage["connect"];
+type Connect = ProtocolFixture["connect"];
 
 /** Opens a session with a grace period, and returns the peer and its resume credentials. */
-export async function graceful(
+export async function openResumable(
   connect: Connect,
   grace = 60_000,
 ): Promise<{ peer: RawPeer; resume: object; hello: RawMessage }> {
@@ -27,7 +27,7 @@ export function nextAttempt(): number {
 }
 
 /** Resumes a session on a new connection, and returns the peer and the response. */
-export async function resumed(
+export async function resumeSession(
   connect: Connect,
   resume: object,
   id = nextAttempt(),
@@ -37,7 +37,7 @@ export async function resumed(
 }
 
 /** Waits until the daemon reports the session as detached. */
-export async function detached(watcher: RawPeer, session: string, firstId: number): Promise<RawMessage> {
+export async function untilDetached(watcher: RawPeer, session: string, firstId: number): Promise<RawMessage> {
   let id = firstId;
   return await eventually("the session is detached", async () => {
     const { sessions } = await watcher.request({ id: id++, op: "sessions" });

@@ -1,8 +1,8 @@
 /**
- * The interface between the lock table and other processes. A *claim* is this daemon's hold on a name against
- * other daemons, in the union of the modes that its sessions hold. The table arbitrates between local
- * sessions and does no I/O. A claim is implemented as a kernel lock (taken through a worker on NFS), or as
- * just a token counter in the standalone store.
+ * The interface between the lock table and its store. The table arbitrates between this daemon's sessions and
+ * does no I/O. Before each grant it needs an *admission*: the store's permission, with a fencing token. A
+ * name stays admitted in the union of the modes that the sessions hold. The directory store backs admissions
+ * with kernel locks (taken through a worker on NFS), and the other stores need only a token counter.
  *
  * @module
  */
@@ -19,17 +19,17 @@ export type Candidate = QueueEntry | Conversion;
 export type Prospect = Pick<Candidate, "mode" | "request"> & { readonly resource: { readonly name: string } };
 
 /**
- * The result of {@link Claims.admit}: a fencing token on success, `"external"` if another process holds the
+ * The result of {@link Admitter.admit}: a fencing token on success, `"external"` if another process holds the
  * name, `"later"` if the result will be passed to `LockTable.admitted`, or an error.
  */
 export type Admission = number | "external" | "later" | Fault;
 
-/** Manages this daemon's claims. */
-export interface Claims {
+/** Decides whether other processes allow a grant. */
+export interface Admitter {
   /**
-   * Admits `candidate` if the claim on its name can be raised to `union`, the union of all modes that would
-   * then be held. The claim is unchanged unless the result is a token or `"later"`. If the session has a
-   * grace period, the implementation must protect the grant for as long as the client may rely on it.
+   * Admits `candidate` if the admission on its name can be raised to `union`, the union of all modes that
+   * would then be held. The admission is unchanged unless the result is a token or `"later"`. If the session
+   * has a grace period, the implementation must protect the grant for as long as the client may rely on it.
    */
   admit(candidate: Candidate, union: Mode, now: number): Admission;
 
@@ -38,7 +38,7 @@ export interface Claims {
    * that daemon in its grace marks. Returns false if the lock is no longer held. Absent if locks do not
    * survive their daemon.
    */
-  reclaim?(entry: QueueEntry, run: number, union: Mode, now: number): boolean | Fault;
+  readmit?(entry: QueueEntry, run: number, union: Mode, now: number): boolean | Fault;
 
   /**
    * Protects the lock for its current grace period, which a renewal may have extended. Absent if every lock
@@ -47,8 +47,8 @@ export interface Claims {
   extend?(entry: QueueEntry): Fault | undefined;
 
   /**
-   * Downgrades the claim on a name to exactly `union`, where NL releases it. Never fails. `isBulk` means that
-   * many names are being released at once, so releasing an unused claim may be deferred briefly.
+   * Downgrades the admission on a name to exactly `union`, where NL releases it. Never fails. `isBulk` means
+   * that many names are being released at once, so releasing an unused admission may be deferred briefly.
    */
   settle(name: string, union: Mode, now: number, isBulk?: boolean): void;
 
@@ -61,7 +61,9 @@ export interface Claims {
    */
   setValue(command: SetValue, name: string): Fault | "later" | undefined;
 
-  /** Finalizes a name's value after its writer released the lock or died. Precedes the claim's downgrade. */
+  /**
+   * Finalizes a name's value after its writer released the lock or died. Precedes the admission's downgrade.
+   */
   closeValue(name: string, how: "released" | "died"): void;
 
   /** Returns a holder at another daemon, if that daemon has published one. For diagnostics only. */
@@ -78,10 +80,11 @@ export interface Claims {
 
   /**
    * Whether another process is known to block `candidate` until the next retry. The table then skips
-   * admission, which prevents two livelocks with asynchronous claims:
+   * admission, which prevents two livelocks with asynchronous admissions:
    *
-   * - Two waiters with compatible modes would take turns requesting the claim forever.
-   * - A multi-name request would claim its other names and roll them back, waking their waiters each time.
+   * - Two waiters with compatible modes would take turns requesting the admission forever.
+   * - A multi-name request would be admitted to its other names and roll them back, waking their waiters each
+   *   time.
    */
   isBlockedExternally(candidate: Prospect): boolean;
 
@@ -92,5 +95,5 @@ export interface Claims {
   awaitExternal(name: string, mode: Mode, now: number): void;
 }
 
-/** How long a try-lock (`wait: 0`) waits for an asynchronous claim. */
+/** How long a try-lock (`wait: 0`) waits for an asynchronous admission. */
 export const TRY_ADMISSION_MS = 1_000;

@@ -4,11 +4,12 @@
  * @module
  */
 import { X509Certificate } from "node:crypto";
-import type { Log } from "../../runtime/log.ts";
-import { TlsFilesError, withErrorContext } from "../../runtime/system_error.ts";
-import type { Config } from "../../config/config.ts";
-import { type ClusterOptions, GrpcCalls, type TlsCredentials } from "./grpc_calls.ts";
-import { Keys } from "./keys.ts";
+import type { Log } from "../runtime/log.ts";
+import { TlsFilesError, withErrorContext } from "../runtime/system_error.ts";
+import type { Config } from "../config/config.ts";
+import { EtcdFault } from "../store/etcd/calls.ts";
+import { type ClusterOptions, GrpcCalls, type TlsCredentials } from "../store/etcd/grpc_calls.ts";
+import { Keys } from "../store/etcd/keys.ts";
 
 /**
  * Creates a client for the configured cluster, which logs an error if the cluster is replaced. Throws the
@@ -33,11 +34,22 @@ export async function withEtcd<T>(
   const keys = new Keys(config.etcdPrefix);
   try {
     // A read finds a member that responds, because it is retried.
-    await calls.list({ key: keys.head, end: `${keys.head}\0`, limit: 1 });
+    await calls.list({ key: keys.head, end: `${keys.head}\0`, limit: 1 }).catch((error) => {
+      throw error instanceof EtcdFault && error.ambiguous ? unreachable(config, error) : error;
+    });
     return await work(calls, keys);
   } finally {
     calls.close();
   }
+}
+
+/** Explains to an operator what to do when no etcd member responds. */
+function unreachable({ etcdManaged }: Config, cause: EtcdFault): EtcdFault {
+  const advice = etcdManaged
+    ? "With --etcd-managed, etcd runs only while the servers do. Start a majority of the servers, and run this command again."
+    : "Check --etcd, and that a majority of its members are running.";
+  const message = `Cannot reach etcd (${cause.message}). Nothing was changed. ${advice}`;
+  return new EtcdFault(message, { ambiguous: false, reason: cause.reason, cause });
 }
 
 /**

@@ -5,10 +5,10 @@
  * ```text
  * T0000001805234567 PR d 9f3c12ab   token record: highest token, mode of its grants, creator of the file
  * W0001763724600123 EX d 1b2c3d4e   wait note of a daemon: wall clock in ms, mode for which it waits
- * G0021474945794465 EX d 5e6f7a8b   64 slots for grace marks: grace, run and count in one number, mode
+ * G0021474945794465 EX d 5e6f7a8b   64 cells for grace marks: grace, run and count in one number, mode
  * ```
  *
- * See `tokens.ts`, `notes.ts` and `grace_marks.ts` respectively. The ledger uses the same line format.
+ * See `tokens.ts`, `notes.ts` and `grace_marks.ts` in `directory/`. The ledger uses the same line format.
  *
  * The checksum is the FNV-1a hash of the preceding characters. It detects torn writes and content written by
  * other programs.
@@ -21,13 +21,13 @@ import { assert } from "../../runtime/assert.ts";
 /** Length of a line, including the newline. */
 export const LINE_BYTES = 32;
 /** Number of daemons of a directory that can leave grace marks. */
-export const MARK_SLOTS = 64;
-/** Number of bytes that every acquire reads: record, note and slots. */
-export const HEAD_BYTES = (2 + MARK_SLOTS) * LINE_BYTES;
+export const MARK_CELLS = 64;
+/** Number of bytes that every acquire reads: record, note and cells. */
+export const HEAD_BYTES = (2 + MARK_CELLS) * LINE_BYTES;
 
-/** Returns the offset of a slot for grace marks, in bytes. */
-export function slotAt(slot: number): number {
-  return (2 + slot) * LINE_BYTES;
+/** Returns the offset of a cell for grace marks, in bytes. */
+export function cellAt(cell: number): number {
+  return (2 + cell) * LINE_BYTES;
 }
 
 /**

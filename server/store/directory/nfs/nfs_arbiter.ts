@@ -1,37 +1,38 @@
 /**
- * The main thread's view of one daemon's claims on NFSv4. See `docs/internals/design/0016-nfs.md` for the
- * rationale. There are three parts:
+ * The main thread's view of one daemon's kernel locks on NFSv4. See `docs/internals/design/0016-nfs.md` for
+ * the rationale. There are three parts:
  *
- * - This file tracks requested claims and how long granted claims stay valid. It never blocks. A claim is
- *   valid only for a limited time after a *proof*, a successful read under the lock.
+ * - This file tracks requested kernel locks and how long the granted ones stay valid. It never blocks. A
+ *   kernel lock is valid only for a limited time after a *proof*, a successful read under the lock.
  * - `worker_pool.ts` carries messages between the threads.
- * - `claim_host.ts` runs in each worker and makes the blocking NFS calls.
+ * - `worker_host.ts` runs in each worker and makes the blocking NFS calls.
  *
  * | State of a name | Meaning |
  * |---|---|
- * | unclaimed | `requestedMode` is NL. |
+ * | unlocked | `requestedMode` is NL. |
  * | requested | `requestedMode` is above NL, but nothing has been granted yet. |
- * | granted | `isGranted` is set. The claim is valid until the proof at `provenMs` expires. |
+ * | granted | `isGranted` is set. The kernel lock is valid until the proof at `provenMs` expires. |
  *
- * When a claim is lost, its descriptor is closed even if the server still accepts it, and its `epoch` is
- * incremented so that results of earlier operations are ignored. A lost lock is therefore never silently
+ * When a kernel lock is lost, its descriptor is closed even if the server still accepts it, and its `epoch`
+ * is incremented so that results of earlier operations are ignored. A lost lock is therefore never silently
  * reacquired for its old holder.
  *
  * @module
  */
 import type { Fault } from "../../../../client/protocol/codes.ts";
 import type { Party, ValueBlock } from "../../../../client/protocol/messages.ts";
-import type { Mode } from "../../../../client/protocol/modes.ts";
+import { compatible, covers, type Mode, MODE_BIT } from "../../../../client/protocol/modes.ts";
 import type { Clock } from "../../../runtime/clock.ts";
 import { Deadlines, Heap, type Task, type Timed, type Timers } from "../../../runtime/deadlines.ts";
 import type { Log } from "../../../runtime/log.ts";
 import { Quotas } from "../../../runtime/quotas.ts";
-import type { Admission, Candidate, Prospect } from "../../../lock/claims.ts";
-import { isCompound, withoutSlot } from "../../../lock/slots.ts";
+import type { Admission, Candidate, Prospect } from "../../../lock/admission.ts";
+import { withoutSlot } from "../../../lock/slot_names.ts";
+import { isCompound } from "../../../lock/slots.ts";
 import type { Break, SessionId, SetValue } from "../../../lock/commands.ts";
-import { compatible, covers, coversAny, MODE_BIT, union as unionOfSet } from "../../../lock/mode.ts";
+import { coversAny, union as unionOfSet } from "../../../lock/mode.ts";
 import { type LockRequest, QueueEntry } from "../../../lock/request.ts";
-import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "./worker_claims.ts";
+import { NFS_FAIRNESS, NFS_RETRY_MS_MAX, NFS_RETRY_MS_MIN } from "./worker_locks.ts";
 import {
   type Arbiter,
   type ArbiterHost,
@@ -46,7 +47,7 @@ import type { AbandonedNames } from "../../store.ts";
 import type { Entry, SavedSession } from "../../journal/records.ts";
 import type { ResumeCaller, SessionJournals, TakenSession, Weights } from "../takeover.ts";
 import { displayName } from "../../../lock/paths.ts";
-import { idleTimeoutMs, type LeaseValidity } from "./lease_validity.ts";
+import { idleTimeoutMs, type NfsLeaseTiming } from "./nfs_lease.ts";
 import {
   Dispatcher,
   type OnResult,
@@ -65,11 +66,11 @@ const NOTE_INTERVAL_MS = 250;
 /** The shutdown timeout, and its extension per name while the server is responsive. */
 const CLOSING_MS = 1_000;
 const CLOSING_NAME_MS = 5;
-/** Delay before retrying a failed reclaim. */
-const RECLAIM_PAUSE_MS = 100;
+/** Delay before retrying a failed readmission. */
+const READMIT_PAUSE_MS = 100;
 /** Maximum descriptors per heartbeat operation, so that early results do not wait for all the others. */
 const HEARTBEAT_BATCH_SIZE = 32;
-/** Number of checks of all claims within one heartbeat interval. */
+/** Number of checks of all kernel locks within one heartbeat interval. */
 const CHECKS_PER_HEARTBEAT = 5;
 /**
  * After a failed multi-name attempt, back off randomly for up to this multiple of its duration, with a cap.
@@ -86,15 +87,15 @@ const SERVER_UNRESPONSIVE: Fault = {
   message: "Cannot acquire the lock: the NFS server is not responding. Retry later.",
 };
 
-/** Options of {@link NfsClaims}. */
-export interface NfsClaimsOptions {
+/** Options of {@link NfsArbiter}. */
+export interface NfsArbiterOptions {
   readonly pool: WorkerPool;
-  readonly validity: LeaseValidity;
+  readonly validity: NfsLeaseTiming;
   readonly clock: Clock;
   readonly timers: Timers;
   /** Returns the milliseconds since the start of the machine, including sleep. */
   readonly bootMs: () => number;
-  /** Called when a result arrives. The caller must then run {@link NfsClaims.tick}. */
+  /** Called when a result arrives. The caller must then run {@link NfsArbiter.tick}. */
   readonly wake: () => void;
   readonly log: Log;
   /** Produces this daemon's roster entry, and checks the other daemons' entries. */
@@ -104,7 +105,7 @@ export interface NfsClaimsOptions {
 /** An admission that is waiting for a worker's result. */
 interface PendingAdmission {
   readonly candidate: Candidate;
-  readonly claim: RemoteClaim;
+  readonly file: RemoteFile;
   readonly epoch: number;
 }
 
@@ -112,35 +113,35 @@ interface PendingAdmission {
 interface Attempt {
   readonly request: LockRequest;
   readonly startMs: number;
-  readonly claims: readonly RemoteClaim[];
+  readonly files: readonly RemoteFile[];
   /**
    * The mode in which all the names are reserved during the attempt. A waiter for a subset of its names
    * (`take`) is in no queue meanwhile, and must not be overtaken on the names it has not tried yet.
    */
   readonly reservedMode: Mode;
-  readonly refused: RemoteClaim[];
+  readonly refused: RemoteFile[];
   /** Number of pending admissions. */
   pending: number;
 }
 
-/** The claims of one daemon on a directory on NFSv4. */
-export class NfsClaims implements Arbiter {
+/** The kernel locks of one daemon on a directory on NFSv4. */
+export class NfsArbiter implements Arbiter {
   readonly guarantee = "nfs";
-  readonly #options: NfsClaimsOptions;
+  readonly #options: NfsArbiterOptions;
   readonly #host: ArbiterHost;
   readonly #dispatcher: Dispatcher;
   readonly journals: RemoteJournals;
-  readonly #known = new Map<string, RemoteClaim>();
+  readonly #known = new Map<string, RemoteFile>();
   readonly #pendingAdmissions = new Set<PendingAdmission>();
   readonly #attempts = new Map<LockRequest, Attempt>();
-  /** Claims blocked by other processes, ordered by next retry time. */
-  readonly #retries: Deadlines<RemoteClaim>;
+  /** Files blocked by other processes, ordered by next retry time. */
+  readonly #retries: Deadlines<RemoteFile>;
   readonly #tasks = new Heap<Task>();
-  /** Claims with a grant or a weaker mode since their last holder note. */
-  #pendingHolderNotes: RemoteClaim[] = [];
+  /** Files with a grant or a weaker mode since their last holder note. */
+  #pendingHolderNotes: RemoteFile[] = [];
   #notesDueMs = 0;
   #roundDueMs = 0;
-  /** A lower bound on the earliest claim expiry, in milliseconds since boot. */
+  /** A lower bound on the earliest kernel lock expiry, in milliseconds since boot. */
   #endMs = Infinity;
   /** That expiry on the monotonic clock, as of the last check. */
   #endDueMs = Infinity;
@@ -150,20 +151,22 @@ export class NfsClaims implements Arbiter {
   #rosterError = "";
   /** When a lock was last refused because of a file error. */
   #failedMs = -Infinity;
-  /** Number of lost claims since the last log line. */
+  /** Number of lost kernel locks since the last log line. */
   #lost = 0;
-  /** While a session is being restored: the claim epoch of each lock and name that a worker has reclaimed. */
+  /**
+   * While a session is being restored: the file's epoch of each lock and name that a worker has readmitted.
+   */
   #proven: ReadonlyMap<string, number> | undefined;
   #isClosing = false;
 
-  constructor(options: NfsClaimsOptions, host: ArbiterHost) {
+  constructor(options: NfsArbiterOptions, host: ArbiterHost) {
     this.#options = options;
     this.#host = host;
-    this.#retries = new Deadlines(options.timers, (claim, now) => {
-      host.retry(claim.name, now);
+    this.#retries = new Deadlines(options.timers, (file, now) => {
+      host.retry(file.name, now);
       // The waiter is trying another name and will return, so keep its wait note for fairness.
-      if (this.#attemptsOn(claim.name)?.size && claim.admissions === 0) this.#retrySoon(claim, now);
-      this.#clearWaitNoteIfDone(claim);
+      if (this.#attemptsOn(file.name)?.size && file.admissions === 0) this.#retrySoon(file, now);
+      this.#clearWaitNoteIfDone(file);
     });
     this.#dispatcher = new Dispatcher({ ...options, downMs: options.validity.validMs });
     this.journals = new RemoteJournals(this.#dispatcher, (done) => {
@@ -195,7 +198,7 @@ export class NfsClaims implements Arbiter {
     const wasDown = this.#dispatcher.down;
     this.#dispatcher.deliver(now);
     if (this.#dispatcher.check(now)) this.#refusePending(now);
-    this.#maintainLeases(now);
+    this.#maintainValidity(now);
     this.#report(wasDown);
     if (now >= this.#rosterDueMs && !this.#isUpdatingRoster) this.#updateRoster(now);
     for (let due = this.#tasks.takeDue(now); due; due = this.#tasks.takeDue(now)) due.run(now);
@@ -207,19 +210,19 @@ export class NfsClaims implements Arbiter {
     const { session, command } = request;
     // Renewals do not rewrite the mark, so it needs the longest possible grace period from the start.
     const graceMs = Math.max(candidate.graceMs, session.graceMs);
-    const claim = this.#claim(name);
+    const file = this.#fileOf(name);
     if (this.#dispatcher.down) {
-      this.#forgetIfIdle(claim);
+      this.#forgetIfIdle(file);
       return SERVER_UNRESPONSIVE;
     }
     // A dead daemon's lock on this name may be about to be restored.
-    if (claim.restoring > 0) return "external";
-    // A stronger claim is kept until it is weakened explicitly.
-    if (!covers(claim.requestedMode, union)) claim.requestedMode = union;
-    claim.admissions++;
-    const reportsHolder = !claim.awaiting || now - claim.holderReadMs >= HOLDER_REFRESH_MS;
-    if (reportsHolder) claim.holderReadMs = now;
-    const admission: PendingAdmission = { candidate, claim, epoch: claim.epoch };
+    if (file.restoring > 0) return "external";
+    // A stronger kernel lock is kept until it is weakened explicitly.
+    if (!covers(file.requestedMode, union)) file.requestedMode = union;
+    file.admissions++;
+    const reportsHolder = !file.awaiting || now - file.holderReadMs >= HOLDER_REFRESH_MS;
+    if (reportsHolder) file.holderReadMs = now;
+    const admission: PendingAdmission = { candidate, file, epoch: file.epoch };
     this.#pendingAdmissions.add(admission);
     const attempt = !isCompound(command)
       ? undefined
@@ -227,34 +230,36 @@ export class NfsClaims implements Arbiter {
     if (attempt) attempt.pending++;
     // Two multi-name waiters would otherwise block each other forever with their wait notes.
     const competes = request.hasWaited && request.requiredCount > 1;
-    const isOnly = (candidate.resource.claimedModes & ~MODE_BIT.NL) === 0;
-    const finish = (answer: OperationResult) => {
+    const isOnly = (candidate.resource.admittedModes & ~MODE_BIT.NL) === 0;
+    const finish = (result: OperationResult) => {
       const then = this.#options.clock.now();
-      claim.admissions--;
-      if (answer.type === "refused") this.#failedMs = then;
-      if (answer.type === "external") attempt?.refused.push(claim);
+      file.admissions--;
+      if (result.type === "refused") this.#failedMs = then;
+      if (result.type === "external") attempt?.refused.push(file);
       if (this.#pendingAdmissions.delete(admission)) {
-        this.#host.admitted(candidate, this.#toAdmission(admission, answer), then);
+        this.#host.admitted(candidate, this.#toAdmission(admission, result), then);
       }
       // A mark this long would be force-unlocked after a crash. That needs the holder note, so write it now.
-      if (answer.type === "granted" && graceMs > this.#options.validity.validMs) this.#notesDueMs = then;
+      if (result.type === "granted" && graceMs > this.#options.validity.validMs) this.#notesDueMs = then;
       if (attempt && --attempt.pending === 0) this.#endAttempt(attempt, then);
-      this.#clearWaitNoteIfDone(claim);
-      this.#forgetIfIdle(claim);
+      this.#clearWaitNoteIfDone(file);
+      this.#forgetIfIdle(file);
     };
     const from = candidate instanceof QueueEntry ? "NL" : candidate.from;
     // An NL or CR request must not fail because a stronger concurrent request in `union` is refused.
     const needed = covers("CR", mode) ? mode : union;
     const operation = { name, from, mode, union: needed, graceMs, reportsHolder, competes, isTry, isOnly };
-    this.#send(claim, { op: "admit", ...operation }, (answer) => {
+    this.#send(file, { op: "admit", ...operation }, (result) => {
       const isGranted = this.#pendingAdmissions.has(admission) &&
-        typeof this.#toAdmission(admission, answer) === "number";
-      // Record the grant before waiting for the journal. By then the claim may be lost or have a newer value.
-      if (isGranted && answer.type === "granted") this.#recordGrant(claim, answer, session.account);
+        typeof this.#toAdmission(admission, result) === "number";
+      // Record the grant before waiting for the journal. By then the kernel lock may be lost or have a newer
+      // value.
+      if (isGranted && result.type === "granted") this.#recordGrant(file, result, session.account);
       const isLast = !(candidate instanceof QueueEntry) ||
-        (!candidate.orphan && request.entries.every((entry) => entry === candidate || !entry.isClaimPending));
-      if (isGranted && isLast) this.#host.beforeResponding(request, () => finish(answer));
-      else finish(answer);
+        (!candidate.orphan &&
+          request.entries.every((entry) => entry === candidate || !entry.isAdmissionPending));
+      if (isGranted && isLast) this.#host.beforeResponding(request, () => finish(result));
+      else finish(result);
     }, {
       // Retries do not count: a session with many waits would never be read again.
       session: (candidate instanceof QueueEntry ? candidate.request : candidate).hasWaited
@@ -267,66 +272,66 @@ export class NfsClaims implements Arbiter {
 
   #beginAttempt(request: LockRequest, now: number): Attempt {
     const { hasWaited, command: { take, names, mode } } = request;
-    const claims = names.map((name) => this.#claim(name));
+    const files = names.map((name) => this.#fileOf(name));
     const reservedMode = hasWaited && take !== undefined ? mode : "NL";
-    for (const claim of claims) claim.countAttempt(reservedMode, 1);
-    return { request, startMs: now, claims, reservedMode, refused: [], pending: 0 };
+    for (const file of files) file.countAttempt(reservedMode, 1);
+    return { request, startMs: now, files, reservedMode, refused: [], pending: 0 };
   }
 
-  #endAttempt({ request, startMs, claims, reservedMode, refused }: Attempt, now: number): void {
+  #endAttempt({ request, startMs, files, reservedMode, refused }: Attempt, now: number): void {
     this.#attempts.delete(request);
-    for (const claim of claims) claim.countAttempt(reservedMode, -1);
+    for (const file of files) file.countAttempt(reservedMode, -1);
     const waits = request.state === "waiting";
     if (waits && request.requiredCount > 1) {
       // Another daemon's attempt may have held the other names. Random backoff avoids a livelock.
       const pauseMs = Math.random() * Math.min(PAUSE_ATTEMPTS * (now - startMs), PAUSE_MS_MAX);
-      for (const claim of refused.filter(({ heapIndex }) => heapIndex !== -1)) {
-        this.#retries.remove(claim);
-        this.#retrySoon(claim, now + pauseMs);
+      for (const file of refused.filter(({ heapIndex }) => heapIndex !== -1)) {
+        this.#retries.remove(file);
+        this.#retrySoon(file, now + pauseMs);
       }
     }
-    const free = claims.filter(({ heapIndex }) => heapIndex === -1 || request.command.slots !== undefined);
-    for (const claim of claims) this.#forgetIfIdle(claim);
+    const free = files.filter(({ heapIndex }) => heapIndex === -1 || request.command.slots !== undefined);
+    for (const file of files) this.#forgetIfIdle(file);
     if (!waits && reservedMode === "NL") return;
     for (const { name } of free) this.#host.retry(name, now);
   }
 
   #toAdmission(
-    { candidate, claim, epoch }: PendingAdmission,
-    answer: OperationResult,
+    { candidate, file, epoch }: PendingAdmission,
+    result: OperationResult,
   ): Exclude<Admission, "later"> {
-    if (answer.type === "refused") return answer.refusal;
-    if (answer.type === "external" && "holder" in answer) {
-      claim.external = { mode: null, holder: answer.holder };
+    if (result.type === "refused") return result.refusal;
+    if (result.type === "external" && "holder" in result) {
+      file.external = { mode: null, holder: result.holder };
     }
-    if (answer.type !== "granted" || claim.epoch !== epoch) return "external";
-    if (this.#isProofFresh(candidate, answer.provenMs)) return answer.token;
+    if (result.type !== "granted" || file.epoch !== epoch) return "external";
+    if (this.#isProofFresh(candidate, result.provenMs)) return result.token;
     // The proof is too old, but the server is responding again, so a request that can wait retries.
     return candidate.isTry ? SERVER_UNRESPONSIVE : "external";
   }
 
   #recordGrant(
-    claim: RemoteClaim,
-    answer: Extract<OperationResult, { type: "granted" }>,
+    file: RemoteFile,
+    result: Extract<OperationResult, { type: "granted" }>,
     account: string,
   ): void {
-    if (!claim.isGranted) claim.account = account;
-    claim.provenMs = Math.max(claim.provenMs, answer.provenMs);
-    claim.descriptor = answer.descriptor;
-    // NL claims nothing, and the request may have been cancelled while the worker was busy.
-    claim.isGranted = claim.requestedMode !== "NL";
-    claim.value = answer.value;
-    claim.external = NO_EXTERNAL_LOCKS;
-    this.#scheduleHolderNote(claim);
+    if (!file.isGranted) file.account = account;
+    file.provenMs = Math.max(file.provenMs, result.provenMs);
+    file.descriptor = result.descriptor;
+    // NL locks nothing, and the request may have been cancelled while the worker was busy.
+    file.isGranted = file.requestedMode !== "NL";
+    file.value = result.value;
+    file.external = NO_EXTERNAL_LOCKS;
+    this.#scheduleHolderNote(file);
   }
 
-  #scheduleHolderNote(claim: RemoteClaim): void {
-    if (!claim.needsHolderNote) this.#pendingHolderNotes.push(claim);
-    claim.needsHolderNote = true;
+  #scheduleHolderNote(file: RemoteFile): void {
+    if (!file.needsHolderNote) this.#pendingHolderNotes.push(file);
+    file.needsHolderNote = true;
   }
 
   prepare(id: string, { saved, run, requests }: TakenSession, done: () => readonly number[]): void {
-    const claims: RemoteClaim[] = [];
+    const files: RemoteFile[] = [];
     const proven = new Map<string, number>();
     // Retry, since the previous daemon may still be closing its files, but not for long: no lock is renewed
     // meanwhile.
@@ -342,54 +347,54 @@ export class NfsClaims implements Arbiter {
       this.#proven = proven;
       this.journals.continued(id, done);
       this.#proven = undefined;
-      for (const claim of claims) {
-        claim.restoring--;
-        // Release claims whose locks were not restored, and wake requests that arrived in the meantime.
-        this.#host.retry(claim.name, this.#options.clock.now());
-        this.#forgetIfIdle(claim);
+      for (const file of files) {
+        file.restoring--;
+        // Release kernel locks whose locks were not restored, and wake requests that arrived in the meantime.
+        this.#host.retry(file.name, this.#options.clock.now());
+        this.#forgetIfIdle(file);
       }
     };
     for (const [lock, { entries, command: { atLeastMs = 0 } }] of requests) {
       for (const { name, mode, token, valueOpen } of entries) {
         if (token === 0) continue;
-        const claim = this.#claim(name);
-        claims.push(claim);
-        claim.restoring++;
-        claim.requestedMode = unionOf(claim.requestedMode, mode);
+        const file = this.#fileOf(name);
+        files.push(file);
+        file.restoring++;
+        file.requestedMode = unionOf(file.requestedMode, mode);
         pending++;
-        const { epoch } = claim;
+        const { epoch } = file;
         const graceMs = Math.max(saved.graceMs, atLeastMs);
         const runs = [run, ...saved.earlierRuns ?? []];
-        const sendReclaim = () =>
-          this.#send(claim, { op: "reclaim", name, mode, graceMs, token, valueOpen, runs }, onReclaimed, {
+        const sendReadmit = () =>
+          this.#send(file, { op: "readmit", name, mode, graceMs, token, valueOpen, runs }, onReadmitted, {
             isUrgent: true,
           });
-        const onReclaimed: OnResult = (answer, now) => {
-          if (answer.type === "refused" && now < untilMs) {
+        const onReadmitted: OnResult = (result, now) => {
+          if (result.type === "refused" && now < untilMs) {
             return this.#tasks.add({
-              dueMs: now + RECLAIM_PAUSE_MS,
+              dueMs: now + READMIT_PAUSE_MS,
               heapIndex: -1,
-              run: () => claim.epoch === epoch ? sendReclaim() : finish(),
+              run: () => file.epoch === epoch ? sendReadmit() : finish(),
             });
           }
-          if (answer.type === "granted" && claim.epoch === epoch) {
-            this.#recordGrant(claim, answer, saved.account ?? "");
+          if (result.type === "granted" && file.epoch === epoch) {
+            this.#recordGrant(file, result, saved.account ?? "");
             proven.set(`${lock} ${name}`, epoch);
           }
           finish();
         };
-        sendReclaim();
+        sendReadmit();
       }
     }
     finish();
   }
 
-  reclaim(entry: QueueEntry): boolean {
-    const claim = this.#known.get(entry.resource.name);
+  readmit(entry: QueueEntry): boolean {
+    const file = this.#known.get(entry.resource.name);
     // Any unexpired proof is enough, because it outlasts whatever the previous daemon promised the client.
-    return claim !== undefined && (claim.isGranted || entry.mode === "NL") &&
-      this.#proven?.get(`${entry.request.id} ${claim.name}`) === claim.epoch &&
-      this.expiryOf(claim) > this.#options.bootMs();
+    return file !== undefined && (file.isGranted || entry.mode === "NL") &&
+      this.#proven?.get(`${entry.request.id} ${file.name}`) === file.epoch &&
+      this.expiryOf(file) > this.#options.bootMs();
   }
 
   /**
@@ -401,7 +406,7 @@ export class NfsClaims implements Arbiter {
     const sinceMs = bootMs() + idleTimeoutMs(validity) - validity.validMs;
     const entries = candidate instanceof QueueEntry ? candidate.request.entries : [];
     const others = entries.map((one) => one === candidate ? undefined : this.#known.get(one.resource.name));
-    return provenMs >= sinceMs && others.every((claim) => !claim?.isGranted || claim.provenMs >= sinceMs);
+    return provenMs >= sinceMs && others.every((file) => !file?.isGranted || file.provenMs >= sinceMs);
   }
 
   /** Refuses all pending admissions. Any that succeed later are rolled back. */
@@ -413,34 +418,34 @@ export class NfsClaims implements Arbiter {
   }
 
   settle(name: string, union: Mode): void {
-    const claim = this.#known.get(name);
+    const file = this.#known.get(name);
     // The lock table does not know yet about locks that are being restored.
-    if (!claim || claim.requestedMode === union || claim.restoring > 0) return;
-    this.#sendUrgent(claim, { op: "settle", name, union });
-    claim.requestedMode = union;
-    if (union === "NL") claim.isGranted = false;
-    else this.#scheduleHolderNote(claim);
+    if (!file || file.requestedMode === union || file.restoring > 0) return;
+    this.#sendUrgent(file, { op: "settle", name, union });
+    file.requestedMode = union;
+    if (union === "NL") file.isGranted = false;
+    else this.#scheduleHolderNote(file);
   }
 
-  /** Periodically sends the heartbeats that are due, and drops claims whose proofs have expired. */
-  #maintainLeases(now: number): void {
+  /** Periodically sends the heartbeats that are due, and drops kernel locks whose proofs have expired. */
+  #maintainValidity(now: number): void {
     const { validity: { heartbeatIntervalMs }, bootMs } = this.#options;
     const boot = bootMs();
     if (now < this.#roundDueMs && boot < this.#endMs) return;
     this.#roundDueMs = now + heartbeatIntervalMs / CHECKS_PER_HEARTBEAT;
-    const due: RemoteClaim[] = [];
+    const due: RemoteFile[] = [];
     const counts = new Map<string, number>();
     this.#endMs = Infinity;
-    for (const claim of [...this.#known.values()]) {
-      if (!claim.isGranted) continue;
-      const endMs = this.expiryOf(claim);
+    for (const file of [...this.#known.values()]) {
+      if (!file.isGranted) continue;
+      const endMs = this.expiryOf(file);
       if (boot >= endMs) {
-        this.#lose(claim, now);
+        this.#lose(file, now);
         continue;
       }
       this.#endMs = Math.min(this.#endMs, endMs);
-      counts.set(claim.account, (counts.get(claim.account) ?? 0) + 1);
-      if (!claim.isHeartbeatPending && boot >= claim.provenMs + heartbeatIntervalMs) due.push(claim);
+      counts.set(file.account, (counts.get(file.account) ?? 0) + 1);
+      if (!file.isHeartbeatPending && boot >= file.provenMs + heartbeatIntervalMs) due.push(file);
     }
     this.#endDueMs = now + this.#endMs - boot;
     // If there are more names than can be proven in time, the account with the most loses its locks first.
@@ -452,46 +457,48 @@ export class NfsClaims implements Arbiter {
     }
   }
 
-  #sendHeartbeat(due: readonly RemoteClaim[], queueing: Queueing): void {
+  #sendHeartbeat(due: readonly RemoteFile[], queueing: Queueing): void {
     const epochs = due.map(({ epoch }) => epoch);
-    for (const claim of due) claim.isHeartbeatPending = true;
+    for (const file of due) file.isHeartbeatPending = true;
     const descriptors = due.map(({ descriptor }) => descriptor);
     this.#dispatcher.send(
       this.#dispatcher.heartbeatWorker,
       { op: "heartbeat", descriptors },
-      (answer, now) => {
-        const proofs = answer.type === "heartbeat" ? answer.proofs : [];
-        due.forEach((claim, index) => {
-          claim.isHeartbeatPending = false;
-          // Ignore the result if the claim has since been released or replaced.
+      (result, now) => {
+        const proofs = result.type === "heartbeat" ? result.proofs : [];
+        due.forEach((file, index) => {
+          file.isHeartbeatPending = false;
+          // Ignore the result if the kernel lock has since been released or replaced.
           if (
-            !claim.isGranted || claim.epoch !== epochs[index] || claim.descriptor !== descriptors[index]
+            !file.isGranted || file.epoch !== epochs[index] || file.descriptor !== descriptors[index]
           ) return;
           const proof = proofs[index];
-          if (proof === "lost") return this.#lose(claim, now);
-          if (typeof proof === "number") claim.provenMs = Math.max(claim.provenMs, proof);
+          if (proof === "lost") return this.#lose(file, now);
+          if (typeof proof === "number") file.provenMs = Math.max(file.provenMs, proof);
           // Check for deletion on the name's own worker, so that it cannot delay heartbeats.
-          this.#send(claim, { op: "check", name: claim.name });
+          this.#send(file, { op: "check", name: file.name });
         });
       },
       queueing,
     );
   }
 
-  /** Returns when the claim expires, in milliseconds since boot. */
-  expiryOf(claim: RemoteClaim): number {
-    return claim.provenMs + this.#options.validity.validMs;
+  /** Returns when the kernel lock expires, in milliseconds since boot. */
+  expiryOf(file: RemoteFile): number {
+    return file.provenMs + this.#options.validity.validMs;
   }
 
-  /** Reports a claim's locks as lost, and closes its descriptor before any later operation on the name. */
-  #lose(claim: RemoteClaim, now: number): void {
-    claim.epoch++;
+  /**
+   * Reports a kernel lock's locks as lost, and closes its descriptor before any later operation on the name.
+   */
+  #lose(file: RemoteFile, now: number): void {
+    file.epoch++;
     this.#lost++;
-    claim.requestedMode = "NL";
-    claim.isGranted = false;
-    claim.provenMs = -Infinity;
-    this.#sendUrgent(claim, { op: "drop", name: claim.name });
-    this.#host.lose(claim.name, now);
+    file.requestedMode = "NL";
+    file.isGranted = false;
+    file.provenMs = -Infinity;
+    this.#sendUrgent(file, { op: "drop", name: file.name });
+    this.#host.lose(file.name, now);
   }
 
   validForMs(names: Iterable<string>): number {
@@ -499,15 +506,15 @@ export class NfsClaims implements Arbiter {
     // Later grants are valid for at least this long. See #isProofFresh.
     let endMs = bootMs + idleTimeoutMs(this.#options.validity);
     for (const name of names) {
-      const claim = this.#known.get(name);
-      if (claim?.isGranted) endMs = Math.min(endMs, this.expiryOf(claim));
+      const file = this.#known.get(name);
+      if (file?.isGranted) endMs = Math.min(endMs, this.expiryOf(file));
     }
     return endMs - bootMs;
   }
 
   isBlockedExternally({ resource: { name }, mode, request }: Prospect): boolean {
-    const claim = this.#known.get(name);
-    if (claim && claim.heapIndex !== -1 && coversAny(mode, claim.refusedModes)) return true;
+    const file = this.#known.get(name);
+    if (file && file.heapIndex !== -1 && coversAny(mode, file.refusedModes)) return true;
     // For a single-name waiter, true would make the table poll as if another host held the name.
     if (!isCompound(request.command)) return false;
     if (this.#attempts.has(request)) return request.state === "waiting";
@@ -515,35 +522,35 @@ export class NfsClaims implements Arbiter {
   }
 
   /** An attempt on a semaphore is recorded on its name, and covers all slots. */
-  #attemptsOn(name: string): RemoteClaim["attempts"] {
+  #attemptsOn(name: string): RemoteFile["attempts"] {
     return this.#known.get(withoutSlot(name))?.attempts;
   }
 
   /** Schedules a retry with exponential backoff, and renews the wait note when it is due. */
   awaitExternal(name: string, mode: Mode, now: number): void {
-    const claim = this.#claim(name);
-    if (!claim.awaiting) claim.backoffMs = NFS_RETRY_MS_MIN;
-    claim.awaiting = true;
-    claim.refusedModes = MODE_BIT[mode] | (claim.heapIndex === -1 ? 0 : claim.refusedModes);
-    this.#retrySoon(claim, now);
-    if (now < claim.noteDueMs) return;
-    claim.noteDueMs = now + NFS_FAIRNESS.noteRenewMs;
-    this.#send(claim, { op: "await", name, mode });
+    const file = this.#fileOf(name);
+    if (!file.awaiting) file.backoffMs = NFS_RETRY_MS_MIN;
+    file.awaiting = true;
+    file.refusedModes = MODE_BIT[mode] | (file.heapIndex === -1 ? 0 : file.refusedModes);
+    this.#retrySoon(file, now);
+    if (now < file.noteDueMs) return;
+    file.noteDueMs = now + NFS_FAIRNESS.noteRenewMs;
+    this.#send(file, { op: "await", name, mode });
   }
 
-  #retrySoon(claim: RemoteClaim, now: number): void {
-    if (claim.heapIndex !== -1) return;
-    claim.dueMs = now + claim.backoffMs * (0.5 + Math.random() / 2);
-    claim.backoffMs = Math.min(claim.backoffMs * 1.5, NFS_RETRY_MS_MAX);
-    this.#retries.add(claim);
+  #retrySoon(file: RemoteFile, now: number): void {
+    if (file.heapIndex !== -1) return;
+    file.dueMs = now + file.backoffMs * (0.5 + Math.random() / 2);
+    file.backoffMs = Math.min(file.backoffMs * 1.5, NFS_RETRY_MS_MAX);
+    this.#retries.add(file);
   }
 
   /** Clears the wait note when no request waits for the name any more. */
-  #clearWaitNoteIfDone(claim: RemoteClaim): void {
-    if (!claim.awaiting || claim.heapIndex !== -1 || claim.admissions > 0) return;
-    claim.awaiting = false;
-    claim.noteDueMs = -Infinity;
-    this.#send(claim, { op: "clear-wait-note", name: claim.name });
+  #clearWaitNoteIfDone(file: RemoteFile): void {
+    if (!file.awaiting || file.heapIndex !== -1 || file.admissions > 0) return;
+    file.awaiting = false;
+    file.noteDueMs = -Infinity;
+    this.#send(file, { op: "clear-wait-note", name: file.name });
   }
 
   value(name: string): ValueBlock | undefined {
@@ -551,42 +558,42 @@ export class NfsClaims implements Arbiter {
   }
 
   setValue(command: SetValue, name: string): "later" {
-    const claim = this.#claim(name);
-    claim.lastSet = command;
+    const file = this.#fileOf(name);
+    file.lastSet = command;
     // Once the session or daemon is closing, nobody receives the responses, so write only the last value.
     const isNeeded = () =>
-      claim.lastSet === command || (!this.#isClosing && this.#host.hasSession(command.session));
-    this.#send(claim, { op: "value", name, text: command.value }, (answer) => {
+      file.lastSet === command || (!this.#isClosing && this.#host.hasSession(command.session));
+    this.#send(file, { op: "value", name, text: command.value }, (result) => {
       const message = "Cannot set the value: the lock was lost.";
-      const refusal = answer.type === "refused" ? answer.refusal : undefined;
-      this.#host.valueSet(command, answer.type === "lost" ? { code: "NOT_HELD", message } : refusal);
+      const refusal = result.type === "refused" ? result.refusal : undefined;
+      this.#host.valueSet(command, result.type === "lost" ? { code: "NOT_HELD", message } : refusal);
     }, { session: command.session, isNeeded });
     return "later";
   }
 
   closeValue(name: string, how: "released" | "died"): void {
-    const claim = this.#known.get(name);
-    // Send now, because the next request may be admitted before the claim is downgraded.
-    if (claim) this.#sendUrgent(claim, { op: "close-value", name, how });
+    const file = this.#known.get(name);
+    // Send now, because the next request may be admitted before the kernel lock is downgraded.
+    if (file) this.#sendUrgent(file, { op: "close-value", name, how });
   }
 
   verify(
     name: string,
     { mode, token, request }: QueueEntry,
     now: number,
-    answer: (verdict: Verdict, now: number) => void,
+    done: (verdict: Verdict, now: number) => void,
   ): void {
     const message = `Cannot verify lock "${
       displayName(name)
     }": the NFS server is not responding. Retry later.`;
-    const finish = this.#withQueryTimeout<Verdict>(now, answer, { code: "STORE_UNAVAILABLE", message });
-    const claim = this.#claim(name);
-    this.#send(claim, { op: "verify", name, mode, token }, (found, then) => {
+    const finish = this.#withQueryTimeout<Verdict>(now, done, { code: "STORE_UNAVAILABLE", message });
+    const file = this.#fileOf(name);
+    this.#send(file, { op: "verify", name, mode, token }, (found, then) => {
       // The query timed out in the queue.
       if (found.type === "done") return;
       if (found.type === "refused") return finish(found.refusal, then);
       if (found.type !== "verified") return finish(false, then);
-      claim.provenMs = Math.max(claim.provenMs, found.provenMs);
+      file.provenMs = Math.max(file.provenMs, found.provenMs);
       finish(found.held, then);
     }, this.#dropOnTimeout(request.session.id, now));
   }
@@ -604,14 +611,14 @@ export class NfsClaims implements Arbiter {
     const finish = this.#withQueryTimeout(now, () => done(externalOf), undefined);
     let pending = names.length;
     for (const name of names) {
-      const claim = this.#claim(name);
+      const file = this.#fileOf(name);
       // Fall back to the last known holder if the read times out.
-      if (claim.external.mode !== null) found.set(name, claim.external);
-      this.#send(claim, { op: "look", name }, (answer) => {
-        if (answer.type === "refused") found.set(name, { ...NO_EXTERNAL_LOCKS, fault: answer.refusal });
-        if (answer.type === "external") {
-          claim.external = { mode: answer.mode ?? null, holder: answer.holder };
-          found.set(name, claim.external);
+      if (file.external.mode !== null) found.set(name, file.external);
+      this.#send(file, { op: "inspect", name }, (result) => {
+        if (result.type === "refused") found.set(name, { ...NO_EXTERNAL_LOCKS, fault: result.refusal });
+        if (result.type === "external") {
+          file.external = { mode: result.mode ?? null, holder: result.holder };
+          found.set(name, file.external);
         }
         if (--pending === 0) finish(undefined, now);
       }, queueing);
@@ -622,8 +629,8 @@ export class NfsClaims implements Arbiter {
     const message =
       `Cannot break lock "${name}": the NFS server is not responding. The break may still take effect.`;
     const finish = this.#withQueryTimeout(now, done, { code: "STORE_UNAVAILABLE", message });
-    this.#dispatcher.send(JOURNAL_WORKER, { op: "break", name, token, slot, why }, (answer, then) => {
-      if (answer.type === "broken") finish(answer.left, then);
+    this.#dispatcher.send(JOURNAL_WORKER, { op: "break", name, token, slot, why }, (result, then) => {
+      if (result.type === "broken") finish(result.left, then);
     }, this.#dropOnTimeout(session, now));
   }
 
@@ -646,15 +653,15 @@ export class NfsClaims implements Arbiter {
    */
   #withQueryTimeout<T>(
     now: number,
-    onResult: (answer: T, now: number) => void,
+    onResult: (result: T, now: number) => void,
     otherwise: T,
   ): typeof onResult {
     let isOpen = true;
-    const finish = (answer: T, then: number) => {
+    const finish = (result: T, then: number) => {
       if (!isOpen) return;
       isOpen = false;
       this.#tasks.remove(timeout);
-      onResult(answer, then);
+      onResult(result, then);
     };
     const run = (then: number) => finish(otherwise, then);
     const timeout: Task = { dueMs: now + QUERY_TIMEOUT_MS, heapIndex: -1, run };
@@ -665,13 +672,13 @@ export class NfsClaims implements Arbiter {
   /** Writes the holder notes of names with new grants. */
   #writeHolderNotes(now: number): void {
     this.#notesDueMs = now + NOTE_INTERVAL_MS;
-    for (const claim of this.#pendingHolderNotes.splice(0)) {
-      claim.needsHolderNote = false;
-      const party = claim.isGranted ? this.#host.holderOf(claim.name) : undefined;
+    for (const file of this.#pendingHolderNotes.splice(0)) {
+      file.needsHolderNote = false;
+      const party = file.isGranted ? this.#host.holderOf(file.name) : undefined;
       // A grant may still wait for the journal, or for the other names of its lock.
-      if (claim.isGranted && (!party || claim.admissions > 0)) this.#scheduleHolderNote(claim);
-      if (party) this.#send(claim, { op: "note", name: claim.name, party });
-      else this.#forgetIfIdle(claim);
+      if (file.isGranted && (!party || file.admissions > 0)) this.#scheduleHolderNote(file);
+      if (party) this.#send(file, { op: "note", name: file.name, party });
+      else this.#forgetIfIdle(file);
     }
   }
 
@@ -680,22 +687,22 @@ export class NfsClaims implements Arbiter {
     const { entry, log, validity: { heartbeatIntervalMs } } = this.#options;
     this.#isUpdatingRoster = true;
     this.#rosterDueMs = now + heartbeatIntervalMs;
-    this.#dispatcher.send(JOURNAL_WORKER, { op: "sign", text: entry.text() }, (answer) => {
+    this.#dispatcher.send(JOURNAL_WORKER, { op: "sign", text: entry.text() }, (result) => {
       this.#isUpdatingRoster = false;
-      const message = answer.type === "refused" ? answer.refusal.message : "";
+      const message = result.type === "refused" ? result.refusal.message : "";
       // Logged once for each reason.
       if (message !== "" && message !== this.#rosterError) log.warn("store.roster_write_failed", { message });
       this.#rosterError = message;
       // If the server has dropped our roster lock, it has dropped our journal lock too.
-      if (answer.type !== "signed") return this.journals.check();
-      if (answer.dropped) log.warn("store.locks_dropped", { locks: answer.dropped });
-      entry.checkPeers(answer.peers);
+      if (result.type !== "signed") return this.journals.check();
+      if (result.dropped) log.warn("store.locks_dropped", { locks: result.dropped });
+      entry.checkPeers(result.peers);
     });
   }
 
   #report(wasDown: boolean): void {
     const { log } = this.#options;
-    if (this.#lost > 0) log.warn("store.claims_lost", { claims: this.#lost });
+    if (this.#lost > 0) log.warn("store.nfs_locks_lost", { names: this.#lost });
     this.#lost = 0;
     if (!wasDown && this.#dispatcher.down) log.error("store.down");
     if (wasDown && !this.#dispatcher.down) log.info("store.recovered");
@@ -713,7 +720,7 @@ export class NfsClaims implements Arbiter {
   }
 
   /** Returns the known state of a name, if there is any. */
-  get(name: string): RemoteClaim | undefined {
+  get(name: string): RemoteFile | undefined {
     return this.#known.get(name);
   }
 
@@ -722,35 +729,35 @@ export class NfsClaims implements Arbiter {
     return this.#known.size;
   }
 
-  #claim(name: string): RemoteClaim {
+  #fileOf(name: string): RemoteFile {
     return this.#known.getOrInsertComputed(
       name,
-      () => new RemoteClaim(name, this.#dispatcher.workerFor(name)),
+      () => new RemoteFile(name, this.#dispatcher.workerFor(name)),
     );
   }
 
-  #send(claim: RemoteClaim, operation: Operation, onResult?: OnResult, queueing: Queueing = {}): void {
-    claim.pendingJobs++;
-    this.#dispatcher.send(claim.workerIndex, operation, (answer, now) => {
-      claim.pendingJobs--;
+  #send(file: RemoteFile, operation: Operation, onResult?: OnResult, queueing: Queueing = {}): void {
+    file.pendingJobs++;
+    this.#dispatcher.send(file.workerIndex, operation, (result, now) => {
+      file.pendingJobs--;
       // A worker's results arrive in order, so no older grant can arrive after this loss.
-      if (answer.type === "lost" && claim.isGranted) this.#lose(claim, now);
-      onResult?.(answer, now);
-      this.#forgetIfIdle(claim);
+      if (result.type === "lost" && file.isGranted) this.#lose(file, now);
+      onResult?.(result, now);
+      this.#forgetIfIdle(file);
     }, queueing);
   }
 
   /** Sends an operation with priority, because other hosts may be waiting for it. */
-  #sendUrgent(claim: RemoteClaim, operation: Operation): void {
-    this.#send(claim, operation, undefined, { isUrgent: true });
+  #sendUrgent(file: RemoteFile, operation: Operation): void {
+    this.#send(file, operation, undefined, { isUrgent: true });
   }
 
-  #forgetIfIdle(claim: RemoteClaim): void {
-    // The claim may already have been removed, and replaced by a new claim for the same name.
-    if (this.#known.get(claim.name) !== claim) return;
+  #forgetIfIdle(file: RemoteFile): void {
+    // The record may already have been removed, and replaced by a new one for the same name.
+    if (this.#known.get(file.name) !== file) return;
     const { name, requestedMode, pendingJobs, awaiting, heapIndex, needsHolderNote, restoring, attempts } =
-      claim;
-    const isUsed = requestedMode !== "NL" || pendingJobs + restoring + claim.admissions > 0 || attempts?.size;
+      file;
+    const isUsed = requestedMode !== "NL" || pendingJobs + restoring + file.admissions > 0 || attempts?.size;
     if (!isUsed && !awaiting && heapIndex === -1 && !needsHolderNote) this.#known.delete(name);
   }
 }
@@ -841,11 +848,11 @@ class RemoteJournals implements SessionJournals {
     this.#dispatcher.send(
       JOURNAL_WORKER,
       { op: "save", entries, isSnapshot, continued: this.#continued.splice(0) },
-      (answer) => {
+      (result) => {
         this.#isSaving = false;
-        this.needsCompaction = answer.type === "saved" && answer.needsCompaction;
-        this.#onSaveResult(answer);
-        this.#isOutdated = answer.type === "refused" && answer.isOutdated === true;
+        this.needsCompaction = result.type === "saved" && result.needsCompaction;
+        this.#onSaveResult(result);
+        this.#isOutdated = result.type === "refused" && result.isOutdated === true;
         const waiting = this.#isOutdated ? [] : this.#afterSent.splice(0);
         this.#afterSent = this.#afterSent.concat(this.#afterNext.splice(0));
         this.#save();
@@ -859,14 +866,14 @@ class RemoteJournals implements SessionJournals {
     this.#dispatcher.send(
       JOURNAL_WORKER,
       { op: "save", entries: [], isSnapshot: false },
-      (answer) => this.#onSaveResult(answer),
+      (result) => this.#onSaveResult(result),
     );
   }
 
-  #onSaveResult(answer: OperationResult): void {
+  #onSaveResult(result: OperationResult): void {
     const isFirst = !this.#hasFailed;
-    this.#hasFailed = answer.type === "refused";
-    if (answer.type === "refused") this.onFailed?.(new Error(answer.refusal.message), { isFirst });
+    this.#hasFailed = result.type === "refused";
+    if (result.type === "refused") this.onFailed?.(new Error(result.refusal.message), { isFirst });
   }
 
   take(
@@ -909,8 +916,8 @@ class RemoteJournals implements SessionJournals {
     this.#dispatcher.send(
       JOURNAL_WORKER,
       { op: "find", sessions, isTakeover: batch.isTakeover },
-      (answer) => {
-        const results = answer.type === "found" ? answer.sessions : undefined;
+      (result) => {
+        const results = result.type === "found" ? result.sessions : undefined;
         if (results?.values().some((result) => "code" in result)) this.check();
         for (const { session, found } of searches) found(results?.get(session));
         for (const search of batch.next.splice(0)) {
@@ -937,15 +944,15 @@ class RemoteJournals implements SessionJournals {
     const lists = [...this.#lists];
     this.#isListing = lists.length > 0;
     if (!this.#isListing) return;
-    this.#dispatcher.send(JOURNAL_WORKER, { op: "left" }, (answer, now) => {
-      for (const finish of lists) finish(answer.type === "left" ? answer.left : new Map(), now);
+    this.#dispatcher.send(JOURNAL_WORKER, { op: "abandoned" }, (result, now) => {
+      for (const finish of lists) finish(result.type === "abandoned" ? result.left : new Map(), now);
       this.#list();
     });
   }
 
   tidy(done: (weights: Weights) => void): void {
-    this.#dispatcher.send(JOURNAL_WORKER, { op: "tidy" }, (answer) => {
-      if (answer.type === "tidied") done(answer.weights);
+    this.#dispatcher.send(JOURNAL_WORKER, { op: "tidy" }, (result) => {
+      if (result.type === "tidied") done(result.weights);
     });
   }
 
@@ -959,15 +966,15 @@ function unionOf(one: Mode, other: Mode): Mode {
   return unionOfSet(MODE_BIT[one] | MODE_BIT[other]);
 }
 
-/** The state of a name that this daemon claims, waits for or is querying. A worker owns its file. */
-export class RemoteClaim implements Timed {
+/** The state of a name that this daemon has locked, waits for or is querying. A worker owns its file. */
+export class RemoteFile implements Timed {
   /** The mode last requested from the worker. */
   requestedMode: Mode = "NL";
-  /** Whether a lock has been granted since the claim was last NL. */
+  /** Whether a lock has been granted since the kernel lock was last NL. */
   isGranted = false;
   /** When the last proof started, in milliseconds since boot. */
   provenMs = -Infinity;
-  /** The descriptor that holds the kernel locks while the claim is valid. */
+  /** The descriptor that holds the kernel locks while they are valid. */
   descriptor = -1;
   epoch = 0;
   /** The account of the first grant, which determines heartbeat priority. */

@@ -2,10 +2,9 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
-import { type Mode, MODES } from "../../../../../../client/protocol/modes.ts";
-import { covers } from "../../../../../../server/lock/mode.ts";
-import { PRIVATE_DIRECTORY } from "../../../../../../server/store/directory/lock_files.ts";
-import { ClaimHost } from "../../../../../../server/store/directory/nfs/claim_host.ts";
+import { covers, type Mode, MODES } from "../../../../../../client/protocol/modes.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../../server/store/format/private_directory.ts";
+import { WorkerHost } from "../../../../../../server/store/directory/nfs/worker_host.ts";
 import type { OperationResult } from "../../../../../../server/store/directory/nfs/worker_pool.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";
 import { FaultyFiles } from "../../../../../support/faulty_files.ts";
@@ -17,13 +16,13 @@ const name = "x";
 
 class Host {
   readonly files: FaultyFiles;
-  readonly host: ClaimHost;
+  readonly host: WorkerHost;
 
   constructor(directory: string, libc: Libc) {
     this.files = new FaultyFiles(libc);
     const calls = directCalls(this.files, { bootMs: () => 0 });
     const limits = { lockFilesMax: 9, idleFilesMax: 9 };
-    this.host = new ClaimHost({
+    this.host = new WorkerHost({
       calls,
       directory,
       workerIndex: 0,
@@ -37,11 +36,11 @@ class Host {
     return this.host.perform({ op: "admit", name, mode, union, graceMs: 0, reportsHolder: false });
   }
 
-  /** Upgrades the claim, and returns the grant's token. */
+  /** Upgrades the kernel lock, and returns the grant's token. */
   grant(mode: Mode, union = mode): number {
-    const answer = this.admit(mode, union);
-    ok(answer.type === "granted", JSON.stringify(answer));
-    return answer.token;
+    const result = this.admit(mode, union);
+    ok(result.type === "granted", JSON.stringify(result));
+    return result.token;
   }
 
   settle(union: Mode): void {
@@ -49,35 +48,39 @@ class Host {
   }
 
   verified(mode: Mode, token: number): boolean {
-    const answer = this.host.perform({ op: "verify", name, mode, token });
-    return answer.type === "verified" && answer.held;
+    const result = this.host.perform({ op: "verify", name, mode, token });
+    return result.type === "verified" && result.held;
   }
 }
 
 /** Two hosts on one directory. */
-function play(scene: (one: Host, other: Host) => void): void {
+function withTwoHosts(test: (one: Host, other: Host) => void): void {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   Deno.mkdirSync(`${directory.path}/${PRIVATE_DIRECTORY}`);
   const hosts = [new Host(directory.path, libc), new Host(directory.path, libc)] as const;
-  scene(...hosts);
+  test(...hosts);
   for (const { host, files } of hosts) {
     host.perform({ op: "close" });
     deepEqual(files.openDescriptors, []);
   }
 }
 
-Deno.test("[I-1] settle only ever downgrades a claim, for every mode pair", () => {
+Deno.test("[I-1] settle only ever downgrades a kernel lock, for every mode pair", () => {
   for (const held of MODES) {
     for (const union of MODES) {
-      play((one, other) => {
+      withTwoHosts((one, other) => {
         one.grant(held);
         // The upgrade has failed, and the main thread does not know yet.
         one.settle(union);
-        const stays = covers(held, union) ? union : held;
-        for (const command of MODES) {
-          const isGranted = other.admit(command).type === "granted";
-          equal(isGranted, areCompatible(stays, command), `${command} beside ${held} settled to ${union}`);
+        const remaining = covers(held, union) ? union : held;
+        for (const requested of MODES) {
+          const isGranted = other.admit(requested).type === "granted";
+          equal(
+            isGranted,
+            areCompatible(remaining, requested),
+            `${requested} beside ${held} settled to ${union}`,
+          );
           other.settle("NL");
         }
       });
@@ -86,7 +89,7 @@ Deno.test("[I-1] settle only ever downgrades a claim, for every mode pair", () =
 });
 
 Deno.test("[P-58] a released lock fails verification even though its token is still current", () => {
-  play((one) => {
+  withTwoHosts((one) => {
     const token = one.grant("EX");
     ok(one.verified("EX", token));
     one.settle("NL");
@@ -97,8 +100,8 @@ Deno.test("[P-58] a released lock fails verification even though its token is st
   });
 });
 
-Deno.test("[P-59] setting a value requires a claim that excludes other writers", () => {
-  play((one, other) => {
+Deno.test("[P-59] setting a value requires a kernel lock that excludes other writers", () => {
+  withTwoHosts((one, other) => {
     const set = (text: string) => one.host.perform({ op: "value", name, text }).type;
     equal(set("a"), "lost");
     one.grant("CR");
@@ -106,18 +109,18 @@ Deno.test("[P-59] setting a value requires a claim that excludes other writers",
     one.grant("PW");
     equal(set("c"), "done");
     one.settle("NL");
-    const answer = other.admit("PR");
-    equal(answer.type === "granted" && answer.value?.text, "c");
+    const result = other.admit("PR");
+    equal(result.type === "granted" && result.value?.text, "c");
   });
 });
 
 Deno.test("[I-2] on a full disk, a host issues no tokens, keeps and releases its locks, and later recovers", () => {
-  play((one, other) => {
+  withTwoHosts((one, other) => {
     const before = one.grant("PR");
     one.files.fail({ errno: ERRNO.ENOSPC, kind: "write", times: Infinity });
     const refused = one.admit("EX");
     equal(refused.type === "refused" && refused.refusal.code, "STORE_UNAVAILABLE");
-    ok(one.verified("PR", before), "what was held is held");
+    ok(one.verified("PR", before), "the existing lock is still held");
     equal(other.admit("EX").type, "external");
     one.settle("NL");
     const between = other.grant("EX");
@@ -134,10 +137,14 @@ for (const aheadMs of [0, 120_000, -120_000]) {
     Deno.mkdirSync(`${directory.path}/${PRIVATE_DIRECTORY}`);
     let [now, serverEpochMs, delayMs] = [0, 5_000_000, 0];
     const start = (run: number, epochMs: number) => {
-      const changedMs = () => serverEpochMs + (now += delayMs) - delayMs;
+      const changedMs = () => {
+        const serverMs = serverEpochMs + now;
+        now += delayMs;
+        return serverMs;
+      };
       const calls = { ...directCalls(libc, { bootMs: () => run * 3_600_000 + now }), changedMs };
       const limits = { lockFilesMax: 9, idleFilesMax: 9 };
-      const host = new ClaimHost({
+      const host = new WorkerHost({
         calls,
         directory: directory.path,
         workerIndex: 0,

@@ -7,8 +7,8 @@ import { type DaemonAddress, startDaemon, steppingClock, temporaryDirectory } fr
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "./raw_peer.ts";
 
 /** The context passed to a rule test. */
-export interface Stage {
-  readonly place: DaemonAddress;
+export interface ProtocolFixture {
+  readonly address: DaemonAddress;
   readonly transport: Transport;
   readonly directory: string;
   /** Connects a peer, which sends a hello by default. */
@@ -18,7 +18,7 @@ export interface Stage {
 /** Registers a test for both transports, each with a fresh daemon. */
 export function rule(
   name: string,
-  play: (stage: Stage) => Promise<void>,
+  run: (fixture: ProtocolFixture) => Promise<void>,
   flags: readonly string[] = [],
 ): void {
   for (const transport of TRANSPORTS) {
@@ -28,8 +28,8 @@ export function rule(
       using clock = /--heartbeat [1-9]\d*ms/.test(flags.join(" ")) ? steppingClock() : undefined;
       await using daemon = await startDaemon(directory.path, flags, clock && { clock });
       await using peers = new AsyncDisposableStack();
-      await play({
-        place: daemon,
+      await run({
+        address: daemon,
         transport,
         directory: directory.path,
         connect: async (options) => peers.use(await connectRaw(daemon, transport, options)),

@@ -1,26 +1,26 @@
 /**
  * Runs the failure scenarios from `docs/internals/guarantees.md` against real daemons:
  *
- *     deno run -A examples/stories.ts
+ *     deno run -A examples/failure_scenarios.ts
  *
  * Exits with status 1 if a scenario violates the documented guarantee.
  *
  * @module
  */
-import { STORIES } from "./stories/stories.ts";
-import { Stage } from "./stories/stage.ts";
+import { SCENARIOS } from "./scenarios/scenarios.ts";
+import { Fixture } from "./scenarios/fixture.ts";
 
 let failed = 0;
-for (const { title, play } of STORIES) {
+for (const { title, run } of SCENARIOS) {
   console.log(`\n${title}`);
-  await using stage = new Stage();
+  await using fixture = new Fixture();
   try {
-    await play(stage);
+    await run(fixture);
     console.log("  passed");
   } catch (error) {
     failed++;
     console.log(`  FAILED: ${error instanceof Error ? error.message : error}`);
   }
 }
-console.log(`\n${STORIES.length - failed} scenarios passed, ${failed} failed`);
+console.log(`\n${SCENARIOS.length - failed} scenarios passed, ${failed} failed`);
 Deno.exit(failed === 0 ? 0 : 1);

@@ -6,7 +6,7 @@
 /// <reference lib="deno.worker" />
 import { Libc } from "../../../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
-import { ClaimHost, instrumentCalls } from "./claim_host.ts";
+import { instrumentCalls, WorkerHost } from "./worker_host.ts";
 import { type ContentsCall, serveContents } from "./contents_thread.ts";
 import { serveJobFiles } from "./job_thread.ts";
 import type { CallSample, Job, WorkerReply, WorkerSetup } from "./worker_pool.ts";
@@ -23,9 +23,9 @@ self.onmessage = ({ data }: MessageEvent<WorkerSetup | ContentsCall | { readonly
   const { libc: path, ...setup } = data;
   const samples: CallSample[] = [];
   const calls = instrumentCalls(Libc.open(path), samples);
-  const host = new ClaimHost({ calls, ...setup, wallMs: SYSTEM_CLOCK.wallMs });
+  const host = new WorkerHost({ calls, ...setup, wallMs: SYSTEM_CLOCK.wallMs });
   self.onmessage = ({ data: { id, operation } }: MessageEvent<Job>) => {
-    const answer = host.perform(operation);
-    self.postMessage({ id, answer, calls: samples.splice(0) } satisfies WorkerReply);
+    const result = host.perform(operation);
+    self.postMessage({ id, result, calls: samples.splice(0) } satisfies WorkerReply);
   };
 };

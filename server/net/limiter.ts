@@ -9,6 +9,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
+import { assert } from "../runtime/assert.ts";
 import { type Limits, spareConnections } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
@@ -17,13 +18,13 @@ import { Quotas } from "../runtime/quotas.ts";
 export interface Evictable {
   /** The peer's IP address. */
   readonly peer: string;
-  /** Closes the connection without sending buffered output, and calls {@link Admission.remove}. */
+  /** Closes the connection without sending buffered output, and calls {@link ConnectionLimiter.remove}. */
   destroy(): void;
 }
 
 type ConnectionLimits = Pick<Limits, "connectionsMax" | "connectionsPerAddressMax">;
 
-export class Admission {
+export class ConnectionLimiter {
   readonly #limits: ConnectionLimits;
   readonly #log: Log;
   /** Oldest first. */
@@ -46,6 +47,7 @@ export class Admission {
 
   /** Adds an idle connection, evicting another if necessary. */
   add(connection: Evictable): void {
+    assert(!this.#idle.has(connection) && !this.#active.has(connection), "a connection is added once");
     const { connectionsMax } = this.#limits;
     if (this.size >= connectionsMax + spareConnections(connectionsMax)) {
       const [oldest] = this.#idle;
@@ -81,7 +83,7 @@ export class Admission {
     return undefined;
   }
 
-  /** Makes an active connection the newest idle one. An idle connection keeps its place. */
+  /** Makes an active connection the newest idle one. An idle connection keeps its position. */
   deactivate(connection: Evictable): void {
     const account = this.#active.get(connection);
     if (account === undefined) return;
@@ -103,6 +105,7 @@ export class Admission {
 
   #count(peer: string, account: string, change: 1 | -1): void {
     const count = (this.#activeByAddress.get(peer) ?? 0) + change;
+    assert(count >= 0, "only an active connection is deactivated");
     if (count === 0) this.#activeByAddress.delete(peer);
     else this.#activeByAddress.set(peer, count);
     if (account !== peer) this.#activeBySubject.add(account, change);

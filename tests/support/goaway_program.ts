@@ -24,7 +24,7 @@ async function waitForRequest(connection: Deno.Conn): Promise<void> {
   const buffer = new Uint8Array(4_096);
   for (let at = PREFACE_BYTES;;) {
     const count = await connection.read(buffer);
-    if (count === null) throw new Error("the client has gone");
+    if (count === null) throw new Error("the client disconnected before its request");
     bytes.push(...buffer.subarray(0, count));
     for (; bytes.length >= at + HEADER_BYTES; at += HEADER_BYTES + (bytes[at + 1]! << 8 | bytes[at + 2]!)) {
       if (bytes[at + 3] === HEADERS) return;
@@ -35,12 +35,12 @@ async function waitForRequest(connection: Deno.Conn): Promise<void> {
 using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
 const { port } = listener.addr as Deno.NetAddr;
 const calls = new GrpcCalls({ endpoints: [`http://127.0.0.1:${port}`], callMs: 5_000 });
-const asked = calls.status();
+const status = calls.status();
 using connection = await listener.accept();
 await connection.write(Uint8Array.from([...SETTINGS, ...SETTINGS_ACK]));
 await waitForRequest(connection);
 await connection.write(Uint8Array.from(RST_STREAM));
-await asked;
+await status;
 await connection.write(Uint8Array.from(GOAWAY));
 const buffer = new Uint8Array(4_096);
 while (await connection.read(buffer).catch(() => null) !== null);

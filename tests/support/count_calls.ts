@@ -1,13 +1,8 @@
 /**
- * Helpers for stepping through asynchronous work and measuring it.
+ * Measures work by counting calls.
  *
  * @module
  */
-
-/** Yields to other tasks `count` times. */
-export async function steps(count: number): Promise<void> {
-  for (let step = 0; step < count; step++) await Promise.resolve();
-}
 
 /** Counts calls to a method during `work`, as a deterministic measure of cost. */
 export async function countCalls<T>(

@@ -1,0 +1,45 @@
+/**
+ * The part of the ledger that the directory store and the standalone store both use, so that each continues
+ * above the other's tokens. `directory/ledger.ts` describes the file.
+ *
+ * @module
+ */
+import { tokenFloorAt } from "../token_floor.ts";
+
+/** How far the limit is raised above the top, each time with an fsync. */
+export const LIMIT_STEP = 2 ** 24;
+/** The highest valid token record. Far above any real token, with headroom below 2^53. */
+export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
+/** Offsets of the two limit lines. */
+export const LIMITS_AT = [1024, 1536] as const;
+
+/**
+ * Returns the floor for a cold start. `highest` is the greatest valid number in the ledger, or -1, and
+ * `ahead` is a margin above the clock. Throws a LedgerError.
+ */
+export function floorOf(
+  path: string,
+  { highest, isEmpty, wallMs }: Readonly<{ highest: number; isEmpty: boolean; wallMs: number }>,
+  ahead = 0,
+): number {
+  if (highest < 0 && !isEmpty) {
+    throw new LedgerError(
+      `Cannot use ${path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
+    );
+  }
+  const floor = Math.max(highest, tokenFloorAt(wallMs) + ahead, 0);
+  if (floor > TOKEN_MAX) {
+    throw new LedgerError(`Cannot use ${path}: fencing tokens are exhausted at ${floor}.`);
+  }
+  return floor;
+}
+
+/** The ledger is unusable; the message says why. */
+export class LedgerError extends Error {
+  override readonly name: string = "LedgerError";
+}
+
+/** The directory cannot be shared in the configured way; the message says why, and what to change. */
+export class SharingError extends LedgerError {
+  override readonly name = "SharingError";
+}

@@ -1,0 +1,11 @@
+/**
+ * The private subdirectory of a lock directory, which the directory store and the standalone store share.
+ *
+ * @module
+ */
+
+/** The subdirectory for everything other than lock files. */
+export const PRIVATE_DIRECTORY = ".distrilock";
+
+/** Length of the secret of a directory, in bytes. */
+export const SECRET_BYTES = 32;

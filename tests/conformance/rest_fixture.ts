@@ -1,0 +1,25 @@
+/**
+ * The fixture of the REST API's conformance tests.
+ *
+ * @module
+ */
+import { startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
+
+/** Registers a test that has its own daemon, on the store that `--store` selects. */
+export function testRest(
+  name: string,
+  run: (peer: RestPeer, daemon: StartedDaemon) => Promise<void>,
+  flags: readonly string[] = [],
+): void {
+  Deno.test(name, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemon(directory.path, flags);
+    await run(new RestPeer(daemon), daemon);
+  });
+}
+
+/** Returns the HTTP status and the error code of a refusal. */
+export function codeOf({ status, body }: RestResponse): [status: number, code: string] {
+  return [status, body.code];
+}
