@@ -15,22 +15,39 @@ import (
 	"github.com/go-co-op/gocron/v2"
 )
 
+const retryDelay = 250 * time.Millisecond
+
 // NewLocker returns a locker for [gocron.WithDistributedLocker]. It locks the job's name for each run, and a
-// scheduler that finds the name locked skips that run.
+// scheduler that finds the name locked skips that run. Give each job a unique [gocron.WithName]: the default is
+// the name of its function, which other jobs and programs may share.
 //
 // The name stays locked for at least minHold, so that a host whose clock is behind does not repeat a short
-// job. Choose more than your clock skew, and less than the interval between runs.
+// job. Choose more than twice your clock skew, and less than the interval between runs. During an outage, a
+// run waits for half of minHold, or at least 2 s, and is then skipped.
 func NewLocker(client *distrilock.Client, minHold time.Duration, opts ...distrilock.Option) gocron.Locker {
-	return &locker{client, append([]distrilock.Option{distrilock.WithAtLeast(minHold)}, opts...)}
+	return &locker{client, minHold, append([]distrilock.Option{distrilock.WithAtLeast(minHold)}, opts...)}
 }
 
 type locker struct {
-	client *distrilock.Client
-	opts   []distrilock.Option
+	client  *distrilock.Client
+	minHold time.Duration
+	opts    []distrilock.Option
 }
 
 func (l *locker) Lock(ctx context.Context, key string) (gocron.Lock, error) {
+	// gocron skips the run after any error, so a restart of the server would drop it on every host. Retries end
+	// well within minHold, or a host that was cut off would repeat another host's run.
+	retries, cancel := context.WithTimeout(ctx, l.minHold/2)
+	defer cancel()
 	lock, err := l.client.TryAcquire(ctx, key, l.opts...)
+	for errors.Is(err, distrilock.ErrUnavailable) && !errors.Is(err, distrilock.ErrClosed) {
+		outage := err
+		time.Sleep(retryDelay)
+		lock, err = l.client.TryAcquire(retries, key, l.opts...)
+		if err != nil && retries.Err() != nil {
+			return nil, outage
+		}
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -3,7 +3,10 @@ package gocronlock_test
 import (
 	"context"
 	"errors"
+	"io"
+	"net"
 	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -14,11 +17,17 @@ import (
 	"github.com/google/uuid"
 )
 
-func newClient(t *testing.T) *distrilock.Client {
+func testServer(t *testing.T) string {
 	server := os.Getenv("DISTRILOCK_TEST_SERVER")
 	if server == "" {
 		t.Skip("DISTRILOCK_TEST_SERVER is not set")
 	}
+	return server
+}
+
+func newClient(t *testing.T) *distrilock.Client { return newClientOf(t, testServer(t)) }
+
+func newClientOf(t *testing.T, server string) *distrilock.Client {
 	client, err := distrilock.New(distrilock.Config{Servers: []string{server}, Prefix: uuid.NewString()})
 	if err != nil {
 		t.Fatal(err)
@@ -74,6 +83,53 @@ func TestLockerReleasesAfterEachRun(t *testing.T) {
 	_, runs := schedule(t, gocron.WithDistributedLocker(gocronlock.NewLocker(newClient(t), 0)))
 	wantNext(t, runs, nil)
 	wantNext(t, runs, nil)
+}
+
+// serverAfter returns the address of a proxy that drops all connections until an outage is over.
+func serverAfter(t *testing.T, outage time.Duration) string {
+	target := strings.TrimPrefix(testServer(t), "distrilock://")
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { listener.Close() })
+	start := time.Now()
+	forward := func(client net.Conn) {
+		defer client.Close()
+		if time.Since(start) < outage {
+			return
+		}
+		if server, err := net.Dial("tcp", target); err == nil {
+			defer server.Close()
+			go io.Copy(server, client)
+			io.Copy(client, server)
+		}
+	}
+	go func() {
+		for {
+			client, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			go forward(client)
+		}
+	}()
+	return "distrilock://" + listener.Addr().String()
+}
+
+func TestLockerOutlastsRestart(t *testing.T) {
+	t.Parallel()
+	client := newClientOf(t, serverAfter(t, 3*time.Second))
+	_, runs := schedule(t, gocron.WithDistributedLocker(gocronlock.NewLocker(client, time.Minute)))
+	wantNext(t, runs, nil)
+}
+
+func TestLockerGivesUpBeforeItCouldRepeatJob(t *testing.T) {
+	t.Parallel()
+	const minHold = 6 * time.Second
+	client := newClientOf(t, serverAfter(t, minHold))
+	_, runs := schedule(t, gocron.WithDistributedLocker(gocronlock.NewLocker(client, minHold)))
+	wantNext(t, runs, distrilock.ErrUnavailable)
 }
 
 func TestElectorHandsOver(t *testing.T) {
