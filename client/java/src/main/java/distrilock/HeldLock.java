@@ -17,6 +17,9 @@ public final class HeldLock implements AutoCloseable {
   /** How long to wait for the release of a lost lock, whose server is probably unreachable. */
   private static final long DISCARD_MS = 1_000;
 
+  /** How long a closing client waits for another thread to leave its critical section. */
+  private static final long STOP_MS = 2_000;
+
   private enum State {
     HELD,
     LOST,
@@ -26,6 +29,7 @@ public final class HeldLock implements AutoCloseable {
   final Lease lease;
   private final Consumer<HeldLock> onEnd;
   private final CompletableFuture<LockLostException> loss = new CompletableFuture<>();
+  private final CompletableFuture<Void> closed = new CompletableFuture<>();
 
   // Guarded by this, which is never held during I/O.
   private State state = State.HELD;
@@ -34,6 +38,9 @@ public final class HeldLock implements AutoCloseable {
   private Future<?> expiry;
   private RuntimeException renewalError;
   private Thread worker;
+
+  /** The thread that will close the lock when its critical section ends, if known. */
+  private Thread owner;
 
   HeldLock(Lease lease, Consumer<HeldLock> onEnd) {
     this.lease = lease;
@@ -105,11 +112,15 @@ public final class HeldLock implements AutoCloseable {
       wasHeld = isHeld();
       end(State.CLOSED);
     }
-    if (wasHeld) {
-      lease.close();
-    } else {
-      Tasks.awaitUninterruptibly(discard(), DISCARD_MS);
-      checkHeld();
+    try {
+      if (wasHeld) {
+        lease.close();
+      } else {
+        Tasks.awaitUninterruptibly(discard(), DISCARD_MS);
+        checkHeld();
+      }
+    } finally {
+      closed.complete(null);
     }
   }
 
@@ -119,14 +130,32 @@ public final class HeldLock implements AutoCloseable {
   }
 
   /** Releases a lost lock in the background, in case the server still has it. */
-  Future<?> discard() {
+  private Future<?> discard() {
     return Tasks.POOL.submit(lease::close);
+  }
+
+  /** Records that this thread enters its critical section, or throws if the lock is lost. */
+  synchronized void bindToThread() {
+    checkHeld();
+    owner = Thread.currentThread();
+  }
+
+  /**
+   * Gives the lock up because the client is closing, and returns what to wait for. On SIGTERM,
+   * Spring closes the client while other threads still run, so they must release their own locks.
+   */
+  synchronized Future<?> abandon() {
+    lose("the client was closed", null);
+    if (owner == null || owner == Thread.currentThread()) {
+      return discard();
+    }
+    return Tasks.POOL.submit(() -> Tasks.awaitUninterruptibly(closed, STOP_MS));
   }
 
   /** Runs work in this thread, and interrupts it if the lock is lost. */
   <T, E extends Exception> T guard(LockClient.Work<T, E> work) throws E, InterruptedException {
     synchronized (this) {
-      checkHeld();
+      bindToThread();
       worker = Thread.currentThread();
     }
     try {
@@ -155,7 +184,7 @@ public final class HeldLock implements AutoCloseable {
     renewal = Tasks.after(Math.min(leftMs / 3, RENEWAL_INTERVAL_MS_MAX), this::renew);
   }
 
-  synchronized void lose(String why, Throwable cause) {
+  private synchronized void lose(String why, Throwable cause) {
     if (state != State.HELD) {
       return;
     }

@@ -207,15 +207,16 @@ public final class LockClient implements AutoCloseable {
 
   /**
    * Fails waiting calls, reports open locks as lost, and releases them. Leases are not affected.
+   *
+   * <p>A lock that another thread holds through {@code withLock}, {@code once} or {@code asLock}
+   * ends only when that thread releases it or its TTL runs out. This waits up to 2 s for the thread.
    */
   @Override
   public void close() {
     closed = true;
     pending.keySet().forEach(Acquisition::abort);
     awaitAll(pending.values());
-    List<HeldLock> open = List.copyOf(locks);
-    open.forEach(lock -> lock.lose("the client was closed", null));
-    awaitAll(open.stream().map(HeldLock::discard).toList());
+    awaitAll(List.copyOf(locks).stream().map(HeldLock::abandon).toList());
   }
 
   private void awaitAll(Iterable<? extends Future<?>> futures) {

@@ -86,6 +86,7 @@ final class ThreadLock implements Lock {
     Hold hold = holds.get(owner());
     if (hold == null) {
       hold = new Hold(client.acquire(terms), mode, 0);
+      hold.lock().bindToThread();
       HANDOVERS.incrementAndGet();
     } else if (hold.mode().equals(mode)) {
       hold.lock().checkHeld();

@@ -5,10 +5,13 @@ import static org.junit.jupiter.api.Assertions.*;
 import distrilock.shedlock.DistrilockLockProvider;
 import distrilock.spring.DistrilockLockRegistry;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.Lock;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
+import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.LockExtender;
 import net.javacrumbs.shedlock.core.LockProvider;
 import net.javacrumbs.shedlock.spring.annotation.EnableSchedulerLock;
@@ -112,6 +115,25 @@ class FrameworksTest {
         };
     assertEquals("ran", ours.brief(extended));
     assertTrue(runsElsewhere.getAsBoolean());
+  }
+
+  @Test
+  void anOutageDoesNotFailAShedLockTaskThatHasSucceeded() {
+    var isDown = new AtomicBoolean();
+    Supplier<String> beforeEachRequest =
+        () -> {
+          if (isDown.get()) {
+            throw LockException.of("UNREACHABLE", "Simulated outage.");
+          }
+          return null;
+        };
+    try (var client = LockClient.builder().accessKey(beforeEachRequest).build()) {
+      var minute = Duration.ofMinutes(1);
+      var configuration = new LockConfiguration(Instant.now(), "outage", minute, minute);
+      var lock = new DistrilockLockProvider(client).lock(configuration).orElseThrow();
+      isDown.set(true);
+      assertDoesNotThrow(lock::unlock);
+    }
   }
 
   @Test

@@ -73,6 +73,26 @@ class LockClientTest {
   }
 
   @Test
+  void closingLeavesALockToTheThreadThatIsStillUsingIt() {
+    try (var rival = LockClient.create()) {
+      Lock lock = client.asLock(name + "a");
+      lock.lock();
+      LockClient.Work<Void, RuntimeException> work =
+          held -> {
+            CompletableFuture.runAsync(client::close, Tasks.POOL).join();
+            assertFalse(held.isHeld());
+            assertTrue(rival.tryAcquire(name + "a").isEmpty());
+            assertTrue(rival.tryAcquire(name + "b").isEmpty());
+            return null;
+          };
+      assertThrows(LockLostException.class, () -> client.withLock(name + "b", work));
+      assertThrows(LockLostException.class, lock::unlock);
+      var both = LockRequest.of(name + "a", name + "b").maxWait(Duration.ofSeconds(5));
+      assertDoesNotThrow(() -> rival.acquire(both));
+    }
+  }
+
+  @Test
   void reportsTokensAndSlots() throws Exception {
     assertEquals(
         Set.of(name + "a", name + "b"),

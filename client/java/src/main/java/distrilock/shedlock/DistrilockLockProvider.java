@@ -5,6 +5,7 @@ import distrilock.LockBusyException;
 import distrilock.LockClient;
 import distrilock.LockLostException;
 import distrilock.LockRequest;
+import distrilock.UnavailableException;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.Optional;
@@ -71,6 +72,9 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
         // ShedLock unlocks in a finally block, where an exception would replace the task's result.
         System.getLogger("distrilock")
             .log(Level.WARNING, "A task outlasted its lock. Check lockAtMostFor.", e);
+      } catch (UnavailableException e) {
+        System.getLogger("distrilock")
+            .log(Level.WARNING, "Cannot unlock " + lease + ". It ends after lockAtMostFor.", e);
       }
     }
 
