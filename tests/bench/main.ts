@@ -27,21 +27,30 @@ const WORKLOADS: readonly (Workload & { readonly title: string })[] = [
 ];
 const STORES = { directory: [], standalone: ["--standalone"] };
 const ROUNDS = 5;
+/** Differences of a few percent show only if the systems alternate faster than the machine's speed varies. */
+const FINE_SLICES = 5;
 /** New processes get this many rounds to compile their hot code, and each later workload gets one. */
 const WARM_UP_ROUNDS = 5;
 
-/** Runs each workload in rounds that alternate between the systems, so that noise affects them equally. */
-async function measure(systems: Record<string, Application>, workloads = WORKLOADS): Promise<Row[]> {
+/**
+ * Runs each workload in rounds that alternate between the systems, so that noise affects them equally.
+ * `slices` divides each round into that many shorter ones.
+ */
+async function measure(
+  systems: Record<string, Application>,
+  workloads = WORKLOADS,
+  slices = 1,
+): Promise<Row[]> {
   const rows: Row[] = [];
   for (const workload of workloads) {
     console.error(`… ${workload.title}`);
     const warmUpMs = roundMs * (rows.length === 0 ? WARM_UP_ROUNDS : 1);
     for (const application of Object.values(systems)) await application.call("run", workload, warmUpMs);
     const rounds: Row[] = [];
-    for (let round = 0; round < ROUNDS; round++) {
+    for (let round = 0; round < ROUNDS * slices; round++) {
       for (const [system, application] of Object.entries(systems)) {
         const startMicros = cpuMicros(application.server);
-        const result = await application.call("run", workload, roundMs);
+        const result = await application.call("run", workload, roundMs / slices);
         rounds.push({
           workload: workload.title,
           system,
@@ -53,7 +62,7 @@ async function measure(systems: Record<string, Application>, workloads = WORKLOA
       }
     }
     for (const own of Map.groupBy(rounds, ({ system }) => system).values()) {
-      const median = own.sort((a, b) => a.perSecond - b.perSecond)[Math.floor(ROUNDS / 2)]!;
+      const median = own.sort((a, b) => a.perSecond - b.perSecond)[Math.floor(own.length / 2)]!;
       rows.push({ ...median, worstMs: Math.max(...own.map(({ worstMs }) => worstMs)) });
     }
   }
@@ -168,10 +177,14 @@ async function measureFailover(): Promise<string> {
 }
 
 async function measureHistory(bed: Testbed): Promise<string> {
-  const rows = await measure({
-    "history on": await startWithDaemon(bed, STORES.standalone),
-    "history off": await startWithDaemon(bed, [...STORES.standalone, "--history-size=off"]),
-  });
+  const rows = await measure(
+    {
+      "history on": await startWithDaemon(bed, STORES.standalone),
+      "history off": await startWithDaemon(bed, [...STORES.standalone, "--history-size=off"]),
+    },
+    WORKLOADS,
+    FINE_SLICES,
+  );
   return `${comparisonTable(rows, "history off")}\n\n${measureHistoryQueries(bed.directory())}`;
 }
 
@@ -208,10 +221,15 @@ async function compareWith(commit: string): Promise<void> {
   const old = await workspace.build(commit);
   for (const [store, flags] of Object.entries(STORES)) {
     await using bed = new Testbed();
-    const rows = await measure({
-      "working copy": await startWithDaemon(bed, flags),
-      [commit]: await startWithDaemon(bed, flags, old),
-    });
+    const rows = await measure(
+      {
+        "working copy": await startWithDaemon(bed, flags),
+        "working copy, history off": await startWithDaemon(bed, [...flags, "--history-size=off"]),
+        [commit]: await startWithDaemon(bed, flags, old),
+      },
+      WORKLOADS,
+      FINE_SLICES,
+    );
     console.log(`\n${store}\n\n${comparisonTable(rows, commit)}\n`);
   }
 }

@@ -45,9 +45,8 @@ type PackedRequest = [
 
 /** Encodes records as one line. Besides entries and rows, a store may write header objects of its own. */
 export function encodeLine(records: readonly object[]): Buffer<ArrayBuffer> {
-  const line = Buffer.from(`00000000 ${JSON.stringify(records.map(pack))}\n`);
-  line.write(checksumOf(line.subarray(0, -1)), "latin1");
-  return line;
+  const body = ` ${JSON.stringify(records.map(pack))}`;
+  return Buffer.from(`${checksumOf(body)}${body}\n`);
 }
 
 /** Encodes any number of records, for callers that do not need them to be recovered atomically. */
@@ -91,12 +90,15 @@ export function* decodeLines(bytes: Uint8Array): Generator<Line> {
 
 function decode(line: Buffer): object[] | undefined {
   if (line.length <= CHECKSUM_BYTES) return undefined;
-  if (line.toString("latin1", 0, CHECKSUM_BYTES) !== checksumOf(line)) return undefined;
+  if (line.toString("latin1", 0, CHECKSUM_BYTES) !== checksumOf(line.subarray(CHECKSUM_BYTES))) {
+    return undefined;
+  }
   return JSON.parse(line.toString("utf8", CHECKSUM_BYTES)).map(unpack);
 }
 
-function checksumOf(line: Buffer): string {
-  return crc32(line.subarray(CHECKSUM_BYTES)).toString(16).padStart(CHECKSUM_BYTES, "0");
+/** `body` is the rest of the line after the checksum, without its newline. */
+function checksumOf(body: Buffer | string): string {
+  return crc32(body).toString(16).padStart(CHECKSUM_BYTES, "0");
 }
 
 function pack(record: object): object {
