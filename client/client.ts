@@ -813,7 +813,7 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Ranks names by the time spent waiting for them. Without `name`, groups names such as `command/123`.
+   * Ranks names by the time spent waiting for them. Without `name`, groups names such as `order/123`.
    *
    * @throws the same errors as {@link history}.
    */

@@ -574,16 +574,16 @@ export class Failover implements SessionEvents {
     const resumeState: ResumeState = { candidates: new Set(entry.pendingResumes), isGoneAtHome: false };
     // Each hello cancels the previous one. Double the timeout after an unanswered hello so a slow cluster can
     // finish.
-    let slowMs = 0;
+    let doubledTimeoutMs = 0;
     for (let round = rounds;; round++) {
       for (const address of addresses) {
         if (session.end !== undefined) return;
-        // Reserve time for a second round, but allow for slow responses after all servers have stalled. In a
-        // cluster any other daemon will do, so a long grace period is no reason to wait longer for one.
+        // Divide the remaining time between the servers, and keep one part for a second round.
         const leftMs = session.remainingMs();
-        const shareMsMax = isCluster ? HEAD_START_MS : ROUND_MS;
-        const shareMs = Math.min(Math.max(leftMs / (addresses.length + 1), HEAD_START_MS), shareMsMax);
-        const headStartMs = Math.max(shareMs, Math.min(slowMs, leftMs * 2 / 3));
+        const perServerMs = Math.max(leftMs / (addresses.length + 1), HEAD_START_MS);
+        // Any daemon of a cluster can resume the session, so move on to the next one early.
+        const usualMs = isCluster ? HEAD_START_MS : Math.min(perServerMs, ROUND_MS);
+        const headStartMs = Math.max(usualMs, Math.min(doubledTimeoutMs, leftMs * 2 / 3));
         try {
           return await this.#attempt(
             { address, headStartMs, search, failures, opening },
@@ -599,7 +599,7 @@ export class Failover implements SessionEvents {
           // An earlier attempt has succeeded, or the client is closed.
           if (search.signal.aborted) return;
           if (!(error instanceof ConnectionError)) throw error;
-          if (isCluster && session.isHandshaking) slowMs = 2 * headStartMs;
+          if (isCluster && session.isHandshaking) doubledTimeoutMs = 2 * headStartMs;
         }
       }
       const error = combineFailures(failures);

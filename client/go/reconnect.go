@@ -48,7 +48,7 @@ func (s *session) open() *conn {
 		for _, t := range targets {
 			cn, err := s.dial(t, hello)
 			if err == nil {
-				preferOthers := cn.hello.StoreAway && round == 0 && len(targets) > 1 // [P-106]
+				preferOthers := cn.hello.StoreUnavailable && round == 0 && len(targets) > 1 // [P-106]
 				guaranteesNothing := cn.hello.ValidFor != nil && *cn.hello.ValidFor == 0
 				if !preferOthers && !guaranteesNothing {
 					return cn

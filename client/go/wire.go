@@ -174,14 +174,14 @@ type resumeToken struct {
 type helloResponse struct {
 	Error *wireError `json:"error"`
 	resumeToken
-	Guarantee string    `json:"guarantee"`
-	Heartbeat millis    `json:"heartbeatMs"`
-	Grace     millis    `json:"grace"`
-	ValidFor  *millis   `json:"validFor"`
-	StoreAway bool      `json:"storeUnavailable"`
-	Locks     []message `json:"locks"`
-	Waiting   []int64   `json:"waiting"`
-	Lost      []message `json:"lost"`
+	Guarantee        string    `json:"guarantee"`
+	Heartbeat        millis    `json:"heartbeatMs"`
+	Grace            millis    `json:"grace"`
+	ValidFor         *millis   `json:"validFor"`
+	StoreUnavailable bool      `json:"storeUnavailable"`
+	Locks            []message `json:"locks"`
+	Waiting          []int64   `json:"waiting"`
+	Lost             []message `json:"lost"`
 }
 
 // conn is a connection that has completed its hello.

@@ -381,7 +381,7 @@ export interface HistoryPage extends HistoryCoverage {
   readonly more: boolean;
 }
 
-/** The totals of a name, or of a group such as `command/*`. Durations are milliseconds. */
+/** The totals of a name, or of a group such as `order/*`. Durations are milliseconds. */
 export interface NameRanking {
   readonly name: string;
   /** The sum of all waits. */

@@ -43,13 +43,15 @@ export function isKnown(text: string): boolean {
   return !text.includes(UNKNOWN);
 }
 
+/** Returns the simple commands that a script could run if started in `cwd`. Executes nothing. */
 export function commandsOf(script: string, cwd: string): ShellCommand[] {
-  const walker = new Walker();
-  walker.visit(parse(script), new Map([["PWD", cwd], ["HOME", homedir()]]));
-  return walker.commands;
+  const collector = new CommandCollector();
+  collector.visit(parse(script), new Map([["PWD", cwd], ["HOME", homedir()]]));
+  return collector.commands;
 }
 
-class Walker {
+/** Walks a script's syntax tree, and tracks variables and the working directory on the way. */
+class CommandCollector {
   readonly commands: ShellCommand[] = [];
   #iterations = 0;
 

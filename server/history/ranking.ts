@@ -7,8 +7,11 @@
  */
 import type { NameRanking } from "../../client/protocol/messages.ts";
 
-/** UUIDs, numbers and dates, and words of eight or more characters with a digit before a letter. */
-const ID =
+/**
+ * Matches the parts of a name that look generated, so that `order/1` and `order/2` form one group: UUIDs,
+ * numbers, dates and hashes. A hash is a word of eight or more characters with a digit before a letter.
+ */
+const GENERATED_ID =
   /(?<![a-z\d])(?:[a-f\d]{8}(?:-[a-f\d]{4}){3}-[a-f\d]{12}|\d+(?:[-.]\d+)*|(?=[a-z]*\d+[a-z])[a-z\d]{8,})(?![a-z\d])|\d{3,}/gi;
 /** A prefix with more children than this is shown as one group. */
 const CHILDREN_MAX = 50;
@@ -26,7 +29,7 @@ const ROWS_MAX = 20_000;
  * ```
  */
 export function groupOf(name: string): string {
-  return name.replace(ID, "*");
+  return name.replace(GENERATED_ID, "*");
 }
 
 /** Adds up partial rankings, such as those of several daemons. */

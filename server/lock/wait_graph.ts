@@ -254,7 +254,7 @@ interface Walk<T> {
   readonly rest: Iterator<T>;
   next: T | undefined;
   /** The first visited conversion's own lock, which was skipped then but may block later conversions. */
-  own: QueueEntry | undefined;
+  skippedHolder: QueueEntry | undefined;
 }
 
 /**
@@ -277,33 +277,33 @@ class BlockerWalk {
   *#ofEntry({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
     const walks = getOrCreate(this.#requests, resource, () => new Map());
     const isFirst = !walks.has(mode);
-    const walk = getOrCreate(walks, mode, () => begin(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));
+    const walk = getOrCreate(walks, mode, () => startWalk(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));
     this.count++;
     if (isFirst) {
       this.count += resource.countIn(CONFLICTS[mode]);
       yield* conflictingHolders(resource, mode);
       for (const { entry } of resource.conversionsIn(CONFLICTS[mode])) yield entry;
     }
-    yield* this.#before(walk, (next) => isAhead(next.request, request));
+    yield* this.#entriesAhead(walk, (next) => isAhead(next.request, request));
   }
 
   *#ofConversion({ resource, mode, entry, arrival }: Conversion): Generator<QueueEntry> {
     const walks = getOrCreate(this.#conversions, resource, () => new Map());
     const isFirst = !walks.has(mode);
-    const walk = getOrCreate(walks, mode, () => begin(resource.conversionsIn(CONFLICTS[mode])));
+    const walk = getOrCreate(walks, mode, () => startWalk(resource.conversionsIn(CONFLICTS[mode])));
     if (isFirst) {
-      walk.own = entry;
+      walk.skippedHolder = entry;
       this.count += resource.countIn(CONFLICTS[mode]);
       yield* conflictingHolders(resource, mode, entry.request);
-    } else if (walk.own && walk.own !== entry) {
-      if (conflict(mode, walk.own.mode)) yield walk.own;
-      walk.own = undefined;
+    } else if (walk.skippedHolder && walk.skippedHolder !== entry) {
+      if (conflict(mode, walk.skippedHolder.mode)) yield walk.skippedHolder;
+      walk.skippedHolder = undefined;
     }
-    yield* this.#before(walk, (next) => next.arrival < arrival);
+    yield* this.#entriesAhead(walk, (next) => next.arrival < arrival);
   }
 
   /** Yields the unvisited entries that are ahead. */
-  *#before<T extends Conversion | QueueEntry>(
+  *#entriesAhead<T extends Conversion | QueueEntry>(
     walk: Walk<T>,
     isBefore: (next: T) => boolean,
   ): Generator<QueueEntry> {
@@ -317,9 +317,9 @@ class BlockerWalk {
   }
 }
 
-function begin<T>(all: Iterable<T>): Walk<T> {
+function startWalk<T>(all: Iterable<T>): Walk<T> {
   const rest = all[Symbol.iterator]();
-  return { rest, next: rest.next().value, own: undefined };
+  return { rest, next: rest.next().value, skippedHolder: undefined };
 }
 
 function conflict(one: Mode, other: Mode): boolean {

@@ -320,7 +320,7 @@ function remove(entry, list, party) {
  * @param {Party} party
  */
 function giveUp(entry, party) {
-  const { convertingTo: _wanted, ...lock } = party;
+  const { convertingTo: _convertingTo, ...lock } = party;
   if (entry.held.some(sameAs(party))) add(entry, "held", lock);
   remove(entry, "waiting", party);
 }

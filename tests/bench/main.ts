@@ -248,9 +248,9 @@ const roundMs = Number(options["round-ms"] ?? (options.against ? 400 : 1_000));
 const lockCount = Number(options.locks);
 const sections = positionals.length === 0
   ? SECTIONS
-  : positionals.map((wanted) =>
-    SECTIONS.find(({ name }) => name === wanted) ??
-      fail(`Unknown section "${wanted}". Expected one of: ${SECTIONS.map(({ name }) => name).join(", ")}.`)
+  : positionals.map((requested) =>
+    SECTIONS.find(({ name }) => name === requested) ??
+      fail(`Unknown section "${requested}". Expected one of: ${SECTIONS.map(({ name }) => name).join(", ")}.`)
   );
 if (!(roundMs > 0 && lockCount > 0)) fail("--round-ms and --locks must be positive numbers.");
 if (options.against && (options.write || positionals.length > 0)) {

@@ -13,6 +13,7 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
   await using b = await connect(daemon.url, { name: "b", host: "two", pid: 2 });
   await a.owner("job").acquire("x");
   await b.acquire("y", { reason: "slow" });
+  // Each client waits for the other's lock, so explaining x must also show y.
   const waits = [a.owner("job").acquire("y"), b.acquire("x")];
   for (const wait of waits) wait.catch(() => {});
   await eventually("both requests are queued", async () => {
@@ -31,12 +32,18 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
   );
   const json = await runCommand(daemon.url, ["explain", "x", "-o", "json"]);
   deepEqual(JSON.parse(json.output).map(({ name }: { name: string }) => name), ["x", "y"]);
+
+  // An unused name is not an error.
   const free = await runCommand(daemon.url, ["explain", "free"]);
   deepEqual([free.code, free.output], [0, "free\n  free\n"]);
   match(free.errors, /Lock "free" has no holders or waiters/);
+
+  // A path lock is shown for related paths, and a path below it is not reported as free.
   await a.acquire("site/assets", { tree: true });
   match((await runCommand(daemon.url, ["explain", "site/other"])).output, /held {2}EX on site\/assets /);
   equal((await runCommand(daemon.url, ["explain", "site/assets/img"])).errors, "");
+
+  // Invalid arguments are usage errors.
   for (
     const args of [["explain"], ["explain", "a", "b"], ["explain", "a\tb"], ["explain", "a", "-o", "yaml"]]
   ) {

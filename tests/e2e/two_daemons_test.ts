@@ -62,11 +62,11 @@ testWithFixture(
   "[P-40] who reports other processes as external holders",
   async ({ clientOfA, clientOfB }) => {
     for (const mode of MODES) {
-      await using _lock = await clientOfA.acquire(`outside/${mode}`, { mode });
-      const { held, external } = await clientOfB.who(`outside/${mode}`);
+      await using _lock = await clientOfA.acquire(`external/${mode}`, { mode });
+      const { held, external } = await clientOfB.who(`external/${mode}`);
       deepEqual(held, []);
       equal(external, mode === "NL" ? null : mode);
-      equal((await clientOfA.who(`outside/${mode}`)).external, null);
+      equal((await clientOfA.who(`external/${mode}`)).external, null);
     }
   },
 );

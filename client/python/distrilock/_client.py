@@ -176,12 +176,12 @@ class BaseClient(Generic[LockT]):
             except LockError as error:
                 if is_interrupt(error):
                     raise
-                is_over = isinstance(error, NoSessionError) and session.end is not None
-                if is_over or session.resumes > resumes:
+                is_session_lost = isinstance(error, NoSessionError) and session.end is not None
+                if is_session_lost or session.resumes > resumes:
                     on_repeat()
                 if error.code == "STALE_TOKEN":
                     raise LockLostError(str(error), error.code) from None
-                if not is_over or self._is_closed:
+                if not is_session_lost or self._is_closed:
                     raise
             yield from sleep(clock.backoff(0))
 
@@ -299,26 +299,28 @@ class BaseClient(Generic[LockT]):
                     yield from sleep(min(clock.backoff(failures), until - clock.now()))
                     failures += 1
                     continue
-                # Retry if the session has ended, the server is draining, or the request ended with an unknown
-                # outcome while disconnected [P-25].
+                # Three other failures are retried. First, the server is draining.
                 session.is_draining |= error.code == "DRAINING"
-                is_unknown = error.code == "NOT_HELD" and not taken
-                # After a process stall, the session may have expired and taken the new lock with it.
+                # Second, the request ended while the client was disconnected, and its response was lost [P-25].
+                is_response_lost = error.code == "NOT_HELD" and not taken
+                # Third, the session has ended (after a process stall, say), along with any lock just granted.
                 has_expired = session.end is not None or clock.now() >= session.alive_until
                 is_unconfirmed = bool(taken) and error.code == "STORE_UNAVAILABLE"
-                is_over = has_expired and (is_unconfirmed or isinstance(error, (NoSessionError, LockLostError)))
-                if self._is_closed or not (session.is_draining or is_over or is_unknown):
+                is_session_lost = has_expired and (
+                    is_unconfirmed or isinstance(error, (NoSessionError, LockLostError))
+                )
+                if self._is_closed or not (session.is_draining or is_session_lost or is_response_lost):
                     raise
                 if options.get("supersede"):
                     raise ConnectionError(QUEUE_POSITION_LOST, "UNREACHABLE") from error
-                if is_over and not has_failed_over and clock.now() > until + clock.RESPONSE_SECONDS:
+                if is_session_lost and not has_failed_over and clock.now() > until + clock.RESPONSE_SECONDS:
                     # The process stalled, so allow one final attempt.
                     deadline = clock.now() + clock.RESPONSE_SECONDS
                 if clock.now() >= deadline:
                     raise ConnectionError(str(error), "UNREACHABLE") from error
-                if is_over:
+                if is_session_lost:
                     taken.clear()
-                has_failed_over |= not is_unknown
+                has_failed_over |= not is_response_lost
             # Add jitter, so that the clients of a failed server do not all retry together.
             yield from sleep(clock.backoff(0))
 

@@ -1657,7 +1657,8 @@ class SeveralDaemonsTest(unittest.TestCase):
                 client.who("a")
 
     def test_daemon_that_drains_keeps_the_lock_and_new_requests_go_to_the_next_one(self) -> None:
-        with distrilock.connect([SERVERS[3], SERVERS[0]]) as client, distrilock.connect(SERVERS[0]) as other:
+        draining, fallback = SERVERS[3], SERVERS[0]
+        with distrilock.connect([draining, fallback]) as client, distrilock.connect(fallback) as other:
             with client.lock("a") as lock:
                 client.raw_request("drain")
                 with client.lock("b"):

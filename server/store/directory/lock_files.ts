@@ -452,7 +452,7 @@ export class LockFile implements Timed {
     this.idleMs = now;
   }
 
-  /** The bytes that the kernel lock covers. Only for a kernel lock above NL. */
+  /** The bytes that the kernel lock covers. Requires a mode above NL. */
   get range(): ByteRange {
     assert(this.lockedMode !== "NL", "only a mode above NL has a byte range");
     return lockRange(this.lockedMode, this.#ownByte);

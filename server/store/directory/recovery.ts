@@ -309,7 +309,7 @@ export class Recovery {
     const broken: Party[] = [];
     let fault: Fault | undefined;
     for (const journal of journals) {
-      const isRead = this.#withTakeoverLock(journal, () => {
+      const wasJournalRead = this.#withTakeoverLock(journal, () => {
         for (const [entry, found] of journal.locksOn(name)) {
           if (fault || entry.token !== token || entry.mode === "NL" || !isInSlot(entry.name, slot)) continue;
           const freed = free(entry, found.saved, journal.run?.run);
@@ -322,7 +322,7 @@ export class Recovery {
           broken.push(holderAt(entry, found));
         }
       });
-      if (!isRead) fault ??= refusal("a session journal is unreadable or locked by another server");
+      if (!wasJournalRead) fault ??= refusal("a session journal is unreadable or locked by another server");
     }
     return fault ?? distinct(broken);
   }
@@ -442,15 +442,16 @@ export class Recovery {
     waitMs?: number,
   ): string[] | string {
     let result: string[] | string = [];
-    const isRead = this.#withTakeoverLock(journal, () => {
+    const wasJournalRead = this.#withTakeoverLock(journal, () => {
       const { run = -1, generation = 0 } = journal.run ?? {};
+      // On NFS the journal lags behind the responses, so assume a renewal just before the daemon died.
       const mayLackRenewals = journal.run?.isOnNfs && !journal.run?.isClosed;
-      const deadWallMs = Math.round(epochMsOf(this.#clock)) + Math.ceil(journal.deadMs);
+      const diedAtWallMs = Math.round(epochMsOf(this.#clock)) + Math.ceil(journal.deadMs);
       const taken = new Map<string, TakenSession>();
       for (const id of ids) {
         const session = journal.sessions.get(id);
         if (!session || !isAuthentic(session.saved, id)) continue;
-        const requests = mayLackRenewals ? renewedAt(session.requests, deadWallMs) : session.requests;
+        const requests = mayLackRenewals ? renewedAt(session.requests, diedAtWallMs) : session.requests;
         taken.set(id, {
           ...session,
           requests,
@@ -470,7 +471,7 @@ export class Recovery {
         result = [...taken.keys()];
       }
     }, waitMs);
-    return isRead ? result : "its journal is unreadable or locked by another server";
+    return wasJournalRead ? result : "its journal is unreadable or locked by another server";
   }
 
   #withTakeoverLock(journal: DeadJournal, work: () => void, waitMs?: number): boolean {

@@ -162,9 +162,9 @@ interface RosterEntry {
 export function probeNfs(options: NfsProbeOptions): Finding[] {
   const roster = new Roster(new DirectFiles(options.calls), options.rosterPath);
   try {
-    const entries = [...roster.read()].flatMap(([entry, text]) => {
+    const entries = [...roster.read()].flatMap(([cell, text]) => {
       const peer = parseRosterEntry(text);
-      return peer ? [{ text, peer, lives: roster.isAlive(entry) }] : [];
+      return peer ? [{ text, peer, lives: roster.isAlive(cell) }] : [];
     });
     const twin = findDuplicateHost(roster, entries, options);
     const found = assessDuplicateHost(options.facts.host, twin);

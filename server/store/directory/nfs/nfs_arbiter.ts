@@ -489,7 +489,7 @@ export class NfsArbiter implements Arbiter {
   }
 
   /**
-   * Reports a kernel lock's locks as lost, and closes its descriptor before any later operation on the name.
+   * Reports a file's locks as lost, and closes its descriptor before any later operation on the name.
    */
   #lose(file: RemoteFile, now: number): void {
     file.epoch++;

@@ -405,6 +405,7 @@ Deno.test("a daemon survives more connections than its limit while no daemon is 
   cluster.etcd.isDown = true;
   const { tcpPort: port, rest } = await cluster.start({ flags: ["--connections-max", "10"] });
   for (let count = 0; count < 40; count++) cluster.use(await Deno.connect({ port }));
+  // Let the connections give up waiting for an active daemon, which takes `WAIT_SLACK_MS`.
   await sleep(1_200);
   cluster.etcd.isDown = false;
   await cluster.logged("cluster.active");

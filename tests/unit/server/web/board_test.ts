@@ -341,6 +341,7 @@ Deno.test("findBlockers: a semaphore or `any` request deadlocks only without eno
 });
 
 slowTest("findBlockers: counts every waiter of a long chain or cycle, but lists only the first few", () => {
+  // Client o0 holds n0, for which o1 waits, and so on. The last wait is 50 s old, and the others 10 s.
   const links = Array.from(
     { length: 10_000 },
     (_, at) => `n${at}: o${at} < o${at + 1} ${at < 9_999 ? 10 : 50}`,
@@ -348,6 +349,7 @@ slowTest("findBlockers: counts every waiter of a long chain or cycle, but lists 
   const chain = findBlockers(boardOf(...links), NOW);
   deepEqual(formatBlockers(chain), ["o0 10000: n0(o1n1(o2n2(o3n3(o4n4(o5n5(o6n6(o7n7(o8))))))))"]);
   equal(chain[0]?.oldestMs, NOW - 50_000);
+  // The first client now waits for the last, which closes the chain into a cycle.
   const closed = findBlockers(boardOf(...links, "last: o10000 < o0 5"), NOW);
   deepEqual(closed.map(({ count, cycle }) => [count, cycle.length]), [[10_001, 10_001]]);
 });

@@ -211,20 +211,24 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
 
 Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remaining locks are blocked", () => {
   const pairs = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
-  for (const [offset, left] of MODES.entries()) {
+  for (const [offset, stillHeld] of MODES.entries()) {
     for (const [released, requested] of sampleOf(pairs, offset)) {
-      if (!areCompatible(left, released)) continue;
+      if (!areCompatible(stillHeld, released)) continue;
       using fixture = new StoreFixture();
-      const one = fixture.daemon({ saves: true });
-      one.grant(1, left, WITH_GRACE);
-      one.grant(1, released, { session: "released", graceMs: GRACE_MS });
-      one.kill();
-      const other = fixture.daemon({ saves: true });
-      deepEqual(other.adopt("released")?.lost, []);
-      other.release(1, "released");
-      const what = `${requested} beside ${left}, after ${released}`;
-      equal(other.acquire(2, requested)?.type, areCompatible(left, requested) ? "granted" : "refused", what);
-      deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, [], what);
+      const crashed = fixture.daemon({ saves: true });
+      crashed.grant(1, stillHeld, WITH_GRACE);
+      crashed.grant(1, released, { session: "released", graceMs: GRACE_MS });
+      crashed.kill();
+      const successor = fixture.daemon({ saves: true });
+      deepEqual(successor.adopt("released")?.lost, []);
+      successor.release(1, "released");
+      const label = `${requested} while ${stillHeld} is held, after releasing ${released}`;
+      equal(
+        successor.acquire(2, requested)?.type,
+        areCompatible(stillHeld, requested) ? "granted" : "refused",
+        label,
+      );
+      deepEqual(fixture.daemon({ saves: true }).adopt(WITH_GRACE.session)?.lost, [], label);
     }
   }
 });
