@@ -17,6 +17,8 @@ export interface Workload {
   readonly names: "own" | "new" | "hot";
   /** The tasks take turns on this many connections, which take turns on the servers. Default: 1. */
   readonly connections?: number;
+  /** The index of the first of those connections. Default: 0. */
+  readonly offset?: number;
 }
 
 export type Library = keyof typeof LIBRARIES;
@@ -89,14 +91,14 @@ const held: Lock[][] = [];
 
 const COMMANDS = {
   /** Runs a workload for `ms`. */
-  async run({ tasks, names, connections = 1 }: Workload, ms: number) {
-    while (sections.length < connections) sections.push(await LIBRARIES[library](sections.length));
+  async run({ tasks, names, connections = 1, offset = 0 }: Workload, ms: number) {
+    while (sections.length < offset + connections) sections.push(await LIBRARIES[library](sections.length));
     const [startMs, startCpu] = [performance.now(), process.cpuUsage()];
     let [count, worstMs] = [0, 0];
     await concurrently(tasks, async (task) => {
       for (let nowMs = performance.now(); nowMs < startMs + ms; count++) {
         const calledMs = nowMs;
-        await sections[task % connections]!(NAMES[names](task), task);
+        await sections[offset + task % connections]!(NAMES[names](task), task);
         nowMs = performance.now();
         worstMs = Math.max(worstMs, nowMs - calledMs);
       }

@@ -12,7 +12,7 @@ import { hasGo } from "../support/go.ts";
 import { type ManagedHost, ManagedHosts } from "../support/managed_hosts.ts";
 import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
-import type { Library, Workload } from "./application.ts";
+import type { Commands, Library, Workload } from "./application.ts";
 import { measureHistoryQueries } from "./history.ts";
 import { type Application, cpuMicros, HAS_ZOOKEEPER, memoryMb, type Server, Testbed } from "./processes.ts";
 import { comparisonTable, format, markdownTable, type Row, saveChart, saveSection } from "./report.ts";
@@ -32,12 +32,18 @@ const FINE_SLICES = 5;
 /** New processes get this many rounds to compile their hot code, and each later workload gets one. */
 const WARM_UP_ROUNDS = 5;
 
+/** The part of an {@link Application} that {@link measure} uses. */
+interface System {
+  readonly server: Server;
+  call(command: "run", workload: Workload, ms: number): ReturnType<Commands["run"]>;
+}
+
 /**
  * Runs each workload in rounds that alternate between the systems, so that noise affects them equally.
  * `slices` divides each round into that many shorter ones.
  */
 async function measure(
-  systems: Record<string, Application>,
+  systems: Record<string, System>,
   workloads = WORKLOADS,
   slices = 1,
 ): Promise<Row[]> {
@@ -177,14 +183,15 @@ async function measureFailover(): Promise<string> {
 }
 
 async function measureHistory(bed: Testbed): Promise<string> {
-  const rows = await measure(
-    {
-      "history on": await startWithDaemon(bed, STORES.standalone),
-      "history off": await startWithDaemon(bed, [...STORES.standalone, "--history-size=off"]),
-    },
-    WORKLOADS,
-    FINE_SLICES,
-  );
+  const startDaemon = (size: string) =>
+    bed.daemon(current, [...STORES.standalone, "--directory", bed.directory(), "--history-size", size]);
+  const [on, off] = [await startDaemon("256MB"), await startDaemon("off")];
+  // One process drives both daemons, because two Node processes can differ by more than the history costs.
+  const application = start(bed, "distrilock", { ...on, otherPorts: [off.port] });
+  const atSecondDaemon = (command: "run", workload: Workload, ms: number) =>
+    application.call(command, { ...workload, offset: 1 }, ms);
+  const systems = { "history on": application, "history off": { server: off, call: atSecondDaemon } };
+  const rows = await measure(systems, WORKLOADS, FINE_SLICES);
   return `${comparisonTable(rows, "history off")}\n\n${measureHistoryQueries(bed.directory())}`;
 }
 
