@@ -41,6 +41,11 @@ export class Relay implements Disposable {
     return address !== null && typeof address === "object" ? address.port : 0;
   }
 
+  /** Whether the server has sent bytes on a frozen connection. */
+  get hasUndeliveredResponse(): boolean {
+    return [...this.#serverSockets].some(({ readableLength }) => readableLength > 0);
+  }
+
   /** Silently stops forwarding on existing connections, in both directions. */
   freeze(): void {
     for (const socket of this.#sockets) {

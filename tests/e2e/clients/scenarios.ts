@@ -297,6 +297,8 @@ scenario("[I-5] recovers a grant whose response was dropped", {}, async (stage) 
   relay.freeze();
   await blocker.release();
   const holder = await eventually("the grant", async () => (await rival.who("a")).held[0]);
+  // Until it has responded, the server withdraws the grant of an HTTP client that disconnects.
+  await eventually("the server has responded", () => relay.hasUndeliveredResponse);
   relay.cut();
   equal((await waiter.succeeds()).token, holder.token);
   await driver.release(waiter).succeeds();
