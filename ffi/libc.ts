@@ -229,8 +229,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    * belong to open file descriptions, for which `l_pid` is -1 (fcntl_locking(2)). False when the call fails.
    */
   hasProcessLock(...lock: Parameters<FileCalls["conflicting"]>): boolean {
-    const found = this.conflicting(...lock);
-    return found >= 0 && found !== LOCK_UNLOCK && this.#flock[6] !== -1;
+    const conflict = this.conflicting(...lock);
+    return conflict >= 0 && conflict !== LOCK_UNLOCK && this.#flock[6] !== -1;
   }
 
   read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {
@@ -405,10 +405,10 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    */
   writeToTerminal(fd: number, from: Uint8Array<ArrayBuffer>): number {
     this.#setPath(`/proc/self/fd/${fd}`);
-    const own = this.#resultOrErrno(this.#call.open(this.#path, OPEN_ALWAYS | O_RDWR, 0));
-    if (own < 0) return own;
-    const written = this.#resultOrErrno(this.#call.write(own, from, BigInt(from.length)));
-    this.close(own);
+    const terminalFd = this.#resultOrErrno(this.#call.open(this.#path, OPEN_ALWAYS | O_RDWR, 0));
+    if (terminalFd < 0) return terminalFd;
+    const written = this.#resultOrErrno(this.#call.write(terminalFd, from, BigInt(from.length)));
+    this.close(terminalFd);
     return written === -ERRNO.EAGAIN ? 0 : written;
   }
 
@@ -441,10 +441,10 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     const address = new Uint8Array(ADDRESS_BYTES);
     const view = new DataView(address.buffer);
     for (let fd = 0; fd < SOCKET_FD_MAX; fd++) {
-      const found = this.#call.getsockname(fd, address, Uint32Array.of(ADDRESS_BYTES));
-      if (found === -1 || view.getUint16(2) !== port) continue;
+      const result = this.#call.getsockname(fd, address, Uint32Array.of(ADDRESS_BYTES));
+      if (result === -1 || view.getUint16(2) !== port) continue;
       if (![AF_INET, AF_INET6].includes(view.getUint16(0, true))) continue;
-      const more = [
+      const options = [
         [IPPROTO_TCP, TCP_NODELAY, 1],
         [IPPROTO_TCP, TCP_USER_TIMEOUT, userTimeoutMs],
         // The kernel doubles these (socket(7)).
@@ -452,7 +452,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
           ? [SO_SNDBUF, SO_RCVBUF].map((name) => [SOL_SOCKET, name, bufferBytes / 2] as const)
           : [],
       ] as const;
-      return [...KEEP_ALIVE, ...more].every(([level, option, value]) =>
+      return [...KEEP_ALIVE, ...options].every(([level, option, value]) =>
         this.#call.setsockopt(fd, level, option, Int32Array.of(value), 4) === 0
       );
     }
@@ -503,9 +503,9 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   #open(path: string, flags: number): number {
     if (!this.#setPath(path)) return -ERRNO.ENAMETOOLONG;
-    const all = OPEN_ALWAYS | this.#platform.openNoFollow | flags;
+    const allFlags = OPEN_ALWAYS | this.#platform.openNoFollow | flags;
     for (let isFirst = true;; isFirst = false) {
-      const fd = this.#resultOrErrno(this.#call.open(this.#path, all, FILE_MODE));
+      const fd = this.#resultOrErrno(this.#call.open(this.#path, allFlags, FILE_MODE));
       if (!shouldRetry(fd, isFirst, ERRNO.EAGAIN)) return fd;
     }
   }
@@ -556,16 +556,16 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     const { 5: user = 0, 6: group = 0, 7: mode = 0 } = this.#statx;
     // A public directory such as /tmp is group-writable, but not meant to be shared with its group.
     const isPublic = (mode & (S_ISGID | S_ISVTX | S_IWOTH)) === (S_ISVTX | S_IWOTH);
-    return { user, group, isForGroup: (mode & S_IWGRP) !== 0 && !isPublic, inherited: mode & S_ISGID };
+    return { user, group, isForGroup: (mode & S_IWGRP) !== 0 && !isPublic, setgidBit: mode & S_ISGID };
   }
 
   /** Changes the owner and group of a new file, if this user may: only root can change the owner. */
-  #setOwner(fd: number, { user, group, isForGroup, inherited }: Owner, ownerMode: number): void {
+  #setOwner(fd: number, { user, group, isForGroup, setgidBit }: Owner, ownerMode: number): void {
     const changesOwner = this.#call.fchown(fd, user, group) !== -1 ||
       (isForGroup && this.#call.fchown(fd, SAME_USER, group) !== -1);
     if (!changesOwner || !isForGroup) return;
     const isDirectory = ownerMode === DIRECTORY_MODE;
-    this.#call.fchmod(fd, ownerMode | ownerMode >> 3 | (isDirectory ? inherited : 0));
+    this.#call.fchmod(fd, ownerMode | ownerMode >> 3 | (isDirectory ? setgidBit : 0));
   }
 }
 
@@ -576,7 +576,7 @@ interface Owner {
   /** Whether the group may create files there. */
   readonly isForGroup: boolean;
   /** The setgid bit, which new subdirectories inherit. */
-  readonly inherited: number;
+  readonly setgidBit: number;
 }
 
 /**
@@ -656,9 +656,9 @@ export function platform(
   os: string = Deno.build.os,
   arch: string = Deno.build.arch,
 ): typeof PLATFORMS[number] {
-  const found = PLATFORMS.find((platform) => platform.arch === arch);
-  if (os !== "linux" || found === undefined) throw new UnsupportedPlatformError({ os, arch });
-  return found;
+  const constants = PLATFORMS.find((platform) => platform.arch === arch);
+  if (os !== "linux" || constants === undefined) throw new UnsupportedPlatformError({ os, arch });
+  return constants;
 }
 
 /**
@@ -767,7 +767,7 @@ const RESOURCE_DESCRIPTORS = 7;
 export function descriptorLimit(libc: LimitCalls): { readonly soft: number; readonly hard: number } {
   const limit = new BigUint64Array(2);
   assert(libc.readLimit(RESOURCE_DESCRIPTORS, limit) === 0, "the limit on descriptors can always be read");
-  const [soft = 0, hard = 0] = [...limit].map((one) => one === 2n ** 64n - 1n ? Infinity : Number(one));
+  const [soft = 0, hard = 0] = [...limit].map((value) => value === 2n ** 64n - 1n ? Infinity : Number(value));
   return { soft, hard };
 }
 
@@ -790,10 +790,10 @@ const IPPROTO_TCP = 6;
  * without a response, 10 seconds apart (tcp(7)). By default it would begin after two hours.
  */
 const KEEP_ALIVE = [
-  [SOL_SOCKET, 9, 1],
-  [IPPROTO_TCP, 4, 30],
-  [IPPROTO_TCP, 5, 10],
-  [IPPROTO_TCP, 6, 3],
+  [SOL_SOCKET, 9, 1], // SO_KEEPALIVE
+  [IPPROTO_TCP, 4, 30], // TCP_KEEPIDLE
+  [IPPROTO_TCP, 5, 10], // TCP_KEEPINTVL
+  [IPPROTO_TCP, 6, 3], // TCP_KEEPCNT
 ] as const;
 const TCP_NODELAY = 1;
 /** How long data may stay unacknowledged, in milliseconds. Keepalive probes are not sent during that time. */

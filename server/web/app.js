@@ -140,7 +140,7 @@ class Page {
 
   /** @param {URLSearchParams} route */
   #showView(route) {
-    const view = VIEWS.find((known) => known === route.get("view")) ?? "locks";
+    const view = VIEWS.find((name) => name === route.get("view")) ?? "locks";
     document.body.dataset["shown"] = view;
     for (const link of byId("views", HTMLElement).querySelectorAll("a")) {
       link.setAttribute("aria-current", String(link.dataset["link"] === view));
@@ -281,9 +281,9 @@ class Page {
     // Render the status first, so that an exception below cannot leave a stale "Live".
     this.#drawState();
     const { phase, prefix, isTruncated, lastResponseMs } = this.#follower;
-    const isOld = phase === "stale" || phase === "paused";
+    const isStale = phase === "stale" || phase === "paused";
     // Freeze ages at the last update while the data is stale.
-    const now = isOld ? this.#api.clock.at(lastResponseMs) : this.#now();
+    const now = isStale ? this.#api.clock.at(lastResponseMs) : this.#now();
     const search = this.#search.value;
     const isLoaded = phase !== "connecting" && phase !== "refused";
     const jobCount = this.#jobs.show(now);
@@ -321,12 +321,12 @@ class Page {
     );
     const stale = byId("stale", HTMLElement);
     stale.hidden = phase === "live" || (phase === "connecting" && why === "");
-    const known = phase === "stale"
+    const lastUpdated = phase === "stale"
       ? ` Last updated at ${clockTime(this.#api.clock.at(lastResponseMs))}, ${
         duration(Date.now() - lastResponseMs)
       } ago.`
       : "";
-    setText(stale, sentence(why === "" ? "Connecting to the server" : why) + known);
+    setText(stale, sentence(why === "" ? "Connecting to the server" : why) + lastUpdated);
     if (phase !== "refused" || this.#refusedWhy === why) return;
     this.#refusedWhy = why;
     this.#accessKeys.open(why);

@@ -68,14 +68,14 @@ export class Board {
    * @returns {readonly Readonly<Entry>[]}
    */
   contended(now) {
-    const known = this.#conversions;
+    const firstSeenMs = this.#conversions;
     this.#conversions = new Map();
     return [...this.#contended].map((name) => {
       const entry = this.#entry(name);
       const converting = entry.held.filter(({ convertingTo }) => convertingTo !== undefined);
       const conversions = converting.map((party) => {
         const key = JSON.stringify([name, party.session, party.request, party.convertingTo]);
-        const since = known.get(key) ?? now;
+        const since = firstSeenMs.get(key) ?? now;
         this.#conversions.set(key, since);
         return { ...party, since };
       });
@@ -112,12 +112,12 @@ export class Board {
     const entry = this.#entry(name);
     this.#count(entry, -1);
     // Count a lock left by an exited daemon as a holder, for consistency with list responses.
-    const left = externalHolder?.keptUntil === undefined
+    const abandoned = externalHolder?.keptUntil === undefined
       ? []
       : [{ ...externalHolder, detachedUntil: externalHolder.keptUntil }];
-    entry.held = [...held, ...left];
+    entry.held = [...held, ...abandoned];
     entry.waiting = [...waiting];
-    entry.heldCount = heldCount + left.length;
+    entry.heldCount = heldCount + abandoned.length;
     entry.waitingCount = waitingCount;
     entry.slots = slots;
     if (external !== undefined) Object.assign(entry, { external, externalHolder, paths });
@@ -133,10 +133,10 @@ export class Board {
    * @param {NameQuery} query
    */
   putPage({ names, next }, { prefix, after }) {
-    const there = new Set(names.map(({ name }) => name));
+    const listed = new Set(names.map(({ name }) => name));
     const isCovered = (/** @type {string} */ name) =>
       name.startsWith(prefix) && name > after && (next === null || name <= next);
-    for (const name of this.names) if (isCovered(name) && !there.has(name)) this.drop(name);
+    for (const name of this.names) if (isCovered(name) && !listed.has(name)) this.drop(name);
     for (const state of names) {
       this.put(state);
       // The omitted holders and waiters may include a pending conversion or part of a wait chain.
@@ -235,8 +235,8 @@ export class Board {
 
   /** @param {string} name */
   #entry(name) {
-    const known = this.#entries.get(name);
-    if (known) return known;
+    const existing = this.#entries.get(name);
+    if (existing) return existing;
     /** @type {Entry} */
     const entry = { name, held: [], waiting: [], heldCount: 0, waitingCount: 0 };
     this.#entries.set(name, entry);
@@ -400,7 +400,7 @@ export function findBlockers(board, now) {
     behind.get(undefined) ?? [],
     ({ party, name }) => party ? ownerKey(party) : name,
   );
-  const blockers = [...byHolder.values()].map((first) => blockerOf(first, behind, []));
+  const blockers = [...byHolder.values()].map((directEdges) => blockerOf(directEdges, behind, []));
   const seen = new Set();
   for (const start of edges) {
     const trail = [];
@@ -412,9 +412,9 @@ export function findBlockers(board, now) {
     }
     if (!edge || !trail.includes(edge)) continue;
     const cycle = trail.slice(trail.indexOf(edge)).flatMap(({ party }) => party ?? []);
-    const first = behind.get(edge.to) ?? [];
+    const directEdges = behind.get(edge.to) ?? [];
     behind.delete(edge.to);
-    blockers.push(blockerOf(first, behind, cycle));
+    blockers.push(blockerOf(directEdges, behind, cycle));
   }
   const isDeadlock = (/** @type {Blocker} */ { cycle }) => Number(cycle.length > 0);
   return blockers.sort((a, b) =>
@@ -443,40 +443,41 @@ function waitGraph(board, stuck) {
       if (party === entry.waiting.at(-1)) wait.unknown += entry.waitingCount - entry.waiting.length;
       return { entry, party, wait };
     });
-  const flows = Map.groupBy(waits.values(), ({ party }) => ownerKey(party));
+  const waitsByOwner = Map.groupBy(waits.values(), ({ party }) => ownerKey(party));
   /** Holders and waiters by name and mode. @type {Map<string, Omit<Edge, "from" | "requested">[]>} */
-  const takers = new Map();
-  /** @param {Omit<Edge, "from" | "requested"> & { party: Party }} taker @param {Mode} mode */
-  const take = (taker, mode) => {
-    for (const key of namesTaken(taker.name, taker.party, mode).map((taken) => taken.join(" "))) {
-      const known = takers.get(key) ?? [];
-      const hasRoom = known.length < FOLLOWED_MAX || taker.party.slot !== undefined;
-      if (taker.to ? hasRoom : known.every(({ to }) => to)) {
-        takers.set(key, [...known, taker]);
+  const occupants = new Map();
+  /** @param {Omit<Edge, "from" | "requested"> & { party: Party }} occupant @param {Mode} mode */
+  const addOccupant = (occupant, mode) => {
+    for (const nameAndMode of namesOccupied(occupant.name, occupant.party, mode)) {
+      const key = nameAndMode.join(" ");
+      const earlier = occupants.get(key) ?? [];
+      const hasRoom = earlier.length < FOLLOWED_MAX || occupant.party.slot !== undefined;
+      if (occupant.to ? hasRoom : earlier.every(({ to }) => to)) {
+        occupants.set(key, [...earlier, occupant]);
       }
     }
   };
   const hasPaths = waiters.some(({ party }) => party.path !== undefined);
   for (const { name, held } of hasPaths ? board.names.flatMap((name) => board.get(name) ?? []) : stuck) {
     for (const party of held) {
-      take(
-        { name, party, to: waits.get(idOf(party)) ?? waitOf(party, flows.get(ownerKey(party))) },
+      addOccupant(
+        { name, party, to: waits.get(idOf(party)) ?? waitOf(party, waitsByOwner.get(ownerKey(party))) },
         party.mode,
       );
     }
   }
   for (const { entry, party, wait } of waiters) {
     const mode = party.convertingTo ?? party.mode;
-    const found = namesTaken(entry.name, party, mode)
+    const conflicting = namesOccupied(entry.name, party, mode)
       .flatMap(([name, mode]) =>
-        RULES[mode].conflicts.flatMap((other) => takers.get(`${name} ${other}`) ?? [])
+        RULES[mode].conflicts.flatMap((other) => occupants.get(`${name} ${other}`) ?? [])
       )
       .filter((other) => other.party && !sameAs(party)(other.party));
-    if (found.every(({ isQueued }) => isQueued)) found.push(...externalHolders(entry, party));
-    for (const { to, ...other } of found) {
+    if (conflicting.every(({ isQueued }) => isQueued)) conflicting.push(...externalHolders(entry, party));
+    for (const { to, ...other } of conflicting) {
       wait.edges.push({ ...other, from: wait, requested: entry, to: to === wait ? undefined : to });
     }
-    take({ name: entry.name, party, to: wait, isQueued: true }, mode);
+    addOccupant({ name: entry.name, party, to: wait, isQueued: true }, mode);
   }
   return [...waits.values()];
 }
@@ -488,15 +489,15 @@ function waitGraph(board, stuck) {
  * @param {Party} party
  * @param {Mode} mode
  */
-function namesTaken(name, { path }, mode) {
+function namesOccupied(name, { path }, mode) {
   /** @type {[string, Mode][]} */
-  const taken = [[name, mode]];
-  if (path === undefined) return taken;
-  taken.push([`${path}/\x1e`, RULES[mode].below]);
+  const occupied = [[name, mode]];
+  if (path === undefined) return occupied;
+  occupied.push([`${path}/\x1e`, RULES[mode].below]);
   for (let end = path.lastIndexOf("/"); end > 0; end = path.lastIndexOf("/", end - 1)) {
-    taken.push([`${path.slice(0, end)}/\x1e`, RULES[mode].above]);
+    occupied.push([`${path.slice(0, end)}/\x1e`, RULES[mode].above]);
   }
-  return taken;
+  return occupied;
 }
 
 /**
@@ -518,11 +519,11 @@ function externalHolders({ name, external, externalHolder, paths = [] }, { mode,
  * got the lock after the wait began.
  *
  * @param {Party} holder
- * @param {readonly Wait[]} own
+ * @param {readonly Wait[]} ownerWaits
  */
-function waitOf(holder, own = []) {
-  const [wait] = own;
-  if (!wait || own.length > 1 || wait.party.since < holder.since) return undefined;
+function waitOf(holder, ownerWaits = []) {
+  const [wait] = ownerWaits;
+  if (!wait || ownerWaits.length > 1 || wait.party.since < holder.since) return undefined;
   const isOwn = (/** @type {Party} */ other) => !other.convertingTo && ownerKey(other) === ownerKey(holder);
   return wait.entry.held.some(isOwn) ? undefined : wait;
 }
@@ -536,24 +537,26 @@ function waitOf(holder, own = []) {
 function blame(waits) {
   /** @type {Map<Wait, Edge>} */
   const blamed = new Map();
-  const ends = (/** @type {Edge} */ { to }) => !to || blamed.has(to);
-  const best = (/** @type {Wait} */ from, /** @type {Edge[]} */ edges) =>
+  const canResolve = (/** @type {Edge} */ { to }) => !to || blamed.has(to);
+  const edgeToBlame = (/** @type {Wait} */ from, /** @type {Edge[]} */ edges) =>
     edges.find(({ to }) => !to) ?? edges.find(({ isQueued }) => !isQueued) ?? edges[0] ??
       { from, requested: from.entry, name: from.entry.name, party: undefined };
   const behind = Map.groupBy(waits.flatMap(({ edges }) => edges), ({ to }) => to);
   const pending = new Set(waits);
   for (const wait of pending) {
     pending.delete(wait);
-    const ending = wait.edges.filter(ends);
-    const others = wait.edges.filter((edge) => !ends(edge));
-    if (others.length === 0 || (ending.length > 0 && canSpare(wait, others))) {
-      blamed.set(wait, best(wait, ending));
+    const resolvable = wait.edges.filter(canResolve);
+    const others = wait.edges.filter((edge) => !canResolve(edge));
+    if (others.length === 0 || (resolvable.length > 0 && canSpare(wait, others))) {
+      blamed.set(wait, edgeToBlame(wait, resolvable));
       for (const { from } of behind.get(wait) ?? []) if (!blamed.has(from)) pending.add(from);
     }
   }
-  const left = waits.filter((wait) => !blamed.has(wait));
-  const endless = left.map((wait) => best(wait, wait.edges.filter((edge) => !ends(edge))));
-  for (const edge of endless) blamed.set(edge.from, edge);
+  const unblamed = waits.filter((wait) => !blamed.has(wait));
+  const deadlocked = unblamed.map((wait) =>
+    edgeToBlame(wait, wait.edges.filter((edge) => !canResolve(edge)))
+  );
+  for (const edge of deadlocked) blamed.set(edge.from, edge);
   return blamed;
 }
 
@@ -569,22 +572,22 @@ function canSpare({ entry, choices, party: { take = choices } }, edges) {
 }
 
 /**
- * @param {readonly Edge[]} first The edges of the directly blocked requests.
+ * @param {readonly Edge[]} directEdges The edges of the directly blocked requests.
  * @param {ReadonlyMap<Wait | undefined, readonly Edge[]>} behind
  * @param {readonly Party[]} cycle
  * @returns {Blocker}
  */
-function blockerOf(first, behind, cycle) {
+function blockerOf(directEdges, behind, cycle) {
   let [count, oldestMs] = [0, Infinity];
-  const reached = [...first];
+  const reached = [...directEdges];
   for (const { from } of reached) {
     count += 1 + from.unknown;
     oldestMs = Math.min(oldestMs, from.party.since);
     for (const edge of behind.get(from) ?? []) reached.push(edge);
   }
-  /** @param {readonly Edge[]} all @returns {Queue[]} */
-  const queuesOf = (all = [], depth = 1) =>
-    [...Map.groupBy(all, ({ requested }) => requested)].map(([{ name, slots }, edges]) => {
+  /** @param {readonly Edge[]} blockedEdges @returns {Queue[]} */
+  const queuesOf = (blockedEdges = [], depth = 1) =>
+    [...Map.groupBy(blockedEdges, ({ requested }) => requested)].map(([{ name, slots }, edges]) => {
       const unknown = edges.reduce((sum, { from }) => sum + from.unknown, 0);
       const waits = edges.map(({ from }) => ({
         party: from.party,
@@ -592,9 +595,9 @@ function blockerOf(first, behind, cycle) {
       }));
       return { name, slots, waits, unknown };
     });
-  const queues = queuesOf(first);
-  const names = [...new Set(first.map(({ name }) => name))];
-  return { holder: first[0]?.party, names, cycle, queues, count, oldestMs };
+  const queues = queuesOf(directEdges);
+  const names = [...new Set(directEdges.map(({ name }) => name))];
+  return { holder: directEdges[0]?.party, names, cycle, queues, count, oldestMs };
 }
 
 /** @param {Readonly<Entry>} entry */

@@ -113,7 +113,7 @@ export class BreakDialog {
     this.#name.value = "";
     this.#reason.value = "";
     this.#fail("");
-    const who = holders.slice(0, HOLDERS_MAX).map((party) =>
+    const holderItems = holders.slice(0, HOLDERS_MAX).map((party) =>
       element(
         "li",
         {},
@@ -129,7 +129,7 @@ export class BreakDialog {
         element("span", { class: "mono strong" }, name),
         element("span", { class: "hint num" }, ` token ${token}`),
       ),
-      element("ul", {}, ...who),
+      element("ul", {}, ...holderItems),
       holders.length > HOLDERS_MAX
         ? element("p", { class: "hint" }, `and ${holders.length - HOLDERS_MAX} more`)
         : "",
@@ -165,7 +165,9 @@ export class BreakDialog {
    */
   #fail(message, field) {
     setText(this.#error, message);
-    for (const each of [this.#name, this.#reason]) each.setAttribute("aria-invalid", String(each === field));
+    for (const input of [this.#name, this.#reason]) {
+      input.setAttribute("aria-invalid", String(input === field));
+    }
     field?.focus();
   }
 }

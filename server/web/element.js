@@ -50,9 +50,9 @@ export function svgElement(tag, attributes = {}, ...children) {
  * @returns {T}
  */
 export function byId(id, kind) {
-  const found = document.getElementById(id);
-  if (!(found instanceof kind)) throw new Error(`Element #${id} is missing or is not an ${kind.name}.`);
-  return found;
+  const node = document.getElementById(id);
+  if (!(node instanceof kind)) throw new Error(`Element #${id} is missing or is not an ${kind.name}.`);
+  return node;
 }
 
 /**
@@ -73,12 +73,12 @@ export function setText(node, text) {
  * @param {readonly Element[]} children
  */
 export function reconcileChildren(parent, children) {
-  const kept = new Set(children);
+  const childSet = new Set(children);
   const hasFocus = parent.contains(document.activeElement);
-  for (const child of [...parent.children]) if (!kept.has(child)) child.remove();
+  for (const child of [...parent.children]) if (!childSet.has(child)) child.remove();
   for (const [index, child] of children.entries()) {
-    const there = parent.children[index];
-    if (there !== child) parent.insertBefore(child, there ?? null);
+    const current = parent.children[index];
+    if (current !== child) parent.insertBefore(child, current ?? null);
   }
   if (!hasFocus || parent.contains(document.activeElement)) return;
   const section = parent.closest("section");
@@ -138,15 +138,15 @@ export function bindCopyButton(button, read) {
 
 /**
  * @template {Element} T
- * @param {T} made
+ * @param {T} node
  * @param {Attributes} attributes
  * @param {readonly Child[]} children
  * @returns {T}
  */
-function fill(made, attributes, children) {
+function fill(node, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
-    if (value !== undefined && value !== false) made.setAttribute(name, value === true ? "" : String(value));
+    if (value !== undefined && value !== false) node.setAttribute(name, value === true ? "" : String(value));
   }
-  made.append(...children.filter((child) => child !== null && child !== undefined));
-  return made;
+  node.append(...children.filter((child) => child !== null && child !== undefined));
+  return node;
 }

@@ -65,7 +65,7 @@ export class Follower {
   #isStreaming = false;
   #isLoaded = false;
   /** For each in-flight request, the events received since it was sent. @type {Set<BoardEvent[]>} */
-  #records = new Set();
+  #replayBuffers = new Set();
   /** @type {Promise<void> | undefined} */
   #loading;
   #needsLoad = false;
@@ -208,7 +208,7 @@ export class Follower {
     }
     /** @type {BoardEvent} */
     const event = JSON.parse(data);
-    for (const record of this.#records) record.push(event);
+    for (const replayBuffer of this.#replayBuffers) replayBuffer.push(event);
     board.apply(event);
     onEvent(event);
   }
@@ -256,22 +256,22 @@ export class Follower {
    *
    * @template T
    * @param {() => Promise<T>} fetchSnapshot
-   * @param {(snapshot: T) => void} take
+   * @param {(snapshot: T) => void} store
    * @returns {Promise<T>}
    */
-  async #snapshot(fetchSnapshot, take) {
+  async #snapshot(fetchSnapshot, store) {
     const { board, onChange } = this.#options;
     /** @type {BoardEvent[]} */
-    const record = [];
-    this.#records.add(record);
+    const replayBuffer = [];
+    this.#replayBuffers.add(replayBuffer);
     try {
       const snapshot = await fetchSnapshot();
-      take(snapshot);
-      for (const event of record) board.apply(event);
+      store(snapshot);
+      for (const event of replayBuffer) board.apply(event);
       onChange();
       return snapshot;
     } finally {
-      this.#records.delete(record);
+      this.#replayBuffers.delete(replayBuffer);
     }
   }
 
@@ -288,7 +288,8 @@ export class Follower {
     if (this.phase === "paused") return;
     const isRefusal = error instanceof ApiError && error.isAuthError;
     if (isRefusal) this.#abort.abort();
-    this.#setPhase(isRefusal ? "refused" : this.#isLoaded ? "stale" : "connecting", error.message);
+    const retryPhase = this.#isLoaded ? "stale" : "connecting";
+    this.#setPhase(isRefusal ? "refused" : retryPhase, error.message);
   }
 
   /**
@@ -312,13 +313,13 @@ const SILENCE_MS_MAX = 45_000;
  * @returns {AsyncGenerator<{ readonly events: readonly StreamEvent[], readonly lastId: string | undefined }>}
  */
 async function* readEvents(stream) {
-  const text = new SseParser();
+  const parser = new SseParser();
   const reader = stream.getReader();
   try {
     for (;;) {
       const { value, done } = await withIdleTimeout(reader.read());
       if (done) return;
-      yield { events: text.read(value), lastId: text.lastId };
+      yield { events: parser.read(value), lastId: parser.lastId };
     }
   } finally {
     // If the stream is broken already, there is nothing to cancel.
@@ -379,11 +380,11 @@ export class SseParser {
   /**
    * Adds a chunk of input and returns the events that are now complete.
    *
-   * @param {string} piece
+   * @param {string} chunk
    * @returns {StreamEvent[]}
    */
-  read(piece) {
-    const lines = (this.#rest + piece).split("\n");
+  read(chunk) {
+    const lines = (this.#rest + chunk).split("\n");
     this.#rest = lines.pop() ?? "";
     return lines.flatMap((line) => this.#readLine(line.endsWith("\r") ? line.slice(0, -1) : line));
   }

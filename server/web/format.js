@@ -52,7 +52,8 @@ export function duration(ms) {
  */
 export function shortDuration(ms) {
   // Switch to hours or days only from two upwards, because "1 h" would be too imprecise.
-  const [unitMs, unit] = UNITS.find(([each, unit]) => ms >= (unit === "min" ? 1 : 2) * each) ?? [1_000, "s"];
+  const [unitMs, unit] = UNITS.find(([lengthMs, unit]) => ms >= (unit === "min" ? 1 : 2) * lengthMs) ??
+    [1_000, "s"];
   return `${Math.floor(Math.max(0, ms) / unitMs)}${NBSP}${unit}`;
 }
 

@@ -120,6 +120,6 @@ function certificateOf({ certificateExpires }) {
 
 /** @param {EtcdMemberHealth} member */
 function databaseOf({ dbBytes, quotaBytes }) {
-  const known = [dbBytes, quotaBytes].filter((bytes) => bytes !== undefined);
-  return known.map((bytes) => `${formatCount(Math.ceil(bytes / 2 ** 20))} MB`).join(" of ") || "–";
+  const sizes = [dbBytes, quotaBytes].filter((bytes) => bytes !== undefined);
+  return sizes.map((bytes) => `${formatCount(Math.ceil(bytes / 2 ** 20))} MB`).join(" of ") || "–";
 }

@@ -59,7 +59,7 @@ export class HistoryView {
       ({ target }) => target instanceof HTMLAnchorElement && scrollTo(0, 0),
     );
     this.#more.addEventListener("click", () => this.#listMore());
-    // A link must show the same period tomorrow.
+    // Copy absolute times, so that the link shows the same period whenever it is opened.
     bindCopyButton(
       byId("history-link", HTMLElement),
       () => new URL(fragmentOf(routeOf(this.#range)), location.href).href,

@@ -133,7 +133,7 @@ export class NamePanel {
   #sections({ name, held, waiting, heldCount, waitingCount, slots, external, externalHolder, paths = [] }) {
     const groups = [...Map.groupBy(held, ({ slot, token }) => slot ?? token).values()];
     const cards = groups.map((holders) => this.#heldCard({ name, token: holders[0]?.token ?? 0, holders }));
-    const other = externalHolder
+    const externalName = externalHolder
       ? [nameOf(externalHolder), locationOf(externalHolder)].filter(Boolean).join(", ")
       : "another process";
     const holders = heldCount === 0 && external === null
@@ -150,14 +150,14 @@ export class NamePanel {
           "Held outside this server in ",
           element("b", {}, external),
           " by ",
-          element("bdi", {}, other),
+          element("bdi", {}, externalName),
           ".",
         ),
       );
     }
-    const whichHeld = heldCount > held.length ? `Held: ${held.length} shown of ${heldCount}` : "Held";
+    const heldHeading = heldCount > held.length ? `Held: ${held.length} shown of ${heldCount}` : "Held";
     return [
-      element("h3", {}, slots === undefined ? whichHeld : `Held: ${heldCount} of ${slots} slots`),
+      element("h3", {}, slots === undefined ? heldHeading : `Held: ${heldCount} of ${slots} slots`),
       ...holders,
       ...(paths.length === 0 ? [] : [element("h3", {}, "Locks on parent and child paths")]),
       ...paths.map((party) =>
@@ -200,7 +200,7 @@ export class NamePanel {
  */
 function partyDetails(party) {
   const { mode, since, token, slot, keptUntil, owner, reason, session, request } = party;
-  const ends = expiryOf(party);
+  const expiry = expiryOf(party);
   /** @type {[string, HTMLElement | string][]} */
   const details = [
     [
@@ -214,8 +214,11 @@ function partyDetails(party) {
     ["Since", element("span", {}, `${clockTime(since)}, for `, element("time", { "data-since": since }))],
   ];
   if (slot !== undefined) details.push(["Slot", `${slot}`]);
-  if (ends) {
-    details.push(["Expires in", element("span", {}, element("time", { "data-until": ends.at }), ends.why)]);
+  if (expiry) {
+    details.push([
+      "Expires in",
+      element("span", {}, element("time", { "data-until": expiry.at }), expiry.why),
+    ]);
   } else if (token !== undefined) details.push(["Expires", "when the session closes"]);
   if (keptUntil !== undefined) {
     details.push(["Kept until", `${clockTime(keptUntil)}, even if released`]);

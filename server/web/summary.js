@@ -113,17 +113,20 @@ export class BlockerSummary {
     const who = holder ? nameAndHostOf(holder) : "Another process";
     const isDeadlock = cycle.length > 0;
     const [queue, ...others] = queues;
-    const title = isDeadlock
-      ? element("bdi", {}, `${cycle.map(nameAndHostOf).join(" and ")} are deadlocked`)
-      : queue?.slots !== undefined && others.length === 0
-      ? element(
+    let title;
+    if (isDeadlock) {
+      title = element("bdi", {}, `${cycle.map(nameAndHostOf).join(" and ")} are deadlocked`);
+    } else if (queue?.slots !== undefined && others.length === 0) {
+      title = element(
         "span",
         {},
         element("bdi", {}, queue.name),
         ` has ${plural(queue.slots, "slot")}, with `,
         `${plural(queue.waits.length + queue.unknown, "request")} waiting`,
-      )
-      : element("span", {}, element("bdi", {}, who), ` blocks ${plural(count, "request")}`);
+      );
+    } else {
+      title = element("span", {}, element("bdi", {}, who), ` blocks ${plural(count, "request")}`);
+    }
     return element(
       "li",
       isUrgent ? { class: "urgent" } : {},
@@ -159,11 +162,11 @@ export class BlockerSummary {
     const facts = [["holds", names]];
     if (holder) {
       const { since, keptUntil, reason, labels = {} } = holder;
-      const ends = expiryOf(holder);
+      const expiry = expiryOf(holder);
       const until = keptUntil && `at least ${clockTime(keptUntil)}, even if released`;
       const details = { until, reason, host: locationOf(holder) };
       facts.push(["since", [clockTime(since), ", ", element("time", { "data-since": since }), " ago"]]);
-      if (ends) facts.push(["expires", ["in ", element("time", { "data-until": ends.at }), ends.why]]);
+      if (expiry) facts.push(["expires", ["in ", element("time", { "data-until": expiry.at }), expiry.why]]);
       for (const [term, text] of [...Object.entries(details), ...Object.entries(labels)]) {
         if (text) facts.push([term, [element("bdi", {}, text)]]);
       }

@@ -42,7 +42,7 @@ export class LockTable {
   #isReversed = false;
   #search = "";
   /** The cached result of filtering and sorting. @type {{ key: string, entries: readonly Entry[] }} */
-  #found = { key: "", entries: [] };
+  #matches = { key: "", entries: [] };
   #body = byId("lock-rows", HTMLElement);
   #count = byId("locks-count", HTMLElement);
   #empty = byId("locks-empty", HTMLElement);
@@ -96,23 +96,23 @@ export class LockTable {
   show({ search, now, isLoaded, isTruncated, isPart }) {
     if (search !== this.#search) this.#page = 0;
     this.#search = search;
-    const found = this.#find(search);
-    const pages = Math.max(1, Math.ceil(found.length / ROWS_MAX));
+    const matches = this.#find(search);
+    const pages = Math.max(1, Math.ceil(matches.length / ROWS_MAX));
     this.#page = Math.min(Math.max(0, this.#page), pages - 1);
     const start = this.#page * ROWS_MAX;
-    const shown = found.slice(start, start + ROWS_MAX);
+    const shown = matches.slice(start, start + ROWS_MAX);
     this.#showRows(shown, now);
     const hasReasons = shown.some(({ held }) => held.some(({ reason }) => reason !== undefined));
     byId("lock-table", HTMLElement).classList.toggle("no-reasons", !hasReasons);
-    const all = `${formatCount(this.#board.size)}${isTruncated ? "+" : ""}`;
-    setText(this.#count, search === "" ? all : `${formatCount(found.length)} of ${all}`);
-    byId("lock-table", HTMLElement).hidden = found.length === 0;
-    this.#empty.hidden = found.length > 0;
+    const total = `${formatCount(this.#board.size)}${isTruncated ? "+" : ""}`;
+    setText(this.#count, search === "" ? total : `${formatCount(matches.length)} of ${total}`);
+    byId("lock-table", HTMLElement).hidden = matches.length === 0;
+    this.#empty.hidden = matches.length > 0;
     setText(this.#empty, isLoaded ? emptyMessage(search, isPart) : "Not loaded yet.");
     this.#pager.show({
-      label: `${formatCount(start + 1)}–${formatCount(start + shown.length)} of ${formatCount(found.length)}${
-        isTruncated ? " or more; search by name prefix to find the rest" : ""
-      }`,
+      label: `${formatCount(start + 1)}–${formatCount(start + shown.length)} of ${
+        formatCount(matches.length)
+      }${isTruncated ? " or more; search by name prefix to find the rest" : ""}`,
       hasBack: this.#page > 0,
       hasNext: this.#page < pages - 1,
     });
@@ -122,14 +122,14 @@ export class LockTable {
   #find(search) {
     const board = this.#board;
     const key = JSON.stringify([board.version, this.#order, this.#isReversed, search]);
-    if (key === this.#found.key) return this.#found.entries;
+    if (key === this.#matches.key) return this.#matches.entries;
     const entries = board.names.flatMap((name) => {
       const entry = board.get(name);
       return entry && matchesSearch(search, name, [...entry.held, ...entry.waiting]) ? [entry] : [];
     });
     entries.sort(ORDERS[this.#order]);
     if (this.#isReversed) entries.reverse();
-    this.#found = { key, entries };
+    this.#matches = { key, entries };
     return entries;
   }
 
@@ -314,14 +314,8 @@ export class SessionTable {
     const page = this.#cursors.length;
     this.#table.hidden = this.#refusal !== "" || this.#sessions.length === 0;
     this.#empty.hidden = !this.#table.hidden;
-    setText(
-      this.#empty,
-      this.#refusal !== ""
-        ? `Not shown. ${sentence(this.#refusal)}`
-        : isLoaded
-        ? "No clients are connected."
-        : "Not loaded yet.",
-    );
+    const emptyText = isLoaded ? "No clients are connected." : "Not loaded yet.";
+    setText(this.#empty, this.#refusal === "" ? emptyText : `Not shown. ${sentence(this.#refusal)}`);
     setText(this.#count, page === 1 && this.#next === null ? formatCount(this.#sessions.length) : "");
     /** @type {Map<string, SessionRow>} */
     const rows = new Map();
@@ -368,9 +362,9 @@ class SessionRow {
    */
   show({ state, since, grace, expires, locks, waits }, now) {
     this.#state.dataset["state"] = state;
-    const ends = expires === undefined ? "" : `, expires in ${duration(expires - now)}`;
-    const outlives = grace === undefined || expires !== undefined ? "" : `, grace period ${duration(grace)}`;
-    setText(this.#state, `${state}${ends}${outlives}`);
+    const expiryText = expires === undefined ? "" : `, expires in ${duration(expires - now)}`;
+    const graceText = grace === undefined || expires !== undefined ? "" : `, grace period ${duration(grace)}`;
+    setText(this.#state, `${state}${expiryText}${graceText}`);
     setText(this.#age, shortDuration(now - since));
     setText(this.#locks, formatCount(locks));
     setText(this.#waits, formatCount(waits));

@@ -22,9 +22,9 @@ import { type HttpResponse, json } from "../rest/response.ts";
 import type { HttpContext, Routes } from "../rest/context.ts";
 
 /** Returns the handlers of `/getLock`, `/releaseLock`, `/getlock`, `/releaselock` and `/status`. */
-export function dutchRoutes(parts: HttpContext): Routes {
-  const { serverName: servername } = parts;
-  const dutch = new DutchLocks(parts);
+export function dutchRoutes(context: HttpContext): Routes {
+  const { serverName: servername } = context;
+  const dutch = new DutchLocks(context);
   return {
     "GET /getLock/:name/:lifetime?": (request) => {
       const { name = "", lifetime } = request.params;
@@ -125,27 +125,27 @@ interface SavedLease {
 
 /** The leases of DoubleDutch clients. */
 class DutchLocks {
-  readonly #parts: HttpContext;
+  readonly #context: HttpContext;
   /**
    * Held leases by name. All are exclusive, so a name has at most one. The keys are cached because deriving
    * thousands of them in {@link list} would block the event loop.
    */
   readonly #held = new Map<string, SavedLease & { readonly lease: Lease; readonly key: string }>();
-  /** The same for the next daemon. */
+  /** The persisted copy of `#held`, from which the next daemon restores it. */
   readonly #saved: Map<string, SavedLease>;
 
-  constructor(parts: HttpContext) {
-    this.#parts = parts;
-    this.#saved = parts.sessions.store.table("doubledutch");
+  constructor(context: HttpContext) {
+    this.#context = context;
+    this.#saved = context.sessions.store.table("doubledutch");
     for (const [name, saved] of [...this.#saved]) {
-      const lease = parts.leases.get(saved.id);
+      const lease = context.leases.get(saved.id);
       if (lease) this.#track(name, lease, saved);
       else this.#saved.delete(name);
     }
   }
 
   #keyOf(seed: string): string {
-    return this.#parts.leases.derive("doubledutch", seed);
+    return this.#context.leases.derive("doubledutch", seed);
   }
 
   #track(name: string, lease: Lease, saved: SavedLease): void {
@@ -170,13 +170,13 @@ class DutchLocks {
     const { subject } = this.#authenticate(request);
     const name = readDutchName(text);
     const ttl = readLifetimeMs(lifetime);
-    const { httpWaitMsMax } = this.#parts.limits;
+    const { httpWaitMsMax } = this.#context.limits;
     const wait = timeout === null ? 0 : Math.min(readSecondsMs("timeout", timeout), httpWaitMsMax);
     // A HEAD response has no body, so the client would hold a lock without knowing its key.
     if (request.method === "HEAD") throw badRequest("A HEAD request cannot acquire a lock. Use GET.", 405);
     const command = { op: "acquire", names: [name], mode: "EX", wait, ttl } as const;
     request.confirmWithinMs = grantTimeoutMs(ttl);
-    const { leases } = this.#parts;
+    const { leases } = this.#context;
     const seed = randomString(KEY_BYTES);
     const key = this.#keyOf(seed);
     const client = { name: "a DoubleDutch client", host: request.peer };
@@ -199,7 +199,7 @@ class DutchLocks {
     { name: text, key }: { readonly name: string; readonly key: string },
   ): Promise<string> {
     this.#authenticate(request);
-    const { leases } = this.#parts;
+    const { leases } = this.#context;
     const name = readDutchName(text);
     const lease = await leases.lookUp({ ...request.client, key }, name);
     if (!lease) throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held with this key.` });
@@ -213,7 +213,7 @@ class DutchLocks {
    */
   list(request: HttpRequest): object[] {
     const caller = this.#authenticate(request);
-    const { sessions: { clock }, apiKey } = this.#parts;
+    const { sessions: { clock }, apiKey } = this.#context;
     const wallMs = epochMsOf(clock) + clock.now();
     return [...this.#held].flatMap(([name, { lease, key, subject }]) => {
       const { expires } = lease.session.holding(lease.request) ?? {};
@@ -228,9 +228,9 @@ class DutchLocks {
 
   /** Authenticates the request, or throws a {@link Refusal}. */
   #authenticate(request: HttpRequest): Access {
-    const { sessions, apiKey } = this.#parts;
+    const { sessions, apiKey } = this.#context;
     const { headers } = request;
-    if (mayBeForged(headers, { wantsSecret: apiKey !== null })) {
+    if (mayBeForged(headers, { requiresApiKey: apiKey !== null })) {
       const message = "Browser request denied: it may be a cross-site request forgery.";
       throw new Refusal({ code: "DENIED", message });
     }
@@ -283,7 +283,7 @@ function readSecondsMs(field: string, text: string): number {
  */
 function mayBeForged(
   headers: HttpRequest["headers"],
-  { wantsSecret }: { readonly wantsSecret: boolean },
+  { requiresApiKey }: { readonly requiresApiKey: boolean },
 ): boolean {
   // A prefetch triggered by a page is otherwise indistinguishable from a URL that the user typed.
   if (headers.has("sec-purpose")) return true;
@@ -292,5 +292,5 @@ function mayBeForged(
   const site = headers.get("sec-fetch-site");
   if (site) return site !== "none" && site !== "same-origin";
   // Browsers send Sec-Fetch-Site only over HTTPS and to loopback, so fall back to the user agent.
-  return !wantsSecret && /AppleWebKit|Gecko\//.test(headers.get("user-agent") ?? "");
+  return !requiresApiKey && /AppleWebKit|Gecko\//.test(headers.get("user-agent") ?? "");
 }

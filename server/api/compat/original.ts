@@ -336,8 +336,8 @@ function peekOutcome(state: NameState, external: Mode | null): LegacyOutcome {
 
 /** Returns the outcome of releasing or verifying a lock that this connection does not hold. */
 function notHeldOutcome(state: NameState): LegacyOutcome {
-  const here = { ...state, held: state.held.filter(({ daemon }) => daemon === undefined) };
-  return isHeld(here) ? OUTCOME.otherSession : OUTCOME.notFound;
+  const localState = { ...state, held: state.held.filter(({ daemon }) => daemon === undefined) };
+  return isHeld(localState) ? OUTCOME.otherSession : OUTCOME.notFound;
 }
 
 function isHeld({ held }: NameState): boolean {
@@ -486,7 +486,9 @@ class GobReader {
     // Integers over 8 bytes are invalid. Cap them, because Infinity could not be encoded in the response.
     if (first < LONG_NUMBER) return 2 ** 64;
     let value = 0;
-    for (let left = 0x100 - first; left > 0; left--) value = value * 0x100 + (this.#bytes[this.at++] ?? NaN);
+    for (let bytesLeft = 0x100 - first; bytesLeft > 0; bytesLeft--) {
+      value = value * 0x100 + (this.#bytes[this.at++] ?? NaN);
+    }
     return value;
   }
 
@@ -508,8 +510,8 @@ class GobReader {
 function readRequest(reader: GobReader): LegacyRequest | undefined {
   const request = { VersionMajor: 0, VersionMinor: 0, Command: 0, LockName: "" };
   let index = -1;
-  for (let step = reader.number(); step !== 0; step = reader.number()) {
-    index += step;
+  for (let fieldDelta = reader.number(); fieldDelta !== 0; fieldDelta = reader.number()) {
+    index += fieldDelta;
     const [name] = REQUEST_FIELDS[index] ?? [];
     if (name === "LockName") request.LockName = reader.text();
     else if (name === "VersionMajor" || name === "VersionMinor" || name === "Command") {
@@ -529,12 +531,12 @@ function definition(id: number, name: string, fields: readonly Field[]): Uint8Ar
 /** Encodes a struct whose fields are numbers, strings or already encoded values. */
 function struct(fields: readonly (number | string | Uint8Array)[]): Uint8Array {
   const parts: Uint8Array[] = [];
-  let step = 1;
+  let fieldDelta = 1;
   for (const field of fields) {
-    if (field === 0 || field === "") step++;
+    if (field === 0 || field === "") fieldDelta++;
     else {
-      parts.push(number(step), typeof field === "number" ? number(field) : encoded(field));
-      step = 1;
+      parts.push(number(fieldDelta), typeof field === "number" ? number(field) : encoded(field));
+      fieldDelta = 1;
     }
   }
   return join(...parts, number(0));
@@ -552,7 +554,7 @@ function message(bytes: Uint8Array): Uint8Array {
 function number(value: number): Uint8Array {
   if (value < 0x80) return Uint8Array.of(value);
   const bytes: number[] = [];
-  for (let left = value; left > 0; left = Math.floor(left / 0x100)) bytes.unshift(left % 0x100);
+  for (let rest = value; rest > 0; rest = Math.floor(rest / 0x100)) bytes.unshift(rest % 0x100);
   return Uint8Array.of(0x100 - bytes.length, ...bytes);
 }
 

@@ -22,8 +22,8 @@ import type { HttpContext, Routes } from "../rest/context.ts";
 const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
 
 /** Returns the handlers for `/terraform/NAME`, which locks the name `terraform/NAME`. */
-export function terraformRoutes(parts: HttpContext): Routes {
-  const { limits, leases, sessions: { gate } } = parts;
+export function terraformRoutes(context: HttpContext): Routes {
+  const { limits, leases, sessions: { gate } } = context;
   return {
     "LOCK /terraform/*": async (request) => {
       authenticate(request, gate);
@@ -59,11 +59,11 @@ export function terraformRoutes(parts: HttpContext): Routes {
       }
       const name = nameOf(request);
       const key = keyOf(name, String(ID));
-      const own = await leases.lookUp({ ...request.client, key }, name);
-      if (own) await leases.release(own);
+      const lease = await leases.lookUp({ ...request.client, key }, name);
+      if (lease) await leases.release(lease);
       else if (ID !== undefined && leases.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });
-      } else await forceUnlock(parts, { caller, name, id: ID, signal: request.signal });
+      } else await forceUnlock(context, { caller, name, id: ID, signal: request.signal });
       return json({});
     },
   };
@@ -74,7 +74,7 @@ export function terraformRoutes(parts: HttpContext): Routes {
  * reported by a failed LOCK. Terraform's sends no ID.
  */
 async function forceUnlock(
-  parts: HttpContext,
+  context: HttpContext,
   { caller, name, id, signal }: {
     readonly signal: AbortSignal;
     readonly caller: Access;
@@ -85,20 +85,20 @@ async function forceUnlock(
   const client = { access: caller, signal, profile: { name: "force-unlock" } };
   // The `who` below will be denied before the break is attempted, so audit the denial here [P-81].
   if (!caller.allows("read", name)) {
-    parts.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
+    context.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
   }
-  const { state, externalHolder } = await executeOnce(parts, client, "described", { op: "who", name });
+  const { state, externalHolder } = await executeOnce(context, client, "described", { op: "who", name });
   // The external holder may belong to a daemon that has exited, in which case it can be broken here.
   const holders = externalHolder ? [...state.held, externalHolder] : state.held;
   const holder = holders.find((party) =>
     id === undefined ? party.mode !== "NL" : lockInfoOf(party).ID === id
   );
   if (holder?.token === undefined) {
-    const whose = id === undefined ? "" : ` with the ID ${JSON.stringify(id)}`;
-    throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held${whose}.` });
+    const idClause = id === undefined ? "" : ` with the ID ${JSON.stringify(id)}`;
+    throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held${idClause}.` });
   }
   const { token, slot } = holder;
-  await executeOnce(parts, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
+  await executeOnce(context, client, "broken", { op: "break", name, token, slot, reason: "force-unlock" });
 }
 
 /**

@@ -31,7 +31,7 @@ import {
 /** No daemon has a worker with this index, so the ledger does not take one of their grace mark cells. */
 const WORKER_INDEX = 63;
 const LEDGER_TIMEOUT_MS = 1_000;
-/** How long to work before the daemon's clients get a turn. */
+/** How long to work before yielding to the event loop. */
 const SLICE_MS = 10;
 /** Attempts for a file that a daemon is writing or removing at the same moment. */
 const ATTEMPTS = 3;

@@ -129,9 +129,9 @@ export class DeadJournal {
   /** Yields the sessions' locks that have an unexpired TTL. */
   unexpiredLocks(sessions: Iterable<DeadSession> = this.sessions.values()): IteratorObject<SavedRequest> {
     const wallMs = this.#clock.wallMs();
-    const lives = ({ endsMs, entries }: SavedRequest) =>
+    const isUnexpired = ({ endsMs, entries }: SavedRequest) =>
       entries[0]?.token !== 0 && endsMs !== null && endsMs > wallMs;
-    return Iterator.from(sessions).flatMap(({ requests }) => requests.values()).filter(lives);
+    return Iterator.from(sessions).flatMap(({ requests }) => requests.values()).filter(isUnexpired);
   }
 
   /** Returns what the journal's clients still hold on a name. */
@@ -140,7 +140,7 @@ export class DeadJournal {
     const wallMs = epochMsOf(this.#clock) + now;
     let [modes, forMs] = [0, 0];
     const indexed = this.#indexed().get(withoutSlot(name));
-    const held = indexed && (indexed.held ??= heldIn(indexed)).get(name);
+    const held = indexed && (indexed.held ??= summarizeLocks(indexed)).get(name);
     const resumableMs = Math.max(
       this.deadMs + (held?.resumableMs ?? 0) - now,
       (held?.minHoldUntilMs ?? 0) - wallMs,
@@ -318,13 +318,13 @@ function msBetweenBoots(one: Run, other: Run): number | undefined {
 }
 
 /** Adds a request to an index, unless it waits or is broken. */
-function addToIndex(index: Map<string, IndexedName>, found: SavedLock): void {
-  if (found.saved.brokenWhy !== undefined) return;
-  for (const entry of found.saved.entries) {
+function addToIndex(index: Map<string, IndexedName>, lock: SavedLock): void {
+  if (lock.saved.brokenWhy !== undefined) return;
+  for (const entry of lock.saved.entries) {
     if (entry.token === 0) continue;
     const name = withoutSlot(entry.name);
     const indexed = index.getOrInsertComputed(name, () => ({ locks: new Map(), held: undefined }));
-    indexed.locks.set(entry, found);
+    indexed.locks.set(entry, lock);
     indexed.held = undefined;
   }
 }
@@ -339,7 +339,7 @@ function removeFromIndex(index: Map<string, IndexedName>, { entries }: Pick<Save
   }
 }
 
-function heldIn({ locks }: IndexedName): Map<string, HeldName> {
+function summarizeLocks({ locks }: IndexedName): Map<string, HeldName> {
   const held = new Map<string, HeldName>();
   for (const [{ name, mode }, { saved, session: { graceMs, isConnectionless } }] of locks) {
     const { endsMs, ttlMs } = saved;
@@ -347,16 +347,16 @@ function heldIn({ locks }: IndexedName): Map<string, HeldName> {
     let lifeMs = Infinity;
     if (graceMs === 0) lifeMs = 0;
     else if (isConnectionless) lifeMs = endsMs ?? Infinity;
-    const known = held.getOrInsertComputed(
+    const summary = held.getOrInsertComputed(
       name,
       () => ({ modes: new Map(), minHoldUntilMs: 0, resumableMs: 0 }),
     );
-    known.resumableMs = Math.max(
-      known.resumableMs,
+    summary.resumableMs = Math.max(
+      summary.resumableMs,
       isConnectionless ? Math.min(ttlMs ?? graceMs, graceMs) : graceMs,
     );
-    known.modes.set(mode, Math.max(minimumHoldEndMs(saved), lifeMs, known.modes.get(mode) ?? 0));
-    known.minHoldUntilMs = Math.max(known.minHoldUntilMs, minimumHoldEndMs(saved));
+    summary.modes.set(mode, Math.max(minimumHoldEndMs(saved), lifeMs, summary.modes.get(mode) ?? 0));
+    summary.minHoldUntilMs = Math.max(summary.minHoldUntilMs, minimumHoldEndMs(saved));
   }
   return held;
 }

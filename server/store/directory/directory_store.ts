@@ -173,13 +173,13 @@ export class DirectoryStore extends TableStore {
     if (this.#restoring.has(id)) return refuse();
     // Only an authenticated resume may block other attempts.
     let isFirst = false;
-    const begin = ({ graceMs, digest = "", subject = "" }: SavedSession) => {
+    const tryBeginRestore = ({ graceMs, digest = "", subject = "" }: SavedSession) => {
       // A session without a grace period is journaled only for its minimum holds, and cannot be resumed.
       isFirst = graceMs > 0 && !this.#restoring.has(id) && isAuthentic(digest, subject);
       if (isFirst) this.#restoring.add(id);
       return isFirst;
     };
-    this.#journals.take(id, begin, (taken) => {
+    this.#journals.take(id, tryBeginRestore, (taken) => {
       const isDuplicate = !isFirst && (this.#restoring.has(id) || this.sessions.has(id));
       if (isDuplicate) refuse();
       const isAccepted = !isDuplicate && this.#accept(id, taken, done);
@@ -227,7 +227,7 @@ export class DirectoryStore extends TableStore {
     this.openSession(id, client, sinceMs - epochMs, params);
     const session = this.sessions.get(id) as SessionLocks;
     const lost: LostLock[] = [];
-    const waited = new Set<string>();
+    const awaitedNames = new Set<string>();
     for (
       const [request, saved] of [...requests].sort(([, one], [, other]) => compareForRestore(one, other))
     ) {
@@ -242,7 +242,7 @@ export class DirectoryStore extends TableStore {
         return false;
       }
       if (!result) lost.push({ lock: request, name: withoutSlot(name), token, reason: "store", ...loss });
-      for (const name of token === 0 ? saved.command.names : []) waited.add(name);
+      for (const name of token === 0 ? saved.command.names : []) awaitedNames.add(name);
     }
     this.reserve(session.account, Math.max(0, (this.reserved.get(session.account) ?? 0) - weight));
     // Over HTTP the daemon assigns request ids, so there are no retransmissions to detect.
@@ -258,11 +258,11 @@ export class DirectoryStore extends TableStore {
     done({ client, graceMs: params.graceMs, sinceWallMs: sinceMs, lost });
     // Grant only after the resume response, which lists these requests as waiting.
     this.checkWaits(session, now);
-    for (const name of waited) this.retry(name, now);
+    for (const name of awaitedNames) this.retry(name, now);
     return true;
   }
 
-  protected override listAbandoned(done: (left: AbandonedNames) => void): void {
+  protected override listAbandoned(done: (abandoned: AbandonedNames) => void): void {
     if (this.#journals) this.#journals.listAbandoned(done);
     else done(new Map());
   }

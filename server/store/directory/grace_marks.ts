@@ -169,7 +169,7 @@ export class GraceMarks {
   blocksGrant(file: MarkedFile, head: Uint8Array, { mode, graceMs }: PendingGrant, now: number): boolean {
     file.marks.forgetGone(head);
     if (!hasLines(head)) return false;
-    let waits = false;
+    let isBlocked = false;
     const expiredCells: number[] = [];
     for (let cell = 0; cell < MARK_CELLS; cell++) {
       const mark = file.marks.isOwn(cell) ? undefined : readMark(head, cell);
@@ -179,16 +179,16 @@ export class GraceMarks {
       // In any other cell, a compatible mark may belong to a live daemon.
       if (compatible(mark.mode, mode) && !isOverwritten) continue;
       const untilMs = file.marks.untilMs(cell, mark, this.#clock.now());
-      const { mode: left, deadForMs } = untilMs <= now
+      const { mode: abandonedMode, deadForMs } = untilMs <= now
         ? NOTHING_ABANDONED
         : this.#abandonedLocks(cell, mark, file.name);
-      if (left === "NL" || deadForMs > graceOf(mark)) {
+      if (abandonedMode === "NL" || deadForMs > graceOf(mark)) {
         expiredCells.push(cell);
         continue;
       }
-      if (compatible(left, mode) && !isOverwritten) continue;
-      waits = true;
-      file.deferredTo = left;
+      if (compatible(abandonedMode, mode) && !isOverwritten) continue;
+      isBlocked = true;
+      file.deferredTo = abandonedMode;
       file.deferUntilMs = Math.min(untilMs, now + MARK_RETRY_MS);
       // Keep the file open, or we would forget when we first saw the mark.
       file.idleMs = Math.max(file.idleMs, untilMs);
@@ -199,7 +199,7 @@ export class GraceMarks {
         `Cannot write ${file.path}: clearing an expired grace mark failed. Check the server's disk.`,
       );
     }
-    return waits;
+    return isBlocked;
   }
 
   /** Writes a mark ahead of a grant, unless the existing mark covers it. Throws a LockFileError. */
@@ -277,10 +277,10 @@ export class GraceMarks {
     for (let cell = 0; cell < MARK_CELLS; cell++) {
       const mark = readMark(head, cell);
       if (!mark) continue;
-      const left = this.runs.abandonedOn?.(cell, runOf(mark), file.name);
-      if (left?.mode === "NL") obsolete.push(cell);
+      const abandoned = this.runs.abandonedOn?.(cell, runOf(mark), file.name);
+      if (abandoned?.mode === "NL") obsolete.push(cell);
       // Keep the file open, or we would forget when we first saw the mark.
-      if (!left) file.idleMs = Math.max(file.idleMs, file.marks.untilMs(cell, mark, this.#clock.now()));
+      if (!abandoned) file.idleMs = Math.max(file.idleMs, file.marks.untilMs(cell, mark, this.#clock.now()));
     }
     if (obsolete.length > 0) this.#clear(file, head, obsolete);
   }
@@ -352,9 +352,9 @@ export class GraceMarks {
    * Throws a LockFileError.
    */
   #relocate({ fd, name, path }: MarkedFile, head: Uint8Array, run: number): boolean {
-    const own = this.#ledger.cell;
-    const mark = readMark(head, own) as Mark;
-    if (this.runs.abandonedOn?.(own, runOf(mark), name)) return false;
+    const ownCell = this.#ledger.cell;
+    const mark = readMark(head, ownCell) as Mark;
+    if (this.runs.abandonedOn?.(ownCell, runOf(mark), name)) return false;
     const spare = this.#spareCells();
     const empty = spare.filter((cell) => !readMark(head, cell));
     const covered = spare.filter((cell) => {
@@ -378,14 +378,14 @@ export class GraceMarks {
     if (written === undefined) return false;
     if (written !== LINE_BYTES) throw writeError(path, written);
     // On NFS the ledger is reopened after an error, which may have changed our cell.
-    return this.#ledger.cell === own;
+    return this.#ledger.cell === ownCell;
   }
 
   /** Returns the other cells that have no journal: no session needs their marks. Throws a LockFileError. */
   #spareCells(): number[] {
     try {
-      const needed = this.runs.cellsOfJournals?.();
-      return ALL_CELLS.filter((cell) => cell !== this.#ledger.cell && !needed?.has(cell));
+      const reservedCells = this.runs.cellsOfJournals?.();
+      return ALL_CELLS.filter((cell) => cell !== this.#ledger.cell && !reservedCells?.has(cell));
     } catch (error) {
       if (!isSystemError(error)) throw error;
       throw new LockFileError(`Cannot list the journals: ${error.message}`);
@@ -447,13 +447,13 @@ export class GraceMarks {
       const mark = marks?.isOwn(cell) ? undefined : readMark(head, cell);
       const isStronger = (other: Mode) => MODES.indexOf(other) > MODES.indexOf(mode);
       if (!mark || !isStronger(mark.mode) || marks?.isExpired(cell, mark, now)) continue;
-      const left = this.#abandonedLocks(cell, mark, name);
-      if (!isStronger(left.mode) || left.deadForMs > graceOf(mark)) continue;
-      mode = left.mode;
+      const abandoned = this.#abandonedLocks(cell, mark, name);
+      if (!isStronger(abandoned.mode) || abandoned.deadForMs > graceOf(mark)) continue;
+      mode = abandoned.mode;
       run = runOf(mark);
       const forMs = (marks?.latestMs(cell, mark, now) ?? Infinity) - now;
-      const graceMs = graceOf(mark) - left.deadForMs;
-      untilWallMs = Math.round(this.#clock.wallMs() + Math.max(0, Math.min(forMs, graceMs, left.forMs)));
+      const graceMs = graceOf(mark) - abandoned.deadForMs;
+      untilWallMs = Math.round(this.#clock.wallMs() + Math.max(0, Math.min(forMs, graceMs, abandoned.forMs)));
     }
     return mode === "NL" ? null : { mode, run, untilWallMs };
   }
@@ -600,8 +600,8 @@ export class FileMarks {
    * the current time.
    */
   untilMs(cell: number, mark: Mark, seenMs: number): number {
-    const known = this.#known(cell, mark);
-    if (known) return known.untilMs;
+    const deadMark = this.#deadMark(cell, mark);
+    if (deadMark) return deadMark.untilMs;
     const untilMs = seenMs + graceOf(mark);
     (this.#dead ??= new Map()).set(cell, { ...mark, untilMs });
     return untilMs;
@@ -648,17 +648,17 @@ export class FileMarks {
    * daemon may be alive.
    */
   latestMs(cell: number, mark: Mark, now: number): number {
-    return this.#known(cell, mark)?.untilMs ?? now + graceOf(mark);
+    return this.#deadMark(cell, mark)?.untilMs ?? now + graceOf(mark);
   }
 
   /** Whether a mark is known to have expired. */
   isExpired(cell: number, mark: Mark, now: number): boolean {
-    const known = this.#known(cell, mark);
-    return known !== undefined && known.untilMs <= now;
+    const deadMark = this.#deadMark(cell, mark);
+    return deadMark !== undefined && deadMark.untilMs <= now;
   }
 
-  #known(cell: number, { number, mode }: Mark): { readonly untilMs: number } | undefined {
-    const known = this.#dead?.get(cell);
-    return known?.number === number && known.mode === mode ? known : undefined;
+  #deadMark(cell: number, { number, mode }: Mark): { readonly untilMs: number } | undefined {
+    const deadMark = this.#dead?.get(cell);
+    return deadMark?.number === number && deadMark.mode === mode ? deadMark : undefined;
   }
 }

@@ -36,12 +36,12 @@ export const JOURNAL_NAME = /^journal-(\d+)-(\d+)-[^.]+$/;
  */
 export const TOMBSTONE_DIRECTORY = "ended";
 
-/** Returns the grace mark cells reserved by the journals in a directory, ignoring the run `own`. */
-export function cellsOfJournals(directory: string, own?: number): ReadonlySet<number> {
+/** Returns the grace mark cells reserved by the journals in a directory, ignoring the run `ownRun`. */
+export function cellsOfJournals(directory: string, ownRun?: number): ReadonlySet<number> {
   const names = [...Deno.readDirSync(`${directory}/${PRIVATE_DIRECTORY}`)].map(({ name }) =>
     JOURNAL_NAME.exec(name)
   );
-  return new Set(names.flatMap((match) => match && Number(match[2]) !== own ? Number(match[1]) : []));
+  return new Set(names.flatMap((match) => match && Number(match[2]) !== ownRun ? Number(match[1]) : []));
 }
 
 /** The journal header. `run` and `cell` match the daemon's grace marks. */
@@ -175,11 +175,14 @@ export class JournalWriter {
    * Call this regularly, because the server's clock may drift or step.
    */
   recordServerClock(serverMs: number, sinceMs: number): void {
-    const knownMs = this.#run.serverEpochMs ?? this.#epochMs;
+    const previousMs = this.#run.serverEpochMs ?? this.#epochMs;
     // Clamp the previous estimate to the possible range, so that a slow response does not move it.
-    const nearestMs = Math.min(Math.max(knownMs, serverMs - this.#options.clock.now()), serverMs - sinceMs);
-    const serverEpochMs = Math.abs(nearestMs - knownMs) < SERVER_CLOCK_TOLERANCE_MS
-      ? knownMs
+    const nearestMs = Math.min(
+      Math.max(previousMs, serverMs - this.#options.clock.now()),
+      serverMs - sinceMs,
+    );
+    const serverEpochMs = Math.abs(nearestMs - previousMs) < SERVER_CLOCK_TOLERANCE_MS
+      ? previousMs
       : Math.round(nearestMs);
     this.#run = { ...this.#run, serverEpochMs };
     this.#amendHeader("serverEpochMs", serverEpochMs);

@@ -115,9 +115,9 @@ export abstract class KernelLocks {
     }
     try {
       this.readHead(file);
-      const waits = this.marks.blocksGrant(file, this.head, { mode, graceMs }, now) ||
+      const mustWait = this.marks.blocksGrant(file, this.head, { mode, graceMs }, now) ||
         this.notes.mustDefer(file, this.head, { from, mode, before, covered, competes, now });
-      if (waits) {
+      if (mustWait) {
         if (!covered) file.convert(before);
         return "external";
       }
@@ -150,8 +150,8 @@ export abstract class KernelLocks {
   #valueFor(file: LockFile, reader: ValueReader): ValueBlock | undefined {
     if (!hasValue(readOrigin(this.head, 0))) return undefined;
     return this.#values.read(file, reader, () => {
-      const kept = this.marks.strongest(file, this.head)?.mode ?? "NL";
-      if (covers(kept, "PW")) return true;
+      const markedMode = this.marks.strongest(file, this.head)?.mode ?? "NL";
+      if (covers(markedMode, "PW")) return true;
       const locked = lockedByOthers(this.calls, file.fd);
       return typeof locked === "string" && covers(locked, "PW");
     });
@@ -294,21 +294,21 @@ export abstract class KernelLocks {
    */
   externalLocks(name: string): ExternalLocks {
     if (name.endsWith(OTHER_SLOTS)) return this.#externalLocksInSlots(name.slice(0, -OTHER_SLOTS.length));
-    const found = this.files.inspect(name, (fd) => this.#externalLocksIn(fd, name));
-    if (typeof found !== "number") return found ?? NO_EXTERNAL_LOCKS;
-    return unknownExternalLocks(name, `reading its file failed: ${errnoText(-found)}`);
+    const locks = this.files.inspect(name, (fd) => this.#externalLocksIn(fd, name));
+    if (typeof locks !== "number") return locks ?? NO_EXTERNAL_LOCKS;
+    return unknownExternalLocks(name, `reading its file failed: ${errnoText(-locks)}`);
   }
 
   /** Returns the first semaphore slot after slot 0 that another process holds. */
   #externalLocksInSlots(name: string): ExternalLocks {
     for (let number = 1, missing = 0; number < SLOTS_MAX && missing < this.missingSlotsMax; number++) {
       const slot = slotName(name, number);
-      const found = this.files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
-      if (typeof found === "number") {
-        return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-found)}`);
+      const locks = this.files.inspect(slot, (fd) => this.#externalLocksIn(fd, slot));
+      if (typeof locks === "number") {
+        return unknownExternalLocks(name, `reading a semaphore slot's file failed: ${errnoText(-locks)}`);
       }
-      if (!found) missing++;
-      if (found?.mode) return found;
+      if (!locks) missing++;
+      if (locks?.mode) return locks;
     }
     return NO_EXTERNAL_LOCKS;
   }
@@ -321,21 +321,24 @@ export abstract class KernelLocks {
     const locked = lockedByOthers(this.calls, fd);
     if (typeof locked === "number") return locked;
     // A mark stronger than the kernel lock belongs to a dead daemon, whose client may still resume.
-    const kept = marked && MODES.indexOf(marked.mode) > MODES.indexOf(locked) ? marked : undefined;
-    const mode = kept?.mode ?? locked;
+    const deadMark = marked && MODES.indexOf(marked.mode) > MODES.indexOf(locked) ? marked : undefined;
+    const mode = deadMark?.mode ?? locked;
     if (mode === "NL") return NO_EXTERNAL_LOCKS;
     const party = readHolderNote(this.calls, fd, this.writer);
     // The kernel is authoritative. A note that contradicts it was left by an earlier holder.
     const isConsistent = party &&
       (isSubtreeName(name) || party.mode === mode || (party.mode !== "EX" && mode !== "EX"));
-    const holder = isConsistent ? party : marked ? this.marks.runs.holderOf?.(name, marked.run) : undefined;
-    const keptUntil = kept?.untilWallMs;
+    let holder: ExternalLocks["holder"];
+    if (isConsistent) holder = party;
+    else if (marked) holder = this.marks.runs.holderOf?.(name, marked.run);
+    const keptUntil = deadMark?.untilWallMs;
     return { mode, holder: holder && keptUntil !== undefined ? { ...holder, keptUntil } : holder };
   }
 
   /** Upgrades the kernel lock on a file, and checks that the file has not been unlinked. */
   protected upgrade(file: LockFile, union: Mode, now: number): KernelRefusal | undefined {
-    // From CW to PR or back: the remaining holders have CR at most.
+    // Neither of CW and PR covers the other, so a switch between them first lowers the mark to CR. That is
+    // safe, because the remaining holders have CR at most.
     const isWeaker = !covers(union, file.lockedMode) || !covers(union, file.marks.mode);
     if (isWeaker && !this.marks.weaken(file, "CR")) {
       return {
@@ -344,13 +347,13 @@ export abstract class KernelLocks {
       };
     }
     for (let tries = REOPEN_TRIES; tries > 0; tries--) {
-      const fresh = file.lockedMode === "NL";
+      const wasUnlocked = file.lockedMode === "NL";
       const result = file.convert(union);
       if (result < 0) {
         if (lockRefused(-result)) return "external";
         return { code: "STORE_UNAVAILABLE", message: `Cannot lock ${file.path}: ${errnoText(-result)}.` };
       }
-      if (!fresh) return undefined;
+      if (!wasUnlocked) return undefined;
       file.lockedMs = now;
       if (this.calls.links(file.fd) > 0) return undefined;
       // Reset our grace mark, which the replacement file will not contain.

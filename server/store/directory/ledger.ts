@@ -57,7 +57,7 @@ const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
 const TRANSACTION_BYTE = 0;
 const STARTING_BYTE = 1;
 const ALIVE_BYTE = 2;
-const CELL_BYTES = 16;
+const FIRST_CELL_BYTE = 16;
 const TOP_AT = 0;
 const FLOOR_AT = 512;
 
@@ -116,7 +116,7 @@ export class Ledger {
     this.#path = path;
     this.#fd = fd;
     this.#wallMs = wallMs;
-    this.#cellsAt = CELL_BYTES + workerIndex * MARK_CELLS;
+    this.#cellsAt = FIRST_CELL_BYTE + workerIndex * MARK_CELLS;
     this.#timeoutMs = timeoutMs;
     // After an error nothing is unlocked here: the caller closes the file.
     if (!tryFor(STARTING_MS_MAX, () => this.#tryLock(LOCK_WRITE, STARTING_BYTE))) {
@@ -137,7 +137,7 @@ export class Ledger {
     const first = cell < 0 ? Math.abs(Math.floor(wallMs())) : cell;
     const cells = Array.from({ length: MARK_CELLS }, (_, tries) => (first + tries) % MARK_CELLS);
     cells.sort((one, other) => avoidance(one) - avoidance(other));
-    this.cell = cells.find((one) => this.#tryLock(LOCK_WRITE, this.#cellsAt + one)) ?? -1;
+    this.cell = cells.find((candidate) => this.#tryLock(LOCK_WRITE, this.#cellsAt + candidate)) ?? -1;
     this.#unlock();
     if (this.#isStuck) throw new LedgerError(`Cannot unlock ${path}.`);
   }
@@ -188,7 +188,7 @@ export class Ledger {
   /** Ensures that `top` is not below a token that is about to be granted. */
   cover(token: number): void {
     if (token > this.#knownTop) {
-      // Always change `top`, which tells the daemon that reserved this token that it is not alone.
+      // Always change `top`, so that the daemon that reserved this range notices that we have used it.
       this.#transaction((top) => this.#raise(Math.max(top + 1, token + TOKENS_RESERVED)));
     }
     this.#issued = Math.max(this.#issued, token);
@@ -287,12 +287,12 @@ export class Ledger {
     const lock = () => this.#tryLock(LOCK_WRITE, TRANSACTION_BYTE);
     const busy = this.#busy;
     const now = this.#wallMs();
-    const isNewSecond = !busy || Math.abs(now - busy.sinceMs) >= STALLED_MS;
+    const isNewInterval = !busy || Math.abs(now - busy.sinceMs) >= STALLED_MS;
     // Every waiting name retries through here. If each retry slept, the daemon would be blocked permanently.
-    const waits = isNewSecond || !busy.isStalled;
+    const waits = isNewInterval || !busy.isStalled;
     const waitMs = busy ? TRANSACTION_MS_MAX : this.#timeoutMs ?? TRANSACTION_MS_MAX;
     if (waits ? tryFor(waitMs, lock) : lock()) return this.#busy = undefined;
-    this.#busy = isNewSecond ? { sinceMs: now, isStalled: busy !== undefined } : busy;
+    this.#busy = isNewInterval ? { sinceMs: now, isStalled: busy !== undefined } : busy;
     throw new LedgerBusyError(this.#path, this.#busy.isStalled);
   }
 
@@ -390,8 +390,8 @@ export function ledgerClockMs(calls: FileCalls, path: string): number | undefine
  */
 function refersTo(calls: FileCalls, path: string, fd: number): boolean | number {
   const [opened, named] = [emptyStatus(), emptyStatus()];
-  const found = calls.statusAt(path, named);
-  if (found < 0) return errnoClass(-found) === "gone" ? false : found;
+  const result = calls.statusAt(path, named);
+  if (result < 0) return errnoClass(-result) === "gone" ? false : result;
   return calls.status(fd, opened) || sameFile(opened, named);
 }
 

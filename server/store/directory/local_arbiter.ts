@@ -324,8 +324,8 @@ export class LocalArbiter extends KernelLocks implements Arbiter {
    * (fcntl_locking(2)). The token is compared with the file's record.
    */
   protected isHeld(file: LockFile, lock: KnownLock): boolean | number {
-    const isCounted = checkToken(this.calls, file, lock);
-    if (isCounted !== true) return isCounted;
+    const isTokenValid = checkToken(this.calls, file, lock);
+    if (isTokenValid !== true) return isTokenValid;
     return file.lockedMode === "NL" ? lock.mode === "NL" : isLocked(this.calls, file);
   }
 
@@ -427,9 +427,9 @@ export class LocalArbiter extends KernelLocks implements Arbiter {
   }
 
   break({ name, token, slot, reason: why }: Break, now: number, done: OnBroken): void {
-    const free = ({ name: each }: { readonly name: string }) => {
-      const { mode, fault } = this.externalLocks(each);
-      const file = this.files.get(each);
+    const free = ({ name: entryName }: { readonly name: string }) => {
+      const { mode, fault } = this.externalLocks(entryName);
+      const file = this.files.get(entryName);
       if (file && mode !== null) file.deferUntilMs = 0;
       return fault ?? mode !== null;
     };
@@ -473,8 +473,9 @@ export class LocalArbiter extends KernelLocks implements Arbiter {
 
   /** Whether the file of a name has a grace mark of a run, or cannot be read. */
   mayHaveMark(name: string, run: number): boolean {
-    const isIn = (fd: number) => this.calls.read(fd, this.head.fill(0), 0) < 0 || hasMarks(this.head, run);
-    return Boolean(this.files.inspect(name, isIn));
+    const mayBeMarked = (fd: number) =>
+      this.calls.read(fd, this.head.fill(0), 0) < 0 || hasMarks(this.head, run);
+    return Boolean(this.files.inspect(name, mayBeMarked));
   }
 
   #scheduleCleanup(): void {
@@ -570,15 +571,15 @@ export class LocalArbiter extends KernelLocks implements Arbiter {
 }
 
 function isLocked(calls: FileCalls, file: LockFile): boolean | number {
-  const other = calls.open(file.path, "existing");
+  const probeFd = calls.open(file.path, "existing");
   // The lock is lost if the path is missing or has the wrong file type. Other errors, such as EMFILE, say
   // nothing about the lock.
-  if (other < 0) return ["gone", "bug"].includes(errnoClass(-other)) ? false : other;
+  if (probeFd < 0) return ["gone", "bug"].includes(errnoClass(-probeFd)) ? false : probeFd;
   const [ours, named] = [emptyStatus(), emptyStatus()];
-  const failed = Math.min(calls.status(file.fd, ours), calls.status(other, named), 0);
+  const failed = Math.min(calls.status(file.fd, ours), calls.status(probeFd, named), 0);
   const { type, start, length } = file.range;
-  const found = calls.conflicting(other, type === LOCK_WRITE ? LOCK_READ : LOCK_WRITE, start, length);
-  calls.close(other);
-  if (failed < 0 || found < 0) return Math.min(failed, found);
-  return sameFile(ours, named) && (type === LOCK_WRITE ? found === LOCK_WRITE : found !== LOCK_UNLOCK);
+  const conflict = calls.conflicting(probeFd, type === LOCK_WRITE ? LOCK_READ : LOCK_WRITE, start, length);
+  calls.close(probeFd);
+  if (failed < 0 || conflict < 0) return Math.min(failed, conflict);
+  return sameFile(ours, named) && (type === LOCK_WRITE ? conflict === LOCK_WRITE : conflict !== LOCK_UNLOCK);
 }

@@ -93,8 +93,8 @@ export class LockFiles {
 
   /** Opens or creates the file for a name. */
   open(name: string, now: number): LockFile | Fault {
-    const known = this.#files.get(name);
-    if (known) return known.fd >= 0 ? known : this.reopen(known) ?? known;
+    const cached = this.#files.get(name);
+    if (cached) return cached.fd >= 0 ? cached : this.reopen(cached) ?? cached;
     const { calls, lockFilesMax } = this.#options;
     // The lock table enforces the limit for new names, but restored locks may exceed it.
     if (this.#files.size >= lockFilesMax) this.#evict(EVICTION_BATCH_SIZE);
@@ -108,7 +108,7 @@ export class LockFiles {
 
   /**
    * Opens an existing file that is not in the cache. The file is marked as long idle, so that the next {@link
-   * tidy} closes it and, if allowed, removes it.
+   * closeIdle} closes it and, if allowed, removes it.
    */
   find(name: string): LockFile | undefined {
     const { calls, lockFilesMax } = this.#options;
@@ -151,15 +151,15 @@ export class LockFiles {
    * null if the file does not exist, or a negative errno if it cannot be opened.
    */
   inspect<T>(name: string, read: (fd: number) => T): T | null | number {
-    const known = this.#files.get(name);
+    const cached = this.#files.get(name);
     const { calls } = this.#options;
     // A cached idle file may have been deleted.
-    if (known && calls.links(known.fd) > 0) return read(known.fd);
+    if (cached && calls.links(cached.fd) > 0) return read(cached.fd);
     const fd = calls.open(this.#path(name), "existing");
     if (fd < 0) return fd === -ERRNO.ENOENT ? null : fd;
-    const found = read(fd);
+    const result = read(fd);
     calls.close(fd);
-    return found;
+    return result;
   }
 
   /**
@@ -215,11 +215,11 @@ export class LockFiles {
       if (file.created || (keepFiles && !this.#forbidden.has(file.path))) {
         this.creationFailure = errnoText(-fd);
       }
-      const hint = fd === -ERRNO.ENOENT
-        ? " If the lock directory was removed, restart the server."
-        : fd === -ERRNO.EACCES
-        ? ' Run "distrilock doctor" on the server to see what to chown or chmod.'
-        : "";
+      let hint = "";
+      if (fd === -ERRNO.ENOENT) hint = " If the lock directory was removed, restart the server.";
+      if (fd === -ERRNO.EACCES) {
+        hint = ' Run "distrilock doctor" on the server to see what to chown or chmod.';
+      }
       return unavailable(`Cannot open ${file.path}: ${errnoText(-fd)}.${hint}`);
     }
     return unavailable(`Cannot open ${file.path}: another process keeps creating and deleting the file.`);
@@ -249,8 +249,8 @@ export class LockFiles {
    */
   #makeRoom(errno: number, needed: LockFile): boolean {
     const kind = errnoClass(errno);
-    const isFreed = kind === "descriptors" || (kind === "space" && !this.#options.keepFiles);
-    if (isFreed && this.#evict(EVICTION_BATCH_SIZE, needed) > 0) return true;
+    const canEvictionHelp = kind === "descriptors" || (kind === "space" && !this.#options.keepFiles);
+    if (canEvictionHelp && this.#evict(EVICTION_BATCH_SIZE, needed) > 0) return true;
     if (kind === "space") this.#options.onFull?.();
     return false;
   }
@@ -323,11 +323,11 @@ export class LockFiles {
   #evict(limit: number, needed?: LockFile): number {
     let closed = 0;
     // Files that may be tracking a grace period are evicted only as a last resort.
-    for (const knowsDead of [false, true]) {
+    for (const withDeadMarks of [false, true]) {
       for (const file of this.#files.values()) {
         if (closed === limit) break;
         // A file without a descriptor frees nothing.
-        if (!file.idle || file.fd < 0 || file === needed || file.marks.hasSeenDeadMarks !== knowsDead) {
+        if (!file.idle || file.fd < 0 || file === needed || file.marks.hasSeenDeadMarks !== withDeadMarks) {
           continue;
         }
         this.beforeClosing(file);
@@ -559,19 +559,19 @@ export function lockedByOthers(calls: FileCalls, fd: number): Mode | number {
   const any = calls.conflicting(fd, LOCK_WRITE, 0, LOCK_TO_END);
   if (any < 0) return any;
   if (any === LOCK_UNLOCK) return "NL";
-  for (const { mode, type, start, length, finds } of PROBES) {
-    const found = calls.conflicting(fd, type, start, length);
-    if (found < 0) return found;
-    if (found === finds) return mode;
+  for (const { mode, type, start, length, expected } of PROBES) {
+    const conflict = calls.conflicting(fd, type, start, length);
+    if (conflict < 0) return conflict;
+    if (conflict === expected) return mode;
   }
   return "CR";
 }
 
 /** The queries that detect each mode above CR, strongest first, with the conflict that each expects. */
 const PROBES = [
-  { mode: "EX", type: LOCK_READ, start: GATE, length: 1, finds: LOCK_WRITE },
+  { mode: "EX", type: LOCK_READ, start: GATE, length: 1, expected: LOCK_WRITE },
   // PW locks the whole field, including its first byte, which a CW kernel lock practically never picks.
-  { mode: "PW", type: LOCK_READ, start: FIELD, length: 1, finds: LOCK_WRITE },
-  { mode: "CW", type: LOCK_READ, start: FIELD, length: FIELD_LENGTH, finds: LOCK_WRITE },
-  { mode: "PR", type: LOCK_WRITE, start: FIELD, length: FIELD_LENGTH, finds: LOCK_READ },
+  { mode: "PW", type: LOCK_READ, start: FIELD, length: 1, expected: LOCK_WRITE },
+  { mode: "CW", type: LOCK_READ, start: FIELD, length: FIELD_LENGTH, expected: LOCK_WRITE },
+  { mode: "PR", type: LOCK_WRITE, start: FIELD, length: FIELD_LENGTH, expected: LOCK_READ },
 ] as const;

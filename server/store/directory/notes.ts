@@ -71,16 +71,16 @@ export class ValueBlocks {
       if (typeof block !== "number") return block;
       throw new LockFileError(`Cannot read ${file.path}: ${errnoText(-block)}.`);
     };
-    const found = readOnce();
-    if (!found) return undefined;
-    const { text, state, number } = found;
+    const firstRead = readOnce();
+    if (!firstRead) return undefined;
+    const { text, state, number } = firstRead;
     if (state !== "U" || valueOpen || this.#open.has(file)) return { text, valid: state !== "I" };
     if (covers("CR", mode)) {
       const valid = isWriting();
       // Read again: the writer may have released the lock, or a new writer acquired it, in the meantime.
-      const again = readOnce();
-      if (!again || (again.state === "U" && again.number === number)) return { text, valid };
-      return { text: again.text, valid: again.state !== "I" };
+      const secondRead = readOnce();
+      if (!secondRead || (secondRead.state === "U" && secondRead.number === number)) return { text, valid };
+      return { text: secondRead.text, valid: secondRead.state !== "I" };
     }
     this.#writeLine(file, "I", number);
     return { text, valid: false };
@@ -174,12 +174,12 @@ const TRUNCATED_DAEMON_LENGTH = 8;
  */
 export function writeHolderNote(calls: FileCalls, fd: number, holder: HolderNote, writer?: string): void {
   const { expires: _expires, ...party } = holder;
-  const { labels: _labels, ...short } = party;
-  const { reason: _reason, ...shorter } = short;
-  const { client: _client, ...shortest } = shorter;
-  const cut = { ...shortest, daemon: holder.daemon?.slice(0, TRUNCATED_DAEMON_LENGTH) };
-  for (const shown of [party, short, shorter, shortest, cut]) {
-    const bytes = new TextEncoder().encode(JSON.stringify({ ...shown, writer }) + "\n");
+  const { labels: _labels, ...withoutLabels } = party;
+  const { reason: _reason, ...withoutReason } = withoutLabels;
+  const { client: _client, ...withoutClient } = withoutReason;
+  const truncated = { ...withoutClient, daemon: holder.daemon?.slice(0, TRUNCATED_DAEMON_LENGTH) };
+  for (const candidate of [party, withoutLabels, withoutReason, withoutClient, truncated]) {
+    const bytes = new TextEncoder().encode(JSON.stringify({ ...candidate, writer }) + "\n");
     if (bytes.length > NOTE_BYTES_MAX) continue;
     const note = new Uint8Array(Math.max(bytes.length, NOTE_BYTES_MIN)).fill(0x20);
     note.set(bytes);
@@ -234,9 +234,8 @@ const NOTE_AT = LINE_BYTES;
  *
  * - A new request that finds a fresh conflicting note releases the kernel lock and waits too.
  * - A daemon that has held its kernel lock for {@link FairnessTiming.timeSliceMs} stops granting locks that
- * conflict with a fresh
- *   note. After its last holder leaves, it releases the kernel lock and backs off for longer than any retry
- *   delay.
+ *   conflict with a fresh note. After its last holder leaves, it releases the kernel lock and backs off for
+ *   longer than any retry delay.
  * - A waiting daemon does not join holders on other daemons that are blocking the writer of a fresh note.
  *
  * Notes affect only ordering, never exclusion, so an unreadable note is ignored. A dead daemon's note expires
@@ -369,9 +368,9 @@ export class WaitNotes {
     for (const file of this.#seen) {
       if (now - file.seenNoteMs <= this.#fairness.noteFreshMs) continue;
       this.#seen.delete(file);
-      const isThere = file.fd >= 0 && this.#calls.read(file.fd, this.#line, NOTE_AT) === LINE_BYTES &&
+      const isUnchanged = file.fd >= 0 && this.#calls.read(file.fd, this.#line, NOTE_AT) === LINE_BYTES &&
         readNumber(this.#line, 0, "W") === file.seenNote;
-      if (isThere) this.#calls.write(file.fd, this.#line.fill(0), NOTE_AT);
+      if (isUnchanged) this.#calls.write(file.fd, this.#line.fill(0), NOTE_AT);
     }
   }
 

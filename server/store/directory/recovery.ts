@@ -55,10 +55,13 @@ type Proceed = (taken: ReadonlyMap<string, TakenSession>) => boolean;
  * is waiting for itself on the second.
  */
 function bestCopy(journals: readonly DeadJournal[], id: string): DeadJournal | undefined {
-  const all = ({ sessions }: DeadJournal) => [...sessions.get(id)?.requests.values() ?? []];
-  const held = (journal: DeadJournal) => all(journal).filter(({ entries }) => entries[0]?.token !== 0);
+  const requestsIn = ({ sessions }: DeadJournal) => [...sessions.get(id)?.requests.values() ?? []];
+  const locksIn = (journal: DeadJournal) =>
+    requestsIn(journal).filter(({ entries }) => entries[0]?.token !== 0);
   return journals.filter(({ sessions }) => sessions.has(id))
-    .sort((one, other) => all(other).length - all(one).length || held(other).length - held(one).length)[0];
+    .sort((one, other) =>
+      requestsIn(other).length - requestsIn(one).length || locksIn(other).length - locksIn(one).length
+    )[0];
 }
 
 /**
@@ -109,12 +112,12 @@ export class Recovery {
       return (cell) => Number((cells ??= cellsOfJournals(directory)).has(cell));
     }
     const recovery = new Recovery({ ...options, ownRun: () => ({ run: -1, cell: -1 }) });
-    const all = recovery.#loadDeadJournals() ?? [];
+    const journals = recovery.#loadDeadJournals() ?? [];
     recovery.close();
     // A death that has not been recorded yet is the most recent, even after a reboot.
-    const noted = ({ run }: DeadJournal) => run?.deadMs ?? Number.MAX_VALUE;
-    const byDeath = all.filter(({ sessions }) => sessions.size > 0)
-      .sort((one, other) => noted(one) - noted(other)).map(({ run }) => run?.cell);
+    const deathMsOf = ({ run }: DeadJournal) => run?.deadMs ?? Number.MAX_VALUE;
+    const byDeath = journals.filter(({ sessions }) => sessions.size > 0)
+      .sort((one, other) => deathMsOf(one) - deathMsOf(other)).map(({ run }) => run?.cell);
     return (cell) => 1 + byDeath.lastIndexOf(cell);
   }
 
@@ -168,13 +171,13 @@ export class Recovery {
       journal.close();
       this.#dead.delete(name);
     }
-    const [awaited, overdue]: [DeadJournal[], DeadJournal[]] = [[], []];
+    const [recent, overdue]: [DeadJournal[], DeadJournal[]] = [[], []];
     for (const name of names) {
       const journal = JOURNAL_NAME.test(name) ? this.#dead.get(name) ?? this.#open(name) : undefined;
       if (journal === "unreadable") return undefined;
       if (!journal) continue;
       if (!journal.read() && !journal.isOverdue) return undefined;
-      if (!journal.isOverdue) awaited.push(journal);
+      if (!journal.isOverdue) recent.push(journal);
       else if (journal.unexpiredLocks().next().done) this.#remove(journal);
       else {
         overdue.push(journal);
@@ -182,7 +185,7 @@ export class Recovery {
         this.#dropExcess(overdue);
       }
     }
-    const journals = [...awaited, ...overdue];
+    const journals = [...recent, ...overdue];
     for (const journal of journals) this.#recordDeath(journal);
     return journals;
   }
@@ -211,7 +214,7 @@ export class Recovery {
       this.#calls.close(fd);
     }
     // The daemon may have died during a compaction.
-    for (const each of [path + TEMP_SUFFIX, path]) this.#calls.unlink(each);
+    for (const filePath of [path + TEMP_SUFFIX, path]) this.#calls.unlink(filePath);
     journal.forgetSessions(journal.sessions.keys());
     return true;
   }
@@ -230,8 +233,11 @@ export class Recovery {
       // subdirectory with a symlink to any other.
       const filesIn = (folder: string, ours: RegExp) =>
         [...Deno.readDirSync(folder)].flatMap(({ name }) => ours.test(name) ? [`${folder}/${name}`] : []);
-      const left = [...filesIn(this.#directory, /^journal-.+\.new$/), ...filesIn(directory, /^\d+-\d+$/)];
-      for (const path of left.slice(0, TOMBSTONE_CHECKS_MAX)) {
+      const candidates = [
+        ...filesIn(this.#directory, /^journal-.+\.new$/),
+        ...filesIn(directory, /^\d+-\d+$/),
+      ];
+      for (const path of candidates.slice(0, TOMBSTONE_CHECKS_MAX)) {
         const { mtime } = Deno.statSync(path);
         const isOld = mtime !== null && this.#clock.wallMs() - mtime.getTime() > TOMBSTONE_RETENTION_MS;
         if (isOld) this.#calls.unlink(path);
@@ -247,8 +253,8 @@ export class Recovery {
    */
   #recordDeath(journal: DeadJournal): void {
     const { run, deadMs } = journal;
-    const own = this.#options.ownRun();
-    if (!run || run.deadMs !== undefined || own.isOnNfs || own.cell < 0) return;
+    const ownRun = this.#options.ownRun();
+    if (!run || run.deadMs !== undefined || ownRun.isOnNfs || ownRun.cell < 0) return;
     this.#withTakeoverLock(journal, () => journal.append([{ ...run, deadMs }]));
   }
 
@@ -263,9 +269,9 @@ export class Recovery {
    */
   abandonedOn({ run, cell }: Run, name: string): AbandonedLocks | undefined {
     const matchesRun = (journal: DeadJournal) => journal.run?.run === run && journal.run.cell === cell;
-    const known = [...this.#dead.values()].find(matchesRun);
-    if (known && !known.read()) return undefined;
-    const journal = known ?? this.#loadDeadJournals()?.find(matchesRun);
+    const cached = [...this.#dead.values()].find(matchesRun);
+    if (cached && !cached.read()) return undefined;
+    const journal = cached ?? this.#loadDeadJournals()?.find(matchesRun);
     if (journal) return journal.run?.isOnNfs ? undefined : journal.abandonedOn(name);
     return this.isFinished({ run, cell }) ? NOTHING_ABANDONED : undefined;
   }
@@ -285,9 +291,9 @@ export class Recovery {
     const matchesRun = (journal: DeadJournal) =>
       journal.run?.run === run && journal.abandonedOn(name).mode !== "NL";
     const journal = this.#dead.values().find(matchesRun);
-    const found = journal &&
+    const savedLock = journal &&
       journal.locksOn(withoutSlot(name)).find(([entry]) => entry.name === name && entry.mode !== "NL");
-    return found && holderAt(...found);
+    return savedLock && holderAt(...savedLock);
   }
 
   /**
@@ -310,16 +316,16 @@ export class Recovery {
     let fault: Fault | undefined;
     for (const journal of journals) {
       const wasJournalRead = this.#withTakeoverLock(journal, () => {
-        for (const [entry, found] of journal.locksOn(name)) {
+        for (const [entry, savedLock] of journal.locksOn(name)) {
           if (fault || entry.token !== token || entry.mode === "NL" || !isInSlot(entry.name, slot)) continue;
-          const freed = free(entry, found.saved, journal.run?.run);
+          const freed = free(entry, savedLock.saved, journal.run?.run);
           if (typeof freed === "object") fault = freed;
           if (freed !== true) continue;
-          const savedLock = shiftTimes({ ...found.saved, brokenWhy: why }, -journal.clockShiftMs);
-          if (!journal.append([[found.id, found.lock, savedLock]])) {
+          const brokenRequest = shiftTimes({ ...savedLock.saved, brokenWhy: why }, -journal.clockShiftMs);
+          if (!journal.append([[savedLock.id, savedLock.lock, brokenRequest]])) {
             fault = refusal("there is no disk space for the session journal");
           }
-          broken.push(holderAt(entry, found));
+          broken.push(holderAt(entry, savedLock));
         }
       });
       if (!wasJournalRead) fault ??= refusal("a session journal is unreadable or locked by another server");
@@ -357,21 +363,21 @@ export class Recovery {
     };
     if (!journals) return refuse(ids, "the session journals cannot be read");
     for (const [journal, sessionIds] of Map.groupBy(ids, (id) => bestCopy(journals, id))) {
-      const best = new Map(sessionIds.map((id) => [id, journal?.sessions.get(id)?.saved]));
+      const bestCopies = new Map(sessionIds.map((id) => [id, journal?.sessions.get(id)?.saved]));
       const taken = journal ? this.#takeFrom(journal, sessionIds, isAuthentic, proceed) : [];
       if (typeof taken === "string") {
         refuse(sessionIds, taken);
         continue;
       }
       for (const other of journals) {
-        const copies = other === journal ? [] : taken.filter((id) => isCopy(other, id, best.get(id)!));
+        const copies = other === journal ? [] : taken.filter((id) => isCopy(other, id, bestCopies.get(id)!));
         if (copies.length > 0) this.#takeFrom(other, copies, () => true, () => true, DUPLICATE_WAIT_MS);
       }
     }
     return faults;
   }
 
-  listAbandoned(done: (left: AbandonedNames) => void): void {
+  listAbandoned(done: (abandoned: AbandonedNames) => void): void {
     const journals = this.#loadDeadJournals() ?? [];
     // Evaluate lazily: a page shows only a few of possibly hundreds of thousands of names.
     done({
@@ -388,10 +394,10 @@ export class Recovery {
   #withMarks(locks: Iterable<ResumableLock>): ResumableLock[] {
     const { mayHaveMark = () => true } = this.#options;
     const marked = [];
-    for (const awaited of locks) {
-      const { journal, entry } = awaited;
+    for (const lock of locks) {
+      const { journal, entry } = lock;
       const isShown = marked.length < LIST_PARTIES_MAX;
-      if (!isShown || mayHaveMark(entry.name, journal.run?.run ?? -1)) marked.push(awaited);
+      if (!isShown || mayHaveMark(entry.name, journal.run?.run ?? -1)) marked.push(lock);
       else journal.forgetEntry(entry);
     }
     return marked;
@@ -401,18 +407,18 @@ export class Recovery {
   *#resumableOn(journals: readonly DeadJournal[], name: string): Generator<ResumableLock> {
     const [epochMs, wallMs] = [epochMsOf(this.#clock), this.#clock.wallMs()];
     for (const journal of journals) {
-      const left = new Map<string, boolean>();
-      const isLeft = (slot: string) => journal.abandonedOn(slot).mode !== "NL";
-      for (const [entry, found] of journal.locksOn(name)) {
-        if (!left.getOrInsertComputed(entry.name, isLeft)) continue;
-        const { saved: { endsMs }, session: { graceMs, isConnectionless } } = found;
+      const abandonedBySlot = new Map<string, boolean>();
+      const isAbandoned = (slot: string) => journal.abandonedOn(slot).mode !== "NL";
+      for (const [entry, savedLock] of journal.locksOn(name)) {
+        if (!abandonedBySlot.getOrInsertComputed(entry.name, isAbandoned)) continue;
+        const { saved: { endsMs }, session: { graceMs, isConnectionless } } = savedLock;
         const graceEndsMs = Math.min(
           epochMs + journal.deadMs + graceMs,
           isConnectionless && endsMs || Infinity,
         );
         const detachedUntil = graceMs > 0 ? Math.round(graceEndsMs) : undefined;
-        const untilMs = Math.max(detachedUntil ?? 0, minimumHoldEndMs(found.saved));
-        if (untilMs >= wallMs) yield { journal, entry, found, detachedUntil };
+        const untilMs = Math.max(detachedUntil ?? 0, minimumHoldEndMs(savedLock.saved));
+        if (untilMs >= wallMs) yield { journal, entry, savedLock, detachedUntil };
       }
     }
   }
@@ -460,14 +466,14 @@ export class Recovery {
         });
       }
       if (taken.size === 0) return;
-      const ends = [...taken.keys()].map((id): Entry => [id, null]);
+      const tombstones = [...taken.keys()].map((id): Entry => [id, null]);
       // Without its tombstone, a session would be in two journals.
-      if (!journal.reserve(ends)) {
+      if (!journal.reserve(tombstones)) {
         result = "there is no disk space for the session journal";
       } else if (proceed(taken)) {
         // If the tombstones cannot be written, apply them in memory so that a release still clears the old
         // marks.
-        if (!journal.append(ends)) journal.forgetSessions(taken.keys());
+        if (!journal.append(tombstones)) journal.forgetSessions(taken.keys());
         result = [...taken.keys()];
       }
     }, waitMs);
@@ -499,13 +505,13 @@ function renewedAt(requests: TakenSession["requests"], wallMs: number): TakenSes
 interface ResumableLock {
   readonly journal: DeadJournal;
   readonly entry: SavedEntry;
-  readonly found: SavedLock;
+  readonly savedLock: SavedLock;
   readonly detachedUntil: number | undefined;
 }
 
 function describeAbandoned(locks: readonly ResumableLock[]): AbandonedName | undefined {
-  const held = locks.slice(0, LIST_PARTIES_MAX).map(({ entry, found, detachedUntil }) => {
-    return { ...holderAt(entry, found), ...detachedUntil === undefined ? {} : { detachedUntil } };
+  const held = locks.slice(0, LIST_PARTIES_MAX).map(({ entry, savedLock, detachedUntil }) => {
+    return { ...holderAt(entry, savedLock), ...detachedUntil === undefined ? {} : { detachedUntil } };
   });
-  return locks[0] && { held, heldCount: locks.length, slots: locks[0].found.saved.command.slots };
+  return locks[0] && { held, heldCount: locks.length, slots: locks[0].savedLock.saved.command.slots };
 }

@@ -13,8 +13,8 @@ import { PRIVATE_DIRECTORY, SECRET_BYTES } from "../format/private_directory.ts"
  */
 export function secretOf(calls: FileCalls, directory: string): Uint8Array {
   const path = `${directory}/${PRIVATE_DIRECTORY}/secret`;
-  const known = readSecret(calls, path);
-  if (known) return known;
+  const existing = readSecret(calls, path);
+  if (existing) return existing;
   const scratch = `${path}-${crypto.randomUUID()}`;
   const secret = crypto.getRandomValues(new Uint8Array(SECRET_BYTES));
   const checked = (result: number) => orThrow(result, `write ${path}`);
@@ -26,9 +26,9 @@ export function secretOf(calls: FileCalls, directory: string): Uint8Array {
     Deno.linkSync(scratch, path);
   } catch (error) {
     // On a file system without hard links, the secret stays private to this daemon.
-    const isKnown = error instanceof Deno.errors.AlreadyExists ||
+    const isExpected = error instanceof Deno.errors.AlreadyExists ||
       error instanceof Deno.errors.PermissionDenied;
-    if (!isKnown) throw error;
+    if (!isExpected) throw error;
   } finally {
     calls.close(fd);
     calls.unlink(scratch);

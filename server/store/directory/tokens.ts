@@ -106,11 +106,11 @@ export class Tokens {
     base: number,
     staged: Uint8Array<ArrayBuffer>,
   ): number | FileRecord {
-    const found = this.#read(file);
-    if (found && this.#usable(found.number)) return found;
+    const existing = this.#read(file);
+    if (existing && this.#usable(existing.number)) return existing;
     const first: TokenRecord = { number: base + 1, mode: "NL" };
     const { token, write = first } = nextToken(mode, first);
-    this.#write(file, write, originOf(file, found?.origin ?? "f"), staged);
+    this.#write(file, write, originOf(file, existing?.origin ?? "f"), staged);
     return token;
   }
 

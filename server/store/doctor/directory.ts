@@ -72,13 +72,13 @@ export class UnsupportedDirectoryError extends Error {
   /** The results of all checks, including those that passed. */
   readonly findings: readonly Finding[];
 
-  constructor(directory: string, found: readonly Finding[]) {
-    const faults = found.filter(({ verdict }) => verdict === "fail");
+  constructor(directory: string, results: readonly Finding[]) {
+    const faults = results.filter(({ verdict }) => verdict === "fail");
     // --force cannot help if the directory cannot be opened or written.
     const isInaccessible = faults.some(({ check }) => check === "directory" || check === "writing");
     const force = isInaccessible ? "" : " To accept the risk and start anyway, pass --force.";
     super(`Cannot serve ${directory}: ${faults.map(formatFinding).join("; ")}.${force}`);
-    this.findings = found;
+    this.findings = results;
   }
 }
 
@@ -96,10 +96,10 @@ export function checkDirectoryAtStartup(
     result: "nothing",
     text: "only distrilock doctor runs this check",
   });
-  const found = checkDirectory({ ...options, rival });
-  const hasFailed = found.some(({ verdict }) => verdict === "fail");
-  if (hasFailed && !force) throw new UnsupportedDirectoryError(options.directory, found);
-  for (const { verdict, event = "directory.check_warning", ...finding } of found) {
+  const results = checkDirectory({ ...options, rival });
+  const hasFailed = results.some(({ verdict }) => verdict === "fail");
+  if (hasFailed && !force) throw new UnsupportedDirectoryError(options.directory, results);
+  for (const { verdict, event = "directory.check_warning", ...finding } of results) {
     if (verdict === "warn" || verdict === "fail") log.warn(event, { verdict, ...finding });
   }
 }
@@ -117,7 +117,7 @@ export function checkDirectory(options: CheckOptions): Finding[] {
     const facts = nfsFacts(calls, fd);
     // Check NFS before taking any lock. If the server confuses this host with another, every call can destroy
     // the other host's locks.
-    const onNfs = !facts ? [] : [
+    const nfsFindings = !facts ? [] : [
       ...assessNfs(facts),
       ...probeNfs({
         calls,
@@ -128,18 +128,20 @@ export function checkDirectory(options: CheckOptions): Finding[] {
         sleep: (ms) => void Atomics.wait(SLEEPER, 0, 0, ms),
       }),
     ];
-    const hasFailed = onNfs.some(({ verdict }) => verdict === "fail");
-    const tried = hasFailed ? [] : probeDirectory(calls, trialPath, rival);
+    const hasFailed = nfsFindings.some(({ verdict }) => verdict === "fail");
+    const probeFindings = hasFailed ? [] : probeDirectory(calls, trialPath, rival);
     // Skip the ownership checks for an unwritable directory. Their advice assumes the current owner, and
     // would contradict the advice to change the owner.
-    const isInaccessible = tried.some(({ check, verdict }) => check === "writing" && verdict === "fail");
+    const isInaccessible = probeFindings.some(({ check, verdict }) =>
+      check === "writing" && verdict === "fail"
+    );
     // On NFS, a plain open would give this host a delegation on a file that other hosts need.
     const files = facts ? new DirectFiles(calls) : calls;
     const open = (path: string) => facts ? calls.openDirect(path, "existing") : calls.open(path, "existing");
     return [
       ...checkFileSystem(calls, fd),
-      ...onNfs,
-      ...tried,
+      ...nfsFindings,
+      ...probeFindings,
       ...hasFailed || isInaccessible ? [] : probeOwners(calls, directory, open),
       assessDescriptors(descriptorLimit(calls).hard, limits),
       assessClock(wallMs, ledgerClockMs(files, `${directory}/${PRIVATE_DIRECTORY}/ledger`)),
@@ -319,9 +321,9 @@ const BY_MOUNT_TYPE: ReadonlyMap<string | undefined, FileSystemClass> = new Map(
 /** Classifies a file system by its magic number and, if known, its type in the mount table. */
 export function assessFileSystem(magic: number, mount: Mount | undefined): Finding {
   const { ok, warn, fail } = findings("file system");
-  const [known, byMagic = "unknown"] = BY_MAGIC.get(magic) ?? [];
+  const [nameByMagic, byMagic = "unknown"] = BY_MAGIC.get(magic) ?? [];
   const category = BY_MOUNT_TYPE.get(mount?.type) ?? byMagic;
-  const name = mount?.type ?? known ?? `0x${magic.toString(16)}`;
+  const name = mount?.type ?? nameByMagic ?? `0x${magic.toString(16)}`;
   const where = mount === undefined ? "" : ` (${mount.source} on ${mount.point})`;
   if (category === "fine") return ok(`${name}${where}`);
   const text = `${name}${where} ${PROBLEMS[category]}`;
@@ -348,11 +350,12 @@ export function assessMount(mount: Mount | undefined, readOnly: boolean): Findin
     return fail("mounted read-only", `remount it: mount -o remount,rw ${mount?.point ?? "…"}`);
   }
   if (mount === undefined) return skip("not checked: the mount options are not available in /proc");
-  const lax = UNSAFE_SYNC_OPTIONS.filter((option) => mount.options.includes(option)).join(", ");
-  if (lax === "") return ok([...new Set(mount.options)].join(","));
-  const text = `mounted with ${lax}: synced data may not reach the disk, so fencing tokens may be ` +
+  const unsafeOptions = UNSAFE_SYNC_OPTIONS.filter((option) => mount.options.includes(option)).join(", ");
+  if (unsafeOptions === "") return ok([...new Set(mount.options)].join(","));
+  const text =
+    `mounted with ${unsafeOptions}: synced data may not reach the disk, so fencing tokens may be ` +
     "reused after a power failure";
-  return warn(text, `mount it without ${lax}`);
+  return warn(text, `mount it without ${unsafeOptions}`);
 }
 
 /** Warning threshold for free space. Each lock file needs a block and a directory entry. */
@@ -483,8 +486,8 @@ export function assessWriting(
   if (!failure) return ok("files can be created, written, synced and removed");
   const { verb, errno } = failure;
   // A full disk is only a warning: existing lock files still work.
-  const judge = errnoClass(errno) === "space" ? warn : fail;
-  return judge(`cannot ${verb} a file: ${errnoName(errno)}`, adviceOn(errno));
+  const report = errnoClass(errno) === "space" ? warn : fail;
+  return report(`cannot ${verb} a file: ${errnoName(errno)}`, adviceOn(errno));
 }
 
 /** Tests mutual exclusion between two descriptors, which OFD locks treat like two processes. */
@@ -493,28 +496,28 @@ function findLockFault(
   { path, first, second }: { readonly path: string; readonly first: number; readonly second: number },
 ): string | undefined {
   const lock = (fd: number) => calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
-  const mine = lock(first);
-  if (mine < 0) return `cannot lock: ${errnoName(-mine)}`;
+  const lockResult = lock(first);
+  if (lockResult < 0) return `cannot lock: ${errnoName(-lockResult)}`;
   // Detect classic POSIX record locks, which are released when any descriptor of the file is closed.
   const third = calls.open(path, "existing");
   if (third >= 0) calls.close(third);
-  const theirs = calls.tryLock(second, LOCK_WRITE, HIGH_OFFSET, 1);
-  if (theirs >= 0) return "two descriptors were granted the same lock";
-  if (!lockRefused(-theirs)) return `cannot lock: ${errnoName(-theirs)}`;
+  const secondResult = calls.tryLock(second, LOCK_WRITE, HIGH_OFFSET, 1);
+  if (secondResult >= 0) return "two descriptors were granted the same lock";
+  if (!lockRefused(-secondResult)) return `cannot lock: ${errnoName(-secondResult)}`;
   const conflict = calls.conflicting(second, LOCK_WRITE, HIGH_OFFSET, 1);
   if (conflict !== LOCK_WRITE) return "F_OFD_GETLK does not report a held lock";
   const unlocked = calls.tryLock(first, LOCK_UNLOCK, 0, LOCK_TO_END);
   if (unlocked < 0) return `cannot unlock: ${errnoName(-unlocked)}`;
-  const then = lock(second);
-  if (then < 0) return `a released lock cannot be acquired again: ${errnoName(-then)}`;
+  const relockResult = lock(second);
+  if (relockResult < 0) return `a released lock cannot be acquired again: ${errnoName(-relockResult)}`;
   calls.tryLock(second, LOCK_UNLOCK, 0, LOCK_TO_END);
   return undefined;
 }
 
 function probeSecondProcess(calls: FileCalls, fd: number, runProbe: () => SecondProcessResult): Finding {
   const { ok, skip, fail } = findings("two processes");
-  const mine = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
-  if (mine < 0) return fail(`cannot lock: ${errnoName(-mine)}`, MOVE_ADVICE);
+  const lockResult = calls.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
+  if (lockResult < 0) return fail(`cannot lock: ${errnoName(-lockResult)}`, MOVE_ADVICE);
   const outcome = runProbe();
   switch (outcome.result) {
     case "refused":
@@ -542,7 +545,7 @@ const REQUIRED_PATHS = [
  * group.
  */
 function probeOwners(calls: CheckCalls, directory: string, open: (path: string) => number): Finding[] {
-  const own = Deno.statSync(directory);
+  const directoryInfo = Deno.statSync(directory);
   const lockFiles = calls.list(directory).take(FILES_MAX).filter((name) => name.endsWith(".lck"));
   const paths = [
     ...REQUIRED_PATHS,
@@ -560,16 +563,18 @@ function probeOwners(calls: CheckCalls, directory: string, open: (path: string) 
     if (isNoFile && path.endsWith(".lck")) irregular.push(path);
     if (fd >= 0) calls.close(fd);
     else if (-fd !== ERRNO.EISDIR) return errnoClass(-fd) === "permission" && -fd !== ERRNO.EROFS;
-    const isForGroup = own.gid !== 0 && ((own.mode ?? 0) & 0o022) === 0o020;
-    return (own.uid !== 0 || isForGroup) && !isOpenTo(own, `${directory}/${path}`);
+    const isForGroup = directoryInfo.gid !== 0 && ((directoryInfo.mode ?? 0) & 0o022) === 0o020;
+    return (directoryInfo.uid !== 0 || isForGroup) && !isOpenTo(directoryInfo, `${directory}/${path}`);
   });
-  const isOutsider = inaccessible.some((path) => isOpenTo(own, `${directory}/${path}`, { asOwner: false }));
-  const found = assessOwners(directory, own, { inaccessible, isOutsider });
-  if (irregular.length === 0) return found;
+  const isOutsider = inaccessible.some((path) =>
+    isOpenTo(directoryInfo, `${directory}/${path}`, { asOwner: false })
+  );
+  const results = assessOwners(directory, directoryInfo, { inaccessible, isOutsider });
+  if (irregular.length === 0) return results;
   const text = `not regular files, so their names cannot be locked: ${
     irregular[0]
   } (${irregular.length} in total)`;
-  return [...found, findings("lock files").warn(text, "move them out of the directory")];
+  return [...results, findings("lock files").warn(text, "move them out of the directory")];
 }
 
 /** Lists the session journals. Returns none if their directory is unreadable, which another check reports. */
@@ -618,27 +623,29 @@ function assessOwners(
   // The trailing slash follows a symlink to the directory. `chown -H` would also change the targets of
   // symlinks inside it.
   const tree = `${quoted}/`;
-  const close = `chmod -R o-rwx ${quoted}`;
+  const restrictCommand = `chmod -R o-rwx ${quoted}`;
   // A world-writable directory's owner and group do not reveal its intended user. With the sticky bit it is a
   // shared directory such as /run/lock, where a recursive chown would break other programs.
-  const worldWritableAdvice = ((mode ?? 0) & 0o002) === 0
-    ? undefined
-    : ((mode ?? 0) & 0o1000) === 0
-    ? `${CHOWN_ADVICE}: chown -R USER ${tree} && ${close}`
-    : `use a dedicated directory: --directory ${quoted}/distrilock`;
+  const isWorldWritable = ((mode ?? 0) & 0o002) !== 0;
+  const isSticky = ((mode ?? 0) & 0o1000) !== 0;
+  let worldWritableAdvice: string | undefined;
+  if (isWorldWritable) {
+    worldWritableAdvice = isSticky
+      ? `use a dedicated directory: --directory ${quoted}/distrilock`
+      : `${CHOWN_ADVICE}: chown -R USER ${tree} && ${restrictCommand}`;
+  }
   const exposed = access.warn(
     "other users can access the directory: they may read lock names and values, and block any lock",
-    worldWritableAdvice ?? close,
+    worldWritableAdvice ?? restrictCommand,
   );
   // Never suggest joining group 0, which grants access to far more than these files.
   const groupAdvice = gid
     ? `add this user to group ${gid}, even if it owns the directory: usermod -aG ${gid} USER`
     : `chown -R ${uid || "USER"} ${tree}`;
-  const ownerAdvice = isOutsider
-    ? groupAdvice
-    : isForGroup
+  const repairCommand = isForGroup
     ? `chgrp -R ${gid ?? 0} ${tree} && chmod -R ug+rwX ${tree}`
     : `chown -R ${uid ?? 0}:${gid ?? 0} ${tree} && chmod -R u+rwX ${tree}`;
+  const ownerAdvice = isOutsider ? groupAdvice : repairCommand;
   const [first] = inaccessible;
   const forbidden = first === undefined
     ? undefined

@@ -35,9 +35,9 @@ const FRAGMENTED_BYTES_MIN = 2 ** 28;
 export function watchCluster(calls: EtcdCalls, prefix: string, log: Log): Disposable {
   let isDisposed = false;
   const check = async () => {
-    const found = await checkCluster(calls, prefix);
+    const results = await checkCluster(calls, prefix);
     if (isDisposed) return;
-    for (const finding of found) {
+    for (const finding of results) {
       if (finding.verdict === "fail") log.error("etcd.check_failed", { finding: formatFinding(finding) });
       if (finding.verdict === "warn") log.warn("etcd.check_warning", { finding: formatFinding(finding) });
     }
@@ -61,20 +61,20 @@ export async function checkCluster(
   const key = `${prefix}doctor`;
   const range = { key, end: `${key}\0`, limit: 1 };
   const trial = await orFault(async () => {
-    // A read finds a member that responds, because it is retried.
+    // Read first: reads are retried, so this selects a responsive member for the timed writes.
     await calls.list(range);
     const sinceMs = SYSTEM_CLOCK.now();
     await calls.transact({ when: [], then: [put(key, new Uint8Array())], otherwise: [] });
     await calls.transact({ when: [], then: [{ do: "delete", key }], otherwise: [] });
     return SYSTEM_CLOCK.now() - sinceMs;
   });
-  const found = assessCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
-  if (typeof trial === "number") found.push(await checkCompaction(calls, range));
+  const results = assessCluster({ members, isFull: isFull instanceof EtcdFault ? undefined : isFull, trial });
+  if (typeof trial === "number") results.push(await checkCompaction(calls, range));
   if (calls.isUserIgnored) {
     const text = "authentication is disabled in etcd, so --etcd-user has no effect";
-    found.push(findings("user").warn(text, "set --etcd-user on all daemons, then run etcdctl auth enable"));
+    results.push(findings("user").warn(text, "set --etcd-user on all daemons, then run etcdctl auth enable"));
   }
-  return found;
+  return results;
 }
 
 /** Checks that old revisions are gone, by trying to read one. */

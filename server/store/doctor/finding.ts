@@ -44,9 +44,9 @@ export function findings(check: string): Record<Verdict, (text: string, advice?:
 }
 
 /** Returns the worst verdict among findings. */
-export function worstOf(found: readonly Finding[]): Verdict {
+export function worstOf(results: readonly Finding[]): Verdict {
   const order: readonly Verdict[] = ["fail", "warn", "skip"];
-  return order.find((verdict) => found.some((finding) => finding.verdict === verdict)) ?? "ok";
+  return order.find((verdict) => results.some((finding) => finding.verdict === verdict)) ?? "ok";
 }
 
 /**
@@ -55,7 +55,7 @@ export function worstOf(found: readonly Finding[]): Verdict {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(sentence(findings("mount").fail("read-only", "remount it")), "mount: read-only; remount it");
+ * equal(formatFinding(findings("mount").fail("read-only", "remount it")), "mount: read-only; remount it");
  * ```
  */
 export function formatFinding({ check, text, advice }: Finding): string {
@@ -63,9 +63,9 @@ export function formatFinding({ check, text, advice }: Finding): string {
 }
 
 /** Formats findings as a report with one line per finding, and any advice on the line below. */
-export function formatReport(found: readonly Finding[]): string {
-  const width = Math.max(...found.map(({ check }) => check.length));
-  return found.map(({ verdict, check, text, advice }) => {
+export function formatReport(results: readonly Finding[]): string {
+  const width = Math.max(...results.map(({ check }) => check.length));
+  return results.map(({ verdict, check, text, advice }) => {
     const head = `${verdict.padEnd(4)}  ${check.padEnd(width)}  `;
     return `${head}${text}\n${advice === undefined ? "" : `${" ".repeat(head.length)}→ ${advice}\n`}`;
   }).join("");

@@ -59,9 +59,9 @@ function assessOptions({ mount }: NfsFacts): Finding {
   }
   const local = optionOf(mount, "local_lock") ?? "none";
   if (local === "none" && !mount.options.includes("nolock")) return ok("hard, locks go to the server");
-  const found = local === "none" ? "nolock" : `local_lock=${local}`;
+  const badOption = local === "none" ? "nolock" : `local_lock=${local}`;
   return fail(
-    `${found}: locks are local to this host and do not exclude other hosts`,
+    `${badOption}: locks are local to this host and do not exclude other hosts`,
     `${REMOUNT}, without nolock and local_lock`,
   );
 }
@@ -107,10 +107,11 @@ function assessHostName({ host: { hostname, identifier } }: NfsFacts): Finding {
 }
 
 /** Reports `twin`, if given: another host in the roster with the same NFS client identity as this host. */
-export function assessDuplicateHost(me: HostIdentity, twin: RosterText | undefined): Finding {
+export function assessDuplicateHost(thisHost: HostIdentity, twin: RosterText | undefined): Finding {
   const { ok, fail } = findings("other hosts");
   if (!twin) return ok("none has the same NFS client identity as this host");
-  const text = `${twin.daemon} at ${twin.address} runs on another host that is also named ${me.hostname}: ` +
+  const text =
+    `${twin.daemon} at ${twin.address} runs on another host that is also named ${thisHost.hostname}: ` +
     "the NFS server treats both as one client, so each destroys the other's locks";
   return fail(text, NAME_ADVICE);
 }
@@ -152,7 +153,7 @@ interface RosterEntry {
   readonly text: string;
   readonly peer: RosterText;
   /** Whether the daemon's roster lock is visible from this host. */
-  readonly lives: boolean;
+  readonly isAlive: boolean;
 }
 
 /**
@@ -164,18 +165,18 @@ export function probeNfs(options: NfsProbeOptions): Finding[] {
   try {
     const entries = [...roster.read()].flatMap(([cell, text]) => {
       const peer = parseRosterEntry(text);
-      return peer ? [{ text, peer, lives: roster.isAlive(cell) }] : [];
+      return peer ? [{ text, peer, isAlive: roster.isAlive(cell) }] : [];
     });
     const twin = findDuplicateHost(roster, entries, options);
-    const found = assessDuplicateHost(options.facts.host, twin);
+    const duplicateFinding = assessDuplicateHost(options.facts.host, twin);
     // Stop here: every call from either host makes the server drop the other host's locks.
-    if (twin) return [found];
-    const living = entries.filter(({ lives }) => lives).map(({ peer }) => peer.daemon);
+    if (twin) return [duplicateFinding];
+    const alive = entries.filter(({ isAlive }) => isAlive).map(({ peer }) => peer.daemon);
     const { ok, skip } = findings("two daemons");
-    const peers = living.length > 0
-      ? ok(`the locks of ${living.join(", ")} are visible from this host`)
+    const peers = alive.length > 0
+      ? ok(`the locks of ${alive.join(", ")} are visible from this host`)
       : skip("not checked: no other daemon is using the directory");
-    return [found, peers, ...probeClock(options)];
+    return [duplicateFinding, peers, ...probeClock(options)];
   } catch (error) {
     if (!(error instanceof RosterError)) throw error;
     const advice = "give the daemon's user read and write permission on the roster file";
@@ -195,14 +196,14 @@ function findDuplicateHost(
   { facts: { host, nfsLeaseMs = 0 }, wallMs, sleep }: NfsProbeOptions,
 ): RosterText | undefined {
   const twins = entries.filter(({ peer }) => identitiesCollide(host, peer));
-  const living = twins.find(({ lives }) => lives);
-  if (living) return living.peer;
+  const alive = twins.find(({ isAlive }) => isAlive);
+  if (alive) return alive.peer;
   const mayBeAlive = twins.some(({ peer }) => Math.abs(wallMs() - peer.written) < STALE_ENTRY_MS);
-  const known = new Set(twins.map(({ text }) => text));
+  const initialTexts = new Set(twins.map(({ text }) => text));
   for (let polls = mayBeAlive ? WATCH_HEARTBEATS * POLLS_PER_HEARTBEAT : 0; polls > 0; polls--) {
     sleep(nfsLeaseTimingOf(nfsLeaseMs).heartbeatIntervalMs / POLLS_PER_HEARTBEAT);
     for (const text of roster.read().values()) {
-      const peer = known.has(text) ? undefined : parseRosterEntry(text);
+      const peer = initialTexts.has(text) ? undefined : parseRosterEntry(text);
       if (peer && identitiesCollide(host, peer)) return peer;
     }
   }

@@ -113,12 +113,12 @@ export function optionOf({ options }: Mount, name: string): string | undefined {
  * ```
  */
 export function nfsLeaseMsOf(mountstats: string, point: string): number | undefined {
-  const shown = point.replace(
+  const escapedPoint = point.replace(
     /[\s\\]/g,
     (character) => "\\" + character.charCodeAt(0).toString(8).padStart(3, "0"),
   );
   const blocks = mountstats.split(/^(?=device )/m).filter((text) =>
-    text.includes(` mounted on ${shown} with `)
+    text.includes(` mounted on ${escapedPoint} with `)
   );
   const [, seconds] = /\blease_time=(\d+)/.exec(blocks.at(-1) ?? "") ?? [];
   return seconds === undefined ? undefined : Number(seconds) * 1_000;

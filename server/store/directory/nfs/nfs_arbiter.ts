@@ -131,7 +131,7 @@ export class NfsArbiter implements Arbiter {
   readonly #host: ArbiterHost;
   readonly #dispatcher: Dispatcher;
   readonly journals: RemoteJournals;
-  readonly #known = new Map<string, RemoteFile>();
+  readonly #files = new Map<string, RemoteFile>();
   readonly #pendingAdmissions = new Set<PendingAdmission>();
   readonly #attempts = new Map<LockRequest, Attempt>();
   /** Files blocked by other processes, ordered by next retry time. */
@@ -232,16 +232,19 @@ export class NfsArbiter implements Arbiter {
     const competes = request.hasWaited && request.requiredCount > 1;
     const isOnly = (candidate.resource.admittedModes & ~MODE_BIT.NL) === 0;
     const finish = (result: OperationResult) => {
-      const then = this.#options.clock.now();
+      const finishedMs = this.#options.clock.now();
       file.admissions--;
-      if (result.type === "refused") this.#failedMs = then;
+      if (result.type === "refused") this.#failedMs = finishedMs;
       if (result.type === "external") attempt?.refused.push(file);
       if (this.#pendingAdmissions.delete(admission)) {
-        this.#host.admitted(candidate, this.#toAdmission(admission, result), then);
+        this.#host.admitted(candidate, this.#toAdmission(admission, result), finishedMs);
       }
-      // A mark this long would be force-unlocked after a crash. That needs the holder note, so write it now.
-      if (result.type === "granted" && graceMs > this.#options.validity.validMs) this.#notesDueMs = then;
-      if (attempt && --attempt.pending === 0) this.#endAttempt(attempt, then);
+      // After a crash, an operator would break the lock rather than wait out such a long grace period.
+      // Breaking needs the holder note, so write the note now.
+      if (result.type === "granted" && graceMs > this.#options.validity.validMs) {
+        this.#notesDueMs = finishedMs;
+      }
+      if (attempt && --attempt.pending === 0) this.#endAttempt(attempt, finishedMs);
       this.#clearWaitNoteIfDone(file);
       this.#forgetIfIdle(file);
     };
@@ -261,7 +264,7 @@ export class NfsArbiter implements Arbiter {
       if (isGranted && isLast) this.#host.beforeResponding(request, () => finish(result));
       else finish(result);
     }, {
-      // Retries do not count: a session with many waits would never be read again.
+      // Retries do not count towards the backlog, or a session with many waits would stay paused forever.
       session: (candidate instanceof QueueEntry ? candidate.request : candidate).hasWaited
         ? undefined
         : session.id,
@@ -290,10 +293,12 @@ export class NfsArbiter implements Arbiter {
         this.#retrySoon(file, now + pauseMs);
       }
     }
-    const free = files.filter(({ heapIndex }) => heapIndex === -1 || request.command.slots !== undefined);
+    const filesToRetry = files.filter(({ heapIndex }) =>
+      heapIndex === -1 || request.command.slots !== undefined
+    );
     for (const file of files) this.#forgetIfIdle(file);
     if (!waits && reservedMode === "NL") return;
-    for (const { name } of free) this.#host.retry(name, now);
+    for (const { name } of filesToRetry) this.#host.retry(name, now);
   }
 
   #toAdmission(
@@ -390,7 +395,7 @@ export class NfsArbiter implements Arbiter {
   }
 
   readmit(entry: QueueEntry): boolean {
-    const file = this.#known.get(entry.resource.name);
+    const file = this.#files.get(entry.resource.name);
     // Any unexpired proof is enough, because it outlasts whatever the previous daemon promised the client.
     return file !== undefined && (file.isGranted || entry.mode === "NL") &&
       this.#proven?.get(`${entry.request.id} ${file.name}`) === file.epoch &&
@@ -405,7 +410,9 @@ export class NfsArbiter implements Arbiter {
     const { validity, bootMs } = this.#options;
     const sinceMs = bootMs() + idleTimeoutMs(validity) - validity.validMs;
     const entries = candidate instanceof QueueEntry ? candidate.request.entries : [];
-    const others = entries.map((one) => one === candidate ? undefined : this.#known.get(one.resource.name));
+    const others = entries.map((entry) =>
+      entry === candidate ? undefined : this.#files.get(entry.resource.name)
+    );
     return provenMs >= sinceMs && others.every((file) => !file?.isGranted || file.provenMs >= sinceMs);
   }
 
@@ -418,7 +425,7 @@ export class NfsArbiter implements Arbiter {
   }
 
   settle(name: string, union: Mode): void {
-    const file = this.#known.get(name);
+    const file = this.#files.get(name);
     // The lock table does not know yet about locks that are being restored.
     if (!file || file.requestedMode === union || file.restoring > 0) return;
     this.#sendUrgent(file, { op: "settle", name, union });
@@ -430,29 +437,29 @@ export class NfsArbiter implements Arbiter {
   /** Periodically sends the heartbeats that are due, and drops kernel locks whose proofs have expired. */
   #maintainValidity(now: number): void {
     const { validity: { heartbeatIntervalMs }, bootMs } = this.#options;
-    const boot = bootMs();
-    if (now < this.#roundDueMs && boot < this.#endMs) return;
+    const sinceBootMs = bootMs();
+    if (now < this.#roundDueMs && sinceBootMs < this.#endMs) return;
     this.#roundDueMs = now + heartbeatIntervalMs / CHECKS_PER_HEARTBEAT;
     const due: RemoteFile[] = [];
     const counts = new Map<string, number>();
     this.#endMs = Infinity;
-    for (const file of [...this.#known.values()]) {
+    for (const file of [...this.#files.values()]) {
       if (!file.isGranted) continue;
       const endMs = this.expiryOf(file);
-      if (boot >= endMs) {
+      if (sinceBootMs >= endMs) {
         this.#lose(file, now);
         continue;
       }
       this.#endMs = Math.min(this.#endMs, endMs);
       counts.set(file.account, (counts.get(file.account) ?? 0) + 1);
-      if (!file.isHeartbeatPending && boot >= file.provenMs + heartbeatIntervalMs) due.push(file);
+      if (!file.isHeartbeatPending && sinceBootMs >= file.provenMs + heartbeatIntervalMs) due.push(file);
     }
-    this.#endDueMs = now + this.#endMs - boot;
+    this.#endDueMs = now + this.#endMs - sinceBootMs;
     // If there are more names than can be proven in time, the account with the most loses its locks first.
     const largestCount = Math.max(...counts.values());
-    for (const [isUrgent, own] of Map.groupBy(due, ({ account }) => counts.get(account) !== largestCount)) {
-      for (let from = 0; from < own.length; from += HEARTBEAT_BATCH_SIZE) {
-        this.#sendHeartbeat(own.slice(from, from + HEARTBEAT_BATCH_SIZE), { isUrgent });
+    for (const [isUrgent, files] of Map.groupBy(due, ({ account }) => counts.get(account) !== largestCount)) {
+      for (let from = 0; from < files.length; from += HEARTBEAT_BATCH_SIZE) {
+        this.#sendHeartbeat(files.slice(from, from + HEARTBEAT_BATCH_SIZE), { isUrgent });
       }
     }
   }
@@ -506,24 +513,24 @@ export class NfsArbiter implements Arbiter {
     // Later grants are valid for at least this long. See #isProofFresh.
     let endMs = bootMs + idleTimeoutMs(this.#options.validity);
     for (const name of names) {
-      const file = this.#known.get(name);
+      const file = this.#files.get(name);
       if (file?.isGranted) endMs = Math.min(endMs, this.expiryOf(file));
     }
     return endMs - bootMs;
   }
 
   isBlockedExternally({ resource: { name }, mode, request }: Prospect): boolean {
-    const file = this.#known.get(name);
+    const file = this.#files.get(name);
     if (file && file.heapIndex !== -1 && coversAny(mode, file.refusedModes)) return true;
     // For a single-name waiter, true would make the table poll as if another host held the name.
     if (!isCompound(request.command)) return false;
     if (this.#attempts.has(request)) return request.state === "waiting";
-    return this.#attemptsOn(name)?.keys().some((kept) => !compatible(kept, mode)) ?? false;
+    return this.#attemptsOn(name)?.keys().some((reservedMode) => !compatible(reservedMode, mode)) ?? false;
   }
 
   /** An attempt on a semaphore is recorded on its name, and covers all slots. */
   #attemptsOn(name: string): RemoteFile["attempts"] {
-    return this.#known.get(withoutSlot(name))?.attempts;
+    return this.#files.get(withoutSlot(name))?.attempts;
   }
 
   /** Schedules a retry with exponential backoff, and renews the wait note when it is due. */
@@ -554,7 +561,7 @@ export class NfsArbiter implements Arbiter {
   }
 
   value(name: string): ValueBlock | undefined {
-    return this.#known.get(name)?.value;
+    return this.#files.get(name)?.value;
   }
 
   setValue(command: SetValue, name: string): "later" {
@@ -572,7 +579,7 @@ export class NfsArbiter implements Arbiter {
   }
 
   closeValue(name: string, how: "released" | "died"): void {
-    const file = this.#known.get(name);
+    const file = this.#files.get(name);
     // Send now, because the next request may be admitted before the kernel lock is downgraded.
     if (file) this.#sendUrgent(file, { op: "close-value", name, how });
   }
@@ -588,13 +595,13 @@ export class NfsArbiter implements Arbiter {
     }": the NFS server is not responding. Retry later.`;
     const finish = this.#withQueryTimeout<Verdict>(now, done, { code: "STORE_UNAVAILABLE", message });
     const file = this.#fileOf(name);
-    this.#send(file, { op: "verify", name, mode, token }, (found, then) => {
+    this.#send(file, { op: "verify", name, mode, token }, (result, finishedMs) => {
       // The query timed out in the queue.
-      if (found.type === "done") return;
-      if (found.type === "refused") return finish(found.refusal, then);
-      if (found.type !== "verified") return finish(false, then);
-      file.provenMs = Math.max(file.provenMs, found.provenMs);
-      finish(found.held, then);
+      if (result.type === "done") return;
+      if (result.type === "refused") return finish(result.refusal, finishedMs);
+      if (result.type !== "verified") return finish(false, finishedMs);
+      file.provenMs = Math.max(file.provenMs, result.provenMs);
+      finish(result.held, finishedMs);
     }, this.#dropOnTimeout(request.session.id, now));
   }
 
@@ -605,20 +612,20 @@ export class NfsArbiter implements Arbiter {
     session: SessionId,
   ): void {
     const queueing = this.#dropOnTimeout(session, now);
-    const found = new Map<string, ExternalLocks>();
+    const locksByName = new Map<string, ExternalLocks>();
     const externalOf = (name: string) =>
-      found.get(name) ?? unknownExternalLocks(name, "the NFS server is not responding");
+      locksByName.get(name) ?? unknownExternalLocks(name, "the NFS server is not responding");
     const finish = this.#withQueryTimeout(now, () => done(externalOf), undefined);
     let pending = names.length;
     for (const name of names) {
       const file = this.#fileOf(name);
       // Fall back to the last known holder if the read times out.
-      if (file.external.mode !== null) found.set(name, file.external);
+      if (file.external.mode !== null) locksByName.set(name, file.external);
       this.#send(file, { op: "inspect", name }, (result) => {
-        if (result.type === "refused") found.set(name, { ...NO_EXTERNAL_LOCKS, fault: result.refusal });
+        if (result.type === "refused") locksByName.set(name, { ...NO_EXTERNAL_LOCKS, fault: result.refusal });
         if (result.type === "external") {
           file.external = { mode: result.mode ?? null, holder: result.holder };
-          found.set(name, file.external);
+          locksByName.set(name, file.external);
         }
         if (--pending === 0) finish(undefined, now);
       }, queueing);
@@ -629,8 +636,8 @@ export class NfsArbiter implements Arbiter {
     const message =
       `Cannot break lock "${name}": the NFS server is not responding. The break may still take effect.`;
     const finish = this.#withQueryTimeout(now, done, { code: "STORE_UNAVAILABLE", message });
-    this.#dispatcher.send(JOURNAL_WORKER, { op: "break", name, token, slot, why }, (result, then) => {
-      if (result.type === "broken") finish(result.left, then);
+    this.#dispatcher.send(JOURNAL_WORKER, { op: "break", name, token, slot, why }, (result, finishedMs) => {
+      if (result.type === "broken") finish(result.left, finishedMs);
     }, this.#dropOnTimeout(session, now));
   }
 
@@ -644,7 +651,7 @@ export class NfsArbiter implements Arbiter {
   }
 
   externalHolder(name: string): Party | undefined {
-    return this.#known.get(name)?.external.holder;
+    return this.#files.get(name)?.external.holder;
   }
 
   /**
@@ -657,13 +664,13 @@ export class NfsArbiter implements Arbiter {
     otherwise: T,
   ): typeof onResult {
     let isOpen = true;
-    const finish = (result: T, then: number) => {
+    const finish = (result: T, finishedMs: number) => {
       if (!isOpen) return;
       isOpen = false;
       this.#tasks.remove(timeout);
-      onResult(result, then);
+      onResult(result, finishedMs);
     };
-    const run = (then: number) => finish(otherwise, then);
+    const run = (finishedMs: number) => finish(otherwise, finishedMs);
     const timeout: Task = { dueMs: now + QUERY_TIMEOUT_MS, heapIndex: -1, run };
     this.#tasks.add(timeout);
     return finish;
@@ -713,24 +720,24 @@ export class NfsArbiter implements Arbiter {
     let timer: ReturnType<typeof setTimeout> | undefined;
     // Waiting pays off: the workers unlock in parallel, whereas at exit the kernel closes files one by one.
     const timeoutMs = CLOSING_MS + (this.available ? this.size * CLOSING_NAME_MS : 0);
-    const late = new Promise<void>((resolve) => timer = setTimeout(resolve, timeoutMs));
-    await Promise.race([this.#dispatcher.close(), late]);
+    const timedOut = new Promise<void>((resolve) => timer = setTimeout(resolve, timeoutMs));
+    await Promise.race([this.#dispatcher.close(), timedOut]);
     clearTimeout(timer);
     this.#options.pool.end();
   }
 
   /** Returns the known state of a name, if there is any. */
   get(name: string): RemoteFile | undefined {
-    return this.#known.get(name);
+    return this.#files.get(name);
   }
 
   /** The number of names with a known state. */
   get size(): number {
-    return this.#known.size;
+    return this.#files.size;
   }
 
   #fileOf(name: string): RemoteFile {
-    return this.#known.getOrInsertComputed(
+    return this.#files.getOrInsertComputed(
       name,
       () => new RemoteFile(name, this.#dispatcher.workerFor(name)),
     );
@@ -754,11 +761,11 @@ export class NfsArbiter implements Arbiter {
 
   #forgetIfIdle(file: RemoteFile): void {
     // The record may already have been removed, and replaced by a new one for the same name.
-    if (this.#known.get(file.name) !== file) return;
+    if (this.#files.get(file.name) !== file) return;
     const { name, requestedMode, pendingJobs, awaiting, heapIndex, needsHolderNote, restoring, attempts } =
       file;
     const isUsed = requestedMode !== "NL" || pendingJobs + restoring + file.admissions > 0 || attempts?.size;
-    if (!isUsed && !awaiting && heapIndex === -1 && !needsHolderNote) this.#known.delete(name);
+    if (!isUsed && !awaiting && heapIndex === -1 && !needsHolderNote) this.#files.delete(name);
   }
 }
 
@@ -768,7 +775,7 @@ export const SEARCHES_MAX = 10_000;
 interface Search {
   readonly session: string;
   readonly caller: ResumeCaller | undefined;
-  readonly found: (session: TakenSession | Fault | undefined) => void;
+  readonly onResult: (session: TakenSession | Fault | undefined) => void;
 }
 
 /** Lookups that are sent as one batch when the previous batch completes. */
@@ -778,7 +785,7 @@ interface Searches {
   readonly next: Search[];
 }
 
-type OnAbandoned = (left: AbandonedNames, now: number) => void;
+type OnAbandoned = (abandoned: AbandonedNames, now: number) => void;
 
 /** The main thread's proxy for the journals on NFS. Writes are asynchronous, and may lag behind responses. */
 class RemoteJournals implements SessionJournals {
@@ -882,9 +889,9 @@ class RemoteJournals implements SessionJournals {
     proceed: (taken: TakenSession | Fault | undefined) => boolean,
     caller?: ResumeCaller,
   ): void {
-    const find = (isTakeover: boolean, found: Search["found"]) => {
+    const find = (isTakeover: boolean, onResult: Search["onResult"]) => {
       const batch = isTakeover ? this.#toTake : this.#toFind;
-      batch.next.push({ session, caller, found });
+      batch.next.push({ session, caller, onResult });
       if (!batch.isSent) this.#search(batch);
     };
     const { account = "" } = caller ?? {};
@@ -896,10 +903,10 @@ class RemoteJournals implements SessionJournals {
       });
     }
     this.#searches.add(account, 1);
-    find(false, (found) => {
+    find(false, (result) => {
       this.#searches.add(account, -1);
-      if (!found || "code" in found) proceed(found);
-      else if (isAuthentic(found.saved)) find(true, proceed);
+      if (!result || "code" in result) proceed(result);
+      else if (isAuthentic(result.saved)) find(true, proceed);
       else proceed(undefined);
     });
   }
@@ -919,9 +926,9 @@ class RemoteJournals implements SessionJournals {
       (result) => {
         const results = result.type === "found" ? result.sessions : undefined;
         if (results?.values().some((result) => "code" in result)) this.check();
-        for (const { session, found } of searches) found(results?.get(session));
+        for (const { session, onResult } of searches) onResult(results?.get(session));
         for (const search of batch.next.splice(0)) {
-          if (search.caller?.isConnected?.() === false) search.found(undefined);
+          if (search.caller?.isConnected?.() === false) search.onResult(undefined);
           else batch.next.push(search);
         }
         this.#search(batch);
@@ -930,10 +937,10 @@ class RemoteJournals implements SessionJournals {
     );
   }
 
-  listAbandoned(done: (left: AbandonedNames) => void): void {
-    const finish = this.#withTimeout((left) => {
+  listAbandoned(done: (abandoned: AbandonedNames) => void): void {
+    const finish = this.#withTimeout((abandoned) => {
       this.#lists.delete(finish);
-      done(left);
+      done(abandoned);
     });
     this.#lists.add(finish);
     if (!this.#isListing) this.#list();

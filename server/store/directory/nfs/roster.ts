@@ -44,11 +44,11 @@ export function identitiesCollide(one: HostIdentity, other: HostIdentity): boole
 /** Parses a roster entry, or returns undefined if it is invalid. */
 export function parseRosterEntry(text: string): RosterText | undefined {
   try {
-    const found = JSON.parse(text) as RosterText;
-    const texts = [found.daemon, found.hostname, found.identifier, found.bootId, found.address];
-    const numbers = [found.since, found.written];
-    const isValid = texts.every((one) => typeof one === "string") && numbers.every(Number.isFinite);
-    return isValid ? found : undefined;
+    const entry = JSON.parse(text) as RosterText;
+    const texts = [entry.daemon, entry.hostname, entry.identifier, entry.bootId, entry.address];
+    const numbers = [entry.since, entry.written];
+    const isValid = texts.every((field) => typeof field === "string") && numbers.every(Number.isFinite);
+    return isValid ? entry : undefined;
   } catch (error) {
     if (error instanceof SyntaxError) return undefined;
     throw error;

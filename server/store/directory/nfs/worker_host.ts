@@ -85,8 +85,8 @@ export class WorkerHost {
           throw new LedgerError(`Cannot read ${path}: ${error instanceof Error ? error.message : error}`);
         }
       },
-      onOtherCell: (taken) => {
-        const journal = journalIn(taken, () => 0);
+      onOtherCell: (otherCell) => {
+        const journal = journalIn(otherCell, () => 0);
         journal.replace([]);
         this.#cellReservations.push(journal);
       },
@@ -294,9 +294,9 @@ export class WorkerHost {
       if (target.mode !== "EX") return false;
       let isFreed = false;
       for (const entry of entries) {
-        const wiped = entry.mode === "EX" && this.#kernelLocks.clearMarksOf(entry, run, now);
-        if (typeof wiped === "object") return wiped;
-        isFreed ||= wiped;
+        const cleared = entry.mode === "EX" && this.#kernelLocks.clearMarksOf(entry, run, now);
+        if (typeof cleared === "object") return cleared;
+        isFreed ||= cleared;
       }
       return isFreed;
     });
@@ -304,8 +304,8 @@ export class WorkerHost {
     // A lock is in no journal if its daemon lost the kernel lock, or died right after granting it.
     const { holder, fault } = this.#kernelLocks.externalLocks(name);
     if (holder?.token !== token) return fault ?? [];
-    const wiped = this.#kernelLocks.clearMarksOf(breaking, undefined, now);
-    return wiped === true ? [holder] : wiped || [];
+    const cleared = this.#kernelLocks.clearMarksOf(breaking, undefined, now);
+    return cleared === true ? [holder] : cleared || [];
   }
 
   #save({ entries, isSnapshot, continued = [] }: Extract<Operation, { op: "save" }>): OperationResult {
@@ -324,9 +324,11 @@ export class WorkerHost {
   }
 
   #find({ sessions, isTakeover }: Extract<Operation, { op: "find" }>): OperationResult {
-    const found = new Map<string, TakenSession | Fault>();
+    const sessionsById = new Map<string, TakenSession | Fault>();
     const faults = this.#recovery.takeAll(sessions, (saved, id) => {
-      if (!isTakeover) found.set(id, { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 });
+      if (!isTakeover) {
+        sessionsById.set(id, { saved, run: 0, generations: 0, requests: new Map(), highestId: 0 });
+      }
       return isTakeover;
     }, (taken) => {
       const copies = [...taken].map(([id, session]) => {
@@ -336,23 +338,23 @@ export class WorkerHost {
       const result = this.#save({
         op: "save",
         isSnapshot: false,
-        entries: copies.flatMap((one) => one.entries),
+        entries: copies.flatMap((copy) => copy.entries),
       });
       const refusal = result.type === "refused" ? result.refusal : undefined;
       for (const { id, session, entries } of copies) {
-        found.set(id, refusal ?? session);
+        sessionsById.set(id, refusal ?? session);
         if (!refusal) this.#taken.set(id, entries);
       }
       return !refusal;
     });
-    return { type: "found", sessions: new Map([...found, ...faults]) };
+    return { type: "found", sessions: new Map([...sessionsById, ...faults]) };
   }
 
   #listAbandoned(): OperationResult {
     const left = new Map<string, AbandonedName>();
-    this.#recovery.listAbandoned((found) => {
-      for (const name of found.keys()) {
-        const locks = found.get(name);
+    this.#recovery.listAbandoned((abandoned) => {
+      for (const name of abandoned.keys()) {
+        const locks = abandoned.get(name);
         if (locks) left.set(name, locks);
       }
     });
@@ -492,7 +494,7 @@ export class ReopeningLedger implements TokenSource, Cells {
   }
 
   #use<T>(use: (ledger: Ledger) => T): T {
-    const isOld = this.#ledger !== undefined;
+    const wasOpen = this.#ledger !== undefined;
     try {
       return use(this.#ledger ??= this.#open());
     } catch (error) {
@@ -500,7 +502,7 @@ export class ReopeningLedger implements TokenSource, Cells {
       // Closing also releases a transaction that could not be ended.
       this.close();
       // A ledger that lost its locks fails once, and works again after reopening.
-      if (isOld && error instanceof LedgerError) return this.#use(use);
+      if (wasOpen && error instanceof LedgerError) return this.#use(use);
       throw error;
     }
   }

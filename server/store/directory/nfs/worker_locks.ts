@@ -89,11 +89,11 @@ export class WorkerLocks extends KernelLocks {
       const head = this.readHead(file);
       const mark = this.marks.strongest(file, head);
       // After a restart, an NL grant reinitializes the record, so the token cannot be compared.
-      const last = readMode(head, 0);
-      const isLast = last === "NL"
+      const lastMode = readMode(head, 0);
+      const isLatestGrant = lastMode === "NL"
         ? mark?.run === run
-        : last === "EX" && readNumber(head, 0, "T") === token + 1;
-      if (!isLast || mark?.mode !== "EX") return false;
+        : lastMode === "EX" && readNumber(head, 0, "T") === token + 1;
+      if (!isLatestGrant || mark?.mode !== "EX") return false;
       // The mark may belong to a live daemon that holds the lock.
       if (refused && mark.run !== run) return false;
       if (!refused && this.marks.clearPredecessors(file, head)) return true;

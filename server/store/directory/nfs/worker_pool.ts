@@ -115,7 +115,7 @@ export type OperationResult =
     readonly mode?: Mode | null;
     readonly holder?: Party | undefined;
   }
-  /** `isOutdated` is set only for a `save`. See `Journals.isOutdated`. */
+  /** `isOutdated` is set only for a `save`. See `JournalWriter.isOutdated`. */
   | { readonly type: "refused"; readonly refusal: Fault; readonly isOutdated?: boolean }
   /** The NFS server has dropped the kernel lock, or its file was unlinked. The descriptor has been closed. */
   | { readonly type: "lost" }
@@ -380,7 +380,7 @@ export class Dispatcher {
       { length: pool.workerCount + 1 },
       (_, index) => ({ index, queue: new WorkerQueue(), inFlight: 0, lastMs: 0, used: false }),
     );
-    pool.onReply = (_lane, reply) => {
+    pool.onReply = (_workerIndex, reply) => {
       this.#inbox.push(reply);
       if (this.#inbox.length === 1) wake();
     };
@@ -484,10 +484,10 @@ export class Dispatcher {
    */
   close(): Promise<void> {
     const { pool } = this.#options;
-    const open = new Set<number>();
+    const pendingIds = new Set<number>();
     const closed = Promise.withResolvers<void>();
-    pool.onReply = (_lane, { id }) => {
-      if (open.delete(id) && open.size === 0) closed.resolve();
+    pool.onReply = (_workerIndex, { id }) => {
+      if (pendingIds.delete(id) && pendingIds.size === 0) closed.resolve();
     };
     this.#workerStates.forEach(({ used, queue }, index) => {
       if (!used) return;
@@ -496,10 +496,10 @@ export class Dispatcher {
           this.send(index, next.operation);
         }
       }
-      open.add(++this.#lastId);
+      pendingIds.add(++this.#lastId);
       pool.send(index, { id: this.#lastId, operation: { op: "close" } });
     });
-    if (open.size === 0) closed.resolve();
+    if (pendingIds.size === 0) closed.resolve();
     return closed.promise;
   }
 }

@@ -57,6 +57,7 @@ Deno.test("[H-6] [H-9] HTTP locks are acquired, retried, renewed and released at
     equal((await rest.request("GET /v1/status")).body.counts.locks, 1);
   }
   await three.rest.release({ lock, key });
+  // The Terraform and Dutch APIs also work across daemons.
   equal((await two.rest.request("LOCK /terraform/prod", { body: LOCK_INFO })).status, 200);
   equal((await three.rest.request("UNLOCK /terraform/prod", { body: LOCK_INFO })).status, 200);
   const { body: dutchKey } = await three.rest.request("GET /getLock/d");
@@ -69,6 +70,7 @@ Deno.test("[I-18] [I-20] a handover keeps every kind of lock, although the next 
   const { rest, url } = await cluster.start({
     clock: { ...SYSTEM_CLOCK, wallMs: () => Date.now() + 90_000 },
   });
+  // Create state through every API on the first daemon, and then hand over.
   const retry = { headers: { "idempotency-key": "k" } };
   const { lock, key, token } = await old.rest.acquire({ name: "http", ttl: 60_000 }, retry);
   await old.rest.request("LOCK /terraform/prod", { body: LOCK_INFO });
@@ -87,8 +89,8 @@ Deno.test("[I-18] [I-20] a handover keeps every kind of lock, although the next 
   const value = await client.acquire("value");
   deepEqual([value.value, value.token > Math.max(token, native.token)], [{ text: "v", valid: true }, true]);
   equal((await client.once("job", { schedule: "@yearly" }, () => {})).ran, false);
-  const again = await rest.acquire({ name: "http", ttl: 60_000 }, retry);
-  deepEqual([again.lock, again.key, again.expiresIn > 50_000], [lock, key, true]);
+  const retried = await rest.acquire({ name: "http", ttl: 60_000 }, retry);
+  deepEqual([retried.lock, retried.key, retried.expiresIn > 50_000], [lock, key, true]);
   equal((await rest.request("UNLOCK /terraform/prod", { body: LOCK_INFO })).status, 200);
   equal((await rest.request(`GET /releaseLock/dutch/${dutchKey}`)).body, "released");
 });
@@ -98,6 +100,7 @@ Deno.test("[I-16] waiters keep their order through a handover, in whatever order
   const [old, next] = [await cluster.start(), await cluster.start()];
   const holder = await old.rest.acquire({ name: "x" });
   const resumes = [];
+  // Three clients queue in order, and resume in reverse order after the handover.
   for (const name of ["first", "second", "third"]) {
     const peer = cluster.use(await connectRaw(old, "tcp", { hello: false }));
     const { session, secret } = await peer.request({
@@ -132,6 +135,7 @@ for (const role of ["active daemon", "standby"]) {
     equal((await holder.receive()).push, "draining");
     equal((await leaving.rest.request("GET /readyz")).status, 503);
     equal((await staying.rest.request("GET /readyz")).status, 200);
+    // The holder keeps the drain open. Meanwhile, other clients can still lock and wait.
     await using client = await connect([leaving.url, staying.url]);
     const lock = await client.acquire("y");
     await leaving.rest.acquire({ name: "z" });
@@ -160,6 +164,7 @@ Deno.test("[P-109] [I-4] [I-17] while etcd stalls, requests fail in time and the
   await cluster.start();
   const standby = await cluster.start();
   await using peer = await connectRaw(standby, "tcp");
+  // Writes reach etcd but are never confirmed. Even the minimum holds must be withdrawn.
   cluster.etcd.faultFor = () => "response-lost";
   const sinceMs = performance.now();
   const [{ error }, { status }] = await Promise.all([
@@ -199,6 +204,7 @@ Deno.test("[I-1] the lock of a session without a grace period stays reserved for
   await peer.request({ id: 2, op: "acquire", name: "a" });
   const sentMs = performance.now();
   const { validFor } = await peer.request({ id: 3, op: "ping" });
+  // Cut the active daemon off from etcd. Its client may rely on the lock for `validFor`.
   cluster.etcd.faultFor = (_transaction, client) => client === "old" ? "request-lost" : "fine";
   await eventually(
     "the standby takes over",
@@ -234,6 +240,7 @@ Deno.test("[I-10] the active daemon sees a forwarded client's own address and ac
   const flags = ["--access-keys", keys];
   await cluster.start({ flags });
   const { httpPort } = await cluster.start({ flags });
+  // Connect to the standby from a distinct address, which the active daemon must report.
   using client = Deno.createHttpClient({ localAddress: "127.0.0.9" });
   const post = async (path: string, body: object, subject = "ana") => {
     const headers = { authorization: `Bearer ${testAccessKey(subject)}`, "content-type": "application/json" };
@@ -277,6 +284,7 @@ Deno.test(
       ca: Deno.readTextFileSync(ca),
     });
     await client.acquire("a");
+    // A plaintext connection to the peer port is rejected, even with the right key.
     using socket = await Deno.connect({ port: cluster.active.port });
     await writeJson(socket, { key: cluster.active.key, link: "id", kind: "link", name: "plain" });
     await cluster.logged("tcp.wrong_port");
@@ -299,6 +307,7 @@ Deno.test("the journal stays bounded, and a table larger than an etcd request su
     Promise.all(
       Array.from({ length: 9_000 }, (_, index) => client.acquire(`${index}`, { reason: reason() })),
     );
+  // Write the table seven times. The journal must end up above one etcd request, but compacted.
   for (let round = 0; round < 6; round++) await acquireAll().then(() => client.releaseAll());
   const locks = await acquireAll();
   await sleep(500);
@@ -324,6 +333,7 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
     const intact = await old.rest.acquire({ name: "intact" });
     const { token } = await old.rest.acquire({ name: "damaged" });
     await old.daemon.stop();
+    // An intact journal needs no repair. Then damage the head, or the chunk with the second lock.
     equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), undefined);
     damage(etcd, etcd.keys().find((key) => Buffer.from(etcd.get(key)!.value).includes('"damaged"'))!);
     const { rest } = await cluster.start();
@@ -372,15 +382,16 @@ Deno.test("[P-84] revoking a key ends its sessions after a takeover too", async 
   writeAccessKeys(keys, { eve: "acquire:*", ana: "acquire:*" });
   const flags = ["--access-keys", keys];
   const [old, next] = [await cluster.start({ flags }), await cluster.start({ flags })];
-  const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
-  await old.rest.acquire({ name: "stolen" }, as("eve"));
-  const { lock, key } = await old.rest.acquire({ name: "other" }, as("ana"));
+  const authAs = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
+  await old.rest.acquire({ name: "stolen" }, authAs("eve"));
+  const { lock, key } = await old.rest.acquire({ name: "other" }, authAs("ana"));
   await old.daemon.drain();
-  await next.rest.acquire({ name: "new" }, as("ana"));
+  await next.rest.acquire({ name: "new" }, authAs("ana"));
+  // Revoke eve's key on the new active daemon, which frees her lock and keeps ana's.
   writeAccessKeys(keys, { ana: "acquire:*" });
   await next.daemon.reload();
-  await next.rest.acquire({ name: "stolen" }, as("ana"));
-  equal((await next.rest.request(`DELETE /v1/locks/${lock}`, { ...as("ana"), key })).status, 200);
+  await next.rest.acquire({ name: "stolen" }, authAs("ana"));
+  equal((await next.rest.request(`DELETE /v1/locks/${lock}`, { ...authAs("ana"), key })).status, 200);
 });
 
 Deno.test("[P-109] a granted conversion waits for etcd, however long that takes", async () => {
@@ -394,6 +405,7 @@ Deno.test("[P-109] a granted conversion waits for etcd, however long that takes"
     peer.request({ id: 3, op: "convert", lock: 2, mode: "PR", wait: 0 }),
     daemon.rest.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } }),
   ]);
+  // Outlast the time after which a try-lock would be refused.
   await sleep(1_200);
   cluster.etcd.isDown = false;
   const [{ mode }, { body }] = await converted;

@@ -24,11 +24,12 @@ Deno.test("[P-38] a downward conversion is immediate, keeps the token and unbloc
     b off 1        -> =b1
     c off 1        -> =c1, +d1
     a off 1        -> =a1`);
-  const tokens = new LockFixture();
-  tokens.open("a");
-  tokens.acquire("a", 1, "EX");
-  tokens.convert("a", 1, "CR", { request: 2 });
-  const [granted, converted] = tokens.effects;
+  // The scenario notation hides tokens, so a second table checks that the token is kept.
+  const tokenFixture = new LockFixture();
+  tokenFixture.open("a");
+  tokenFixture.acquire("a", 1, "EX");
+  tokenFixture.convert("a", 1, "CR", { request: 2 });
+  const [granted, converted] = tokenFixture.effects;
   ok(granted?.type === "granted" && converted?.type === "converted");
   equal(converted.token, granted.fenced[0].token);
   equal(fixture.table.resources.get("x")?.held.size, 1);
@@ -96,6 +97,7 @@ Deno.test("[P-26] [P-38] a conversion's BUSY or TIMEOUT error lists its blockers
   fixture.acquire("a", 1, "PR");
   fixture.acquire("b", 1, "PR");
   fixture.acquire("c", 1, "NL");
+  // The upgrade of a waits for b until it times out. The try of c is blocked by that upgrade.
   fixture.convert("a", 1, "EX", { request: 2, waitMs: 9 });
   fixture.convert("c", 1, "PR", { request: 2, waitMs: 0 });
   fixture.timers.run(fixture.now = 9);
@@ -217,7 +219,7 @@ Deno.test("[P-23] [P-38] async admission: a stalled try-convert is refused after
 });
 
 Deno.test("[P-38] async admission: a late result for an ended lock does not affect the next holder", () => {
-  for (const answer of ["yes", "external", "LIMIT"]) {
+  for (const result of ["yes", "external", "LIMIT"]) {
     const fixture = runScenario(`
       a 1 PR         -> +a1
       world later    ->
@@ -225,7 +227,7 @@ Deno.test("[P-38] async admission: a late result for an ended lock does not affe
       a off 1        -> -a7 NOT_HELD, =a1
       world yes      ->
       b 1 PR         -> +b1
-      late a 7 ${answer} ->
+      late a 7 ${result} ->
       c 1 EX wait 0  -> -c1 BUSY
       b off 1        -> =b1`);
     equal(fixture.admitter.admitted.size, 0);
@@ -234,7 +236,7 @@ Deno.test("[P-38] async admission: a late result for an ended lock does not affe
       world later    ->
       a conv 1 EX as 7 ->
       a end          ->
-      late a 7 ${answer} ->`);
+      late a 7 ${result} ->`);
     equal(withoutSuccessor.admitter.admitted.size, 0);
     equal(withoutSuccessor.table.resources.size, 0);
   }
@@ -250,6 +252,7 @@ Deno.test("[P-38] async admission: converting from PR to CW requires both modes"
     b off 1        -> =b1`);
   const { resources } = fixture.table;
   equal(fixture.admitter.admitted.get("x"), "PW", "a pending conversion keeps both modes admitted");
+  // 8 is the bit for PR: the lock still has its old mode.
   equal(resources.get("x")?.heldModes, 8);
   runScenarioOn(fixture, "late a 7 yes -> ~a7 CW");
   equal(fixture.admitter.admitted.get("x"), "CW");
@@ -276,9 +279,9 @@ function setUp(modes: readonly [Mode, Mode, Mode], owner?: string): LockPair {
 /** Releases locks that have no pending conversion until none remain. */
 function releaseAll(pair: LockPair): void {
   for (;;) {
-    const free = pair.model.requests.find((one) => one.state === "held" && !one.conversion);
-    if (!free) return;
-    pair.release(free.command.session, 1, 9);
+    const releasable = pair.model.requests.find((one) => one.state === "held" && !one.conversion);
+    if (!releasable) return;
+    pair.release(releasable.command.session, 1, 9);
   }
 }
 
@@ -288,13 +291,13 @@ function stateOf(pair: LockPair, session: string): string {
 }
 
 Deno.test("[P-38] [P-39] all 36 × 36 conversion cases match the model, and every waiter is served", () => {
-  let done = 0;
+  let immediate = 0;
   let waited = 0;
   for (const [from, to] of pairsOfModes) {
     for (const [other, third] of pairsOfModes) {
       const pair = setUp([from, other, third]);
       pair.convert("a", { id: 7, lock: 1, mode: to, wait: Infinity });
-      if (stateOf(pair, "a") === `held ${to}`) done++;
+      if (stateOf(pair, "a") === `held ${to}`) immediate++;
       else waited++;
       if (isNoStronger(to, from)) equal(stateOf(pair, "a"), `held ${to}`, `${from} to ${to} is done at once`);
       else if (!pair.model.find("a", 1)?.conversion) equal(stateOf(pair, "a"), `held ${to}`);
@@ -307,7 +310,7 @@ Deno.test("[P-38] [P-39] all 36 × 36 conversion cases match the model, and ever
       deepEqual([...pair.fixture.table.resources.keys()], [], "every waiter was served");
     }
   }
-  deepEqual([done, waited], [1_019, 277]);
+  deepEqual([immediate, waited], [1_019, 277]);
 });
 
 Deno.test("[P-38] all 36 × 36 conversion cases keep the old mode on failure", () => {
@@ -364,6 +367,7 @@ Deno.test("[P-86] finishing a conversion does not scan the other conversions of 
   for (let id = 1; id <= 1_000; id++) fixture.convert("b", id, "CR", { request: 1_000 + id });
   const conversions = [...fixture.table.resources.get("x")!.conversions];
   let visits = 0;
+  // Count reads of the last conversion while 200 earlier ones are cancelled and the rest granted.
   Object.defineProperty(conversions.at(-1), "mode", { get: () => (visits++, "CR") });
   for (let id = 1; id <= 200; id++) {
     fixture.cancel("b", 1_000 + id);

@@ -18,6 +18,7 @@ import { slowTest } from "../../../support/short_run.ts";
 Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the error lists the cycle", () => {
   const fixture = new LockFixture();
   fixture.open("a", "b");
+  // Sessions a and b each hold one name and request the other's. The request for z is unrelated.
   fixture.acquire("a", 1, "EX", { name: "x", owner: "o" });
   fixture.acquire("b", 1, "PR", { name: "y", owner: "p" });
   fixture.acquire("a", 2, "EX", { name: "y", owner: "o", reason: "why" });
@@ -123,6 +124,7 @@ slowTest("[P-33] compatible locks and waits do not count toward the search limit
       fixture.acquire(session, id, mode, { names: namesOfPaths([path]), paths: [path], ...more });
     lock("ana", 1, "EX", "repo/ana/x");
     lock("ana", 2, "EX", "repo/ana/y", { owner: "o" });
+    // More requests than the search limit, all compatible with ana's on the shared parent path.
     for (let id = 1; id <= 21_000; id++) lock("eve", id, mode, "repo/eve");
     fixture.effects = [];
     lock("ana", 3, "EX", "repo/ana/x", { owner: "o" });
@@ -136,6 +138,7 @@ Deno.test("[P-33] an owner's earlier waits do not count toward the search limit,
   fixture.open("a", "b");
   fixture.acquire("b", 1, "EX", { name: "mine", owner: "o" });
   fixture.acquire("a", 1, "EX", { name: "mine" });
+  // Owner o blocks a waiter on "mine", and accumulates hundreds of waits for 32 names each.
   for (let id = 2; id <= 400; id++) {
     const names = Array.from({ length: 32 }, (_, index) => `n${id}-${index}`);
     fixture.acquire("a", id, "EX", { names });
@@ -152,6 +155,7 @@ Deno.test("[P-33] a few owners that wait for many names can exceed the search li
     fixture.acquire("s", ++id, "PR", { owner, names });
   const names = Array.from({ length: 32 }, (_, index) => `n${index}`);
   for (const name of names) fixture.acquire("s", ++id, "EX", { name });
+  // Owner "me" blocks a waiter, so its next wait needs a search: 700 owners on each of 32 names.
   acquireShared("me", "mine");
   fixture.acquire("s", ++id, "EX", { name: "mine" });
   for (let owner = 0; owner < 700; owner++) acquireShared(`o${owner}`, ...names);
@@ -165,6 +169,7 @@ Deno.test("[P-33] the search visits the waiters of each name and mode only once"
   const length = 3_000;
   const fixture = new LockFixture();
   fixture.open("s", "t");
+  // Owner "hot" holds x, for which thousands of owners queue. It then requests a name of the first.
   fixture.acquire("s", 1, "CR", { owner: "hot" });
   for (let id = 2; id <= length; id++) fixture.acquire("s", id, "EX", { name: `n${id}`, owner: `o${id}` });
   for (let id = 2; id <= length; id++) fixture.acquire("s", length + id, "EX", { owner: `o${id}` });
@@ -212,6 +217,7 @@ Deno.test("[P-57] [P-86] explain follows the waits of an owner once, however man
   const fixture = new LockFixture();
   fixture.open("a", "b");
   fixture.acquire("b", 1, "EX", { name: "y" });
+  // One owner has 100 locks on x and 1,000 waits for y. Visiting every pair would take 100,000 steps.
   for (let id = 1; id <= 100; id++) fixture.acquire("a", id, "PR", { owner: "o" });
   for (let id = 101; id <= 1_100; id++) fixture.acquire("a", id, "PR", { name: "y", owner: "o" });
   const accesses = fixture.countAccesses(() =>
@@ -235,6 +241,7 @@ Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth
 Deno.test("[P-33] a long cycle is reported with its length and its first 100 steps", () => {
   const fixture = new LockFixture();
   fixture.open("a");
+  // Each of 150 owners holds one name and requests the next. The last request closes the cycle.
   for (let id = 1; id <= 150; id++) fixture.acquire("a", id, "EX", { name: `x${id}`, owner: `o${id}` });
   for (let id = 1; id <= 150; id++) {
     fixture.acquire("a", 150 + id, "EX", { name: `x${id % 150 + 1}`, owner: `o${id}` });
@@ -320,21 +327,21 @@ Deno.test("[P-57] explain reports external locks, and their holders if known", (
 Deno.test("[P-57] explain truncates names, holders and waiters, and reports the totals", () => {
   const fixture = new LockFixture();
   fixture.open("a", "b");
-  const chain = EXPLAIN_NAMES_MAX + 5;
-  for (let index = 0; index < chain; index++) {
+  const chainLength = EXPLAIN_NAMES_MAX + 5;
+  for (let index = 0; index < chainLength; index++) {
     fixture.acquire("a", 2 * index + 1, "EX", { name: `n${index}`, owner: `o${index}` });
   }
   // Owner i holds n<i> and waits for n<i+1>.
-  for (let index = 0; index + 1 < chain; index++) {
+  for (let index = 0; index + 1 < chainLength; index++) {
     fixture.acquire("a", 1_000 + index, "EX", { name: `n${index + 1}`, owner: `o${index}` });
   }
   equal(explained(fixture, "n0").length, EXPLAIN_NAMES_MAX);
-  equal(explained(fixture, `n${chain - 3}`).length, 3);
-  const many = EXPLAIN_PARTIES_MAX + 10;
-  for (let id = 1; id <= many; id++) fixture.acquire("b", id, "PR", { name: "m" });
-  for (let id = 1; id <= many; id++) fixture.acquire("b", many + id, "EX", { name: "m" });
+  equal(explained(fixture, `n${chainLength - 3}`).length, 3);
+  const partyCount = EXPLAIN_PARTIES_MAX + 10;
+  for (let id = 1; id <= partyCount; id++) fixture.acquire("b", id, "PR", { name: "m" });
+  for (let id = 1; id <= partyCount; id++) fixture.acquire("b", partyCount + id, "EX", { name: "m" });
   const [{ held, waiting, heldCount, waitingCount } = { held: [], waiting: [] }] = explained(fixture, "m");
-  deepEqual([held.length, waiting.length, heldCount, waitingCount], [100, 100, many, many]);
+  deepEqual([held.length, waiting.length, heldCount, waitingCount], [100, 100, partyCount, partyCount]);
   deepEqual(waiting.map(({ blockedBy }) => blockedBy.length), Array(100).fill(8));
   equal(waiting[99]!.position, 100);
 });
@@ -343,6 +350,7 @@ Deno.test("[P-57] explain stops after 1,000 holders and waiters", () => {
   const fixture = new LockFixture();
   fixture.open("a");
   let id = 0;
+  // Six names get 100 holders and 100 waiters each, so only five names fit.
   for (const mode of ["PR", "EX"] as const) {
     for (let index = 0; index < 600; index++) fixture.acquire("a", ++id, mode, { name: `n${index % 6}` });
   }
@@ -355,6 +363,7 @@ Deno.test("[P-33] earlier compatible conversions do not count toward the search 
   fixture.acquire("a", 1, "EX");
   fixture.acquire("c", 1, "NL");
   for (let id = 1; id <= 21_000; id++) fixture.acquire("b", id, "NL");
+  // Queue more conversions than the search limit. Only the last conflicts with the PR of c below.
   for (let id = 1; id <= 21_000; id++) {
     fixture.convert("b", id, id < 21_000 ? "CR" : "CW", { request: 21_000 + id });
   }
@@ -369,6 +378,7 @@ Deno.test("[P-86] a failed async admission starts no search from conversions tha
   fixture.open("ana", "eve");
   fixture.acquire("ana", 1, "PW");
   for (let id = 1; id <= 300; id++) fixture.acquire("eve", id, "NL");
+  // These 300 conversions wait for ana's PW lock, and are compatible with the CR request that fails.
   for (let id = 1; id <= 300; id++) fixture.convert("eve", id, "PW", { request: 300 + id });
   fixture.admitter.resultFor = () => "later";
   fixture.acquire("eve", 601, "CR");

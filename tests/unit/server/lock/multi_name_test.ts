@@ -77,6 +77,7 @@ Deno.test("[P-32] immediately refused multi-name requests leak no state", () => 
   fixture.open("h", "s");
   fixture.acquire("h", 1, "EX", { names });
   for (let id = 1; id <= 5_000; id++) fixture.acquire("s", id, "EX", { names });
+  // After the release, the store refuses each of the waiters in turn.
   fixture.admitter.resultFor = () => "STORE_UNAVAILABLE";
   fixture.release("h", 1);
   equal(fixture.effects.filter((effect) => effect.type === "refused").length, 5_000);
@@ -98,6 +99,7 @@ Deno.test("[P-32] [P-50] an admission that is lost while others are pending is n
 Deno.test("[P-24] [P-32] a delayed request's token is not lower than that of a grant that overtook it", () => {
   const fixture = new LockFixture();
   fixture.open("a", "b", "c");
+  // Session a is admitted on x but delayed on y, so b is granted x first.
   fixture.admitter.resultFor = ({ resource: { name } }) => name === "y" ? "later" : "yes";
   fixture.acquire("a", 1, "PR", { names: ["x", "y"] });
   fixture.acquire("b", 1, "PR", { name: "x" });
@@ -137,6 +139,7 @@ Deno.test("[P-86] a path lock skips waiters on sibling paths, but grants the wai
     fixture.release("ana", 1);
   });
   ok(accesses < 100, `${accesses} accesses`);
+  // Request 3 waits for both EX locks below "repo", and is granted when the second is released.
   lock("ana", 2, "EX", "repo/ana");
   lock("ana", 3, "PR", "repo");
   fixture.release("eve", 1);

@@ -71,7 +71,7 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
   const step = fc.record({ mode: modes, remove: fc.boolean(), at: fc.nat(20), several: fc.boolean() });
   const notReady = fc.uniqueArray(fc.nat(40));
   fc.assert(
-    fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), notReady, (steps, held, notReady) => {
+    fc.property(fc.array(step, { maxLength: 40 }), fc.nat(63), notReady, (steps, heldModeBits, notReady) => {
       const queue = new WaitQueue<QueueEntry>();
       const model: QueueEntry[] = [];
       for (const change of steps) alter(queue, model, change);
@@ -79,11 +79,15 @@ Deno.test("[P-23] [P-32] WaitQueue.grantable skips multi-name waiters that are n
         entries.length === 1 || !notReady.includes(id);
       const conflictsBefore = (mode: Mode, index: number) =>
         model.slice(0, index).some((earlier) => !areCompatible(earlier.mode, mode));
+      // The model grants the first ready waiter that conflicts with no holder and no earlier waiter.
       const expected = model.find((one, index) =>
-        MODES.every((mode) => !(held & MODE_BIT[mode]) || areCompatible(mode, one.mode)) &&
+        MODES.every((mode) => !(heldModeBits & MODE_BIT[mode]) || areCompatible(mode, one.mode)) &&
         !conflictsBefore(one.mode, index) && ready(one)
       );
-      equal(queue.grantable(() => held, () => 0, ready).next().value?.request.id, expected?.request.id);
+      equal(
+        queue.grantable(() => heldModeBits, () => 0, ready).next().value?.request.id,
+        expected?.request.id,
+      );
       for (const mode of MODES) {
         model.forEach(({ request: { arrival } }, index) => {
           equal(
@@ -134,6 +138,7 @@ Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
   const waiter = addRequest("PR", 6, "waiting");
   addRequest("EX", 7, "waiting");
   deepEqual(ids(blockersOf(waiter)), [3, 1], "compatible modes and the orphaned entry 4 do not block");
+  // This request arrives between waiters 6 and 7.
   const late = entry("EX", 6.5, { resource }).request;
   deepEqual(ids(blockersOf(late)), [2, 3, 1, 5, 6]);
   deepEqual(ids(blockersOf(admitting)), [], "a request does not block itself");
@@ -210,6 +215,7 @@ Deno.test(`[P-23] LockTable grants ${WAITERS} readers of one name at once`, () =
 
 Deno.test(`[P-31] cancelling one of ${WAITERS} waiters requests no admission for the others`, () => {
   const fixture = queued("EX");
+  // Cancel from the middle of the queue outwards, alternating sides.
   const middleOut = Array.from({ length: WAITERS }, (_, index) => {
     return WAITERS / 2 + (index % 2 ? (index + 1) / 2 : -index / 2);
   });
@@ -226,6 +232,7 @@ Deno.test("requeuing after a failed async admission does not scan the whole queu
   fixture.open("s");
   fixture.admitter.resultFor = () => "later";
   for (let id = 1; id <= WAITERS; id++) fixture.acquire("s", id, "EX");
+  // The first waiter fails its admission and is requeued, a hundred times.
   for (let round = 0; round < 100; round++) {
     const [pending] = fixture.admitter.pending;
     ok(pending === fixture.pendingOf("s", 1), "request 1 stays at the head of the queue");
@@ -273,6 +280,7 @@ Deno.test("a release grants the next waiter synchronously, even if the batch is 
   const fixture = new LockFixture();
   fixture.open("s");
   for (let id = 1; id <= 20; id++) fixture.acquire("s", id, "EX", { owner: `o${id}` });
+  // Every batch appears to have run for 50 ms already.
   fixture.runningMs = () => fixture.now + 50;
   for (let id = 1; id < 20; id++) {
     fixture.now++;
@@ -287,6 +295,7 @@ Deno.test("[P-32] blocked multi-name waiters are skipped once, not once per gran
   fixture.open("holder", "s");
   fixture.acquire("holder", 1, "EX", { name: "y" });
   fixture.acquire("holder", 2, "EX");
+  // On x, 100 waiters that also need y are ahead of 100 that do not. Only x is released.
   for (let id = 1; id <= 100; id++) fixture.acquire("s", id, "CR", { names: ["x", "y"] });
   for (let id = 101; id <= 200; id++) fixture.acquire("s", id, "CR");
   let visits = 0;
@@ -312,6 +321,7 @@ Deno.test("[P-26] a BUSY error lists up to 8 blockers, holders first, and summar
     "CR is no blocker of PR",
   );
   equal(busy.message, 'Cannot lock "x" in PR mode: requested earlier in EX by f and 4 more.');
+  // EX conflicts with all five holders and all five waiters, so the list is truncated.
   fixture.acquire("late", 2, "EX", { waitMs: 5 });
   fixture.timers.run(fixture.now = 5);
   const timeout = fixture.effects.at(-1);
@@ -394,6 +404,7 @@ Deno.test("[P-86] blockersOf does not visit compatible holders and conversions",
   const counted = <T extends { mode: Mode }>(one: T, { mode } = one) =>
     Object.defineProperty(one, "mode", { get: () => (visits++, mode) });
   const convert = (lock: QueueEntry, mode: Mode) => new Conversion(lock, 0, mode, 7, lock.request.arrival, 0);
+  // A thousand locks and conversions that are compatible with PR count every read of their mode.
   for (let arrival = 1; arrival <= 1_000; arrival++) {
     const lock = counted(entry("NL", arrival, { resource }));
     resource.hold(lock);
@@ -404,6 +415,7 @@ Deno.test("[P-86] blockersOf does not visit compatible holders and conversions",
   resource.addConversion(convert(next, "PW"));
   const blockers = () => [...blockersOf(entry("PR", 2_000, { resource }).request)];
   deepEqual(blockers().map(({ request }) => request.id), [1_001, 1_002]);
+  // Only the second search is counted, after the set of blockers has changed.
   visits = 0;
   resource.change(writer, "CR");
   resource.hold(entry("CW", 1_003, { resource }));

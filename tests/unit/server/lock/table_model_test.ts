@@ -134,8 +134,8 @@ class Run {
 
   /** Lifetimes are unique, so that locks granted together expire in a defined order. */
   #lifetimes({ ttl, maxHold }: Command): { ttl: number | undefined; maxHold: number | undefined } {
-    const more = this.#step / 64;
-    return { ttl: ttl && ttl + more, maxHold: maxHold && maxHold + more };
+    const offsetMs = this.#step / 64;
+    return { ttl: ttl && ttl + offsetMs, maxHold: maxHold && maxHold + offsetMs };
   }
 
   #end(session: string): void {
@@ -206,8 +206,8 @@ class Run {
     const candidate = pending[index];
     if (!candidate) return;
     const isCompatible = areCompatible(world.external.get(candidate.resource.name) ?? "NL", candidate.mode);
-    const answer = isCompatible && pick % 5 > 0 ? "yes" : "external";
-    this.pair.completeAdmission(index, pick % 7 === 0 ? "broken" : answer);
+    const result = isCompatible && pick % 5 > 0 ? "yes" : "external";
+    this.pair.completeAdmission(index, pick % 7 === 0 ? "broken" : result);
   }
 
   #break(name: string, pick: number): void {
@@ -239,6 +239,7 @@ Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] 
     // A few random runs could miss the coverage thresholds below by chance.
     { numRuns: RUNS, ...IS_SHORT && { seed: 1 } },
   );
+  // The random commands must have produced every outcome often enough to test it.
   const effectTypes = ["granted", "converted", "released", "lost", "renewed", "expiring", "yield", "broken"];
   const codes = [
     "BUSY",
@@ -267,6 +268,7 @@ Deno.test("losing a name retries each waiter once, not once per lost lock", () =
     yields: false,
   } as const;
   for (const id of [1, 2]) pair.acquire({ ...defaults, id, names: ["y"] });
+  // Request 3 is blocked externally on z, and each retry leaves an admission pending on y.
   pair.world.external.set("z", "EX");
   pair.world.delayed.add("y");
   pair.acquire({ ...defaults, id: 3, names: ["y", "z"], mode: "CW", wait: Infinity });
@@ -282,6 +284,7 @@ Deno.test("losing a name requeues admitting requests in arrival order", () => {
   const defaults = { session: "a", owner: undefined, ttl: undefined, maxHold: undefined, yields: false };
   const names = ["x", "y", "z"];
   pair.acquire({ ...defaults, id: 1, names: ["x"], mode: "PR", wait: 0 });
+  // Request 4 starts its admission before request 2. Both are still pending when y is lost.
   pair.world.delayed.add("x");
   pair.acquire({ ...defaults, id: 2, names, mode: "CW", wait: 200 });
   pair.acquire({ ...defaults, id: 3, names: ["z"], mode: "NL", wait: 0, owner: "o" });

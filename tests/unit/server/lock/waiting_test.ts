@@ -99,6 +99,7 @@ Deno.test("[P-29] a request whose admission is pending counts toward the session
 Deno.test("[P-26] a stalled request's blockers include neither itself nor withdrawn requests", () => {
   const fixture = new LockFixture();
   fixture.open("a", "b", "c");
+  // The store never responds, so a and b time out and the try of c is refused.
   fixture.admitter.resultFor = () => "later";
   fixture.acquire("a", 1, "EX", { waitMs: 50 });
   fixture.acquire("b", 1, "EX", { waitMs: 60 });
@@ -118,6 +119,7 @@ Deno.test("[P-40] nameState lists admitting requests as waiters, in arrival orde
   fixture.open("a");
   fixture.acquire("a", 1, "CR");
   fixture.admitter.resultFor = () => "later";
+  // Request 2 is being admitted, 3 is queued behind it, and 4 is cancelled.
   fixture.acquire("a", 2, "PR");
   fixture.acquire("a", 3, "EX");
   fixture.acquire("a", 4, "EX");
@@ -176,9 +178,9 @@ Deno.test("[P-44] [P-86] one break revokes at most 1,000 readers that share a to
   for (let id = 1; id <= 1_500; id++) fixture.acquire("a", id, "PR");
   const [session, name, token] = ["a" as SessionId, "x", 7];
   for (const entry of fixture.table.resources.get(name)!.held) entry.token = token;
-  for (const left of [500, 0]) {
+  for (const remainingLocks of [500, 0]) {
     fixture.table.break({ session, request: 9_999, name, token, reason: "too many" }, fixture.now);
-    equal(fixture.table.lockCount, left);
+    equal(fixture.table.lockCount, remainingLocks);
   }
 });
 
@@ -251,6 +253,7 @@ Deno.test("[P-53] of two equivalent locks, the converting lock gets no yield not
   const reported = fixture.effects.map((one) =>
     one.type === "yield" && [one.lock, one.by.session, one.by.request]
   );
+  // Lock 1 is notified of b's request, and lock 2 of the conversion of lock 1.
   deepEqual(reported, [[1, "b", 2], [2, "a", 1]]);
 });
 
@@ -344,8 +347,8 @@ Deno.test("an event includes the public details of the holder or waiter", () => 
   const labels = { job: "nightly" };
   fixture.acquire("a", 1, "EX", { owner: "o", reason: "rebill", labels, ttlMs: 90 });
   const [event] = fixture.lockEvents;
-  const known = { owner: "o", reason: "rebill", labels, expires: 95, since: 5, token: 1 };
-  deepEqual(event?.party, { session: "a", request: 1, mode: "EX", client: { name: "a" }, ...known });
+  const details = { owner: "o", reason: "rebill", labels, expires: 95, since: 5, token: 1 };
+  deepEqual(event?.party, { session: "a", request: 1, mode: "EX", client: { name: "a" }, ...details });
   fixture.table.watch(undefined);
   fixture.release("a", 1);
   equal(fixture.lockEvents.length, 1);
@@ -360,6 +363,7 @@ Deno.test("a truncated blocker count is reported as a lower bound", () => {
   ) {
     const fixture = new LockFixture();
     fixture.open("a");
+    // Twenty holders (PR), or one holder and 19 waiters (EX). An error lists at most eight.
     for (let id = 1; id <= 20; id++) fixture.acquire("a", id, mode);
     fixture.acquire("a", 21, "EX", { waitMs: 0 });
     const refused = fixture.effects.at(-1);

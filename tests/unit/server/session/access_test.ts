@@ -51,6 +51,7 @@ Deno.test("[P-81] a path lock requires permission for the whole subtree", () => 
   const listener = new RecordingListener();
   const rules = ["acquire:a", "acquire:b/*", "acquire:c*", "!acquire:c/d/e*", "acquire:c/d/e/f"];
   const session = fixture.open(listener, 0, new PartialAccess("eve", ...rules));
+  // The first four subtrees each contain a name that eve may not lock. The last three do not.
   for (const [index, name] of ["a", "b", "c", "c/d", "b/1", "c/e", "c/d/f"].entries()) {
     session.execute({ id: index + 1, op: "acquire", names: [name], tree: true, mode: "EX", wait: 0 });
   }
@@ -80,6 +81,7 @@ Deno.test("[P-82] a watch sees only readable names, with no gaps in its sequence
   fixture.open(listener, 0, access).execute({ id: 1, op: "watch", prefix: "" });
   for (const [index, name] of ["a", "b", "a1"].entries()) fixture.acquire(holder, index + 1, { name });
   fixture.pass(0);
+  // The permissions change while the watch is open, so only the release of b is visible.
   access.change("read:b*");
   holder.execute({ id: 9, op: "releaseAll" });
   fixture.pass(0);
@@ -108,6 +110,7 @@ Deno.test("[P-82] an error hides the blockers on unreadable names", () => {
   }
   const listener = new RecordingListener();
   const session = fixture.open(listener, 0, new PartialAccess("eve", "acquire:*", "read:a*"));
+  // Eve cannot read b, so every request that includes b gets an error without details.
   for (const [index, names] of [["b"], ["a", "b"], ["b", "a"]].entries()) {
     session.execute({ id: index + 1, op: "acquire", names: names as [string], mode: "EX", wait: 0 });
     const { code, ...details } = last(listener, "refused");
@@ -123,6 +126,7 @@ Deno.test("[P-82] a path lock's error shows a blocker whose path is readable", (
   using fixture = new SessionFixture();
   const [holder, listener] = [fixture.open(new RecordingListener()), new RecordingListener()];
   const session = fixture.open(listener, 0, new PartialAccess("eve", "read,acquire:shop/team/*"));
+  // Eve can read the first blocker's path, but not the second's.
   for (const [index, path] of ["shop/team/src", "shop"].entries()) {
     holder.execute({ id: index + 1, op: "acquire", names: [path], tree: true, mode: "EX", wait: 0 });
     session.execute({
@@ -143,6 +147,7 @@ Deno.test("[P-82] explain omits unreadable names from the wait chain", () => {
   using fixture = new SessionFixture();
   const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
   const params = { mode: "EX", wait: Infinity } as const;
+  // The holder of "a" waits for "secret", so the full wait chain has both names.
   one.execute({ id: 1, op: "acquire", names: ["a"], ...params, owner: "o" });
   two.execute({ id: 1, op: "acquire", names: ["secret"], ...params, owner: "o" });
   one.execute({ id: 2, op: "acquire", names: ["secret"], ...params, owner: "o" });
@@ -201,6 +206,7 @@ Deno.test("[P-82] explain hides the holders of a waiter's other, unreadable name
   ];
   holder.execute({ id: 1, op: "acquire", names: ["secret"], mode: "EX" });
   waiter.execute({ id: 1, op: "acquire", names: ["a", "secret"], mode: "EX" });
+  // Explain the same name with full access, and then as eve.
   fixture.open(listener).execute({ id: 1, op: "explain", name: "a" });
   fixture.open(listener, 0, new PartialAccess("eve", "read:a*")).execute({ id: 1, op: "explain", name: "a" });
   const blockers = listener.effects.map((effect) =>
@@ -215,6 +221,7 @@ Deno.test("[P-82] a deadlock cycle omits the steps on unreadable names", () => {
   const eve = fixture.open(listener, 0, new PartialAccess("eve", "acquire:*", "read:a*"));
   const other = fixture.open(new RecordingListener());
   const params = { mode: "EX", wait: Infinity, owner: "o" } as const;
+  // Each session holds one name and requests the other's. Eve closes the cycle.
   eve.execute({ id: 1, op: "acquire", names: ["a"], ...params });
   other.execute({ id: 1, op: "acquire", names: ["secret"], ...params, reason: "top-secret" });
   other.execute({ id: 2, op: "acquire", names: ["a"], ...params, reason: "seen" });
@@ -252,6 +259,7 @@ Deno.test("[P-82] deadlock cycles and yield notices hide unreadable paths", () =
   const params = { mode: "EX", wait: Infinity, owner: "o" } as const;
   eve.execute({ id: 1, op: "acquire", names: ["a"], ...params, tree: true, yield: true });
   other.execute({ id: 1, op: "acquire", names: ["b"], ...params });
+  // This wait for an unreadable path triggers a yield notice, and is part of the cycle below.
   other.execute({ id: 2, op: "acquire", names: ["a/secret"], ...params, tree: true });
   eve.execute({ id: 2, op: "acquire", names: ["b"], ...params });
   deepEqual(listener.effectTypes, ["granted", "yield", "refused"]);
@@ -260,11 +268,12 @@ Deno.test("[P-82] deadlock cycles and yield notices hide unreadable paths", () =
 
 Deno.test("[P-83] a resume requires the same subject, and applies the new key's permissions", () => {
   using fixture = new SessionFixture();
-  const [listener, old] = [new RecordingListener(), new PartialAccess("alice", "acquire:a*")];
-  const session = fixture.open(listener, 1_000, old);
+  const [listener, oldAccess] = [new RecordingListener(), new PartialAccess("alice", "acquire:a*")];
+  const session = fixture.open(listener, 1_000, oldAccess);
   const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
   fixture.acquire(session, 1, { name: "a" });
   session.detach(listener);
+  // Other subjects cannot resume, even with the secret and every permission.
   const eve = new PartialAccess("eve", "read,acquire,break,admin:*");
   equal(
     fixture.sessions.resume(new RecordingListener(), resume, { attempt: 1, access: eve, transport: "tcp" }),
@@ -279,9 +288,12 @@ Deno.test("[P-83] a resume requires the same subject, and applies the new key's 
     undefined,
   );
   equal(session.state, "detached");
-  const newer = new PartialAccess("alice", "acquire:b*");
+  const newAccess = new PartialAccess("alice", "acquire:b*");
   const resumed = new RecordingListener();
-  equal(fixture.sessions.resume(resumed, resume, { attempt: 3, access: newer, transport: "tcp" }), session);
+  equal(
+    fixture.sessions.resume(resumed, resume, { attempt: 3, access: newAccess, transport: "tcp" }),
+    session,
+  );
   fixture.acquire(session, 2, { name: "a" });
   fixture.acquire(session, 3, { name: "b" });
   deepEqual(outcomes(resumed), ["DENIED", "granted"]);
@@ -323,6 +335,7 @@ Deno.test("[P-84] a session with a grace period survives key rotation, but must 
   fixture.acquire(withGrace, 1, { name: "x" });
   access.ended = "the key was revoked";
   access.isReplaced = true;
+  // A second pass must not terminate the session that the first one detached.
   for (let round = 0; round < 2; round++) {
     fixture.sessions.terminateRevoked();
     deepEqual([withoutGrace.state, withGrace.state, fixture.store.lockCount], ["ended", "detached", 1]);
@@ -368,6 +381,7 @@ Deno.test("[P-84] a session is terminated automatically when its key expires", (
     },
     authenticate: () => access,
   };
+  // A throwaway fixture supplies the start time, because the expiry must be set in advance.
   using probe = new SessionFixture();
   expiry.wallMs = probe.sessions.clock.wallMs() + 500;
   using fixture = new SessionFixture({}, gate);

@@ -16,6 +16,7 @@ Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
 Deno.test("[H-9] IdempotencyKeys evicts the oldest ended keys, and never active ones", () => {
   for (const endedMax of [0, 1, 3]) {
     const keys = new IdempotencyKeys({ endedMax });
+    // Keys 0 to 4 end in order, and keys 5 to 9 stay active.
     for (let key = 0; key < 10; key++) keys.begin(`${key}`, "params", { id: `${key}` });
     for (let key = 0; key < 5; key++) keys.end(`${key}`, { account: "a", now: key });
     const known = Array.from({ length: 10 }, (_, key) => key).filter((key) => keys.find(`${key}`, 5));

@@ -74,6 +74,7 @@ Deno.test("[H-7] acquire detects a disconnect between the grant and the response
   fixture.acquire(holder, 1);
   const { lock, disconnect } = fixture.request();
   holder.execute({ id: 2, op: "release", lock: 1 });
+  // Disconnect two microtasks later, after the grant is processed but before the response.
   queueMicrotask(() => queueMicrotask(disconnect));
   await rejects(lock, refusedAs("CANCELLED"));
   holder.end();
@@ -101,6 +102,7 @@ function stallSearches({ store }: LeaseFixture) {
 Deno.test("[I-17] [I-11] a request stops waiting for a journal search on timeout or disconnect", async () => {
   using fixture = new LeaseFixture();
   const searches = stallSearches(fixture);
+  // Two requests share one stalled search, which is needed until both have given up.
   const leaving = fixture.request();
   const trying = fixture.request({ wait: 0 }).lock;
   await rejects(within("the try is refused", trying), refusedAs("STORE_UNAVAILABLE"));
@@ -122,6 +124,7 @@ Deno.test("[I-17] a journal search counts against the wait time", async () => {
   fixture.acquire(fixture.open(new RecordingListener()), 1);
   const searches = stallSearches(fixture);
   const { lock } = fixture.request({ wait: 5_000 });
+  // The search uses 4 s of the 5 s wait.
   fixture.pass(4_000);
   searches[0]?.findNothing();
   await eventually("the request is queued", () => fixture.store.waiterCount === 1);
@@ -138,6 +141,7 @@ Deno.test("[H-7] an undelivered grant is released", async () => {
 Deno.test("[H-9] a withdrawn response does not release a lease that another response has reported", async () => {
   using fixture = new LeaseFixture();
   const lock = await fixture.request().lock;
+  // A second request with the same key returns the same lease, but its response is not delivered.
   fixture.leases.withdraw(await fixture.request().lock);
   equal(await fixture.leases.find(HOLDER, {}), lock);
 });
@@ -150,6 +154,7 @@ for (const atLeast of [undefined, 10_000]) {
     const params = { idempotencyKey: "k", atLeast };
     const { lock, disconnect } = fixture.request(params);
     holder.execute({ id: 2, op: "release", lock: 1 });
+    // Disconnect between the grant and the response.
     queueMicrotask(() => queueMicrotask(disconnect));
     await Promise.allSettled([lock]);
     equal(fixture.store.lockCount, 0);
@@ -175,6 +180,7 @@ Deno.test("[P-112] of several calls that share a key, only the first and its ret
   using fixture = new LeaseFixture();
   const holder = fixture.open(new RecordingListener());
   fixture.acquire(holder, 1);
+  // Three calls wait. The earliest disconnects, so "first" is the first to receive the lease.
   const calls = ["left", "first", "second"].map((idempotencyKey) => fixture.request({ idempotencyKey }));
   calls.shift()!.disconnect();
   holder.end();
@@ -189,6 +195,7 @@ Deno.test("[H-9] a retry does not get a lock whose release is pending", async ()
   const lock = await fixture.request({ idempotencyKey: "k" }).lock;
   const release = fixture.store.release.bind(fixture.store);
   let finishRelease = () => {};
+  // Hold back the store's release until `finishRelease` is called.
   fixture.store.release = (...command) => void (finishRelease = () => release(...command));
   const released = fixture.leases.release(lock);
   await rejects(fixture.request({ idempotencyKey: "k" }).lock, refusedAs("NOT_HELD"));
@@ -342,5 +349,6 @@ Deno.test("[H-8] derived keys depend on the secret and on every part, and do not
   equal(fixture.createLeases(new Uint8Array(32).fill(7)).derive("a", "b"), key);
   notEqual(fixture.createLeases(new Uint8Array(32)).derive("a", "b"), key);
   notEqual(fixture.leases.derive("ab", ""), key);
+  // The secret's bytes are all 7, which is "BwcH" in base64.
   equal(/7, 7|BwcH/.test(inspect(fixture.leases, { showHidden: true, depth: 9 })), false);
 });

@@ -57,18 +57,19 @@ Deno.test("[P-15] resume attaches a new listener and stops the grace period", ()
 Deno.test("[P-15] recent losses are remembered whether or not the client is connected", () => {
   using fixture = new SessionFixture({ lossesPerSessionMax: 2 });
   const listener = new RecordingListener();
-  const [session, plain] = [fixture.open(listener, GRACE_MS), fixture.open(new RecordingListener())];
+  const [session, withoutGrace] = [fixture.open(listener, GRACE_MS), fixture.open(new RecordingListener())];
   for (const request of [1, 2]) {
     fixture.acquire(session, request, { name: `n${request}`, ttlMs: 900 + request });
   }
   fixture.acquire(session, 3, { name: "n3", ttlMs: 2_000 });
-  fixture.acquire(plain, 1, { ttlMs: 1_000 });
+  fixture.acquire(withoutGrace, 1, { ttlMs: 1_000 });
   fixture.pass(1_000);
   deepEqual(session.lost.map(({ lock, reason }) => [lock, reason]), [[1, "expired"], [2, "expired"]]);
+  // Lock 3 expires while the session is detached, and displaces the oldest of the two losses.
   session.detach(listener);
   fixture.pass(1_000);
   deepEqual(session.lost.map(({ lock }) => lock), [2, 3]);
-  deepEqual(plain.lost, []);
+  deepEqual(withoutGrace.lost, []);
 });
 
 Deno.test("[P-15] the detached session limit only refuses sessions that request a grace period", () => {
@@ -101,6 +102,7 @@ Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
     session.detach(listener);
     return session;
   };
+  // Only the second session holds a lock, which protects it from eviction.
   const all = [openDetached(), openDetached("a"), openDetached(), openDetached()];
   deepEqual(all.map(({ state }) => state), ["ended", "detached", "ended", "detached"]);
   openDetached("b");
@@ -110,6 +112,7 @@ Deno.test("[P-90] idle detached sessions are evicted oldest first", () => {
 Deno.test("[P-90] evicting an idle detached session makes room for only one session", () => {
   using fixture = new SessionFixture({ detachedSessionsMax: 8 });
   const eve = new PartialAccess("eve", "acquire:*");
+  // Twenty sessions detach, far above eve's quota of seven. Only the last is idle.
   const sessions = Array.from({ length: 20 }, (_, index) => {
     const listener = new RecordingListener();
     const session = fixture.open(listener, GRACE_MS, eve);
@@ -126,17 +129,23 @@ Deno.test("[P-90] evicting an idle detached session makes room for only one sess
 
 Deno.test("[P-90] a session resumed from another address stays on its original account", () => {
   using fixture = new SessionFixture({ detachedSessionsMax: 8 });
-  const at = (account: string) => Object.assign(new PartialAccess("anonymous", "acquire:*"), { account });
+  const accessFrom = (account: string) =>
+    Object.assign(new PartialAccess("anonymous", "acquire:*"), { account });
   for (let count = 0; count < 20; count++) {
     const listener = new RecordingListener();
-    const session = fixture.open(new RecordingListener(), GRACE_MS, at("10.0.0.1"));
+    const session = fixture.open(new RecordingListener(), GRACE_MS, accessFrom("10.0.0.1"));
     const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
     equal(
-      fixture.sessions.resume(listener, resume, { attempt: 1, access: at("10.0.0.2"), transport: "tcp" }),
+      fixture.sessions.resume(listener, resume, {
+        attempt: 1,
+        access: accessFrom("10.0.0.2"),
+        transport: "tcp",
+      }),
       session,
     );
     session.detach(listener);
   }
+  // One account's quota is seven of the eight detached sessions.
   equal(fixture.sessions.detachedCount, 7);
 });
 
@@ -160,6 +169,7 @@ Deno.test("[P-90] the detached session quota leaves room for other subjects", ()
 
 Deno.test("[P-90] sessions that detach beyond their quota do not starve other clients", () => {
   using fixture = new SessionFixture({ detachedSessionsMax: 40 });
+  // Two subjects open their sessions first and detach them together, which exceeds the limit.
   for (const subject of ["eve", "mal"]) {
     const sessions = Array.from({ length: 45 }, () => {
       const listener = new RecordingListener();
@@ -204,8 +214,8 @@ Deno.test("[P-91] the lock file quota spans a subject's sessions and leaves room
 Deno.test("[P-15] the grace period is capped at graceMsMax", () => {
   using fixture = new SessionFixture({ graceMsMax: 5_000 });
   equal(fixture.open(new RecordingListener(), GRACE_MS).graceMs, 5_000);
-  using none = new SessionFixture({ graceMsMax: 0 });
-  const session = none.open(new RecordingListener(), GRACE_MS);
+  using graceDisabled = new SessionFixture({ graceMsMax: 0 });
+  const session = graceDisabled.open(new RecordingListener(), GRACE_MS);
   deepEqual([session.graceMs, session.secret], [0, undefined]);
 });
 
@@ -219,6 +229,7 @@ Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for the
   holder.detach(listener);
   waiter.detach(listener);
   fixture.sessions.drain(30_000);
+  // `disconnect` returns the number of sessions that remain.
   equal(fixture.sessions.disconnect("idle"), 1);
   deepEqual([holder.state, waiter.state], ["detached", "ended"]);
   equal(fixture.refusal()?.code, "DRAINING");
@@ -266,25 +277,30 @@ Deno.test("[P-53] a slow or detached holder later gets a yield notice for each l
     fixture.acquire(waiter, 1, { name });
     return waiter.id;
   };
-  const yields = () =>
+  const takeYields = () =>
     listener.effects.splice(0).map((effect) => effect.type === "yield" && effect.by.session);
-  yields();
+  takeYields();
+  // While the holder is slow, only the latest notice for each lock is kept.
   listener.unsentBytes = 1_000_000;
-  const first = waitFor("x");
-  const [x, y] = [waitFor("x"), waitFor("y")];
+  const firstForX = waitFor("x");
+  const [latestForX, waiterForY] = [waitFor("x"), waitFor("y")];
   fixture.pass(1_000);
-  deepEqual(yields(), []);
+  deepEqual(takeYields(), []);
   listener.unsentBytes = 0;
   fixture.pass(CATCH_UP_INTERVAL_MS);
-  deepEqual(yields(), [x, y]);
-  deepEqual([waitFor("x"), waitFor("y")], yields(), "notices are immediate once the holder has caught up");
+  deepEqual(takeYields(), [latestForX, waiterForY]);
+  deepEqual(
+    [waitFor("x"), waitFor("y")],
+    takeYields(),
+    "notices are immediate once the holder has caught up",
+  );
   holder.detach(listener);
   waitFor("x");
   fixture.pass(1_000);
   const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
   fixture.sessions.resume(listener, resume, { attempt: 3, access: OPEN_ACCESS, transport: "tcp" });
   fixture.pass(0);
-  deepEqual(yields(), [first, y], "a resume repeats the notices, which may have been lost");
+  deepEqual(takeYields(), [firstForX, waiterForY], "a resume repeats the notices, which may have been lost");
 });
 
 Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once their locks end", () => {
@@ -292,6 +308,7 @@ Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once
   const listener = new RecordingListener();
   const [holder, waiter] = [fixture.open(listener), fixture.open(new RecordingListener())];
   listener.unsentBytes = 1_000_000;
+  // Ten locks each get a buffered notice, and all but the last are released.
   for (let id = 1; id <= 10; id++) {
     holder.execute({ id: 2 * id, op: "acquire", names: [`x${id}`], mode: "EX", yield: true });
     fixture.acquire(waiter, id, { name: `x${id}` });
@@ -299,9 +316,10 @@ Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once
   }
   const { store } = fixture;
   const holdingOf = store.holdingOf.bind(store);
+  const lastLockId = 20;
   fixture.pass(CATCH_UP_INTERVAL_MS);
   // Any notice that is still buffered would be delivered now.
-  store.holdingOf = (session) => holdingOf(session, 20);
+  store.holdingOf = (session) => holdingOf(session, lastLockId);
   listener.effects.length = listener.unsentBytes = 0;
   fixture.pass(CATCH_UP_INTERVAL_MS);
   deepEqual(listener.effects.map((effect) => effect.type === "yield" && effect.name), ["x10"]);
@@ -320,14 +338,14 @@ Deno.test("[P-53] a resumed holder gets exactly one yield notice for each of man
   holder.detach(listener);
   const resumed = new RecordingListener();
   // Each message stays unread for a while.
-  Object.defineProperty(resumed, "unsentBytes", { get: () => 10_000 * (resumed.effects.length - read) });
-  let read = 0;
+  Object.defineProperty(resumed, "unsentBytes", { get: () => 10_000 * (resumed.effects.length - readCount) });
+  let readCount = 0;
   const resume = { session: holder.id, secret: holder.secret?.reveal() ?? "" };
   fixture.sessions.resume(resumed, resume, { attempt: 1_000, access: OPEN_ACCESS, transport: "tcp" });
   for (let round = 0; round < 20; round++) {
     fixture.pass(CATCH_UP_INTERVAL_MS);
-    ok(resumed.effects.length - read < 30, "the notices stay within the output buffer limit");
-    read = resumed.effects.length;
+    ok(resumed.effects.length - readCount < 30, "the notices stay within the output buffer limit");
+    readCount = resumed.effects.length;
   }
   deepEqual(resumed.effects.map((effect) => effect.type === "yield" && effect.name), names);
 });
@@ -341,6 +359,7 @@ Deno.test("[P-26] errors for a slow reader omit the blockers", () => {
     const refused = listener.effects.at(-1);
     return refused?.type === "refused" && refused.code === "TIMEOUT" && refused.blockedBy?.length;
   };
+  // A reader counts as slow once about half of its 1 MiB output buffer is unsent.
   for (const [unsentBytes, expected] of [[500_000, 1], [600_000, undefined], [0, 1]] as const) {
     listener.unsentBytes = unsentBytes;
     fixture.acquire(session, listener.effects.length + 1, { waitMs: 10 });
@@ -372,6 +391,7 @@ for (
     const session = fixture.open(listener);
     fixture.acquire(session, 1);
     acquire(session, 2, { names: ["other"], ...params });
+    // Request 3 waits for the session's own lock 1.
     fixture.acquire(session, 3);
     session.execute({ id: 4, op: "releaseAll" });
     deepEqual(listener.effectTypes, ["granted", "granted", "released-all", "granted"]);
@@ -384,6 +404,7 @@ Deno.test("[I-5] [P-45] a retried releaseAll spares locks granted after the firs
   const session = fixture.open(listener);
   fixture.acquire(session, 1);
   fixture.acquire(session, 2);
+  // The first releaseAll grants lock 2. Neither its retry nor an older request may release that lock.
   for (const id of [4, 4, 3]) session.execute({ id, op: "releaseAll" });
   session.execute({ id: 5, op: "verify", lock: 2 });
   deepEqual(listener.effectTypes, [
@@ -525,6 +546,7 @@ Deno.test("[P-100] a session with a kept lock loses its other locks and waits wh
   const holder = fixture.open(other);
   acquire(holder, 1, { names: ["held"] });
   const session = fixture.open(listener);
+  // The session has a minimum hold on x, a plain lock on y, and a wait.
   acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
   acquire(session, 2, { names: ["y"] });
   acquire(session, 3, { names: ["held"] });
@@ -545,6 +567,7 @@ Deno.test("[P-100] a break overrides the minimum hold, but a renewal cannot shor
   const session = fixture.open(listener);
   acquire(session, 1, { atLeast: MINIMUM_HOLD_MS, ttl: MINIMUM_HOLD_MS });
   session.execute({ id: 2, op: "renew", lock: 1, ttl: 100 });
+  // Long after the renewed TTL of 100 ms, the lock still has its original minimum hold.
   fixture.pass(MINIMUM_HOLD_MS - 1);
   const [grant] = listener.effects;
   const token = grant?.type === "granted" ? grant.fenced[0].token : 0;
@@ -621,6 +644,7 @@ Deno.test("[P-90] [P-100] kept locks count against their account's quota, and do
   using fixture = new SessionFixture({ locksMax: 20 });
   const [greedy, polite] = [new RecordingListener(), new RecordingListener()];
   const eve = fixture.open(greedy, 0, new PartialAccess("eve", "acquire:*"));
+  // Eve releases each lock at once, but the minimum holds fill her quota.
   for (let id = 1; id < 50; id += 2) {
     acquire(eve, id, { mode: "PR", atLeast: MINIMUM_HOLD_MS });
     eve.execute({ id: id + 1, op: "release", lock: id });
@@ -685,6 +709,7 @@ for (const isEarly of [true, false]) {
     await using fixture = new NfsFixture();
     const listener = new RecordingListener();
     const session = fixture.sessions.find((await openHolder(fixture, listener)).id)!;
+    // Request 2 waits for the session's own lock 1, and is granted by the first releaseAll.
     acquire(session, 2);
     await fixture.settle();
     session.execute({ id: 3, op: "releaseAll" });
@@ -705,6 +730,7 @@ Deno.test("[P-100] the minimum hold applies even if the holder gives up before t
     fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!
   );
   acquire(session!, 1, { atLeast: 500 });
+  // Both commands arrive before the grant and are refused. Only the later release counts.
   session?.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
   session?.execute({ id: 3, op: "release", lock: 1 });
   await fixture.settle();
@@ -743,6 +769,7 @@ for (const isQueryOnly of [false, true]) {
       access: OPEN_ACCESS,
       isQueryOnly,
     })!;
+    // The drain waits for the first query, but not for the one sent later.
     session.execute({ id: 1, op: "who", name: "x" });
     sessions.drain(30_000);
     equal(sessions.isDrained(), false);
@@ -755,6 +782,7 @@ for (const isQueryOnly of [false, true]) {
     using fixture = new SessionFixture();
     const { sessions, timers } = fixture;
     if (isQueryOnly) sessions.drain(30_000);
+    // The session has one response that is never delivered.
     sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, isQueryOnly })!
       .trackResponse(1);
     sessions.drain(30_000);
@@ -778,6 +806,7 @@ for (const [how, response] of Object.entries(FINAL_RESPONSES)) {
       const [listener, sessions] = [new RecordingListener(), fixture.sessions];
       const session = sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
       acquire(session, 1, params);
+      // A cancelled watch must not count as a pending response.
       session.execute({ id: 8, op: "watch", prefix: "y" });
       await fixture.settle();
       session.execute({ id: 9, op: "cancel", request: 8 });
@@ -803,6 +832,7 @@ Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer 
     sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS }),
     new RecordingListener(),
   ];
+  // The writer sets a value on two locks, but releases only the first before it exits.
   for (const [index, name] of ["released", "not released"].entries()) {
     writer?.execute({ id: 3 * index + 1, op: "acquire", names: [name], mode: "EX", atLeast: 500 });
     await fixture.settle();

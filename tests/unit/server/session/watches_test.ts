@@ -114,6 +114,7 @@ Deno.test("[P-62] a slow session's events are dropped, followed by a resync", ()
   const { timers, watches, unsent } = fixture;
   for (const session of [A, B]) watches.begin(session, 1, "");
   fixture.take();
+  // Events are dropped above a quarter of the output limit, and resume at a sixteenth.
   unsent.set(A, OUTPUT_BYTES_MAX / 4);
   fixture.publish("at the limit");
   unsent.set(A, OUTPUT_BYTES_MAX / 4 + 1);
@@ -146,6 +147,7 @@ Deno.test("[P-62] a detached session is not polled until it resumes", () => {
   const { timers, watches, unsent } = fixture;
   watches.begin(A, 1, "");
   fixture.take();
+  // A detached session reports an infinite backlog.
   unsent.set(A, Infinity);
   fixture.publish("missed", 10);
   equal(timers.nextMs(), Infinity);
@@ -235,7 +237,7 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
     const fixture = new Fixture(3);
     const { timers, watches, unsent } = fixture;
     let now = 0;
-    const seqs = new Map<string, number>();
+    const lastSeqByWatch = new Map<string, number>();
     for (const { what, session, id, prefix } of steps) {
       const ended: string[] = [];
       if (what === "begin") watches.begin(session, id, prefix);
@@ -251,10 +253,10 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
       for (const line of fixture.take()) {
         const [watch = "", seq = ""] = line.split(" ");
         if (!seq.startsWith("#")) continue;
-        equal(Number(seq.slice(1)), (seqs.get(watch) ?? 0) + 1);
-        seqs.set(watch, Number(seq.slice(1)));
+        equal(Number(seq.slice(1)), (lastSeqByWatch.get(watch) ?? 0) + 1);
+        lastSeqByWatch.set(watch, Number(seq.slice(1)));
       }
-      for (const watch of ended) seqs.delete(watch);
+      for (const watch of ended) lastSeqByWatch.delete(watch);
     }
     equal(fixture.listenCalls.at(-1) ?? false, watches.size > 0);
   }));
@@ -264,7 +266,7 @@ const GRACE_MS = 10_000;
 
 Deno.test("[P-62] a resumed session gets a resync", () => {
   using fixture = new SessionFixture();
-  const [listener, again, third] = [
+  const [listener, firstResume, secondResume] = [
     new RecordingListener(),
     new RecordingListener(),
     new RecordingListener(),
@@ -277,9 +279,10 @@ Deno.test("[P-62] a resumed session gets a resync", () => {
   fixture.pass(0);
   session.detach(listener);
   equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS, "a detached watch schedules no timer");
+  // The detached watch misses this release.
   other.execute({ id: 2, op: "release", lock: 1 });
   fixture.pass(0);
-  fixture.sessions.resume(again, { session: session.id, secret }, {
+  fixture.sessions.resume(firstResume, { session: session.id, secret }, {
     attempt: 1,
     access: OPEN_ACCESS,
     transport: "tcp",
@@ -287,9 +290,9 @@ Deno.test("[P-62] a resumed session gets a resync", () => {
   fixture.pass(0);
   fixture.acquire(other, 3);
   fixture.pass(0);
-  deepEqual([listener.effectTypes, again.effectTypes], [["watching", "event"], ["resync", "event"]]);
-  session.detach(again);
-  fixture.sessions.resume(third, { session: session.id, secret }, {
+  deepEqual([listener.effectTypes, firstResume.effectTypes], [["watching", "event"], ["resync", "event"]]);
+  session.detach(firstResume);
+  fixture.sessions.resume(secondResume, { session: session.id, secret }, {
     attempt: 2,
     access: OPEN_ACCESS,
     transport: "tcp",
@@ -298,7 +301,7 @@ Deno.test("[P-62] a resumed session gets a resync", () => {
   other.execute({ id: 4, op: "release", lock: 3 });
   fixture.pass(0);
   deepEqual(
-    third.effectTypes,
+    secondResume.effectTypes,
     ["resync", "event"],
     "every resume causes a resync, since events may have been lost",
   );
@@ -343,6 +346,7 @@ Deno.test("[P-31] cancel ends both a watch and an acquire that share an id", () 
 
 Deno.test("[P-82] a slow watch gets no resync for a name that it may not read", () => {
   const fixture = new Fixture();
+  // Both sessions are slow, but only B may read the name and so misses an event.
   fixture.accesses.set(A, { allows: (_permission, name) => name !== "secret" });
   for (const session of [A, B]) {
     fixture.watches.begin(session, 1, "");

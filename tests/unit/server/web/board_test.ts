@@ -73,6 +73,7 @@ Deno.test("Board.apply: pending and abandoned conversions leave the lock held", 
 
 Deno.test("Board.takeStale: truncated entries are refetched once", () => {
   const board = new Board();
+  // Only one of 300 holders is listed, so an event for an unlisted holder needs a refetch.
   board.put({ ...state("a", [party(1)]), heldCount: 300 });
   equal(board.takeStale(), undefined);
   applyEvent(board, "released", "a", party(200));
@@ -82,6 +83,7 @@ Deno.test("Board.takeStale: truncated entries are refetched once", () => {
   equal(board.takeStale(), "a");
   board.markStale("gone");
   equal(board.takeStale(), undefined);
+  // Fresh data cancels a pending refetch.
   applyEvent(board, "released", "a", party(201));
   board.put(state("a", [party(1)]));
   equal(board.takeStale(), undefined);
@@ -92,6 +94,7 @@ Deno.test("Board.markExpiredStale: an exited daemon's lock is kept, and refetche
   const board = boardWith(state("a", [detached]), state("b", [party(2)]));
   board.markExpiredStale(NOW);
   equal(board.takeStale(), undefined);
+  // The lock is now reported as external. It stays on the board until a refetch finds it gone.
   board.put({ ...state("a", []), external: "EX", externalHolder: party(1, { keptUntil: NOW }) });
   deepEqual([board.names, board.heldCount], [["a", "b"], 2]);
   board.markExpiredStale(NOW + 1);
@@ -105,6 +108,7 @@ Deno.test("Board.markReleasedStale: only detached holders missing from a page ar
   const detached = (name: string) => state(name, [party(1, { detachedUntil: NOW })]);
   const board = boardWith(state("a", [party(2)]), ...["b", "c", "d", "e"].map(detached));
   deepEqual(["", "bb", "e"].map((after) => board.beforeDetached(after)), ["a", "bb", undefined]);
+  // The page covers the names after "b" up to "d", and lacks "c".
   board.markReleasedStale({ names: [detached("d")], next: "d" }, "b");
   deepEqual([board.takeStale(), board.takeStale()], ["c", undefined]);
 });
@@ -172,11 +176,14 @@ Deno.test("findBlockers: reports the root of a chain with all its waiters", () =
 });
 
 Deno.test("findBlockers: a multi-name request is blocked on the names that are held", () => {
-  const both = party(2, { since: NOW - 50_000 });
-  const board = boardWith(state("a", [party(1, { session: "x", since: 0 })], [both]), state("b", [], [both]));
+  const multiNameWaiter = party(2, { since: NOW - 50_000 });
+  const board = boardWith(
+    state("a", [party(1, { session: "x", since: 0 })], [multiNameWaiter]),
+    state("b", [], [multiNameWaiter]),
+  );
   deepEqual(formatBlockers(findBlockers(board, NOW)), ["x 1: a(s)"]);
   equal(
-    findBlockers(boardWith(state("b", [], [both])), NOW).length,
+    findBlockers(boardWith(state("b", [], [multiNameWaiter])), NOW).length,
     1,
     "a waiter without a local holder is blocked externally",
   );
@@ -185,6 +192,7 @@ Deno.test("findBlockers: a multi-name request is blocked on the names that are h
 Deno.test("findBlockers: a waiter on a free name is blocked by an earlier multi-name request", () => {
   const held = state("a", [party(1, { session: "x", since: 0 })], [party(2)]);
   const [y, z] = [party(3, { session: "y" }), party(4, { session: "z" })];
+  // Only a is held. Session s waits for a and b, y for b and c, and z for c.
   const chain = boardWith(state("c", [], [y, z]), state("b", [], [party(2), y]), held);
   deepEqual(formatBlockers(findBlockers(chain, NOW + STUCK_MS)), ["x 3: a(sb(yc(z)))"]);
   const elsewhere = { ...state("a", [], [party(2)]), external: "EX" } as const;
@@ -242,6 +250,7 @@ Deno.test("findBlockers: counts a multi-name request once, and counts unlisted w
   }));
   const [held, waiting] = [[holder!], [waiter!]];
   board.put({ name: "a", held, waiting, heldCount: 1, waitingCount: 1 });
+  // The same request waits for both names, and b has seven more waiters that are not listed.
   board.put({ name: "b", held, waiting, heldCount: 1, waitingCount: 8 });
   deepEqual(findBlockers(board, NOW).map(({ count }) => count), [8]);
 });
@@ -249,6 +258,7 @@ Deno.test("findBlockers: counts a multi-name request once, and counts unlisted w
 Deno.test("findBlockers: a conversion is blocked by the other holders from when it was first seen", () => {
   const held = [party(1, { session: "x", convertingTo: "EX" }), party(2, { session: "y" })];
   const board = boardWith(state("a", held, [party(3, { session: "z" })]));
+  // The first call only records when the conversion was seen.
   deepEqual(findBlockers(board, NOW), []);
   deepEqual(formatBlockers(findBlockers(board, NOW + STUCK_MS)), ["y 2: a(x z)"]);
   board.apply({ event: "converted", name: "a", party: party(1, { session: "x" }) });
@@ -259,6 +269,7 @@ Deno.test("findBlockers: a conversion is blocked by the other holders from when 
 });
 
 Deno.test("findBlockers: agrees with the daemon's conflict rules", () => {
+  // Every mode on related names, each as a plain lock and as a path lock.
   const locks = MODES.flatMap((mode) =>
     ["a", "a/b", "a/b/c", "a/bc"].flatMap((name) => [
       { name, names: [name], command: { mode }, reported: { mode } },
@@ -327,6 +338,7 @@ Deno.test("findBlockers: finds a cycle through a queue", () => {
 Deno.test("findBlockers: a semaphore or `any` request deadlocks only without enough alternatives", () => {
   const [x, z] = ["x", "z"].map((session) => party(7, { session, since: 0 })) as [Party, Party];
   for (const take of [1, 2]) {
+    // Client y needs `take` of the locks of x and z, while x waits for y. Only needing both deadlocks.
     const y = party(8, { session: "y", since: 1, take });
     const semaphore = [{ ...state("a", [x, z], [y]), slots: 2 }];
     const anyOfTwo = [state("a", [x], [y]), state("c", [z], [y])];

@@ -118,12 +118,13 @@ Deno.test("Follower: reloads the list after a clock step", async () => {
   api.clock.record({ dateMs: 0, sentMs: 0, receivedMs: 1 });
   (await nextList(api)).resolve(EMPTY_PAGE);
   await eventually("the follower is live", () => follower.phase === "live");
-  for (const [dateMs, loads] of [[0, 0], [7_200_000, 1]] as const) {
+  // The server's clock is unchanged during the first poll, and jumps two hours during the second.
+  for (const [dateMs, expectedReloads] of [[0, 0], [7_200_000, 1]] as const) {
     const polling = follower.poll();
     api.clock.record({ dateMs, sentMs: 2, receivedMs: 3 });
     (await nextList(api)).resolve(EMPTY_PAGE);
     await polling;
-    equal(api.lists.length, loads);
+    equal(api.lists.length, expectedReloads);
   }
 });
 
@@ -208,11 +209,13 @@ Deno.test("ServerClock: converges on the true offset with any latency", () => {
       for (const [passedMs, requestMs, responseMs] of steps) {
         now += passedMs;
         clock.record(responseTiming(aheadMs, now, [requestMs, responseMs]));
+        // One sample is uncertain by the Date header's 1 s resolution plus up to 80 ms of latency.
         ok(Math.abs(clock.aheadMs - aheadMs) <= 1_080 / 2 + 1, `${clock.aheadMs} for ${aheadMs}`);
         now += requestMs + responseMs;
       }
     },
   ));
+  // Samples at different points within the second narrow the estimate.
   const clock = new ServerClock();
   for (let step = 0; step < 50; step++) {
     clock.record(responseTiming(123_456, 1_700_000_000_000 + step * 2_017, [5, 5]));

@@ -66,6 +66,7 @@ Deno.test("[P-22] a kernel lock has no gap while the stronger of two locks is re
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   let id = 0;
   one.grant(++id, "CR", { session: "reader" });
+  // The CR lock stays while stronger locks come and go. The other daemon probes each state.
   for (const mode of ["CW", "PR", "PW", "CW", "PW", "PR"] as const) {
     one.grant(++id, mode, { session: "a" });
     deepEqual(
@@ -109,6 +110,7 @@ Deno.test("[P-40] who reports the strongest mode held on other daemons", () => {
     one.release(index + 1);
     equal(observer.external(), null);
   });
+  // With several holders, the strongest mode is reported.
   let id = 10;
   for (
     const [first, second] of [["CW", "CW"], ["CR", "CW"], ["CR", "PR"], ["PR", "PR"], ["PW", "CR"]] as const
@@ -130,6 +132,7 @@ Deno.test("a daemon paused in a ledger transaction only delays other daemons", (
   using fixture = new StoreFixture();
   const daemon = fixture.daemon();
   daemon.grant(1, "CR");
+  // Hold the ledger's transaction lock, as a paused daemon would. Only new names need the ledger.
   const fd = fixture.libc.open(fixture.path(".distrilock/ledger"), "existing");
   equal(fixture.libc.tryLock(fd, LOCK_WRITE, 0, 1), 0);
   equal(daemon.refusal(2, "EX", { name: "new" }), "BUSY");
@@ -146,6 +149,7 @@ for (const over of ["local", "nfs"] as const) {
     using fixture = new StoreFixture();
     const daemon = fixture.daemon({ over });
     daemon.grant(1, "CR");
+    // Hold the ledger's transaction lock. This counts as contention at first, and later as a failure.
     const fd = fixture.libc.open(fixture.path(".distrilock/ledger"), "existing");
     equal(fixture.libc.tryLock(fd, LOCK_WRITE, 0, 1), 0);
     equal(daemon.refusal(2, "EX", { name: "new" }), "BUSY");
@@ -317,6 +321,7 @@ Deno.test("[P-23] a daemon that must yield keeps granting compatible locks while
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "CW", { session: "a" });
+  // The daemon's time slice is over when the remote waiter arrives.
   fixture.pass(2 * TIME_SLICE_MS);
   other.wait(1, "PR");
   fixture.pass(1);
@@ -359,6 +364,7 @@ for (const over of ["local", "nfs"] as const) {
         one.grant(1, "CR");
         if (reader !== "nowhere") (reader === "at its daemon" ? one : third).grant(2, "PR");
         fixture.pass(100);
+        // The writer waits for the CR lock, so making its conversion wait for the writer would deadlock.
         writer.wait(1, "EX");
         fixture.pass(100);
         if (newcomers) one.wait(3, "PR");
@@ -394,6 +400,7 @@ for (const over of ["local", "nfs"] as const) {
       other.wait(1, "EX");
       if (end === "leaves a weaker wait behind") other.wait(1, "PR", { session: "weaker" });
       fixture.pass(100);
+      // CR is compatible with the local holder, but would delay the remote EX waiter.
       one.wait(1, "CR", { session: "next" });
       fixture.pass(4_000);
       ok(!one.holds(1, "next"));
@@ -411,6 +418,7 @@ for (const mode of ["NL", "CR"] as const) {
     one.grant(1, "PW");
     other.grant(1, "EX", { name: "y" });
     const session = "s" as SessionId;
+    // The PR request conflicts with PW, and is still in flight when the weaker request arrives.
     other.store.acquire({ session, request: 2, names: ["x"], mode: "PR", waitMs: 0 }, fixture.nowMs);
     other.grant(3, mode);
     equal(other.responseTo(2)?.type, "refused");
@@ -423,10 +431,12 @@ Deno.test("[P-53] a daemon writes wait notes again once the waiter it yielded to
   const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
   one.grant(1, "CR");
   fixture.pass(2 * TIME_SLICE_MS);
+  // The first daemon yields to a writer, which then gives up.
   third.wait(1, "EX");
   equal(one.refusal(2, "CR"), "BUSY");
   third.end();
   fixture.pass(1_000);
+  // The holder gets a yield notice only if the first daemon writes a wait note.
   other.grant(1, "PW", { params: { yieldNotice: true } });
   one.wait(3, "PR");
   fixture.until(() => other.effects.some(({ type }) => type === "yield"), 1_000);
@@ -508,9 +518,10 @@ Deno.test("readHolderNote returns the current token's holder, except to the note
 
 Deno.test("readHolderNote returns the owner and path when the metadata does not fit", () =>
   withFile((libc, fd) => {
+    // Quotes double in size as JSON, so this path leaves no room for the metadata.
     const [owner, path, host] = ["agent 4194304.12345678901", '"'.repeat(1_024), "h".repeat(64)];
-    const texts = { client: { name: "first", host }, reason: "r".repeat(256), daemon: `${host}[4194304]` };
-    writeHolderNote(libc, fd, { ...HOLDER, ...texts, owner, path }, crypto.randomUUID());
+    const metadata = { client: { name: "first", host }, reason: "r".repeat(256), daemon: `${host}[4194304]` };
+    writeHolderNote(libc, fd, { ...HOLDER, ...metadata, owner, path }, crypto.randomUUID());
     const holder = readHolderNote(libc, fd, "other");
     deepEqual([holder?.owner, holder?.path], [owner, path]);
   }));

@@ -55,24 +55,27 @@ class FaultScenario implements Disposable {
       return false;
     }
     const { fixture, healthy, faulty } = this;
+    // Upgrade and downgrade the kernel lock while a CR lock stays held.
     const cr = this.#acquire(faulty, "CR", "a");
     for (const mode of ["PW", "CW", "PR"] as const) {
       const id = this.#acquire(faulty, mode, "b");
       this.#acquire(healthy, "CR", "s", { waitMs: 0 });
       this.#release(faulty, id, "b");
     }
-    const waits = this.#acquire(healthy, "EX", "s");
+    // Hand the name to the healthy daemon and back, while one wait times out.
+    const remoteWriter = this.#acquire(healthy, "EX", "s");
     this.#pass(3);
     this.#release(faulty, cr, "a");
     this.#pass(60);
     const [reader, writer] = [this.#acquire(faulty, "PR", "a"), this.#acquire(faulty, "EX", "b")];
-    const short = this.#acquire(faulty, "PR", "c", { waitMs: 20 });
+    const shortWait = this.#acquire(faulty, "PR", "c", { waitMs: 20 });
     this.#pass(30);
-    for (const id of [waits, ...Array(waits).keys()]) this.#release(healthy, id, "s");
+    for (const id of [remoteWriter, ...Array(remoteWriter).keys()]) this.#release(healthy, id, "s");
     this.#pass(60);
     this.#release(faulty, reader, "a");
-    this.#release(faulty, short, "c");
+    this.#release(faulty, shortWait, "c");
     this.#pass(2);
+    // Delete a held lock file, and acquire its name again.
     const other = this.#acquire(faulty, "EX", "a", { name: "y" });
     Deno.removeSync(fixture.path("y.lck"));
     this.#release(faulty, other, "a");
@@ -234,16 +237,16 @@ function sweep(fault: Fault, offset = 0, stride = STRIDE): number {
   for (let from = 1 + offset % stride;; from += stride) {
     using scenario = new FaultScenario();
     scenario.calls.fail({ ...fault, from });
-    let at = "starting";
+    let phase = "starting";
     try {
       const started = scenario.run();
       if (scenario.calls.failed === 0) return from - stride;
-      at = "recovering";
+      phase = "recovering";
       if (started) scenario.recover();
       else deepEqual(scenario.calls.openDescriptors, []);
     } catch (cause) {
       const kind = scenario.calls.trace[from - 1];
-      throw new Error(`${at} from call ${from} (${kind}) with ${JSON.stringify(fault)}`, { cause });
+      throw new Error(`${phase} from call ${from} (${kind}) with ${JSON.stringify(fault)}`, { cause });
     }
   }
 }

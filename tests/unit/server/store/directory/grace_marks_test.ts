@@ -38,15 +38,20 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
     for (const held of MODES) {
       for (const requested of MODES) {
         using fixture = new StoreFixture();
-        const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
-        one.grant(1, held, WITH_GRACE);
+        const [crashed, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
+        crashed.grant(1, held, WITH_GRACE);
         fixture.pass(7);
-        one.kill();
-        const ms = measureWaitMs(fixture, other, 1, requested);
-        if (areCompatible(held, requested)) equal(ms, 0, `${requested} after ${held}`);
-        else ok(isOneGracePeriod(ms, retryMs), `${requested} after ${held} came after ${ms} ms`);
-        const stays = areCompatible(held, requested) && held !== "NL";
-        deepEqual(markSummaries(fixture), stays ? [[held, GRACE_MS]] : [], `${requested} after ${held}`);
+        crashed.kill();
+        const waitedMs = measureWaitMs(fixture, other, 1, requested);
+        if (areCompatible(held, requested)) equal(waitedMs, 0, `${requested} after ${held}`);
+        else ok(isOneGracePeriod(waitedMs, retryMs), `${requested} after ${held} came after ${waitedMs} ms`);
+        // A conflicting grant clears the mark, and an NL lock never writes one.
+        const markRemains = areCompatible(held, requested) && held !== "NL";
+        deepEqual(
+          markSummaries(fixture),
+          markRemains ? [[held, GRACE_MS]] : [],
+          `${requested} after ${held}`,
+        );
       }
     }
   });
@@ -54,12 +59,13 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
   Deno.test(`[I-14] cache pressure does not restart the grace period for try-locks (${over})`, () => {
     for (const limits of [{ idleFilesMax: 2 }, { lockFilesMax: 8 }]) {
       using fixture = new StoreFixture();
-      const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over, ...limits })];
+      const [crashed, other] = [fixture.daemon({ over }), fixture.daemon({ over, ...limits })];
       const names = ["x", "y", "z"];
       let id = 0;
-      for (const name of names) one.grant(++id, "EX", { ...WITH_GRACE, name });
-      one.kill();
+      for (const name of names) crashed.grant(++id, "EX", { ...WITH_GRACE, name });
+      crashed.kill();
       for (const name of names) equal(other.refusal(++id, "EX", { name }), "BUSY");
+      // For two grace periods, other names compete with the marked files for the cache.
       for (let round = 0; round < 40; round++) {
         other.grant(++id, "EX", { name: `n${round}` });
         other.release(id);
@@ -71,16 +77,16 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
 
   Deno.test(`[I-14] a holder on a third daemon does not restart the grace period for try-locks (${over})`, () => {
     using fixture = new StoreFixture();
-    const [one, other, third] = [
+    const [crashed, other, third] = [
       fixture.daemon({ over }),
       fixture.daemon({ over }),
       fixture.daemon({ over }),
     ];
-    one.grant(1, "PW", WITH_GRACE);
+    crashed.grant(1, "PW", WITH_GRACE);
     third.grant(1, "CR");
     // From here on, each daemon has its own cell.
     other.grant(2, "EX", { name: "y" });
-    one.kill();
+    crashed.kill();
     equal(other.refusal(3, "PW"), "BUSY");
     fixture.pass(60_000);
     other.grant(4, "PW");
@@ -88,9 +94,9 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
 
   Deno.test(`[I-14] closing an idle file does not restart the grace period for try-locks (${over})`, () => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
-    one.grant(1, "EX", WITH_GRACE);
-    one.kill();
+    const [crashed, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
     // Longer than the idle file timeout.
     fixture.pass(60_000);
@@ -99,9 +105,9 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
 
   Deno.test(`[I-12] an unexpired mark survives closing its file (${over})`, () => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over, idleFilesMax: 0 })];
-    one.grant(1, "EX", WITH_GRACE);
-    one.kill();
+    const [crashed, other] = [fixture.daemon({ over }), fixture.daemon({ over, idleFilesMax: 0 })];
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
     equal(other.acquire(1, "EX")?.type, "refused");
     fixture.pass(GRACE_MS - 1);
     deepEqual(markSummaries(fixture), [["EX", GRACE_MS]]);
@@ -110,27 +116,28 @@ for (const [over, retryMs] of [["local", RETRY_MS_MAX], ["nfs", NFS_RETRY_MS_MAX
 
   Deno.test(`a lock without a grace period, or a released lock, is available immediately (${over})`, () => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
-    one.grant(1, "EX", WITH_GRACE);
+    const [crashed, other] = [fixture.daemon({ over }), fixture.daemon({ over })];
+    crashed.grant(1, "EX", WITH_GRACE);
     deepEqual(markSummaries(fixture), [["EX", GRACE_MS]]);
-    one.release(1, "g");
+    crashed.release(1, WITH_GRACE.session);
     deepEqual(markSummaries(fixture), []);
-    one.grant(2, "PR", WITH_GRACE);
+    crashed.grant(2, "PR", WITH_GRACE);
     deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
-    one.end("g");
-    one.grant(1, "EX", { session: "without" });
+    crashed.end(WITH_GRACE.session);
+    crashed.grant(1, "EX", { session: "without" });
     deepEqual(markSummaries(fixture), []);
-    one.kill();
+    crashed.kill();
     equal(other.acquire(1, "EX")?.type, "granted");
   });
 }
 
 Deno.test("[I-15] when two daemons wait out a grace period, the first one's mark does not delay the second", () => {
   using fixture = new StoreFixture();
-  const [one, early, late] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const [crashed, early, late] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   early.wait(1, "EX");
+  // The second waiter starts half a grace period late, and must not wait out a full one.
   fixture.pass(GRACE_MS / 2);
   late.wait(1, "EX");
   fixture.until(() => early.holds(1), GRACE_MS / 2 + RETRY_MS_MAX);
@@ -140,9 +147,9 @@ Deno.test("[I-15] when two daemons wait out a grace period, the first one's mark
 
 Deno.test("[I-12] the grace period restarts if the waiting daemon is killed", () => {
   using fixture = new StoreFixture();
-  const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const [crashed, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   other.wait(1, "EX", WITH_GRACE);
   fixture.pass(GRACE_MS - 1);
   other.kill();
@@ -151,25 +158,25 @@ Deno.test("[I-12] the grace period restarts if the waiting daemon is killed", ()
 
 Deno.test("[I-12] a second crash starts a new grace period", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const [crashed, other] = [fixture.daemon(), fixture.daemon()];
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   ok(isOneGracePeriod(measureWaitMs(fixture, other, 1, "EX")));
   other.release(1);
   // Reuse the first daemon's cell.
   fixture.nowMs = Math.ceil(fixture.nowMs / MARK_CELLS) * MARK_CELLS - fixture.daemons.length;
-  const again = fixture.daemon();
-  again.grant(1, "EX", WITH_GRACE);
-  again.kill();
+  const successor = fixture.daemon();
+  successor.grant(1, "EX", WITH_GRACE);
+  successor.kill();
   ok(isOneGracePeriod(measureWaitMs(fixture, other, 2, "EX")));
 });
 
 Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waited out only once", () => {
   using fixture = new StoreFixture();
-  const [one, reader, other] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "CW", WITH_GRACE);
+  const [crashed, reader, other] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
+  crashed.grant(1, "CW", WITH_GRACE);
   reader.grant(1, "CR");
-  one.kill();
+  crashed.kill();
   // A new daemon has the cell.
   fixture.nowMs = MARK_CELLS - fixture.daemons.length;
   fixture.daemon();
@@ -179,6 +186,7 @@ Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waite
   other.release(1);
   equal(other.acquire(2, "PW")?.type, "granted");
   other.release(2);
+  // Once the reader is gone, the next grant can clear the mark.
   reader.release(1);
   equal(other.acquire(3, "PR")?.type, "granted");
   deepEqual(markSummaries(fixture), []);
@@ -188,30 +196,33 @@ Deno.test("[I-15] a mark that cannot be cleared because of shared locks is waite
 
 Deno.test("[I-12] a daemon does not overwrite a dead daemon's valid mark in its cell", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon();
-  one.grant(1, "PR", WITH_GRACE);
-  one.kill();
+  const crashed = fixture.daemon();
+  crashed.grant(1, "PR", WITH_GRACE);
+  crashed.kill();
+  // The clock picks the dead daemon's cell.
   fixture.nowMs = MARK_CELLS - 1;
-  const again = fixture.daemon();
-  again.grant(1, "PR", { session: "without" });
-  again.grant(1, "NL", WITH_GRACE);
-  again.wait(2, "PR", WITH_GRACE);
+  const successor = fixture.daemon();
+  // Locks that need no mark are granted. A lock that needs the cell waits out the old mark.
+  successor.grant(1, "PR", { session: "without" });
+  successor.grant(1, "NL", WITH_GRACE);
+  successor.wait(2, "PR", WITH_GRACE);
   fixture.pass(GRACE_MS - 1);
-  ok(!again.holds(2, "g"));
+  ok(!successor.holds(2, WITH_GRACE.session));
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
-  fixture.until(() => again.holds(2, "g"), RETRY_MS_MAX);
+  fixture.until(() => successor.holds(2, WITH_GRACE.session), RETRY_MS_MAX);
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
-  again.kill();
+  successor.kill();
   ok(isOneGracePeriod(measureWaitMs(fixture, fixture.daemon(), 1, "EX")));
 });
 
 Deno.test("[I-7] [I-12] an upgrade waits out a grace period while keeping its old mode", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "PW", WITH_GRACE);
+  const [crashed, other] = [fixture.daemon(), fixture.daemon()];
+  crashed.grant(1, "PW", WITH_GRACE);
   other.grant(1, "CR", WITH_GRACE);
-  one.kill();
+  crashed.kill();
   convert(fixture, other, 1, "PR");
+  // The last response is still the CR grant, so the conversion is waiting.
   equal(other.effects.at(-1)?.type, "granted");
   fixture.pass(GRACE_MS - 1);
   ok(!other.effects.some(({ type }) => type === "converted"));
@@ -222,9 +233,9 @@ Deno.test("[I-7] [I-12] an upgrade waits out a grace period while keeping its ol
 
 Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace period", () => {
   using fixture = new StoreFixture();
-  const [one, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", { ...WITH_GRACE, name: "b" });
-  one.kill();
+  const [crashed, other, third] = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
+  crashed.grant(1, "EX", { ...WITH_GRACE, name: "b" });
+  crashed.kill();
   equal(other.acquireAll(1, ["a", "b"], Infinity, { graceMs: GRACE_MS }), undefined);
   deepEqual(markSummaries(fixture, "a.lck"), []);
   third.grant(1, "EX", { name: "a" });
@@ -236,8 +247,9 @@ Deno.test("[I-8] a multi-name request holds nothing while one name is in a grace
 
 Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees it", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  const token = one.grant(1, "EX", WITH_GRACE);
+  const [crashed, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  const token = crashed.grant(1, "EX", WITH_GRACE);
+  // Let the holder note be written.
   fixture.pass(160);
   let id = 0;
   const breakLock = (token: number) => {
@@ -250,9 +262,11 @@ Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees i
     const response = other.acquire(++id, "EX");
     return response?.type === "refused" ? response.blockedBy?.[0]?.keptUntil : 0;
   };
+  // While its daemon lives, the lock has no expiry and cannot be broken from another daemon.
   equal(keptUntil(), undefined);
   match(breakLock(token) ?? "", /: it is held by g through daemon-0\.$/);
-  one.kill();
+  crashed.kill();
+  // The first request after the crash starts the grace period.
   keptUntil();
   fixture.pass(1_000);
   const untilWallMs = keptUntil() ?? 0;
@@ -263,16 +277,22 @@ Deno.test("[P-40] [P-44] an abandoned lock shows its expiry, and a break frees i
   other.grant(++id, "EX");
   other.release(id);
   deepEqual(markSummaries(fixture), []);
-  deepEqual(other.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "broken", why: "burnt" }]);
-  equal(other.verified(1, "g"), undefined);
+  deepEqual(other.adopt(WITH_GRACE.session)?.lost, [{
+    lock: 1,
+    name: "x",
+    token,
+    reason: "broken",
+    why: "burnt",
+  }]);
+  equal(other.verified(1, WITH_GRACE.session), undefined);
 });
 
 Deno.test("[P-44] one break ends both a local lock and an abandoned lock", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  const token = one.grant(1, "PR", WITH_GRACE);
+  const [crashed, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  const token = crashed.grant(1, "PR", WITH_GRACE);
   equal(other.grant(1, "PR"), token);
-  one.kill();
+  crashed.kill();
   const session = "s" as SessionId;
   other.store.break({ session, request: 9, name: "x", token, reason: "" }, fixture.nowMs);
   const response = other.effects.find(({ type }) => type === "broken");
@@ -282,13 +302,15 @@ Deno.test("[P-44] one break ends both a local lock and an abandoned lock", () =>
 
 Deno.test("[P-23] [P-40] a wait during a grace period times out, names the holder, and leaks nothing", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "EX", WITH_GRACE);
+  const [crashed, other] = [fixture.daemon(), fixture.daemon()];
+  crashed.grant(1, "EX", WITH_GRACE);
+  // Let the holder note be written.
   fixture.pass(160);
-  one.kill();
+  crashed.kill();
   equal(other.external(), "EX");
   other.wait(1, "EX", { waitMs: 300 });
   fixture.pass(300);
+  // Both the wait that timed out (1) and a new try-lock (2) name the dead holder.
   for (const id of [1, 2]) {
     const response = id === 1 ? other.responseTo(1) : other.acquire(id, "PR");
     ok(response?.type === "refused" && response.code === (id === 1 ? "TIMEOUT" : "BUSY"));
@@ -304,11 +326,12 @@ Deno.test("[P-23] [P-40] a wait during a grace period times out, names the holde
 
 Deno.test("[I-15] an occasional try-lock succeeds once the grace period has expired", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(), fixture.daemon()];
+  const [crashed, other] = [fixture.daemon(), fixture.daemon()];
   const graceMs = 6 * IDLE_FILE_MS;
-  one.grant(1, "PW", { ...WITH_GRACE, graceMs });
-  one.kill();
+  crashed.grant(1, "PW", { ...WITH_GRACE, graceMs });
+  crashed.kill();
   const tries = 5;
+  // The tries are further apart than the idle file timeout, and a compatible grant follows each.
   for (let id = 1; id < tries; id++) {
     equal(other.refusal(2 * id, "PR"), "BUSY");
     other.grant(2 * id + 1, "CR");
@@ -321,9 +344,9 @@ Deno.test("[I-15] an occasional try-lock succeeds once the grace period has expi
 Deno.test("truncating or deleting an unheld lock file blocks nobody", () => {
   for (const clean of [Deno.removeSync, (path: string) => Deno.truncateSync(path)]) {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(), fixture.daemon()];
-    one.grant(1, "EX", WITH_GRACE);
-    one.kill();
+    const [crashed, other] = [fixture.daemon(), fixture.daemon()];
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
     other.wait(1, "EX");
     fixture.pass(10);
     clean(fixture.path("x.lck"));
@@ -333,12 +356,13 @@ Deno.test("truncating or deleting an unheld lock file blocks nobody", () => {
 
 Deno.test("[I-12] a mark is downgraded before its kernel lock, so a new holder never sees a conflicting mark", () => {
   using fixture = new StoreFixture();
-  let next: (() => void) | undefined;
+  let afterUnlock: (() => void) | undefined;
+  // The other daemon tries to acquire the name right after each kernel unlock.
   const wrap = (calls: FileCalls): FileCalls => ({
     ...forwarded(calls),
     tryLock: (fd, type, start, length) => {
       const response = calls.tryLock(fd, type, start, length);
-      if (type === LOCK_UNLOCK) next?.();
+      if (type === LOCK_UNLOCK) afterUnlock?.();
       return response;
     },
   });
@@ -347,13 +371,13 @@ Deno.test("[I-12] a mark is downgraded before its kernel lock, so a new holder n
   let id = 0;
   const tryAcquire = (mode: Mode) => () => results.push(other.acquire(++id, mode)?.type);
   one.grant(1, "EX", WITH_GRACE);
-  next = tryAcquire("PR");
+  afterUnlock = tryAcquire("PR");
   convert(fixture, one, 1, "PR");
-  next = undefined;
+  afterUnlock = undefined;
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
   other.end();
-  next = tryAcquire("EX");
-  one.release(1, "g");
+  afterUnlock = tryAcquire("EX");
+  one.release(1, WITH_GRACE.session);
   // A conversion may unlock in several steps, of which only the last lets a PR in.
   deepEqual([results.at(-2), results.at(-1)], ["granted", "granted"]);
 });
@@ -371,9 +395,9 @@ Deno.test("[I-12] a mark covers the modes and the longest grace period of all ho
   deepEqual(marks(fixture), before, "a sufficient mark is not rewritten");
   one.grant(3, "PR", WITH_GRACE);
   deepEqual(markSummaries(fixture), [["PR", 2 * GRACE_MS]]);
-  one.release(3, "g");
+  one.release(3, WITH_GRACE.session);
   deepEqual(markSummaries(fixture), [["CR", 2 * GRACE_MS]]);
-  one.end("g");
+  one.end(WITH_GRACE.session);
   one.end("longer");
   deepEqual(markSummaries(fixture), []);
   one.grant(4, "PW", { ...WITH_GRACE, session: "writer" });
@@ -384,10 +408,11 @@ Deno.test("[I-12] a mark covers the modes and the longest grace period of all ho
 
 Deno.test("a lock file is removed only if it has no mark", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(), fixture.daemon()];
+  const [crashed, other] = [fixture.daemon(), fixture.daemon()];
   const longMs = GRACE_MS + IDLE_FILE_MS + 2 * CLEANUP_INTERVAL_MS;
-  one.grant(1, "CR", WITH_GRACE);
-  one.kill();
+  crashed.grant(1, "CR", WITH_GRACE);
+  crashed.kill();
+  // A compatible grant leaves the dead daemon's mark in place. Only the EX grant clears it.
   other.grant(1, "PR");
   other.release(1);
   fixture.pass(longMs);
@@ -403,20 +428,22 @@ Deno.test("the mark in a recreated file reflects only its current holders", () =
   const one = fixture.daemon();
   one.grant(1, "EX", WITH_GRACE);
   one.wait(2, "PR", WITH_GRACE);
+  // Deleting the file loses the EX lock, and the PR waiter is granted on a new file.
   Deno.removeSync(fixture.path("x.lck"));
-  fixture.until(() => one.holds(2, "g"), CLEANUP_INTERVAL_MS + 1);
+  fixture.until(() => one.holds(2, WITH_GRACE.session), CLEANUP_INTERVAL_MS + 1);
   deepEqual(markSummaries(fixture), [["PR", GRACE_MS]]);
 });
 
 Deno.test("[I-12] shutdown keeps marks only for sessions that can be resumed", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
+  // Of these four sessions, only the first has both a grace period and a lock at shutdown.
   one.grant(1, "EX", { ...WITH_GRACE, name: "left" });
   one.grant(1, "EX", { name: "without" });
   one.grant(1, "EX", { ...WITH_GRACE, session: "ended", name: "ended" });
   one.wait(1, "EX", { ...WITH_GRACE, session: "waits", name: "left" });
   const leaves = (session: string) => one.store.leaveSession(session as SessionId);
-  deepEqual(["g", "s", "waits", "nobody"].map(leaves), [true, false, false, false]);
+  deepEqual([WITH_GRACE.session, "s", "waits", "nobody"].map(leaves), [true, false, false, false]);
   one.end("ended");
   one.close();
   deepEqual(["without", "ended"].map((name, id) => other.acquire(id + 1, "EX", { name })?.type), [
@@ -448,24 +475,26 @@ Deno.test("[I-12] a leftover mark delays other daemons once, never its owner, an
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   one.grant(1, "EX", WITH_GRACE);
+  // The release cannot clear its mark, so the other daemon waits out a grace period.
   one.calls.fail({ errno: ERRNO.EIO, kind: "write", times: Infinity });
-  one.release(1, "g");
-  const [left] = marks(fixture);
-  equal(left?.mode, "EX");
+  one.release(1, WITH_GRACE.session);
+  const [firstLeftover] = marks(fixture);
+  equal(firstLeftover?.mode, "EX");
   ok(isOneGracePeriod(measureWaitMs(fixture, other, 1, "EX")));
   one.calls.heal();
   other.release(1);
   one.grant(2, "EX", WITH_GRACE);
-  notDeepEqual(marks(fixture), [left]);
-  one.release(2, "g");
+  notDeepEqual(marks(fixture), [firstLeftover]);
+  one.release(2, WITH_GRACE.session);
   one.grant(3, "EX", WITH_GRACE);
+  // Leave a mark behind again. This time its owner acquires next, without waiting.
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
-  one.release(3, "g");
+  one.release(3, WITH_GRACE.session);
   one.calls.heal();
-  const [again] = marks(fixture);
+  const [secondLeftover] = marks(fixture);
   one.grant(4, "EX", WITH_GRACE);
-  notDeepEqual(marks(fixture), [again], "the new mark differs, so it starts a new grace period");
-  one.release(4, "g");
+  notDeepEqual(marks(fixture), [secondLeftover], "the new mark differs, so it starts a new grace period");
+  one.release(4, WITH_GRACE.session);
   other.grant(2, "EX");
 });
 
@@ -473,10 +502,11 @@ Deno.test("[I-12] a conversion between CW and PR updates the mark before the ker
   for (const [from, to] of [["CW", "PR"], ["PR", "CW"]] as const) {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(), fixture.daemon()];
+    // The CR holder keeps the kernel lock alive while the name passes from one mode to the other.
     one.grant(1, "CR", { ...WITH_GRACE, session: "stays" });
     one.grant(1, from, WITH_GRACE);
     one.wait(1, to);
-    one.release(1, "g");
+    one.release(1, WITH_GRACE.session);
     ok(one.holds(1));
     deepEqual(markSummaries(fixture), [["CR", GRACE_MS]]);
     equal(other.acquire(1, to)?.type, "granted");
@@ -491,11 +521,12 @@ Deno.test("[I-12] the kernel lock stays strong while its mark cannot be downgrad
   one.grant(1, "CR", { ...WITH_GRACE, session: "stays" });
   one.grant(1, "PW", WITH_GRACE);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
-  one.release(1, "g");
+  one.release(1, WITH_GRACE.session);
   deepEqual(markSummaries(fixture), [["PW", GRACE_MS]]);
   equal(other.refusal(1, "PR"), "BUSY");
+  // The next grant and release rewrite the mark, which lets the kernel lock be downgraded.
   one.grant(2, "PR", WITH_GRACE);
-  one.release(2, "g");
+  one.release(2, WITH_GRACE.session);
   deepEqual(markSummaries(fixture), [["CR", GRACE_MS]]);
   other.grant(2, "PR");
 });
@@ -505,12 +536,15 @@ Deno.test("a leftover mark is cleared with the next lock", () => {
   const one = fixture.daemon();
   one.grant(1, "EX", WITH_GRACE);
   one.calls.fail({ errno: ERRNO.EIO, kind: "write" });
-  one.release(1, "g");
+  one.release(1, WITH_GRACE.session);
   equal(markSummaries(fixture).length, 1);
   one.grant(2, "EX");
   one.release(2);
   deepEqual(markSummaries(fixture), []);
 });
+
+/** A mark's number field, which stores the grace period above the low 32 bits. */
+const MARK_NUMBER = GRACE_MS * 2 ** 32;
 
 Deno.test("[I-12] GraceMarks keeps using an existing mark's cell after the ledger assigns another", () => {
   using fixture = new StoreFixture();
@@ -519,6 +553,7 @@ Deno.test("[I-12] GraceMarks keeps using an existing mark's cell after the ledge
   const ledger = { cell: 3, whileFree: () => {} };
   const marks = new GraceMarks(fixture.libc, { now: () => 0, wallMs: () => 0 }, ledger);
   file.convert("EX");
+  // The ledger's cell changes from 3 to 5, but the file gets no second mark.
   for (const [cell, mode] of [[3, "PR"], [5, "EX"]] as const) {
     ledger.cell = cell;
     marks.ensureMark(file, new Uint8Array(HEAD_BYTES), { mode, graceMs: GRACE_MS });
@@ -542,8 +577,9 @@ Deno.test("[I-12] GraceMarks honours a dead daemon's mark in a cell that it used
   file.convert("EX");
   marks.ensureMark(file, head, params);
   ok(marks.weaken(file, "NL"));
+  // This daemon moves to cell 5, and another daemon leaves a mark in cell 3.
   ledger.cell = 5;
-  writeLine(head, cellAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "EX", origin: "d" });
+  writeLine(head, cellAt(3), { letter: "G", number: MARK_NUMBER, mode: "EX", origin: "d" });
   equal(marks.strongest(file, head)?.mode, "EX");
   ok(marks.blocksGrant(file, head, params, 0));
   fixture.libc.close(file.fd);
@@ -559,12 +595,13 @@ Deno.test("[I-12] GraceMarks never moves a mark to a cell that invalidates it, o
   marks.runs = { run: 2, isFinished: (cell) => cell === 0 };
   const head = new Uint8Array(HEAD_BYTES);
   for (const cell of [3, 5]) {
-    writeLine(head, cellAt(cell), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
+    writeLine(head, cellAt(cell), { letter: "G", number: MARK_NUMBER, mode: "PR", origin: "d" });
   }
   fixture.libc.write(file.fd, head, 0);
   file.convert("CR");
   throws(() => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 }), /cell still protects another lock/);
   fixture.libc.read(file.fd, head, 0);
+  // The mark from cell 3 has skipped cell 0, and the mark in cell 5 is intact.
   deepEqual([0, 1, 5].map((cell) => readMark(head, cell)?.mode), [undefined, "PR", "PR"]);
   fixture.libc.close(file.fd);
 });
@@ -578,7 +615,7 @@ Deno.test("GraceMarks reports which call failed when it cannot move a mark", () 
   const ledger = { cell: 3, whileFree: (_: number, work: () => void) => work() };
   const marks = new GraceMarks(calls, { now: () => 0, wallMs: () => 0 }, ledger);
   const head = new Uint8Array(HEAD_BYTES);
-  writeLine(head, cellAt(3), { letter: "G", number: GRACE_MS * 2 ** 32, mode: "PR", origin: "d" });
+  writeLine(head, cellAt(3), { letter: "G", number: MARK_NUMBER, mode: "PR", origin: "d" });
   const take = () => marks.takeOver(file, head, 1, { mode: "CR", graceMs: 1 });
   throws(take, /Cannot write .*EIO/);
   marks.runs = { run: 2, cellsOfJournals: () => cellsOfJournals(fixture.path("gone")) };
@@ -588,12 +625,13 @@ Deno.test("GraceMarks reports which call failed when it cannot move a mark", () 
 Deno.test("a corrupt mark is ignored", () => {
   for (let at = 0; at < 31; at += 3) {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(), fixture.daemon()];
-    one.grant(1, "EX", WITH_GRACE);
-    one.kill();
+    const [crashed, other] = [fixture.daemon(), fixture.daemon()];
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
     const bytes = Deno.readFileSync(fixture.path("x.lck"));
-    const cell = bytes.indexOf("G".charCodeAt(0), cellAt(0));
-    bytes[cell + at] = 0x7e;
+    // Overwrite one byte of the mark, whose line starts with "G".
+    const markStart = bytes.indexOf("G".charCodeAt(0), cellAt(0));
+    bytes[markStart + at] = 0x7e;
     Deno.writeFileSync(fixture.path("x.lck"), bytes);
     equal(other.acquire(1, "EX")?.type, "granted", `byte ${at}`);
   }
@@ -602,8 +640,9 @@ Deno.test("a corrupt mark is ignored", () => {
 Deno.test("Ledger assigns distinct cells per worker, preferring a daemon's previous cell", () => {
   using fixture = new StoreFixture();
   const path = fixture.path(".distrilock/ledger");
-  const open = (lane: number, cell = -1) =>
-    Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS, workerIndex: lane, cell });
+  const open = (worker: number, cell = -1) =>
+    Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS, workerIndex: worker, cell });
+  // Worker 0 uses up all its cells, so its next ledger gets none (-1). Worker 1 is unaffected.
   const ledgers = Array.from({ length: MARK_CELLS }, () => open(0));
   equal(new Set(ledgers.map(({ cell }) => cell)).size, MARK_CELLS);
   ok(ledgers.every(({ cell }) => cell >= 0 && cell < MARK_CELLS));
@@ -618,6 +657,7 @@ Deno.test("Ledger assigns distinct cells per worker, preferring a daemon's previ
 Deno.test("a daemon without a free cell warns and runs without marks", () => {
   using fixture = new StoreFixture();
   const path = fixture.path(".distrilock/ledger");
+  // Occupy every cell before the daemons start.
   const ledgers = Array.from(
     { length: MARK_CELLS },
     () => Ledger.open(fixture.libc, path, { wallMs: () => FIXTURE_START_MS }),

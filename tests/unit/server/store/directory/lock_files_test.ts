@@ -60,6 +60,7 @@ Deno.test("a lock file is created on demand, reused, and removed after the idle 
 Deno.test("the sweep removes a killed daemon's files unless they are still needed", () => {
   using fixture = new StoreFixture();
   const killed = fixture.daemon();
+  // Only "idle" can go at once. The others have a new holder, a value, a mark or foreign content.
   killed.grant(1, "EX", { name: "idle" });
   killed.release(1);
   killed.grant(2, "EX", { name: "held" });
@@ -101,6 +102,7 @@ for (const isFull of [false, true]) {
 
 Deno.test("the sweep removes a hashed file once its daemon's journal is gone", () => {
   using fixture = new StoreFixture();
+  // Escaping the colons makes the file name too long, so it is hashed.
   const name = "a".padEnd(200, ":");
   const killed = fixture.daemon({ saves: true });
   killed.grant(1, "EX", { name, graceMs: 5_000 });
@@ -108,6 +110,7 @@ Deno.test("the sweep removes a hashed file once its daemon's journal is gone", (
   fixture.daemon({ saves: true });
   fixture.pass(2 * CLEANUP_INTERVAL_MS);
   deepEqual(fixture.lockFiles(), [lockFileName(name)]);
+  // The journal expires, and the next daemon to start deletes it.
   fixture.nowMs += 100_000;
   fixture.daemon({ saves: true });
   fixture.pass(2 * CLEANUP_INTERVAL_MS);
@@ -120,12 +123,13 @@ Deno.test("the sweep reads a large directory in batches", () => {
   for (let id = 1; id <= 700; id++) killed.grant(id, "EX", { name: `n${id}` });
   killed.kill();
   const list = fixture.libc.list.bind(fixture.libc);
-  let listed = 0;
+  let entriesRead = 0;
   fixture.libc.list = function* (directory) {
-    for (const name of list(directory)) yield (listed++, name);
+    for (const name of list(directory)) yield (entriesRead++, name);
   };
   fixture.daemon();
-  equal(listed, 256);
+  // Startup reads only the first batch.
+  equal(entriesRead, 256);
   fixture.pass(LONG_MS);
   deepEqual(fixture.lockFiles(), []);
 });
@@ -133,18 +137,21 @@ Deno.test("the sweep reads a large directory in batches", () => {
 Deno.test("the sweep removes the files of overlong names", () => {
   using fixture = new StoreFixture();
   const killed = fixture.daemon();
-  const long = (what: string) => "@".repeat(190) + what;
-  killed.grant(1, "EX", { name: long("idle") });
-  killed.grant(2, "EX", { name: long("valued") });
+  const overlongName = (suffix: string) => "@".repeat(190) + suffix;
+  killed.grant(1, "EX", { name: overlongName("idle") });
+  killed.grant(2, "EX", { name: overlongName("valued") });
   killed.setValue(2, "kept");
-  killed.grant(3, "EX", { name: long("graced"), session: "g", graceMs: 60_000 });
-  killed.grant(4, "EX", { name: long("held") });
+  killed.grant(3, "EX", { name: overlongName("graced"), session: "g", graceMs: 60_000 });
+  killed.grant(4, "EX", { name: overlongName("held") });
   killed.kill();
   const next = fixture.daemon();
-  next.grant(1, "EX", { name: long("held") });
+  next.grant(1, "EX", { name: overlongName("held") });
   fixture.pass(2 * CLEANUP_INTERVAL_MS);
-  deepEqual(fixture.lockFiles(), ["valued", "graced", "held"].map((what) => lockFileName(long(what))).sort());
-  equal(next.refusal(2, "EX", { name: long("graced") }), "BUSY");
+  deepEqual(
+    fixture.lockFiles(),
+    ["valued", "graced", "held"].map((suffix) => lockFileName(overlongName(suffix))).sort(),
+  );
+  equal(next.refusal(2, "EX", { name: overlongName("graced") }), "BUSY");
 });
 
 Deno.test("[P-59] a lock file can be removed again after its value is cleared", () => {
@@ -178,9 +185,11 @@ Deno.test("idle files are evicted when inodes run out", () => {
   for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
   daemon.release(1);
   daemon.release(2);
+  // The directory is full, but the idle files of a and b can make room.
   limitFiles(fixture, daemon, 3);
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(fixture.lockFiles(), ["c.lck", "d.lck"]);
+  // With nothing left to evict, requests are refused and the store reports a problem.
   limitFiles(fixture, daemon, 0);
   daemon.refusal(5, "EX", { name: "e" });
   match(refusalText(daemon, 5), /^STORE_UNAVAILABLE: .*ENOSPC/);
@@ -216,6 +225,7 @@ for (const options of [{}, { keepFiles: true }, { over: "nfs" }] as const) {
       equal(daemon.refusal(2, "EX", { name: "new" }), "STORE_UNAVAILABLE");
       daemon.calls.heal();
       limitFiles(fixture, daemon, Infinity);
+      // A grant on a file that is already open does not clear the warning.
       daemon.grant(3, "CR");
       match(daemon.store.problem ?? "", /was refused.* its file could not be/, kind);
       daemon.grant(4, "EX", { name: "new" });
@@ -266,6 +276,7 @@ Deno.test("keepFiles closes idle files without removing them", () => {
 Deno.test("[P-29] LIMIT at the lock file limit, without affecting existing locks", () => {
   using fixture = new StoreFixture();
   const [daemon, other] = [fixture.daemon({ lockFilesMax: 3 }), fixture.daemon()];
+  // Two held names and one awaited name use all three files.
   daemon.grant(1, "EX", { name: "a" });
   daemon.grant(2, "EX", { name: "b" });
   other.grant(1, "EX", { name: "c" });
@@ -289,10 +300,12 @@ Deno.test("[P-29] LIMIT when the process has no descriptor left, and idle files 
   const daemon = fixture.daemon();
   for (const [index, name] of ["a", "b", "c"].entries()) daemon.grant(index + 1, "EX", { name });
   daemon.release(2);
+  // Closing the idle file of b frees a descriptor.
   limitFiles(fixture, daemon, 3, ERRNO.EMFILE);
   daemon.grant(4, "EX", { name: "d" });
   deepEqual(fixture.lockFiles(), ["a.lck", "c.lck", "d.lck"]);
   limitFiles(fixture, daemon, Infinity);
+  // Now no idle file is left to close.
   daemon.calls.fail({ errno: ERRNO.EMFILE, kind: "open", times: Infinity });
   equal(daemon.refusal(5, "EX", { name: "e" }), "LIMIT");
   match(refusalText(daemon, 5), /too many open files \(EMFILE\)/);
@@ -303,6 +316,7 @@ Deno.test("[P-29] LIMIT when the process has no descriptor left, and idle files 
 Deno.test("after all stores are closed no lock file and no descriptor is left", () => {
   using fixture = new StoreFixture();
   const daemons = [fixture.daemon(), fixture.daemon(), fixture.daemon()];
+  // Each daemon has a shared lock, an exclusive lock, a waiter and an idle file.
   daemons.forEach((daemon, index) => {
     daemon.grant(1, "PR", { name: "shared" });
     daemon.grant(2, "EX", { name: `own${index}` });
@@ -411,6 +425,7 @@ Deno.test("a hard-linked or replaced lock file is not removed", () => {
     const daemon = fixture.daemon();
     daemon.grant(1, "EX");
     daemon.release(1);
+    // The open file either has two links, or has one while another file has taken its path.
     Deno.linkSync(fixture.path("x.lck"), fixture.path("second"));
     if (links === 1) {
       Deno.removeSync(fixture.path("x.lck"));
@@ -560,28 +575,28 @@ Deno.test("lockRange stays within the kernel's offset range", () => {
 for (const kind of ["local", "left by a dead daemon"]) {
   Deno.test(`[I-6] on a slow disk, holder notes, releases and removals run in short batches (${kind})`, () => {
     using fixture = new StoreFixture();
-    const isLeft = kind.startsWith("left");
+    const isAbandoned = kind.startsWith("left");
     let daemon = fixture.daemon();
     for (let lock = 1; lock <= 300; lock++) {
-      daemon.grant(lock, "EX", { name: `${lock}`, graceMs: isLeft ? 0 : 5_000 });
+      daemon.grant(lock, "EX", { name: `${lock}`, graceMs: isAbandoned ? 0 : 5_000 });
     }
-    if (isLeft) {
+    if (isAbandoned) {
       daemon.kill();
       daemon = fixture.daemon();
     }
     const { calls } = daemon;
-    let count = 0;
+    let callsInBatch = 0;
     for (const name of ["open", "write", "unlink"] as const) {
       const call: (...args: never[]) => number = calls[name].bind(calls);
-      Object.assign(calls, { [name]: (...args: never[]) => (count++, call(...args)) });
+      Object.assign(calls, { [name]: (...args: never[]) => (callsInBatch++, call(...args)) });
     }
     // Each call takes 10 ms.
-    daemon.runningMs = () => fixture.nowMs + 10 * count;
-    for (let batch = 0; batch < 3_000; batch++, count = 0) {
-      if (batch === 100 && !isLeft) daemon.end();
+    daemon.runningMs = () => fixture.nowMs + 10 * callsInBatch;
+    for (let batch = 0; batch < 3_000; batch++, callsInBatch = 0) {
+      if (batch === 100 && !isAbandoned) daemon.end();
       fixture.nowMs += 50;
       daemon.tick();
-      ok(count <= 10, `${count} calls in batch ${batch}`);
+      ok(callsInBatch <= 10, `${callsInBatch} calls in batch ${batch}`);
     }
     deepEqual(fixture.lockFiles(), []);
   });
@@ -594,10 +609,11 @@ Deno.test("slow checks of held files do not slow down the sweep", () => {
   dead.kill();
   const daemon = fixture.daemon();
   daemon.grant(1, "EX");
-  const [held, links] = [daemon.calls.openDescriptors.slice(), daemon.calls.links.bind(daemon.calls)];
-  let lateMs = 0;
-  daemon.calls.links = (fd) => (lateMs += held.includes(fd) ? 100 : 0, links(fd));
-  daemon.runningMs = () => fixture.nowMs + lateMs;
+  const [heldFds, links] = [daemon.calls.openDescriptors.slice(), daemon.calls.links.bind(daemon.calls)];
+  let delayMs = 0;
+  // Each check of a held file takes 100 ms.
+  daemon.calls.links = (fd) => (delayMs += heldFds.includes(fd) ? 100 : 0, links(fd));
+  daemon.runningMs = () => fixture.nowMs + delayMs;
   fixture.pass(IDLE_FILE_MS + 3 * CLEANUP_INTERVAL_MS);
   deepEqual(fixture.lockFiles(), ["x.lck"]);
 });

@@ -41,6 +41,14 @@ import {
 } from "../../../../support/store_fixture.ts";
 import { sampleOf, slowTest, STRIDE } from "../../../../support/short_run.ts";
 
+/** The session that owns the locks acquired with `WITH_GRACE`. */
+const GRACE_SESSION = WITH_GRACE.session as SessionId;
+const HOUR_MS = 3_600_000;
+/** A wall clock step that makes a daemon rewrite its journal. */
+const CLOCK_STEP_MS = 5_000;
+/** Long enough for a dead daemon's journal to expire, unless one of its locks has TTL left. */
+const PAST_RETENTION_MS = 100_000;
+
 function journals(fixture: StoreFixture): string[] {
   return [...Deno.readDirSync(fixture.path(PRIVATE_DIRECTORY))].map(({ name }) => name)
     .filter((name) => name.startsWith("journal-"));
@@ -66,32 +74,34 @@ for (const [kind, saves] of Object.entries(SAVES)) {
     const pairs = MODES.flatMap((mode) => MODES.map((earlier) => [mode, earlier] as const));
     for (const [mode, earlier] of sampleOf(pairs)) {
       using fixture = new StoreFixture();
-      const one = fixture.daemon(saves);
+      const crashed = fixture.daemon(saves);
+      // Earlier grants leave their history in the lock file and the journal.
       for (let lock = 1; lock < 4; lock++) {
-        one.grant(lock, earlier, WITH_GRACE);
-        one.release(lock, "g");
+        crashed.grant(lock, earlier, WITH_GRACE);
+        crashed.release(lock, GRACE_SESSION);
       }
-      const token = one.grant(4, mode, WITH_GRACE);
-      one.kill();
+      const token = crashed.grant(4, mode, WITH_GRACE);
+      crashed.kill();
       fixture.pass(1);
-      const other = fixture.daemon(saves);
-      deepEqual(other.adopt("g")?.lost, [], mode);
-      equal(other.verified(4, "g"), token, mode);
+      const successor = fixture.daemon(saves);
+      deepEqual(successor.adopt(GRACE_SESSION)?.lost, [], mode);
+      equal(successor.verified(4, GRACE_SESSION), token, mode);
+      // The restored lock blocks exactly the modes that conflict with it.
       for (const requested of MODES) {
-        const response = other.acquire(10 + MODES.indexOf(requested), requested);
+        const response = successor.acquire(10 + MODES.indexOf(requested), requested);
         equal(
           response?.type,
           areCompatible(mode, requested) ? "granted" : "refused",
           `${requested} beside ${mode}`,
         );
-        if (response?.type === "granted") other.release(10 + MODES.indexOf(requested));
+        if (response?.type === "granted") successor.release(10 + MODES.indexOf(requested));
       }
-      other.release(4, "g");
+      successor.release(4, GRACE_SESSION);
       // On NFS, the dead daemon's other sessions may still resume a shared lock.
       const mayShare = kind === "NFS" && mode !== "EX" && mode !== "NL";
-      other.acquire(20, "EX", { waitMs: GRACE_MS + 1_000 });
-      equal(fixture.until(() => other.holds(20), GRACE_MS + 1_000) > 0, mayShare, `EX after ${mode}`);
-      other.check();
+      successor.acquire(20, "EX", { waitMs: GRACE_MS + 1_000 });
+      equal(fixture.until(() => successor.holds(20), GRACE_MS + 1_000) > 0, mayShare, `EX after ${mode}`);
+      successor.check();
     }
   });
 }
@@ -109,13 +119,13 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
         // The clock picks the same cell each time.
         fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length;
         daemon = fixture.daemon(saves);
-        deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
+        deepEqual(daemon.adopt(GRACE_SESSION)?.lost, [], `restart ${restart}`);
         if (pauseMs === 0) continue;
         fixture.nowMs += pauseMs;
         fixture.pass(1);
         // Let the journal be written and expired journals be deleted.
         daemon.grant(2 + restart, "EX", { ...WITH_GRACE, name: "y" });
-        daemon.release(2 + restart, "g");
+        daemon.release(2 + restart, GRACE_SESSION);
       }
     });
   }
@@ -130,14 +140,14 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       for (let restart = 0; restart < 6; restart++) {
         daemon.kill();
         daemon = fixture.daemon(saves);
-        deepEqual(daemon.adopt("g")?.lost, []);
+        deepEqual(daemon.adopt(GRACE_SESSION)?.lost, []);
         fixture.nowMs += pauseMs;
         fixture.pass(2_000);
       }
       // Each mark makes the next resume slower.
       const marks = Deno.readTextFileSync(fixture.path("x.lck")).match(/G\d/g)?.length;
       if (mode === "EX" && pauseMs > 0) equal(marks, 2, "only this daemon and its predecessor have marks");
-      daemon.release(1, "g");
+      daemon.release(1, GRACE_SESSION);
       fixture.pass(2 * IDLE_FILE_MS);
       ok(!existsSync(fixture.path("x.lck")), `${mode}, ${pauseMs} ms between restarts`);
     }
@@ -146,13 +156,14 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
   Deno.test(`a lock that was contended before its resume leaves no file (${kind})`, () => {
     for (const mode of ["EX", "PR"] as const) {
       using fixture = new StoreFixture();
-      const one = fixture.daemon(saves);
-      one.grant(1, mode, { ...WITH_GRACE, graceMs: 3_600_000 });
-      one.kill();
-      const other = fixture.daemon(saves);
-      equal(other.acquire(2, "EX")?.type, "refused");
-      deepEqual(other.adopt("g")?.lost, []);
-      other.release(1, "g");
+      const crashed = fixture.daemon(saves);
+      crashed.grant(1, mode, { ...WITH_GRACE, graceMs: HOUR_MS });
+      crashed.kill();
+      const successor = fixture.daemon(saves);
+      // The refused request opens the lock file before the holder resumes.
+      equal(successor.acquire(2, "EX")?.type, "refused");
+      deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+      successor.release(1, GRACE_SESSION);
       fixture.pass(2 * IDLE_FILE_MS);
       deepEqual(fixture.lockFiles(), [], mode);
     }
@@ -162,14 +173,15 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
     using fixture = new StoreFixture();
     let daemon = fixture.daemon(saves);
     daemon.grant(1, "PR", WITH_GRACE);
-    daemon.grant(1, "PR", { session: "away", graceMs: 3_600_000 });
+    daemon.grant(1, "PR", { session: "away", graceMs: HOUR_MS });
+    // Only the first reader resumes after each restart. Session "away" stays detached.
     for (let restart = 0; restart < 2; restart++) {
       daemon.kill();
       daemon = fixture.daemon(saves);
-      deepEqual(daemon.adopt("g")?.lost, []);
+      deepEqual(daemon.adopt(GRACE_SESSION)?.lost, []);
       fixture.pass(1);
     }
-    daemon.release(1, "g");
+    daemon.release(1, GRACE_SESSION);
     fixture.pass(2 * IDLE_FILE_MS);
     equal(daemon.acquire(2, "EX")?.type, "refused");
     deepEqual(daemon.adopt("away")?.lost, []);
@@ -197,6 +209,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
     using fixture = new StoreFixture();
     let daemon = fixture.daemon(saves);
     daemon.grant(1, "PR", WITH_GRACE);
+    // Each daemon dies with a long-lived lock of its own, so its journal keeps a cell in use.
     for (let restart = 0; restart <= MARK_CELLS; restart++) {
       holdLong(fixture, daemon, `http${restart}`, { names: ["x"] });
       daemon.kill();
@@ -204,7 +217,7 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
       // The clock picks the cell of the daemon that has just ended.
       fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length + restart;
       daemon = fixture.daemon(saves);
-      deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
+      deepEqual(daemon.adopt(GRACE_SESSION)?.lost, [], `restart ${restart}`);
     }
   });
 }
@@ -228,7 +241,7 @@ Deno.test("[P-22] [I-15] after a crash, only modes that conflict with the remain
         areCompatible(stillHeld, requested) ? "granted" : "refused",
         label,
       );
-      deepEqual(fixture.daemon({ saves: true }).adopt(WITH_GRACE.session)?.lost, [], label);
+      deepEqual(fixture.daemon({ saves: true }).adopt(GRACE_SESSION)?.lost, [], label);
     }
   }
 });
@@ -237,16 +250,17 @@ testLocalAndNfs(
   "[I-12] several sessions' locks on one name are restored one by one, in any cell",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "CR", { session: "reader", graceMs: GRACE_MS });
-    one.grant(1, "PR", { session: "guard", graceMs: GRACE_MS });
-    one.kill();
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "CR", { session: "reader", graceMs: GRACE_MS });
+    crashed.grant(1, "PR", { session: "guard", graceMs: GRACE_MS });
+    crashed.kill();
     // The clock picks the cell: this daemon would get that of the dead one.
     fixture.wallOffsetMs += MARK_CELLS - 1;
-    const other = fixture.daemon(saves);
-    deepEqual(other.adopt("reader")?.lost, []);
-    equal(other.acquire(1, "PW")?.type, "refused");
-    deepEqual(other.adopt("guard")?.lost, []);
+    const successor = fixture.daemon(saves);
+    deepEqual(successor.adopt("reader")?.lost, []);
+    // PW is compatible with CR, so only the PR lock that is not yet restored can block it.
+    equal(successor.acquire(1, "PW")?.type, "refused");
+    deepEqual(successor.adopt("guard")?.lost, []);
   },
 );
 
@@ -255,32 +269,35 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     const limited = { ...saves, lockFilesMax: 8 };
-    const [one, neighbour] = [fixture.daemon(limited), fixture.daemon(saves)];
-    for (let lock = 1; lock < 5; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `a${lock}` });
+    const [crashed, neighbour] = [fixture.daemon(limited), fixture.daemon(saves)];
+    // The session holds four names and waits for a fifth.
+    for (let lock = 1; lock < 5; lock++) crashed.grant(lock, "EX", { ...WITH_GRACE, name: `a${lock}` });
     neighbour.grant(1, "EX", { name: "a5" });
-    one.wait(5, "EX", { ...WITH_GRACE, name: "a5" });
-    one.kill();
-    const other = fixture.daemon(limited);
-    for (let lock = 1; lock < 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
-    deepEqual(other.adopt("g")?.lost, []);
+    crashed.wait(5, "EX", { ...WITH_GRACE, name: "a5" });
+    crashed.kill();
+    const successor = fixture.daemon(limited);
+    // Six new names and the five restored ones exceed the limit of eight files.
+    for (let lock = 1; lock < 7; lock++) successor.grant(lock, "EX", { name: `b${lock}` });
+    deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
     neighbour.release(1);
-    fixture.until(() => other.holds(5, "g"), 1_000);
-    for (let lock = 1; lock < 6; lock++) ok(other.verified(lock, "g"), `lock ${lock}`);
-    equal(other.refusal(7, "EX", { name: "b7" }), "LIMIT");
-    other.check();
+    fixture.until(() => successor.holds(5, GRACE_SESSION), 1_000);
+    for (let lock = 1; lock < 6; lock++) ok(successor.verified(lock, GRACE_SESSION), `lock ${lock}`);
+    equal(successor.refusal(7, "EX", { name: "b7" }), "LIMIT");
+    successor.check();
   },
 );
 
 testLocalAndNfs("[P-91] restored names above a client's quota leave capacity for other clients", (saves) => {
   using fixture = new StoreFixture();
   const limited = { ...saves, lockFilesMax: 8 };
-  const one = fixture.daemon(limited);
-  for (let lock = 1; lock <= 7; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `a${lock}` });
-  one.kill();
-  const other = fixture.daemon(limited);
-  for (let lock = 1; lock <= 7; lock++) other.grant(lock, "EX", { name: `b${lock}` });
-  deepEqual(other.adopt("g")?.lost, []);
-  other.grant(1, "EX", { session: "ana", account: "ana" });
+  const crashed = fixture.daemon(limited);
+  for (let lock = 1; lock <= 7; lock++) crashed.grant(lock, "EX", { ...WITH_GRACE, name: `a${lock}` });
+  crashed.kill();
+  const successor = fixture.daemon(limited);
+  // Seven new and seven restored names put the default account far above its quota.
+  for (let lock = 1; lock <= 7; lock++) successor.grant(lock, "EX", { name: `b${lock}` });
+  deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+  successor.grant(1, "EX", { session: "ana", account: "ana" });
 });
 
 /** Takes locks in a new session until that is refused, and returns their number. */
@@ -293,17 +310,19 @@ function acquireUntilRefused(daemon: FixtureDaemon, session: string, params: Fix
     return count;
   }
 }
-const LONG = { params: { reason: "long".repeat(400) } };
+const LONG_REASON = { params: { reason: "long".repeat(400) } };
 
 testLocalAndNfs("[P-92] abandoned locks count towards their client's quota after every restart", (saves) => {
   using fixture = new StoreFixture();
+  // One account fills its quota (31 of 40 locks), then tries again after each of two restarts.
   const counts = [0, 1, 2].map((restart) => {
     fixture.daemons.at(-1)?.kill();
-    return acquireUntilRefused(fixture.daemon({ ...saves, locksMax: 40 }), `e${restart}`, LONG);
+    return acquireUntilRefused(fixture.daemon({ ...saves, locksMax: 40 }), `e${restart}`, LONG_REASON);
   });
   deepEqual(counts, [31, 0, 0]);
   const daemon = fixture.daemons[2]!;
   match(JSON.stringify(daemon.responseTo(1, "e2")), /Sessions from before a restart still account for 31\./);
+  // Another account still gets its quota of the remaining capacity.
   equal(acquireUntilRefused(daemon, "a", { account: "ana" }), 7);
   daemon.end("a");
   deepEqual(daemon.adopt("e0")?.lost, []);
@@ -315,9 +334,10 @@ testLocalAndNfs(
   "[P-92] a client that died with its daemon can reacquire most of its simple locks immediately",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ ...saves, locksMax: 40 });
-    equal(acquireUntilRefused(one, "e0"), 31);
-    one.kill();
+    const crashed = fixture.daemon({ ...saves, locksMax: 40 });
+    equal(acquireUntilRefused(crashed, "e0"), 31);
+    crashed.kill();
+    // The 31 abandoned locks have small records, so they count as only 11.
     equal(acquireUntilRefused(fixture.daemon({ ...saves, locksMax: 40 }), "e1"), 20);
   },
 );
@@ -325,28 +345,31 @@ testLocalAndNfs(
 testLocalAndNfs("[P-92] quota is freed when abandoned sessions expire or resume elsewhere", (saves) => {
   for (const how of ["expired", "expired beside a long TTL", "resumed"]) {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ ...saves, locksMax: 40 });
-    acquireUntilRefused(one, "e0", LONG);
+    const crashed = fixture.daemon({ ...saves, locksMax: 40 });
+    // Session "e0" fills the account's quota of 31 locks, and is then abandoned.
+    acquireUntilRefused(crashed, "e0", LONG_REASON);
     const hasTtl = how === "expired beside a long TTL";
-    if (hasTtl) one.grant(1, "EX", { ...WITH_GRACE, name: "y", params: { ttlMs: LIFE_MS_MAX } });
-    one.kill();
+    if (hasTtl) crashed.grant(1, "EX", { ...WITH_GRACE, name: "y", params: { ttlMs: LIFE_MS_MAX } });
+    crashed.kill();
     const next = fixture.daemon({ ...saves, locksMax: 40 });
     equal(acquireUntilRefused(next, "e1"), 0, how);
     if (how === "resumed") ok(fixture.daemon(saves).adopt("e0"));
     fixture.nowMs += how === "resumed" ? 5_000 : 60_000;
     fixture.pass(1);
+    // The whole quota is available again, except for a lock that still has TTL left.
     equal(acquireUntilRefused(next, "e2"), hasTtl ? 30 : 31, how);
-    deepEqual(["e0", "g"].filter((id) => next.adopt(id)), hasTtl ? ["g"] : [], how);
+    deepEqual(["e0", GRACE_SESSION].filter((id) => next.adopt(id)), hasTtl ? [GRACE_SESSION] : [], how);
   }
 });
 
 testLocalAndNfs("[P-92] a standby daemon counts another daemon's abandoned locks", (saves) => {
   using fixture = new StoreFixture();
   const limited = { ...saves, locksMax: 40 };
-  const [one, standby] = [fixture.daemon(limited), fixture.daemon(limited)];
+  const [crashed, standby] = [fixture.daemon(limited), fixture.daemon(limited)];
   standby.work();
-  acquireUntilRefused(one, "e0", LONG);
-  one.kill();
+  acquireUntilRefused(crashed, "e0", LONG_REASON);
+  crashed.kill();
+  // Give the standby time to find the dead daemon's journal.
   fixture.pass(5_001);
   equal(acquireUntilRefused(standby, "e1", { graceMs: 0 }), 0);
 });
@@ -355,9 +378,10 @@ testLocalAndNfs(
   "[P-92] one client's abandoned locks from a daemon with higher limits leave capacity for others",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ ...saves, locksMax: 100 });
-    acquireUntilRefused(one, "e0", LONG);
-    one.kill();
+    const crashed = fixture.daemon({ ...saves, locksMax: 100 });
+    // One account abandons more locks than the next daemon allows in total.
+    acquireUntilRefused(crashed, "e0", LONG_REASON);
+    crashed.kill();
     equal(acquireUntilRefused(fixture.daemon({ ...saves, locksMax: 40 }), "a", { account: "ana" }), 7);
   },
 );
@@ -367,6 +391,7 @@ Deno.test("[I-12] a restored lock does not overwrite the mark of a daemon withou
   const [one, two] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "PR", { session: "unjournaled", graceMs: 2 * GRACE_MS });
   two.grant(1, "CR", WITH_GRACE);
+  // Delete the first daemon's journal, so that only a grace mark protects its PR lock.
   for (const name of journals(fixture).filter((name) => name.startsWith("journal-0-"))) {
     Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
   }
@@ -375,7 +400,7 @@ Deno.test("[I-12] a restored lock does not overwrite the mark of a daemon withou
   // The clock picks the cell of the first one.
   fixture.wallOffsetMs += MARK_CELLS - 2;
   const next = fixture.daemon({ saves: true });
-  deepEqual(next.adopt("g")?.lost, []);
+  deepEqual(next.adopt(GRACE_SESSION)?.lost, []);
   next.kill();
   const writer = fixture.daemon({ saves: true });
   equal(writer.refusal(1, "PW"), "BUSY");
@@ -390,15 +415,18 @@ Deno.test("[I-12] two daemons that relocate marks concurrently preserve both mar
     fixture.wallOffsetMs = FIXTURE_START_MS - fixture.daemons.length + cell;
     return fixture.daemon(SAVES.local);
   };
+  // Four readers leave marks. Only the PR mark in cell 11 conflicts with the final PW request.
   for (const [cell, mode] of [[10, "CR"], [11, "PR"], [20, "CR"], [21, "CR"]] as const) {
     daemonAt(cell).grant(1, mode, { ...WITH_GRACE, session: `at${cell}` });
   }
+  // Delete the journals of cells 10 and 11, so that new daemons can take those cells.
   for (const name of journals(fixture).filter((name) => name.startsWith("journal-1"))) {
     Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
   }
   for (const daemon of fixture.daemons) daemon.kill();
   const [one, other] = [daemonAt(10), daemonAt(11)];
   const write = one.calls.write.bind(one.calls);
+  // The second daemon resumes its session just as the first moves a mark to cell 0.
   one.calls.write = (fd, from, offset) => {
     if (offset === cellAt(0)) other.adopt("at21");
     return write(fd, from, offset);
@@ -414,6 +442,7 @@ testLocalAndNfs(
     using fixture = new StoreFixture();
     let daemons = [fixture.daemon(saves), fixture.daemon(saves)];
     daemons.forEach((daemon, index) => daemon.grant(1, "PR", { ...WITH_GRACE, session: `g${index}` }));
+    // Each restart leaves two more marks in the file, and deletes the journals of their daemons.
     for (let restart = 0; restart < MARK_CELLS; restart++) {
       const earlier = journals(fixture);
       for (const daemon of daemons) daemon.kill();
@@ -443,7 +472,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       // The clock picks the same cell each time.
       fixture.wallOffsetMs = FIXTURE_START_MS - fixture.nowMs - fixture.daemons.length;
       daemon = fixture.daemon(saves);
-      deepEqual(daemon.adopt("g")?.lost, [], `restart ${restart}`);
+      deepEqual(daemon.adopt(GRACE_SESSION)?.lost, [], `restart ${restart}`);
       for (const name of earlier) Deno.removeSync(fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
     }
   });
@@ -455,20 +484,21 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       let daemon = fixture.daemon(saves);
       daemon.grant(1, mode, WITH_GRACE);
       for (let restart = 0; restart < 2; restart++) {
+        // Let the daemon clear stale marks, as it would during weeks of uptime.
         for (let round = 0; round < 3; round++) {
           fixture.nowMs += STALE_MARKS_INTERVAL_MS;
           fixture.pass(2);
         }
-        ok(daemon.verified(1, "g"));
+        ok(daemon.verified(1, GRACE_SESSION));
         daemon.kill();
         deleteTombstones(fixture);
         daemon = fixture.daemon(saves);
         // The existing mark then covers the restored lock.
         if (mode === "PR") daemon.grant(1, mode, { ...WITH_GRACE, session: "new" });
-        deepEqual(daemon.adopt("g")?.lost, []);
+        deepEqual(daemon.adopt(GRACE_SESSION)?.lost, []);
         daemon.end("new");
       }
-      daemon.release(1, "g");
+      daemon.release(1, GRACE_SESSION);
       daemon.grant(1, "EX");
     }
   });
@@ -477,22 +507,24 @@ for (const [kind, saves] of Object.entries(SAVES)) {
 Deno.test("[P-55] [P-59] a refused resume emits no loss event and leaves the value block unchanged", () => {
   for (const resumes of [false, true]) {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(SAVES.local);
-    one.grant(1, "EX", WITH_GRACE);
-    one.setValue(1, "half done", "g");
-    one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
-    one.kill();
+    const crashed = fixture.daemon(SAVES.local);
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.setValue(1, "half done", GRACE_SESSION);
+    crashed.grant(2, "EX", { ...WITH_GRACE, name: "y" });
+    crashed.kill();
     const next = fixture.daemon(SAVES.local);
     const events: string[] = [];
     next.store.watch(({ what }) => events.push(what));
     const open = next.calls.open.bind(next.calls);
+    // The resume fails at its second lock, whose file cannot be opened.
     next.calls.open = (path, mode) => path.endsWith("/y.lck") ? -ERRNO.EIO : open(path, mode);
-    deepEqual([next.adopt("g"), next.adoptFault, events], [undefined, "STORE_UNAVAILABLE", []]);
+    deepEqual([next.adopt(GRACE_SESSION), next.adoptFault, events], [undefined, "STORE_UNAVAILABLE", []]);
     next.calls.open = open;
     if (resumes) {
-      next.adopt("g");
-      next.release(1, "g");
+      next.adopt(GRACE_SESSION);
+      next.release(1, GRACE_SESSION);
     }
+    // The next holder sees a valid value only if the writer resumed and released cleanly.
     measureWaitMs(fixture, next, 1, "EX");
     deepEqual(next.grants().at(-1)?.value, { text: "half done", valid: resumes });
   }
@@ -500,41 +532,42 @@ Deno.test("[P-55] [P-59] a refused resume emits no loss event and leaves the val
 
 Deno.test("[I-12] the grace period applies even if rewriting the journal ran out of descriptors", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
-  one.store.commit();
-  const open = one.calls.open.bind(one.calls);
-  one.calls.open = (path, mode) => path.includes("journal-") ? -ERRNO.EMFILE : open(path, mode);
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+  crashed.store.commit();
+  const open = crashed.calls.open.bind(crashed.calls);
+  crashed.calls.open = (path, mode) => path.includes("journal-") ? -ERRNO.EMFILE : open(path, mode);
   // This triggers a journal rewrite.
-  fixture.wallOffsetMs += 5_000;
-  one.grant(2, "EX", WITH_GRACE);
-  one.store.commit();
-  deepEqual(one.reports, ["store.journal_write_failed"]);
-  one.kill();
-  equal(other.refusal(1, "EX"), "BUSY");
+  fixture.wallOffsetMs += CLOCK_STEP_MS;
+  crashed.grant(2, "EX", WITH_GRACE);
+  crashed.store.commit();
+  deepEqual(crashed.reports, ["store.journal_write_failed"]);
+  crashed.kill();
+  equal(survivor.refusal(1, "EX"), "BUSY");
 });
 
 Deno.test("[I-1] [I-18] a resume without disk space or descriptors restores nothing, and succeeds later", () => {
-  for (const lacks of ["write", "open"] as const) {
+  for (const failingCall of ["write", "open"] as const) {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    one.grant(1, "EX", WITH_GRACE);
-    one.setValue(1, "draft", "g");
-    one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
-    one.kill();
-    const { calls } = other;
+    const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.setValue(1, "draft", GRACE_SESSION);
+    crashed.grant(2, "EX", { ...WITH_GRACE, name: "y" });
+    crashed.kill();
+    const { calls } = survivor;
     const [write, open] = [calls.write.bind(calls), calls.open.bind(calls)];
-    if (lacks === "write") calls.write = () => -ERRNO.ENOSPC;
+    if (failingCall === "write") calls.write = () => -ERRNO.ENOSPC;
     // The second file cannot be opened.
     else calls.open = (path, mode) => path.endsWith("/y.lck") ? -ERRNO.EMFILE : open(path, mode);
-    deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
+    deepEqual([survivor.adopt(GRACE_SESSION), survivor.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
     for (const name of ["x", "y"]) equal(fixture.daemon({ saves: true }).refusal(1, "EX", { name }), "BUSY");
+    // Once the calls work again, both locks and the value are restored.
     Object.assign(calls, { write, open });
-    deepEqual(other.adopt("g")?.lost, []);
-    for (const lock of [1, 2]) ok(other.verified(lock, "g"));
-    other.release(1, "g");
-    other.grant(3, "EX");
-    deepEqual(other.grants().at(-1)?.value, { text: "draft", valid: true });
+    deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
+    for (const lock of [1, 2]) ok(survivor.verified(lock, GRACE_SESSION));
+    survivor.release(1, GRACE_SESSION);
+    survivor.grant(3, "EX");
+    deepEqual(survivor.grants().at(-1)?.value, { text: "draft", valid: true });
   }
 });
 
@@ -542,11 +575,12 @@ testLocalAndNfs(
   "[I-18] a session resumes on a host that starts after others have detected the crash",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other, last] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
-    one.grant(1, "EX", WITH_GRACE);
-    one.kill();
-    for (const daemon of [other, last, last]) equal(daemon.adopt("unknown"), undefined);
-    deepEqual(last.adopt("g")?.lost, []);
+    const [crashed, survivor, last] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
+    // Looking up any session makes a daemon scan the journals and detect the crash.
+    for (const daemon of [survivor, last, last]) equal(daemon.adopt("unknown"), undefined);
+    deepEqual(last.adopt(GRACE_SESSION)?.lost, []);
   },
 );
 
@@ -554,28 +588,30 @@ testLocalAndNfs(
   "[I-18] a lock is not restored after an intervening holder, even with a reader on a third daemon",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other, reader] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
+    const [crashed, survivor, reader] = [fixture.daemon(saves), fixture.daemon(saves), fixture.daemon(saves)];
     reader.grant(1, "CR");
-    one.grant(1, "PR", WITH_GRACE);
-    one.kill();
-    measureWaitMs(fixture, other, 1, "CW");
-    other.release(1);
+    crashed.grant(1, "PR", WITH_GRACE);
+    crashed.kill();
+    // After the grace period, a conflicting CW lock is granted and released.
+    measureWaitMs(fixture, survivor, 1, "CW");
+    survivor.release(1);
     const last = fixture.daemon(saves);
-    last.adopt("g");
-    equal(last.holds(1, "g"), false);
+    last.adopt(GRACE_SESSION);
+    equal(last.holds(1, GRACE_SESSION), false);
   },
 );
 
 Deno.test("[I-12] a dead daemon's names are free after one grace period, even across short-lived daemons", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", WITH_GRACE);
-  one.grant(1, "EX", { name: "y", session: "patient", graceMs: 60 * GRACE_MS });
-  one.kill();
-  for (let passed = 0; passed <= GRACE_MS; passed += GRACE_MS / 4) {
-    const short = fixture.daemon({ saves: true });
-    equal(short.refusal(1, "EX"), "BUSY", `${passed}`);
-    short.kill();
+  const crashed = fixture.daemon({ saves: true });
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.grant(1, "EX", { name: "y", session: "patient", graceMs: 60 * GRACE_MS });
+  crashed.kill();
+  // Each daemon lives for an instant, and must not restart the grace period.
+  for (let elapsedMs = 0; elapsedMs <= GRACE_MS; elapsedMs += GRACE_MS / 4) {
+    const shortLived = fixture.daemon({ saves: true });
+    equal(shortLived.refusal(1, "EX"), "BUSY", `${elapsedMs}`);
+    shortLived.kill();
     fixture.pass(GRACE_MS / 4);
   }
   fixture.daemon({ saves: true }).grant(1, "EX");
@@ -583,191 +619,204 @@ Deno.test("[I-12] a dead daemon's names are free after one grace period, even ac
 
 Deno.test("a session's age is correct after a clock step and a restart", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", WITH_GRACE);
-  fixture.wallOffsetMs += 3_600_000;
-  one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
-  one.kill();
-  equal(fixture.daemon({ saves: true }).adopt("g")?.sinceWallMs, fixture.wallOffsetMs);
+  const crashed = fixture.daemon({ saves: true });
+  crashed.grant(1, "EX", WITH_GRACE);
+  // The wall clock jumps ahead, so the session's start time must move with it.
+  fixture.wallOffsetMs += HOUR_MS;
+  crashed.grant(2, "EX", { ...WITH_GRACE, name: "y" });
+  crashed.kill();
+  equal(fixture.daemon({ saves: true }).adopt(GRACE_SESSION)?.sinceWallMs, fixture.wallOffsetMs);
 });
 
 Deno.test("a daemon that cannot list journals keeps running and reports no session as gone", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", WITH_GRACE);
-  other.grant(1, "EX", { ...WITH_GRACE, session: "h", name: "y" });
-  one.kill();
-  const [there, away] = [fixture.path(PRIVATE_DIRECTORY), `${fixture.directory}-away`];
-  Deno.renameSync(there, away);
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  crashed.grant(1, "EX", WITH_GRACE);
+  survivor.grant(1, "EX", { ...WITH_GRACE, session: "h", name: "y" });
+  crashed.kill();
+  const [original, moved] = [fixture.path(PRIVATE_DIRECTORY), `${fixture.directory}-away`];
+  // Moving the private directory makes every listing fail until it is moved back.
+  Deno.renameSync(original, moved);
   fixture.nowMs += 61_000;
-  other.release(1, "h");
-  other.store.commit();
-  deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
-  Deno.renameSync(away, there);
-  deepEqual(other.adopt("g")?.lost, []);
+  survivor.release(1, "h");
+  survivor.store.commit();
+  deepEqual([survivor.adopt(GRACE_SESSION), survivor.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
+  Deno.renameSync(moved, original);
+  deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
 });
 
 Deno.test("a timeout on a journal's takeover lock does not report the session as gone", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  const token = one.grant(1, "EX", WITH_GRACE);
-  one.kill();
-  const other = fixture.daemon({ saves: true });
-  const tryLock = other.calls.tryLock.bind(other.calls);
-  other.calls.tryLock = () => -ERRNO.EAGAIN;
-  deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
-  other.calls.tryLock = tryLock;
+  const crashed = fixture.daemon({ saves: true });
+  const token = crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
+  const tryLock = successor.calls.tryLock.bind(successor.calls);
+  // Simulate another process that keeps the journal locked.
+  successor.calls.tryLock = () => -ERRNO.EAGAIN;
+  deepEqual([successor.adopt(GRACE_SESSION), successor.adoptFault], [undefined, "STORE_UNAVAILABLE"]);
+  successor.calls.tryLock = tryLock;
   fixture.nowMs += 1_000;
-  deepEqual(other.adopt("g")?.lost, []);
-  equal(other.verified(1, "g"), token);
+  deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+  equal(successor.verified(1, GRACE_SESSION), token);
 });
 
 Deno.test("startup deletes week-old journal leftovers and nothing else", () => {
   using fixture = new StoreFixture();
   fixture.daemon({ saves: true });
-  const left = ["journal-1-2-x.new", "ended/1-2", "other.new", "ended/other"].map((name) =>
+  // Only the first two names are journal leftovers.
+  const paths = ["journal-1-2-x.new", "ended/1-2", "other.new", "ended/other"].map((name) =>
     fixture.path(`${PRIVATE_DIRECTORY}/${name}`)
   );
-  const days = (count: number) => new Date(FIXTURE_START_MS - count * 86_400_000);
-  for (const [age, stay] of [[6, 4], [8, 2]] as const) {
-    for (const path of left) {
+  const daysAgo = (count: number) => new Date(FIXTURE_START_MS - count * 86_400_000);
+  for (const [ageDays, expectedCount] of [[6, 4], [8, 2]] as const) {
+    for (const path of paths) {
       Deno.writeTextFileSync(path, "");
-      Deno.utimeSync(path, days(age), days(age));
+      Deno.utimeSync(path, daysAgo(ageDays), daysAgo(ageDays));
     }
     fixture.daemon({ saves: true });
-    equal(left.filter((path) => existsSync(path)).length, stay);
+    equal(paths.filter((path) => existsSync(path)).length, expectedCount);
   }
 });
 
 Deno.test("[I-6] [I-12] a stall during a resume does not change a lock's expiry", () => {
   for (const params of [{ ttlMs: 15_000 }, { maxHoldMs: 15_000 }]) {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ saves: true });
-    one.grant(1, "EX", { ...WITH_GRACE, graceMs: 60_000, params });
-    one.kill();
+    const crashed = fixture.daemon({ saves: true });
+    crashed.grant(1, "EX", { ...WITH_GRACE, graceMs: 60_000, params });
+    crashed.kill();
     const next = fixture.daemon({ saves: true });
+    // The daemon stalls for 4 s during authentication, while its cached time stands at 0.
     next.clock.freeze(fixture.nowMs);
-    next.store.adoptSession("g" as SessionId, { isAuthentic: () => (fixture.nowMs = 4_000, true) }, () => {});
+    next.store.adoptSession(GRACE_SESSION, { isAuthentic: () => (fixture.nowMs = 4_000, true) }, () => {});
     next.clock.freeze(undefined);
+    // Check 10 ms before and after the original expiry at 15 s.
     fixture.pass(10_990);
-    ok(next.holds(1, "g"));
+    ok(next.holds(1, GRACE_SESSION));
     fixture.pass(20);
-    ok(!next.holds(1, "g"));
+    ok(!next.holds(1, GRACE_SESSION));
   }
 });
 
 Deno.test("[I-12] a grace period starts at the crash, even if the observing daemon is stalled", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", WITH_GRACE);
-  other.clock.freeze(fixture.nowMs);
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  crashed.grant(1, "EX", WITH_GRACE);
+  // The observer's cached time is a whole grace period old when the crash happens.
+  survivor.clock.freeze(fixture.nowMs);
   fixture.nowMs += GRACE_MS;
-  one.kill();
-  equal(other.refusal(1, "EX"), "BUSY");
-  other.clock.freeze(undefined);
-  ok(measureWaitMs(fixture, other, 2, "EX") >= GRACE_MS);
+  crashed.kill();
+  equal(survivor.refusal(1, "EX"), "BUSY");
+  survivor.clock.freeze(undefined);
+  ok(measureWaitMs(fixture, survivor, 2, "EX") >= GRACE_MS);
 });
 
 Deno.test("[H-6] a renewal counts if it arrives while the restoring daemon is stalled", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  holdLong(fixture, one, "http", { ttlMs: 6_000 });
-  other.runningMs = () => fixture.nowMs;
-  other.clock.freeze(fixture.nowMs);
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  holdLong(fixture, crashed, "http", { ttlMs: 6_000 });
+  survivor.runningMs = () => fixture.nowMs;
+  // The restoring daemon's cached time stays at 0, while a renewal at 4 s moves the expiry to 10 s.
+  survivor.clock.freeze(fixture.nowMs);
   fixture.nowMs += 4_000;
-  one.store.renew({ session: "http" as SessionId, request: 2, lock: 1, ttlMs: 6_000 }, fixture.nowMs);
-  one.work();
-  one.kill();
-  other.adopt("http");
-  other.clock.freeze(undefined);
+  crashed.store.renew({ session: "http" as SessionId, request: 2, lock: 1, ttlMs: 6_000 }, fixture.nowMs);
+  crashed.work();
+  crashed.kill();
+  survivor.adopt("http");
+  survivor.clock.freeze(undefined);
   fixture.pass(5_990);
-  ok(other.holds(1, "http"));
+  ok(survivor.holds(1, "http"));
 });
 
 Deno.test("[P-34] [P-35] a lock that expired while no daemon had it is reported as lost", () => {
-  const ends = [
+  const cases = [
     ["expired", { ttlMs: 1_000 }],
     ["expired", { ttlMs: 500, maxHoldMs: 1_000 }],
     ["max-hold", { maxHoldMs: 1_000 }],
   ] as const;
-  for (const [reason, times] of ends) {
+  for (const [reason, lifetime] of cases) {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ saves: true });
-    one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
-    const params = { names: ["x"], mode: "EX", waitMs: 0, ...times } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 1, ...params }, fixture.nowMs);
-    one.work();
-    one.kill();
+    const crashed = fixture.daemon({ saves: true });
+    crashed.store.openSession(GRACE_SESSION, undefined, fixture.nowMs, { graceMs: GRACE_MS });
+    const params = { names: ["x"], mode: "EX", waitMs: 0, ...lifetime } as const;
+    crashed.store.acquire({ session: GRACE_SESSION, request: 1, ...params }, fixture.nowMs);
+    crashed.work();
+    crashed.kill();
     fixture.pass(1_001);
-    const other = fixture.daemon({ saves: true });
-    equal(other.adopt("g")?.lost[0]?.reason, reason);
-    equal(other.verified(1, "g"), undefined);
-    other.grant(2, "EX");
+    const successor = fixture.daemon({ saves: true });
+    equal(successor.adopt(GRACE_SESSION)?.lost[0]?.reason, reason);
+    equal(successor.verified(1, GRACE_SESSION), undefined);
+    successor.grant(2, "EX");
   }
 });
 
 Deno.test("[I-12] a grant that never reached its client is free immediately", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
-  one.store.acquire(
-    { session: "g" as SessionId, request: 2, names: ["x"], mode: "EX", waitMs: 0 },
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+  // Without `work()`, the grant of x is not committed to the journal before the crash.
+  crashed.store.acquire(
+    { session: GRACE_SESSION, request: 2, names: ["x"], mode: "EX", waitMs: 0 },
     fixture.nowMs,
   );
-  one.kill();
-  other.grant(1, "EX");
-  equal(other.refusal(2, "EX", { name: "y" }), "BUSY");
+  crashed.kill();
+  survivor.grant(1, "EX");
+  equal(survivor.refusal(2, "EX", { name: "y" }), "BUSY");
 });
 
 testLocalAndNfs(
   "[I-12] [H-6] a TTL-based lock is protected for as long as its last renewal promised",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+    const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
     const session = "http" as SessionId;
-    one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-    one.store.acquire(
+    crashed.store.openSession(session, undefined, fixture.nowMs, {
+      graceMs: GRACE_MS,
+      isConnectionless: true,
+    });
+    crashed.store.acquire(
       { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 100 },
       fixture.nowMs,
     );
-    one.work();
-    one.store.renew({ session, request: 2, lock: 1, ttlMs: 60_000 }, fixture.nowMs);
-    one.work();
-    one.kill();
-    ok(measureWaitMs(fixture, other, 1, "EX") >= GRACE_MS);
+    crashed.work();
+    // The renewal raises the TTL from 100 ms to more than the grace period.
+    crashed.store.renew({ session, request: 2, lock: 1, ttlMs: 60_000 }, fixture.nowMs);
+    crashed.work();
+    crashed.kill();
+    ok(measureWaitMs(fixture, survivor, 1, "EX") >= GRACE_MS);
   },
 );
 
 testLocalAndNfs("[I-18] [H-6] an uncontended HTTP lock is restored even after its grace period", (saves) => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(saves);
+  const crashed = fixture.daemon(saves);
   const session = "http" as SessionId;
-  one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-  const params = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
-  one.store.acquire(params, fixture.nowMs);
-  one.work();
-  one.kill();
-  const other = fixture.daemon(saves);
+  crashed.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
+  const params = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: HOUR_MS } as const;
+  crashed.store.acquire(params, fixture.nowMs);
+  crashed.work();
+  crashed.kill();
+  const successor = fixture.daemon(saves);
   // The daemon sweeps the existing files and closes them again.
   fixture.pass(GRACE_MS + 2 * IDLE_FILE_MS);
-  deepEqual(other.adopt("http")?.lost, []);
-  ok(other.verified(1, "http"));
+  deepEqual(successor.adopt("http")?.lost, []);
+  ok(successor.verified(1, "http"));
 });
 
 testLocalAndNfs(
   "[I-12] a minimum hold survives a crash, even in a session without a grace period",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-    one.store.openSession("k" as SessionId, undefined, fixture.nowMs, {});
+    const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
+    crashed.store.openSession("k" as SessionId, undefined, fixture.nowMs, {});
     const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-    one.store.acquire({ session: "k" as SessionId, request: 1, ...params }, fixture.nowMs);
-    one.work();
-    one.kill();
-    equal(other.refusal(1, "EX"), "BUSY");
-    equal(other.adopt("k"), undefined);
+    crashed.store.acquire({ session: "k" as SessionId, request: 1, ...params }, fixture.nowMs);
+    crashed.work();
+    crashed.kill();
+    equal(survivor.refusal(1, "EX"), "BUSY");
+    equal(survivor.adopt("k"), undefined);
     fixture.pass(GRACE_MS);
-    other.grant(2, "EX");
+    survivor.grant(2, "EX");
   },
 );
 
@@ -775,141 +824,155 @@ for (const isResumed of [true, false]) {
   const title = isResumed ? "and the resumed session does not hold it" : "though its session is not resumed";
   Deno.test(`[P-100] a released lock's minimum hold expires on time after a crash, ${title}`, () => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
-    const session = "g" as SessionId;
+    const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+    // The session keeps y, and releases x at the start of its 1 s minimum hold.
+    crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+    const session = GRACE_SESSION;
     const params = { session, names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 1_000 } as const;
     const untilMs = fixture.wallOffsetMs + fixture.nowMs + 1_000;
-    one.store.acquire({ ...params, request: 2 }, fixture.nowMs);
-    one.work();
-    one.store.release({ session, request: 3, lock: 2 }, fixture.nowMs);
-    one.work();
-    one.kill();
-    if (isResumed) deepEqual(other.adopt("g")?.lost, []);
-    if (isResumed) deepEqual(other.store.holdingsOf(session).locks.map(({ lock }) => lock), [1]);
+    crashed.store.acquire({ ...params, request: 2 }, fixture.nowMs);
+    crashed.work();
+    crashed.store.release({ session, request: 3, lock: 2 }, fixture.nowMs);
+    crashed.work();
+    crashed.kill();
+    if (isResumed) deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
+    if (isResumed) deepEqual(survivor.store.holdingsOf(session).locks.map(({ lock }) => lock), [1]);
     fixture.pass(990);
-    const response = other.acquire(1, "EX");
+    const response = survivor.acquire(1, "EX");
     ok(response?.type === "refused");
     deepEqual([response.code, response.blockedBy?.[0]?.keptUntil], ["BUSY", untilMs]);
     fixture.pass(10 + MARK_RETRY_MS);
-    other.grant(2, "EX");
+    survivor.grant(2, "EX");
   });
 }
 
 Deno.test("[P-100] another session's long grace period does not restart a minimum hold after a crash", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", { name: "y", session: "long", graceMs: 100 * GRACE_MS });
-  one.grant(1, "EX", { ...WITH_GRACE, name: "z" });
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  crashed.grant(1, "EX", { name: "y", session: "long", graceMs: 100 * GRACE_MS });
+  crashed.grant(1, "EX", { ...WITH_GRACE, name: "z" });
   const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 6 * GRACE_MS } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
-  one.work();
+  crashed.store.acquire({ session: GRACE_SESSION, request: 2, ...params }, fixture.nowMs);
+  crashed.work();
+  // The crash comes with two of the minimum hold's six grace periods left.
   fixture.pass(4 * GRACE_MS);
-  one.kill();
-  equal(other.refusal(1, "EX"), "BUSY");
+  crashed.kill();
+  equal(survivor.refusal(1, "EX"), "BUSY");
   fixture.pass(2 * GRACE_MS - MARK_RETRY_MS);
-  equal(other.refusal(2, "EX"), "BUSY");
+  equal(survivor.refusal(2, "EX"), "BUSY");
   fixture.pass(2 * MARK_RETRY_MS);
-  other.grant(3, "EX");
+  survivor.grant(3, "EX");
 });
 
 Deno.test("[P-41] [P-44] after a crash, NL locks cannot be broken and expired minimum holds are not listed", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  const token = one.grant(1, "PR", WITH_GRACE);
-  equal(one.grant(2, "NL", WITH_GRACE), token);
-  one.store.openSession("kept" as SessionId, undefined, fixture.nowMs);
+  const crashed = fixture.daemon({ saves: true });
+  // A PR and an NL lock share a token. A third lock has a minimum hold that expires after the crash.
+  const token = crashed.grant(1, "PR", WITH_GRACE);
+  equal(crashed.grant(2, "NL", WITH_GRACE), token);
+  crashed.store.openSession("kept" as SessionId, undefined, fixture.nowMs);
   const params = { request: 1, names: ["x"], mode: "PR", waitMs: 0, atLeastMs: 100 } as const;
-  one.store.acquire({ session: "kept" as SessionId, ...params }, fixture.nowMs);
-  one.work();
-  one.kill();
-  const other = fixture.daemon({ saves: true });
+  crashed.store.acquire({ session: "kept" as SessionId, ...params }, fixture.nowMs);
+  crashed.work();
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
   fixture.pass(200);
   const session = "s" as SessionId;
-  other.store.list(session, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
-  const listed = other.effects.at(-1);
-  deepEqual(listed?.type === "listed" && listed.names[0]?.held.map(({ session }) => session), ["g", "g"]);
-  other.store.break({ session, request: 2, name: "x", token, reason: "test" }, fixture.nowMs);
-  deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [1]);
+  successor.store.list(session, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
+  const listed = successor.effects.at(-1);
+  deepEqual(listed?.type === "listed" && listed.names[0]?.held.map(({ session }) => session), [
+    GRACE_SESSION,
+    GRACE_SESSION,
+  ]);
+  successor.store.break({ session, request: 2, name: "x", token, reason: "test" }, fixture.nowMs);
+  deepEqual(successor.adopt(GRACE_SESSION)?.lost.map(({ lock }) => lock), [1]);
 });
 
 Deno.test("[P-100] after a crash, a lock is protected for its grace period or only the rest of its minimum hold", () => {
   for (const remainingMs of [0, 2 * GRACE_MS]) {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+    const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+    crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
     const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: 10 * GRACE_MS } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
-    one.work();
+    crashed.store.acquire({ session: GRACE_SESSION, request: 2, ...params }, fixture.nowMs);
+    crashed.work();
+    // Crash with `remainingMs` of the minimum hold left.
     fixture.pass(10 * GRACE_MS - remainingMs);
-    one.kill();
-    equal(other.refusal(1, "EX"), "BUSY");
+    crashed.kill();
+    equal(survivor.refusal(1, "EX"), "BUSY");
     fixture.pass(Math.max(GRACE_MS, remainingMs) - 10);
-    equal(other.refusal(2, "EX"), "BUSY");
+    equal(survivor.refusal(2, "EX"), "BUSY");
     fixture.pass(20 + MARK_RETRY_MS);
-    other.grant(3, "EX");
+    survivor.grant(3, "EX");
   }
 });
 
 Deno.test("[I-21] an incomplete final journal line is skipped, and long lines are read", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const crashed = fixture.daemon({ saves: true });
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   const [name = ""] = journals(fixture);
   const path = fixture.path(`${PRIVATE_DIRECTORY}/${name}`);
   const text = Deno.readTextFileSync(path);
+  // First the journal ends in a torn line, and then it is cut off within its header.
   Deno.writeTextFileSync(path, `${text}${encodeLine([["h", 1]])}0badf00d [["g",1,`);
-  const other = fixture.daemon({ saves: true });
-  equal(other.adopt("unknown"), undefined);
+  const successor = fixture.daemon({ saves: true });
+  equal(successor.adopt("unknown"), undefined);
   Deno.writeTextFileSync(path, text.slice(0, 40));
-  equal(other.adopt("unknown"), undefined);
+  equal(successor.adopt("unknown"), undefined);
   // Both the journal and one of its lines exceed the read chunk size.
-  const [run = "", ...lines] = text.split("\n");
-  const others = `${encodeLine([["h", 1]])}`.repeat(250_000) + encodeLine([["h".repeat(5_000_000), null]]);
-  Deno.writeTextFileSync(path, `${run}\n${others}${lines.join("\n")}`);
-  deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, []);
+  const [header = "", ...lines] = text.split("\n");
+  const padding = `${encodeLine([["h", 1]])}`.repeat(250_000) + encodeLine([["h".repeat(5_000_000), null]]);
+  Deno.writeTextFileSync(path, `${header}\n${padding}${lines.join("\n")}`);
+  deepEqual(fixture.daemon({ saves: true }).adopt(GRACE_SESSION)?.lost, []);
 });
 
 Deno.test("a failed journal rewrite leaves no data in the next attempt", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.grant(1, "EX", WITH_GRACE);
-  for (let lock = 2; lock < 30; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `n${lock}` });
-  const write = one.calls.write.bind(one.calls);
+  const crashed = fixture.daemon({ saves: true });
+  crashed.grant(1, "EX", WITH_GRACE);
+  for (let lock = 2; lock < 30; lock++) crashed.grant(lock, "EX", { ...WITH_GRACE, name: `n${lock}` });
+  const write = crashed.calls.write.bind(crashed.calls);
   // Only part of the journal fits.
-  one.calls.write = (fd, from, offset) =>
+  crashed.calls.write = (fd, from, offset) =>
     from.length > 200 ? write(fd, from.subarray(0, from.length - 100), offset) : write(fd, from, offset);
-  one.grant(30, "EX", { ...WITH_GRACE, name: "n30" });
-  one.grant(31, "EX", { ...WITH_GRACE, name: "n31" });
+  crashed.grant(30, "EX", { ...WITH_GRACE, name: "n30" });
+  crashed.grant(31, "EX", { ...WITH_GRACE, name: "n31" });
   fixture.nowMs += 2_000;
-  one.grant(32, "EX", { ...WITH_GRACE, name: "n32" });
-  one.calls.write = write;
+  crashed.grant(32, "EX", { ...WITH_GRACE, name: "n32" });
+  // Writes work again. With only lock 32 left, the next rewrite is shorter than the failed one.
+  crashed.calls.write = write;
   fixture.nowMs += 2_000;
   for (let lock = 1; lock < 32; lock++) {
-    one.store.release({ session: "g" as SessionId, request: 100 + lock, lock }, fixture.nowMs);
+    crashed.store.release({ session: GRACE_SESSION, request: 100 + lock, lock }, fixture.nowMs);
   }
-  one.store.commit();
-  one.kill();
-  const other = fixture.daemon({ saves: true });
-  deepEqual(other.adopt("g")?.lost, []);
-  deepEqual(other.store.holdingsOf("g" as SessionId).locks.map(({ lock }) => lock), [32]);
+  crashed.store.commit();
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
+  deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+  deepEqual(successor.store.holdingsOf(GRACE_SESSION).locks.map(({ lock }) => lock), [32]);
 });
 
 testLocalAndNfs("a dead daemon's journal is deleted once no client can resume", (saves) => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(saves);
-  one.grant(1, "EX", WITH_GRACE);
+  const crashed = fixture.daemon(saves);
+  crashed.grant(1, "EX", WITH_GRACE);
   const session = "http" as SessionId;
-  one.store.openSession(session, undefined, fixture.nowMs, { graceMs: 3_600_000, isConnectionless: true });
-  one.store.acquire({ session, request: 1, names: ["y"], mode: "EX", waitMs: 0, ttlMs: 100 }, fixture.nowMs);
-  one.work();
-  one.kill();
-  const other = fixture.daemon(saves);
-  equal(other.adopt("unknown"), undefined);
+  // This session's long grace period must not keep the journal, because its only lock expires.
+  crashed.store.openSession(session, undefined, fixture.nowMs, { graceMs: HOUR_MS, isConnectionless: true });
+  crashed.store.acquire(
+    { session, request: 1, names: ["y"], mode: "EX", waitMs: 0, ttlMs: 100 },
+    fixture.nowMs,
+  );
+  crashed.work();
+  crashed.kill();
+  const successor = fixture.daemon(saves);
+  // Looking up any session scans the journals and deletes the expired ones.
+  equal(successor.adopt("unknown"), undefined);
   equal(journals(fixture).length, 2);
-  fixture.nowMs += 100_000;
-  equal(other.adopt("unknown"), undefined);
+  fixture.nowMs += PAST_RETENTION_MS;
+  equal(successor.adopt("unknown"), undefined);
   equal(journals(fixture).length, 1);
   const next = fixture.daemon(saves);
   next.acquire(1, "EX", { waitMs: Infinity });
@@ -926,13 +989,14 @@ Deno.test("[I-2] a token is correct when its request triggers the deletion of an
   let token = 0;
   for (let lock = 1; lock < 200; lock++) {
     token = two.grant(lock, "EX", { ...WITH_GRACE, name: "y" });
-    two.release(lock, "g");
+    two.release(lock, GRACE_SESSION);
   }
   // This grant never reaches its client.
   const params = { names: ["y"], mode: "EX", waitMs: 0 } as const;
-  two.store.acquire({ session: "g" as SessionId, request: 200, ...params }, fixture.nowMs);
+  two.store.acquire({ session: GRACE_SESSION, request: 200, ...params }, fixture.nowMs);
   two.kill();
-  fixture.nowMs += 100_000;
+  // The first daemon's journal expires, and the next request deletes it.
+  fixture.nowMs += PAST_RETENTION_MS;
   ok(other.grant(1, "EX", { name: "y" }) > token);
   equal(journals(fixture).length, 2);
 });
@@ -943,37 +1007,39 @@ Deno.test("[I-2] tokens do not decrease when a client resumes late on the only d
   one.grant(1, "EX", WITH_GRACE);
   one.kill();
   const other = fixture.daemon({ saves: true });
+  // After the grace period, the name is granted twice with newer tokens.
   other.wait(1, "EX");
   fixture.until(() => other.holds(1), GRACE_MS + 1_000);
   other.release(1);
   const newest = other.grant(2, "EX");
   other.close();
   const third = fixture.daemon({ saves: true });
-  equal(third.adopt("g")?.lost.length, 1);
+  equal(third.adopt(GRACE_SESSION)?.lost.length, 1);
   ok(third.grant(1, "EX") > newest);
 });
 
 testLocalAndNfs("a dead daemon's journal is kept while any of its locks has TTL left", (saves) => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(saves);
-  const hour = 3_600_000;
-  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
-  const params = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: hour } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
-  one.work();
-  one.kill();
-  const other = fixture.daemon(saves);
-  equal(other.adopt("unknown"), undefined);
-  fixture.nowMs += hour - 1_000;
-  deepEqual(other.adopt("g")?.lost, []);
+  const crashed = fixture.daemon(saves);
+  crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+  const params = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: HOUR_MS } as const;
+  crashed.store.acquire({ session: GRACE_SESSION, request: 2, ...params }, fixture.nowMs);
+  crashed.work();
+  crashed.kill();
+  const successor = fixture.daemon(saves);
+  equal(successor.adopt("unknown"), undefined);
+  // Resume long after the grace period, with one second of TTL left.
+  fixture.nowMs += HOUR_MS - 1_000;
+  deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
   fixture.pass(1_000);
-  ok(!other.holds(2, "g"));
+  ok(!successor.holds(2, GRACE_SESSION));
 });
 
 testLocalAndNfs(
   "[H-6] only the newest 32 overdue journals are kept, and dropped locks are logged",
   (saves) => {
     using fixture = new StoreFixture();
+    // Leave two journals more than the limit, each with a long-lived lock.
     for (let run = 0; run < 34; run++) {
       const daemon = fixture.daemon(saves);
       holdLong(fixture, daemon, `http${run}`);
@@ -1016,33 +1082,35 @@ testLocalAndNfs(
   "[P-25] a grant replayed after a crash omits the value that its holder set later",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "EX", WITH_GRACE);
-    one.setValue(1, "half", "g");
-    one.kill();
-    const other = fixture.daemon(saves);
-    deepEqual(other.adopt("g")?.lost, []);
-    const again = other.acquire(1, "EX", { session: "g" });
-    equal(again?.type === "granted" && again.fenced[0].value, undefined);
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.setValue(1, "half", GRACE_SESSION);
+    crashed.kill();
+    const successor = fixture.daemon(saves);
+    deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+    // Repeating request 1 replays its grant.
+    const replayed = successor.acquire(1, "EX", { session: GRACE_SESSION });
+    equal(replayed?.type === "granted" && replayed.fenced[0].value, undefined);
   },
 );
 
 Deno.test("a restored lock is free as soon as it is released", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
-  deepEqual(other.adopt("g")?.lost, []);
-  fixture.nowMs += 100_000;
-  equal(other.adopt("unknown"), undefined);
-  other.release(1, "g");
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
+  deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
+  // Let the dead daemon's journal expire, and trigger its deletion with a lookup.
+  fixture.nowMs += PAST_RETENTION_MS;
+  equal(survivor.adopt("unknown"), undefined);
+  survivor.release(1, GRACE_SESSION);
   fixture.daemon({ saves: true }).grant(1, "EX");
 });
 
 /** Advances time until dead daemons' journals are deleted. */
 function passMinutes(fixture: StoreFixture, daemon: FixtureDaemon): void {
   fixture.pass(1);
-  fixture.nowMs += 100_000;
+  fixture.nowMs += PAST_RETENTION_MS;
   equal(daemon.adopt("unknown"), undefined);
 }
 
@@ -1051,10 +1119,11 @@ Deno.test("[I-12] a shared name is free once all holders release it, including o
   const [one, neighbour] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
   one.grant(1, "PR", WITH_GRACE);
   neighbour.grant(1, "PR", { ...WITH_GRACE, session: "h" });
+  // One reader's daemon restarts. That reader releases minutes before the other does.
   one.close();
   const next = fixture.daemon({ saves: true });
-  deepEqual(next.adopt("g")?.lost, []);
-  next.release(1, "g");
+  deepEqual(next.adopt(GRACE_SESSION)?.lost, []);
+  next.release(1, GRACE_SESSION);
   passMinutes(fixture, next);
   neighbour.release(1, "h");
   neighbour.grant(1, "EX");
@@ -1068,9 +1137,9 @@ for (const [kind, saves] of Object.entries(SAVES).filter(([kind]) => kind !== "N
     for (let restart = 0; restart < 2; restart++) {
       daemon.kill();
       daemon = fixture.daemon(saves);
-      deepEqual(daemon.adopt("g")?.lost, []);
+      deepEqual(daemon.adopt(GRACE_SESSION)?.lost, []);
     }
-    daemon.release(1, "g");
+    daemon.release(1, GRACE_SESSION);
     passMinutes(fixture, daemon);
     daemon.close();
     fixture.daemon(saves).grant(1, "EX");
@@ -1083,14 +1152,15 @@ Deno.test("[I-12] a shared name is free on its last release, even if another hol
   one.grant(1, "PR", WITH_GRACE);
   const session = "http" as SessionId;
   other.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-  const params = { session, request: 1, names: ["x"], mode: "PR", waitMs: 0, ttlMs: 3_600_000 } as const;
+  const params = { session, request: 1, names: ["x"], mode: "PR", waitMs: 0, ttlMs: HOUR_MS } as const;
   other.store.acquire(params, fixture.nowMs);
   other.work();
+  // Both readers lose their daemons, and only the HTTP session resumes.
   one.kill();
   other.kill();
   const next = fixture.daemon({ saves: true });
   fixture.pass(2_000);
-  fixture.nowMs += 100_000;
+  fixture.nowMs += PAST_RETENTION_MS;
   deepEqual(next.adopt("http")?.lost, []);
   next.release(1, "http");
   next.grant(1, "EX");
@@ -1100,40 +1170,44 @@ Deno.test("[I-1] a lock restored during a bulk release still excludes others", (
   using fixture = new StoreFixture();
   const [one, other, third] = [1, 2, 3].map(() => fixture.daemon({ saves: true })) as Trio;
   one.grant(1, "PR", WITH_GRACE);
+  // Session "m" has too many locks to release in one batch, and its last one is on x.
   for (let lock = 1; lock <= 400; lock++) {
     other.grant(lock, "PR", { name: lock === 400 ? "x" : `${lock}`, session: "m" });
   }
   one.kill();
   other.end("m");
-  deepEqual(other.adopt("g")?.lost, []);
+  deepEqual(other.adopt(GRACE_SESSION)?.lost, []);
   fixture.pass(10);
   equal(third.refusal(1, "EX"), "BUSY");
 });
 
 Deno.test("[I-12] a name shared by a released lock and a session without a grace period is free long after a crash", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.grant(1, "PR", WITH_GRACE);
-  one.grant(1, "PR");
-  one.release(1, "g");
-  one.kill();
-  const other = fixture.daemon({ saves: true });
-  other.grant(1, "PR");
+  const crashed = fixture.daemon({ saves: true });
+  // Two readers share x. The one with a grace period releases before the crash.
+  crashed.grant(1, "PR", WITH_GRACE);
+  crashed.grant(1, "PR");
+  crashed.release(1, GRACE_SESSION);
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
+  successor.grant(1, "PR");
+  // Keep x open for minutes, while other grants trigger the deletion of the old journal.
   for (let lock = 2; lock < 5; lock++) {
     fixture.nowMs += 61_000;
-    other.grant(lock, "EX", { ...WITH_GRACE, name: `${lock}` });
+    successor.grant(lock, "EX", { ...WITH_GRACE, name: `${lock}` });
     fixture.pass(1);
   }
   equal(journals(fixture).length, 1);
-  other.release(1);
-  other.grant(5, "EX");
+  successor.release(1);
+  successor.grant(5, "EX");
 });
 
 Deno.test("[I-12] the next daemon finds all names free after a bulk release", () => {
   using fixture = new StoreFixture();
   const one = fixture.daemon({ saves: true });
   for (let lock = 1; lock <= 400; lock++) one.grant(lock, "EX", { ...WITH_GRACE, name: `${lock}` });
-  one.end("g");
+  // Shut down right after closing a session that has too many locks to release in one batch.
+  one.end(GRACE_SESSION);
   one.close();
   const other = fixture.daemon({ saves: true });
   for (let lock = 1; lock <= 400; lock++) other.grant(lock, "EX", { name: `${lock}` });
@@ -1143,28 +1217,29 @@ Deno.test("[I-18] a lock survives a crash during a conversion to any mode", () =
   const saves = SAVES.local;
   for (const [from, to] of MODES.flatMap((from) => MODES.map((to) => [from, to] as const))) {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, from, WITH_GRACE);
-    convert(fixture, one, 1, to);
-    one.kill();
-    deepEqual(fixture.daemon(saves).adopt("g")?.lost, [], `${from} to ${to}`);
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, from, WITH_GRACE);
+    convert(fixture, crashed, 1, to);
+    crashed.kill();
+    deepEqual(fixture.daemon(saves).adopt(GRACE_SESSION)?.lost, [], `${from} to ${to}`);
   }
 });
 
 Deno.test("[I-6] [I-18] a resume can be retried while a paused daemon has one of its files locked", () => {
   using fixture = new StoreFixture();
-  const [one, paused, next] = [1, 2, 3].map(() => fixture.daemon(SAVES.local)) as Trio;
-  const tokens = [one.grant(1, "EX", { ...WITH_GRACE, name: "y" }), one.grant(2, "EX", WITH_GRACE)];
-  one.kill();
+  const [crashed, paused, next] = [1, 2, 3].map(() => fixture.daemon(SAVES.local)) as Trio;
+  const tokens = [crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" }), crashed.grant(2, "EX", WITH_GRACE)];
+  crashed.kill();
   const responses: unknown[] = [];
   const [tryLock, wait] = [paused.calls.tryLock.bind(paused.calls), Atomics.wait];
   using _ = { [Symbol.dispose]: () => void (Atomics.wait = wait) };
+  // Attempt two resumes while `paused` is inside a lock call, and record whether each one blocked.
   paused.calls.tryLock = (...args) => {
     const result = tryLock(...args);
     while (responses.length < 2) {
       let hasBlocked = false;
       Atomics.wait = () => (hasBlocked = true, "timed-out");
-      responses.push([next.adopt("g"), next.adoptFault, hasBlocked]);
+      responses.push([next.adopt(GRACE_SESSION), next.adoptFault, hasBlocked]);
       fixture.nowMs += 100;
     }
     return result;
@@ -1173,87 +1248,92 @@ Deno.test("[I-6] [I-18] a resume can be retried while a paused daemon has one of
   // Only the first attempt blocks other clients.
   deepEqual(responses, [[undefined, "STORE_UNAVAILABLE", true], [undefined, "STORE_UNAVAILABLE", false]]);
   equal(paused.refusal(2, "EX", { name: "y" }), "BUSY");
-  deepEqual(next.adopt("g")?.lost, []);
-  deepEqual([next.verified(1, "g"), next.verified(2, "g")], tokens);
+  deepEqual(next.adopt(GRACE_SESSION)?.lost, []);
+  deepEqual([next.verified(1, GRACE_SESSION), next.verified(2, GRACE_SESSION)], tokens);
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-6] [P-58] an NL lock can be verified, converted and restored after its file was closed (${kind})`, () => {
     for (const first of ["NL", "EX"] as const) {
       using fixture = new StoreFixture();
-      const one = fixture.daemon({ ...saves, workerCount: 1 });
-      const token = one.grant(1, first, WITH_GRACE);
-      convert(fixture, one, 1, "NL");
-      one.grant(1, "NL");
+      const crashed = fixture.daemon({ ...saves, workerCount: 1 });
+      const token = crashed.grant(1, first, WITH_GRACE);
+      convert(fixture, crashed, 1, "NL");
+      crashed.grant(1, "NL");
       fixture.pass(4 * IDLE_FILE_MS);
       // On NFS, idle files are closed later, and only during other operations.
-      one.grant(2, "EX", { name: "y" });
-      equal(one.verified(1, "g"), token);
-      ok(one.holds(1));
-      one.kill();
+      crashed.grant(2, "EX", { name: "y" });
+      equal(crashed.verified(1, GRACE_SESSION), token);
+      ok(crashed.holds(1));
+      crashed.kill();
       const next = fixture.daemon(saves);
-      deepEqual(next.adopt("g")?.lost, []);
+      deepEqual(next.adopt(GRACE_SESSION)?.lost, []);
       fixture.pass(4 * IDLE_FILE_MS);
       convert(fixture, next, 1, "EX");
       next.work();
-      ok(next.verified(1, "g")! > token);
+      ok(next.verified(1, GRACE_SESSION)! > token);
     }
   });
 }
 
 Deno.test("[I-1] a late client loses its lock to an intervening holder, even if a weaker lock had a longer grace period", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.grant(1, "CR", { session: "long", graceMs: 100 * GRACE_MS });
-  one.grant(1, "PW", WITH_GRACE);
-  one.kill();
-  const other = fixture.daemon({ saves: true });
-  equal(other.refusal(1, "PW"), "BUSY");
+  const crashed = fixture.daemon({ saves: true });
+  crashed.grant(1, "CR", { session: "long", graceMs: 100 * GRACE_MS });
+  crashed.grant(1, "PW", WITH_GRACE);
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
+  equal(successor.refusal(1, "PW"), "BUSY");
+  // Only the PW lock's grace period expires. Either client may then get the lock, but never both.
   fixture.pass(GRACE_MS + MARK_RETRY_MS);
-  const isTaken = other.acquire(2, "PW")?.type === "granted";
-  const isResumed = other.adopt("g")?.lost.length === 0;
+  const isTaken = successor.acquire(2, "PW")?.type === "granted";
+  const isResumed = successor.adopt(GRACE_SESSION)?.lost.length === 0;
   equal(isTaken && isResumed, false);
 });
 
 Deno.test("[I-18] a lock survives a crash during a conversion that others are waiting for", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.grant(1, "PR", WITH_GRACE);
-  one.wait(1, "CW");
-  one.store.convert({ session: "g" as SessionId, request: 2, lock: 1, mode: "CR", waitMs: 0 }, fixture.nowMs);
-  one.kill();
-  deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost, []);
+  const crashed = fixture.daemon({ saves: true });
+  crashed.grant(1, "PR", WITH_GRACE);
+  crashed.wait(1, "CW");
+  // The downgrade would admit the CW waiter, but the daemon dies before committing it.
+  crashed.store.convert(
+    { session: GRACE_SESSION, request: 2, lock: 1, mode: "CR", waitMs: 0 },
+    fixture.nowMs,
+  );
+  crashed.kill();
+  deepEqual(fixture.daemon({ saves: true }).adopt(GRACE_SESSION)?.lost, []);
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-40] a restored lock is not reported as external, and leaks nothing (${kind})`, () => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "EX", WITH_GRACE);
-    one.kill();
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
     fixture.pass(1);
-    const other = fixture.daemon(saves);
-    deepEqual(other.adopt("g")?.lost, []);
-    equal(other.external(), null);
-    other.release(1, "g");
-    equal(other.external(), null);
+    const successor = fixture.daemon(saves);
+    deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+    equal(successor.external(), null);
+    successor.release(1, GRACE_SESSION);
+    equal(successor.external(), null);
     deepEqual(markSummaries(fixture), []);
   });
 }
 
 Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client but no owner", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
+  const crashed = fixture.daemon({ saves: true });
   const session = "job" as SessionId;
-  one.store.openSession(session, { name: "rotate" }, fixture.nowMs);
+  crashed.store.openSession(session, { name: "rotate" }, fixture.nowMs);
   const params = { names: ["x"], mode: "EX", waitMs: 0, atLeastMs: GRACE_MS } as const;
-  one.store.acquire({ session, request: 1, ...params, owner: "o" }, fixture.nowMs);
-  one.store.release({ session, request: 2, lock: 1 }, fixture.nowMs);
-  one.work();
-  one.kill();
-  const other = fixture.daemon({ saves: true });
-  other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
-  const response = other.effects.at(-1);
+  crashed.store.acquire({ session, request: 1, ...params, owner: "o" }, fixture.nowMs);
+  crashed.store.release({ session, request: 2, lock: 1 }, fixture.nowMs);
+  crashed.work();
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
+  successor.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
+  const response = successor.effects.at(-1);
   ok(response?.type === "listed");
   deepEqual(response.names[0]?.held.map(({ client, owner }) => [client, owner]), [[
     { name: "rotate" },
@@ -1263,16 +1343,16 @@ Deno.test("[P-41] [P-100] a dead daemon's minimum hold is listed with its client
 
 Deno.test("[P-41] an abandoned lock is listed for its own session's grace period, not the longest", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.store.openSession("long" as SessionId, undefined, fixture.nowMs, { graceMs: 100 * GRACE_MS });
+  const crashed = fixture.daemon({ saves: true });
+  crashed.store.openSession("long" as SessionId, undefined, fixture.nowMs, { graceMs: 100 * GRACE_MS });
   const params = { request: 1, names: ["y"], mode: "EX", waitMs: 0 } as const;
-  one.store.acquire({ session: "long" as SessionId, ...params }, fixture.nowMs);
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
-  const other = fixture.daemon({ saves: true });
+  crashed.store.acquire({ session: "long" as SessionId, ...params }, fixture.nowMs);
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
   const listed = () => {
-    other.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
-    const response = other.effects.findLast(({ type }) => type === "listed");
+    successor.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
+    const response = successor.effects.findLast(({ type }) => type === "listed");
     return response?.type === "listed" ? response.names.map(({ name }) => name) : [];
   };
   deepEqual(listed(), ["x", "y"]);
@@ -1283,13 +1363,16 @@ Deno.test("[P-41] an abandoned lock is listed for its own session's grace period
 for (const how of ["its grace period ends before its TTL", "its file is deleted"]) {
   Deno.test(`[P-40] [P-41] an abandoned lock is hidden once its name is available: ${how}`, () => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ saves: true });
+    const crashed = fixture.daemon({ saves: true });
     const session = "http" as SessionId;
-    one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-    const params = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 3_600_000 } as const;
-    one.store.acquire(params, fixture.nowMs);
-    one.work();
-    one.kill();
+    crashed.store.openSession(session, undefined, fixture.nowMs, {
+      graceMs: GRACE_MS,
+      isConnectionless: true,
+    });
+    const params = { session, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: HOUR_MS } as const;
+    crashed.store.acquire(params, fixture.nowMs);
+    crashed.work();
+    crashed.kill();
     const [next, last] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
     const listed = () => {
       last.store.list("s" as SessionId, 1, { prefix: "", after: "", isVisible: () => true, limit: 100 });
@@ -1297,6 +1380,7 @@ for (const how of ["its grace period ends before its TTL", "its file is deleted"
       ok(response?.type === "listed");
       return response.names.map(({ held }) => held.map((party) => [party.session, party.detachedUntil]));
     };
+    // The clock of the third daemon is 2 ms ahead.
     deepEqual(listed(), [[["http", FIXTURE_START_MS + 2 + GRACE_MS]]]);
     if (how === "its file is deleted") Deno.removeSync(fixture.path("x.lck"));
     else fixture.pass(GRACE_MS + 1);
@@ -1305,6 +1389,7 @@ for (const how of ["its grace period ends before its TTL", "its file is deleted"
     const free = last.effects.at(-1);
     ok(free?.type === "described");
     equal(free.externalHolder, undefined);
+    // After a second holder crashes, `who` reports that holder and not the first.
     const token = next.grant(1, "EX", WITH_GRACE);
     next.kill();
     last.store.who("s" as SessionId, 2, "x", fixture.nowMs);
@@ -1338,8 +1423,10 @@ Deno.test("[I-11] session lookups are limited by a quota during an NFS outage", 
     const requester = { account, isAuthentic: () => true, isConnected: () => false };
     daemon.store.adoptSession(`${id}` as SessionId, requester, (found) => refused += found ? 1 : 0);
   };
+  // No worker runs, so lookups pile up until the account exceeds its quota.
   for (let id = 0; id <= SEARCHES_MAX; id++) search("greedy", id);
   equal(refused, SEARCHES_MAX / 4);
+  // Another account is not refused, and neither is the first once its lookups have finished.
   search("polite", 0);
   daemon.work();
   search("greedy", 0);
@@ -1376,15 +1463,16 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       });
       return { names, ends: [...ends] };
     };
-    const one = fixture.daemon(saves);
+    const crashed = fixture.daemon(saves);
     const paths = ["repo/src"];
-    for (const session of ["g", "h"]) one.grant(1, "PR", { ...WITH_GRACE, session });
-    const params = { session: "g" as SessionId, mode: "EX", waitMs: 0, reason: "nightly" } as const;
-    one.store.acquire({ ...params, request: 2, names: ["a", "b"], ttlMs: 4_000 }, fixture.nowMs);
-    one.store.acquire({ ...params, request: 3, names: ["t"], slots: 3, take: 2 }, fixture.nowMs);
-    one.store.acquire({ ...params, request: 4, names: namesOfPaths(paths), paths }, fixture.nowMs);
-    one.work();
-    const before = listed(one);
+    // Hold a lock of each kind: shared, multi-name, semaphore and path.
+    for (const session of [GRACE_SESSION, "h"]) crashed.grant(1, "PR", { ...WITH_GRACE, session });
+    const params = { session: GRACE_SESSION, mode: "EX", waitMs: 0, reason: "nightly" } as const;
+    crashed.store.acquire({ ...params, request: 2, names: ["a", "b"], ttlMs: 4_000 }, fixture.nowMs);
+    crashed.store.acquire({ ...params, request: 3, names: ["t"], slots: 3, take: 2 }, fixture.nowMs);
+    crashed.store.acquire({ ...params, request: 4, names: namesOfPaths(paths), paths }, fixture.nowMs);
+    crashed.work();
+    const before = listed(crashed);
     deepEqual(before.names.map(({ name, heldCount }) => `${name} ${heldCount}`), [
       "a 1",
       "b 1",
@@ -1392,30 +1480,31 @@ for (const [kind, saves] of Object.entries(SAVES)) {
       "t 2",
       "x 2",
     ]);
-    one.kill();
-    const other = fixture.daemon(saves);
+    crashed.kill();
+    const successor = fixture.daemon(saves);
     // The clocks of the daemons differ by a millisecond.
-    deepEqual(listed(other), { names: before.names, ends: [FIXTURE_START_MS + 1 + GRACE_MS] });
-    ok(other.adopt("g"));
-    deepEqual(listed(other).names.map(({ name, heldCount }) => `${name} ${heldCount}`).at(-1), "x 2");
-    other.end("g");
-    deepEqual(listed(other).names.map(({ name, heldCount }) => `${name} ${heldCount}`), ["x 1"]);
+    deepEqual(listed(successor), { names: before.names, ends: [FIXTURE_START_MS + 1 + GRACE_MS] });
+    // One session resumes and closes. The other stays listed until its grace period expires.
+    ok(successor.adopt(GRACE_SESSION));
+    deepEqual(listed(successor).names.map(({ name, heldCount }) => `${name} ${heldCount}`).at(-1), "x 2");
+    successor.end(GRACE_SESSION);
+    deepEqual(listed(successor).names.map(({ name, heldCount }) => `${name} ${heldCount}`), ["x 1"]);
     fixture.nowMs += GRACE_MS + 1;
-    deepEqual(listed(other).names, []);
+    deepEqual(listed(successor).names, []);
   });
 }
 
 Deno.test("[P-56] breaking an abandoned lock emits a watch event", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  const token = one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const crashed = fixture.daemon({ saves: true });
+  const token = crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   const { store } = fixture.daemon({ saves: true });
   const events: unknown[] = [];
   store.watch(({ what, name, party, reason }) => events.push([what, name, party.session, reason]));
   const command = { session: "s" as SessionId, request: 1, name: "x", token, reason: "host is gone" };
   store.break(command, fixture.nowMs);
-  deepEqual(events, [["broken", "x", "g", "host is gone"]]);
+  deepEqual(events, [["broken", "x", GRACE_SESSION, "host is gone"]]);
 });
 
 /** Breaks a lock. Returns the sessions that had it, or the code of the refusal. */
@@ -1441,39 +1530,40 @@ testLocalAndNfs(
   "[P-44] breaking an abandoned EX lock requires its token, and its holder receives the reason",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other] = [
+    const [crashed, survivor] = [
       fixture.daemon({ ...saves, workerCount: 4 }),
       fixture.daemon({ ...saves, workerCount: 4 }),
     ];
+    // The session holds four names and a semaphore slot, which get broken, and x, which it keeps.
     const names = ["a", "b", "c", "d"];
-    const tokens = names.map((name, index) => one.grant(1 + index, "EX", { ...WITH_GRACE, name }));
-    const pool = { names: ["t"], slots: 2, take: 1, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ session: "g" as SessionId, request: 5, ...pool }, fixture.nowMs);
-    one.work();
-    const kept = one.grant(6, "EX", WITH_GRACE);
+    const tokens = names.map((name, index) => crashed.grant(1 + index, "EX", { ...WITH_GRACE, name }));
+    const semaphore = { names: ["t"], slots: 2, take: 1, mode: "EX", waitMs: 0 } as const;
+    crashed.store.acquire({ session: GRACE_SESSION, request: 5, ...semaphore }, fixture.nowMs);
+    crashed.work();
+    const keptToken = crashed.grant(6, "EX", WITH_GRACE);
     fixture.pass(300);
     equal(
-      breakLock(fixture, other, "x", kept),
+      breakLock(fixture, survivor, "x", keptToken),
       "NOT_HELD",
       "the lock of a live daemon cannot be broken from another",
     );
-    one.kill();
-    equal(breakLock(fixture, other, "x", kept - 1), "NOT_HELD");
-    const slot = one.responseTo(5, "g");
+    crashed.kill();
+    equal(breakLock(fixture, survivor, "x", keptToken - 1), "NOT_HELD");
+    const slot = crashed.responseTo(5, GRACE_SESSION);
     ok(slot?.type === "granted");
-    deepEqual(breakLock(fixture, other, "t", slot.fenced[0].token), ["g"]);
+    deepEqual(breakLock(fixture, survivor, "t", slot.fenced[0].token), [GRACE_SESSION]);
     for (const [index, name] of names.entries()) {
-      other.wait(1 + index, "EX", { name });
-      deepEqual(breakLock(fixture, other, name, tokens[index]!), ["g"]);
-      fixture.until(() => other.holds(1 + index), 2 * MARK_RETRY_MS);
-      equal(breakLock(fixture, other, name, tokens[index]!), "STALE_TOKEN");
+      survivor.wait(1 + index, "EX", { name });
+      deepEqual(breakLock(fixture, survivor, name, tokens[index]!), [GRACE_SESSION]);
+      fixture.until(() => survivor.holds(1 + index), 2 * MARK_RETRY_MS);
+      equal(breakLock(fixture, survivor, name, tokens[index]!), "STALE_TOKEN");
     }
     deepEqual(
-      other.adopt("g")?.lost.map(({ reason, why }) => [reason, why]),
+      survivor.adopt(GRACE_SESSION)?.lost.map(({ reason, why }) => [reason, why]),
       Array(5).fill(["broken", "gone"]),
     );
-    equal(other.verified(6, "g"), kept);
-    other.check();
+    equal(survivor.verified(6, GRACE_SESSION), keptToken);
+    survivor.check();
   },
 );
 
@@ -1489,13 +1579,14 @@ testLocalAndNfs(
         daemon.work();
         ok(daemon.holds(2, session));
       };
-      const one = fixture.daemon(saves);
-      acquire(one, "g");
-      one.kill();
-      const other = fixture.daemon(saves);
-      other.grant(1, "NL", { name: "a" });
-      deepEqual(breakLock(fixture, other, "a", one.grants("a")[0]!.token), ["g"]);
-      acquire(other, "h");
+      const crashed = fixture.daemon(saves);
+      acquire(crashed, GRACE_SESSION);
+      crashed.kill();
+      const successor = fixture.daemon(saves);
+      successor.grant(1, "NL", { name: "a" });
+      deepEqual(breakLock(fixture, successor, "a", crashed.grants("a")[0]!.token), [GRACE_SESSION]);
+      // Another session can now acquire the same names.
+      acquire(successor, "h");
     }
   },
 );
@@ -1532,21 +1623,25 @@ function withEachFailure(
 
 testLocalAndNfs("[P-44] whichever call fails, a break frees all names or can be retried", (saves) => {
   withEachFailure(saves, (fixture, faulty, failure) => {
-    const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
+    const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(faulty)];
     const names = ["a", "b"];
-    one.grant(1, "NL", WITH_GRACE);
-    one.store.acquire({ session: "g" as SessionId, request: 2, names, mode: "EX", waitMs: 0 }, fixture.nowMs);
-    one.work();
-    one.kill();
-    const { token } = one.grants("a")[0]!;
+    // The NL lock only opens the session. Lock 2 covers both names, and is broken through one.
+    crashed.grant(1, "NL", WITH_GRACE);
+    crashed.store.acquire(
+      { session: GRACE_SESSION, request: 2, names, mode: "EX", waitMs: 0 },
+      fixture.nowMs,
+    );
+    crashed.work();
+    crashed.kill();
+    const { token } = crashed.grants("a")[0]!;
     failure.begin();
-    const response = breakLock(fixture, other, "a", token);
+    const response = breakLock(fixture, survivor, "a", token);
     failure.end();
     fixture.pass(1_000);
-    if (response === "STORE_UNAVAILABLE") breakLock(fixture, other, "a", token);
-    else deepEqual(response, ["g"]);
-    for (const [index, name] of names.entries()) other.grant(1 + index, "EX", { name });
-    deepEqual(other.adopt("g")?.lost.map(({ lock }) => lock), [2]);
+    if (response === "STORE_UNAVAILABLE") breakLock(fixture, survivor, "a", token);
+    else deepEqual(response, [GRACE_SESSION]);
+    for (const [index, name] of names.entries()) survivor.grant(1 + index, "EX", { name });
+    deepEqual(survivor.adopt(GRACE_SESSION)?.lost.map(({ lock }) => lock), [2]);
   });
 });
 
@@ -1571,17 +1666,17 @@ testLocalAndNfs(
   "[I-18] whichever call fails, a session resumes with its lock by the second attempt",
   (saves) => {
     withEachFailure(saves, (fixture, faulty, failure) => {
-      const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
-      const token = one.grant(1, "EX", WITH_GRACE);
-      one.kill();
+      const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(faulty)];
+      const token = crashed.grant(1, "EX", WITH_GRACE);
+      crashed.kill();
       let response: Adopted | Fault | undefined;
       failure.begin();
-      other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => response = found);
-      other.work();
+      survivor.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, (found) => response = found);
+      survivor.work();
       failure.end();
       fixture.pass(1_001);
-      deepEqual((response && "code" in response ? other.adopt("g") : response)?.lost, []);
-      equal(other.verified(1, "g"), token);
+      deepEqual((response && "code" in response ? survivor.adopt(GRACE_SESSION) : response)?.lost, []);
+      equal(survivor.verified(1, GRACE_SESSION), token);
     });
   },
 );
@@ -1592,6 +1687,7 @@ testLocalAndNfs("[I-2] whichever call fails, a lock is not restored after an int
       const [one, other] = [fixture.daemon(saves), fixture.daemon(faulty)];
       one.grant(1, mode, WITH_GRACE);
       one.kill();
+      // The first request detects the crash. The next, after the grace period, takes the name.
       equal(other.refusal(1, next), "BUSY");
       fixture.pass(GRACE_MS + 1);
       failure.begin();
@@ -1599,7 +1695,7 @@ testLocalAndNfs("[I-2] whichever call fails, a lock is not restored after an int
       failure.end();
       if (!other.holds(2)) other.grant(3, next);
       other.kill();
-      deepEqual(fixture.daemon(saves).adopt("g")?.lost.map(({ lock }) => lock), [1]);
+      deepEqual(fixture.daemon(saves).adopt(GRACE_SESSION)?.lost.map(({ lock }) => lock), [1]);
     });
   }
 });
@@ -1620,32 +1716,34 @@ Deno.test("[I-15] whichever write fails during a resume, a release frees the loc
     one.grant(1, "EX", WITH_GRACE);
     one.kill();
     failure.begin("write");
-    const adopted = other.adopt("g");
+    const adopted = other.adopt(GRACE_SESSION);
     failure.end();
     fixture.pass(1_001);
-    ok(adopted ?? other.adopt("g"));
-    other.release(1, "g");
+    ok(adopted ?? other.adopt(GRACE_SESSION));
+    other.release(1, GRACE_SESSION);
+    // A third daemon must not revive the released lock from the first journal.
     const third = fixture.daemon(SAVES.local);
-    third.adopt("g");
+    third.adopt(GRACE_SESSION);
     third.grant(1, "EX");
   });
 });
 
 Deno.test("[I-15] whichever write fails during a release or downgrade, others get the name afterwards", () => {
-  for (const next of ["nothing", "conversion", "reader"]) {
+  // `remainder` is what the first daemon still holds after giving up EX.
+  for (const remainder of ["nothing", "conversion", "reader"]) {
     withEachFailure({ saves: true }, (fixture, faulty, failure) => {
       const [one, other] = [fixture.daemon(faulty), fixture.daemon(SAVES.local)];
       one.grant(1, "EX", WITH_GRACE);
       failure.begin("write");
-      if (next === "conversion") convert(fixture, one, 1, "PR");
-      else one.release(1, "g");
-      if (next === "reader") one.grant(1, "CR");
+      if (remainder === "conversion") convert(fixture, one, 1, "PR");
+      else one.release(1, GRACE_SESSION);
+      if (remainder === "reader") one.grant(1, "CR");
       fixture.pass(1_001);
       failure.end();
       fixture.pass(1_001);
       other.grant(1, "PR");
       other.release(1);
-      equal(other.acquire(2, "EX")?.type, next === "nothing" ? "granted" : "refused");
+      equal(other.acquire(2, "EX")?.type, remainder === "nothing" ? "granted" : "refused");
     });
   }
 });
@@ -1654,17 +1752,18 @@ testLocalAndNfs("[P-59] whichever call fails, a refused write leaves the old val
   for (const old of ["old", ""]) {
     withEachFailure(saves, (fixture, faulty, failure) => {
       const daemon = fixture.daemon(faulty);
-      const set = (lock: number, value: string) => {
+      const trySetValue = (lock: number, value: string) => {
         daemon.store.setValue({ session: "s" as SessionId, request: lock + 1, lock, value });
         daemon.work();
         return daemon.effects.at(-1)?.type !== "refused";
       };
+      // Lock 1 sets the old value, lock 3 tries to replace it, and lock 5 reads the result.
       daemon.grant(1, "EX");
-      ok(set(1, old));
+      ok(trySetValue(1, old));
       daemon.release(1);
       daemon.grant(3, "EX");
       failure.begin();
-      const text = set(3, "new") ? "new" : old;
+      const text = trySetValue(3, "new") ? "new" : old;
       failure.end();
       daemon.release(3);
       daemon.grant(5, "EX");
@@ -1713,14 +1812,14 @@ testLocalAndNfs(
   "[P-40] [H-53] the holder of a lock with a long grace period is known after an immediate crash",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "EX", { name: "earlier" });
-    const token = one.grant(1, "EX", { session: "g", graceMs: 3_600_000 });
-    one.kill();
-    const other = fixture.daemon(saves);
-    other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
-    other.work();
-    const response = other.effects.pop();
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "EX", { name: "earlier" });
+    const token = crashed.grant(1, "EX", { session: GRACE_SESSION, graceMs: HOUR_MS });
+    crashed.kill();
+    const successor = fixture.daemon(saves);
+    successor.store.who("s" as SessionId, 1, "x", fixture.nowMs);
+    successor.work();
+    const response = successor.effects.pop();
     equal(response?.type === "described" && response.externalHolder?.token, token);
   },
 );
@@ -1729,25 +1828,29 @@ testLocalAndNfs(
   "[P-44] [P-104] breaking one semaphore slot leaves abandoned locks in other slots",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-    holdLong(fixture, one, "g", { names: ["x"], mode: "EX", slots: 2, take: 1 });
-    const { token } = one.store.holdingsOf("g" as SessionId).locks[0]!;
+    const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
+    holdLong(fixture, crashed, GRACE_SESSION, { names: ["x"], mode: "EX", slots: 2, take: 1 });
+    const { token } = crashed.store.holdingsOf(GRACE_SESSION).locks[0]!;
     fixture.pass(300);
-    one.kill();
-    deepEqual([1, 0].map((slot) => breakLock(fixture, other, "x", token, slot)), ["NOT_HELD", ["g"]]);
+    crashed.kill();
+    // The lock is in slot 0, so its token breaks nothing in slot 1.
+    deepEqual([1, 0].map((slot) => breakLock(fixture, survivor, "x", token, slot)), ["NOT_HELD", [
+      GRACE_SESSION,
+    ]]);
   },
 );
 
 Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared lock nor a later lock", () => {
   using fixture = new StoreFixture();
   const [one, second, third] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
-  const old = one.grant(1, "EX", WITH_GRACE);
+  const supersededToken = one.grant(1, "EX", WITH_GRACE);
   one.kill();
+  // Session "h" takes x after the grace period and shares y. Then its daemon dies too.
   second.wait(1, "EX", { ...WITH_GRACE, session: "h" });
   fixture.until(() => second.holds(1, "h"), 2 * GRACE_MS);
-  const shared = second.grant(2, "PR", { ...WITH_GRACE, session: "h", name: "y" });
+  const sharedToken = second.grant(2, "PR", { ...WITH_GRACE, session: "h", name: "y" });
   second.kill();
-  deepEqual([breakLock(fixture, third, "x", old), breakLock(fixture, third, "y", shared)], [
+  deepEqual([breakLock(fixture, third, "x", supersededToken), breakLock(fixture, third, "y", sharedToken)], [
     "NOT_HELD",
     "NOT_HELD",
   ]);
@@ -1757,41 +1860,43 @@ Deno.test("[P-44] [I-12] on NFS, a break affects neither an abandoned shared loc
 Deno.test("[P-44] [I-17] only local locks can be broken during an NFS outage, and lost locks afterwards", () => {
   using fixture = new StoreFixture();
   const daemon = fixture.daemon(SAVES.NFS);
-  const [lost, held] = [daemon.grant(1, "EX", WITH_GRACE), daemon.grant(2, "EX", { name: "y" })];
+  const [tokenOfX, tokenOfY] = [daemon.grant(1, "EX", WITH_GRACE), daemon.grant(2, "EX", { name: "y" })];
   fixture.pass(300);
   daemon.pool!.cutOff = true;
-  deepEqual(breakLock(fixture, daemon, "y", held), ["s"]);
+  deepEqual(breakLock(fixture, daemon, "y", tokenOfY), ["s"]);
   equal(breakLock(fixture, daemon, "z", 1), "STORE_UNAVAILABLE");
+  // The NFS lease expires, so x is lost, but its grace mark still blocks the name.
   fixture.pass(FIXTURE_NFS_LEASE_MS);
   daemon.pool!.cutOff = false;
   fixture.pass(10);
   equal(daemon.refusal(3, "EX"), "BUSY");
-  deepEqual(breakLock(fixture, daemon, "x", lost), ["g"]);
+  deepEqual(breakLock(fixture, daemon, "x", tokenOfX), [GRACE_SESSION]);
   daemon.grant(4, "EX");
 });
 
 testLocalAndNfs("restored waits keep their order, whichever client resumes first", (saves) => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(saves);
-  one.grant(1, "EX", WITH_GRACE);
+  const crashed = fixture.daemon(saves);
+  crashed.grant(1, "EX", WITH_GRACE);
   for (const session of ["a", "b", "c"]) {
     fixture.pass(1);
-    one.wait(1, "EX", { session, graceMs: GRACE_MS });
+    crashed.wait(1, "EX", { session, graceMs: GRACE_MS });
   }
-  one.kill();
-  const other = fixture.daemon(saves);
-  for (const session of ["c", "g", "a", "b"]) ok(other.adopt(session));
-  other.check();
-  other.release(1, "g");
+  crashed.kill();
+  const successor = fixture.daemon(saves);
+  for (const session of ["c", GRACE_SESSION, "a", "b"]) ok(successor.adopt(session));
+  successor.check();
+  successor.release(1, GRACE_SESSION);
   for (const session of ["a", "b", "c"]) {
-    fixture.until(() => other.holds(1, session), 100);
-    other.release(1, session);
+    fixture.until(() => successor.holds(1, session), 100);
+    successor.release(1, session);
   }
 });
 
 Deno.test("a daemon starts on a full disk and creates its journal once there is space", () => {
   using fixture = new StoreFixture();
   let isFull = true;
+  // While the disk is full, the journal's temporary file cannot be created.
   const wrap = (calls: FileCalls): FileCalls => {
     const open: FileCalls["open"] = (path, mode) =>
       isFull && path.endsWith(".new") ? -ERRNO.ENOSPC : calls.open(path, mode);
@@ -1799,16 +1904,16 @@ Deno.test("a daemon starts on a full disk and creates its journal once there is 
       get: (_, name) => name === "open" ? open : (calls[name as keyof FileCalls] as () => number).bind(calls),
     });
   };
-  const one = fixture.daemon({ saves: true, wrap });
-  deepEqual(one.reports, ["store.journal_write_failed"]);
-  const token = one.grant(1, "EX", WITH_GRACE);
+  const crashed = fixture.daemon({ saves: true, wrap });
+  deepEqual(crashed.reports, ["store.journal_write_failed"]);
+  const token = crashed.grant(1, "EX", WITH_GRACE);
   isFull = false;
   fixture.pass(1_000);
-  one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
-  one.kill();
-  const other = fixture.daemon({ saves: true });
-  deepEqual(other.adopt("g")?.lost, []);
-  equal(other.verified(1, "g"), token);
+  crashed.grant(2, "EX", { ...WITH_GRACE, name: "y" });
+  crashed.kill();
+  const successor = fixture.daemon({ saves: true });
+  deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+  equal(successor.verified(1, GRACE_SESSION), token);
 });
 
 /** Wraps file calls so that journals can grow by only `room.left` bytes in total. */
@@ -1839,6 +1944,7 @@ function withLimitedSpace(calls: FileCalls, room: { left: number }): FileCalls {
 }
 
 testLocalAndNfs("[I-18] after a restart on a full disk, a session resumes once there is space", (saves) => {
+  // Repeat with more and more free bytes, until the first resume succeeds.
   for (let left = 0, isResumed = false; !isResumed; left += 20 * STRIDE) {
     using fixture = new StoreFixture();
     const room = { left };
@@ -1846,15 +1952,19 @@ testLocalAndNfs("[I-18] after a restart on a full disk, a session resumes once t
     const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
     const other = fixture.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
-    isResumed = other.adopt("g") !== undefined;
+    isResumed = other.adopt(GRACE_SESSION) !== undefined;
     if (!isResumed) equal(other.adoptFault, "STORE_UNAVAILABLE");
     equal(other.refusal(1, "EX"), "BUSY");
     room.left = Infinity;
     fixture.pass(1_001);
-    if (!isResumed) deepEqual(other.adopt("g")?.lost, []);
+    if (!isResumed) deepEqual(other.adopt(GRACE_SESSION)?.lost, []);
     other.kill();
     const next = fixture.daemon(saves);
-    deepEqual([next.adopt("g")?.lost, next.verified(1, "g")], [[], token], `room for ${left} bytes`);
+    deepEqual(
+      [next.adopt(GRACE_SESSION)?.lost, next.verified(1, GRACE_SESSION)],
+      [[], token],
+      `room for ${left} bytes`,
+    );
   }
 });
 
@@ -1865,16 +1975,16 @@ testLocalAndNfs(
     for (const [left, stepMs] of [[0, 0], [100, 0], [100, 5_000]] as const) {
       using fixture = new StoreFixture();
       const room = { left: Infinity };
-      const one = fixture.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
-      one.grant(1, "EX", { ...WITH_GRACE, name: "before" });
-      one.grant(2, "EX", { ...WITH_GRACE, name: "released" });
+      const crashed = fixture.daemon({ ...saves, wrap: (calls) => withLimitedSpace(calls, room) });
+      crashed.grant(1, "EX", { ...WITH_GRACE, name: "before" });
+      crashed.grant(2, "EX", { ...WITH_GRACE, name: "released" });
       room.left = left;
       fixture.wallOffsetMs += stepMs;
-      one.grant(3, "EX", WITH_GRACE);
-      one.release(2, "g");
-      one.kill();
+      crashed.grant(3, "EX", WITH_GRACE);
+      crashed.release(2, GRACE_SESSION);
+      crashed.kill();
       const next = fixture.daemon(saves);
-      deepEqual([next.adopt("g"), next.adoptFault], [undefined, undefined]);
+      deepEqual([next.adopt(GRACE_SESSION), next.adoptFault], [undefined, undefined]);
       next.grant(1, "EX", { name: "released" });
       equal(next.refusal(2, "EX", { name: "before" }), "BUSY");
       ok(measureWaitMs(fixture, next, 3, "EX") >= GRACE_MS);
@@ -1883,42 +1993,44 @@ testLocalAndNfs(
 );
 
 slowTest("[I-18] [P-86] incremental compaction keeps the journal accurate after every step", () => {
+  // Crash before, during and after a compaction, and once after it has run out of space.
   for (const [steps, isFull] of [[0, false], [2, false], [2, true], [9, false]] as const) {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ saves: true });
+    const crashed = fixture.daemon({ saves: true });
     const isCompacting = () => journals(fixture).some((name) => name.endsWith(".new"));
-    for (const session of ["g", "idle"]) one.grant(1, "PR", { session, graceMs: GRACE_MS });
-    one.release(1, "idle");
-    const params = { session: "g" as SessionId, names: ["x"], mode: "PR", waitMs: 0 } as const;
+    for (const session of [GRACE_SESSION, "idle"]) crashed.grant(1, "PR", { session, graceMs: GRACE_MS });
+    crashed.release(1, "idle");
+    const params = { session: GRACE_SESSION, names: ["x"], mode: "PR", waitMs: 0 } as const;
     let last = 1;
+    // Grow the journal with large records until a compaction starts.
     while (!isCompacting() && last < 2_000) {
-      one.store.acquire({ ...params, request: ++last, reason: "r".repeat(4_000) }, fixture.nowMs);
-      one.work();
+      crashed.store.acquire({ ...params, request: ++last, reason: "r".repeat(4_000) }, fixture.nowMs);
+      crashed.work();
     }
     ok(isCompacting(), "the compaction is in progress");
     const held = new Set(Array.from({ length: last }, (_, index) => index + 1));
     for (let step = 1; step <= steps; step++) {
-      if (isFull && step === steps) one.calls.fail({ kind: "write", errno: ERRNO.ENOSPC, from: 2 });
+      if (isFull && step === steps) crashed.calls.fail({ kind: "write", errno: ERRNO.ENOSPC, from: 2 });
       fixture.pass(8);
       // Include both requests that compaction has copied and requests that it has not.
       for (const lock of [step, last - step]) {
-        one.release(lock, "g");
+        crashed.release(lock, GRACE_SESSION);
         held.delete(lock);
       }
-      one.grant(1 + step, "PR", { session: "idle" });
+      crashed.grant(1 + step, "PR", { session: "idle" });
     }
     equal(isCompacting(), steps < 9 && !isFull);
     if (isFull) fixture.pass(1_000);
-    one.kill();
-    const other = fixture.daemon({ saves: true });
-    for (const session of ["g", "idle"]) deepEqual(other.adopt(session)?.lost, []);
-    const locksOf = (session: string) => other.store.holdingsOf(session as SessionId).locks;
-    deepEqual(new Set(locksOf("g").map(({ lock }) => lock)), held);
+    crashed.kill();
+    const successor = fixture.daemon({ saves: true });
+    for (const session of [GRACE_SESSION, "idle"]) deepEqual(successor.adopt(session)?.lost, []);
+    const locksOf = (session: string) => successor.store.holdingsOf(session as SessionId).locks;
+    deepEqual(new Set(locksOf(GRACE_SESSION).map(({ lock }) => lock)), held);
     equal(locksOf("idle").length, steps);
     // The new daemon's journal now needs compaction too.
     fixture.pass(80);
-    fixture.nowMs += 3_600_000;
-    other.adopt("nobody");
+    fixture.nowMs += HOUR_MS;
+    successor.adopt("nobody");
     equal(journals(fixture).length, 1, "the first daemon's journal is deleted");
   }
 });
@@ -1932,43 +2044,44 @@ Deno.test("[I-18] a session resumes with all its locks while the previous daemon
   // Simulate a busy machine, where the other daemon runs after each file.
   one.calls.close = (fd) => {
     const result = close(fd);
-    adopted ??= other.adopt("g");
+    adopted ??= other.adopt(GRACE_SESSION);
     return result;
   };
   one.close();
   deepEqual(adopted?.lost, []);
-  for (const lock of [1, 2, 3]) ok(other.verified(lock, "g"));
+  for (const lock of [1, 2, 3]) ok(other.verified(lock, GRACE_SESSION));
   equal(fixture.daemon({ saves: true }).refusal(1, "EX", { name: "n3" }), "BUSY");
 });
 
 testLocalAndNfs("[I-18] a session that was empty during compaction keeps its next lock", (saves) => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(saves);
-  one.grant(1, "EX", WITH_GRACE);
-  one.release(1, "g");
-  fixture.wallOffsetMs += 5_000;
-  one.grant(1, "EX", { session: "h", name: "y", graceMs: GRACE_MS });
-  const token = one.grant(2, "EX", WITH_GRACE);
-  one.kill();
+  const crashed = fixture.daemon(saves);
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.release(1, GRACE_SESSION);
+  // The journal is rewritten while the first session holds nothing.
+  fixture.wallOffsetMs += CLOCK_STEP_MS;
+  crashed.grant(1, "EX", { session: "h", name: "y", graceMs: GRACE_MS });
+  const token = crashed.grant(2, "EX", WITH_GRACE);
+  crashed.kill();
   const next = fixture.daemon(saves);
-  deepEqual([next.adopt("g")?.lost, next.verified(2, "g")], [[], token]);
+  deepEqual([next.adopt(GRACE_SESSION)?.lost, next.verified(2, GRACE_SESSION)], [[], token]);
 });
 
 testLocalAndNfs("a backward clock step during a restart does not extend a TTL", (saves) => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(saves);
-  one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+  const crashed = fixture.daemon(saves);
+  crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
   const params = { names: ["x"], mode: "EX", waitMs: 0, ttlMs: 2_000 } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
-  one.work();
-  one.kill();
-  fixture.wallOffsetMs -= 3_600_000;
-  const other = fixture.daemon(saves);
-  deepEqual(other.adopt("g")?.lost, []);
-  ok(other.holds(2, "g"));
+  crashed.store.acquire({ session: GRACE_SESSION, request: 2, ...params }, fixture.nowMs);
+  crashed.work();
+  crashed.kill();
+  fixture.wallOffsetMs -= HOUR_MS;
+  const successor = fixture.daemon(saves);
+  deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+  ok(successor.holds(2, GRACE_SESSION));
   fixture.pass(2_000);
-  ok(!other.holds(2, "g"));
-  ok(other.holds(1, "g"));
+  ok(!successor.holds(2, GRACE_SESSION));
+  ok(successor.holds(1, GRACE_SESSION));
 });
 
 for (const stepMs of [7_200_000, -7_200_000]) {
@@ -1976,22 +2089,23 @@ for (const stepMs of [7_200_000, -7_200_000]) {
     `[I-18] [P-34] a clock step of ${stepMs} ms before a restart changes no TTL`,
     (saves) => {
       using fixture = new StoreFixture();
-      const one = fixture.daemon(saves);
-      one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+      const crashed = fixture.daemon(saves);
+      crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
       // On NFS the TTL restarts after a kill, capped by `maxHold`.
       const lifetime = saves.over === "nfs" ? { ttlMs: 2_000, maxHoldMs: 2_000 } : { ttlMs: 2_000 };
       const params = { names: ["x"], mode: "EX", waitMs: 0, ...lifetime } as const;
-      one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
-      one.work();
+      crashed.store.acquire({ session: GRACE_SESSION, request: 2, ...params }, fixture.nowMs);
+      crashed.work();
       fixture.wallOffsetMs += stepMs;
       fixture.pass(500);
-      one.kill();
-      const other = fixture.daemon(saves);
-      deepEqual(other.adopt("g")?.lost, []);
+      crashed.kill();
+      const successor = fixture.daemon(saves);
+      deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+      // 1.5 s of the lifetime is left. Check 100 ms before and after the expiry.
       fixture.pass(1_400);
-      ok(other.holds(2, "g"));
+      ok(successor.holds(2, GRACE_SESSION));
       fixture.pass(200);
-      ok(!other.holds(2, "g"));
+      ok(!successor.holds(2, GRACE_SESSION));
     },
   );
 }
@@ -2005,49 +2119,54 @@ for (
 ) {
   Deno.test(`[I-1] [I-18] a forward clock step ${when} ${isExpired ? "expires locks" : "expires nothing"}`, () => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon({ saves: true });
+    const crashed = fixture.daemon({ saves: true });
+    // Set up a TTL, a maximum hold and a wait, all shorter than the clock step of 60 s.
     const http = "http" as SessionId;
-    one.store.openSession(http, undefined, fixture.nowMs, { graceMs: 3_600_000, isConnectionless: true });
-    one.store.acquire({ session: http, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 30_000 }, 0);
-    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
-    const params = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ ...params, request: 2, names: ["job"], maxHoldMs: 45_000 }, fixture.nowMs);
-    one.wait(1, "EX", { session: "waits", graceMs: GRACE_MS, name: "y", waitMs: 50_000 });
-    one.kill();
+    crashed.store.openSession(http, undefined, fixture.nowMs, { graceMs: HOUR_MS, isConnectionless: true });
+    crashed.store.acquire(
+      { session: http, request: 1, names: ["x"], mode: "EX", waitMs: 0, ttlMs: 30_000 },
+      0,
+    );
+    crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+    const params = { session: GRACE_SESSION, mode: "EX", waitMs: 0 } as const;
+    crashed.store.acquire({ ...params, request: 2, names: ["job"], maxHoldMs: 45_000 }, fixture.nowMs);
+    crashed.wait(1, "EX", { session: "waits", graceMs: GRACE_MS, name: "y", waitMs: 50_000 });
+    crashed.kill();
     fixture.boot = boot;
-    const other = fixture.daemon({ saves: true });
-    if (when === "right after that") equal(other.refusal(1, "EX"), "BUSY");
+    const successor = fixture.daemon({ saves: true });
+    if (when === "right after that") equal(successor.refusal(1, "EX"), "BUSY");
     fixture.wallOffsetMs += 60_000;
-    equal(other.acquire(2, "EX")?.type, isExpired ? "granted" : "refused");
-    deepEqual(other.adopt("g")?.lost.map(({ name }) => name), isExpired ? ["job"] : []);
-    ok(other.adopt("waits"));
+    equal(successor.acquire(2, "EX")?.type, isExpired ? "granted" : "refused");
+    deepEqual(successor.adopt(GRACE_SESSION)?.lost.map(({ name }) => name), isExpired ? ["job"] : []);
+    ok(successor.adopt("waits"));
     fixture.pass(1);
-    equal(other.responseTo(1, "waits")?.type, isExpired ? "refused" : undefined);
+    equal(successor.responseTo(1, "waits")?.type, isExpired ? "refused" : undefined);
     if (isExpired) return;
-    deepEqual(other.adopt("http")?.lost, []);
+    deepEqual(successor.adopt("http")?.lost, []);
     fixture.pass(29_990);
-    ok(other.holds(1, "http"));
+    ok(successor.holds(1, "http"));
     fixture.pass(10);
-    ok(!other.holds(1, "http"));
+    ok(!successor.holds(1, "http"));
   });
 }
 
 testLocalAndNfs("[P-27] waits that timed out while no daemon ran are not granted", (saves) => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(saves);
-  one.grant(1, "EX", WITH_GRACE);
+  const crashed = fixture.daemon(saves);
+  crashed.grant(1, "EX", WITH_GRACE);
   const params = { session: "waits", graceMs: GRACE_MS };
-  for (const request of [1, 2]) one.wait(request, "EX", { ...params, waitMs: 300 });
-  one.wait(3, "EX", params);
+  // Requests 1 and 2 time out between the crash and the restart. Request 3 has no timeout.
+  for (const request of [1, 2]) crashed.wait(request, "EX", { ...params, waitMs: 300 });
+  crashed.wait(3, "EX", params);
   fixture.pass(100);
-  one.kill();
+  crashed.kill();
   fixture.pass(300);
-  const other = fixture.daemon(saves);
-  ok(other.adopt("g"));
-  other.release(1, "g");
-  ok(other.adopt("waits"));
+  const successor = fixture.daemon(saves);
+  ok(successor.adopt(GRACE_SESSION));
+  successor.release(1, GRACE_SESSION);
+  ok(successor.adopt("waits"));
   fixture.pass(100);
-  const responses = [1, 2, 3].map((request) => other.responseTo(request, "waits"));
+  const responses = [1, 2, 3].map((request) => successor.responseTo(request, "waits"));
   deepEqual(
     responses.map((response) => response?.type === "refused" ? response.code : response?.type),
     ["TIMEOUT", "TIMEOUT", "granted"],
@@ -2060,23 +2179,24 @@ testLocalAndNfs(
   "[P-52] the expiry warning comes with a third of the lifetime left, also after a restart",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "EX", { ...WITH_GRACE, name: "y" });
-    const params = { session: "g" as SessionId, mode: "EX", waitMs: 0 } as const;
-    one.store.acquire({ ...params, request: 2, names: ["short"], maxHoldMs: 900 }, fixture.nowMs);
-    one.store.acquire(
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "EX", { ...WITH_GRACE, name: "y" });
+    const params = { session: GRACE_SESSION, mode: "EX", waitMs: 0 } as const;
+    crashed.store.acquire({ ...params, request: 2, names: ["short"], maxHoldMs: 900 }, fixture.nowMs);
+    crashed.store.acquire(
       { ...params, request: 3, names: ["both"], maxHoldMs: 900, ttlMs: 2_000 },
       fixture.nowMs,
     );
-    one.work();
-    one.kill();
-    const other = fixture.daemon(saves);
-    deepEqual(other.adopt("g")?.lost, []);
-    const warned = () => other.effects.filter(({ type }) => type === "expiring").length;
+    crashed.work();
+    crashed.kill();
+    const successor = fixture.daemon(saves);
+    deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+    const warningCount = () => successor.effects.filter(({ type }) => type === "expiring").length;
+    // Both locks last 900 ms, so their warnings are due at 600 ms.
     fixture.pass(590);
-    equal(warned(), 0);
+    equal(warningCount(), 0);
     fixture.pass(20);
-    equal(warned(), 2);
+    equal(warningCount(), 2);
   },
 );
 
@@ -2085,6 +2205,7 @@ testLocalAndNfs("[I-16] waits from two dead daemons are ordered when they resume
   const dead = [fixture.daemon(saves), fixture.daemon(saves)];
   const third = fixture.daemon(saves);
   third.grant(1, "EX");
+  // Each waiter is first in its own daemon's queue. `check` verifies the merged queue.
   dead.forEach((daemon, index) => daemon.wait(1, "EX", { session: `${index}`, graceMs: GRACE_MS }));
   for (const daemon of dead) daemon.kill();
   ok(third.adopt("0") && third.adopt("1"));
@@ -2096,19 +2217,19 @@ testLocalAndNfs(
   (saves) => {
     using fixture = new StoreFixture();
     let daemon = fixture.daemon(saves);
-    const restart = (...back: string[]) => {
+    const restart = (...resuming: string[]) => {
       daemon.kill();
       daemon = fixture.daemon(saves);
-      for (const client of back) ok(daemon.adopt(client), client);
+      for (const client of resuming) ok(daemon.adopt(client), client);
     };
     // A daemon that has run for a while.
     for (let lock = 1; lock < 9; lock++) daemon.grant(lock, "EX", { name: "y" + lock });
     daemon.grant(1, "EX", WITH_GRACE);
     daemon.wait(1, "EX", { session: "first", graceMs: GRACE_MS });
     daemon.wait(1, "EX", { session: "second", graceMs: GRACE_MS });
-    restart("g", "second");
+    restart(GRACE_SESSION, "second");
     daemon.wait(1, "EX", { session: "third", graceMs: GRACE_MS });
-    restart("g", "third", "second", "first");
+    restart(GRACE_SESSION, "third", "second", "first");
     const { waiting } = nameState(daemon.store.resources, "x", 9, 0);
     deepEqual(waiting.map(({ session }) => session), ["first", "second", "third"]);
   },
@@ -2118,34 +2239,36 @@ testLocalAndNfs(
   "[P-40] [P-104] a semaphore is not reported free while a live or dead daemon holds a slot",
   (saves) => {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+    const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
     const params = { names: ["x"], slots: 3, take: 1 };
-    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, params });
+    const take = (request: number) =>
+      crashed.grant(request, "EX", { session: GRACE_SESSION, graceMs: GRACE_MS, params });
+    // Fill all three slots, then keep only slot 2.
     const [, , token] = [take(1), take(2), take(3)];
-    for (const request of [1, 2]) one.release(request, "g");
+    for (const request of [1, 2]) crashed.release(request, GRACE_SESSION);
     fixture.pass(60_000);
     const externalHolders = () => {
-      other.store.who("s" as SessionId, 1, "x", fixture.nowMs);
-      other.store.explain("s" as SessionId, 2, "x", fixture.nowMs);
-      other.work();
-      const [who, explained] = other.effects.splice(-2);
+      survivor.store.who("s" as SessionId, 1, "x", fixture.nowMs);
+      survivor.store.explain("s" as SessionId, 2, "x", fixture.nowMs);
+      survivor.work();
+      const [who, explained] = survivor.effects.splice(-2);
       ok(who?.type === "described" && explained?.type === "explained");
       return [who, explained.names[0]!].map((
         { external, externalHolder },
       ) => [external, externalHolder?.slot]);
     };
     deepEqual(externalHolders(), [["EX", 2], ["EX", 2]]);
-    equal(one.external(), null, "a daemon's own slots are not external");
-    other.grant(9, "NL", { session: "here" });
+    equal(crashed.external(), null, "a daemon's own slots are not external");
+    survivor.grant(9, "NL", { session: "here" });
     deepEqual(externalHolders(), [["EX", 2], ["EX", 2]], "a local NL lock does not hide the remote slot");
-    other.release(9, "here");
-    one.kill();
+    survivor.release(9, "here");
+    crashed.kill();
     deepEqual(externalHolders(), [["EX", 2], ["EX", 2]]);
-    other.grant(10, "EX", { session: "here", params });
+    survivor.grant(10, "EX", { session: "here", params });
     deepEqual(externalHolders(), [["EX", 2], ["EX", 2]], "a local slot does not hide the remote slot");
     const broken = { session: "s" as SessionId, request: 3, name: "x", token, slot: 2, reason: "gone" };
-    other.store.break(broken, fixture.nowMs);
-    other.work();
+    survivor.store.break(broken, fixture.nowMs);
+    survivor.work();
     deepEqual(externalHolders(), [[null, undefined], [null, undefined]]);
   },
 );
@@ -2154,15 +2277,17 @@ testLocalAndNfs(
   "[P-104] [P-44] a slot restored alongside a plain lock is listed and can be broken",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
+    const crashed = fixture.daemon(saves);
     const params = { names: ["x"], slots: 2, take: 1 };
-    const take = (request: number) => one.grant(request, "EX", { session: "g", graceMs: GRACE_MS, params });
+    const take = (request: number) =>
+      crashed.grant(request, "EX", { session: GRACE_SESSION, graceMs: GRACE_MS, params });
+    // Fill both slots, then keep only slot 1.
     const [, token] = [take(1), take(2)];
-    one.release(1, "g");
-    one.kill();
+    crashed.release(1, GRACE_SESSION);
+    crashed.kill();
     const next = fixture.daemon(saves);
     next.grant(1, "NL");
-    deepEqual(next.adopt("g")?.lost, []);
+    deepEqual(next.adopt(GRACE_SESSION)?.lost, []);
     const session = "s" as SessionId;
     next.store.who(session, 2, "x", fixture.nowMs);
     next.store.list(session, 3, { prefix: "", after: "", isVisible: () => true, limit: 100 });
@@ -2183,16 +2308,16 @@ testLocalAndNfs(
 
 Deno.test("[P-104] a slot lost in a restart is reported under the semaphore's name", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon({ saves: true });
-  one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
-  const params = { session: "g" as SessionId, mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
+  const crashed = fixture.daemon({ saves: true });
+  crashed.store.openSession(GRACE_SESSION, undefined, fixture.nowMs, { graceMs: GRACE_MS });
+  const params = { session: GRACE_SESSION, mode: "EX", waitMs: 0, ttlMs: 1_000 } as const;
   for (const request of [1, 2]) {
-    one.store.acquire({ ...params, request, names: ["t"], slots: 2, take: 1 }, fixture.nowMs);
+    crashed.store.acquire({ ...params, request, names: ["t"], slots: 2, take: 1 }, fixture.nowMs);
   }
-  one.work();
-  one.kill();
+  crashed.work();
+  crashed.kill();
   fixture.pass(1_001);
-  deepEqual(fixture.daemon({ saves: true }).adopt("g")?.lost.map(({ name }) => name), ["t", "t"]);
+  deepEqual(fixture.daemon({ saves: true }).adopt(GRACE_SESSION)?.lost.map(({ name }) => name), ["t", "t"]);
 });
 
 for (const others of [[], ["else"]]) {
@@ -2200,7 +2325,7 @@ for (const others of [[], ["else"]]) {
     `[I-9] a restored wait ahead of other waiters can cause a deadlock (${others.length} more)`,
     (saves) => {
       using fixture = new StoreFixture();
-      const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+      const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
       const send = (
         daemon: FixtureDaemon,
         session: string,
@@ -2213,20 +2338,21 @@ for (const others of [[], ["else"]]) {
         daemon.work();
       };
       for (const session of ["a", "b", "c", "d"]) {
-        one.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
+        crashed.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
       }
-      send(one, "d", 1, "EX", "z", "else");
-      send(one, "c", 1, "PR", "x");
-      send(one, "b", 1, "EX", "y");
-      for (const name of others) send(one, "a", 1, "EX", name);
-      send(one, "a", 2, "EX", "x");
-      send(one, "b", 2, "PR", "x", "z");
-      one.kill();
-      for (const session of ["d", "c", "b"]) ok(other.adopt(session));
-      send(other, "c", 2, "EX", "y");
+      // Sessions d, c and b hold z, x and y. Then a queues for x, and b queues behind a.
+      send(crashed, "d", 1, "EX", "z", "else");
+      send(crashed, "c", 1, "PR", "x");
+      send(crashed, "b", 1, "EX", "y");
+      for (const name of others) send(crashed, "a", 1, "EX", name);
+      send(crashed, "a", 2, "EX", "x");
+      send(crashed, "b", 2, "PR", "x", "z");
+      crashed.kill();
+      for (const session of ["d", "c", "b"]) ok(survivor.adopt(session));
+      send(survivor, "c", 2, "EX", "y");
       // Now a waits for c, c for b, and b behind a.
-      ok(other.adopt("a"));
-      const refusals = other.effects.filter((effect) => effect.type === "refused");
+      ok(survivor.adopt("a"));
+      const refusals = survivor.effects.filter((effect) => effect.type === "refused");
       deepEqual(refusals.map(({ session, request, code }) => [session, request, code]), [[
         "a",
         2,
@@ -2238,28 +2364,29 @@ for (const others of [[], ["else"]]) {
 
 Deno.test("[P-33] a wait is restored however long the queue ahead of it is", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.grant(1, "EX", WITH_GRACE);
+  const [crashed, survivor] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+  crashed.grant(1, "EX", WITH_GRACE);
   // A session may have a hundred waits.
   const sessions = Array.from({ length: 54 }, (_, index) => `w${index}` as SessionId);
   for (const session of sessions) {
-    one.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS });
+    crashed.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS });
     const owner = session === sessions.at(-1) ? "o" : undefined;
     for (let request = 1; request <= (owner ? 1 : 100); request++) {
       const mode = request === 1 ? "PR" : "EX";
-      one.store.acquire({ session, request, names: ["x"], mode, waitMs: Infinity, owner }, fixture.nowMs);
+      crashed.store.acquire({ session, request, names: ["x"], mode, waitMs: Infinity, owner }, fixture.nowMs);
     }
   }
-  one.work();
-  one.kill();
-  for (const session of ["g", ...sessions]) ok(other.adopt(session));
+  crashed.work();
+  crashed.kill();
+  for (const session of [GRACE_SESSION, ...sessions]) ok(survivor.adopt(session));
   fixture.pass(1);
-  equal(other.store.waiterCount, 5_301);
+  // 53 sessions have 100 waits each, and the last has one.
+  equal(survivor.store.waiterCount, 5_301);
 });
 
 testLocalAndNfs("[I-9] deadlocks from restored waits get one victim each, resolved in batches", (saves) => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+  const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
   const ids = Array.from({ length: 30 }, (_, index) => index + 1);
   const waiters = Array.from({ length: 10 }, (_, index) => `b${index}`);
   const waiterOf = (id: number) => waiters[id % waiters.length]!;
@@ -2270,52 +2397,55 @@ testLocalAndNfs("[I-9] deadlocks from restored waits get one victim each, resolv
     return daemon.responseTo(request, session);
   };
   for (const session of ["a", ...waiters]) {
-    one.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
+    crashed.store.openSession(session as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
   }
+  // In each of 30 pairs, both owners hold a name (request `id`) and request the other's (`100 + id`).
   for (const id of ids) {
-    equal(send(one, "a", id, `of-a${id}`)?.type, "granted");
-    equal(send(one, waiterOf(id), id, `of-b${id}`)?.type, "granted");
+    equal(send(crashed, "a", id, `of-a${id}`)?.type, "granted");
+    equal(send(crashed, waiterOf(id), id, `of-b${id}`)?.type, "granted");
   }
-  for (const id of ids) equal(send(one, waiterOf(id), 100 + id, `of-a${id}`), undefined);
-  one.kill();
-  ok(other.adopt("a"));
+  for (const id of ids) equal(send(crashed, waiterOf(id), 100 + id, `of-a${id}`), undefined);
+  crashed.kill();
+  ok(survivor.adopt("a"));
   // The daemon does not know this lock's owner yet.
-  for (const id of ids) equal(send(other, "a", 100 + id, `of-b${id}`), undefined);
+  for (const id of ids) equal(send(survivor, "a", 100 + id, `of-b${id}`), undefined);
   let clockReads = 0;
-  other.runningMs = () => 0.7 * clockReads++;
-  for (const session of waiters) ok(other.adopt(session));
+  // Each clock read costs 0.7 ms, so deadlock detection soon uses up its time slice.
+  survivor.runningMs = () => 0.7 * clockReads++;
+  for (const session of waiters) ok(survivor.adopt(session));
   const refusals = () => {
-    return ids.map((id) => other.responseTo(100 + id, waiterOf(id))).filter((response) =>
+    return ids.map((id) => survivor.responseTo(100 + id, waiterOf(id))).filter((response) =>
       response?.type === "refused"
     );
   };
   const { length } = refusals();
-  other.timers.run(fixture.nowMs);
+  survivor.timers.run(fixture.nowMs);
   const more = refusals().length - length;
   // On NFS the takeover spans several batches.
-  ok(length > 0 && (other.pool || (more > 0 && more < waiters.length)), `${length}, then ${more}`);
+  ok(length > 0 && (survivor.pool || (more > 0 && more < waiters.length)), `${length}, then ${more}`);
   fixture.until(() => refusals().length === ids.length, 100);
   deepEqual(refusals().map(({ code }) => code), ids.map(() => "DEADLOCK"));
-  for (const id of ids) other.release(id, waiterOf(id));
-  fixture.until(() => ids.every((id) => other.holds(100 + id, "a")), 100);
-  other.check();
+  for (const id of ids) survivor.release(id, waiterOf(id));
+  fixture.until(() => ids.every((id) => survivor.holds(100 + id, "a")), 100);
+  survivor.check();
 });
 
 testLocalAndNfs("[P-53] a resumed holder gets a yield notice for existing waiters", (saves) => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-  one.grant(1, "PR", WITH_GRACE);
+  const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
+  // Only lock 2 requests yield notices. It gets one, which names the first waiter.
+  crashed.grant(1, "PR", WITH_GRACE);
   const params = { names: ["x"], mode: "PR", waitMs: 0, yieldNotice: true } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 2, ...params }, fixture.nowMs);
-  one.work();
-  one.kill();
-  other.wait(1, "EX");
-  other.wait(2, "EX");
-  deepEqual(other.adopt("g")?.lost, []);
-  other.store.resendYieldNotices("g" as SessionId);
-  const notices = other.effects.filter((effect) => effect.type === "yield");
+  crashed.store.acquire({ session: GRACE_SESSION, request: 2, ...params }, fixture.nowMs);
+  crashed.work();
+  crashed.kill();
+  survivor.wait(1, "EX");
+  survivor.wait(2, "EX");
+  deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
+  survivor.store.resendYieldNotices(GRACE_SESSION);
+  const notices = survivor.effects.filter((effect) => effect.type === "yield");
   deepEqual(notices.map(({ session, lock, by }) => [session, lock, by.session, by.request]), [[
-    "g",
+    GRACE_SESSION,
     2,
     "s",
     1,
@@ -2325,13 +2455,13 @@ testLocalAndNfs("[P-53] a resumed holder gets a yield notice for existing waiter
 Deno.test("[P-53] a resumed holder gets a new yield notice for a waiter on another daemon", () => {
   using fixture = new StoreFixture();
   const [one, other] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-  one.store.openSession("g" as SessionId, undefined, fixture.nowMs, { graceMs: GRACE_MS });
+  one.store.openSession(GRACE_SESSION, undefined, fixture.nowMs, { graceMs: GRACE_MS });
   const params = { names: ["x"], mode: "EX", waitMs: 0, yieldNotice: true } as const;
-  one.store.acquire({ session: "g" as SessionId, request: 1, ...params }, fixture.nowMs);
+  one.store.acquire({ session: GRACE_SESSION, request: 1, ...params }, fixture.nowMs);
   other.wait(1, "EX");
   const yields = () => one.effects.filter(({ type }) => type === "yield").length;
   fixture.until(() => yields() === 1, 2_000);
-  one.store.resendYieldNotices("g" as SessionId);
+  one.store.resendYieldNotices(GRACE_SESSION);
   fixture.until(() => yields() === 2, 2_000);
   equal(yields(), 2);
 });
@@ -2366,12 +2496,12 @@ Deno.test("a truncated secret is replaced", () => {
 
 Deno.test("a symlink in place of the secret is replaced without reading its target", () => {
   using fixture = new StoreFixture();
-  const [target, other] = [fixture.path("of-root"), new Uint8Array(32).fill(7)];
-  Deno.writeFileSync(target, other);
+  const [target, targetBytes] = [fixture.path("of-root"), new Uint8Array(32).fill(7)];
+  Deno.writeFileSync(target, targetBytes);
   Deno.symlinkSync(target, fixture.path(`${PRIVATE_DIRECTORY}/secret`));
   const secret = secretOf(fixture.libc, fixture.directory);
   ok(secret.some((byte) => byte !== 7));
-  deepEqual([secretOf(fixture.libc, fixture.directory), Deno.readFileSync(target)], [secret, other]);
+  deepEqual([secretOf(fixture.libc, fixture.directory), Deno.readFileSync(target)], [secret, targetBytes]);
 });
 
 /** Forwards a limited number of calls, then closes all files as if the process had been killed. */
@@ -2402,41 +2532,48 @@ function crashAfterCalls(
 
 Deno.test("[I-1] [I-12] [I-18] a kill at any call during a takeover loses nothing", () => {
   let isComplete = false;
+  // Kill the successor after more and more file calls, until its takeover completes.
   for (let limit = 0; !isComplete; limit += STRIDE) {
     using fixture = new StoreFixture();
-    const [one, rival] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
-    const tokens = [one.grant(1, "EX", WITH_GRACE), one.grant(2, "PR", { ...WITH_GRACE, name: "y" })];
-    one.grant(1, "PR", { name: "y", session: "other", graceMs: GRACE_MS });
-    one.wait(3, "PW", { ...WITH_GRACE, name: "y" });
-    one.kill();
+    const [crashed, rival] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
+    const tokens = [crashed.grant(1, "EX", WITH_GRACE), crashed.grant(2, "PR", { ...WITH_GRACE, name: "y" })];
+    crashed.grant(1, "PR", { name: "y", session: "other", graceMs: GRACE_MS });
+    crashed.wait(3, "PW", { ...WITH_GRACE, name: "y" });
+    crashed.kill();
     let lifetime: ReturnType<typeof crashAfterCalls> | undefined;
     try {
       const successor = fixture.daemon({
         saves: true,
         wrap: (calls) => (lifetime = crashAfterCalls(calls, limit)).calls,
       });
-      successor.adopt("g");
+      successor.adopt(GRACE_SESSION);
       isComplete = true;
       successor.kill();
     } catch (error) {
       ok(lifetime?.isDead, `${error}`);
       fixture.daemons.length = 2;
     }
+    // Both names are still protected, and another daemon can restore every lock and the wait.
     equal(rival.refusal(1 + limit, "EX"), "BUSY", `x after ${limit} calls`);
     equal(rival.refusal(1_000 + limit, "EX", { name: "y" }), "BUSY", `y after ${limit} calls`);
     const next = fixture.daemon({ saves: true });
-    deepEqual(next.adopt("g")?.lost, [], `after ${limit} calls`);
-    deepEqual([next.verified(1, "g"), next.verified(2, "g")], tokens, `after ${limit} calls`);
+    deepEqual(next.adopt(GRACE_SESSION)?.lost, [], `after ${limit} calls`);
+    deepEqual(
+      [next.verified(1, GRACE_SESSION), next.verified(2, GRACE_SESSION)],
+      tokens,
+      `after ${limit} calls`,
+    );
     deepEqual(next.adopt("other")?.lost, [], `after ${limit} calls`);
     next.release(1, "other");
-    next.release(2, "g");
-    ok(next.holds(3, "g"), `after ${limit} calls`);
-    equal(next.adopt("g"), undefined);
+    next.release(2, GRACE_SESSION);
+    ok(next.holds(3, GRACE_SESSION), `after ${limit} calls`);
+    equal(next.adopt(GRACE_SESSION), undefined);
   }
 });
 
 Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protected", () => {
   let isComplete = false;
+  // Kill the daemon after `limit` file calls. In odd rounds, the disk also fills up midway.
   for (let round = 0; !isComplete; round += STRIDE) {
     const [limit, isFull] = [round >> 1, round % 2 === 1];
     const room = { left: Infinity };
@@ -2468,7 +2605,7 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
       one.work();
       acknowledge({ 1: "CR", 2: "EX" });
       acknowledge({ 1: "CR" });
-      one.release(2, "g");
+      one.release(2, GRACE_SESSION);
       rival.grant(9_000, "EX", { name: "y" });
       rival.release(9_000);
       isComplete = isFull;
@@ -2477,6 +2614,7 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
       ok(lifetime?.isDead, `${error}`);
       fixture.daemons.length = 1;
     }
+    // Lock 1 is on x and lock 2 on y. Each acknowledged lock must block a conflicting mode.
     const names = ["", "x", "y"];
     for (const [lock, mode] of Object.entries(acknowledged)) {
       const name = names[Number(lock)]!;
@@ -2486,9 +2624,9 @@ Deno.test("[I-1] [I-12] a kill at any call leaves every acknowledged lock protec
     // A full disk costs the journal, so only the grace marks remain.
     if (room.left === 0) continue;
     const next = fixture.daemon({ saves: true });
-    next.adopt("g");
+    next.adopt(GRACE_SESSION);
     for (const lock of Object.keys(acknowledged)) {
-      ok(next.holds(Number(lock), "g"), `${lock} after ${limit} calls`);
+      ok(next.holds(Number(lock), GRACE_SESSION), `${lock} after ${limit} calls`);
     }
   }
 });
@@ -2500,11 +2638,11 @@ testLocalAndNfs(
     const [one, other, third] = [1, 2, 3].map(() => fixture.daemon(saves)) as Trio;
     const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
-    deepEqual(other.adopt("g")?.lost, []);
-    equal(third.adopt("g"), undefined);
+    deepEqual(other.adopt(GRACE_SESSION)?.lost, []);
+    equal(third.adopt(GRACE_SESSION), undefined);
     other.kill();
-    deepEqual(third.adopt("g")?.lost, []);
-    equal(third.verified(1, "g"), token);
+    deepEqual(third.adopt(GRACE_SESSION)?.lost, []);
+    equal(third.verified(1, GRACE_SESSION), token);
   },
 );
 
@@ -2517,11 +2655,12 @@ testLocalAndNfs(
       const token = one.grant(1, mode, WITH_GRACE);
       one.grant(2, "EX", { ...WITH_GRACE, name: "y" });
       one.kill();
+      // Another client takes x after the grace period. Nobody requests y.
       other.wait(1, requested);
       fixture.until(() => other.holds(1), GRACE_MS + 1_000);
-      const lost = third.adopt("g")?.lost;
+      const lost = third.adopt(GRACE_SESSION)?.lost;
       deepEqual(lost, [{ lock: 1, name: "x", token, reason: "store" }], `${requested} after ${mode}`);
-      ok(third.holds(2, "g"));
+      ok(third.holds(2, GRACE_SESSION));
       ok(other.verified(1) !== undefined);
     }
   },
@@ -2531,15 +2670,20 @@ Deno.test("[I-1] a shared lock is not restored after an intervening exclusive ho
   for (const mode of ["CR", "CW", "PR", "PW"] as const) {
     for (const [kind, saves] of Object.entries(SAVES)) {
       using fixture = new StoreFixture();
-      const one = fixture.daemon(saves);
-      const token = one.grant(1, mode, WITH_GRACE);
-      one.kill();
-      const other = fixture.daemon(saves);
-      other.wait(1, "EX");
-      fixture.until(() => other.holds(1), GRACE_MS + 1_000);
-      other.release(1);
-      other.grant(2, mode, { session: "h", graceMs: GRACE_MS });
-      deepEqual(other.adopt("g")?.lost, [{ lock: 1, name: "x", token, reason: "store" }], `${mode} ${kind}`);
+      const crashed = fixture.daemon(saves);
+      const token = crashed.grant(1, mode, WITH_GRACE);
+      crashed.kill();
+      const successor = fixture.daemon(saves);
+      // A writer comes and goes, and then a new session holds x in the original mode.
+      successor.wait(1, "EX");
+      fixture.until(() => successor.holds(1), GRACE_MS + 1_000);
+      successor.release(1);
+      successor.grant(2, mode, { session: "h", graceMs: GRACE_MS });
+      deepEqual(
+        successor.adopt(GRACE_SESSION)?.lost,
+        [{ lock: 1, name: "x", token, reason: "store" }],
+        `${mode} ${kind}`,
+      );
     }
   }
 });
@@ -2548,38 +2692,38 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[I-18] an NL grant after a restart does not prevent restoring a lock (${kind})`, () => {
     for (const isBefore of [true, false]) {
       using fixture = new StoreFixture();
-      const one = fixture.daemon(saves);
-      const token = one.grant(1, "EX", WITH_GRACE);
-      one.kill();
+      const crashed = fixture.daemon(saves);
+      const token = crashed.grant(1, "EX", WITH_GRACE);
+      crashed.kill();
       fixture.pass(1_000);
-      const other = fixture.daemon(saves);
-      if (isBefore) other.grant(1, "NL");
-      deepEqual(other.adopt("g")?.lost, [], `NL before: ${isBefore}`);
-      if (!isBefore) other.grant(1, "NL");
-      equal(other.verified(1, "g"), token, `NL before: ${isBefore}`);
-      other.release(1, "g");
-      ok(other.grant(2, "EX") > token);
+      const successor = fixture.daemon(saves);
+      if (isBefore) successor.grant(1, "NL");
+      deepEqual(successor.adopt(GRACE_SESSION)?.lost, [], `NL before: ${isBefore}`);
+      if (!isBefore) successor.grant(1, "NL");
+      equal(successor.verified(1, GRACE_SESSION), token, `NL before: ${isBefore}`);
+      successor.release(1, GRACE_SESSION);
+      ok(successor.grant(2, "EX") > token);
     }
   });
 }
 
 Deno.test("[I-12] a name is not granted while a slow NFS server delays restoring its lock", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  const token = one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const [crashed, survivor] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+  const token = crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   const responses: unknown[] = [];
   const send = () =>
-    other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => responses.push(found));
+    survivor.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, (found) => responses.push(found));
   send();
   // The session has been found, and its lock is still being restored.
   for (let step = 0; step < 2; step++) {
-    other.pool?.work();
-    other.store.tick(fixture.nowMs);
+    survivor.pool?.work();
+    survivor.store.tick(fixture.nowMs);
   }
-  equal(other.refusal(1, "EX"), "BUSY");
+  equal(survivor.refusal(1, "EX"), "BUSY");
   deepEqual(responses.length, 1);
-  equal(other.verified(1, "g"), token);
+  equal(survivor.verified(1, GRACE_SESSION), token);
 });
 
 Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requesting its name", () => {
@@ -2590,26 +2734,26 @@ Deno.test("[I-18] on NFS, a shared lock is restored while a local writer is requ
   one.kill();
   const session = "w" as SessionId;
   other.store.openSession(session, undefined, fixture.nowMs, {});
-  other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
+  other.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, () => {});
   // The writer's request arrives between the session's lookup and its takeover.
   other.pool?.work();
   other.store.tick(fixture.nowMs);
   other.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: Infinity }, fixture.nowMs);
   other.work();
-  equal(other.verified(1, "g"), token);
-  other.release(1, "g");
+  equal(other.verified(1, GRACE_SESSION), token);
+  other.release(1, GRACE_SESSION);
   third.release(1);
   fixture.until(() => other.holds(1, "w"), 2 * GRACE_MS);
 });
 
 Deno.test("[I-18] on NFS, a lock survives repeated crashes during takeover", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(SAVES.NFS);
-  const token = one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const crashed = fixture.daemon(SAVES.NFS);
+  const token = crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   for (let deaths = 0; deaths < 2; deaths++) {
     const next = fixture.daemon(SAVES.NFS);
-    next.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
+    next.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, () => {});
     // The session has been found and copied to the new journal.
     for (let step = 0; step < 2; step++) {
       next.pool?.work();
@@ -2618,13 +2762,13 @@ Deno.test("[I-18] on NFS, a lock survives repeated crashes during takeover", () 
     next.kill();
   }
   const last = fixture.daemon(SAVES.NFS);
-  deepEqual(last.adopt("g")?.lost, []);
-  equal(last.verified(1, "g"), token);
+  deepEqual(last.adopt(GRACE_SESSION)?.lost, []);
+  equal(last.verified(1, GRACE_SESSION), token);
 });
 
 /** Renews the first lock of the session that has a grace period. */
 function renew(fixture: StoreFixture, daemon: FixtureDaemon, ttlMs: number): void {
-  daemon.store.renew({ session: "g" as SessionId, request: 2, lock: 1, ttlMs }, fixture.nowMs);
+  daemon.store.renew({ session: GRACE_SESSION, request: 2, lock: 1, ttlMs }, fixture.nowMs);
 }
 
 /** Single-steps a daemon's NFS worker, and kills the daemon at the first response of the given type. */
@@ -2644,16 +2788,18 @@ for (const hasWaited of [false, true]) {
   Deno.test(`[I-1] on NFS, a crash at a grant leaves no outdated record of the name (waited: ${hasWaited})`, () => {
     using fixture = new StoreFixture();
     const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-    const [first, next] = ["g", "next"] as [SessionId, SessionId];
+    const [first, next] = [GRACE_SESSION, "next"] as [SessionId, SessionId];
     one.grant(1, "EX", WITH_GRACE);
     one.grant(1, "EX", { ...WITH_GRACE, session: next, name: "y" });
     if (hasWaited) one.wait(2, "EX", { session: next });
+    // Hand x from one session to the next, and crash before the journal records the new holder.
     killAt(fixture, one, "granted", () => {
       one.store.release({ session: first, request: 2, lock: 1 }, fixture.nowMs);
       if (hasWaited) return;
       one.store.acquire({ session: next, request: 2, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
     });
     for (const session of [first, next]) ok(other.adopt(session));
+    // Only y is restored, but x is still protected for the grace period.
     deepEqual([other.store.lockCount, other.store.waiterCount], [1, 0]);
     other.store.endSession(first, fixture.nowMs);
     ok(measureWaitMs(fixture, other, 1, "EX") >= GRACE_MS);
@@ -2668,9 +2814,9 @@ Deno.test("[I-5] on NFS, a restored waiter is not granted again after a crash at
   one.wait(1, "EX", WITH_GRACE);
   one.kill();
   killAt(fixture, two, "granted", () => {
-    two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
+    two.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, () => {});
   });
-  ok(last.adopt("g"));
+  ok(last.adopt(GRACE_SESSION));
   fixture.pass(2 * GRACE_MS);
   deepEqual([last.grants(), last.store.waiterCount], [[], 0]);
 });
@@ -2682,9 +2828,10 @@ Deno.test("[I-1] on NFS, a lock is never restored with a superseded mode or TTL"
     one.grant(1, change === "ttl" ? "EX" : change, WITH_GRACE);
     renew(fixture, one, 1_000);
     one.work();
+    // Crash as soon as the change is acknowledged, before the journal records the new state.
     if (change === "ttl") killAt(fixture, one, "renewed", () => renew(fixture, one, 60_000));
     else killAt(fixture, one, "converted", () => convert(fixture, one, 1, "EX"));
-    ok(other.adopt("g"));
+    ok(other.adopt(GRACE_SESSION));
     equal(other.store.lockCount, 0, change);
     ok(measureWaitMs(fixture, other, 1, "PR") >= GRACE_MS, change);
   }
@@ -2692,36 +2839,38 @@ Deno.test("[I-1] on NFS, a lock is never restored with a superseded mode or TTL"
 
 Deno.test("[I-12] on NFS, a renewal during a partition survives a crash, but raising the TTL is refused", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", WITH_GRACE);
-  renew(fixture, one, 3_000);
-  one.work();
-  one.pool!.cutOff = true;
-  renew(fixture, one, 60_000);
+  const [crashed, survivor] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+  crashed.grant(1, "EX", WITH_GRACE);
+  renew(fixture, crashed, 3_000);
+  crashed.work();
+  // Without the NFS server, a longer TTL cannot be saved. Renewing the same TTL needs no write.
+  crashed.pool!.cutOff = true;
+  renew(fixture, crashed, 60_000);
   fixture.pass(1_000);
-  renew(fixture, one, 3_000);
-  deepEqual(one.effects.slice(-2).map((effect) => "code" in effect ? effect.code : effect.type), [
+  renew(fixture, crashed, 3_000);
+  deepEqual(crashed.effects.slice(-2).map((effect) => "code" in effect ? effect.code : effect.type), [
     "STORE_UNAVAILABLE",
     "renewed",
   ]);
-  one.kill();
-  deepEqual(other.adopt("g")?.lost, []);
-  equal(measureWaitMs(fixture, other, 1, "EX"), 3_000);
+  crashed.kill();
+  deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
+  equal(measureWaitMs(fixture, survivor, 1, "EX"), 3_000);
 });
 
 Deno.test("[I-18] on NFS, a clean shutdown preserves a lock as last acknowledged", async () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", WITH_GRACE);
-  renew(fixture, one, 3_000);
-  one.work();
-  renew(fixture, one, 60_000);
+  const [crashed, survivor] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+  crashed.grant(1, "EX", WITH_GRACE);
+  renew(fixture, crashed, 3_000);
+  crashed.work();
+  // No worker runs, so this renewal is never acknowledged and 1 s of the old TTL remains.
+  renew(fixture, crashed, 60_000);
   fixture.nowMs += 2_000;
-  await one.store.close();
-  one.kill();
-  deepEqual(other.adopt("g")?.lost, []);
+  await crashed.store.close();
+  crashed.kill();
+  deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
   // The clock of the second daemon is a millisecond ahead.
-  equal(measureWaitMs(fixture, other, 1, "EX"), 999);
+  equal(measureWaitMs(fixture, survivor, 1, "EX"), 999);
 });
 
 Deno.test("[I-1] on NFS, a reassigned lock is not restored alongside its successor", () => {
@@ -2732,8 +2881,9 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored alongside its success
   two.wait(1, "EX", { ...WITH_GRACE, session: "next" });
   fixture.until(() => two.holds(1, "next"), 2 * GRACE_MS);
   two.kill();
+  // Both journals record an EX lock on x, and both sessions resume concurrently.
   last.store.adoptSession("next" as SessionId, { isAuthentic: () => true }, () => {});
-  deepEqual(last.adopt("g")?.lost?.map(({ reason }) => reason), ["store"]);
+  deepEqual(last.adopt(GRACE_SESSION)?.lost?.map(({ reason }) => reason), ["store"]);
   ok(last.holds(1, "next"));
 });
 
@@ -2743,30 +2893,32 @@ Deno.test("[I-18] on NFS, a session survives a shutdown during its takeover", as
     const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
     const token = one.grant(1, "EX", WITH_GRACE);
     one.kill();
-    two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
+    two.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, () => {});
+    // Stop after the session's lookup (one step) or after its copy to the new journal (two).
     for (let step = 0; step < steps; step++) {
       two.pool?.work();
       two.store.tick(fixture.nowMs);
     }
     await two.store.close();
     two.kill();
-    deepEqual(last.adopt("g")?.lost, []);
-    equal(last.verified(1, "g"), token);
+    deepEqual(last.adopt(GRACE_SESSION)?.lost, []);
+    equal(last.verified(1, GRACE_SESSION), token);
   }
 });
 
 Deno.test("on NFS, a daemon survives a ledger failure during a takeover", () => {
   using fixture = new StoreFixture();
-  const one = fixture.daemon(SAVES.NFS);
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const crashed = fixture.daemon(SAVES.NFS);
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
+  // The next daemon can never open the ledger, so it reports the lock as lost.
   const wrap = (calls: FileCalls): FileCalls => ({
     ...forwarded(calls),
     open: (path, mode) => path.endsWith("/ledger") ? -ERRNO.EIO : calls.open(path, mode),
   });
-  const other = fixture.daemon({ ...SAVES.NFS, wrap });
+  const successor = fixture.daemon({ ...SAVES.NFS, wrap });
   const reasons: string[] = [];
-  other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (adopted) => {
+  successor.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, (adopted) => {
     if (adopted && "lost" in adopted) reasons.push(...adopted.lost?.map(({ reason }) => reason) ?? []);
   });
   fixture.pass(GRACE_MS);
@@ -2775,22 +2927,23 @@ Deno.test("on NFS, a daemon survives a ledger failure during a takeover", () => 
 });
 
 Deno.test("[I-18] on NFS, a lock is restored despite a briefly locked or failing file", () => {
+  // At first, another process locks the file, or opening the given path fails.
   for (const fault of ["locked", "/x.lck", "/ledger"]) {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(SAVES.NFS);
-    const token = one.grant(1, "EX", WITH_GRACE);
-    one.kill();
+    const crashed = fixture.daemon(SAVES.NFS);
+    const token = crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
     const fd = fixture.libc.open(fixture.path("x.lck"), "existing");
     if (fault === "locked") fixture.libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END);
     const wrap = (calls: FileCalls): FileCalls => ({
       ...forwarded(calls),
       open: (path, mode) => fixture.nowMs === 0 && path.endsWith(fault) ? -ERRNO.EIO : calls.open(path, mode),
     });
-    const other = fixture.daemon({ ...SAVES.NFS, wrap });
-    other.adopt("g");
+    const successor = fixture.daemon({ ...SAVES.NFS, wrap });
+    successor.adopt(GRACE_SESSION);
     fixture.libc.close(fd);
-    fixture.until(() => other.holds(1, "g"), GRACE_MS);
-    equal(other.verified(1, "g"), token, fault);
+    fixture.until(() => successor.holds(1, GRACE_SESSION), GRACE_MS);
+    equal(successor.verified(1, GRACE_SESSION), token, fault);
   }
 });
 
@@ -2798,65 +2951,67 @@ testLocalAndNfs(
   "[I-18] a journal replaced while being opened is not mistaken for a dead daemon's",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "EX", WITH_GRACE);
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "EX", WITH_GRACE);
     const wrap = (calls: FileCalls): FileCalls => ({
       ...forwarded(calls),
       open: (path, mode) => {
         const fd = calls.open(path, mode);
         if (path.includes("/journal-") && mode === "existing" && fixture.nowMs === 0) {
           // A clock step triggers a journal rewrite.
-          fixture.wallOffsetMs += 5_000;
-          one.work();
+          fixture.wallOffsetMs += CLOCK_STEP_MS;
+          crashed.work();
         }
         return fd;
       },
     });
-    const other = fixture.daemon({ ...saves, wrap });
-    other.store.list("s" as SessionId, 1, { prefix: "", after: "", limit: 1, isVisible: () => true });
-    other.pool?.work();
+    const successor = fixture.daemon({ ...saves, wrap });
+    successor.store.list("s" as SessionId, 1, { prefix: "", after: "", limit: 1, isVisible: () => true });
+    successor.pool?.work();
     fixture.pass(1);
-    one.release(1, "g");
-    const token = one.grant(1, "EX", { ...WITH_GRACE, session: "next" });
-    one.kill();
-    other.adopt("g");
-    ok(!other.holds(1, "g"));
-    other.adopt("next");
-    equal(other.verified(1, "next"), token);
+    // These changes go only into the new journal, so reading the replaced file would miss them.
+    crashed.release(1, GRACE_SESSION);
+    const token = crashed.grant(1, "EX", { ...WITH_GRACE, session: "next" });
+    crashed.kill();
+    successor.adopt(GRACE_SESSION);
+    ok(!successor.holds(1, GRACE_SESSION));
+    successor.adopt("next");
+    equal(successor.verified(1, "next"), token);
   },
 );
 
 testLocalAndNfs("[I-18] a session with a temporarily unreadable journal is not reported as gone", (saves) => {
   for (const kind of ["read", "status", "conflicting"] as const) {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
+    const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
     fixture.pass(1);
-    one.grant(1, "EX", WITH_GRACE);
-    one.kill();
-    other.calls.fail({ kind, errno: ERRNO.EIO, times: Infinity });
-    deepEqual([other.adopt("g"), other.adoptFault], [undefined, "STORE_UNAVAILABLE"], kind);
-    other.calls.heal();
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.kill();
+    survivor.calls.fail({ kind, errno: ERRNO.EIO, times: Infinity });
+    deepEqual([survivor.adopt(GRACE_SESSION), survivor.adoptFault], [undefined, "STORE_UNAVAILABLE"], kind);
+    survivor.calls.heal();
     fixture.pass(1_000);
-    deepEqual(other.adopt("g")?.lost, [], kind);
+    deepEqual(survivor.adopt(GRACE_SESSION)?.lost, [], kind);
   }
 });
 
 Deno.test("[I-1] on NFS, an outdated journal that cannot be deleted does not revive a released lock", () => {
   for (const [outageMs, afterMs] of [[0, 0], [2_000, 2_000]] as const) {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+    const [crashed, survivor] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
     fixture.pass(1);
-    one.grant(1, "PR", WITH_GRACE);
-    one.calls.fail({ errno: ERRNO.EACCES, times: Infinity });
-    one.release(1, "g");
+    crashed.grant(1, "PR", WITH_GRACE);
+    // Every call fails during the release, so the journal still lists the lock.
+    crashed.calls.fail({ errno: ERRNO.EACCES, times: Infinity });
+    crashed.release(1, GRACE_SESSION);
     fixture.pass(outageMs);
-    one.calls.heal();
+    crashed.calls.heal();
     fixture.pass(afterMs);
-    one.acquire(1, "EX", { ...WITH_GRACE, session: "next", waitMs: Infinity });
-    fixture.until(() => one.holds(1, "next"), 2 * GRACE_MS + 2_000);
-    one.kill();
-    other.adopt("g");
-    ok(!other.holds(1, "g"), `after ${outageMs} ms`);
+    crashed.acquire(1, "EX", { ...WITH_GRACE, session: "next", waitMs: Infinity });
+    fixture.until(() => crashed.holds(1, "next"), 2 * GRACE_MS + 2_000);
+    crashed.kill();
+    survivor.adopt(GRACE_SESSION);
+    ok(!survivor.holds(1, GRACE_SESSION), `after ${outageMs} ms`);
   }
 });
 
@@ -2869,14 +3024,15 @@ Deno.test("[I-1] on NFS, a reassigned lock is not restored after a second crash"
       one.kill();
       two.wait(1, "EX", { ...WITH_GRACE, session: "next" });
       fixture.until(() => two.holds(1, "next"), 2 * GRACE_MS);
-      two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
+      // The old holder resumes too late, and the daemon dies `steps` into that takeover.
+      two.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, () => {});
       for (let step = 0; step < steps; step++) {
         two.pool?.work();
         two.store.tick(fixture.nowMs);
       }
       two.kill();
-      const adopted = last.adopt("g");
-      ok(!last.holds(1, "g"), `${mode} after ${steps} steps`);
+      const adopted = last.adopt(GRACE_SESSION);
+      ok(!last.holds(1, GRACE_SESSION), `${mode} after ${steps} steps`);
       if (steps === 7) deepEqual(adopted?.lost, [], "no journal has the lost lock");
     }
   }
@@ -2887,14 +3043,15 @@ Deno.test("[I-18] on NFS, a journal rewrite keeps a session that is being taken 
   const [one, two, last] = [1, 2, 3].map(() => fixture.daemon(SAVES.NFS)) as Trio;
   one.grant(1, "EX", WITH_GRACE);
   one.kill();
-  two.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, () => {});
+  two.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, () => {});
   two.pool?.work();
   two.store.tick(fixture.nowMs);
-  fixture.wallOffsetMs += 5_000;
+  // The session has been found but not yet restored when the journal is rewritten.
+  fixture.wallOffsetMs += CLOCK_STEP_MS;
   two.store.commit();
   two.pool?.work();
   two.kill();
-  deepEqual(last.adopt("g")?.lost, []);
+  deepEqual(last.adopt(GRACE_SESSION)?.lost, []);
 });
 
 Deno.test("on NFS, a daemon survives a failure to list the directory", () => {
@@ -2909,10 +3066,11 @@ Deno.test("on NFS, a daemon survives a failure to list the directory", () => {
 Deno.test("[P-59] on NFS, a grant waiting for the journal does not pass a stale value to later grants", () => {
   using fixture = new StoreFixture();
   const daemon = fixture.daemon({ ...SAVES.NFS, workerCount: 4 });
-  const [{ store }, session] = [daemon, "g" as SessionId];
+  const [{ store }, session] = [daemon, GRACE_SESSION];
   daemon.grant(1, "EX", { ...WITH_GRACE, name: "b" });
-  daemon.setValue(1, "old", "g");
+  daemon.setValue(1, "old", GRACE_SESSION);
   daemon.acquireAll(1, ["b", "f"], Infinity);
+  // The NL request arrives while the value is "old". The multi-name waiter must still get "new".
   store.acquire({ session, request: 2, names: ["b"], mode: "NL", waitMs: 0 }, 0);
   store.setValue({ session, request: 3, lock: 1, value: "new" });
   store.release({ session, request: 4, lock: 1 }, 0);
@@ -2931,6 +3089,7 @@ Deno.test("[I-6] on NFS, renewals waiting for the journal keep their lock and th
   daemon.grant(1, "EX", WITH_GRACE);
   renew(fixture, daemon, 2_000);
   fixture.pass(1_500);
+  // The first renewal waits past the old expiry. The second queues behind it and sets the final TTL.
   daemon.pool!.cutOff = true;
   renew(fixture, daemon, 60_000);
   fixture.pass(600);
@@ -2942,17 +3101,18 @@ Deno.test("[I-6] on NFS, renewals waiting for the journal keep their lock and th
 Deno.test("[I-18] on NFS, a multi-name wait is restored even if one name was free at the crash", () => {
   for (let steps = 0; steps < 8; steps++) {
     using fixture = new StoreFixture();
-    const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-    other.grant(1, "EX", WITH_GRACE);
-    one.acquireAll(1, ["a", "x"], Infinity, WITH_GRACE);
+    const [crashed, survivor] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+    survivor.grant(1, "EX", WITH_GRACE);
+    crashed.acquireAll(1, ["a", "x"], Infinity, WITH_GRACE);
+    // The daemon retries the request, for which only "a" is free, and dies after `steps` rounds.
     for (let step = 0; step < steps; step++) {
-      one.store.tick(fixture.nowMs += 100);
-      one.store.commit();
-      one.pool?.work();
+      crashed.store.tick(fixture.nowMs += 100);
+      crashed.store.commit();
+      crashed.pool?.work();
     }
-    one.kill();
-    other.adopt();
-    deepEqual(other.store.holdingsOf("s" as SessionId).waiting, [1]);
+    crashed.kill();
+    survivor.adopt();
+    deepEqual(survivor.store.holdingsOf("s" as SessionId).waiting, [1]);
   }
 });
 
@@ -2986,24 +3146,25 @@ for (const way of ["leave", "come to"]) {
     const [from, to] = way === "leave" ? [forgotten, other] : [other, forgotten];
     const token = from.grant(1, "EX", WITH_GRACE);
     from.kill();
-    deepEqual(to.adopt("g")?.lost, []);
-    equal(to.verified(1, "g"), token);
+    deepEqual(to.adopt(GRACE_SESSION)?.lost, []);
+    equal(to.verified(1, GRACE_SESSION), token);
   });
 }
 
 testLocalAndNfs("[I-18] an idle daemon warns once and repairs its journal when there is space", (saves) => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(saves), fixture.daemon(saves)];
-  const token = one.grant(1, "EX", WITH_GRACE);
-  one.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
-  one.wait(2, "EX", WITH_GRACE);
+  const [crashed, survivor] = [fixture.daemon(saves), fixture.daemon(saves)];
+  const token = crashed.grant(1, "EX", WITH_GRACE);
+  crashed.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
+  // Saving this wait is the journal write that fails.
+  crashed.wait(2, "EX", WITH_GRACE);
   fixture.pass(FIXTURE_NFS_LEASE_MS);
-  one.calls.heal();
+  crashed.calls.heal();
   fixture.pass(1_000);
-  equal(one.reports.filter((event) => event === "store.journal_write_failed").length, 1);
-  one.kill();
-  deepEqual(other.adopt("g")?.lost, []);
-  equal(other.verified(1, "g"), token);
+  equal(crashed.reports.filter((event) => event === "store.journal_write_failed").length, 1);
+  crashed.kill();
+  deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
+  equal(survivor.verified(1, GRACE_SESSION), token);
 });
 
 testLocalAndNfs("an unwritable journal causes a health warning until it is repaired", (saves) => {
@@ -3011,6 +3172,7 @@ testLocalAndNfs("an unwritable journal causes a health warning until it is repai
   const daemon = fixture.daemon(saves);
   daemon.grant(1, "EX", WITH_GRACE);
   daemon.calls.fail({ kind: "write", times: Infinity, errno: ERRNO.ENOSPC });
+  // Saving this wait is the journal write that fails.
   daemon.wait(2, "EX", WITH_GRACE);
   fixture.pass(2_000);
   ok(daemon.store.problem?.includes("journal"));
@@ -3021,44 +3183,46 @@ testLocalAndNfs("an unwritable journal causes a health warning until it is repai
 
 Deno.test("[I-18] on NFS, a resume with a wrong secret does not block a valid resume", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
-  other.store.adoptSession("g" as SessionId, { isAuthentic: () => false }, () => {});
-  deepEqual(other.adopt("g")?.lost, []);
+  const [crashed, survivor] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
+  survivor.store.adoptSession(GRACE_SESSION, { isAuthentic: () => false }, () => {});
+  deepEqual(survivor.adopt(GRACE_SESSION)?.lost, []);
 });
 
 Deno.test("on NFS, a session cannot be resumed twice concurrently", () => {
   using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
-  one.grant(1, "EX", WITH_GRACE);
-  one.kill();
+  const [crashed, survivor] = [fixture.daemon(SAVES.NFS), fixture.daemon(SAVES.NFS)];
+  crashed.grant(1, "EX", WITH_GRACE);
+  crashed.kill();
   const responses: ("code" | "adopted" | "none")[] = [];
   const send = () =>
-    other.store.adoptSession("g" as SessionId, { isAuthentic: () => true }, (found) => {
+    survivor.store.adoptSession(GRACE_SESSION, { isAuthentic: () => true }, (found) => {
       if (!found) responses.push("none");
       else responses.push("code" in found ? "code" : "adopted");
     });
+  // The second resume is refused at once, before the first completes.
   send();
   send();
-  other.work();
+  survivor.work();
   deepEqual(responses, ["code", "adopted"]);
 });
 
 for (const [kind, saves] of Object.entries(SAVES)) {
   Deno.test(`[P-25] [P-59] a grant replayed after a restart includes the name's value (${kind})`, () => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "EX", WITH_GRACE);
-    one.setValue(1, "page 7", "g");
-    one.release(1, "g");
-    one.grant(2, "EX", WITH_GRACE);
-    one.kill();
-    const other = fixture.daemon(saves);
-    deepEqual(other.adopt("g")?.lost, []);
-    const again = other.acquire(2, "EX", { session: "g" });
-    ok(again?.type === "granted");
-    deepEqual(again.fenced[0].value, { text: "page 7", valid: true });
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "EX", WITH_GRACE);
+    crashed.setValue(1, "page 7", GRACE_SESSION);
+    crashed.release(1, GRACE_SESSION);
+    crashed.grant(2, "EX", WITH_GRACE);
+    crashed.kill();
+    const successor = fixture.daemon(saves);
+    deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+    // Repeating request 2 replays its grant.
+    const replayed = successor.acquire(2, "EX", { session: GRACE_SESSION });
+    ok(replayed?.type === "granted");
+    deepEqual(replayed.fenced[0].value, { text: "page 7", valid: true });
   });
 }
 
@@ -3066,18 +3230,18 @@ testLocalAndNfs(
   "[P-59] a convert replayed after a restart returns the value that its holder set",
   (saves) => {
     using fixture = new StoreFixture();
-    const one = fixture.daemon(saves);
-    one.grant(1, "PW", WITH_GRACE);
-    one.setValue(1, "own", "g");
-    const convert = { session: "g" as SessionId, request: 2, lock: 1, mode: "EX", waitMs: 0 } as const;
-    one.store.convert(convert, fixture.nowMs);
-    one.work();
-    one.kill();
-    const other = fixture.daemon(saves);
-    deepEqual(other.adopt("g")?.lost, []);
-    other.store.convert(convert, fixture.nowMs);
-    other.work();
-    deepEqual(other.effects.find((effect) => effect.type === "converted")?.value, {
+    const crashed = fixture.daemon(saves);
+    crashed.grant(1, "PW", WITH_GRACE);
+    crashed.setValue(1, "own", GRACE_SESSION);
+    const convert = { session: GRACE_SESSION, request: 2, lock: 1, mode: "EX", waitMs: 0 } as const;
+    crashed.store.convert(convert, fixture.nowMs);
+    crashed.work();
+    crashed.kill();
+    const successor = fixture.daemon(saves);
+    deepEqual(successor.adopt(GRACE_SESSION)?.lost, []);
+    successor.store.convert(convert, fixture.nowMs);
+    successor.work();
+    deepEqual(successor.effects.find((effect) => effect.type === "converted")?.value, {
       text: "own",
       valid: true,
     });
@@ -3088,10 +3252,10 @@ testLocalAndNfs(
 const ENDS: Readonly<Record<string, (daemon: FixtureDaemon, fixture: StoreFixture) => void>> = {
   released(daemon) {
     daemon.grant(2, "EX", { ...WITH_GRACE, name: "y" });
-    daemon.release(2, "g");
+    daemon.release(2, GRACE_SESSION);
   },
   "cancelled in the batch of its arrival"(daemon, { nowMs }) {
-    const session = "g" as SessionId;
+    const session = GRACE_SESSION;
     daemon.store.acquire({ session, request: 2, names: ["y"], mode: "EX", waitMs: 0 }, nowMs);
     daemon.store.cancel(session, 1_000, 2, nowMs);
     daemon.work();
@@ -3114,14 +3278,15 @@ for (const [kind, saves] of Object.entries(SAVES)) {
           end(daemon, fixture);
           for (let restart = 0; restart < restarts; restart++) {
             // A clock step triggers a journal rewrite.
-            if (isRewritten) fixture.wallOffsetMs += 5_000;
+            if (isRewritten) fixture.wallOffsetMs += CLOCK_STEP_MS;
             daemon.work();
             daemon.kill();
             daemon = fixture.daemon(saves);
-            deepEqual(daemon.adopt("g")?.lost, []);
+            deepEqual(daemon.adopt(GRACE_SESSION)?.lost, []);
           }
-          equal(daemon.refusal(2, "EX", { session: "g", name: "y" }), "NOT_HELD", how);
-          daemon.grant(3, "EX", { session: "g", name: "y" });
+          // Request 2 is recognized as finished, so y stays free for a new request.
+          equal(daemon.refusal(2, "EX", { session: GRACE_SESSION, name: "y" }), "NOT_HELD", how);
+          daemon.grant(3, "EX", { session: GRACE_SESSION, name: "y" });
         }
       }
     }
@@ -3139,35 +3304,38 @@ testLocalAndNfs(
       daemons[1 - round % 2]!.wait(1, "EX", WITH_GRACE);
       for (const daemon of daemons) daemon.kill();
       const next = fixture.daemon(saves);
-      deepEqual(next.adopt("g")?.lost, []);
-      equal(next.verified(1, "g"), token);
+      deepEqual(next.adopt(GRACE_SESSION)?.lost, []);
+      equal(next.verified(1, GRACE_SESSION), token);
     }
   },
 );
 
 Deno.test("[I-12] [I-18] a lock survives a fatal disk failure at any write of its resume", () => {
-  for (let failing = 1, isDone = false; !isDone; failing++) {
+  for (let firstFailingWrite = 1, isDone = false; !isDone; firstFailingWrite++) {
     using fixture = new StoreFixture();
     const first = fixture.daemon({ saves: true });
     const token = first.grant(1, "EX", WITH_GRACE);
     first.kill();
-    let [writes, hasEnded] = [0, false];
-    const second = fixture.daemon({ saves: true, onBroken: () => hasEnded = true });
+    let [writes, isBroken] = [0, false];
+    const second = fixture.daemon({ saves: true, onBroken: () => isBroken = true });
     const write = second.calls.write.bind(second.calls);
-    const own = second.calls.openDescriptors.filter((fd) =>
+    const ownJournalFds = second.calls.openDescriptors.filter((fd) =>
       Deno.readLinkSync(`/proc/self/fd/${fd}`).includes("journal-") &&
       !Deno.readTextFileSync(`/proc/self/fd/${fd}`).includes('"g"')
     );
+    // Writes to the daemon's own journal start to fail, and the journal cannot be deleted either.
     second.calls.write = (fd, ...rest) =>
-      hasEnded || (own.includes(fd) && ++writes >= failing) ? -ERRNO.EIO : write(fd, ...rest);
+      isBroken || (ownJournalFds.includes(fd) && ++writes >= firstFailingWrite)
+        ? -ERRNO.EIO
+        : write(fd, ...rest);
     second.calls.unlink = () => -ERRNO.EIO;
-    second.adopt("g");
+    second.adopt(GRACE_SESSION);
     second.kill();
-    isDone = writes < failing;
+    isDone = writes < firstFailingWrite;
     const third = fixture.daemon({ saves: true });
-    equal(third.refusal(1, "EX"), "BUSY", `write ${failing}`);
-    deepEqual(third.adopt("g")?.lost, []);
-    equal(third.verified(1, "g"), token);
+    equal(third.refusal(1, "EX"), "BUSY", `write ${firstFailingWrite}`);
+    deepEqual(third.adopt(GRACE_SESSION)?.lost, []);
+    equal(third.verified(1, GRACE_SESSION), token);
   }
 });
 
@@ -3188,12 +3356,13 @@ function withOwnDescriptors(calls: FileCalls, before: (kind: string) => void): F
 
 for (const work of ["break", "resume"]) {
   Deno.test(`[I-12] a ${work} that stalls until its journal is deleted does not write to another journal`, () => {
-    for (let stallAt = 0, count = 1; stallAt < count; stallAt++) {
+    // Stall the slow daemon at each of its file calls in turn.
+    for (let stallAt = 0, callCount = 1; stallAt < callCount; stallAt++) {
       using fixture = new StoreFixture();
-      let before = () => {};
+      let beforeCall = () => {};
       const slow = fixture.daemon({
         saves: true,
-        wrap: (calls) => withOwnDescriptors(calls, () => before()),
+        wrap: (calls) => withOwnDescriptors(calls, () => beforeCall()),
       });
       const [first, second] = [fixture.daemon({ saves: true }), fixture.daemon({ saves: true })];
       const token = first.grant(1, "EX", { ...WITH_GRACE, name: work === "break" ? "x" : "y" });
@@ -3206,9 +3375,10 @@ for (const work of ["break", "resume"]) {
       second.adopt("none");
       const names = ["a", "b", "c", "d", "x"];
       let held: string[] = [];
-      count = 0;
-      before = () => {
-        if (count++ !== stallAt) return;
+      callCount = 0;
+      // During the stall, the first journal expires, and the second daemon takes locks and dies.
+      beforeCall = () => {
+        if (callCount++ !== stallAt) return;
         fixture.nowMs += 61_000;
         second.adopt("none");
         held = names.filter((name, at) =>
@@ -3218,9 +3388,10 @@ for (const work of ["break", "resume"]) {
       };
       const session = "s" as SessionId;
       slow.store.openSession(session);
-      if (work === "resume") slow.adopt("g");
+      if (work === "resume") slow.adopt(GRACE_SESSION);
       else slow.store.break({ session, request: 1, name: "x", token, reason: "stuck" }, fixture.nowMs);
-      before = () => {};
+      beforeCall = () => {};
+      // A stray write to the second daemon's journal would have freed one of its names.
       const next = fixture.daemon({ saves: true });
       for (const [at, name] of held.entries()) {
         equal(next.acquire(1 + at, "EX", { name })?.type, "refused", `${name}, call ${stallAt}`);
@@ -3231,6 +3402,7 @@ for (const work of ["break", "resume"]) {
 
 Deno.test("[I-18] a daemon stalled during startup avoids the cell of one that started and died meanwhile", () => {
   using fixture = new StoreFixture();
+  // Runs once, during the first file call of the slow daemon's startup.
   const stall = () => {
     if (fixture.daemons.length > 0) return;
     const other = fixture.daemon({ saves: true });
@@ -3240,5 +3412,5 @@ Deno.test("[I-18] a daemon stalled during startup avoids the cell of one that st
     other.kill();
   };
   const slow = fixture.daemon({ saves: true, wrap: (calls) => withOwnDescriptors(calls, stall) });
-  deepEqual(slow.adopt("g")?.lost, []);
+  deepEqual(slow.adopt(GRACE_SESSION)?.lost, []);
 });

@@ -15,18 +15,18 @@ interface StallControls {
 }
 
 /** Runs a scenario once for each file call at which it can stall. */
-function testStalls(title: string, scenario: (scene: StallControls) => void): void {
+function testStalls(title: string, scenario: (controls: StallControls) => void): void {
   for (const over of ["local", "nfs"] as const) {
     // On NFS, a stall can make the other daemon wait for the ledger in real time.
     const stride = over === "nfs" ? STRIDE : 1;
     Deno.test(`${title} (${over})`, () => {
-      for (let stallAt = 0, count = 1; stallAt < count; stallAt += stride) {
+      for (let stallAt = 0, callCount = 1; stallAt < callCount; stallAt += stride) {
         using fixture = new StoreFixture();
-        let before = () => {};
+        let beforeCall = () => {};
         const wrap = (calls: FileCalls): FileCalls =>
           Object.fromEntries(
             Object.entries(forwarded(calls)).map(([kind, call]) => [kind, (...all: []) => {
-              before();
+              beforeCall();
               return call(...all);
             }]),
           ) as unknown as FileCalls;
@@ -38,14 +38,14 @@ function testStalls(title: string, scenario: (scene: StallControls) => void): vo
             return daemon;
           },
           stall: (work, meanwhile) => {
-            count = 0;
-            before = () => {
-              if (count++ === stallAt) meanwhile();
+            callCount = 0;
+            beforeCall = () => {
+              if (callCount++ === stallAt) meanwhile();
             };
             work();
-            before = () => {};
-            if (count <= stallAt) meanwhile();
-            else count = Infinity;
+            beforeCall = () => {};
+            if (callCount <= stallAt) meanwhile();
+            else callCount = Infinity;
           },
         });
       }
@@ -69,6 +69,7 @@ testStalls("[P-59] a value survives the first CR grant after a restart", ({ star
     writer.store.setValue({ session: "g" as SessionId, request: 2, lock: 1, value: "new" });
     writer.work();
   });
+  // The stalled reader may have made the write fail, in which case the writer retries.
   if (writer.responseTo(2, "g")?.type === "refused") writer.setValue(1, "new", "g");
   writer.release(1, "g");
   writer.grant(1, "CR");

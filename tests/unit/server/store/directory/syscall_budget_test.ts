@@ -45,20 +45,25 @@ function assertCallBudget(mode: Mode, graceMs: number): void {
   });
   const session = "s" as SessionId;
   store.openSession(session, undefined, 0, { graceMs });
-  const mark = graceMs > 0 && mode !== "NL" ? 1 : 0;
+  const markCalls = graceMs > 0 && mode !== "NL" ? 1 : 0;
   const acquire = (request: number) => {
     store.acquire({ session, request, names: ["a"], mode, waitMs: 0 }, 0);
   };
+  // The first lock opens the file, and is not counted.
   acquire(1);
   store.release({ session, request: 2, lock: 1 }, 0);
   effects.length = 0;
-  const before = calls.calls;
+  const callsAtStart = calls.calls;
   acquire(3);
-  const between = calls.calls;
+  const callsAfterAcquire = calls.calls;
   // An EX grant writes its mark together with its token.
-  equal(between - before, BUDGET[mode].acquire + (mode === "EX" ? 0 : mark), `acquire in ${mode}`);
+  equal(
+    callsAfterAcquire - callsAtStart,
+    BUDGET[mode].acquire + (mode === "EX" ? 0 : markCalls),
+    `acquire in ${mode}`,
+  );
   store.release({ session, request: 4, lock: 3 }, 0);
-  equal(calls.calls - between, BUDGET[mode].release + mark, `release in ${mode}`);
+  equal(calls.calls - callsAfterAcquire, BUDGET[mode].release + markCalls, `release in ${mode}`);
   deepEqual(effects.map(({ type }) => type), ["granted", "released"]);
   void store.close();
 }
@@ -66,16 +71,17 @@ function assertCallBudget(mode: Mode, graceMs: number): void {
 Deno.test("a new name costs at most 18 file calls, from the creation of its file to its removal", () => {
   using fixture = new StoreFixture();
   const daemon = fixture.daemon({ lockFilesMax: 32 });
-  const use = (first: number) => {
+  const measureCallsPerName = (firstLock: number) => {
     const before = daemon.calls.calls;
-    for (let lock = first; lock < first + 64; lock++) {
+    for (let lock = firstLock; lock < firstLock + 64; lock++) {
       daemon.grant(lock, "EX", { name: `order/${lock}`, graceMs: 5_000 });
       daemon.release(lock);
     }
     return Math.round((daemon.calls.calls - before) / 64);
   };
-  use(1);
-  const calls = use(100);
+  // Fill the file cache first, so that each measured name also evicts a file.
+  measureCallsPerName(1);
+  const calls = measureCallsPerName(100);
   ok(calls <= 18, `${calls} calls`);
 });
 
@@ -106,6 +112,7 @@ Deno.test("[P-86] multi-name waiters blocked by another daemon share a single re
   const [one, other] = [fixture.daemon(), fixture.daemon()];
   other.grant(1, "EX", { name: "z" });
   one.grant(1, "EX", { name: "a" });
+  // Queue 500 waiters. Once "a" is released, only the other daemon's lock on "z" blocks them.
   for (let request = 2; request < 502; request++) {
     one.store.acquire({
       session: "s" as SessionId,

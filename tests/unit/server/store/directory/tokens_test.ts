@@ -35,14 +35,14 @@ class TokenChecker {
 
   checkGrants(daemon: FixtureDaemon, modes: readonly Mode[] = ["EX", "PR", "CR", "EX", "CW"]): void {
     for (const name of NAMES) {
-      let before: Mode | undefined;
+      let previousMode: Mode | undefined;
       for (const mode of modes) {
         const token = daemon.grant(++this.#id, mode, { name });
         const last = this.#last.get(name) ?? 0;
-        const least = before === "PR" && mode === "CR" ? last : last + 1;
-        ok(token >= least, `[P-24] ${name} in ${mode}: ${token} after ${last}`);
+        const minimum = previousMode === "PR" && mode === "CR" ? last : last + 1;
+        ok(token >= minimum, `[P-24] ${name} in ${mode}: ${token} after ${last}`);
         this.#last.set(name, token);
-        before = mode;
+        previousMode = mode;
         daemon.release(this.#id);
       }
     }
@@ -101,11 +101,12 @@ Deno.test("[P-24] tokens increase after lock files are restored from a backup wh
   const checker = new TokenChecker();
   const first = fixture.daemon({ keepFiles: true });
   checker.checkGrants(first);
-  const old = snapshotDirectory(fixture.directory);
+  const backup = snapshotDirectory(fixture.directory);
   checker.checkGrants(first);
   first.close();
+  // Only the lock files go back in time. The ledger stays current.
   const ledger = Deno.readFileSync(fixture.path(LEDGER));
-  restoreDirectory(fixture.directory, new Map([...old, [LEDGER, ledger]]));
+  restoreDirectory(fixture.directory, new Map([...backup, [LEDGER, ledger]]));
   checker.checkGrants(fixture.daemon());
 });
 
@@ -161,6 +162,7 @@ Deno.test("[P-24] the ledger syncs a new limit before tokens pass the old one", 
   const token = daemon.grant(2, "EX");
   equal(durable.syncs, syncs + 1);
   daemon.kill();
+  // Simulate a power failure that leaves only the synced ledger.
   restoreDirectory(fixture.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
   ok(fixture.daemon().grant(1, "EX") > token);
 });
@@ -172,6 +174,7 @@ Deno.test("[P-24] no token is issued under a limit that may not be durable", () 
   const [daemon, other] = [fixture.daemon({ wrap }), fixture.daemon({ wrap })];
   const first = daemon.grant(1, "EX");
   daemon.release(1);
+  // Forge a token record past the ledger's limit, so that the next grant must raise the limit.
   const line = new Uint8Array(LINE_BYTES);
   writeLine(line, 0, { letter: "T", number: first + LIMIT_STEP, mode: "EX", origin: "d" });
   const file = Deno.openSync(fixture.path("x.lck"), { write: true });
@@ -187,6 +190,7 @@ Deno.test("[P-24] no token is issued under a limit that may not be durable", () 
   daemon.calls.heal();
   const token = other.grant(1, "EX");
   for (const one of [daemon, other]) one.kill();
+  // Simulate a power failure that leaves only the synced ledger.
   restoreDirectory(fixture.directory, new Map([...durable.synced].filter(([path]) => path === LEDGER)));
   ok(fixture.daemon().grant(1, "EX") > token, "the other daemon synced the limit before its grant");
 });
@@ -195,6 +199,7 @@ Deno.test("a new name never waits for another daemon's fsync", () => {
   using fixture = new StoreFixture();
   const first = fixture.daemon();
   let syncs = 0;
+  // The first daemon grants a new name in the middle of each fsync of the second.
   const wrap = (calls: FileCalls): FileCalls =>
     new Proxy(calls, {
       get(target, key: keyof FileCalls) {
@@ -263,6 +268,7 @@ Deno.test("[P-24] startup fails if the ledger is unreadable or tokens are exhaus
       return error instanceof LedgerError && /the file is corrupt/.test(error.message);
     });
   }
+  // A ledger whose limit is the largest safe integer has no tokens left.
   using fixture = new StoreFixture();
   const line = new Uint8Array(LINE_BYTES);
   writeLine(line, 0, { letter: "L", number: Number.MAX_SAFE_INTEGER, mode: "NL", origin: "d" });
@@ -305,6 +311,7 @@ Deno.test("[P-24] a busy name continues above its old tokens after its file is d
   using fixture = new StoreFixture();
   const daemon = fixture.daemon();
   let last = 0;
+  // Use up several of the token ranges that a name reserves in the ledger.
   for (let id = 1; id <= 5 * TOKENS_RESERVED; id++) {
     last = daemon.grant(id, "EX");
     daemon.release(id);
@@ -314,6 +321,7 @@ Deno.test("[P-24] a busy name continues above its old tokens after its file is d
 });
 
 Deno.test("[P-24] tokens increase however two daemons' grants and file deletions alternate", () => {
+  // A step is a daemon, a name, a number of grants, and whether the file is then deleted.
   const step = fc.tuple(fc.nat(1), fc.constantFrom(...NAMES), fc.constantFrom(1, 2, 40), fc.boolean());
   const property = fc.property(fc.array(step, { minLength: 30 }), (steps) => {
     using fixture = new StoreFixture();
@@ -336,13 +344,14 @@ Deno.test("[P-24] tokens increase however two daemons' grants and file deletions
 Deno.test("[P-24] a joining daemon continues the token sequence, whichever daemons remain", () => {
   using fixture = new StoreFixture();
   const tokens: number[] = [];
-  let before: FixtureDaemon | undefined;
+  let previous: FixtureDaemon | undefined;
+  // A rolling restart: each daemon starts before its predecessor stops.
   for (let index = 0; index < 4; index++) {
     const daemon = fixture.daemon();
     tokens.push(daemon.grant(1, "EX"));
     daemon.release(1);
-    before?.close();
-    before = daemon;
+    previous?.close();
+    previous = daemon;
   }
   const [first = 0] = tokens;
   ok(tokens.every((token, index) => index === 0 || token > (tokens[index - 1] ?? 0)), String(tokens));
@@ -469,13 +478,14 @@ Deno.test(`[P-24] nextToken orders all sequences of ${GRANTS} grants by two daem
     issued,
     attempts: [null, null],
   };
-  const open: State[] = [start];
-  for (let state = open.pop(); state; state = open.pop()) {
+  const unexplored: State[] = [start];
+  // Visit every reachable state. `finish` checks the token rules at each grant.
+  for (let state = unexplored.pop(); state; state = unexplored.pop()) {
     for (const next of steps(state)) {
       const key = keyOf(next);
       if (visited.has(key)) continue;
       visited.add(key);
-      open.push(next);
+      unexplored.push(next);
     }
   }
 
@@ -506,6 +516,7 @@ function written(line: Parameters<typeof writeLine>[2]): Uint8Array {
 
 Deno.test("readNumber, readMode and readOrigin round-trip writeLine at any offset", () => {
   fc.assert(fc.property(lines, fc.nat(100), (line, offset) => {
+    // The filler byte 0x55 reveals any write outside the line.
     const bytes = new Uint8Array(offset + LINE_BYTES + 5).fill(0x55);
     writeLine(bytes, offset, line);
     equal(readNumber(bytes, offset, line.letter), line.number);
@@ -548,10 +559,11 @@ Deno.test("readNumber rejects a truncated line or a single wrong byte", () => {
 Deno.test("readNumber rejects a torn write", () => {
   fc.assert(fc.property(lines, lines, fc.integer({ min: 1, max: LINE_BYTES - 1 }), (old, fresh, at) => {
     const [before, after] = [written(old), written(fresh)];
+    // Only the first `at` bytes of the new line have replaced the old line.
     const mixed = Uint8Array.of(...after.subarray(0, at), ...before.subarray(at));
     const number = readNumber(mixed, 0, fresh.letter);
-    const same = (one: Uint8Array) => one.every((byte, index) => byte === mixed[index]);
-    if (!same(before) && !same(after)) equal(number, -1);
+    const equalsMixed = (one: Uint8Array) => one.every((byte, index) => byte === mixed[index]);
+    if (!equalsMixed(before) && !equalsMixed(after)) equal(number, -1);
   }));
 });
 

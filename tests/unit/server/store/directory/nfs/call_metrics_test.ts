@@ -12,19 +12,21 @@ Deno.test("instrumentCalls records each call's outcome and duration once, and fo
   using libc = Libc.open();
   let nowMs = 0;
   const samples: CallSample[] = [];
+  // Each clock read adds 500 ms, so every call appears to take half a second.
   const calls = instrumentCalls(directCalls(libc, { bootMs: () => nowMs += 500 }), samples);
   const path = `${directory.path}/a`;
+  // A missing file (-2 is ENOENT) is recorded as "ok".
   equal(calls.openDirect(path, "existing"), -2);
-  const [one, two] = [calls.openDirect(path, "create-new"), calls.open(path, "existing")];
+  const [holderFd, rivalFd] = [calls.openDirect(path, "create-new"), calls.open(path, "existing")];
   calls.close(calls.openForReading(directory.path));
-  equal(calls.tryLock(one, LOCK_WRITE, 0, LOCK_TO_END), 0);
-  ok(calls.tryLock(two, LOCK_WRITE, 0, LOCK_TO_END) < 0);
-  equal(calls.conflicting(two, LOCK_WRITE, 0, 1), LOCK_WRITE);
-  equal(calls.write(one, new Uint8Array(3), 0), 3);
-  equal(calls.read(one, new Uint8Array(9), 0), 3);
-  deepEqual([calls.sync(one), calls.status(one, emptyStatus()), calls.links(one)], [0, 0, 1]);
+  equal(calls.tryLock(holderFd, LOCK_WRITE, 0, LOCK_TO_END), 0);
+  ok(calls.tryLock(rivalFd, LOCK_WRITE, 0, LOCK_TO_END) < 0);
+  equal(calls.conflicting(rivalFd, LOCK_WRITE, 0, 1), LOCK_WRITE);
+  equal(calls.write(holderFd, new Uint8Array(3), 0), 3);
+  equal(calls.read(holderFd, new Uint8Array(9), 0), 3);
+  deepEqual([calls.sync(holderFd), calls.status(holderFd, emptyStatus()), calls.links(holderFd)], [0, 0, 1]);
   equal(calls.unlink(path), 0);
-  deepEqual([calls.close(one), calls.close(two)], [0, 0]);
+  deepEqual([calls.close(holderFd), calls.close(rivalFd)], [0, 0]);
   ok(calls.read(-1, new Uint8Array(9), 0) < 0);
   deepEqual(samples.map(({ operation, outcome }) => `${operation} ${outcome}`), [
     ...["open ok", "open ok", "open ok", "open ok", "close ok", "lock ok", "lock refused", "query ok"],

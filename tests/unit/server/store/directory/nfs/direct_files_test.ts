@@ -56,6 +56,7 @@ Deno.test("DirectFiles always uses O_DIRECT, and refreshes the directory before 
 Deno.test("DirectFiles dates a proof from the start of the read", () => {
   const { calls, files } = fixture();
   equal(files.provenMs(FD), -Infinity);
+  // This read starts at 0 ms and returns at 1,000 ms.
   files.read(FD, LINE, 0);
   equal(files.provenMs(FD), 0);
   calls.nowMs = 5_000;

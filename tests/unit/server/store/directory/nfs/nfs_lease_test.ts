@@ -23,8 +23,8 @@ Deno.test("[I-12] idleTimeoutMs elapses before a kernel lock expires, whenever i
   for (let nfsLeaseMs = NFS_LEASE_MS_MIN; nfsLeaseMs <= 600_000; nfsLeaseMs += 500) {
     const timing = nfsLeaseTimingOf(nfsLeaseMs);
     // Worst case: at the daemon's last message, the proof is one heartbeat interval plus one check old.
-    const oldMs = timing.heartbeatIntervalMs + timing.heartbeatIntervalMs / 5;
-    ok(oldMs + idleTimeoutMs(timing) <= timing.validMs + 1e-6);
+    const proofAgeMs = timing.heartbeatIntervalMs + timing.heartbeatIntervalMs / 5;
+    ok(proofAgeMs + idleTimeoutMs(timing) <= timing.validMs + 1e-6);
     ok(idleTimeoutMs(timing) > 0, `${nfsLeaseMs} ms`);
   }
   equal(nfsLeaseTimingOf(10_000).validMs, 8_500);

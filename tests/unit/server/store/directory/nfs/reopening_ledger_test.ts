@@ -27,6 +27,7 @@ Deno.test("ReopeningLedger reopens transparently after losing its locks, and tok
     bootMs: () => 0,
   });
   const bases = [base(ledger), base(ledger)];
+  // The NFS server drops the ledger's locks. The reserved ranges must still strictly increase.
   forget();
   bases.push(base(ledger), base(ledger));
   deepEqual(bases, [...new Set(bases)].sort((one, other) => one - other));
@@ -59,6 +60,7 @@ Deno.test("ReopeningLedger reports a persistent failure once, leaks no descripto
     files.fail({ errno: ERRNO.ENOSPC, kind, times: Infinity });
     try {
       throws(() => {
+        // Reserve tokens until the ledger needs the failing call.
         for (let count = 0; count < 1_000_000; count++) base(ledger);
       }, LedgerError);
     } finally {
@@ -83,6 +85,7 @@ Deno.test("[I-12] ReopeningLedger stops using a lost cell that another daemon ha
   };
   const [ledger, other] = [new ReopeningLedger(calls, options), new ReopeningLedger(libc, options)];
   const { cell } = ledger;
+  // The NFS server drops the first ledger's locks, so the second gets the same cell.
   forget();
   equal(other.cell, cell);
   // No server drops locks sooner than this.
@@ -107,8 +110,10 @@ slowTest(
     };
     const ledger = new ReopeningLedger({ ...forwarded(libc), tryLock }, options);
     const before = base(ledger);
+    // Brief contention is waited out.
     busyTries = 200;
     ok(base(ledger) > before);
+    // After one wait has timed out, the same brief contention is no longer waited out.
     busyTries = Infinity;
     throws(() => base(ledger), LedgerBusyError);
     busyTries = 200;

@@ -33,6 +33,7 @@ Deno.test("Roster gives each daemon a cell, lists the others, and frees the cell
   deepEqual([...(rosters[0] as Roster).read()], [], "the roster starts empty");
   deepEqual([...Deno.readDirSync(directory.path)], []);
   rosters.forEach((roster, index) => roster.register(`{"n":${index}}`));
+  // Registering again replaces a daemon's own entry and returns those of its peers.
   deepEqual(rosters[0]?.register(`{"n":"new"}`), [`{"n":1}`, `{"n":2}`]);
   const observer = new Roster(files, path);
   deepEqual([...observer.read().values()], [`{"n":"new"}`, `{"n":1}`, `{"n":2}`]);
@@ -54,6 +55,7 @@ Deno.test("Roster reacquires a cell after the server drops its lock", () => {
   const path = `${directory.path}/roster`;
   const roster = new Roster(new DirectFiles(directCalls(files, { bootMs: () => 0 })), path);
   roster.register(`{"n":1}`);
+  // After the NFS server drops the lock, one write fails and the next takes the cell again.
   forget();
   throws(() => roster.register(`{"n":2}`), /Cannot write .*roster: EIO/);
   roster.register(`{"n":3}`);
@@ -113,12 +115,13 @@ Deno.test("Registration stops the newer of two colliding daemons, and ignores de
   const earlier = entry("one", HOST);
   wallMs = 200;
   const later = entry("two", { ...HOST, bootId: "b2" });
-  const other = entry("three", { ...HOST, hostname: "app4" });
-  const texts = () => [earlier, later, other].map((one) => one.text());
+  const unrelated = entry("three", { ...HOST, hostname: "app4" });
+  const texts = () => [earlier, later, unrelated].map((registration) => registration.text());
+  // The oldest entry also collides, but is never refreshed, so its daemon counts as dead.
   const dead = JSON.stringify({ ...parseRosterEntry(earlier.text()), daemon: "dead", since: 1 });
   ok(parseRosterEntry(dead));
   for (wallMs = 300; wallMs <= 500; wallMs += 100) {
-    for (const one of [earlier, later, other]) one.checkPeers([...texts(), dead]);
+    for (const registration of [earlier, later, unrelated]) registration.checkPeers([...texts(), dead]);
   }
   deepEqual([...new Set(collisions)], ["two for one"]);
 });

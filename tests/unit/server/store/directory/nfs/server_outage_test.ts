@@ -42,6 +42,7 @@ Deno.test("[P-50] a partitioned daemon keeps its locks exactly until the last pr
   const provenMs = fixture.nowMs;
   fixture.pass(100);
   partition(daemon);
+  // Stop 1 ms before the last heartbeat's proof expires.
   fixture.pass(provenMs + validMs - fixture.nowMs - 1);
   deepEqual(losses(daemon), []);
   fixture.pass(1);
@@ -77,6 +78,7 @@ Deno.test("[I-17] requests time out with STORE_UNAVAILABLE in an outage, and fai
     const response = daemon.responseTo(request);
     return response?.type === "refused" ? response.code : response?.type;
   };
+  // The try-lock fails after 1 s, and each timed wait at its own deadline.
   equal(fixture.until(() => codeOf(2) !== undefined, 1_000), 1_000);
   equal(codeOf(2), "STORE_UNAVAILABLE");
   equal(codeOf(5), "TIMEOUT", "a wait behind a local holder times out normally");
@@ -88,6 +90,7 @@ Deno.test("[I-17] requests time out with STORE_UNAVAILABLE in an outage, and fai
     "STORE_UNAVAILABLE",
     "a try behind a stalled operation fails immediately",
   );
+  // Once the outage is long, unlimited waits fail too, and new requests fail at once.
   fixture.until(() => codeOf(4) !== undefined, validMs);
   equal(codeOf(4), "STORE_UNAVAILABLE");
   equal(daemon.refusal(7, "EX", { name: "new" }), "STORE_UNAVAILABLE");
@@ -107,6 +110,7 @@ Deno.test("[P-27] an operation that completes after its request was refused is r
   partition(daemon);
   daemon.wait(2, "EX", { name: "y" });
   daemon.wait(3, "EX", { name: "z", waitMs: 50 });
+  // Both waits are refused during the outage. Their queued operations run after it.
   fixture.pass(2 * FIXTURE_NFS_LEASE_MS);
   partition(daemon, false);
   fixture.pass(10);
@@ -117,7 +121,7 @@ Deno.test("[P-27] an operation that completes after its request was refused is r
 Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait continues", () => {
   using fixture = new StoreFixture();
   // The read after the lock succeeds, but only after its proof has expired.
-  const late = {
+  const slowReads = {
     ...NFS,
     wrap: (calls: FileCalls) => ({
       ...forwarded(calls),
@@ -129,7 +133,7 @@ Deno.test("a grant with a stale proof is discarded: a try-lock fails and a wait 
     }),
   };
   let slowMs = 0;
-  const [daemon, other] = [fixture.daemon(late), fixture.daemon(NFS)];
+  const [daemon, other] = [fixture.daemon(slowReads), fixture.daemon(NFS)];
   daemon.grant(1, "EX");
   daemon.release(1);
   slowMs = validMs;
@@ -147,6 +151,7 @@ Deno.test("[P-50] the next heartbeat detects a dropped kernel lock, which is nev
   const [daemon, other] = [fixture.daemon(NFS), fixture.daemon(NFS)];
   const token = daemon.grant(1, "EX");
   fixture.pass(10);
+  // An NFS client reports a dropped lock as EIO on the next read.
   daemon.calls.fail({ errno: ERRNO.EIO, kind: "read" });
   fixture.until(() => losses(daemon).length > 0, heartbeatIntervalMs + 1_000);
   deepEqual(losses(daemon), ["1 store"]);
@@ -180,13 +185,13 @@ Deno.test("[P-50] any operation detects a dropped kernel lock, which is never si
     fixture.pass(10);
     forget();
     // Another client acquires and releases the lock, so reacquiring it would succeed.
-    const between = other.grant(1, "EX");
+    const interveningToken = other.grant(1, "EX");
     other.release(1);
     operation(daemon);
     fixture.pass(what === "nothing" ? heartbeatIntervalMs + 1_000 : 200);
     ok(losses(daemon).includes("1 store"), what);
     ok(!daemon.holds(1), what);
-    ok(between > token);
+    ok(interveningToken > token);
     ok(other.acquire(2, "EX", { waitMs: 0 })?.type === "granted" || daemon.holds(3, "t"), what);
     daemon.check();
   }
@@ -248,6 +253,7 @@ for (const others of ["hold all other slots", "keep reacquiring every slot"]) {
       roundTrip(fixture, other);
       // Infrequently, so that no wait note is present by chance.
       if (held !== names || trips % 40 !== 39) continue;
+      // Queue 16 new requests, then release the previous 16 locks.
       names.forEach(() => one.wait(++id, "EX", slot));
       for (let lock = id - 31; lock <= id - 16; lock++) if (one.holds(lock)) one.release(lock);
     }
@@ -261,12 +267,14 @@ Deno.test("[I-12] every grace period is honoured, however many grants came since
     const server = forgetfulFiles(fixture.libc);
     const [one, other] = [fixture.daemon({ ...NFS, wrap: () => server.calls }), fixture.daemon(NFS)];
     const graced = { ...WITH_GRACE, graceMs: 100 };
+    // The other daemon waits out a first mark, left when the NFS server dropped the lock.
     one.grant(1, "EX", graced);
     server.forget();
     equal(one.verified(1, "g"), undefined);
     measureWaitMs(fixture, other, 1, "EX");
     other.release(1);
     for (let id = 2; id < 2 + between; id++) one.grant(id, "EX", { ...graced, name: `other-${id}` });
+    // A second mark on x must not be mistaken for the one that has already expired.
     one.grant(100, "EX", graced);
     one.kill();
     equal(other.refusal(2, "EX"), "BUSY", `after ${between} other locks`);
@@ -295,6 +303,7 @@ Deno.test("a dead host's wait note does not block infrequent try-locks", () => {
   other.wait(1, "EX");
   other.kill();
   one.release(1);
+  // This try-lock is the first to see the dead host's wait note.
   one.acquire(2, "EX");
   // Long enough for the idle file to be closed.
   for (let ms = 0; ms < 60_000; ms += heartbeatIntervalMs) {
@@ -320,6 +329,7 @@ for (const [count, take, holdMs] of [[1, undefined, 100], [8, undefined, 10], [1
     const names = Array.from({ length: count }, (_, index) => `n${index}`);
     const clients = [0, 1].map(() => ({ daemon: fixture.daemon(NFS), id: 0, sinceMs: 0, heldMs: 0 }));
     for (const { daemon } of clients) partition(daemon);
+    // Each client holds its lock for `holdMs`, releases it and requests it again at once.
     while (fixture.nowMs < 6_000) {
       for (const client of clients) {
         const { daemon, id } = client;
@@ -345,6 +355,7 @@ Deno.test("[I-15] [P-104] with a slow server, semaphore waiters are granted in o
   names.forEach((name, index) => one.grant(index + 1, "EX", { name }));
   for (const id of ids) other.acquireAll(id, ["t"], Infinity, { slots: 8, take: 1 });
   partition(other);
+  // Free one slot at a time, starting with the last. Each must go to the oldest waiter.
   for (const id of ids) {
     one.release(names.length + 1 - id);
     const granted = () => ids.filter((each) => other.holds(each));
@@ -363,6 +374,7 @@ Deno.test("[I-2] daemons switch to the same new ledger after theirs is deleted",
   const other = fixture.daemon(NFS);
   const token = other.grant(1, "EX");
   other.release(1);
+  // Without the lock file, only a shared ledger can keep the tokens in order.
   Deno.removeSync(fixture.path("x.lck"));
   ok(one.grant(2, "EX") > token);
   deepEqual([losses(one), other.refusal(2, "EX", { name: "held" })], [[], "BUSY"]);
@@ -387,6 +399,7 @@ for (const fault of ["deleted", "stale"]) {
       fixture.daemon({ ...NFS, saves: true }),
       fixture.daemon({ ...NFS, saves: true, wrap }),
     ];
+    // Leave one broken idle file for each operation: resume (x), try-lock and who.
     for (const [index, name] of ["x", "try", "who"].entries()) {
       other.grant(1 + index, "EX", { name });
       locked.clear();
@@ -409,6 +422,7 @@ Deno.test("[P-40] other hosts see the holder, however long a grant or conversion
   const [daemon, other] = [fixture.daemon({ ...NFS, saves: true }), fixture.daemon(NFS)];
   daemon.grant(1, "NL", { ...WITH_GRACE, name: "z" });
   const session = "g" as SessionId;
+  // The server completes one operation every 300 ms.
   const stepSlowServer = () => {
     for (let step = 0; step < 20; step++) {
       daemon.pool?.work(1);

@@ -116,17 +116,17 @@ Deno.test("[P-59] setting a value requires a kernel lock that excludes other wri
 
 Deno.test("[I-2] on a full disk, a host issues no tokens, keeps and releases its locks, and later recovers", () => {
   withTwoHosts((one, other) => {
-    const before = one.grant("PR");
+    const firstToken = one.grant("PR");
     one.files.fail({ errno: ERRNO.ENOSPC, kind: "write", times: Infinity });
     const refused = one.admit("EX");
     equal(refused.type === "refused" && refused.refusal.code, "STORE_UNAVAILABLE");
-    ok(one.verified("PR", before), "the existing lock is still held");
+    ok(one.verified("PR", firstToken), "the existing lock is still held");
     equal(other.admit("EX").type, "external");
     one.settle("NL");
-    const between = other.grant("EX");
+    const secondToken = other.grant("EX");
     other.settle("NL");
     one.files.heal();
-    ok(before < between && between < one.grant("EX"));
+    ok(firstToken < secondToken && secondToken < one.grant("EX"));
   });
 });
 
@@ -136,6 +136,7 @@ for (const aheadMs of [0, 120_000, -120_000]) {
     using libc = Libc.open();
     Deno.mkdirSync(`${directory.path}/${PRIVATE_DIRECTORY}`);
     let [now, serverEpochMs, delayMs] = [0, 5_000_000, 0];
+    // Each host has its own wall clock, and sees the server's clock through file change times.
     const start = (run: number, epochMs: number) => {
       const changedMs = () => {
         const serverMs = serverEpochMs + now;
@@ -171,6 +172,7 @@ for (const aheadMs of [0, 120_000, -120_000]) {
     sign();
     delayMs = 3_000;
     sign();
+    // The second host takes over the session, and translates the expiry to its own clock.
     hosts[0].perform({ op: "leave", isEmpty: false });
     const found = hosts[1].perform({ op: "find", sessions: ["s"], isTakeover: true });
     hosts[1].perform({ op: "leave", isEmpty: true });

@@ -23,20 +23,21 @@ Deno.test("ThreadPool runs each worker's jobs in order", async () => {
     onCall: ({ operation, outcome }) => calls.push(`${operation} ${outcome}`),
   });
   const results: string[] = [];
-  const all = Promise.withResolvers<void>();
-  pool.onReply = (lane: number, { id, result: answer }: Reply) => {
-    results.push(`${lane} ${id} ${answer.type}`);
-    if (results.length === 5) all.resolve();
+  const allReplied = Promise.withResolvers<void>();
+  pool.onReply = (worker: number, { id, result: answer }: Reply) => {
+    results.push(`${worker} ${id} ${answer.type}`);
+    if (results.length === 5) allReplied.resolve();
   };
-  const operations: readonly (readonly [lane: number, Operation])[] = [
+  const operations: readonly (readonly [worker: number, Operation])[] = [
     [0, { op: "admit", name: "x", mode: "EX", union: "EX", graceMs: 0, reportsHolder: true }],
     [0, { op: "drop", name: "x" }],
     [1, { op: "sign", text: "{}" }],
     [2, { op: "heartbeat", descriptors: [1_000_000] }],
     [0, { op: "close" }],
   ];
-  operations.forEach(([lane, operation], id) => pool.send(lane, { id, operation }));
-  await within("every job has a result", all.promise);
+  operations.forEach(([worker, operation], id) => pool.send(worker, { id, operation }));
+  await within("every job has a result", allReplied.promise);
+  // Each result reads "<worker> <job id> <type>". Only the order within a worker is defined.
   deepEqual(results.filter((one) => one.startsWith("0")), ["0 0 refused", "0 1 done", "0 4 done"]);
   deepEqual(results.filter((one) => !one.startsWith("0")).sort(), ["1 2 refused", "2 3 heartbeat"]);
   ok(calls.includes("open ok"), "a missing file does not count as a failed call");

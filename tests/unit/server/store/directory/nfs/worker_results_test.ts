@@ -21,6 +21,7 @@ Deno.test("a late grant under a lost kernel lock is ignored", () => {
   fixture.tick();
   fixture.acquire(2, "CW");
   fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
+  // The heartbeat reports the loss just before the grant of request 2 arrives.
   fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: ["lost"] });
   fixture.pool.respond("admit", fixture.granted(2));
   fixture.tick();
@@ -110,8 +111,9 @@ Deno.test("[P-18] validForMs is the remaining validity of a session's locks, cap
 
 Deno.test("[P-18] no lock is granted with less validity than clients were promised", () => {
   const fixture = new Fixture();
-  const staleMs = NFS_LEASE_TIMING.validMs - idleTimeoutMs(NFS_LEASE_TIMING);
-  for (const [request, ageMs] of [[1, staleMs], [2, staleMs + 1]] as const) {
+  const proofAgeMsMax = NFS_LEASE_TIMING.validMs - idleTimeoutMs(NFS_LEASE_TIMING);
+  // The first proof is just fresh enough. The second is 1 ms too old, so its request is retried.
+  for (const [request, ageMs] of [[1, proofAgeMsMax], [2, proofAgeMsMax + 1]] as const) {
     fixture.acquire(request, "CR");
     const response = fixture.granted(request);
     fixture.tick(ageMs);
@@ -131,6 +133,7 @@ Deno.test("[P-18] a multi-name lock is not granted if one name's proof is stale"
   fixture.store.acquire({ session: SESSION, request: 1, names, mode: "EX", waitMs: Infinity }, fixture.nowMs);
   fixture.pool.respond("admit", fixture.granted(1));
   fixture.tick();
+  // The first name's proof becomes stale before the second name is admitted.
   fixture.tick(NFS_LEASE_TIMING.validMs - idleTimeoutMs(NFS_LEASE_TIMING) + 1);
   fixture.pool.respond("admit", fixture.granted(2));
   fixture.tick();
@@ -168,6 +171,7 @@ Deno.test("[I-6] a heartbeat for a lost kernel lock does not affect its successo
   fixture.pool.respond("drop", { type: "done" });
   fixture.pool.respond("admit", fixture.granted(2));
   fixture.tick();
+  // The heartbeat that was sent for lock 1 returns only now.
   fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: ["lost"] });
   fixture.tick();
   deepEqual(fixture.takeEffects(), ["granted 2"]);
@@ -195,6 +199,7 @@ Deno.test("an out-of-order proof does not shorten the validity", () => {
   const beatMs = fixture.bootMs;
   fixture.acquire(2, "CR");
   fixture.tick(100);
+  // First, an older heartbeat proof arrives after a newer grant.
   fixture.pool.respond("admit", fixture.granted(1, beatMs + 50));
   fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: [beatMs] });
   fixture.tick();
@@ -205,6 +210,7 @@ Deno.test("an out-of-order proof does not shorten the validity", () => {
   );
   fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
   const laterMs = fixture.bootMs;
+  // Then an older grant arrives after a newer heartbeat proof.
   fixture.acquire(3, "CR");
   fixture.pool.respond("heartbeat", { type: "heartbeat", proofs: [laterMs] });
   fixture.tick();
@@ -225,6 +231,7 @@ Deno.test("[P-50] locks are lost after a suspend that outlasts their validity", 
 
 Deno.test("unheld names get no heartbeats and keep no state", () => {
   const fixture = new Fixture();
+  // A cancelled request, a released lock and an NL lock: none needs a kernel lock.
   fixture.acquire(1, "EX");
   fixture.store.cancel(SESSION, 90, 1, fixture.nowMs);
   fixture.pool.respond("admit", fixture.granted(1));
@@ -251,6 +258,7 @@ Deno.test("unheld names get no heartbeats and keep no state", () => {
 
 Deno.test("a roster write failure is logged once per cause and is not fatal", () => {
   const fixture = new Fixture();
+  // Completes one roster write, which fails if given a message, and returns what was logged.
   const sign = (message?: string) => {
     fixture.tick(NFS_LEASE_TIMING.heartbeatIntervalMs);
     const refusal = { code: "STORE_UNAVAILABLE", message: message ?? "" } as const;
@@ -321,18 +329,19 @@ Deno.test("two waiters do not busy-poll after a stronger waiter ahead of them gi
 
 Deno.test("a multi-name waiter backs off between attempts, whatever mode waited before it", () => {
   const modes = MODES.filter((mode) => mode !== "NL");
-  for (const [before, mode] of modes.flatMap((one) => modes.map((other) => [one, other] as const))) {
+  for (const [earlierMode, mode] of modes.flatMap((one) => modes.map((other) => [one, other] as const))) {
     using fixture = new StoreFixture();
     const daemon = fixture.daemon({ over: "nfs" });
     fixture.daemon({ over: "nfs" }).grant(1, "EX");
-    daemon.wait(1, before, { session: SESSION });
+    daemon.wait(1, earlierMode, { session: SESSION });
     daemon.store.cancel(SESSION, 2, 1, fixture.nowMs);
     daemon.store.acquire(
       { session: SESSION, request: 3, names: ["x", "y"], mode, waitMs: Infinity },
       fixture.nowMs,
     );
+    // The clock stands still, so a waiter that backs off soon leaves the worker idle.
     for (let round = 0; daemon.pool?.work(); round++) {
-      ok(round < 10, `${mode} after ${before}`);
+      ok(round < 10, `${mode} after ${earlierMode}`);
       daemon.store.tick(fixture.nowMs);
     }
   }
@@ -360,6 +369,7 @@ for (const [what, send] of Object.entries(FLOODS)) {
     using fixture = new StoreFixture();
     const daemon = fixture.daemon({ over: "nfs", saves: true });
     daemon.grant(1, "EX");
+    // With the worker stopped, one session floods until it is paused. Another then requests a lock.
     daemon.pool!.cutOff = true;
     let request = 1;
     while (request < 299 && !daemon.store.backlogOf(SESSION)) {
@@ -390,6 +400,7 @@ Deno.test("[P-86] [I-11] on NFS, a session with thousands of queries is paused, 
   }
   equal(store.backlogOf("polite" as SessionId), undefined);
   const backlog = store.backlogOf(SESSION);
+  // The queued queries time out before the worker runs.
   fixture.nowMs += 1_000;
   daemon.work();
   await backlog;
@@ -408,6 +419,7 @@ for (const what of ["list", "acquire"]) {
     }
     const backlog = daemon.store.backlogOf(SESSION);
     ok(backlog);
+    // After a second without a result, the store treats the delay as an outage.
     daemon.store.tick(fixture.nowMs += 1_000);
     await backlog;
     equal(daemon.store.backlogOf(SESSION), undefined);
@@ -418,6 +430,7 @@ Deno.test("[P-60] on NFS the responses to reads wait while the connection is con
   using fixture = new StoreFixture();
   const daemon = fixture.daemon({ over: "nfs", saves: true });
   daemon.store.openSession(SESSION);
+  // One unread response is enough to congest the connection.
   daemon.store.isCongested = () => daemon.effects.length > 0;
   for (const request of [1, 2]) daemon.store.list(SESSION, request, LIST);
   daemon.work();
@@ -457,6 +470,7 @@ Deno.test("[I-18] [P-86] on NFS a resume does not wait for the requests of a hun
     other.wait(1, "CR", { session: `s${index}`, account: `${index}` });
   }
   other.adopt();
+  // Fifty operations are too few to serve the hundred earlier requests first.
   perform(fixture, other, 50);
   equal(other.store.countsOf(SESSION).locks, 10);
 });
@@ -466,6 +480,7 @@ Deno.test("[I-14] [P-86] on NFS a release does not wait for a session that has s
   const daemon = fixture.daemon({ over: "nfs" });
   daemon.grant(1, "PR", { session: "polite" });
   daemon.grant(1, "EX", { name: "own" });
+  // The default session shares x briefly, and then floods the worker with writes to another name.
   daemon.grant(2, "PR");
   daemon.release(2);
   for (let request = 3; request < 300; request++) FLOODS.set!(daemon.store, { session: SESSION, request });
@@ -479,6 +494,7 @@ for (const end of ["session", "daemon"]) {
     using fixture = new StoreFixture();
     const daemon = fixture.daemon({ over: "nfs" });
     daemon.grant(1, "EX");
+    // Queue 150 value writes and 150 acquires without running the worker.
     for (let request = 2; request <= 300; request += 2) {
       daemon.store.setValue({ session: SESSION, request, lock: 1, value: `${request}` });
       FLOODS.acquire!(daemon.store, { session: SESSION, request: request + 1 });
@@ -498,6 +514,7 @@ Deno.test("[I-6] [P-86] on NFS, a client with too many names to heartbeat does n
   for (let lock = 1; lock < 700; lock++) daemon.grant(lock, "CR", { name: `n${lock}` });
   daemon.grant(1, "EX", { session: "polite", account: "polite" });
   fixture.pass(1_000);
+  // At 400 ms per operation, the heartbeats cannot cover all 700 locks in time.
   perform(fixture, daemon, 25, 400);
   ok(daemon.store.countsOf(SESSION).locks < 699);
   ok(daemon.holds(1, "polite"));
@@ -512,6 +529,7 @@ Deno.test("[I-6] [P-86] on NFS, many single-lock sessions keep their locks along
       daemon.grant(1, "CR", { name: `m${index}`, session: `s${index}`, account });
     }
     fixture.pass(1_000);
+    // Each operation takes 10 ms, and a heartbeat takes 10 ms per lock.
     while (fixture.nowMs < 30_000) {
       const last = daemon.pool!.work(1) ? daemon.pool!.performed.at(-1) : undefined;
       daemon.store.tick(fixture.nowMs += 10 * (last?.op === "heartbeat" ? last.descriptors.length : 1));
@@ -530,6 +548,7 @@ Deno.test("[I-18] [P-18] on NFS, a slow resume keeps its earliest locks and repo
   for (const lock of [1, 2]) one.grant(lock, "EX", { name: `n${lock}`, graceMs: 5_000 });
   one.kill();
   other.store.adoptSession(SESSION, { isAuthentic: () => true }, () => {});
+  // The first lock is restored at once, and the second takes 4 s.
   perform(fixture, other, 3);
   perform(fixture, other, 1, 4_000);
   equal(other.store.countsOf(SESSION).locks, 2);
@@ -546,6 +565,7 @@ Deno.test("[I-18] on NFS, a name locked by another program does not make a resum
   one.store.acquire({ session: SESSION, request: 2, names: ["job"], mode: "EX", waitMs: 0, ttlMs: 2_000 }, 0);
   one.work();
   one.kill();
+  // Another program locks x. The resume must give up on x before the TTL of "job" runs out.
   const { calls } = fixture.daemon({ over: "nfs" });
   calls.tryLock(calls.open(fixture.path("x.lck"), "existing"), LOCK_WRITE, 0, LOCK_TO_END);
   other.adopt();
@@ -570,6 +590,7 @@ Deno.test("[I-18] on NFS, concurrent resumes are batched and each session is res
     equal(daemon.store.lockCount, resumed.length);
     return resumed;
   };
+  // Session s7 fails authentication here, so it is the only one left for the third daemon.
   deepEqual(resumeAt(other, "s7"), ids.filter((id) => id !== "s7"));
   equal(other.pool!.performed.filter(({ op }) => op === "find").length, 5, "the lookups are batched");
   deepEqual(resumeAt(third), ["s7"]);
@@ -580,6 +601,7 @@ Deno.test("on NFS, a try-lock on a free name that times out in the queue is not 
   const daemon = fixture.daemon({ over: "nfs" });
   daemon.pool!.cutOff = true;
   for (let id = 1; id <= 100; id++) daemon.acquire(id, "EX", { name: `n${id}` });
+  // The worker makes steady progress, but completes only 30 operations in 1.5 s.
   perform(fixture, daemon, 30, 50);
   daemon.timers.run(fixture.nowMs);
   ok(daemon.store.available);
