@@ -41,9 +41,11 @@ export class Relay implements Disposable {
     return address !== null && typeof address === "object" ? address.port : 0;
   }
 
-  /** Whether the server has sent bytes on a frozen connection. */
-  get hasUndeliveredResponse(): boolean {
-    return [...this.#serverSockets].some(({ readableLength }) => readableLength > 0);
+  /** Discards what the server sends on existing connections. Resolves when it has sent something. */
+  dropResponses(): Promise<void> {
+    return new Promise((resolve) => {
+      for (const socket of this.#serverSockets) socket.unpipe().on("data", () => resolve()).resume();
+    });
   }
 
   /** Silently stops forwarding on existing connections, in both directions. */

@@ -294,11 +294,11 @@ scenario("[I-5] recovers a grant whose response was dropped", {}, async (stage) 
   const blocker = await rival.acquire("a");
   const waiter = driver.acquire("a", { ttlMs: LONG_TTL_MS });
   await untilWaiting(rival, "a", 1);
-  relay.freeze();
+  const dropped = relay.dropResponses();
   await blocker.release();
   const holder = await eventually("the grant", async () => (await rival.who("a")).held[0]);
   // Until it has responded, the server withdraws the grant of an HTTP client that disconnects.
-  await eventually("the server has responded", () => relay.hasUndeliveredResponse);
+  await dropped;
   relay.cut();
   equal((await waiter.succeeds()).token, holder.token);
   await driver.release(waiter).succeeds();

@@ -1276,7 +1276,7 @@ for (const [kind, saves] of Object.entries(SAVES)) {
   });
 }
 
-Deno.test("[I-1] a late client loses its lock to an intervening holder, even if a weaker lock had a longer grace period", () => {
+Deno.test("[I-1] a late client and an intervening one never both get the lock, even if a weaker lock had a longer grace period", () => {
   using fixture = new StoreFixture();
   const crashed = fixture.daemon({ saves: true });
   crashed.grant(1, "CR", { session: "long", graceMs: 100 * GRACE_MS });

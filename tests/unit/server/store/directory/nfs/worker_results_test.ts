@@ -42,7 +42,7 @@ Deno.test("a late grant under a lost kernel lock is ignored", () => {
 Deno.test("a result wakes the daemon once and is delivered in the next batch", () => {
   const fixture = new Fixture();
   fixture.acquire(1, "EX");
-  equal(fixture.store.nextDueMs > 0 || fixture.woken === 0, true);
+  equal(fixture.woken, 0);
   fixture.pool.respond("admit", fixture.granted(1));
   equal(fixture.woken, 1);
   deepEqual(fixture.takeEffects(), []);
