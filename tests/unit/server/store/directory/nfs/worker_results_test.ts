@@ -339,7 +339,7 @@ Deno.test("a multi-name waiter backs off between attempts, whatever mode waited 
       { session: SESSION, request: 3, names: ["x", "y"], mode, waitMs: Infinity },
       fixture.nowMs,
     );
-    // The clock stands still, so a waiter that backs off soon leaves the worker idle.
+    // The clock is frozen, so a waiter that backs off soon leaves the worker idle.
     for (let round = 0; daemon.pool?.work(); round++) {
       ok(round < 10, `${mode} after ${earlierMode}`);
       daemon.store.tick(fixture.nowMs);
