@@ -33,7 +33,14 @@ import {
   type TermBody,
   termTimes,
 } from "./leadership.ts";
-import { type Lease, LeaseCall, type LeaseOptions, restoreLease, type RestoreLeaseOptions } from "./lease.ts";
+import {
+  type Lease,
+  LeaseCall,
+  type LeaseOptions,
+  releaseLatest,
+  restoreLease,
+  type RestoreLeaseOptions,
+} from "./lease.ts";
 import {
   type AcquireOptions,
   checkedOptions,
@@ -281,6 +288,11 @@ export class Requester {
   ): Promise<Lease> {
     const { token } = checkedOptions(options, ["token"]);
     return await restoreLease(this.#failover, { name, key, token });
+  }
+
+  /** @internal Releases a lease for the CLI. The server decides whether the key needs a token. */
+  async releaseLease(name: string | undefined, key: string, token: number | undefined): Promise<void> {
+    await releaseLatest(this.#failover, { name, key, token });
   }
 
   /** Runs `attempt` in one session after another, until it succeeds or fails for good. */

@@ -52,6 +52,8 @@ export class LockError extends Error {
   declare result?: unknown;
   /** @internal See `ErrorBody.sessionUnknown`. */
   declare readonly sessionUnknown?: true;
+  /** @internal See `ErrorBody.version`. */
+  declare readonly version?: number;
 
   /** @internal Also recognizes the errors of other copies of this package. */
   static override [Symbol.hasInstance](value: unknown): boolean {
@@ -62,12 +64,13 @@ export class LockError extends Error {
 
   /** @internal */
   constructor(body: ErrorBody & { readonly cause?: unknown }) {
-    const { code, message, blockedBy = [], cycle = [], sessionUnknown, cause } = body;
+    const { code, message, blockedBy = [], cycle = [], sessionUnknown, version, cause } = body;
     super(message, cause === undefined ? undefined : { cause });
     this.code = code;
     this.blockedBy = blockedBy;
     this.cycle = cycle;
     if (sessionUnknown) this.sessionUnknown = sessionUnknown;
+    if (version) this.version = version;
   }
 }
 

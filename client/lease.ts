@@ -29,8 +29,8 @@ export interface LeaseOptions
   readonly ttl: Duration;
   /**
    * A key of your own, of 1 to 255 printable ASCII characters without spaces. If it already has this lease,
-   * that lease is returned unchanged, with `isNew: false`. Use a key for only one acquisition of a name,
-   * unless everyone who restores the lease also has its token. Default: a random key.
+   * that lease is extended to at least `ttl` and returned, with `isNew: false`. Use a key for only one
+   * acquisition of a name, unless everyone who restores the lease also has its token. Default: a random key.
    */
   readonly key?: string | undefined;
 }
@@ -68,7 +68,9 @@ export interface Lease
    */
   remaining(): number;
   /**
-   * Extends the lease by `ttl` from now (default: the current TTL).
+   * Makes the lease expire `ttl` from now (default: the current TTL). If the lease has changed since this
+   * object last heard from the server, the call only extends it, because another process may rely on that
+   * change.
    *
    * @throws {LockLostError} if the lease has ended. Renewing never reacquires it.
    * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
@@ -92,6 +94,8 @@ interface LeaseReference {
   readonly key: string;
   readonly name: string | undefined;
   readonly token?: number | undefined;
+  /** Keeps a request that arrives late from undoing a later one ([P-147]). */
+  readonly version?: number | undefined;
 }
 
 /** How many grants in a row may expire on their way to the client. The TTL may be below the round trip. */
@@ -112,6 +116,7 @@ class KeyedLease implements Lease {
   /** A private field, so that `console.log` does not show it. */
   readonly #key: string;
   #expires = 0;
+  #version = 0;
   /** The end of {@link remaining} on the client's clock. */
   #untilMs = 0;
   #released: Promise<void> | undefined;
@@ -160,7 +165,13 @@ class KeyedLease implements Lease {
     const sentMs = this.#failover.clock.now();
     // A shorter TTL may take effect although its response never arrives.
     if (params.ttl) this.#untilMs = Math.min(this.#untilMs, sentMs + withoutMargin(params.ttl));
-    await this.#request("renewLease", params, sentMs);
+    try {
+      await this.#request("renewLease", { ...params, version: this.#version }, sentMs);
+    } catch (error) {
+      if (!isStaleVersion(error)) throw error;
+      // Without a version, the renewal cannot shorten what the later change has promised.
+      await this.#request("renewLease", params, sentMs);
+    }
   }
 
   /** Reads the state from the server again. */
@@ -170,7 +181,8 @@ class KeyedLease implements Lease {
 
   release(): Promise<void> {
     this.#untilMs = 0;
-    return this.#released ??= releaseLease(this.#failover, this.#reference).catch((error) => {
+    const reference = { ...this.#reference, version: this.#version };
+    return this.#released ??= releaseLease(this.#failover, reference).catch((error) => {
       if (!(error instanceof LockLostError)) this.#released = undefined;
       throw error;
     });
@@ -203,7 +215,10 @@ class KeyedLease implements Lease {
     }
   }
 
-  #update({ expires, expiresIn }: LeaseResponse, sentMs: number): void {
+  #update({ expires, expiresIn, version }: LeaseResponse, sentMs: number): void {
+    // The responses to concurrent calls can arrive in any order.
+    if (version < this.#version) return;
+    this.#version = version;
     this.#expires = expires;
     this.#untilMs = sentMs + withoutMargin(expiresIn);
   }
@@ -241,7 +256,8 @@ export class LeaseCall {
     signal?.throwIfAborted();
     const { yield: _, ...params } = fields as InMs<LockParams> & { yield?: undefined };
     const sentMs = session.clock.now();
-    const request = { ...params, key: this.#key, idempotencyKey: this.#idempotencyKey };
+    const keys = { key: this.#key, keyGenerated: !this.#isKeyShared, idempotencyKey: this.#idempotencyKey };
+    const request = { ...params, ...keys };
     const pending = session.requests.send("lease", request, (response) => response);
     const { key } = request;
     let isWithdrawn = false;
@@ -295,14 +311,30 @@ export async function restoreLease(failover: Failover, reference: LeaseReference
   return new KeyedLease(failover, state, { key: reference.key, isNew: false, sentMs });
 }
 
+/** Releases a lease whose version the caller does not know. */
+export async function releaseLatest(failover: Failover, reference: LeaseReference): Promise<void> {
+  const { version } = await sendLeaseRequest(failover, "getLease", reference);
+  await releaseLease(failover, { ...reference, version });
+}
+
 async function releaseLease(failover: Failover, reference: LeaseReference): Promise<void> {
   let isRepeated = false;
-  try {
-    await sendLeaseRequest(failover, "releaseLease", reference, () => isRepeated = true);
-  } catch (error) {
-    // The first attempt may have succeeded without its response arriving.
-    if (!isRepeated || !(error instanceof LockLostError)) throw error;
+  for (let { version } = reference;;) {
+    try {
+      await sendLeaseRequest(failover, "releaseLease", { ...reference, version }, () => isRepeated = true);
+      return;
+    } catch (error) {
+      // The first attempt may have succeeded without its response arriving.
+      if (isRepeated && error instanceof LockLostError) return;
+      if (!isStaleVersion(error)) throw error;
+      // The version only protects the lease from a request that its caller has given up.
+      version = error.version;
+    }
   }
+}
+
+function isStaleVersion(error: unknown): error is LockError {
+  return error instanceof LockError && error.code === "STALE_VERSION";
 }
 
 type LeaseOperation = "getLease" | "renewLease" | "releaseLease";

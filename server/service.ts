@@ -7,6 +7,9 @@
  *                └───────────────────────▲
  * ```
  *
+ * A service is constructed only after its store has been restored. Until then no timer, connection or
+ * observer exists that could run a lock table in which some locks are still missing.
+ *
  * - DRAINING [drain]: sessions that cannot outlive this daemon get no more locks, and keep theirs until they
  *   release them or the drain timeout expires.
  * - FINISHING [finish]: clients are being disconnected.
@@ -67,6 +70,7 @@ import { type Observer, observers, Sessions } from "./session/sessions.ts";
 import type { ContentStore } from "./store/contents.ts";
 import type { JobStore } from "./store/job_store.ts";
 import { MemoryStore } from "./store/memory_store.ts";
+import type { RestoredSession } from "./store/store.ts";
 import type { TableStore } from "./store/table_store.ts";
 
 /** Longest delay of the service's single timer, in milliseconds. */
@@ -148,6 +152,11 @@ export interface OpenedStore {
   readonly forwardedCount?: () => number;
 }
 
+/** A restored store, with the parts that it was opened with. */
+interface Foundation extends Pick<StoreParts, "timers" | "operations" | "resources"> {
+  readonly opened: OpenedStore;
+}
+
 export class Service {
   readonly connections: Connections;
   readonly #context: ServiceContext;
@@ -156,7 +165,7 @@ export class Service {
   readonly #timers: Timers;
   readonly #sessions: Sessions;
   readonly #locks: LockCounters;
-  readonly #operations = new StoreCounters();
+  readonly #operations: StoreCounters;
   readonly #outputGate: OutputGate | undefined;
   readonly #jobs: Jobs;
   readonly #health: HealthMonitor;
@@ -178,20 +187,12 @@ export class Service {
   #finished: Promise<void> | undefined;
   #isClosing = false;
 
-  private constructor(
-    context: ServiceContext,
-    openStore: (parts: StoreParts) => OpenedStore,
-    resources: DisposableStack,
-  ) {
+  private constructor(context: ServiceContext, { opened, timers, operations, resources }: Foundation) {
     const { config, clock, limits, log, onBroken } = this.#context = context;
+    const { store, replication, keySecret } = this.#opened = opened;
+    this.#timers = timers;
+    this.#operations = operations;
     this.#resources = resources;
-    const timers = this.#timers = new Timers(() => clock.running.now());
-    const effects = (effect: Effect) => {
-      this.#jobs.onEffect(effect);
-      this.#sessions.deliver(effect);
-    };
-    const parts = { effects, timers, wake: () => this.#wake(), operations: this.#operations, resources };
-    const { store, replication, keySecret } = this.#opened = openStore(parts);
     this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
     const sessions = this.#sessions = new Sessions({
       store,
@@ -236,28 +237,59 @@ export class Service {
     this.#protocols = createProtocols(context, { sessions, administration, jobs, leases, history, backups });
   }
 
-  /** Opens a store and restores its sessions. On failure, closes it and rejects with the store's error. */
+  /**
+   * Opens a store and restores its sessions. On failure, closes the store and rejects with its error, or with
+   * the reason of `signal`, which cancels the restore.
+   */
   static async open(
     context: ServiceContext,
     openStore: (parts: StoreParts) => OpenedStore,
+    signal?: AbortSignal,
   ): Promise<Service> {
+    const { clock, poll } = context;
     const resources = new DisposableStack();
+    const parts = {
+      timers: new Timers(() => clock.running.now()),
+      operations: new StoreCounters(),
+      resources,
+    };
+    let service: Service | undefined;
+    const effects = (effect: Effect) => {
+      if (service) return service.#deliver(effect);
+      // A yield notice can be dropped, because it is sent again when its session is resumed.
+      assert(effect.type === "yield", "a restore grants, refuses and expires nothing");
+    };
+    const wake = () => {
+      assert(service, "a store completes no work before its service exists");
+      service.#wake();
+    };
+    const pause = () => poll.next().then(() => signal?.throwIfAborted());
     try {
-      const service = new Service(context, openStore, resources);
-      const { store } = service.#opened;
+      const opened = openStore({ ...parts, effects, wake });
+      const { store } = opened;
       const canRestore = store instanceof MemoryStore && store.restoresSessions;
-      const restored = canRestore ? await store.restoreAll(() => context.poll.next()) : [];
-      service.#batch(() => service.#sessions.restore(restored));
-      service.#leases.restore();
-      service.#jobs.scheduleWatch();
-      service.#health.schedule();
-      service.#startHttp();
-      void service.#recorder?.flush();
+      const restored = canRestore ? await store.restoreAll(pause) : [];
+      service = new Service(context, { ...parts, opened });
+      service.#start(restored);
       return service;
     } catch (error) {
       resources.dispose();
       throw error;
     }
+  }
+
+  #start(restored: readonly RestoredSession[]): void {
+    this.#batch(() => this.#sessions.restore(restored));
+    this.#leases.restore();
+    this.#jobs.scheduleWatch();
+    this.#health.schedule();
+    this.#startHttp();
+    void this.#recorder?.flush();
+  }
+
+  #deliver(effect: Effect): void {
+    this.#jobs.onEffect(effect);
+    this.#sessions.deliver(effect);
   }
 
   get guarantee(): TableStore["guarantee"] {
@@ -281,6 +313,11 @@ export class Service {
   /** See `JournalHost`. */
   commit(): void {
     this.#batch(() => this.#opened.store.commit());
+  }
+
+  /** See `JournalHost`. */
+  get hasChanges(): boolean {
+    return this.#opened.store.hasChanges;
   }
 
   /** See `JournalHost`. */
@@ -453,26 +490,30 @@ export class Service {
   #startHistory(): History {
     const { history: storage, config, clock, serverName, log } = this.#context;
     const { store, callStandbys } = this.#opened;
-    const lossLog = store.observer = this.#resources.use(new LossLog(log));
-    if (!storage) return NO_HISTORY;
+    const lossLog = this.#resources.use(new LossLog(log));
+    if (!storage) {
+      store.observe(lossLog);
+      return NO_HISTORY;
+    }
     const whenConfirmed = (deliver: () => void) => {
       if (!this.#outputGate) return deliver();
       this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
     };
     const common = { storage, clock, serverName };
-    const recorder = store.observer = this.#recorder = new HistoryRecorder({
+    const recorder = this.#recorder = new HistoryRecorder({
       ...common,
       lossLog,
       restoresLazily: !store.restoresSessions,
       whenConfirmed,
     });
+    store.observe(recorder);
     this.#resources.defer(() => this.#stopHistory());
     const terms = callStandbys ? store.table<Term>("terms") : new Map();
     return new HistoryQueries({ ...common, recorder, callStandbys, terms, ageMsMax: config.historyAge });
   }
 
   #stopHistory(): void {
-    this.#opened.store.observer = undefined;
+    this.#opened.store.observe(undefined);
     this.#recorder?.close();
   }
 

@@ -22,6 +22,9 @@ import { readServers, type Servers, withClientOf, withCloseTimeout } from "./ses
 /** Only lets the client notice a dead connection within seconds. A lease does not depend on the session. */
 const GRACE_MS = 10_000;
 
+/** A draining daemon still serves its leases, but only accepts a session without a grace period. */
+const LEASE_CONNECTION = { queryOnly: true, reconnect: true } as const;
+
 /** Identifies a lease. The name and token can be omitted if the key has only one lease. */
 interface LeaseReference {
   readonly key: string;
@@ -108,7 +111,8 @@ export async function release(args: ParsedArgs): Promise<number> {
     return EXIT_CODES.ok;
   }
   // After an error the file is kept, because the lease may be on other servers or belong to another subject.
-  await withLease(reference, readServers(args), (lease) => lease.release());
+  const { name, key, token } = reference;
+  await withClientOf(readServers(args), LEASE_CONNECTION, (client) => client.releaseLease(name, key, token));
   const keyFile = args.text("key-file");
   if (keyFile !== undefined) removeKeyFile(keyFile);
   return EXIT_CODES.ok;
@@ -120,8 +124,7 @@ function withLease(
   servers: Servers,
   work: (lease: Lease) => Promise<void>,
 ): Promise<void> {
-  // A draining daemon still serves its leases, but only accepts a session without a grace period.
-  return withClientOf(servers, { queryOnly: true, reconnect: true }, async (client) => {
+  return withClientOf(servers, LEASE_CONNECTION, async (client) => {
     await work(await client.restoreLease(name, key, { token }));
   });
 }

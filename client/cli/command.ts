@@ -111,6 +111,7 @@ export const EXIT_CODE_BY_ERROR: { readonly [C in ErrorCode]: number } = {
   LIMIT: EXIT_CODES.unreachable,
   NOT_HELD: EXIT_CODES.lost,
   STALE_TOKEN: EXIT_CODES.lost,
+  STALE_VERSION: EXIT_CODES.lost,
   SESSION_GONE: EXIT_CODES.unreachable,
   UNREACHABLE: EXIT_CODES.unreachable,
   DRAINING: EXIT_CODES.unreachable,

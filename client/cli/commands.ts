@@ -134,7 +134,11 @@ const KEY_OPTIONS: readonly OptionSpec[] = [
     help: "Read the lock key, name and token from this file, written by acquire",
   },
   { name: "key", value: "KEY", help: "The lock key, if there is no --key-file (default $DISTRILOCK_KEY)" },
-  { name: "token", value: "N", help: "Fail unless the lock has this fencing token" },
+  {
+    name: "token",
+    value: "N",
+    help: "Fail unless the lock has this fencing token; required to release by a key that you chose",
+  },
 ];
 
 /** The options of `lock` and `once`. */

@@ -178,7 +178,8 @@ function readRequest(reader: Reader, fields: Draft): object {
       return readAcquire(reader, fields);
     case "lease": {
       const { yield: _, ...request } = readAcquire(reader, fields);
-      return { ...request, key: fields.key, idempotencyKey: fields.idempotencyKey };
+      const { key, keyGenerated, idempotencyKey } = fields;
+      return { ...request, key, keyGenerated, idempotencyKey };
     }
     case "renew":
     case "renewLease":
@@ -539,7 +540,7 @@ export function decodeServerMessage(text: string): ServerMessage | "ignored" | u
 
 function readError({ id, error }: Fields): ErrorResponse | undefined {
   if ((id !== null && !Number.isSafeInteger(id)) || !isFields(error)) return undefined;
-  const { code, message, blockedBy, cycle, sessionUnknown, lastResumeId } = error;
+  const { code, message, blockedBy, cycle, sessionUnknown, lastResumeId, version } = error;
   if (typeof code !== "string" || typeof message !== "string") return undefined;
   return {
     id: id as number | null,
@@ -551,6 +552,7 @@ function readError({ id, error }: Fields): ErrorResponse | undefined {
       ...(isParties(cycle) ? { cycle: cycle as readonly CycleParty[] } : {}),
       ...(sessionUnknown === true ? { sessionUnknown } : {}),
       ...(isWithin(lastResumeId, 0, REQUEST_ID_MAX) ? { lastResumeId } : {}),
+      ...(isWithin(version, 1, REQUEST_ID_MAX) ? { version } : {}),
     },
   };
 }

@@ -509,6 +509,8 @@ export interface ErrorBody {
   readonly sessionUnknown?: true | undefined;
   /** With `BAD_REQUEST` on a resume: the id of the latest resume. Retry with a greater id ([P-16]). */
   readonly lastResumeId?: number | undefined;
+  /** With `STALE_VERSION`: the current version of the lease ([P-147]). */
+  readonly version?: number | undefined;
 }
 
 /** An error response. `id` is null if the request id could not be parsed. */

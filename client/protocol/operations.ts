@@ -90,6 +90,13 @@ const LEASE_REFERENCE = {
   token: "id?",
 } as const satisfies FieldSchema;
 
+/** The fields that select a lease in order to change it. */
+const LEASE_CHANGE = {
+  ...LEASE_REFERENCE,
+  /** The latest version that the client has seen. If the lease has changed since, the request is refused. */
+  version: "id?",
+} as const satisfies FieldSchema;
+
 /** A lease as its holder sees it. See the response to `acquire`. */
 const LEASE_STATE = {
   name: "text",
@@ -103,6 +110,8 @@ const LEASE_STATE = {
   expires: "time",
   /** For how many ms the server guarantees the lease. */
   expiresIn: "ms",
+  /** Rises with every renewal, conversion and value. */
+  version: "id",
 } as const satisfies FieldSchema;
 
 const RENEWAL_FIELDS = {
@@ -284,12 +293,14 @@ export const OPERATIONS = {
     },
     response: { lock: "id" },
   },
-  /** Acquires a lock that belongs to a secret key, or returns the one that the key already has. */
+  /** Acquires a lock that belongs to a secret key, or extends the one that the key already has. */
   lease: {
     fields: {
       ...LOCK_FIELDS,
       ttl: "life",
       key: "key",
+      /** Declares that the key was generated for this call, so that releasing the lease needs no token. */
+      keyGenerated: "flag?",
       /** Identifies the retries of one call, so that they also report the lease as new. */
       idempotencyKey: "key?",
     },
@@ -303,10 +314,10 @@ export const OPERATIONS = {
   },
   /** Returns the state of a lease. */
   getLease: { fields: LEASE_REFERENCE, response: LEASE_STATE },
-  /** Renews a lease. */
-  renewLease: { fields: { ...LEASE_REFERENCE, ...RENEWAL_FIELDS }, response: LEASE_STATE },
-  /** Releases a lease. */
-  releaseLease: { fields: LEASE_REFERENCE, response: {} },
+  /** Renews a lease. Without `version`, it only extends the lease. */
+  renewLease: { fields: { ...LEASE_CHANGE, ...RENEWAL_FIELDS }, response: LEASE_STATE },
+  /** Releases a lease. It requires `token` unless the key was generated. */
+  releaseLease: { fields: LEASE_CHANGE, response: {} },
   /** Validates a schedule, and returns the period in which the client was invoked. */
   jobPeriod: {
     fields: PERIOD_FIELDS,

@@ -77,8 +77,11 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   #isClosed = false;
   /** In a cluster: when the wait of each pending acquire and convert ends. */
   readonly #waitEndsMs = new Map<number, number>();
-  /** In a cluster: the highest id of a lock whose grant has been repeated. */
-  #repeatedId = 0;
+  /**
+   * In a cluster: the locks whose grant is waiting for etcd, and that no other response mentions. Only such a
+   * grant may be withdrawn, because every delivered response is a promise [I-22].
+   */
+  readonly #unreported = new Set<number>();
   #isHelloSent = false;
 
   constructor(options: NativeOptions, channel: Channel) {
@@ -156,15 +159,17 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     if (type === "converted") return undefined;
     if (waitEndsMs === undefined && type !== "granted") return this.#replacement(id, RESPONSE_TIMEOUT_MS);
     if (type !== "granted") return this.#replacement(id, WAIT_SLACK_MS);
-    // A grant that is reported twice cannot be withdrawn, because the client may see the other report.
-    if (effect.isRepeat) this.#repeatedId = Math.max(this.#repeatedId, id);
+    if (effect.isRepeat) this.#unreported.delete(id);
     if (effect.isRepeat || waitEndsMs === undefined) return undefined;
-    const replace = (fault: Fault) => {
-      if (id <= this.#repeatedId) return undefined;
-      this.#session?.withdraw(id);
-      return encodeMessage({ id, ok: false, error: fault });
+    this.#unreported.add(id);
+    return {
+      dueMs: Math.max(waitEndsMs, this.#now) + WAIT_SLACK_MS,
+      onSent: () => this.#unreported.delete(id),
+      replace: (error) => {
+        if (this.#unreported.delete(id)) this.#session?.withdraw(id);
+        return encodeMessage({ id, ok: false, error });
+      },
     };
-    return { dueMs: Math.max(waitEndsMs, this.#now) + WAIT_SLACK_MS, replace };
   }
 
   #replacement(id: number, timeoutMs: number): Delivery {
@@ -312,6 +317,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   /** Handles connection-level and administrative requests, and forwards the rest to the session. */
   #execute(session: Session, request: Exclude<CheckedRequest, Checked<"hello">>): void {
     const { id } = request;
+    if (this.#unreported.size > 0 && "lock" in request) this.#unreported.delete(request.lock);
     switch (request.op) {
       case "ping":
         return this.#pong(id, session);

@@ -90,24 +90,25 @@ export class NativeLeases {
   async #run(caller: KeyHolder & { readonly signal: AbortSignal }, request: LeaseRequest): Promise<Outcome> {
     if (request.op === "lease") return await this.#acquire(caller, request);
     const { leases } = this.#options;
-    const lease = await leases.find(caller, request);
     if (request.op === "releaseLease") {
-      await leases.release(lease);
+      await leases.releaseByKey(caller, request);
       return { fields: () => ({}) };
     }
+    const lease = await leases.find(caller, request);
     if (request.op === "renewLease") await leases.renew(lease, request);
     return { fields: () => leases.describe(lease) };
   }
 
   async #acquire(
     caller: KeyHolder & { readonly signal: AbortSignal },
-    { key: _key, idempotencyKey, ...params }: Checked<"lease">,
+    { key: _key, keyGenerated, idempotencyKey, ...params }: Checked<"lease">,
   ): Promise<Outcome> {
     const { leases, sessions: { clock } } = this.#options;
     const sinceMs = clock.now();
     const { lease, isNew } = await leases.acquire({ ...params, op: "acquire" }, {
       ...caller,
       idempotencyKey,
+      isKeyGenerated: keyGenerated,
     });
     if (isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(lease, FIRST_RENEWAL_MS);
     return { fields: () => ({ ...leases.describe(lease), new: isNew }), granted: lease };
@@ -141,6 +142,13 @@ function toOutcome(error: unknown): Outcome {
   };
 }
 
-function errorFrame(id: number, { code, message, blockedBy, cycle, sessionUnknown }: ErrorBody): string {
-  return encodeMessage({ id, ok: false, error: { code, message, blockedBy, cycle, sessionUnknown } });
+function errorFrame(
+  id: number,
+  { code, message, blockedBy, cycle, sessionUnknown, version }: ErrorBody,
+): string {
+  return encodeMessage({
+    id,
+    ok: false,
+    error: { code, message, blockedBy, cycle, sessionUnknown, version },
+  });
 }

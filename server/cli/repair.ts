@@ -57,7 +57,7 @@ export async function runRepair(config: Config): Promise<string> {
   return lines.length > 0 ? `${lines.join("\n")}\n` : INTACT;
 }
 
-/** Returns the paths of a directory's journal files that have a damaged line. Throws an OS error. */
+/** Returns the paths of a directory's journal files that are damaged. Throws an OS error. */
 export function damagedFiles({ directory, libc: libcPath }: Config): string[] {
   const own = `${directory}/${PRIVATE_DIRECTORY}`;
   const names = ifExists(() => [...Deno.readDirSync(own)].map(({ name }) => name)) ?? [];
@@ -66,7 +66,11 @@ export function damagedFiles({ directory, libc: libcPath }: Config): string[] {
   const direct = libc && isOnNfs(directory, libc) ? libc : undefined;
   return [...journals, pathOf(directory, "sessions"), pathOf(directory, "values")].filter((path) => {
     const bytes = (direct && readDirect(direct, path)) ?? ifExists(() => Deno.readFileSync(path));
-    return bytes !== undefined && decodeLines(bytes).some(({ records }) => !records);
+    if (bytes === undefined) return false;
+    const lines = [...decodeLines(bytes)];
+    if (lines.some(({ records }) => !records)) return true;
+    const records = lines.flatMap(({ records }) => records as readonly StandaloneRecord[]);
+    return path === pathOf(directory, "sessions") && replayFile(records).replay.hasConflict;
   });
 }
 

@@ -69,6 +69,8 @@ export interface ClusterOptions extends Pick<EtcdJournalOptions, "sizes"> {
 interface Term {
   readonly journal: EtcdJournal;
   readonly standbys: Standbys;
+  /** Aborted when the term ends, which cancels an unfinished restore. */
+  readonly signal: AbortSignal;
   /** Undefined while RESTORING. */
   service?: Service;
 }
@@ -371,10 +373,12 @@ export class ClusterNode {
       log: this.#log,
       silenceMsMax: limits.clusterValidityMs,
     });
-    const term: Term = this.#term = { journal, standbys };
+    const ending = new AbortController();
+    const term: Term = this.#term = { journal, standbys, signal: ending.signal };
     const restoring = this.#restore(term, won);
     const reason = await journal.ended;
     this.#term = undefined;
+    ending.abort();
     term.service?.fence();
     standbys.close();
     if (reason === "released") log.info("cluster.handed_over", { term: id });
@@ -389,12 +393,12 @@ export class ClusterNode {
   /** Builds the term's service from the journal. */
   async #restore(term: Term, won: StoredHead): Promise<void> {
     const { clock, log, onBroken } = this.#context;
-    const { journal, standbys } = term;
+    const { journal, standbys, signal } = term;
     const sinceMs = clock.now();
     try {
-      const service = await this.#openService(term, await this.#election.replay(won));
+      const service = await this.#openService(term, await this.#election.replay(won, signal));
       if (this.#term !== term || this.#isStopping) return await service.close();
-      journal.host = service;
+      journal.serve(service);
       term.service = service;
       standbys.serve(service);
       log.info("cluster.active", {
@@ -410,18 +414,19 @@ export class ClusterNode {
       } else if (error instanceof EtcdFault) {
         this.#log.warn("etcd.call_failed", { error: error.message });
         journal.close();
-      } else onBroken(error);
+      } else if (error !== signal.reason) onBroken(error);
     }
     this.#notify();
   }
 
-  #openService({ journal, standbys }: Term, recovered: Replay): Promise<Service> {
+  #openService({ journal, standbys, signal }: Term, recovered: Replay): Promise<Service> {
     const { clock, limits, log } = this.#context;
     const persistence = {
       guarantee: "quorum",
       log,
       journal,
       recovered,
+      damaged: (fault: string) => this.#keys.damaged(fault),
       epochMs: journal.epochMs,
       validForMs: limits.clusterValidityMs,
       get outage() {
@@ -444,7 +449,7 @@ export class ClusterNode {
         callStandbys: standbys.call,
         cluster: this.#viewThrough(standbys),
       };
-    });
+    }, signal);
   }
 
   #viewThrough(standbys: Standbys): ClusterView {

@@ -56,10 +56,10 @@ export interface Admitter {
   value(name: string): ValueBlock | undefined;
 
   /**
-   * Stores a value on a name held in PW or EX. An implementation that returns `"later"` is responsible for
-   * responding to the command.
+   * Stores a value on a name held in PW or EX, for `account`. An implementation that returns `"later"` is
+   * responsible for responding to the command.
    */
-  setValue(command: SetValue, name: string): Fault | "later" | undefined;
+  setValue(command: SetValue, name: string, account: string): Fault | "later" | undefined;
 
   /**
    * Finalizes a name's value after its writer released the lock or died. Precedes the admission's downgrade.

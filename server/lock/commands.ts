@@ -73,6 +73,8 @@ export interface Acquire {
   readonly priority?: number | undefined;
   /** Whether to cancel the subject's earlier waiters for the same names that also set this. */
   readonly supersedes?: boolean | undefined;
+  /** For a lease, whether its key was generated for it, and so identifies it without a token [P-148]. */
+  readonly isKeyGenerated?: true | undefined;
 }
 
 /** The fields that identify a command and its response. */
@@ -112,6 +114,8 @@ export interface Renew extends LockCommand {
   readonly atLeastMs?: number | undefined;
   /** Makes the lock expire after at most this long, without changing the TTL of later renewals. */
   readonly limitMs?: number | undefined;
+  /** Ignores a TTL or minimum hold that would end sooner than the current one [P-147]. */
+  readonly extendsOnly?: boolean | undefined;
 }
 
 /** Stores a value on the name of a lock. */

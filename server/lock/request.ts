@@ -104,6 +104,11 @@ export class LockRequest implements Timed {
   endsMs = Infinity;
   /** Time to live from grant or renewal, in milliseconds. */
   ttlMs: number;
+  /**
+   * Rises with every renewal, conversion and value [P-147]. It starts at the id, which is different for each
+   * lease of a key, so that the version of an ended lease does not match its successor.
+   */
+  version: number;
   /** Chosen by the client; identifies the lock within its session. */
   readonly id: number;
   readonly priority: number;
@@ -119,7 +124,7 @@ export class LockRequest implements Timed {
     this.sinceMs = now;
     this.dueMs = now + command.waitMs;
     this.ttlMs = command.ttlMs ?? Infinity;
-    this.id = command.request;
+    this.id = this.version = command.request;
     this.priority = command.priority ?? 0;
   }
 
@@ -215,6 +220,22 @@ export function graceMsOf(
   return Math.max(isConnectionless ? Math.min(graceMs, ttlMs) : graceMs, atLeastMs);
 }
 
+/** `locksMax` alone limits a lock with this much text, so that ordinary locks need no second quota. */
+const FREE_METADATA_BYTES = 128;
+/** What a name or slot of a lock that has several adds to the journal, besides its text. */
+const ENTRY_BYTES = 64;
+
+/** Estimates how much more of the journal a request takes than an ordinary lock [P-146]. */
+export function metadataBytes({ names, paths, slots, take = 1, owner, reason, labels }: Acquire): number {
+  let bytes = (owner?.length ?? 0) + (reason?.length ?? 0);
+  for (const name of names) bytes += name.length;
+  if (names.length > 1) { for (const name of names) bytes += name.length + ENTRY_BYTES; }
+  if (slots !== undefined) bytes += take * (names[0]!.length + ENTRY_BYTES);
+  if (paths) { for (const path of paths) bytes += path.length; }
+  if (labels) bytes += JSON.stringify(labels).length;
+  return Math.max(0, bytes - names.length * FREE_METADATA_BYTES);
+}
+
 /** A request or a conversion: both can wait. */
 export type Waiter = LockRequest | Conversion;
 
@@ -273,6 +294,8 @@ export class SessionLocks {
     { graceMs = 0, subject = "", account = "", isConnectionless = false }: Partial<SessionParams> = {},
     /** Counts {@link names} for all sessions. */
     readonly used?: Quotas,
+    /** Counts the {@link metadataBytes} of all sessions. */
+    readonly usedBytes?: Quotas,
   ) {
     this.graceMs = graceMs;
     this.subject = subject;
@@ -311,6 +334,7 @@ export class SessionLocks {
     this.names += request.command.names.length;
     // New requests were already checked, so only requests restored after a restart can exceed the quota.
     this.used?.forceAdd(this.account, request.command.names.length);
+    this.#countBytes(metadataBytes(request.command));
     if (this.#requestsOfOwner) addTo(this.#requestsOfOwner, request.command.owner, request);
   }
 
@@ -319,7 +343,12 @@ export class SessionLocks {
     this.requests.delete(request.id);
     this.names -= request.command.names.length;
     this.used?.add(this.account, -request.command.names.length);
+    this.#countBytes(-metadataBytes(request.command));
     if (this.#requestsOfOwner) removeFrom(this.#requestsOfOwner, request.command.owner, request);
+  }
+
+  #countBytes(change: number): void {
+    if (change !== 0) this.usedBytes?.add(this.account, change);
   }
 
   /** Records that a request or conversion begins to wait. */

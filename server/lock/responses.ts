@@ -54,6 +54,7 @@ import { publicName, slotsOf } from "./slots.ts";
 import {
   Conversion,
   type LockRequest,
+  metadataBytes,
   type QueueEntry,
   requestOf,
   type Resource,
@@ -500,6 +501,8 @@ export interface LockTableLimits {
   readonly lockFilesMax?: number;
   /** Held and awaited names across all sessions, counted once per request. */
   readonly locksMax?: number;
+  /** The capacity of the quotas for values and for long names and metadata. */
+  readonly dataBytesMax?: number;
 }
 
 /**
@@ -523,6 +526,21 @@ export function refuseLock(
   if (session.names + command.names.length <= locksPerSessionMax) return undefined;
   const message = `Cannot lock "${command.names[0]}": the session would exceed --locks-per-session-max ` +
     `(${session.names} of ${locksPerSessionMax} names in use, ${command.names.length} requested).`;
+  return { code: "LIMIT", message };
+}
+
+/** Checks a new request's names and metadata against the account's quota [P-146]. */
+export function refuseMetadata(
+  { account }: { readonly account: string },
+  command: Acquire,
+  used: Quotas,
+): Fault | undefined {
+  const bytes = metadataBytes(command);
+  const refusal = bytes > 0 ? used.refusal(account, bytes) : undefined;
+  if (refusal === undefined) return undefined;
+  const message = `Cannot lock "${
+    command.names[0]
+  }": no space is left for long names and metadata; ${refusal}.`;
   return { code: "LIMIT", message };
 }
 

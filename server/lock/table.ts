@@ -23,6 +23,7 @@ import {
   partyOf,
   refuseConversion,
   refuseLock,
+  refuseMetadata,
   refuseRepeat,
   refuseValue,
   refuseWait,
@@ -120,6 +121,8 @@ export interface RestoredState {
   /** When the wait times out or the lock expires. */
   readonly endsMs: number;
   readonly ttlMs: number;
+  /** Absent unless the lock is a lease that has changed. */
+  readonly version?: number | undefined;
   /** Identifies the previous daemon in its grace marks. */
   readonly run: number;
   /** How many restarts ago the state was saved. Waiters from older generations are served first. */
@@ -145,8 +148,7 @@ export class LockTable {
   readonly resources: Resources = new Resources();
   /** The number of held locks. A multi-name lock counts once. */
   lockCount = 0;
-  /** Set before the first request. */
-  observer: TableObserver | undefined;
+  #observer: TableObserver | undefined;
   readonly #admitter: Admitter;
   readonly #emit: EffectSink;
   readonly #responder: Responder;
@@ -163,6 +165,8 @@ export class LockTable {
   readonly #fileQuotas: Quotas;
   /** Names in use per account, counted once for each lock or wait. */
   readonly #lockQuotas: Quotas;
+  /** Bytes of long names and metadata, per account. */
+  readonly #metadataQuotas: Quotas;
   /** The part of each account's lock count that is set aside for resumable sessions. See {@link reserve}. */
   protected readonly reserved: Map<string, number> = new Map();
   #arrivals = 0;
@@ -184,6 +188,7 @@ export class LockTable {
     this.#epochMs = epochMs;
     this.#fileQuotas = new Quotas("lockFilesMax", limits.lockFilesMax ?? Infinity);
     this.#lockQuotas = new Quotas("locksMax", limits.locksMax ?? Infinity);
+    this.#metadataQuotas = new Quotas("--data-bytes-max", limits.dataBytesMax ?? Infinity);
   }
 
   /** The number of pending deadlines, for the invariants. */
@@ -196,12 +201,27 @@ export class LockTable {
     this.#responder.onEvent = watcher;
   }
 
+  /** Sets or removes the observer, and reports the restored locks and waits to it. */
+  observe(observer: TableObserver | undefined): void {
+    this.#observer = observer;
+    if (!observer?.onRestore) return;
+    for (const request of this.allRequests()) {
+      observer.onRestore(request);
+      if (request.state === "waiting") this.#observeBlocked(request);
+    }
+  }
+
+  /** Yields all locks and waits. */
+  protected *allRequests(): Generator<LockRequest> {
+    for (const { requests } of this.sessions.values()) yield* requests.values();
+  }
+
   // Sessions
 
   /** Registers a session. */
   openSession(id: SessionId, client?: ClientProfile, _now?: number, params?: Partial<SessionParams>): void {
     assert(!this.sessions.has(id), "a session is opened once");
-    this.sessions.set(id, new SessionLocks(id, client, params, this.#lockQuotas));
+    this.sessions.set(id, new SessionLocks(id, client, params, this.#lockQuotas, this.#metadataQuotas));
   }
 
   /**
@@ -262,6 +282,7 @@ export class LockTable {
     request.isSaved = true;
     request.sinceMs = sinceMs;
     request.ttlMs = ttlMs;
+    request.version = saved.version ?? request.id;
     request.entries = entries.map(({ name, mode }) => {
       return new QueueEntry(request, this.#resource(name, session.account), mode);
     });
@@ -273,7 +294,7 @@ export class LockTable {
     const endsMs = Math.min(saved.endsMs, latestMs + (isWait ? command.waitMs : ttlMs));
     if (isWait) {
       request.dueMs = endsMs;
-      this.observer?.onRestore?.(request);
+      this.#observer?.onRestore?.(request);
       this.#wait(request, undefined, now);
       return true;
     }
@@ -299,7 +320,7 @@ export class LockTable {
     session.add(request);
     this.lockCount++;
     this.expiry.restore(request, endsMs, now);
-    this.observer?.onRestore?.(request);
+    this.#observer?.onRestore?.(request);
     this.changed(request);
     return true;
   }
@@ -356,9 +377,7 @@ export class LockTable {
     session.highestId = id;
     const isPlain = names.length === 1 && command.take === undefined && command.slots === undefined;
     if (isPlain && this.resources.isUnused(names[0]!)) return this.#acquireUnused(session, command, now);
-    const refusal = refuseLock(session, command, this.#limits, this.#lockQuotas, this.reserved) ??
-      this.#refuseNames(session, names) ??
-      refuseSlots(this.resources, command);
+    const refusal = this.#refuseOverLimit(session, command) ?? refuseSlots(this.resources, command);
     if (refusal) return this.#responder.refused(sessionId, id, refusal);
     const request = new LockRequest(session, command, ++this.#arrivals, now);
     const entries = request.entries = this.#entriesFor(request);
@@ -398,8 +417,7 @@ export class LockTable {
    * The common case of {@link acquire}: one name that no session is using, so only its admission can fail.
    */
   #acquireUnused(session: SessionLocks, command: Acquire, now: number): void {
-    const refusal = refuseLock(session, command, this.#limits, this.#lockQuotas, this.reserved) ??
-      this.#refuseNames(session, command.names);
+    const refusal = this.#refuseOverLimit(session, command);
     if (refusal) return this.#responder.refused(session.id, command.request, refusal);
     const request = new LockRequest(session, command, ++this.#arrivals, now);
     const resource = this.#createResource(command.names[0]!, session.account);
@@ -465,10 +483,10 @@ export class LockTable {
     if (entry.valueOpen) entry.value ??= this.#admitter.value(entry.resource.name);
     const changes = entry.mode !== mode;
     if (changes) {
-      this.observer?.onConvert?.(held);
+      this.#observer?.onConvert?.(held);
       entry.resource.change(entry, mode);
-      this.changed(held);
     }
+    this.#raiseVersion(held);
     this.#responder.converted(id, entry);
     if (!changes) return;
     this.#responder.publish("converted", held);
@@ -483,11 +501,14 @@ export class LockTable {
     const held = this.#held(renewal, "renew");
     if (!held) return;
     const { ttlMs, command } = held;
-    const { atLeastMs, limitMs = Infinity } = renewal;
-    if (atLeastMs !== undefined) {
+    const { atLeastMs, limitMs = Infinity, extendsOnly = false } = renewal;
+    const keepsMinimumHold = extendsOnly && now + (atLeastMs ?? 0) < minimumHoldEndMs(held);
+    if (atLeastMs !== undefined && !keepsMinimumHold) {
       held.command = { ...command, atLeastMs, atLeastFromMs: Math.ceil(now - held.sinceMs) };
     }
-    held.ttlMs = Math.max(renewal.ttlMs ?? ttlMs, Math.ceil(minimumHoldEndMs(held) - now));
+    const newTtlMs = Math.max(renewal.ttlMs ?? ttlMs, Math.ceil(minimumHoldEndMs(held) - now));
+    const keepsExpiry = extendsOnly && now + newTtlMs < held.endsMs;
+    if (!keepsExpiry) held.ttlMs = newTtlMs;
     for (const entry of held.entries) {
       const refusal = this.#admitter.extend?.(entry);
       if (!refusal) continue;
@@ -495,9 +516,9 @@ export class LockTable {
       held.command = command;
       return this.#responder.refused(renewal.session, renewal.request, refusal);
     }
-    this.expiry.restart(held, now, Math.max(now + limitMs, minimumHoldEndMs(held)));
-    this.changed(held);
-    this.observer?.onRenew?.(held);
+    if (!keepsExpiry) this.expiry.restart(held, now, Math.max(now + limitMs, minimumHoldEndMs(held)));
+    this.#raiseVersion(held);
+    this.#observer?.onRenew?.(held);
     this.#emit(renewed(renewal, held, { now, epochMs: this.#epochMs() }));
   }
 
@@ -506,12 +527,12 @@ export class LockTable {
     const held = this.#held(command, "set the value of");
     if (!held) return;
     const refusal = refuseValue(held, held.entry.mode) ??
-      this.#admitter.setValue(command, held.entry.resource.name);
+      this.#admitter.setValue(command, held.entry.resource.name, held.session.account);
     if (typeof refusal === "object") {
       return this.#responder.refused(command.session, command.request, refusal);
     }
     held.entry.valueOpen = true;
-    this.changed(held);
+    this.#raiseVersion(held);
     if (refusal !== "later") this.valueSet(command, undefined);
   }
 
@@ -576,7 +597,7 @@ export class LockTable {
     this.#lose(targets, now, "broken", { by, why: reason });
     for (const party of abandoned) {
       this.#responder.onEvent?.({ what: "broken", name, party, reason });
-      this.observer?.onAbandonedEnd?.(name, party, { outcome: "broken", by, why: reason });
+      this.#observer?.onAbandonedEnd?.(name, party, { outcome: "broken", by, why: reason });
     }
     if (abandoned.length > 0) this.retry(name, now);
   }
@@ -645,6 +666,15 @@ export class LockTable {
     return undefined;
   }
 
+  /**
+   * Records a renewal, conversion or value. One that leaves the lock as it was counts too, because its
+   * response is a promise that an older request must not break.
+   */
+  #raiseVersion(lock: LockRequest): void {
+    lock.version++;
+    this.changed(lock);
+  }
+
   /** Handles a reused acquire id. A retry gets the original grant again, or shares the original's wait. */
   #handleRetry(session: SessionLocks, command: Acquire): void {
     const existing = session.requests.get(command.request);
@@ -657,6 +687,12 @@ export class LockTable {
     this.#responder.granted(existing, false);
     // Resend yield notices, which the client could not act on before it knew about the grant.
     this.#yields.onHold([existing]);
+  }
+
+  #refuseOverLimit(session: SessionLocks, command: Acquire): Fault | undefined {
+    return refuseLock(session, command, this.#limits, this.#lockQuotas, this.reserved) ??
+      refuseMetadata(session, command, this.#metadataQuotas) ??
+      this.#refuseNames(session, command.names);
   }
 
   /** Returns an error if the names that are not yet in use would exceed the account's lock file quota. */
@@ -711,7 +747,7 @@ export class LockTable {
     } else if (outcome === "later") this.#awaitAdmissions(request, now);
     else if (outcome !== undefined && !(outcome instanceof QueueEntry)) {
       this.#responder.refused(session.id, id, outcome);
-      this.observer?.onEnd(request, endingOf(outcome));
+      this.#observer?.onEnd(request, endingOf(outcome));
     } else this.#queueOrRefuse(request, outcome, now);
     for (const { resource } of entries) this.#dropIfEmpty(resource);
   }
@@ -734,13 +770,13 @@ export class LockTable {
   }
 
   #observeBlocked(waiter: Waiter): void {
-    this.observer?.onBlocked?.(waiter, this.#responder.firstBlocker(waiter));
+    this.#observer?.onBlocked?.(waiter, this.#responder.firstBlocker(waiter));
   }
 
   /** Reports a blocked request that is refused instead of queued. */
   #observeRefusal(waiter: Waiter, ending: Ending): void {
     this.#observeBlocked(waiter);
-    this.observer?.onEnd(waiter, ending);
+    this.#observer?.onEnd(waiter, ending);
   }
 
   /**
@@ -904,7 +940,7 @@ export class LockTable {
     this.lockCount++;
     this.expiry.restart(request, now);
     this.changed(request);
-    this.observer?.onGrant?.(request);
+    this.#observer?.onGrant?.(request);
     this.#responder.granted(request, true);
     if (request.command.yieldNotice) this.#yields.onHold([request]);
   }
@@ -966,7 +1002,7 @@ export class LockTable {
   }
 
   #forget(request: LockRequest, ending: Ending): void {
-    this.observer?.onEnd(request, ending);
+    this.#observer?.onEnd(request, ending);
     this.#deadlines.remove(request);
     request.session.remove(request);
     request.state = "ended";
@@ -1008,7 +1044,7 @@ export class LockTable {
     this.lockCount++;
     this.expiry.restore(kept, Math.min(minimumHoldEndMs(ended), ended.endsMs), now);
     this.changed(kept);
-    this.observer?.onGrant?.(kept);
+    this.#observer?.onGrant?.(kept);
   }
 
   /** Releases a kept lock at its deadline. */
@@ -1335,11 +1371,11 @@ export class LockTable {
     else this.#abortConversion(conversion, admission === "external" ? BUSY : endingOf(admission));
     if (admission === "external") return this.#responder.blocked(conversion, "BUSY");
     if (typeof admission === "object") return this.#responder.refused(request.session.id, id, admission);
-    this.observer?.onConvert?.(request, conversion);
+    this.#observer?.onConvert?.(request, conversion);
     resource.change(entry, mode);
     entry.token = resource.newestToken(admission);
     entry.value = this.#admitter.value(resource.name);
-    this.changed(request);
+    this.#raiseVersion(request);
     this.#responder.converted(id, entry);
     this.#responder.publish("converted", request);
     if (request.command.yieldNotice) this.#yields.onHold([request]);
@@ -1396,7 +1432,7 @@ export class LockTable {
   }
 
   #failConversion(conversion: Conversion, ending: Ending): void {
-    this.observer?.onEnd(conversion, ending);
+    this.#observer?.onEnd(conversion, ending);
     this.#endConversion(conversion);
   }
 

@@ -44,7 +44,8 @@ const WEBSOCKET_PATHS: ReadonlyMap<string, "native" | "legacy"> = new Map([
   ["/distrilock", "legacy"],
 ]);
 /** Health checks and requests about held locks, which are served even at the connection limit [H-23]. */
-const EXEMPT_PATHS = /^\/(?:livez$|readyz$|metrics$|releaselock$|releaseLock\/|v1\/locks\/)/;
+const EXEMPT_PATHS =
+  /^\/(?:livez$|readyz$|metrics$|releaselock$|releaseLock\/|v1\/locks\/|v1\/lease(?:$|\/))/;
 
 const WEB_UI_PATHS = /^\/(?:$|web\/)/;
 /** What each daemon of a cluster reports about itself. */

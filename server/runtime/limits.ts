@@ -41,6 +41,16 @@ export const LIMIT_RULES = {
   graceMsMax: [86_400_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
   /** Counted across all HTTP sessions. Excess acquires fail with `LIMIT` [H-20]. */
   leasesMax: [10_000, 0, COUNT_MAX, "Maximum leases, held or awaited, including all locks over HTTP"],
+  /**
+   * Two quotas of this size bound the journal, so that a takeover can restore it: one for values, and one for
+   * the names and metadata of locks [P-146]. Excess requests fail with `LIMIT`.
+   */
+  dataBytesMax: [
+    100_000_000,
+    0,
+    COUNT_MAX,
+    "Maximum bytes of all values, and likewise of all long lock names and metadata",
+  ],
   /** Starting a further job fails with `LIMIT` [P-101]. */
   jobsMax: [1_000, 0, COUNT_MAX, "Maximum scheduled jobs in the store"],
   /** With 0, a drain does not wait for holders [P-51]. */

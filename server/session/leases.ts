@@ -14,6 +14,10 @@
  * - HELD: the store has granted the lock.
  * - ENDED: the lease is no longer tracked. A session closes with its last lease.
  *
+ * The requests for a lease use separate connections, so they can arrive late, twice and out of order. A
+ * request that takes something away must therefore prove that it is current, with the lease's version or
+ * token.
+ *
  * @module
  */
 import { createHash } from "node:crypto";
@@ -27,6 +31,7 @@ import { type Deferred, deferred, find, getOrCreate } from "../runtime/portable.
 import { Quotas } from "../runtime/quotas.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
 import type { SessionId } from "../lock/commands.ts";
+import type { LeaseFacts } from "../store/store.ts";
 import { type Access, checkPermission } from "./access.ts";
 import { AsyncSession, type Caller, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
@@ -72,12 +77,19 @@ export interface Requester extends KeyHolder {
   readonly idempotencyKey?: string | undefined;
   /** Set if the key was generated for this request, so that no journal needs to be searched for it. */
   readonly isKeyNew?: boolean;
+  /** Set if the key was generated for this call, although possibly for an earlier attempt [P-148]. */
+  readonly isKeyGenerated?: boolean | undefined;
   /** Awaited after a wait, so that a client that has disconnected just before the grant is noticed. */
   readonly pollConnection?: () => Promise<void>;
 }
 
 /** Selects one of a key's leases. */
 export type LeaseSelector = Pick<Checked<"getLease">, "name" | "token">;
+
+/** The latest version of a lease that the caller has seen, if it has sent one. */
+export interface Precondition {
+  readonly version?: number | undefined;
+}
 
 /** A lease as its holder sees it. */
 export type LeaseState = Omit<LeaseResponse, "id" | "ok"> & Pick<HeldLock, "keptUntil">;
@@ -106,8 +118,10 @@ interface TrackedLease extends Lease {
    * The wake-up callbacks of the waiting requests. A shared promise would keep disconnected ones in memory.
    */
   readonly waiters: Set<() => void>;
-  /** How many responses have reported the grant, or are about to. */
+  /** How many responses to acquires have reported the grant, or are about to. */
   responses: number;
+  /** Whether any other request has found the lease by its key. Its response is a promise too. */
+  isUsed: boolean;
   /** The number of pending releases. Another client may get the lock before they complete. */
   releases: number;
 }
@@ -130,7 +144,7 @@ export class Leases {
   readonly #searches = new Map<string, Search>();
   readonly #idempotencyKeys: IdempotencyKeys<TrackedLease>;
   readonly #quotas: Quotas;
-  /** Keeps request ids rising across the sessions of reused keys, so that a lease id never repeats. */
+  /** Keeps request ids rising across the sessions of reused keys, so that no lease id or version repeats. */
   #lastRequest = 0;
 
   constructor(options: LeasesOptions) {
@@ -174,7 +188,10 @@ export class Leases {
     return this.derive("session", access.subject, key);
   }
 
-  /** Resolves when the key holds the lock. `isNew` is false if an earlier call has already reported that. */
+  /**
+   * Resolves when the key holds the lock, for at least the command's TTL. `isNew` is false if an earlier call
+   * has already reported the lease.
+   */
   async acquire(command: LeaseCommand, requester: Requester): Promise<{ lease: Lease; isNew: boolean }> {
     const { clock } = this.#options.sessions;
     const sessionId = this.#sessionIdOf(requester);
@@ -185,26 +202,32 @@ export class Leases {
     }
     const idempotencyKey = requester.idempotencyKey && scopedKey(requester.access, requester.idempotencyKey);
     const wait = command.wait && remainingWaitMs(command.wait, clock.now() - sinceMs);
-    const lease = this.#findOriginal(sessionId, command, idempotencyKey) ??
-      this.#findSame(sessionId, command, requester) ??
+    const original = this.#findOriginal(sessionId, command, idempotencyKey);
+    const joined = original ? undefined : this.#findSame(sessionId, command, requester);
+    const lease = original ?? joined ??
       this.#begin(sessionId, { ...command, wait }, { ...requester, idempotencyKey });
     lease.session.updateAccess(requester.access, lease.request);
     await this.#awaitGrant(lease, requester);
     if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
     const isFirst = lease.responses++ === 0;
     if (isFirst) lease.reportedTo = idempotencyKey;
+    // Another call's lease may have a shorter TTL, or little of it left.
+    if (joined) await this.renew(lease, { ttl: command.ttl, atLeast: command.atLeast });
     return { lease, isNew: isFirst || (idempotencyKey !== undefined && idempotencyKey === lease.reportedTo) };
   }
 
   /** Releases a lease whose grant will not reach the client, unless another response reports it. */
   withdraw({ id }: Lease): void {
     const lease = this.#byId(id);
-    if (lease && --lease.responses === 0) this.#abandon(lease);
+    if (lease && --lease.responses === 0 && !lease.isUsed) this.#abandon(lease);
   }
 
   /** Returns the held lease that a key has on a name, or its only lease if there is no name. */
   async find(caller: KeyHolder, { name, token }: LeaseSelector): Promise<Lease> {
-    const lease = await this.lookUp(caller, name);
+    return this.#select(await this.#lookUp(caller, name), { name, token });
+  }
+
+  #select(lease: TrackedLease | undefined, { name, token }: LeaseSelector): TrackedLease {
     const held = lease?.session.holding(lease.request);
     const subject = name === undefined ? "The lease" : `The lease on "${name}"`;
     if (!lease || !held) {
@@ -213,6 +236,7 @@ export class Leases {
         "or belongs to another subject, or it is held on another server.";
       throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#isShared || undefined });
     }
+    lease.isUsed = true;
     const current = held.all?.find((each) => each.name === name)?.token ?? held.token;
     if (token !== undefined && token !== current) {
       const message = `${subject} with token ${token} has ended. The key now holds it with token ${current}.`;
@@ -222,7 +246,11 @@ export class Leases {
   }
 
   /** Like {@link find}, but also returns a lease that is still awaited, and undefined if there is none. */
-  async lookUp(caller: KeyHolder, name: string | undefined): Promise<Lease | undefined> {
+  lookUp(caller: KeyHolder, name: string | undefined): Promise<Lease | undefined> {
+    return this.#lookUp(caller, name);
+  }
+
+  async #lookUp(caller: KeyHolder, name: string | undefined): Promise<TrackedLease | undefined> {
     const sessionId = this.#sessionIdOf(caller);
     await this.#recover(sessionId, caller);
     const holder = this.#holders.get(sessionId);
@@ -243,6 +271,7 @@ export class Leases {
       throw new Refusal({ code: "DENIED", message: `The key does not match lock ${JSON.stringify(id)}.` });
     }
     lease.session.updateAccess(caller.access);
+    lease.isUsed = true;
     return lease;
   }
 
@@ -276,17 +305,43 @@ export class Leases {
       ttl: lease.ttlMs,
       expires,
       expiresIn: Math.max(0, Math.floor(leftMs)),
+      version: this.versionOf(lease),
     };
   }
 
-  async renew(lease: Lease, { ttl, atLeast }: Pick<Checked<"renew">, "ttl" | "atLeast">): Promise<void> {
-    await lease.session.execute(
-      "renewed",
-      { op: "renew", lock: lease.request, ttl, atLeast },
-      ({ ttlMs }) => {
-        this.#byId(lease.id)!.ttlMs = ttlMs!;
-      },
-    );
+  /** Returns the version of a lease that is still held. */
+  versionOf(lease: Lease): number {
+    return factsOf(lease).version;
+  }
+
+  /**
+   * Throws unless `version` is current [P-147]. Execute the change without awaiting anything in between.
+   * `verb` names the change in the error.
+   */
+  requireVersion(lease: Lease, { version }: Precondition, verb: string): void {
+    const current = this.versionOf(lease);
+    if (version === current) return;
+    const why = version === undefined
+      ? `the request has no "version". Send the current one, ${current}`
+      : `it has changed since version ${version}. If the request still applies, send it with version ${current}`;
+    throw new Refusal({
+      code: "STALE_VERSION",
+      message: `Cannot ${verb} the lease: ${why}.`,
+      version: current,
+    });
+  }
+
+  /** Renews a lease. Without a version the request may be an old one, and so it can only extend the lease. */
+  async renew(
+    lease: Lease,
+    { ttl, atLeast, version }: Pick<Checked<"renew">, "ttl" | "atLeast"> & Precondition,
+  ): Promise<void> {
+    const extendsOnly = version === undefined;
+    if (!extendsOnly) this.requireVersion(lease, { version }, "renew");
+    const command = { op: "renew", lock: lease.request, ttl, atLeast, extendsOnly } as const;
+    await lease.session.execute("renewed", command, ({ ttlMs }) => {
+      this.#byId(lease.id)!.ttlMs = ttlMs!;
+    });
   }
 
   /**
@@ -295,13 +350,16 @@ export class Leases {
    */
   async requireRenewal({ id, session, request }: Lease, limitMs: number): Promise<void> {
     const lease = this.#byId(id);
-    if (lease?.responses !== 1 || lease.waiters.size > 0 || lease.ttlMs <= limitMs) return;
+    if (lease?.responses !== 1 || lease.isUsed || lease.waiters.size > 0 || lease.ttlMs <= limitMs) return;
     await session.execute("renewed", { op: "renew", lock: request, limitMs });
   }
 
-  async release({ id, session, request }: Lease): Promise<void> {
+  /** Releases a lease that the caller has identified exactly, for example by its id. */
+  async release({ id, session, request }: Lease, { version }: Precondition = {}): Promise<void> {
     const lease = this.#byId(id);
     if (!lease) throw notHeld(id);
+    if (version !== undefined) this.requireVersion(lease, { version }, "release");
+    this.#lastRequest = Math.max(this.#lastRequest, session.lease(request)?.version ?? 0);
     lease.releases++;
     try {
       await session.execute("released", { op: "release", lock: request }, () => this.#end(lease));
@@ -310,16 +368,44 @@ export class Leases {
     }
   }
 
-  /** Ends a key's lease, whether it is awaited or held. Requests that wait for it get `CANCELLED`. */
-  async cancel(caller: KeyHolder, name: string | undefined): Promise<Lease> {
-    const found = await this.lookUp(caller, name);
-    const lease = found && this.#byId(found.id);
+  /** Releases the lease that a key has on a name, and returns it. */
+  async releaseByKey(caller: KeyHolder, selector: LeaseSelector & Precondition): Promise<Lease> {
+    return await this.#releaseSelected(await this.#lookUp(caller, selector.name), selector);
+  }
+
+  /**
+   * A key that the caller chose may have had earlier leases on the name, and a late release is for one of
+   * them.
+   */
+  async #releaseSelected(
+    found: TrackedLease | undefined,
+    selector: LeaseSelector & Precondition,
+  ): Promise<Lease> {
+    const lease = this.#select(found, selector);
+    if (selector.token === undefined && !factsOf(lease).isKeyGenerated) {
+      const message =
+        "Cannot release the lease: a key that you chose can be reused, so the request needs the " +
+        "lease's token as well.";
+      throw new Refusal({ code: "BAD_REQUEST", message });
+    }
+    await this.release(lease, selector);
+    return lease;
+  }
+
+  /**
+   * Ends a key's wait. Requests that wait for the lease get `CANCELLED`. A lease that has been granted is
+   * released as by {@link releaseByKey}.
+   */
+  async cancel(caller: KeyHolder, selector: LeaseSelector & Precondition): Promise<Lease> {
+    const lease = await this.#lookUp(caller, selector.name);
     if (!lease) {
       const message = "Nothing to cancel: this key neither holds nor awaits the lock on this server.";
       throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#isShared || undefined });
     }
-    if (lease.state === "waiting") this.#abandon(lease);
-    else await this.release(lease);
+    if (lease.state !== "waiting" || selector.token !== undefined) {
+      return await this.#releaseSelected(lease, selector);
+    }
+    this.#abandon(lease);
     return lease;
   }
 
@@ -399,7 +485,8 @@ export class Leases {
     });
     lease.idempotencyKey = idempotencyKey;
     if (idempotencyKey) this.#idempotencyKeys.begin(idempotencyKey, fingerprintOf(sessionId, command), lease);
-    const granted = session.execute("granted", command, ({ fenced }) => {
+    const isKeyGenerated = requester.isKeyGenerated || requester.isKeyNew || undefined;
+    const granted = session.execute("granted", { ...command, isKeyGenerated }, ({ fenced }) => {
       lease.state = "held";
       lease.fenced = fenced;
       lease.value = fenced[0].value;
@@ -417,7 +504,7 @@ export class Leases {
     const { promise: woken, resolve: wake } = deferred();
     const leave = () => {
       const isLast = lease.waiters.delete(wake) && lease.waiters.size === 0;
-      if (isLast && lease.responses === 0) this.#abandon(lease);
+      if (isLast && lease.responses === 0 && !lease.isUsed) this.#abandon(lease);
       wake();
     };
     lease.waiters.add(wake);
@@ -466,6 +553,7 @@ export class Leases {
       value: undefined,
       waiters: new Set(),
       responses: 0,
+      isUsed: false,
       releases: 0,
     };
     // Only restored leases can exceed the quota here.
@@ -500,8 +588,9 @@ export class Leases {
     const { sessionId, idempotencyKey, account } = lease;
     this.#quotas.add(account, -1);
     const now = this.#options.sessions.clock.now();
-    if (idempotencyKey && lease.responses > 0) this.#idempotencyKeys.end(idempotencyKey, { account, now });
-    else if (idempotencyKey) this.#idempotencyKeys.forget(idempotencyKey);
+    if (idempotencyKey && (lease.responses > 0 || lease.isUsed)) {
+      this.#idempotencyKeys.end(idempotencyKey, { account, now });
+    } else if (idempotencyKey) this.#idempotencyKeys.forget(idempotencyKey);
     lease.onEnd?.();
     const holder = this.#holders.get(sessionId);
     assert(holder, "a key's session outlives its leases");
@@ -570,6 +659,12 @@ export function remainingWaitMs(waitMs: number, waitedMs: number): number {
 function namesOf({ session, request, names }: TrackedLease): readonly string[] {
   const held = names.length > 1 && session.holding(request);
   return held ? grantedNames(held) : names;
+}
+
+function factsOf({ id, session, request }: Lease): LeaseFacts {
+  const facts = session.lease(request);
+  if (!facts) throw notHeld(id);
+  return facts;
 }
 
 function slotCountOf({ slots, take = 1 }: LeaseCommand): number {

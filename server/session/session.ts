@@ -37,14 +37,19 @@ export type JobOperation =
   | "removeJob";
 
 /** A validated protocol request that a session executes, from any API. */
-export type Command = ProtocolCommand | Checked<"renew"> & Pick<Renew, "limitMs">;
+export type Command =
+  | ProtocolCommand
+  | AcquireCommand
+  | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly">;
+
+type AcquireCommand = Checked<"acquire"> & Pick<Acquire, "isKeyGenerated">;
 
 type ProtocolCommand = Exclude<
   CheckedRequest,
   | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
   | { readonly op: JobOperation | "history" | "top" }
   | { readonly op: "health" | "forget" | "backup" | "restore" }
-  | { readonly op: "renew" | "lease" | "getLease" | "renewLease" | "releaseLease" }
+  | { readonly op: "acquire" | "renew" | "lease" | "getLease" | "renewLease" | "releaseLease" }
 >;
 
 /** What a session needs from its owner. `Sessions` implements and documents these members. */
@@ -251,8 +256,8 @@ export class Session implements Timed {
       case "convert":
         return this.#convert(command, now);
       case "renew": {
-        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs } = command;
-        return store.renew({ session, request, lock, ttlMs, atLeastMs, limitMs }, now);
+        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs, extendsOnly } = command;
+        return store.renew({ session, request, lock, ttlMs, atLeastMs, limitMs, extendsOnly }, now);
       }
       case "verify":
         return store.verify({ session, request, lock: command.lock }, now);
@@ -356,7 +361,7 @@ export function isConnectionless(transport: string | undefined): boolean {
 /** Translates a request for the store. An option that is missing on either side is a type error. */
 function toAcquire(
   session: SessionId,
-  request: Checked<"acquire">,
+  request: AcquireCommand,
 ): Acquire & Required<Pick<Acquire, StoreField>> {
   const { names, tree, slots } = request;
   return {
@@ -377,6 +382,7 @@ function toAcquire(
     atLeastMs: request.atLeast,
     priority: request.priority,
     supersedes: request.supersede,
+    isKeyGenerated: request.isKeyGenerated,
   };
 }
 

@@ -40,6 +40,8 @@ export interface Persistence {
   readonly journal: JournalSink;
   /** What earlier daemons have left in the journal. */
   readonly recovered: Replay;
+  /** Returns the error for a fault in {@link recovered}. */
+  damaged(fault: string): Error;
   /** The journal's time at monotonic zero. */
   readonly epochMs: number;
   /** In a cluster, how long the locks of a session without a grace period survive its daemon. */
@@ -75,7 +77,8 @@ export class MemoryStore extends TableStore {
   readonly values: Values;
   readonly #persistence: Persistence | undefined;
   readonly #clock: Clock;
-  #isRestoring = false;
+  /** The journal already has the request that is being restored, so its changes are not recorded. */
+  #restoring: Pick<SavedLock, "id" | "lock"> | undefined;
 
   /** With `persistence`, call {@link restoreAll} before anything else. */
   constructor({ persistence, ...options }: MemoryStoreOptions) {
@@ -89,7 +92,8 @@ export class MemoryStore extends TableStore {
       tables: persistence.recovered.tables,
       recordsAll: persistence.validForMs !== undefined,
     });
-    const values = persistence?.values ?? new Values(recorder?.table(VALUES_TABLE) ?? new Map());
+    const values = persistence?.values ??
+      new Values(recorder?.table(VALUES_TABLE) ?? new Map(), limits.dataBytesMax);
     const arbiter = () => new MemoryArbiter(persistence, values, limits.locksMax ?? Infinity);
     super({ ...options, limits: { ...limits, lockFilesMax: Infinity }, daemon: "", arbiter });
     this.recorder = recorder;
@@ -100,7 +104,9 @@ export class MemoryStore extends TableStore {
 
   /**
    * Puts all recovered locks and waits back into the table, in their order, and returns their sessions. It
-   * awaits `pause` regularly, because a large table takes seconds. No waiter is granted yet.
+   * awaits `pause` regularly, because a large table takes seconds. No waiter is granted yet, and the caller
+   * must not use the store or run its timers until this has resolved. Rejects with a JournalDamagedError if
+   * the journal contradicts itself.
    */
   async restoreAll(pause: () => Promise<void>): Promise<RestoredSession[]> {
     const { recovered, epochMs, validForMs } = this.#persistence!;
@@ -109,12 +115,12 @@ export class MemoryStore extends TableStore {
       compareForRestore(one.saved, other.saved)
     );
     recovered.sessions.clear();
-    this.#isRestoring = true;
     for (const [index, request] of requests.entries()) {
       if (index % RESTORES_PER_SLICE === RESTORES_PER_SLICE - 1) await pause();
+      this.#restoring = request;
       this.#restoreRequest(request, epochMs);
     }
-    this.#isRestoring = false;
+    this.#restoring = undefined;
     // A cluster continues its journal. A local file is replaced, which drops any records that were ignored.
     if (validForMs === undefined) this.recorder!.rewrite();
     return sessions;
@@ -139,9 +145,12 @@ export class MemoryStore extends TableStore {
   #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {
     for (const { name, mode, token } of saved.entries) {
       const heldModes = token > 0 ? this.resources.get(name)?.heldModes ?? 0 : 0;
-      assert((heldModes & CONFLICTS[mode]) === 0, "the locks in a journal are compatible");
+      // The error omits the name, because a cluster shows it to clients that may not read that name.
+      if (heldModes & CONFLICTS[mode]) throw this.#persistence!.damaged("two of its locks conflict");
     }
-    this.restoreSaved(id as SessionId, lock, saved, { epochMs, run: 0, generations: 0 }, this.#clock.now());
+    const origin = { epochMs, run: 0, generations: 0 };
+    const outcome = this.restoreSaved(id as SessionId, lock, saved, origin, this.#clock.now());
+    assert(outcome === true, "every journaled request is restored");
   }
 
   /** See {@link Persistence.raiseTokens}. */
@@ -177,7 +186,11 @@ export class MemoryStore extends TableStore {
   }
 
   protected override changed(request: LockRequest): void {
-    if (this.#isRestoring) return;
+    if (this.#restoring) {
+      const { id, lock } = this.#restoring;
+      const isRestored = request.session.id === id && request.id === lock && request.state !== "ended";
+      return assert(isRestored, "nothing else changes the table during a restore");
+    }
     this.#persistence?.protect?.(request.graceMs);
     super.changed(request);
   }
@@ -240,14 +253,14 @@ class MemoryArbiter implements Arbiter {
     return value && { text: value.text, valid: value.isReleased || this.#writing.has(name) };
   }
 
-  setValue({ value: text }: SetValue, name: string): Fault | undefined {
+  setValue({ value: text }: SetValue, name: string, account: string): Fault | undefined {
     if (this.#values.size >= this.#valuesMax && !this.#values.get(name)) {
       const message =
         `Cannot set the value of "${name}": the server has memory for ${this.#valuesMax} values. ` +
         'Delete unused values by setting them to "".';
       return { code: "LIMIT", message };
     }
-    const fault = this.#values.put(name, { text, isReleased: false });
+    const fault = this.#values.set(name, text, account);
     if (!fault) this.#writing.add(name);
     return fault;
   }
@@ -257,7 +270,7 @@ class MemoryArbiter implements Arbiter {
     const value = this.#values.get(name);
     if (!value || how === "died") return;
     // A failed write is safe, because the next holder then sees an invalid value.
-    this.#values.put(name, value.text === "" ? undefined : { text: value.text, isReleased: true });
+    this.#values.put(name, value.text === "" ? undefined : { ...value, isReleased: true });
   }
 
   externalHolder(): undefined {}

@@ -135,6 +135,8 @@ export interface Store {
   holdingsOf(session: SessionId): Holdings;
   /** Looks up one lock of {@link holdingsOf} without building the whole list. */
   holdingOf(session: SessionId, lock: number): HeldLock | undefined;
+  /** Returns what protects a held lease from late requests. */
+  leaseOf(session: SessionId, lock: number): LeaseFacts | undefined;
   /** Returns a session's locks and waits with their start times, after {@link adoptSession}. */
   restoredRequestsOf(session: SessionId): readonly RestoredRequest[];
   /** Returns the request ids of a lock's pending conversions. */
@@ -298,4 +300,10 @@ function withAbandoned(state: NameState, abandoned: AbandonedName | undefined): 
     heldCount: heldCount + abandoned.heldCount,
     ...(slots === undefined ? {} : { slots }),
   };
+}
+
+/** See `LockRequest.version` and `Acquire.isKeyGenerated`. */
+export interface LeaseFacts {
+  readonly version: number;
+  readonly isKeyGenerated: boolean;
 }

@@ -41,6 +41,7 @@ import {
   type Adopter,
   CONGESTION_POLL_MS,
   type Holdings,
+  type LeaseFacts,
   listNames,
   type ListQuery,
   type SessionStatus,
@@ -123,11 +124,6 @@ export class TableStore extends LockTable implements Store {
     this.guarantee = arbiter.guarantee;
   }
 
-  /** Yields all locks and waits. */
-  protected *allRequests(): Generator<LockRequest> {
-    for (const { requests } of this.sessions.values()) yield* requests.values();
-  }
-
   override openSession(
     id: SessionId,
     client?: ClientProfile,
@@ -195,7 +191,7 @@ export class TableStore extends LockTable implements Store {
   protected restoreSaved(
     session: SessionId,
     request: number,
-    { command, entries, arrival, sinceMs, endsMs, ttlMs }: SavedRequest,
+    { command, entries, arrival, sinceMs, endsMs, ttlMs, version }: SavedRequest,
     { epochMs, run, generations }: { readonly epochMs: number } & Pick<RestoredState, "run" | "generations">,
     now: number,
   ): boolean | Fault {
@@ -209,7 +205,7 @@ export class TableStore extends LockTable implements Store {
     return this.restore(
       this.sessions.get(session)!,
       acquire,
-      { entries, arrival, ...times, run, generations },
+      { entries, arrival, ...times, version, run, generations },
       now,
     );
   }
@@ -277,6 +273,11 @@ export class TableStore extends LockTable implements Store {
   holdingOf(session: SessionId, lock: number): HeldLock | undefined {
     const held = this.lockOf({ session, lock });
     return held && heldLock(held, this.#epochMs);
+  }
+
+  leaseOf(session: SessionId, lock: number): LeaseFacts | undefined {
+    const held = this.lockOf({ session, lock });
+    return held && { version: held.version, isKeyGenerated: held.command.isKeyGenerated === true };
   }
 
   restoredRequestsOf(session: SessionId): RestoredRequest[] {

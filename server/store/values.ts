@@ -3,7 +3,9 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
 import type { Fault } from "../../client/protocol/codes.ts";
+import { Quotas } from "../runtime/quotas.ts";
 import { lockFileName, lockNameOf } from "./file_names.ts";
 
 /**
@@ -12,10 +14,15 @@ import { lockFileName, lockNameOf } from "./file_names.ts";
  */
 const HASHED = "\0";
 
+/** What a value's journal record takes besides its name and text. */
+const RECORD_BYTES = 96;
+
 /** A name's value. Until its writer has released the lock, it is valid only while that writer is alive. */
 export interface StoredValue {
   readonly text: string;
   readonly isReleased: boolean;
+  /** The account whose quota the value counts against. Absent if the value was imported. */
+  readonly account?: string | undefined;
 }
 
 /** A value with the name of its lock file, which is how values move between stores. */
@@ -24,10 +31,14 @@ export type ExportedValue = readonly [fileName: string, value: StoredValue];
 /** The values by lock name. */
 export class Values {
   readonly #rows: Map<string, StoredValue>;
+  readonly #quotas: Quotas;
   #hasHashedKeys: boolean;
 
-  constructor(rows: Map<string, StoredValue>) {
+  /** `bytesMax` is the capacity of the quota [P-146]. The given rows may exceed it. */
+  constructor(rows: Map<string, StoredValue>, bytesMax = Infinity) {
     this.#rows = rows;
+    this.#quotas = new Quotas("--data-bytes-max", bytesMax);
+    for (const [key, value] of rows) this.#count(key, value, 1);
     this.#hasHashedKeys = [...rows.keys()].some((key) => key.startsWith(HASHED));
   }
 
@@ -37,6 +48,19 @@ export class Values {
 
   get(name: string): StoredValue | undefined {
     return this.#rows.get(this.#keyOf(name));
+  }
+
+  /** Stores a holder's new value, unless it is longer than the old one and exceeds the account's quota. */
+  set(name: string, text: string, account: string): Fault | undefined {
+    const key = this.#keyOf(name);
+    const old = this.#rows.get(key);
+    const [oldBytes, newBytes] = [old ? bytesOf(key, old.text) : 0, bytesOf(key, text)];
+    if (newBytes <= oldBytes) return this.put(name, { text, isReleased: false, account: old?.account });
+    const refusal = this.#quotas.refusal(account, newBytes - (old?.account === account ? oldBytes : 0));
+    if (refusal === undefined) return this.put(name, { text, isReleased: false, account });
+    const message = `Cannot set the value of "${name}": no space is left for values; ${refusal}. ` +
+      'Delete unused values by setting them to "".';
+    return { code: "LIMIT", message };
   }
 
   /** Stores or deletes a value. After a fault the previous value remains. */
@@ -53,8 +77,8 @@ export class Values {
   }
 
   *export(): Generator<ExportedValue> {
-    for (const [key, value] of this.#rows) {
-      yield [key.startsWith(HASHED) ? key.slice(HASHED.length) : lockFileName(key), value];
+    for (const [key, { text, isReleased }] of this.#rows) {
+      yield [key.startsWith(HASHED) ? key.slice(HASHED.length) : lockFileName(key), { text, isReleased }];
     }
   }
 
@@ -62,8 +86,14 @@ export class Values {
   sync(): void {}
 
   protected write(key: string, value: StoredValue | undefined): void {
+    this.#count(key, this.#rows.get(key), -1);
+    this.#count(key, value, 1);
     if (value) this.#rows.set(key, value);
     else this.#rows.delete(key);
+  }
+
+  #count(key: string, value: StoredValue | undefined, sign: 1 | -1): void {
+    if (value) this.#quotas.add(value.account ?? "", sign * bytesOf(key, value.text));
   }
 
   #keyOf(name: string): string {
@@ -71,4 +101,8 @@ export class Values {
     const key = HASHED + lockFileName(name);
     return this.#rows.has(key) ? key : name;
   }
+}
+
+function bytesOf(key: string, text: string): number {
+  return RECORD_BYTES + Buffer.byteLength(key) + Buffer.byteLength(text);
 }

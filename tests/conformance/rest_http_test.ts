@@ -118,6 +118,7 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
     DEADLOCK: 409,
     NOT_HELD: 404,
     STALE_TOKEN: 412,
+    STALE_VERSION: 412,
     SESSION_GONE: 410,
     QUEUE_FULL: 429,
     LIMIT: 429,

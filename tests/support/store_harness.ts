@@ -186,6 +186,7 @@ export class EtcdHarness extends StoreHarness {
       log,
       journal,
       recovered: await election.replay(won),
+      damaged: (fault: string) => keys.damaged(fault),
       epochMs: journal.epochMs,
       validForMs: 10_000,
       outage: undefined,
@@ -206,7 +207,13 @@ export class EtcdHarness extends StoreHarness {
       release: (mark: number) => void (mark === pending().mark && pending().resolve()),
       releasePongs() {},
     };
-    journal.host = { commit: () => store.commit(), gate };
+    journal.serve({
+      commit: () => store.commit(),
+      get hasChanges() {
+        return store.hasChanges;
+      },
+      gate,
+    });
   }
 
   async settle(): Promise<void> {

@@ -11,6 +11,7 @@ import {
   type KeyHolder,
   type Lease,
   type Leases,
+  type Precondition,
   remainingWaitMs,
   type Requester,
 } from "../../session/leases.ts";
@@ -26,23 +27,22 @@ export const KEY_BYTES = 24;
 export function leaseRoutes(context: HttpContext): Routes {
   const { leases } = context;
   const byId = (request: HttpRequest) => findById(request, leases);
-  const byName = (request: HttpRequest, { name, token }: Fields) => {
-    const holder = keyHolderOf(request);
-    return leases.find(holder, readRest("getLease", { name, token }, { key: holder.key }));
-  };
-  const inQuery = (request: HttpRequest) =>
-    byName(request, readRest("getLease", request.queryFields("token"), { key: keyHolderOf(request).key }));
-  const release = async (lease: Lease) => {
-    await leases.release(lease);
-    return json({ lock: lease.id });
-  };
+  const releaseInQuery = (request: HttpRequest, holder: KeyHolder) =>
+    readRest("releaseLease", request.queryFields("token", "version"), { key: holder.key });
   return {
     "POST /v1/locks": (request) => acquire(request, context),
     "GET /v1/locks/:lock": async (request) => stateResponse(leases, await byId(request)),
-    "DELETE /v1/locks/:lock": async (request) => release(await byId(request)),
+    "DELETE /v1/locks/:lock": async (request) => {
+      const lease = await byId(request);
+      const { version, fields } = splitVersion(request.queryFields("version"));
+      readRest("release", fields, { lock: lease.request });
+      await leases.release(lease, { version });
+      return json({ lock: lease.id });
+    },
     "POST /v1/locks/:lock/renew": async (request) => {
       const lease = await byId(request);
-      await leases.renew(lease, readRest("renew", request.bodyFields(), { lock: lease.request }));
+      const { version, fields } = splitVersion(request.bodyFields());
+      await leases.renew(lease, { ...readRest("renew", fields, { lock: lease.request }), version });
       return stateResponse(leases, lease);
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
@@ -53,26 +53,44 @@ export function leaseRoutes(context: HttpContext): Routes {
     },
     "PUT /v1/locks/:lock/value": async (request) => {
       const lease = await byId(request);
-      const command = readRest("set", request.bodyFields(), { lock: lease.request });
-      const remember = () => lease.value = { text: command.value ?? "", valid: true };
-      await lease.session.execute("value-set", command, remember);
-      return json({ lock: lease.id });
+      const { version, fields } = splitVersion(request.bodyFields());
+      const command = readRest("set", fields, { lock: lease.request });
+      leases.requireVersion(lease, { version }, "set the value of");
+      const stored = lease.session.execute("value-set", command, () => {
+        lease.value = { text: command.value ?? "", valid: true };
+      });
+      // On NFS, the lease can end before its value has been written.
+      const raised = lease.session.lease(lease.request)?.version;
+      await stored;
+      return json({ lock: lease.id, version: raised });
     },
-    "GET /v1/lease": async (request) => stateResponse(leases, await inQuery(request)),
-    "DELETE /v1/lease": async (request) => release(await inQuery(request)),
+    "GET /v1/lease": async (request) => {
+      const holder = keyHolderOf(request);
+      const selector = readRest("getLease", request.queryFields("token"), { key: holder.key });
+      return stateResponse(leases, await leases.find(holder, selector));
+    },
+    "DELETE /v1/lease": async (request) => {
+      const holder = keyHolderOf(request);
+      return json({ lock: (await leases.releaseByKey(holder, releaseInQuery(request, holder))).id });
+    },
     "POST /v1/lease/cancel": async (request) => {
       const holder = keyHolderOf(request);
-      const { name, token } = readRest("getLease", request.queryFields("token"), { key: holder.key });
-      if (token !== undefined) throw badRequest('Unknown field "token" in the query string.');
-      return json({ lock: (await leases.cancel(holder, name)).id });
+      return json({ lock: (await leases.cancel(holder, releaseInQuery(request, holder))).id });
     },
     "POST /v1/lease/renew": async (request) => {
-      const command = readRest("renewLease", request.bodyFields(), { key: keyHolderOf(request).key });
-      const lease = await byName(request, command);
+      const holder = keyHolderOf(request);
+      const command = readRest("renewLease", request.bodyFields(), { key: holder.key });
+      const lease = await leases.find(holder, command);
       await leases.renew(lease, command);
       return stateResponse(leases, lease);
     },
   };
+}
+
+/** Separates and validates `version`, which the native operations on a session's locks do not have. */
+function splitVersion({ version, ...fields }: Fields): Precondition & { readonly fields: Fields } {
+  if (version === undefined) return { fields };
+  return { version: readRest("releaseLease", { version }, { key: "-" }).version, fields };
 }
 
 /** Reads a header that holds a lease key or an idempotency key. Throws a {@link Refusal}. */
@@ -117,7 +135,9 @@ function stateResponse(leases: Leases, lease: Lease, grant?: { key: string; new:
 export async function acquireOverHttp(
   request: HttpRequest,
   leases: Leases,
-  { command, client, ...keys }: RestAcquire & Pick<Requester, "key" | "idempotencyKey" | "isKeyNew">,
+  { command, client, ...keys }:
+    & RestAcquire
+    & Pick<Requester, "key" | "idempotencyKey" | "isKeyNew" | "isKeyGenerated">,
 ): ReturnType<Leases["acquire"]> {
   const { access, profile } = request.client;
   request.confirmWithinMs = Math.min(request.confirmWithinMs, WAIT_SLACK_MS);
@@ -141,7 +161,7 @@ async function acquire(request: HttpRequest, { limits, leases }: HttpContext): P
   const knownKey = givenKey ??
     (idempotencyKey && leases.derive("retry", request.caller.subject, idempotencyKey));
   const key = knownKey ?? randomString(KEY_BYTES);
-  const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined };
+  const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined, isKeyGenerated: !givenKey };
   const { lease, isNew } = await acquireOverHttp(request, leases, { ...params, ...keys });
   return stateResponse(leases, lease, { key, new: isNew || givenKey === undefined });
 }
@@ -152,7 +172,8 @@ async function convert(
   { limits, leases, sessions: { clock } }: HttpContext,
 ): Promise<HttpResponse> {
   // Parse first, with a placeholder lock id, because the lookup counts against the request's wait time.
-  const command = readRest("convert", request.bodyFields(), { lock: 1 });
+  const { version, fields } = splitVersion(request.bodyFields());
+  const command = readRest("convert", fields, { lock: 1 });
   const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
   request.confirmWithinMs = WAIT_SLACK_MS;
   const sinceMs = clock.now();
@@ -161,10 +182,11 @@ async function convert(
   const wait = remainingWaitMs(waitMs, clock.now() - sinceMs);
   // A concurrent request may have changed the session's permissions since the lookup.
   session.updateAccess(request.caller);
+  leases.requireVersion(held, { version }, "convert");
   const before = session.holding(lock)?.mode ?? "NL";
   const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
     if (!covers(before, mode)) held.value = value;
-    return { lock: id, mode, token, value: held.value };
+    return { lock: id, mode, token, value: held.value, version: leases.versionOf(held) };
   });
   const conversion = session.lastRequest;
   const withdraw = () => session.cancel(conversion);

@@ -71,6 +71,7 @@ export const BODY_ERRORS: readonly ErrorCode[] = ["TIMEOUT"];
 
 const STORE: readonly ErrorCode[] = ["STORE_UNAVAILABLE"];
 const OWN_LOCK: readonly ErrorCode[] = ["NOT_HELD", ...STORE];
+const CHANGING: readonly ErrorCode[] = ["STALE_VERSION", ...OWN_LOCK];
 const WAITING: readonly ErrorCode[] = [
   "BUSY",
   "TIMEOUT",
@@ -101,8 +102,9 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   operation("releaseLock", "DELETE /v1/locks/{lock}", {
     summary: "Release a lock",
     description: "Frees the lock for the next waiter, once any minimum hold has elapsed.",
+    parameters: ["lock", "key", "leaseVersion"],
     response: "LockReference",
-    refusals: OWN_LOCK,
+    refusals: CHANGING,
   }),
   operation("getLease", "GET /v1/lease", {
     summary: "Get a lock by its name and key",
@@ -117,22 +119,23 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     parameters: ["key"],
     body: "RenewLeaseRequest",
     response: "HeldLock",
-    refusals: ["STALE_TOKEN", ...OWN_LOCK],
+    refusals: ["STALE_TOKEN", ...CHANGING],
   }),
   operation("releaseLease", "DELETE /v1/lease", {
     summary: "Release a lock by its name and key",
-    description: "Like `releaseLock`, for a caller that does not have the lock id.",
-    parameters: ["key", "leaseName", "leaseToken"],
+    description: "Like `releaseLock`, for a caller that does not have the lock id. A key that you chose " +
+      "requires `token`.",
+    parameters: ["key", "leaseName", "leaseToken", "leaseVersion"],
     response: "LockReference",
-    refusals: ["STALE_TOKEN", ...OWN_LOCK],
+    refusals: ["STALE_TOKEN", ...CHANGING],
   }),
   operation("cancelLease", "POST /v1/lease/cancel", {
     summary: "Cancel an acquire by its key",
     description:
-      "Ends the wait of an acquire that supplied this key, or releases the lock if it was granted.",
-    parameters: ["key", "leaseName"],
+      "Ends the wait of an acquire that supplied this key, or acts like `releaseLease` if it was granted.",
+    parameters: ["key", "leaseName", "leaseToken", "leaseVersion"],
     response: "LockReference",
-    refusals: OWN_LOCK,
+    refusals: ["STALE_TOKEN", ...CHANGING],
   }),
   operation("jobPeriod", "POST /v1/jobs/period", {
     summary: "Find the current period of a schedule",
@@ -189,14 +192,14 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     description: "Restarts the TTL. Call this well before `expiresIn` elapses.",
     body: "RenewRequest",
     response: "HeldLock",
-    refusals: OWN_LOCK,
+    refusals: CHANGING,
   }),
   operation("convertLock", "POST /v1/locks/{lock}/convert", {
     summary: "Change the mode of a lock",
     description: "The conversion is atomic. The lock stays held in its current mode while the request waits.",
     body: "ConvertRequest",
     response: "ConvertResponse",
-    refusals: [...WAITING, ...OWN_LOCK],
+    refusals: [...WAITING, ...CHANGING],
   }),
   operation("verifyLock", "POST /v1/locks/{lock}/verify", {
     summary: "Verify that a lock is still held",
@@ -209,8 +212,8 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     summary: "Set the value of a lock",
     description: "Stores a string on the name. Later holders receive it with their grant.",
     body: "ValueRequest",
-    response: "LockReference",
-    refusals: OWN_LOCK,
+    response: "ValueResponse",
+    refusals: CHANGING,
   }),
   operation("listNames", "GET /v1/names", {
     summary: "List locked names",
@@ -426,6 +429,12 @@ const INTEGER = { type: "integer" };
 const COUNT = { type: "integer", minimum: 0 };
 const BOOLEAN = { type: "boolean" };
 const TOKEN = { type: "integer", minimum: 0, maximum: Number.MAX_SAFE_INTEGER, description: "Fencing token" };
+const VERSION = {
+  type: "integer",
+  minimum: 1,
+  maximum: Number.MAX_SAFE_INTEGER,
+  description: "The version of the lock, which rises with every renewal, conversion and value",
+};
 const KEY = { type: "string", minLength: 1, maxLength: KEY_LENGTH_MAX, pattern: "^[!-~]+$" };
 const TIME = { type: "integer", description: "Unix time in milliseconds, by the server's clock" };
 const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, description: "Milliseconds" };
@@ -553,6 +562,7 @@ const PARAMETERS = {
     ref("LockName"),
   ),
   leaseToken: parameter("query", "token", "Fail unless the lock has this fencing token", TOKEN),
+  leaseVersion: parameter("query", "version", "Fail if the lock has changed since this version", VERSION),
   idempotency: parameter(
     "header",
     "Idempotency-Key",
@@ -629,6 +639,16 @@ function body(operation: Operation, descriptions: Readonly<Record<string, string
   return closed(Object.fromEntries(properties), required);
 }
 
+/** Like {@link body}, with the `version` that protects a lock from late requests. */
+function versionedBody(operation: Operation, { isRequired }: { readonly isRequired: boolean }): Schema {
+  const { properties, required = [] } = body(operation) as { properties: Schemas; required?: string[] };
+  const description = isRequired
+    ? "The `version` of the latest response about this lock"
+    : "The `version` of the latest response about this lock. Without it, the renewal can only extend the lock.";
+  const all = { ...properties, version: { ...VERSION, description } };
+  return closed(all, isRequired ? [...required, "version"] : required);
+}
+
 const LOCK = { lock: TEXT };
 const HELD = {
   lock: { type: "string", description: "The lock id for use in URLs. It is not a secret." },
@@ -640,6 +660,7 @@ const HELD = {
   ttl: DURATION,
   expires: TIME,
   expiresIn: EXPIRES_IN,
+  version: VERSION,
 };
 const HELD_OPTIONAL = {
   slot: COUNT,
@@ -690,10 +711,10 @@ const SCHEMAS: Schemas = {
     }, []),
     oneOf: [{ required: ["name"] }, { required: ["names"] }],
   },
-  RenewRequest: body("renew"),
-  RenewLeaseRequest: body("renewLease"),
-  ConvertRequest: body("convert"),
-  ValueRequest: body("set"),
+  RenewRequest: versionedBody("renew", { isRequired: false }),
+  RenewLeaseRequest: versionedBody("renewLease", { isRequired: false }),
+  ConvertRequest: versionedBody("convert", { isRequired: true }),
+  ValueRequest: versionedBody("set", { isRequired: true }),
   JobPeriodRequest: { ...body("jobPeriod", PERIOD_DESCRIPTIONS), ...SCHEDULE_OR_EVERY },
   JobPeriod: response(OPERATIONS.jobPeriod.response),
   StartJobRequest: {
@@ -724,7 +745,8 @@ const SCHEMAS: Schemas = {
   ),
   HeldLock: open({ ...HELD, ...HELD_OPTIONAL }, Object.keys(HELD)),
   LockReference: open(LOCK),
-  ConvertResponse: response(OPERATIONS.convert.response, LOCK),
+  ConvertResponse: response(OPERATIONS.convert.response, { ...LOCK, version: VERSION }),
+  ValueResponse: open({ ...LOCK, version: VERSION }),
   VerifyResponse: response(OPERATIONS.verify.response, LOCK),
   NameDetails: response(OPERATIONS.who.response, {
     free: { ...BOOLEAN, description: "True if the name has no holders other than in NL mode" },
@@ -752,6 +774,7 @@ const SCHEMAS: Schemas = {
     blockedBy: responseType("party[]"),
     cycle: responseType("cycleParty[]"),
     sessionUnknown: { type: "boolean", description: "Another server on the directory may have the lock." },
+    version: { ...VERSION, description: "With STALE_VERSION: the current version of the lock" },
   }, ["type", "title", "status", "detail", "code"]),
   EventData: open({ event: TEXT, name: TEXT, party: ref("Party"), reason: TEXT }, ["event"]),
 };

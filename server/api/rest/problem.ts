@@ -19,6 +19,7 @@ export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
   DEADLOCK: 409,
   NOT_HELD: 404,
   STALE_TOKEN: 412,
+  STALE_VERSION: 412,
   SESSION_GONE: 410,
   QUEUE_FULL: 429,
   LIMIT: 429,
@@ -69,7 +70,7 @@ export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
  * ```
  */
 export function problemResponse(
-  { code, message: detail, blockedBy, cycle, sessionUnknown }: ErrorBody,
+  { code, message: detail, blockedBy, cycle, sessionUnknown, version }: ErrorBody,
   { status: own, headers }: {
     readonly status?: HttpStatus | undefined;
     readonly headers?: HttpResponse["headers"];
@@ -95,6 +96,7 @@ export function problemResponse(
       blockedBy,
       cycle,
       sessionUnknown,
+      version,
     }),
   };
 }

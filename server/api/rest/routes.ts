@@ -109,14 +109,15 @@ const WITH_QUERY = [
 
 /** Validates and authenticates a `/v1/` request before routing. Throws a {@link Refusal}. */
 function admit(request: HttpRequest, { gate }: Sessions): void {
-  const { path, query, headers } = request;
+  const { method, path, query, headers } = request;
   const accept = headers.get("accept");
   const type = path === "/v1/events" ? "text/event-stream" : "application/json";
   if (!accepts(accept, type)) {
     throw badRequest(`The Accept header must allow ${type}, but is ${JSON.stringify(accept)}.`, 406);
   }
   // Reject unknown parameters, in particular keys, which must never appear in a URL.
-  const [field] = query === "" || WITH_QUERY.includes(path) ? [] : new URLSearchParams(query).keys();
+  const hasQuery = WITH_QUERY.includes(path) || (method === "DELETE" && path.startsWith("/v1/locks/"));
+  const [field] = query === "" || hasQuery ? [] : new URLSearchParams(query).keys();
   if (field !== undefined) throw badRequest(`Unknown field "${field}" in the query string.`);
   authenticate(request, gate);
 }

@@ -10,9 +10,20 @@ import type { JournalRecord } from "../journal/records.ts";
 import { Replay } from "../journal/replay.ts";
 import { tokenFloorAt } from "../token_floor.ts";
 import { type Entry, type EtcdCalls, get, put } from "./calls.ts";
-import { type ActiveDaemon, decodeChunk, decodeValue, encodeValue, type Head, type Keys } from "./keys.ts";
+import {
+  type ActiveDaemon,
+  decodeChunk,
+  decodeValue,
+  encodeValue,
+  type Head,
+  KEY_WEIGHT,
+  type Keys,
+  POSITION_MAX,
+  weightOf,
+} from "./keys.ts";
 
-const CHUNKS_PER_PAGE = 200;
+/** The positions that one read covers, so that it stays well within the timeout of a call. */
+const PAGE_WEIGHT = 2 ** 20;
 /** The folders of the key layout in which every lock had its own keys. */
 const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
 
@@ -88,13 +99,24 @@ export class Election {
   ): Promise<StoredHead | undefined> {
     const keys = this.#keys;
     if (!stored) await this.#checkIsEmpty();
-    const { sequence = 0, first = 0, end = 0, token = 0, atMs = wallMs } = stored?.head ?? {};
+    const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = stored?.head ??
+      {};
     const floor = Math.max(token, tokenFloor, tokenFloorAt(wallMs));
-    const head: Head = { term: active.term, sequence: sequence + 1, first, end, token: floor, atMs };
+    const head: Head = {
+      term: active.term,
+      sequence: sequence + 1,
+      first,
+      end,
+      snapshotWeight,
+      token: floor,
+      atMs,
+    };
     const bytes = encodeValue(head);
+    // The last term may have staged chunks of a batch that it never committed.
+    const dropStaged = { do: "delete", key: keys.chunk(end), end: keys.chunk(POSITION_MAX) } as const;
     const { succeeded, revision } = await this.#calls.transact({
       when: [{ key: keys.head, value: stored?.bytes }],
-      then: [put(keys.head, bytes), put(keys.active, encodeValue(active))],
+      then: [put(keys.head, bytes), put(keys.active, encodeValue(active)), dropStaged],
       otherwise: [],
     });
     return succeeded ? { head, bytes, revision } : undefined;
@@ -116,37 +138,49 @@ export class Election {
     );
   }
 
-  /** Replays the journal as of the takeover that wrote `head`. Other work can run between its pages. */
-  async replay({ head: { first, end }, revision }: StoredHead): Promise<Replay> {
+  /**
+   * Replays the journal as of the takeover that wrote `head`. Other work can run between its pages, and
+   * `signal` cancels it there.
+   */
+  async replay({ head: { first, end }, revision }: StoredHead, signal?: AbortSignal): Promise<Replay> {
+    const keys = this.#keys;
     const replay = new Replay();
     let next = first;
     let rest: Uint8Array = new Uint8Array();
     for await (const page of this.pages(first, end, revision)) {
-      for (const { key } of page) {
-        if (key !== this.#keys.chunk(next)) throw this.#keys.damaged(`chunk ${next} is missing`);
-        next++;
+      signal?.throwIfAborted();
+      const chunks = [rest];
+      for (const { key, value } of page) {
+        if (key !== keys.chunk(next)) throw keys.damaged(`a chunk before ${key} is missing or has changed`);
+        const chunk = decodeChunk(value);
+        chunks.push(chunk);
+        next += weightOf(chunk);
       }
-      const bytes = Buffer.concat([rest, ...page.map(({ value }) => decodeChunk(value))]);
-      rest = bytes;
+      const bytes = rest = Buffer.concat(chunks);
       for (const { records, end } of decodeLines(bytes)) {
-        if (!records) throw this.#keys.damaged(`bad checksum before chunk ${next}`);
+        if (!records) throw keys.damaged(`bad checksum before position ${next}`);
         for (const record of records) replay.apply(record as JournalRecord);
         rest = bytes.subarray(end);
       }
     }
-    if (next < end) throw this.#keys.damaged(`chunk ${next} is missing`);
-    if (rest.length > 0) throw this.#keys.damaged(`chunk ${end - 1} is incomplete`);
+    if (next !== end || rest.length > 0) throw keys.damaged("its last chunk is missing or has changed");
     return replay;
   }
 
-  /** Yields the chunks in a range of numbers. Revision 0 is the latest. */
+  /** Yields the chunks in a range of positions. Revision 0 is the latest. */
   async *pages(first: number, end: number, revision: number): AsyncGenerator<readonly Entry[]> {
-    const query = { end: this.#keys.chunk(end), revision, limit: CHUNKS_PER_PAGE };
-    for (let key = this.#keys.chunk(first), more = first < end; more;) {
-      const page = await this.#calls.list({ ...query, key });
-      yield page.entries;
-      more = page.more;
-      key = `${page.entries.at(-1)?.key}\0`;
+    const keys = this.#keys;
+    const list = async (from: number, to: number, limit: number) =>
+      (await this.#calls.list({ key: keys.chunk(from), end: keys.chunk(to), revision, limit })).entries;
+    for (let position = first; position < end;) {
+      const pageEnd = Math.min(position + PAGE_WEIGHT, end);
+      const page = await list(position, pageEnd, PAGE_WEIGHT / KEY_WEIGHT);
+      yield page;
+      position = pageEnd;
+      if (page.length > 0 || position === end) continue;
+      // Only a damaged journal has gaps, and they can be of any length.
+      const [afterGap] = await list(position, end, 1);
+      position = afterGap ? keys.positionOf(afterGap.key) : end;
     }
   }
 }

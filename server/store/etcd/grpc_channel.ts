@@ -40,6 +40,9 @@ export const CODE = {
 /** A message is preceded by a compression flag and its length. */
 const PREFIX_BYTES = 5;
 
+/** HTTP/2's default flow-control window of 64 KiB would cost a takeover one round trip per 64 KiB read. */
+const WINDOW_BYTES = 4 * 2 ** 20;
+
 /** A failed call, with its gRPC status code (see {@link CODE}). */
 export class GrpcError extends Error {
   override readonly name = "GrpcError";
@@ -133,7 +136,15 @@ export class GrpcChannel {
       // Errors reach the callers through their streams. One that comes later must not end the process.
       return socket.on("error", () => {});
     };
-    return this.#session = http2.connect(this.url, { createConnection }).on("error", () => {});
+    const session = http2.connect(this.url, {
+      createConnection,
+      settings: { initialWindowSize: WINDOW_BYTES },
+    });
+    session.on("error", () => {}).on(
+      "connect",
+      () => session.destroyed || session.setLocalWindowSize(WINDOW_BYTES),
+    );
+    return this.#session = session;
   }
 }
 

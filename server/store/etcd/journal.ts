@@ -24,7 +24,7 @@ import { encodeLines } from "../journal/codec.ts";
 import type { JournalRecord, JournalSink } from "../journal/records.ts";
 import { type EtcdCalls, EtcdFault, get, type Operation, type Outcome, put } from "./calls.ts";
 import type { StoredHead } from "./election.ts";
-import { encodeChunk, encodeValue, type Head, type Keys } from "./keys.ts";
+import { encodeChunk, encodeValue, type Head, type Keys, weightOf } from "./keys.ts";
 
 /** The head is written at least this often. That records the time, and shows standbys that we are alive. */
 export const HEARTBEAT_MS = 500;
@@ -32,8 +32,6 @@ export const HEARTBEAT_MS = 500;
 const CHUNK_BYTES_MAX = 512 * 1_024;
 /** A snapshot starts when the journal exceeds this weight, and twice that of the last snapshot. */
 const SNAPSHOT_WEIGHT_MIN = 2 * 2 ** 20;
-/** What a key costs etcd and a takeover, expressed in bytes of records. */
-const KEY_WEIGHT = 512;
 /** The first timeout of a transaction. etcd drops proposals silently when its leader changes. */
 const TIMEOUT_MS_MIN = 500;
 const RETRY_PAUSE_MS = 50;
@@ -64,6 +62,7 @@ export interface EtcdJournalOptions {
 export interface JournalHost {
   /** Appends all pending changes. */
   commit(): void;
+  readonly hasChanges: boolean;
   /** Counts a transaction in the metrics. */
   record?(outcome: "ok" | "failed", seconds: number): void;
   readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
@@ -76,7 +75,7 @@ export class EtcdJournal implements JournalSink {
   /** Resolves when the term has ended. Rejects only on an internal error. */
   readonly ended: Promise<TermEnd>;
   /** Undefined while the table is being restored. */
-  host: JournalHost | undefined;
+  #host: JournalHost | undefined;
   readonly #options: EtcdJournalOptions;
   readonly #sizes: NonNullable<EtcdJournalOptions["sizes"]>;
   #state: "writing" | "full" | { readonly end: TermEnd } = "writing";
@@ -95,11 +94,11 @@ export class EtcdJournal implements JournalSink {
   #confirmedMs: number;
   #writtenMs: number;
   #timeoutMs = TIMEOUT_MS_MIN;
-  /** The running snapshot. `first` is its first chunk, once that is known. */
+  /** The number of transactions sent, and whether one is in flight. */
+  #attempts = 0;
+  #isInFlight = false;
+  /** The running snapshot. `first` is the position of its first chunk, once that is known. */
   #snapshot: { first?: number; isComplete: boolean } | undefined;
-  /** The weight of the chunks since the last snapshot began. */
-  #weight: number;
-  #weightMax: number;
 
   /** Starts the heartbeats. */
   constructor(options: EtcdJournalOptions) {
@@ -110,9 +109,14 @@ export class EtcdJournal implements JournalSink {
     this.#token = head.token;
     this.#confirmedMs = this.#writtenMs = clock.now();
     this.epochMs = head.atMs - clock.now();
-    this.#weight = (head.end - head.first) * KEY_WEIGHT;
-    this.#weightMax = this.#sizes.snapshotWeightMin;
     this.ended = this.#run();
+  }
+
+  /** Starts committing the changes of the restored table, and confirming its output. */
+  serve(host: JournalHost): void {
+    assert(!this.#host, "a term has one lock table");
+    this.#host = host;
+    this.wake();
   }
 
   /** Whether etcd has recently confirmed that this daemon is active. */
@@ -150,12 +154,13 @@ export class EtcdJournal implements JournalSink {
   }
 
   get needsCompaction(): boolean {
-    return this.#weight > this.#weightMax && !this.#snapshot;
+    const { first, end, snapshotWeight } = this.#head;
+    return end - first > Math.max(this.#sizes.snapshotWeightMin, 2 * snapshotWeight) && !this.#snapshot;
   }
 
   beginCompaction(records: readonly JournalRecord[]): void {
+    assert(!this.#snapshot, "one snapshot runs at a time");
     this.#snapshot = { isComplete: false };
-    this.#weight = 0;
     this.append(records);
   }
 
@@ -209,20 +214,22 @@ export class EtcdJournal implements JournalSink {
   /** Commits all changes so far, and then releases all output so far. */
   async #commitBatch(): Promise<void> {
     const { clock, keys } = this.#options;
-    const { host } = this;
+    const host = this.#host;
     const isHeartbeat = !this.#isBatchRequested || clock.now() >= this.#writtenMs + HEARTBEAT_MS;
     host?.commit();
+    assert(!host?.hasChanges, "a batch carries every change that its output depends on");
     this.#isBatchRequested = false;
     const mark = host?.gate.mark ?? 0;
-    const chunks = this.#takeChunks();
-    const next = this.#nextHead(chunks.length);
-    const { first, end, token } = this.#head;
-    const isUnchanged = next.end === end && next.first === first && next.token === token && !next.isReleased;
+    const attemptsBefore = this.#attempts;
+    const { puts, end } = this.#takeChunks();
+    const endsSnapshot = this.#snapshot?.isComplete === true;
+    const next = this.#nextHead(end);
+    const { first, token } = this.#head;
+    const isUnchanged = puts.length === 0 && !endsSnapshot && next.token === token && !next.isReleased;
     if (isUnchanged && !isHeartbeat) {
       // A read is enough to confirm the term.
       await this.#transact([], this.#head);
     } else {
-      const puts = chunks.map((chunk, index) => put(keys.chunk(end + index), chunk));
       // The chunks do not count until the last transaction has extended the range.
       for (const staged of puts.slice(0, -1)) await this.#write([staged], this.#head);
       const operations = puts.slice(-1);
@@ -232,40 +239,45 @@ export class EtcdJournal implements JournalSink {
       await this.#write(operations, next);
     }
     if (this.#end) return;
+    assert(this.#attempts > attemptsBefore, "output waits for a transaction that was sent after it");
+    assert(this.#head.end === end && this.#head.token === next.token, "output waits for its commit");
+    if (endsSnapshot) this.#snapshot = undefined;
     host?.gate.release(mark);
     if (next.isReleased) this.#finish("released");
   }
 
-  #takeChunks(): Uint8Array[] {
-    if (this.#lines.length === 0) return [];
+  /** Turns the pending lines into chunks. `end` is the position after them. */
+  #takeChunks(): { puts: Operation[]; end: number } {
+    const puts: Operation[] = [];
+    let { end } = this.#head;
+    if (this.#lines.length === 0) return { puts, end };
     const bytes = this.#lines.length === 1 ? this.#lines[0]! : Buffer.concat(this.#lines);
     this.#lines = [];
     const { chunkBytesMax } = this.#sizes;
-    const chunks: Uint8Array[] = [];
     for (let start = 0; start < bytes.length; start += chunkBytesMax) {
-      chunks.push(encodeChunk(bytes.subarray(start, start + chunkBytesMax)));
+      const chunk = bytes.subarray(start, start + chunkBytesMax);
+      puts.push(put(this.#options.keys.chunk(end), encodeChunk(chunk)));
+      end += weightOf(chunk);
     }
-    this.#weight += bytes.length + chunks.length * KEY_WEIGHT;
-    return chunks;
+    return { puts, end };
   }
 
-  /** Returns the head that commits this many new chunks. */
-  #nextHead(chunks: number): Head {
-    const { end } = this.#head;
-    let { first } = this.#head;
-    const snapshot = this.#snapshot;
-    if (snapshot) snapshot.first ??= end;
-    if (snapshot?.isComplete) {
-      first = snapshot.first!;
-      this.#snapshot = undefined;
-      this.#weightMax = Math.max(this.#sizes.snapshotWeightMin, 2 * this.#weight);
-    }
+  /** Returns the head that commits the chunks before `end`. */
+  #nextHead(end: number): Head {
     const atMs = Math.floor(this.epochMs + this.#options.clock.now());
-    const head = { ...this.#head, first, end: end + chunks, token: this.#token, atMs };
+    let head: Head = { ...this.#head, end, token: this.#token, atMs };
+    if (this.#snapshot) {
+      const first = this.#snapshot.first ??= this.#head.end;
+      if (this.#snapshot.isComplete) head = { ...head, first, snapshotWeight: end - first };
+    }
     return this.#isReleasing ? { ...head, isReleased: true } : head;
   }
 
   #write(operations: readonly Operation[], head: Head): Promise<void> {
+    const { term, first, end, token } = this.#head;
+    assert(head.term === term, "a journal writes only heads of its own term");
+    assert(head.first >= first && head.end >= end && head.first <= head.end, "the range only moves forward");
+    assert(head.token >= token, "the token counter never falls");
     this.#writtenMs = this.#options.clock.now();
     return this.#transact(operations, { ...head, sequence: this.#head.sequence + 1 });
   }
@@ -286,11 +298,11 @@ export class EtcdJournal implements JournalSink {
           log.error("etcd.full", { finding: `${FULL} See "distrilock doctor".` });
         }
         if (!this.#end) this.#state = "full";
-        const mark = this.host?.gate.mark ?? 0;
+        const mark = this.#host?.gate.mark ?? 0;
         outcome = await this.#attempt(check);
         // etcd applies the write that fills it up although it reports an error, so we may find `next` here.
         if (typeof outcome === "object" && outcome.succeeded && !this.#end) {
-          this.host?.gate.releasePongs(mark);
+          this.#host?.gate.releasePongs(mark);
           await this.#pause(FULL_PAUSE_MS);
           continue;
         }
@@ -320,16 +332,19 @@ export class EtcdJournal implements JournalSink {
     };
     // After a pause of this process, the time may be up although etcd is healthy, so always try once.
     const leftMs = Math.max(this.#confirmedMs + stepDownMs - sentMs, TIMEOUT_MS_MIN);
+    assert(!this.#isInFlight, "one transaction is in flight at a time");
+    this.#isInFlight = true;
+    this.#attempts++;
     try {
       const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
       this.#confirmedMs = sentMs;
-      this.host?.record?.("ok", (clock.now() - sentMs) / 1_000);
+      this.#host?.record?.("ok", (clock.now() - sentMs) / 1_000);
       // Follow a slow etcd's latency, and forget it gradually, because reads are faster than writes.
       this.#timeoutMs = Math.max(TIMEOUT_MS_MIN, 4 * (clock.now() - sentMs), 0.9 * this.#timeoutMs);
       return outcome;
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
-      this.host?.record?.("failed", (clock.now() - sentMs) / 1_000);
+      this.#host?.record?.("failed", (clock.now() - sentMs) / 1_000);
       if (error.reason === "no-space") return "no-space";
       if (this.#end) return "failed";
       log.warn("etcd.call_failed", { error: error.message });
@@ -337,6 +352,8 @@ export class EtcdJournal implements JournalSink {
       else await this.#pause(RETRY_PAUSE_MS);
       if (clock.now() >= this.#confirmedMs + stepDownMs) this.#finish("unconfirmed");
       return "failed";
+    } finally {
+      this.#isInFlight = false;
     }
   }
 

@@ -5,8 +5,11 @@
  * |---|---|
  * | `head` | the {@link Head}, which every write replaces |
  * | `active` | the {@link ActiveDaemon}, written once per term |
- * | `log/NUMBER` | a chunk of the journal; the committed chunks, concatenated, are its lines |
+ * | `log/POSITION` | a chunk of the journal; the committed chunks, concatenated, are its lines |
  * | `floor` | a lower bound for fencing tokens, from `distrilock raise-tokens` |
+ *
+ * A chunk's position is the previous chunk's position plus that chunk's {@link weightOf weight}. A range of
+ * positions therefore bounds the size of a read, which etcd's own limit on the number of keys does not.
  *
  * @module
  */
@@ -14,6 +17,8 @@ import { Buffer } from "node:buffer";
 import { deflateRawSync, inflateRawSync } from "node:zlib";
 import { decodeLines, encodeLine, JournalDamagedError } from "../journal/codec.ts";
 
+/** A position after every chunk. */
+export const POSITION_MAX = Number.MAX_SAFE_INTEGER;
 /** The random bytes in a term id. */
 export const TERM_BYTES = 9;
 /** Smaller chunks take longer to compress than to send. */
@@ -21,15 +26,20 @@ const COMPRESSED_BYTES_MIN = 2_048;
 /** Starts a compressed chunk. It cannot occur in UTF-8. */
 const COMPRESSED = 0xff;
 
+/** What a key costs etcd and a takeover, expressed in bytes of records. */
+export const KEY_WEIGHT = 512;
+
 /** The state of the journal. No two writes produce the same head. */
 export interface Head {
   /** A random id for the time that one daemon is active. */
   readonly term: string;
   /** Counts the writes. */
   readonly sequence: number;
-  /** The committed chunks are numbered from `first` to just before `end`. */
+  /** The committed chunks have the positions from `first` to just before `end`. */
   readonly first: number;
   readonly end: number;
+  /** The journal's weight when the last snapshot was completed, or 0. */
+  readonly snapshotWeight: number;
   /** No fencing token has exceeded this. */
   readonly token: number;
   /** The journal's time, see `../journal/records.ts`. */
@@ -62,13 +72,13 @@ export class Keys {
     this.floor = `${prefix}floor`;
   }
 
-  /** Returns a chunk's key. The number is padded so that keys sort in numerical order. */
-  chunk(number: number): string {
-    return `${this.prefix}log/${String(number).padStart(16, "0")}`;
+  /** Returns a chunk's key. The position is padded so that keys sort in numerical order. */
+  chunk(position: number): string {
+    return `${this.prefix}log/${String(position).padStart(16, "0")}`;
   }
 
   /** The inverse of {@link chunk}. */
-  numberOf(chunkKey: string): number {
+  positionOf(chunkKey: string): number {
     return Number(chunkKey.slice(chunkKey.lastIndexOf("/") + 1));
   }
 
@@ -86,6 +96,11 @@ export function encodeValue(value: object): Uint8Array {
 export function decodeValue<T extends object>(bytes: Uint8Array): T | undefined {
   const [line] = decodeLines(bytes);
   return line?.records?.[0] as T | undefined;
+}
+
+/** Returns the number of positions that a chunk with these uncompressed bytes occupies. */
+export function weightOf(bytes: Uint8Array): number {
+  return bytes.length + KEY_WEIGHT;
 }
 
 /** Encodes journal lines as the value of a chunk, compressed if that is worthwhile. */

@@ -13,7 +13,16 @@ import { Replay } from "../journal/replay.ts";
 import { type Entry, type EtcdCalls, EtcdFault, get, put } from "./calls.ts";
 import { Election, type StoredHead } from "./election.ts";
 import { EtcdJournal } from "./journal.ts";
-import { decodeChunk, decodeValue, encodeValue, type Head, type Keys, TERM_BYTES } from "./keys.ts";
+import {
+  decodeChunk,
+  decodeValue,
+  encodeValue,
+  type Head,
+  type Keys,
+  POSITION_MAX,
+  TERM_BYTES,
+  weightOf,
+} from "./keys.ts";
 
 const REPAIR_TIMEOUT_MS = 10_000;
 
@@ -57,8 +66,7 @@ class Repair {
       const { stored, revision } = await this.#election.read();
       // Chunks without a head are damage too.
       if (!stored) return (await this.#readChunks(undefined)).length > 0;
-      await this.#election.replay({ ...stored, revision });
-      return false;
+      return (await this.#election.replay({ ...stored, revision })).hasConflict;
     } catch (error) {
       if (error instanceof JournalDamagedError) return true;
       throw error;
@@ -103,8 +111,16 @@ class Repair {
       atMs = Math.max(atMs, sinceMs);
     }
     const last = chunks.at(-1);
-    const end = last ? this.#keys.numberOf(last.key) + 1 : 0;
-    return { term: "", sequence: 0, first: 0, end, token, atMs: atMs || this.#clock.wallMs() };
+    const end = last ? this.#keys.positionOf(last.key) + weightOf(decodeChunk(last.value)) : 0;
+    return {
+      term: "",
+      sequence: 0,
+      first: 0,
+      end,
+      snapshotWeight: 0,
+      token,
+      atMs: atMs || this.#clock.wallMs(),
+    };
   }
 
   async #read(key: string): Promise<Uint8Array | undefined> {
@@ -114,7 +130,7 @@ class Repair {
 
   /** Reads the committed chunks or, without a head, all of them. */
   async #readChunks(head: Head | undefined): Promise<Entry[]> {
-    const pages = this.#election.pages(head?.first ?? 0, head?.end ?? Number.MAX_SAFE_INTEGER, 0);
+    const pages = this.#election.pages(head?.first ?? 0, head?.end ?? POSITION_MAX, 0);
     return (await Array.fromAsync(pages)).flat();
   }
 }

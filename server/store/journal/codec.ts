@@ -17,7 +17,10 @@ const NEWLINE = 0x0a;
 /** Bounds the lines of a snapshot, so that one damaged byte does not cost all of it. */
 const RECORDS_PER_LINE = 32;
 
-/** Stored state fails its checksum or is incomplete, so it may lack locks that are still held. */
+/**
+ * Stored state fails its checksum, is incomplete or contradicts itself, so it may lack locks that are still
+ * held.
+ */
 export class JournalDamagedError extends Error {
   override readonly name = "JournalDamagedError";
 
@@ -40,6 +43,7 @@ type PackedRequest = [
   sinceMs: number,
   endsMs?: number | null,
   ttlMs?: number | null,
+  version?: number | null,
   brokenWhy?: string | undefined,
 ];
 
@@ -103,7 +107,8 @@ function checksumOf(body: Buffer | string): string {
 
 function pack(record: object): object {
   if (!isEntry(record) || record[1] === null || !record[2]) return record;
-  const { command, entries, arrival, sinceMs, endsMs, ttlMs, brokenWhy } = record[2] as SavedRequest;
+  const { command, entries, arrival, sinceMs, endsMs, ttlMs, version = null, brokenWhy } =
+    record[2] as SavedRequest;
   const first = entries[0]!;
   const isUsual = entries.length === 1 && first.name === command.names[0] && first.mode === command.mode &&
     !first.valueOpen;
@@ -115,18 +120,20 @@ function pack(record: object): object {
     arrival,
     sinceMs,
   ];
-  if (brokenWhy !== undefined) packed.push(endsMs, ttlMs, brokenWhy);
+  if (brokenWhy !== undefined) packed.push(endsMs, ttlMs, version, brokenWhy);
+  else if (version !== null) packed.push(endsMs, ttlMs, version);
   else if (endsMs !== null || ttlMs !== null) packed.push(endsMs, ttlMs);
   return packed;
 }
 
 function unpack(record: object): object {
   if (!Array.isArray(record) || record.length <= 3) return record;
-  const [session, lock, command, packed, arrival, sinceMs, endsMs = null, ttlMs = null, brokenWhy] =
+  const [session, lock, command, packed, arrival, sinceMs, endsMs = null, ttlMs = null, version, brokenWhy] =
     record as PackedRequest;
   const entries = typeof packed === "number"
     ? [{ name: command.names[0]!, mode: command.mode, token: packed, valueOpen: false }]
     : packed;
-  const saved: SavedRequest = { command, entries, arrival, sinceMs, endsMs, ttlMs };
+  let saved: SavedRequest = { command, entries, arrival, sinceMs, endsMs, ttlMs };
+  if (version) saved = { ...saved, version };
   return [session, lock, brokenWhy === undefined ? saved : { ...saved, brokenWhy }] satisfies Entry;
 }

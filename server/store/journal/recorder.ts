@@ -402,5 +402,6 @@ function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
     sinceMs: Math.round(epochMs + request.sinceMs),
     endsMs: journalMs(isHeld ? request.endsMs : request.dueMs),
     ttlMs: request.ttlMs === Infinity ? null : request.ttlMs,
+    version: request.session.isConnectionless && request.version > request.id ? request.version : undefined,
   };
 }

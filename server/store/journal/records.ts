@@ -47,6 +47,8 @@ export interface SavedRequest {
   /** When the wait times out or the lock expires. */
   readonly endsMs: number | null;
   readonly ttlMs: number | null;
+  /** See `RestoredState`. */
+  readonly version?: number | undefined;
   /** The reason, if the lock was broken after its daemon exited. */
   readonly brokenWhy?: string;
 }

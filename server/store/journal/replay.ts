@@ -3,12 +3,12 @@
  *
  * @module
  */
-import { compatible } from "../../../client/protocol/modes.ts";
+import { CONFLICTS, MODE_BIT } from "../../../client/protocol/modes.ts";
+import { assert } from "../../runtime/assert.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
 import {
   isEntry,
   type JournalRecord,
-  type SavedEntry,
   type SavedLock,
   type SavedRequest,
   type SavedSession,
@@ -67,21 +67,35 @@ export class Replay {
     for (const [table, rows] of this.tables) for (const [key, value] of rows) yield { table, key, value };
   }
 
+  /** Whether two locks conflict. No daemon restores such a state. */
+  get hasConflict(): boolean {
+    return !this.#superseded().next().done;
+  }
+
   /**
-   * Makes the state usable after damaged lines were skipped. Any value may be outdated, so all are marked
-   * invalid. If two locks conflict, a skipped line recorded the release of the older one.
+   * Makes the state usable after records were lost. Any value may be outdated, so all are marked invalid. If
+   * two locks conflict, a lost record had ended the older one.
    */
   reconcile(): void {
     const values = this.tables.get(VALUES_TABLE) ?? new Map();
     for (const [name, value] of values) values.set(name, { ...value, isReleased: false });
-    const newestFirst = [...this.requests()].filter(({ saved }) => saved.entries[0]!.token > 0)
-      .sort((one, other) => other.saved.entries[0]!.token - one.saved.entries[0]!.token);
-    const held = new Map<string, Set<SavedEntry["mode"]>>();
-    const conflicts = ({ name, mode }: SavedEntry) =>
-      [...held.get(name) ?? []].some((other) => !compatible(mode, other));
-    for (const { id, lock, saved: { entries } } of newestFirst) {
-      if (entries.some(conflicts)) this.apply([id, lock]);
-      else for (const { name, mode } of entries) getOrCreate(held, name, () => new Set()).add(mode);
+    for (const { id, lock } of this.#superseded()) this.apply([id, lock]);
+    assert(!this.hasConflict, "a reconciled journal can be restored");
+  }
+
+  /** Yields the locks that conflict with a newer lock. */
+  *#superseded(): Generator<SavedLock> {
+    const tokenOf = ({ saved }: SavedLock) => saved.entries[0]!.token;
+    const newestFirst = [...this.requests()].filter((lock) => tokenOf(lock) > 0)
+      .sort((one, other) => tokenOf(other) - tokenOf(one));
+    const heldModes = new Map<string, number>();
+    for (const lock of newestFirst) {
+      const { entries } = lock.saved;
+      if (entries.some(({ name, mode }) => (heldModes.get(name) ?? 0) & CONFLICTS[mode])) {
+        yield lock;
+        continue;
+      }
+      for (const { name, mode } of entries) heldModes.set(name, (heldModes.get(name) ?? 0) | MODE_BIT[mode]);
     }
   }
 }

@@ -11,6 +11,7 @@ import type { Log } from "../../runtime/log.ts";
 import { type ExternalLocks, NO_EXTERNAL_LOCKS } from "../arbiter.ts";
 import { lockFileName, lockNameOf } from "../file_names.ts";
 import { SECRET_BYTES } from "../format/private_directory.ts";
+import { JournalDamagedError } from "../journal/codec.ts";
 import type { JournalRecord } from "../journal/records.ts";
 import type { Replay } from "../journal/replay.ts";
 import { MemoryStore, type MemoryStoreOptions, type Persistence } from "../memory_store.ts";
@@ -66,6 +67,7 @@ class DirectoryPersistence implements Persistence {
   readonly journal: Journal;
   readonly recovered: Replay;
   readonly epochMs: number;
+  readonly damaged: Persistence["damaged"];
   readonly #onBroken: (error: unknown) => void;
   readonly #tokens: TokenCounter;
   /** The locks that daemons of the directory store left behind, by file name. */
@@ -81,11 +83,12 @@ class DirectoryPersistence implements Persistence {
     this.log = log;
     this.#tokens = new TokenCounter(ledger, readFloor(ledger, ledgerPath, clock.wallMs()));
     const values = opening.use(new RecordFile<JournalRecord>(pathOf(directory, "values"), openRecordFile));
-    this.values = new ValueFile(values, log);
+    this.values = new ValueFile(values, log, options.limits.dataBytesMax);
     this.#reserved = importLockFiles(directory, this.values);
     const file = opening.use(new RecordFile<StandaloneRecord>(pathOf(directory, "sessions"), openRecordFile));
     this.journal = new Journal({ ...options, file, owner });
     this.recovered = this.journal.recovered;
+    this.damaged = (fault) => new JournalDamagedError(pathOf(directory, "sessions"), fault);
     this.epochMs = this.journal.epochMs;
     this.#onBroken = options.onBroken;
     const tasks = [

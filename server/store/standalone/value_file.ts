@@ -17,12 +17,12 @@ export class ValueFile extends Values {
   readonly #replay: Replay;
   #needsSync = false;
 
-  constructor(file: RecordFile<JournalRecord>, log: Log) {
+  constructor(file: RecordFile<JournalRecord>, log: Log, bytesMax?: number) {
     const rows = new Map<string, StoredValue>();
     const replay = new Replay();
     replay.tables.set(VALUES_TABLE, rows);
     for (const record of file.recover()) replay.apply(record);
-    super(rows);
+    super(rows, bytesMax);
     this.#file = file;
     this.#log = log;
     this.#replay = replay;

@@ -21,7 +21,8 @@ function openFixture({ isStalled = false } = {}) {
   };
   const store = new MemoryStore({ clock, timers: new Timers(), limits, effects() {} });
   const options = { storage, clock, serverName: "a", restoresLazily: false, lossLog: { onEnd() {} } };
-  const recorder = store.observer = new HistoryRecorder({ ...options, whenConfirmed: (write) => write() });
+  const recorder = new HistoryRecorder({ ...options, whenConfirmed: (write) => write() });
+  store.observe(recorder);
   store.openSession(session);
   return {
     batches,
