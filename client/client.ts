@@ -448,7 +448,7 @@ export class Requester {
    * timer or scheduler has to call this method.
    *
    * Make `body` idempotent: a run that fails or dies halfway is repeated, up to `attempts` times. If clients
-   * disagree about the schedule, a process warning is emitted.
+   * disagree about the schedule, or a wrong clock blocks the job, a process warning is emitted.
    *
    * ```ts ignore
    * await client.once("invoices", { schedule: "0 6 1 * *" }, async (lock, { due }) => {

@@ -101,6 +101,8 @@ function skipText({ skipped, next, lastSuccess }: JobStart): string {
       return `starts with the next period and ${nextDue}`;
     case "paused":
       return "is paused";
+    case "postdated":
+      return "is postdated";
   }
 }
 

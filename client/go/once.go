@@ -47,10 +47,11 @@ type Run struct {
 type JobResult struct {
 	// Ran reports whether the function was called.
 	Ran bool
-	// Skipped says why the job was not due: "succeeded", "paused", "deferred", "missed" or "exhausted".
+	// Skipped says why the job was not due: "succeeded", "paused", "postdated", "deferred", "missed" or
+	// "exhausted".
 	Skipped string
-	// Warning is set if the previous caller had another schedule or time zone. Log it, because hosts that
-	// disagree can each run the job.
+	// Warning is set if the previous caller had another schedule or time zone, or if the job is postdated.
+	// Log it, because hosts that disagree can each run the job, and a postdated job does not run at all.
 	Warning string
 }
 

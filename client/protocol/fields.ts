@@ -247,8 +247,9 @@ export type JobOutcome = "succeeded" | "failed" | "interrupted" | "timed-out";
  * - `missed`: the period ended while the caller waited for another run.
  * - `deferred`: it starts with the next period, because it is new or its schedule has changed.
  * - `paused`: an operator has paused it.
+ * - `postdated`: its record is dated in the future, because the server's clock is or was wrong.
  */
-export type JobSkipReason = "succeeded" | "exhausted" | "missed" | "deferred" | "paused";
+export type JobSkipReason = "succeeded" | "exhausted" | "missed" | "deferred" | "paused" | "postdated";
 
 /** When a job is due. Has either `schedule` or `every`. */
 export interface JobSchedule {
@@ -283,10 +284,10 @@ export interface JobRun {
 export interface Job extends Partial<JobSchedule> {
   readonly name: string;
   /**
-   * `failed` if the latest run ended without success, `overdue` if the next has not started in time, and
-   * `damaged` if the job's record cannot be read.
+   * `failed` if the latest run ended without success, `overdue` if the next has not started in time,
+   * `postdated` if the job's record is dated in the future, and `damaged` if the job's record cannot be read.
    */
-  readonly status: "ok" | "running" | "failed" | "overdue" | "paused" | "damaged";
+  readonly status: "ok" | "running" | "failed" | "overdue" | "paused" | "postdated" | "damaged";
   /** The scheduled time that follows the latest run, in Unix milliseconds. Absent if paused or damaged. */
   readonly nextDue?: number;
   /** When the job was paused, in Unix milliseconds, and by whom. */
@@ -307,7 +308,7 @@ export interface JobStart {
   /** Set if `run` is false. */
   readonly skipped?: JobSkipReason | undefined;
   readonly lastSuccess?: JobRun | undefined;
-  /** Set if the previous caller used another schedule or time zone. */
+  /** A problem to show to the user, such as a postdated job or a previous caller with another schedule. */
   readonly warning?: string | undefined;
 }
 

@@ -13,7 +13,7 @@ import type { JobAlert } from "../store/job_store.ts";
 export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | undefined {
   const { status } = job;
   const lastSuccessStart = job.lastSuccess?.start;
-  if (status === "failed" || status === "overdue" || status === "damaged") {
+  if (status === "failed" || status === "overdue" || status === "postdated" || status === "damaged") {
     const isKnown = status === previous?.state && !previous.isCleared;
     return isKnown ? undefined : { state: status, lastSuccessStart };
   }
@@ -27,7 +27,7 @@ export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | 
 export function notificationOf(job: Job, { state }: JobAlert): Notification {
   const { name, nextDue, lastSuccess, runs: [run] } = job;
   const type = `job.${state}`;
-  const time = state === "overdue" ? nextDue : run?.start;
+  const time = state === "overdue" || state === "postdated" ? nextDue : run?.start;
   return {
     id: `${type}:${name}:${time ?? 0}`,
     type,
@@ -47,12 +47,23 @@ function changeText({ nextDue = 0, runs: [run] }: Job, state: JobAlert["state"])
         : "no host has started it";
       return `is overdue: it was due at ${new Date(nextDue).toISOString()}, but ${why}.`;
     }
+    case "postdated":
+      return postdatedText(nextDue);
     case "recovered":
       assert(run, "a recovered job has a run");
       return `has recovered: it succeeded on ${hostOf(run)}.`;
     case "damaged":
       return "cannot run, because its record is damaged. See the server log.";
   }
+}
+
+/** Explains the status `postdated` and its remedy. The text follows the job's name. */
+export function postdatedText(nextDue: number): string {
+  return `is skipped and not due until ${
+    new Date(nextDue).toISOString()
+  }, because its record is dated in the future. ` +
+    "If the server's clock is behind, correct it. " +
+    'If the clock was ahead earlier, reset the job with "distrilock jobs NAME --remove".';
 }
 
 function failureText(run: JobRun): string {

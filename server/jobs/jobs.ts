@@ -5,6 +5,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
+import { scheduleText } from "../../client/protocol/job_text.ts";
 import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type {
   Checked,
@@ -180,7 +181,11 @@ export class Jobs {
       if (stored && isChanged && isRunning(stored.record)) {
         await this.#report({ ...stored, record: withDeadHolder(stored.record) });
       }
-      if (start.warning) log.warn("job.schedule_changed", { name, warning: start.warning });
+      const { skipped, warning } = start;
+      if (skipped === "postdated") log.warn("job.postdated", { name, warning });
+      if (stored && scheduleText(stored.record.schedule) !== scheduleText(record.schedule)) {
+        log.warn("job.schedule_changed", { name, warning });
+      }
       // If the lock ended during the write, the next holder may not have counted this attempt.
       if (start.run) this.#requireHolder(caller, request.lock);
       return start;

@@ -1,6 +1,9 @@
 /**
  * Decides whether a job runs, what is recorded, and which status it has. Pure. Times are Unix milliseconds.
  *
+ * A period succeeds at most once because a record's `covered` time never decreases, whatever any clock shows,
+ * and because a lock starts at most one run.
+ *
  * @module
  */
 import { scheduleText } from "../../client/protocol/job_text.ts";
@@ -16,12 +19,15 @@ import type {
 import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
 import type { DamagedJob, ExpectedStart, JobProgress, JobRecord, StoredJob } from "../store/job_store.ts";
+import { postdatedText } from "./alerts.ts";
 import { JobError } from "./errors.ts";
 import { type Period, periodAt, readSchedule } from "./schedule.ts";
 
 const RUNS_MAX = 10;
 /** The largest accepted difference between the clocks of a client and its daemon. */
 const CLOCK_SKEW_MS_MAX = 300_000;
+/** A stored time that is further ahead than this cannot be explained by the accepted clock differences. */
+const FUTURE_MS_MAX = 2 * CLOCK_SKEW_MS_MAX;
 /** An application's timer can fire early by a twentieth of the period, up to this. */
 const EARLY_MS_MAX = 1_000;
 /** An invocation is on time during the first quarter of its period, up to this. */
@@ -78,16 +84,17 @@ export function startRun(
   holder: Holder,
   wallMs: number,
 ): { readonly record: JobRecord; readonly start: JobStart } {
+  const old = stored?.record;
+  if (old?.holder === holder.id) return { record: old, start: repeatedStart(old) };
   const invocation = readInvocation(request, wallMs);
   const { schedule, period, invoked } = invocation;
-  const old = stored?.record;
-  const warning = old && scheduleWarning(old, schedule);
-  const response = { ...period, lastSuccess: old?.lastSuccess, warning };
-  // A retry of the request gets the same attempt.
-  if (old?.holder === holder.id && isRunning(old)) {
-    return { record: old, start: { ...response, run: true, attempt: old.attempts } };
+  const response = { ...period, lastSuccess: old?.lastSuccess };
+  if (old && !request.force && stored?.pause?.state !== "paused" && isPostdated(old, wallMs)) {
+    const warning = `Job "${old.name}" ${postdatedText(old.expected.due)}`;
+    return { record: old, start: { ...response, run: false, skipped: "postdated", warning } };
   }
-  const progress = old ? knownProgress(old, invocation, wallMs) : firstProgress(request, invocation);
+  const warning = old && scheduleWarning(old, schedule);
+  const progress = old ? knownProgress(old, invocation) : firstProgress(request, invocation);
   const base = {
     ...old,
     name: holder.name,
@@ -100,17 +107,47 @@ export function startRun(
   if (skipped !== undefined) {
     const isUnchanged = old !== undefined && warning === undefined && !isRunning(old);
     const record = isUnchanged ? old : withProgress(base, progress);
-    return { record, start: { ...response, run: false, skipped } };
+    return { record, start: { ...response, run: false, skipped, warning } };
   }
   const attempt = attemptsIn(period, progress) + 1;
+  assert(request.force || period.due > (old?.covered ?? 0), "only a forced run repeats a completed period");
   assert(!isRunning(base), "a job's previous run has ended before the next one starts");
   const { by, host } = holder;
   const run: JobRun = { outcome: "running", due: period.due, attempt, start: wallMs, by, host };
   const started = { ...base, holder: holder.id, runs: [run, ...base.runs].slice(0, RUNS_MAX) };
   return {
     record: withProgress(started, { invoked, attempts: attempt, covered: progress.covered }),
-    start: { ...response, run: true, attempt },
+    start: { ...response, run: true, attempt, warning },
   };
+}
+
+/**
+ * Responds to a lock that has already started a run [P-151]. The request's times are ignored, because a
+ * resent request can fall into another period. The lock gets no second run either, because a delayed copy of
+ * its first `finishJob` would decide the outcome of that run.
+ */
+function repeatedStart({ name, schedule, lastSuccess, runs: [run] }: JobRecord): JobStart {
+  assert(run, "a record with a holder has a run");
+  const response = { due: run.due, next: periodAt(schedule, run.due).next, lastSuccess };
+  if (run.outcome === "running") return { ...response, run: true, attempt: run.attempt };
+  const skipped = run.outcome === "succeeded" ? "succeeded" : "exhausted";
+  const warning =
+    `This lock has already run job "${name}". Release the lock and acquire it again for another run.`;
+  return { ...response, run: false, skipped, warning };
+}
+
+/**
+ * Whether the record has reached a period that is still in the future [P-150]. Either the clock was ahead
+ * then, or it is behind now. The record does not show which earlier periods have succeeded, so none may run.
+ */
+function isPostdated(record: JobRecord, wallMs: number): boolean {
+  const latest = latestTimeOf(record);
+  // The first condition spares a listing from evaluating every schedule.
+  return isInFuture(latest, wallMs) && isInFuture(periodAt(record.schedule, latest).due, wallMs);
+}
+
+function isInFuture(time: number, wallMs: number): boolean {
+  return time > wallMs + FUTURE_MS_MAX;
 }
 
 function scheduleWarning(old: JobRecord, schedule: JobSchedule): string | undefined {
@@ -133,14 +170,8 @@ function firstProgress({ startNext }: StartRequest, invocation: Invocation): Job
  * nobody has run. It therefore inherits the success and the attempts of the old schedule's current period.
  * An invocation that is on time inherits nothing, because it is the first scheduled run after the edit.
  */
-function knownProgress(old: JobRecord, invocation: Invocation, wallMs: number): JobProgress {
-  // A time in the future was recorded while the daemon's clock was wrong, and must not block the job.
-  const plausible = (time: number) => time <= wallMs + 2 * CLOCK_SKEW_MS_MAX ? time : 0;
-  const progress = {
-    invoked: plausible(old.invoked),
-    attempts: old.attempts,
-    covered: plausible(old.covered),
-  };
+function knownProgress(old: JobRecord, invocation: Invocation): JobProgress {
+  const progress = { invoked: old.invoked, attempts: old.attempts, covered: old.covered };
   if (scheduleText(old.schedule) === scheduleText(invocation.schedule) || isOnTime(invocation)) {
     return progress;
   }
@@ -258,10 +289,15 @@ export function describeJob(stored: StoredJob | DamagedJob, wallMs: number): Job
   if (pause?.state === "paused") {
     return { name, status: "paused", ...schedule, pausedAt: pause.at, pausedBy: pause.by, lastSuccess, runs };
   }
-  // Resuming raises no alert for the runs that were missed or had failed by then [P-125].
-  const isJustResumed = pause !== undefined && pause.at > latestTimeOf(record);
-  const { due, overdue } = isJustResumed ? pause.expected : record.expected;
-  const status = statusOf(runs[0], pause?.at ?? -Infinity, wallMs > overdue);
+  if (isPostdated(record, wallMs)) {
+    return { name, status: "postdated", ...schedule, nextDue: record.expected.due, lastSuccess, runs };
+  }
+  // Resuming raises no alert for the runs that were missed or had failed by then [P-125]. A resume in the
+  // future is ignored, because it would suppress every alert until that time.
+  const resume = pause && !isInFuture(pause.at, wallMs) ? pause : undefined;
+  const isJustResumed = resume !== undefined && resume.at > latestTimeOf(record);
+  const { due, overdue } = isJustResumed ? resume.expected : record.expected;
+  const status = statusOf(runs[0], resume?.at ?? -Infinity, wallMs > overdue);
   return { name, status, ...schedule, nextDue: due, lastSuccess, runs };
 }
 

@@ -12,7 +12,10 @@ export interface JobProgress {
   readonly invoked: number;
   /** The number of runs in the period that contains `invoked`. */
   readonly attempts: number;
-  /** All periods that began by this time are complete. Usually the latest invocation that succeeded, or 0. */
+  /**
+   * All periods that began by this time are complete. Usually the latest invocation that succeeded, or 0.
+   * It never decreases.
+   */
   readonly covered: number;
 }
 
@@ -45,7 +48,7 @@ export type JobPause =
 
 /** The latest change of a job that was sent to `--notify-url`. */
 export interface JobAlert {
-  readonly state: "failed" | "overdue" | "damaged" | "recovered";
+  readonly state: "failed" | "overdue" | "postdated" | "damaged" | "recovered";
   readonly lastSuccessStart?: number | undefined;
   /** Set when the job is resumed. That clears its status, so the same state is then news again. */
   readonly isCleared?: true;

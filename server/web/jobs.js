@@ -10,14 +10,20 @@ import { byId, element, replaceAll, setText } from "./element.js";
 import { linkTo } from "./route.js";
 import { duration, formatCount, plural, shortDuration } from "./format.js";
 
-const STATUS_ORDER = ["failed", "damaged", "overdue", "running", "paused", "ok"];
+const STATUS_ORDER = ["failed", "damaged", "postdated", "overdue", "running", "paused", "ok"];
 /**
  * The statuses that need attention, with their text in the headline.
  *
  * @type {Partial<Record<Job["status"], string>>}
  */
-const ALERT_TEXTS = { failed: "failed", damaged: "is damaged", overdue: "is overdue" };
+const ALERT_TEXTS = {
+  failed: "failed",
+  damaged: "is damaged",
+  postdated: "is postdated",
+  overdue: "is overdue",
+};
 const DAMAGE_TEXT = "The record cannot be read. Restore its file, or remove the job.";
+const POSTDATED_TEXT = "The record is dated in the future. Correct the server's clock, or remove the job.";
 const HEADLINE_JOBS_MAX = 3;
 /** Outcomes differ in shape as well as in color. */
 const SYMBOLS = { succeeded: "✓", failed: "×", interrupted: "–", "timed-out": "…", died: "!", running: "•" };
@@ -164,6 +170,7 @@ function headlineOf(jobs) {
 /** @param {Job} job */
 function alertOf({ status, nextDue = 0, runs: [run] }) {
   if (status === "damaged") return [`: ${DAMAGE_TEXT}`];
+  if (status === "postdated") return [`: ${POSTDATED_TEXT}`];
   if (status === "failed" && run) {
     const cause = run.error === undefined ? [] : [element("bdi", { class: "cause mono" }, causeLine(run))];
     return [`: ${outcomeText(run)}, started `, timeOf(run.start), ...cause];

@@ -1,13 +1,15 @@
 // `--notify-url` on every store.
-import { deepEqual, equal, fail, match, rejects } from "node:assert/strict";
+import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
 import { startJob } from "../../client/job.ts";
 import { sendForLock } from "../../client/lock.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
+import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
-import { HOUR } from "../support/job_calendar.ts";
+import { DAY, HOUR } from "../support/job_calendar.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 import { startWebhook, type Webhook } from "../support/webhook.ts";
 
 const YEARLY = { schedule: "@yearly" };
@@ -21,6 +23,8 @@ class Site implements AsyncDisposable {
   readonly #etcd = new FakeEtcd();
   readonly #store: string;
   #probes = 0;
+  /** The events that the daemons have logged as warnings. */
+  readonly warnings: string[] = [];
   wallOffsetMs = 0;
 
   constructor(store: string, respond?: () => Promise<number>) {
@@ -30,7 +34,8 @@ class Site implements AsyncDisposable {
 
   async start() {
     const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + this.wallOffsetMs };
-    const options = { clock, jobWatchIntervalMs: 20 };
+    const log = { ...SILENT_LOG, warn: (event: string) => void this.warnings.push(event) };
+    const options = { clock, log, jobWatchIntervalMs: 20 };
     const flags = ["--notify-url", this.webhook.url];
     if (this.#store === "etcd") {
       return this.#stack.use(await startOnEtcd({ etcd: this.#etcd, flags, ...options }));
@@ -114,6 +119,32 @@ for (const store of ["directory", "standalone", "etcd"]) {
     deepEqual(await site.events(client), ["job.failed dead", "job.overdue late"]);
     const overdue = (await site.webhook.received(2)).find(({ event }) => event === "job.overdue");
     match(overdue!.text, /is overdue: it was due at .*, but no host has started it/);
+  });
+
+  Deno.test(`[P-150] a job that ran under a clock a year ahead is reported until it is removed (${store})`, async () => {
+    await using site = new Site(store);
+    site.wallOffsetMs = 366 * DAY;
+    const wrongDaemon = await site.start();
+    const rest = new RestPeer(wrongDaemon);
+    const { lock, key } = await rest.acquire({ name: "job" });
+    await rest.request(`POST /v1/locks/${lock}/start`, { key, body: { every: DAY } });
+    await rest.request(`POST /v1/locks/${lock}/finish`, { key, body: { outcome: "succeeded" } });
+    await rest.release({ lock, key });
+    await wrongDaemon[Symbol.asyncDispose]();
+
+    site.wallOffsetMs = 0;
+    const client = await site.connect(await site.start());
+    const start = await startJob(await client.acquire("job"), { every: DAY }, performance.now());
+    equal(start.skipped, "postdated");
+    match(start.warning!, /clock.*--remove/);
+    deepEqual(site.warnings.filter((event) => event.startsWith("job.")), ["job.postdated"]);
+    const [job] = await client.jobs();
+    equal(job?.status, "postdated");
+    deepEqual(await site.events(client), ["job.postdated job"]);
+
+    await client.removeJob("job");
+    const afterRemoval = await client.once("job", { every: DAY }, succeed);
+    ok(afterRemoval.ran);
   });
 }
 

@@ -11,6 +11,7 @@ import { ON_DIRECTORY, ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory 
 import { eventually, within } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { SimulatedJob } from "../support/job_calendar.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 
 const YEARLY = { schedule: "@yearly" };
 const [work, never] = [() => {}, () => fail("the job must not run")];
@@ -231,6 +232,31 @@ Deno.test("[H-60] [H-61] [H-62] a job runs over HTTP, shows its error, and can b
   equal((await start()).skipped, "exhausted");
   deepEqual([await post("/jobs/pause?name=job"), (await job()).status], [{ found: true }, "paused"]);
   deepEqual([await post("/jobs/resume?name=job"), (await job()).status], [{ found: true }, "ok"]);
+});
+
+Deno.test("[P-151] [H-47] delayed copies of an HTTP start and finish do not affect the next period", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path);
+  const rest = new RestPeer(daemon);
+  const thisPeriod = { every: "1m", now: Date.now() };
+  const nextPeriod = { every: "1m", now: thisPeriod.now + 60_000 };
+  let grant = await rest.acquire({ name: "job" });
+  const send = async (action: string, body: object) =>
+    (await rest.request(`POST /v1/locks/${grant.lock}/${action}`, { key: grant.key, body })).body;
+
+  const original = await send("start", thisPeriod);
+  const duringRun = await send("start", nextPeriod);
+  deepEqual(duringRun, original);
+  await send("finish", { outcome: "succeeded" });
+  const afterRun = await send("start", nextPeriod);
+  equal(afterRun.skipped, "succeeded");
+  await send("finish", { outcome: "succeeded" });
+  await rest.release(grant);
+
+  grant = await rest.acquire({ name: "job" });
+  const nextRun = await send("start", nextPeriod);
+  equal(nextRun.due, original.next);
+  equal(nextRun.attempt, 1);
 });
 
 Deno.test("[P-108] a page of jobs with long errors stays small", async () => {

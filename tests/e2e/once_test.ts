@@ -2,11 +2,14 @@
 // meanwhile.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { resultOfError } from "../../client/job.ts";
+import { sendForLock } from "../../client/lock.ts";
 import { connect, InvalidRequestError } from "../../client/mod.ts";
+import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { commandArgv, runCommand, startCommand } from "../support/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { DAY } from "../support/job_calendar.ts";
 import { openTerminal, terminalMissing } from "../support/terminal.ts";
 
 /** CLI arguments for each way to run a job once. The job records its runs in a file. */
@@ -190,6 +193,27 @@ async function openJob() {
 
 const YEARLY = ["--schedule", "@yearly"];
 const SILENT_SKIP = { code: 0, output: "", errors: "" };
+
+Deno.test("[P-150] once warns about a postdated job even without a terminal, and jobs --check fails", async () => {
+  using directory = temporaryDirectory();
+  let wallOffsetMs = 366 * DAY;
+  const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + wallOffsetMs };
+  await using daemon = await startDaemon(directory.path, [], { clock });
+  await using client = await connect(daemon.url);
+  const lock = await client.acquire("job");
+  await sendForLock(lock, "startJob", () => ({ every: DAY }));
+  await sendForLock(lock, "finishJob", () => ({ outcome: "succeeded" }));
+  await lock.release();
+  wallOffsetMs = 0;
+
+  const skipped = await runCommand(daemon.url, ["once", "job", "--every=1d", "--", "echo", "ran"]);
+  equal(skipped.output, "");
+  equal(skipped.code, 0);
+  match(skipped.errors, /Job "job" is skipped .* dated in the future.*--remove/);
+  const check = await runCommand(daemon.url, ["jobs", "--check"]);
+  equal(check.code, 1);
+  match(check.output, /job +postdated .*correct the server's clock, or use --remove/);
+});
 
 Deno.test("[P-120] once exits silently when its period ends behind a slow run", async () => {
   await using job = await openJob();

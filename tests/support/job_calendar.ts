@@ -4,7 +4,7 @@
  * @module
  */
 import type { JobOutcome, JobStart } from "../../client/protocol/messages.ts";
-import { describeJob, expectedStart, finishRun, startRun } from "../../server/jobs/runs.ts";
+import { describeJob, expectedStart, finishRun, type Holder, startRun } from "../../server/jobs/runs.ts";
 import type { JobPause, JobRecord } from "../../server/store/job_store.ts";
 
 export const [MINUTE, HOUR, DAY] = [60_000, 3_600_000, 86_400_000];
@@ -35,14 +35,27 @@ export class SimulatedJob {
     outcome: JobOutcome | "running" = "succeeded",
     durationMs = 0,
   ): boolean {
-    const holder = { name: "job", token: ++this.#token, id: `s.${this.#token}`, by: "cron", host: "app1" };
+    const holder = this.acquire();
+    const { run } = this.sendStart(holder, wallMs, params);
+    if (run && outcome !== "running") this.sendFinish(holder, wallMs + durationMs, outcome);
+    return run;
+  }
+
+  /** Returns the next holder of the job's lock. */
+  acquire(): Holder {
+    return { name: "job", token: ++this.#token, id: `s.${this.#token}`, by: "cron", host: "app1" };
+  }
+
+  sendStart(holder: Holder, wallMs: number, params: JobParams = {}): JobStart {
     const stored = this.record && { name: "job", record: this.record, pause: this.pause };
     const { record, start } = startRun(stored, { ...this.#params, ...params }, holder, wallMs);
-    this.record = start.run && outcome !== "running"
-      ? finishRun(record, { outcome }, holder, wallMs + durationMs)
-      : record;
+    this.record = record;
     this.start = start;
-    return start.run;
+    return start;
+  }
+
+  sendFinish(holder: Holder, wallMs: number, outcome: JobOutcome): void {
+    this.record = finishRun(this.record, { outcome }, holder, wallMs);
   }
 
   /** Returns the number of the attempt, or the reason why the job was skipped. */

@@ -1,6 +1,8 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
+import { JobError } from "../../../../server/jobs/errors.ts";
 import { periodAt } from "../../../../server/jobs/schedule.ts";
 import { berlin, DAY, HOUR, MINUTE, SimulatedJob } from "../../../support/job_calendar.ts";
+import { oneOf, type Random, randomFrom } from "../../../support/random.ts";
 
 const NIGHT = berlin("2027-03-15T03:00");
 const nightly = () => new SimulatedJob({ schedule: "0 3 * * *" });
@@ -68,15 +70,168 @@ Deno.test("[P-107] the period is that of the invocation, by the caller's clock",
   ok(!job.invoke(NIGHT + DAY));
 });
 
-Deno.test("[P-107] a wrong clock does not block later runs", () => {
+Deno.test("[P-107] a caller whose clock differs from the server's is refused", () => {
   const job = nightly();
   throws(() => job.invoke(NIGHT, { now: NIGHT + HOUR }), {
     code: "BAD_REQUEST",
     message: /60 minutes ahead/,
   });
   throws(() => job.invoke(NIGHT, { now: 0 }), /behind/);
-  ok(job.invoke(NIGHT + 400 * DAY), "the job runs while both clocks are 400 days ahead");
-  deepEqual([job.invoke(NIGHT), job.invoke(NIGHT)], [true, false]);
+  ok(job.invoke(NIGHT));
+});
+
+Deno.test("[P-101] a clock that steps back within the period repeats no run, and raises no alert", () => {
+  for (const stepMs of [15 * MINUTE, 11 * HOUR]) {
+    const job = new SimulatedJob({ every: DAY });
+    const noon = berlin("2027-03-15T12:00");
+    job.invoke(noon);
+    equal(job.attempt(noon - stepMs), "succeeded");
+    equal(job.start?.warning, undefined);
+    equal(job.status(noon - stepMs), "ok");
+  }
+});
+
+Deno.test("[P-101] a clock that steps back into an earlier period repeats neither period", () => {
+  for (const stepMs of [15 * MINUTE, 5 * HOUR, 3 * DAY]) {
+    const job = new SimulatedJob({ every: DAY });
+    const afterMidnight = berlin("2027-03-15T00:01");
+    job.invoke(afterMidnight - stepMs);
+    job.invoke(afterMidnight);
+    equal(job.invoke(afterMidnight - stepMs), false);
+    equal(job.attempt(afterMidnight), "succeeded");
+    equal(job.attempt(afterMidnight + DAY), 1);
+  }
+});
+
+Deno.test("[P-121] a clock that steps back grants no further attempts", () => {
+  const job = new SimulatedJob({ every: DAY, attempts: 1 });
+  job.invoke(NIGHT, {}, "failed");
+  equal(job.attempt(NIGHT - HOUR), "exhausted");
+});
+
+Deno.test("[P-150] a job that was recorded while the clock was far ahead is skipped with a warning", () => {
+  const nextYear = NIGHT + 365 * DAY + 9 * HOUR;
+  const firstInvocations = [
+    (job: SimulatedJob) => job.invoke(nextYear),
+    (job: SimulatedJob) => job.invoke(nextYear, {}, "failed"),
+    (job: SimulatedJob) => job.invoke(nextYear, {}, "running"),
+    (job: SimulatedJob) => job.invoke(nextYear, { startNext: true }),
+  ];
+  for (const invokeNextYear of firstInvocations) {
+    const job = nightly();
+    invokeNextYear(job);
+    equal(job.status(NIGHT), "postdated");
+    equal(job.attempt(NIGHT), "postdated");
+    match(job.start!.warning!, /not due until 2028-03-15.*clock.*--remove/);
+    equal(job.attempt(NIGHT + DAY, { schedule: "0 4 * * *" }), "postdated");
+    equal(job.status(NIGHT + DAY), "postdated");
+  }
+});
+
+Deno.test("[P-150] a postdated job can be forced, which reopens no period", () => {
+  const job = nightly();
+  const nextWeek = NIGHT + 7 * DAY;
+  job.invoke(nextWeek);
+  ok(job.invoke(NIGHT, { force: true }));
+  equal(job.status(NIGHT), "postdated");
+  equal(job.invoke(nextWeek), false);
+});
+
+Deno.test("[P-150] a caller whose clock is a few minutes ahead does not make a job postdated", () => {
+  const job = new SimulatedJob({ every: MINUTE });
+  job.invoke(NIGHT, { now: NIGHT + 5 * MINUTE });
+  equal(job.status(NIGHT), "ok");
+});
+
+Deno.test("[P-125] a resume while the clock was far ahead hides no later alert", () => {
+  const job = nightly();
+  job.invoke(NIGHT);
+  job.resume(NIGHT + 365 * DAY);
+  equal(job.status(NIGHT + 2 * DAY), "overdue");
+  job.invoke(NIGHT + 2 * DAY, {}, "failed");
+  equal(job.status(NIGHT + 2 * DAY), "failed");
+});
+
+Deno.test("[P-151] a start that is repeated in the next period gets the original run", () => {
+  const [sent, resent] = [NIGHT - 2_000, NIGHT + 3_000];
+  const resends = [
+    { wallMs: resent, params: {} },
+    { wallMs: resent, params: { now: resent } },
+    { wallMs: resent, params: { now: resent, waited: resent - sent } },
+    { wallMs: resent + HOUR, params: { now: sent } },
+  ];
+  for (const { wallMs, params } of resends) {
+    const job = nightly();
+    const holder = job.acquire();
+    const original = job.sendStart(holder, sent);
+    const repeated = job.sendStart(holder, wallMs, params);
+    deepEqual([repeated.run, repeated.attempt], [true, 1]);
+    deepEqual([repeated.due, repeated.next], [original.due, original.next]);
+  }
+});
+
+Deno.test("[P-151] a start that is repeated after the finish begins no run", () => {
+  for (const [outcome, reason] of [["succeeded", "succeeded"], ["failed", "exhausted"]] as const) {
+    for (const force of [false, true]) {
+      const job = nightly();
+      const holder = job.acquire();
+      job.sendStart(holder, NIGHT - 2_000, { force });
+      job.sendFinish(holder, NIGHT - 1_500, outcome);
+      const repeated = job.sendStart(holder, NIGHT, { force });
+      equal(repeated.skipped, reason);
+      match(repeated.warning!, /Release the lock/);
+      equal(job.attempt(NIGHT), 1, "the next period is untouched");
+    }
+  }
+});
+
+/** Returns a clock error of up to three days in either direction. Most are small. */
+function randomOffset(random: Random): number {
+  const magnitudeMs = oneOf(random, [1, 1, 2_000, 4 * MINUTE, 20 * MINUTE, 5 * HOUR, 3 * DAY]);
+  return random(2 * magnitudeMs) - magnitudeMs;
+}
+
+Deno.test("[P-101] no period succeeds twice, whatever the clocks do and whichever requests are repeated", () => {
+  for (let seed = 1; seed <= 60; seed++) {
+    const random = randomFrom(seed);
+    const job = new SimulatedJob({ every: oneOf(random, [MINUTE, HOUR, DAY]) });
+    const succeeded = new Set<number>();
+    let trueMs = NIGHT;
+    /** Lets time pass, and returns the time by a daemon's clock. */
+    const readClock = () => {
+      trueMs += random(oneOf(random, [1_000, MINUTE, 6 * HOUR]));
+      return trueMs + randomOffset(random);
+    };
+    for (let invocation = 0; invocation < 60; invocation++) {
+      const holder = job.acquire();
+      const edit = random(10) === 0 ? { every: 2 * HOUR } : {};
+      /** Returns undefined if the request is refused because of the caller's clock. */
+      const sendStart = () => {
+        const wallMs = readClock();
+        const callerClock = random(2) ? { now: wallMs + randomOffset(random), waited: random(MINUTE) } : {};
+        try {
+          return job.sendStart(holder, wallMs, { ...edit, ...callerClock });
+        } catch (error) {
+          if (!(error instanceof JobError)) throw error;
+          return undefined;
+        }
+      };
+      const isFirstResponseLost = random(3) === 0;
+      if (isFirstResponseLost) sendStart();
+      const start = sendStart();
+      const holderDies = random(10) === 0;
+      if (!start?.run || holderDies) continue;
+      ok(!succeeded.has(start.due), `seed ${seed}: the period of ${start.due} runs after its success`);
+      const outcome = random(4) === 0 ? "failed" : "succeeded";
+      job.sendFinish(holder, readClock(), outcome);
+      if (outcome === "succeeded") succeeded.add(start.due);
+      const areDuplicatesDelivered = random(3) === 0;
+      if (!areDuplicatesDelivered) continue;
+      sendStart();
+      job.sendFinish(holder, readClock(), outcome);
+    }
+    ok(job.invoke(trueMs + 5 * DAY), `seed ${seed}: the job does not run after every wrong time has passed`);
+  }
 });
 
 Deno.test("[P-101] a forced run neither reopens its period nor affects the next", () => {
