@@ -4,6 +4,7 @@ import { X509Certificate } from "node:crypto";
 import { existsSync, globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
+import { accessKeyDigest, allows, parseAccessKeys } from "../../server/session/access_keys.ts";
 import { commandArgv, runCommand, startProcess } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
@@ -21,6 +22,16 @@ async function init(path: string, ...options: string[]): Promise<string> {
 function filesIn(path: string): Record<string, string> {
   const names = globSync("**", { cwd: path }).filter((name) => Deno.statSync(`${path}/${name}`).isFile);
   return Object.fromEntries(names.map((name) => [name, Deno.readTextFileSync(`${path}/${name}`)]));
+}
+
+/** Returns what the key in a client's config file may do with the lock `name`. */
+function permissionsOf(path: string, client: string, name: string): string[] {
+  const { accessKey } = JSON.parse(Deno.readTextFileSync(`${path}/clients/${client}.json`));
+  const entries = parseAccessKeys(Deno.readTextFileSync(`${path}/access-keys`));
+  const entry = entries.find(({ digest }) => digest?.equals(accessKeyDigest(accessKey)));
+  equal(entry?.subject, client);
+  const permissions = ["read", "acquire", "break", "admin"] as const;
+  return permissions.filter((permission) => allows(entry.rules, permission, name));
 }
 
 /** Starts the server `localhost` on free ports. */
@@ -52,6 +63,47 @@ Deno.test("[smoke:init] init writes private files, and gives a server only its o
     false,
     false,
   ]);
+});
+
+Deno.test("[smoke:init] init lets clients read and acquire, or what --allow says, and only admin do more", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  await init(path, "--servers=a", "--clients=app,worker");
+  await init(path, "--clients=billing", "--allow=acquire:invoice/*", "--allow=read:report/*");
+  deepEqual(permissionsOf(path, "admin", "any"), ["read", "acquire", "break", "admin"]);
+  deepEqual(permissionsOf(path, "app", "any"), ["read", "acquire"]);
+  deepEqual(permissionsOf(path, "worker", "any"), ["read", "acquire"]);
+  deepEqual(permissionsOf(path, "billing", "any"), []);
+  deepEqual(permissionsOf(path, "billing", "invoice/1"), ["acquire"]);
+  deepEqual(permissionsOf(path, "billing", "report/1"), ["read"]);
+  const entries = parseAccessKeys(Deno.readTextFileSync(`${path}/access-keys`));
+  deepEqual(entries.map(({ subject }) => subject), ["admin", "app", "worker", "billing"]);
+});
+
+Deno.test("init configures every server to require access keys and TLS", async () => {
+  using directory = temporaryDirectory();
+  await init(directory.path, "--servers=a");
+  const installer = Deno.readTextFileSync(`${directory.path}/servers/a/install.sh`);
+  match(installer, /^DISTRILOCK_ACCESS_KEYS=\/etc\/distrilock\/access-keys$/m);
+  match(installer, /^DISTRILOCK_TLS_CERT=\/etc\/distrilock\/cert.pem$/m);
+  match(installer, /^DISTRILOCK_TLS_KEY=\/etc\/distrilock\/key.pem$/m);
+});
+
+Deno.test("[smoke:init] init reissues every certificate when --aliases change, and remembers them", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  await init(path, "--servers=a,b,c", "--aliases=old.example");
+  await init(path, "--aliases=new.example");
+  const files = filesIn(path);
+  for (const server of ["a", "b", "c"]) {
+    const pem = files[`servers/${server}/cert.pem`]!;
+    const certificate = new X509Certificate(pem);
+    equal(certificate.checkHost("new.example"), "new.example");
+    equal(certificate.checkHost("old.example"), undefined);
+    ok(files[`servers/${server}/install.sh`]!.includes(pem.trim()), "the installer has the new certificate");
+  }
+  const withoutOptions = await init(path);
+  match(withoutOptions, /is up to date/);
 });
 
 Deno.test("init keeps every key when it renews certificates and replaces a server", async () => {
