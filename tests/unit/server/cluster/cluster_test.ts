@@ -6,7 +6,7 @@ import { connect } from "../../../../client/mod.ts";
 import { writeJson } from "../../../../server/cluster/wire.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { type Log, type LogFields, SILENT_LOG } from "../../../../server/runtime/log.ts";
-import { type ActiveDaemon, decodeValue, Keys } from "../../../../server/store/etcd/keys.ts";
+import { type ActiveDaemon, decodeValue, encodeValue, Keys } from "../../../../server/store/etcd/keys.ts";
 import { raiseEtcdTokens, repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/certificates.ts";
@@ -20,9 +20,12 @@ import {
 import { eventually, within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/fake_etcd.ts";
 import { connectRaw } from "../../../support/raw_peer.ts";
+import { Relay } from "../../../support/relay.ts";
 import { type RestGrant, RestPeer } from "../../../support/rest_peer.ts";
 
 const KEYS = new Keys("distrilock/");
+const VALIDITY_MS = 3_000;
+const SHORT_VALIDITY = { flags: ["--cluster-validity", `${VALIDITY_MS}ms`] };
 const LOCK_INFO = { ID: "9db590f1", Operation: "OperationTypeApply", Who: "ana@app3" };
 
 /** Daemons that share an etcd and a log. The first one to start is active. */
@@ -35,6 +38,15 @@ class TestCluster extends AsyncDisposableStack {
     const log: Log = { ...SILENT_LOG, info: write, warn: write, error: write };
     const daemon = this.use(await startOnEtcd({ etcd: this.etcd, log, ...options }));
     return { ...daemon, rest: new RestPeer(daemon) };
+  }
+
+  /** Starts an active daemon, and a standby that reaches it through a relay. Both reach etcd directly. */
+  async startWithRelay(options: FakeClusterOptions = {}) {
+    const active = await this.start(options);
+    const relay = this.use(await Relay.open(this.active.port));
+    this.etcd.set(KEYS.active, encodeValue({ ...this.active, port: relay.port }));
+    const standby = await this.start(options);
+    return { active, relay, standby };
   }
 
   logged(event: string): Promise<LogFields> {
@@ -212,6 +224,76 @@ Deno.test("[I-1] the lock of a session without a grace period stays reserved for
   );
   await next.rest.acquire({ name: "a", wait: 9_000 });
   ok(performance.now() - sentMs > validFor);
+});
+
+Deno.test("[I-1] the lock of a session without a grace period stays reserved for validFor when its standby dies", async () => {
+  await using cluster = new TestCluster();
+  const { active, relay, standby } = await cluster.startWithRelay(SHORT_VALIDITY);
+  await using holder = await connectRaw(standby, "tcp");
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  const sentMs = performance.now();
+  const { validFor } = await holder.request({ id: 3, op: "ping" });
+  relay.cut();
+  await active.rest.acquire({ name: "a", wait: 3 * VALIDITY_MS });
+  const reservedMs = performance.now() - sentMs;
+  ok(reservedMs > validFor, `the lock was granted after ${reservedMs} ms, but was valid for ${validFor} ms`);
+});
+
+Deno.test("[I-14] a client that disconnects from a standby frees its lock without waiting for validFor", async () => {
+  await using cluster = new TestCluster();
+  const active = await cluster.start();
+  const standby = await cluster.start();
+  await using holder = await connectRaw(standby, "tcp");
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  const { validFor } = await holder.request({ id: 3, op: "ping" });
+  holder.end();
+  await active.rest.acquire({ name: "a", wait: Math.floor(validFor / 2) });
+});
+
+Deno.test("[I-1] a standby disconnects its clients when the active daemon falls silent", async () => {
+  await using cluster = new TestCluster();
+  const { relay, standby } = await cluster.startWithRelay(SHORT_VALIDITY);
+  await using holder = await connectRaw(standby, "tcp");
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  relay.closeServerSide();
+  const message = await within("the standby disconnects the holder", holder.receive(), 2 * VALIDITY_MS);
+  equal(message, undefined);
+});
+
+Deno.test("[I-14] the active daemon drops a silent standby, and then frees its clients' locks", async () => {
+  await using cluster = new TestCluster();
+  const { active, relay, standby } = await cluster.startWithRelay(SHORT_VALIDITY);
+  await using holder = await connectRaw(standby, "tcp");
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  relay.partition();
+  await active.rest.acquire({ name: "a", wait: 3 * VALIDITY_MS });
+  const { clients } = await cluster.logged("cluster.standby_lost");
+  equal(clients, 1);
+});
+
+Deno.test("[I-6] an idle client of a healthy standby keeps its connection and its lock", async () => {
+  await using cluster = new TestCluster();
+  await cluster.start(SHORT_VALIDITY);
+  const standby = await cluster.start(SHORT_VALIDITY);
+  await using holder = await connectRaw(standby, "tcp");
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  await sleep(VALIDITY_MS + 500);
+  const released = await holder.request({ id: 3, op: "release", lock: 2 });
+  equal(released.ok, true);
+});
+
+Deno.test("a drain that is requested through a standby stops that standby, and not the active daemon", async () => {
+  await using cluster = new TestCluster();
+  const active = await cluster.start();
+  const standby = await cluster.start();
+  await using holder = await connectRaw(standby, "tcp");
+  // The lock keeps the drain open.
+  await holder.request({ id: 2, op: "acquire", name: "a" });
+  await standby.rest.request("POST /v1/drain", { body: {} });
+  const notice = await within("the standby announces its drain", holder.receive());
+  equal(notice.push, "draining");
+  const readiness = await active.rest.request("GET /readyz");
+  equal(readiness.status, 200);
 });
 
 Deno.test("a standby reports its own health and metrics, also on a connection that it has forwarded", async () => {
