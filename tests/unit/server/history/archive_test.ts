@@ -27,6 +27,23 @@ function open(options: Partial<ArchiveOptions> = {}) {
       const records = Array(count).fill({ entries: [entry], importance });
       archive.write({ period: { server: "a", from: 1, to: time }, records, gaps: [] });
     },
+    /** Writes a lock that is still held. */
+    hold(name: string, time: number) {
+      const times = { requested: time, granted: time };
+      const entry = { name, mode: "EX", session: "s", request: 2, outcome: "held", ...times } as const;
+      const records = [{ entries: [entry], importance: IMPORTANCE.routine, key: time }];
+      archive.write({ period: { server: "a", from: 1, to: time }, records, gaps: [] });
+    },
+    /** Writes a lock that was held from `granted` until `ended`. */
+    release(name: string, granted: number, ended: number) {
+      const times = { requested: granted, granted, ended };
+      const entry = { name, mode: "EX", session: "s", request: 2, outcome: "released", ...times } as const;
+      const records = [{ entries: [entry], importance: IMPORTANCE.routine, key: granted }];
+      archive.write({ period: { server: "a", from: 1, to: ended }, records, gaps: [] });
+    },
+    writeGap(message: string, from: number, to: number) {
+      archive.write({ period: { server: "a", from: 1, to }, records: [], gaps: [{ message, from, to }] });
+    },
     names: () => [...new Set(archive.query(ALL)?.entries.map(({ name }) => name))],
     gaps: () => archive.query(ALL)!.gaps.map(({ message }) => message).join(),
     [Symbol.dispose]: () => archive.close(),
@@ -62,6 +79,35 @@ Deno.test("entries are deleted at the age limit", () => {
   using archive = open({ ageMsMax: 100 });
   for (const time of [1, 60, 150]) archive.write(`at ${time}`, time);
   deepEqual(archive.names(), ["at 150", "at 60"]);
+});
+
+Deno.test("a lock that is still held outlasts the age limit, which counts from its release", () => {
+  using archive = open({ ageMsMax: 100 });
+  archive.hold("long", 1);
+  archive.write("short", 500);
+  deepEqual(archive.names(), ["short", "long"]);
+  archive.release("long", 1, 550);
+  archive.write("short", 640);
+  deepEqual(archive.names(), ["short", "long"]);
+  archive.write("short", 660);
+  deepEqual(archive.names(), ["short"]);
+});
+
+Deno.test("[P-134] a full history keeps a lock that is still held", () => {
+  using archive = open();
+  archive.hold("held", 1);
+  archive.write("released", 2);
+  for (let time = 3; time < 30; time++) archive.write("new", time, 500);
+  deepEqual(archive.names(), ["new", "held"]);
+});
+
+Deno.test("[P-134] a gap is reported until its end reaches the age limit", () => {
+  using archive = open({ ageMsMax: 100 });
+  archive.writeGap("The disk was full.", 1, 90);
+  archive.write("later", 150);
+  equal(archive.gaps(), "The disk was full.");
+  archive.write("later", 200);
+  equal(archive.gaps(), "");
 });
 
 for (const [part, offset] of [["header", 0], ["table", 20 * 4_096]] as const) {
