@@ -108,7 +108,7 @@ export class MemoryStore extends TableStore {
    * must not use the store or run its timers until this has resolved. Rejects with a JournalDamagedError if
    * the journal contradicts itself.
    */
-  async restoreAll(pause: () => Promise<void>): Promise<RestoredSession[]> {
+  async restoreAll(pause: () => Promise<void>, perSlice = RESTORES_PER_SLICE): Promise<RestoredSession[]> {
     const { recovered, epochMs, validForMs } = this.#persistence!;
     const sessions = this.#restoreSessions(recovered, epochMs);
     const requests = [...recovered.requests()].sort((one, other) =>
@@ -116,7 +116,7 @@ export class MemoryStore extends TableStore {
     );
     recovered.sessions.clear();
     for (const [index, request] of requests.entries()) {
-      if (index % RESTORES_PER_SLICE === RESTORES_PER_SLICE - 1) await pause();
+      if (index % perSlice === perSlice - 1) await pause();
       this.#restoring = request;
       this.#restoreRequest(request, epochMs);
     }

@@ -3,13 +3,16 @@
  *
  * @module
  */
+import process from "node:process";
 import { readConfig } from "../../server/config/config.ts";
 import { Daemon } from "../../server/daemon.ts";
+import type { HistoryStorage } from "../../server/history/entries.ts";
 import { AssertionError } from "../../server/runtime/assert.ts";
 import type { LogFields } from "../../server/runtime/log.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
 import { ClusterNode } from "../../server/cluster/node.ts";
 import { JournalDamagedError } from "../../server/store/journal/codec.ts";
+import { MemoryStore } from "../../server/store/memory_store.ts";
 import type { Deployment } from "../support/environment.ts";
 import { Disk } from "./disk.ts";
 import { Etcd } from "./etcd.ts";
@@ -20,6 +23,9 @@ import { Channel, Host, Killed, Process, type World } from "./world.ts";
 
 export const STORES = ["directory", "nfs", "standalone", "etcd"] as const;
 export type StoreKind = typeof STORES[number];
+
+/** Three times the interval of the history's timer. */
+const RESTORE_MS_MAX = 1_500;
 
 const FLAGS = {
   directory: ["--directory=/locks"],
@@ -47,6 +53,9 @@ export class Cluster implements Deployment {
     this.etcd = new Etcd(world);
     replaceSystem(world, this.disk, store === "nfs");
     replaceServe(world);
+    slowDownRestores(world);
+    // A job that is skipped because of a clock step emits a warning.
+    world.replace(process, { emitWarning() {} });
     const { pick } = world.random;
     this.sizes = { chunkBytesMax: pick([150, 1_000, 100_000]), snapshotWeightMin: pick([1, 8_000, 50_000]) };
     const shared = store === "directory" ? new Host(world, "host") : undefined;
@@ -123,6 +132,7 @@ export class Server {
       ...store === "etcd" ? [`--peer-address=${name}`] : [],
       `--http-address=${servesHttp ? `127.0.0.1:${HTTP_PORT}` : "off"}`,
       "--drain-timeout=2s",
+      "--notify-url=http://webhook",
       `--server-name=${name}`,
     ];
     const write = (event: string, fields: LogFields = {}) => {
@@ -135,6 +145,9 @@ export class Server {
     this.#daemon = await Daemon.start(readConfig(flags, () => undefined, () => ""), {
       log: { debug: write, info: write, warn: write, error: write },
       ...servesHttp && { createApp },
+      openHistory: () => discardingHistory(world),
+      fetchWebhook: () => Promise.resolve(new Response()),
+      jobWatchIntervalMs: 2_000,
       joinCluster: (context) =>
         ClusterNode.start(context, { calls: etcd.connect(context.limits.etcdCallMs), sizes }),
       onBroken: (error) => {
@@ -153,4 +166,34 @@ export class Server {
     else if (isBug || world.nowMs > Math.max(disk.flakyUntilMs, disk.fullUntilMs)) world.uncaught(error);
     world.current.kill();
   }
+}
+
+/** Stands in for the history's worker thread. The recorder on the daemon's own thread is the real one. */
+function discardingHistory(world: World): HistoryStorage {
+  return {
+    write: () => world.sleep(world.current.random.ms(100)),
+    endPeriod() {},
+    query: () => Promise.resolve(undefined),
+    close: () => Promise.resolve(),
+  };
+}
+
+/**
+ * Makes the restore of a few locks take as long as that of a large table, so that timers are due meanwhile.
+ */
+function slowDownRestores(world: World): void {
+  const { restoreAll } = MemoryStore.prototype;
+  world.replace(MemoryStore.prototype, {
+    restoreAll(this: MemoryStore, pause: () => Promise<void>) {
+      const { random } = world.current;
+      let leftMs = random.pick([0, 700, RESTORE_MS_MAX]);
+      const longPause = async () => {
+        const ms = random.below(leftMs + 1);
+        leftMs -= ms;
+        await world.sleep(ms);
+        await pause();
+      };
+      return restoreAll.call(this, longPause, 1);
+    },
+  });
 }

@@ -3,16 +3,22 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
 import { runRepair } from "../../server/cli/repair.ts";
 import { readConfig } from "../../server/config/config.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
-import { Keys } from "../../server/store/etcd/keys.ts";
+import { decodeChunk, Keys } from "../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../server/store/etcd/repair.ts";
+import type { JobRecord } from "../../server/store/job_store.ts";
+import { decodeLines } from "../../server/store/journal/codec.ts";
+import type { JournalRecord } from "../../server/store/journal/records.ts";
+import { Replay } from "../../server/store/journal/replay.ts";
 import { pathOf } from "../../server/store/standalone/owner.ts";
 import type { Random } from "../support/environment.ts";
 import { HTTP_TTL_MS_MAX } from "../support/http_workload.ts";
 import { GRACE_MS } from "../support/workload.ts";
 import type { SimulatedApplication } from "./application.ts";
+import type { FakeEtcd } from "../support/fake_etcd.ts";
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
 import { Host, Process } from "./world.ts";
 
@@ -86,7 +92,16 @@ export const FAULTS: readonly Fault[] = [
     inject({ server, application, random }) {
       const host = random.pick([server.host, server.host, application.process.host]);
       host.wallOffsetMs += random.pick([-1, 1]) * random.pick([2_000, 30_000, 3_600_000]);
-      host.world.mayRepeatJobs ||= Math.abs(host.wallOffsetMs) > 300_000;
+      application.checker.areClocksWrong = true;
+    },
+  },
+  {
+    name: "step of all clocks",
+    weight: 2,
+    isSevere: true,
+    inject({ cluster: { world }, application, random }) {
+      world.wallOffsetMs += random.pick([-1, -1, 1]) * random.pick([2_000, 900_000, 86_400_000]);
+      application.checker.areClocksWrong = true;
     },
   },
   {
@@ -195,7 +210,12 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   operator.after(0, async () => {
     while (cluster.journal !== "reported") await world.sleep(5_000);
     await world.sleep(1.1 * HTTP_TTL_MS_MAX);
-    checker.mayLoseValues = world.mayRepeatJobs = true;
+    checker.mayLoseValues = true;
+    // A standalone daemon keeps its jobs outside the journal.
+    if (store === "etcd") {
+      const jobs = intactJobs(etcd.state, keys);
+      checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
+    }
     const repair = () =>
       store === "etcd" ? repairEtcd(etcd.connect(2_000), keys, SYSTEM_CLOCK) : runRepair(config);
     for (;;) {
@@ -209,4 +229,14 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
     }
     world.log("the journal is repaired");
   });
+}
+
+/** Returns the job records in the lines of the journal that are not damaged. */
+function intactJobs(etcd: FakeEtcd, keys: Keys): ReadonlyMap<string, JobRecord> {
+  const replay = new Replay();
+  const chunks = etcd.keys(`${keys.prefix}log/`).map((key) => decodeChunk(etcd.get(key)!.value));
+  for (const { records = [] } of decodeLines(Buffer.concat(chunks))) {
+    for (const record of records) replay.apply(record as JournalRecord);
+  }
+  return replay.tables.get("jobs") as Map<string, JobRecord> ?? new Map();
 }

@@ -56,7 +56,7 @@ class Simulation {
     const rarity = pick([2, 5, 10]);
     this.#workload = {
       features: FEATURES.filter((name) =>
-        ["convert", "value", "ttl", "http", "lease"].includes(name) ? !oneIn(3) : oneIn(rarity)
+        ["convert", "value", "ttl", "http", "lease", "job"].includes(name) ? !oneIn(3) : oneIn(rarity)
       ),
       names: sample(NAMES, 3),
       modes: ["EX" as const, ...sample(MODES, pick([2, 3, 6]))],

@@ -33,7 +33,8 @@ export class Host {
   }
 
   uptimeMs = (): number => (this.world.nowMs - this.bootAtMs) * this.rate;
-  wallMs = (): number => Math.floor(EPOCH_MS + this.wallOffsetMs + this.world.nowMs * this.rate);
+  wallMs = (): number =>
+    Math.floor(EPOCH_MS + this.world.wallOffsetMs + this.wallOffsetMs + this.world.nowMs * this.rate);
 }
 
 interface Event {
@@ -106,8 +107,8 @@ export class Channel {
 }
 
 export class World implements Disposable {
-  /** Whether a job may run again, because a wall clock was far off [P-107] or its record was damaged. */
-  mayRepeatJobs = false;
+  /** How far all wall clocks have been stepped together. */
+  wallOffsetMs = 0;
   nowMs = 0;
   readonly random: Random;
   readonly latencyMsMax: number;

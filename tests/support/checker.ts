@@ -65,16 +65,24 @@ interface Grant {
   readonly atMs: number;
 }
 
+/** One run of a job, as its callback has seen it. */
+export interface JobRun {
+  readonly name: string;
+  readonly due: number;
+  readonly token: number;
+  /** "forgotten" means that a repair has dropped the record of the run. */
+  state: "started" | "confirmed" | "forgotten";
+}
+
 export class Checker {
   readonly holds = new Set<Hold>();
   /** The tokens that an administrator has tried to break, and the sessions that one has tried to kick. */
   readonly revoked = new Set<number | string>();
   readonly crashesAtMs: number[] = [];
-  /** The hold that has set each value. */
-  readonly writers = new Map<string, Hold>();
-  /** The token of each job's confirmed run. */
-  readonly doneJobs = new Map<string, number>();
+  /** Set after a power failure or a repair, which can lose acknowledged values. */
   mayLoseValues = false;
+  /** Set once a wall clock was stepped. A job may then be refused, but must still not repeat. */
+  areClocksWrong = false;
   /** When the last fault so far ends. */
   faultsUntilMs = 0;
   readonly #world: World;
@@ -85,6 +93,10 @@ export class Checker {
   #atLeastMsMax = 0;
   /** By name, the last confirmed value. Values are increasing numbers. */
   readonly #values = new Map<string, number>();
+  /** The hold that has set each value. */
+  readonly #writers = new Map<string, Hold>();
+  /** By job and due time, the runs that have started. */
+  readonly #runs = new Map<string, JobRun[]>();
 
   constructor(readonly cluster: Deployment, readonly severity: Severity) {
     this.#world = cluster.world;
@@ -151,6 +163,49 @@ export class Checker {
     }
   }
 
+  /** Checks a lease whose promised time was extended, possibly after it had run out. */
+  extended(hold: Hold): void {
+    this.holds.add(hold);
+    this.changed(hold, false);
+  }
+
+  /** Whether acknowledged locks may really be gone: after a power failure, a disk failure or a repair. */
+  get mayHaveLostLocks(): boolean {
+    return this.mayLoseValues || this.cluster.hasDiskFailed;
+  }
+
+  jobStarted(run: Omit<JobRun, "state">): JobRun {
+    const started: JobRun = { ...run, state: "started" };
+    this.#runs.getOrInsert(`${run.name} ${run.due}`, []).push(started);
+    this.#checkRuns(started);
+    return started;
+  }
+
+  /** Records that the server has confirmed a run's success. */
+  jobSucceeded(run: JobRun): void {
+    if (run.state === "started") run.state = "confirmed";
+    this.#checkRuns(run);
+  }
+
+  /** Allows the runs so far to repeat if the journal no longer shows their period as complete. */
+  forgetJobs(isRecorded: (run: JobRun) => boolean): void {
+    for (const run of [...this.#runs.values()].flat()) if (!isRecorded(run)) run.state = "forgotten";
+  }
+
+  #checkRuns({ name, due }: JobRun): void {
+    const runs = this.#runs.get(`${name} ${due}`)!;
+    const success = runs.find(({ state }) => state === "confirmed");
+    const isRepeated = success && runs.some(({ token }) => token > success.token);
+    this.#world.check(!isRepeated, `[P-101] ${name} runs again for ${due} after a success`);
+  }
+
+  /** Returns the value that a holder is about to set. */
+  nextValue(hold: Hold): number {
+    const value = this.#writers.size + 1;
+    this.#writers.set(`${value}`, hold);
+    return value;
+  }
+
   valueSet(hold: Hold, value: number): void {
     hold.changedAtMs = this.#world.nowMs;
     this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
@@ -176,7 +231,7 @@ export class Checker {
   #checkValue({ id, lock }: Hold, name: string): void {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
-    const writer = this.writers.get(value?.text ?? "");
+    const writer = this.#writers.get(value?.text ?? "");
     // A standalone daemon may crash after it has stored a value, and before it has journaled the writer.
     const isTorn = this.cluster.store === "standalone" && this.crashesAtMs.length > 0 &&
       Number(value?.text) > confirmed;

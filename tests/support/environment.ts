@@ -12,8 +12,6 @@ export interface World {
   readonly nowMs: number;
   /** The process whose code is running. */
   readonly current: Process;
-  /** Whether a job may run again, because a wall clock was far off [P-107] or its record was damaged. */
-  readonly mayRepeatJobs: boolean;
   sleep(ms: number): Promise<void>;
   log(text: string): void;
   /** Reports a violation unless `condition` holds. */

@@ -5,39 +5,51 @@
  * @module
  */
 import type { Client } from "../../client/client.ts";
-import { LockLostError } from "../../client/errors.ts";
+import { LockError, LockLostError } from "../../client/errors.ts";
 import type { Lease } from "../../client/lease.ts";
 import type { Checker, ObservedLock, Request } from "./checker.ts";
 
 type ObservedLease = ObservedLock & { lease: Lease };
 
 export async function useLease(checker: Checker, client: Client, request: Request): Promise<void> {
-  const { id, names, options, process: { world, random, host } } = request;
+  const { id, options, process: { world, random, host } } = request;
   const ttl = Number(options.ttl);
-  const ownKey = random.oneIn(2) ? id : undefined;
-  const lease = await client.lease(names, { ...options, ttl, key: ownKey, reason: id }).catch((error) => {
-    checker.rejected(request, error);
-    throw error;
-  });
+  const lease = await acquire(checker, client, request);
   const observed = observe(lease);
   if (!observed.held) return;
   const hold = checker.granted(request, observed);
   for (let steps = random.below(4); steps > 0 && observed.held; steps--) {
     await world.sleep(random.ms(ttl));
+    const renewal = random.oneIn(2) && observed.lease.renew(random.pick([undefined, ttl, ttl / 2]));
     const promisedUntilMs = world.nowMs + observed.remaining() / host.rate;
+    // A renewal with a shorter TTL reduces `remaining` as soon as it is sent.
+    checker.observe();
     try {
-      if (random.oneIn(2)) await observed.lease.renew();
+      if (renewal) await renewal;
       else observed.lease = await client.restoreLease(lease.name, lease.key, { token: lease.token });
     } catch (error) {
       const isExcused = !(error instanceof LockLostError) || world.nowMs > promisedUntilMs ||
-        checker.mayLoseValues || checker.mayBeUnsaved(hold) || checker.isRevoked(observed) ||
-        checker.cluster.hasDiskFailed;
-      world.check(isExcused, `[I-20] ${id} has ended early: ${error}`);
+        checker.mayHaveLostLocks || checker.mayBeUnsaved(hold) || checker.isRevoked(observed);
+      world.check(isExcused, `[I-20] [I-22] ${id} has ended early: ${error}`);
       throw error;
     }
   }
   if (random.oneIn(3)) await world.sleep(observed.remaining() + 100);
   else await observed.lease.release();
+}
+
+/** If the acquire fails, but a second caller has meanwhile found the lease by its key, returns that lease. */
+async function acquire(checker: Checker, client: Client, request: Request): Promise<Lease> {
+  const { id, names, options, process: { world, random } } = request;
+  const key = random.oneIn(2) ? id : undefined;
+  const acquiring = client.lease(names, { ...options, ttl: Number(options.ttl), key, reason: id });
+  acquiring.catch((error) => checker.rejected(request, error));
+  if (key === undefined || random.oneIn(3)) return await acquiring;
+  await world.sleep(random.ms(800));
+  const found = await client.restoreLease(names[0]!, key).catch((error) => {
+    if (!(error instanceof LockError)) throw error;
+  });
+  return await acquiring.catch((error) => found ?? Promise.reject(error));
 }
 
 function observe(lease: Lease): ObservedLease {

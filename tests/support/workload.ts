@@ -10,7 +10,7 @@ import type { Party } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
 import type { Process, Random, World } from "./environment.ts";
-import { HttpLock } from "./http_workload.ts";
+import { HttpClient } from "./http_workload.ts";
 import { useLease } from "./lease_workload.ts";
 
 export const GRACE_MS = 15_000;
@@ -210,7 +210,14 @@ export class Application<P extends Process = Process> {
     const { checker, process, options: { names, modes } } = this;
     const id = `${task}#${++this.#lastId}`;
     this.tasks.set(task, `use ${id} over HTTP`);
-    await new HttpLock(checker, process, this.#random.pick(names), this.#random.pick(modes)).use(id);
+    const [converts, setsValues] = [this.#uses("convert", 1), this.#uses("value", 1)];
+    await new HttpClient(checker, process, {
+      id,
+      name: this.#random.pick(names),
+      modes,
+      converts,
+      setsValues,
+    }).run();
   }
 
   async #useLease(task: string): Promise<void> {
@@ -270,8 +277,7 @@ export class Application<P extends Process = Process> {
         isPlain && hold.modes.every((mode) => mode === "EX" || mode === "PW") &&
         this.#uses("value", options.ttl ? 3 : 1)
       ) {
-        const value = this.checker.writers.size + 1;
-        this.checker.writers.set(`${value}`, hold);
+        const value = this.checker.nextValue(hold);
         await lock.setValue(`${value}`);
         this.checker.valueSet(hold, value);
       } else if (options.ttl) await lock.renew(Number(options.ttl) * this.#random.pick([1, 2, 10]));
@@ -312,22 +318,22 @@ export class Application<P extends Process = Process> {
     }
   }
 
+  /** Runs a job with periods so short that requests cross them, or one whose period spans clock steps. */
   async #runJob(): Promise<void> {
-    const { doneJobs } = this.checker;
-    const name = `job${Math.floor(this.#world.nowMs / 3_000)}`;
+    const { checker } = this;
+    const isDaily = this.#random.oneIn(2);
+    const name = isDaily ? `daily${Math.floor(this.#world.nowMs / 5_000)}` : "frequent";
+    const options = { every: isDaily ? "1d" : "1s", tz: "UTC" };
     try {
-      const outcome = await this.#client.once(name, { every: "1d", tz: "UTC" }, async ({ token }) => {
-        this.#world.check(
-          token < (doneJobs.get(name) ?? Infinity) || this.#world.mayRepeatJobs,
-          `[P-101] ${name} runs again after a success`,
-        );
+      const outcome = await this.#client.once(name, options, async ({ token }, { due }) => {
+        const run = checker.jobStarted({ name, due: Number(due), token });
         await this.#world.sleep(this.#random.ms(300));
-        return token;
+        return run;
       });
-      if (outcome.ran) doneJobs.set(name, outcome.result);
+      if (outcome.ran) checker.jobSucceeded(outcome.result);
     } catch (error) {
-      // Jobs are refused after a large clock step.
-      if (!this.#world.mayRepeatJobs || !(error instanceof LockError)) throw error;
+      // The server refuses a caller whose clock is far from its own [P-107].
+      if (!checker.areClocksWrong || !(error instanceof LockError)) throw error;
     }
   }
 
