@@ -53,6 +53,10 @@ const EAGER_POLL_MS = 50;
 const SLOW_POLL_MS = 500;
 /** How long a daemon may take at startup to find its role, before it reports that it has started. */
 const SETTLE_MS = 3_000;
+/**
+ * A restore may stall for 1 s per 5 MB of journal. That is several times what a whole restore usually takes.
+ */
+const RESTORED_WEIGHT_PER_MS = 5_000;
 /** Connections are closed this early, as a fraction of `validFor`, to allow for drift and delivery. */
 const STEP_DOWN_FRACTION = 0.9;
 /** How long a stopping standby waits for the responses to forwarded HTTP requests. */
@@ -303,7 +307,10 @@ export class ClusterNode {
     if (status?.isConfirmed) return false;
     const { etcdCallMs } = this.#context.limits;
     // A daemon that still responds may be failing over to another etcd member.
-    return unchangedMs >= (status ? etcdCallMs : Math.max(etcdCallMs / 2, 2 * HEARTBEAT_MS));
+    const timeoutMs = status ? etcdCallMs : Math.max(etcdCallMs / 2, 2 * HEARTBEAT_MS);
+    // Replacing a daemon that is busy with a large journal would only make the next one start again.
+    const { isRestoring, first, end } = stored.head;
+    return unchangedMs >= timeoutMs + (isRestoring ? (end - first) / RESTORED_WEIGHT_PER_MS : 0);
   }
 
   /** Links this standby to the daemon of the current term. */
@@ -314,6 +321,7 @@ export class ClusterNode {
     // Connections of an earlier term must end, because their clients may believe that they hold locks.
     this.#unfollow();
     if (!isOther) return;
+    assert(!this.#term, "an active daemon forwards no clients");
     log.info("cluster.standby", { active: active.name, term: active.term });
     this.#forwarder = new Forwarder({
       active,
@@ -356,6 +364,7 @@ export class ClusterNode {
     const { clock, log, limits } = this.#context;
     this.#unfollow();
     assert(this.#term === undefined, "the previous term has ended");
+    assert(won.head.term === id, "a daemon serves only a term that it has won");
     this.#lastKey = key;
     const times = { stepDownMs: this.#stepDownMs, availableMs: limits.etcdCallMs };
     const journal = new EtcdJournal({
@@ -381,6 +390,7 @@ export class ClusterNode {
     ending.abort();
     term.service?.fence();
     standbys.close();
+    assert(!journal.isConfirmed && term.service?.gate.isClosed !== false, "an ended term confirms no output");
     if (reason === "released") log.info("cluster.handed_over", { term: id });
     else if (!this.#isStopping) log.warn("cluster.stepped_down", { term: id, reason });
     this.#notify();
@@ -398,6 +408,7 @@ export class ClusterNode {
     try {
       const service = await this.#openService(term, await this.#election.replay(won, signal));
       if (this.#term !== term || this.#isStopping) return await service.close();
+      assert(!term.service, "a term is restored once");
       journal.serve(service);
       term.service = service;
       standbys.serve(service);

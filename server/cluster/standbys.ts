@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { assert } from "../runtime/assert.ts";
 import { constantTimeEqual } from "../runtime/constant_time.ts";
 import type { Connections } from "../net/connections.ts";
 import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
@@ -67,6 +68,8 @@ export class Standbys {
 
   /** Starts accepting clients. */
   serve(service: Service): void {
+    assert(!this.#service && !this.#isClosed, "standbys forward to one service, and only during its term");
+    assert(this.damage === undefined, "a damaged journal is never served");
     this.#service = service;
     for (const link of this.#links.values()) this.#report(link);
   }
@@ -183,6 +186,7 @@ export class Standbys {
     this.#links.delete(link.id);
     closeQuietly(link.socket);
     for (const client of link.clients) client.break();
+    assert(link.clients.size === 0, "a lost standby has no clients left");
   }
 
   #report(link: StandbyLink): void {

@@ -312,16 +312,15 @@ export class SessionLocks {
   }
 
   /** Describes all locks, waits and conversions, for observers of a session that was just restored. */
-  restoredRequests(): RestoredRequest[] {
-    const waiters = [...this.requests.values()].flatMap((request) =>
-      [request, request.conversion ?? []].flat()
-    );
+  restoredRequests(valueOf?: (entry: QueueEntry) => ValueBlock | undefined): RestoredRequest[] {
+    const waiters: Waiter[] = [...this.requests.values(), ...this.conversions.values()];
     return waiters.map((waiter) => ({
       request: waiter.id,
       names: requestOf(waiter).command.names,
       mode: waiter instanceof Conversion ? waiter.mode : waiter.entry.mode,
       isHeld: waiter.state === "held",
       isConvert: waiter instanceof Conversion,
+      value: waiter.state === "held" ? valueOf?.(waiter.entry) : undefined,
       ttlMs: requestOf(waiter).ttlMs,
       sinceMs: waiter.sinceMs,
     }));

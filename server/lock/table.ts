@@ -641,19 +641,27 @@ export class LockTable {
     else this.#conversionAdmitted(candidate, result, now);
   }
 
-  /** Refuses all waiters for a drain, except those of exempt sessions. Held locks are not affected. */
+  /**
+   * Refuses all waiters except those of exempt sessions, and grants those that are then free. Held locks are
+   * not affected.
+   */
   refuseWaiters(refusal: Fault, now: number, isExempt: (session: SessionId) => boolean = () => false): void {
+    const touched = new Set<Resource>();
+    for (const resource of this.resources.values()) if (resource.waiting > 0) touched.add(resource);
     for (const { id, requests, conversions } of this.sessions.values()) {
       if (isExempt(id)) continue;
       for (const conversion of [...conversions.values()]) {
         this.#responder.refused(id, conversion.id, refusal);
         this.#abortConversion(conversion, endingOf(refusal));
+        touched.add(conversion.resource);
       }
       for (const request of [...requests.values()]) {
-        if (request.state !== "held") this.#abortWait(request, refusal);
+        if (request.state === "held") continue;
+        this.#abortWait(request, refusal);
+        for (const { resource } of request.entries) touched.add(resource);
       }
     }
-    for (const resource of [...this.resources.values()]) this.#reevaluate(resource, now);
+    for (const resource of touched) this.#reevaluate(resource, now);
   }
 
   // Requests

@@ -172,8 +172,8 @@ export class LockCounters implements Observer {
   }
 
   onRestore(session: SessionId, requests: readonly RestoredRequest[]): void {
-    for (const { request, names, mode, ...tracked } of requests) {
-      this.#begin(session, request, { ...tracked, cell: this.#cellOf(names, mode) });
+    for (const { request, names, mode, isConvert, isHeld, sinceMs } of requests) {
+      this.#begin(session, request, { isConvert, isHeld, cell: this.#cellOf(names, mode), sinceMs });
     }
   }
 

@@ -7,6 +7,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
+import { assert } from "./assert.ts";
 import type { Clock } from "./clock.ts";
 import type { Task, Timers } from "./deadlines.ts";
 
@@ -96,6 +97,7 @@ export class OutputGate {
 
   /** Delivers the outputs before `mark`, because everything that they depend on is committed. */
   release(mark: number): void {
+    assert(mark <= this.mark, "a transaction confirms only output that existed when it was sent");
     if (mark <= this.#offset) return;
     const confirmed = this.#held.splice(0, mark - this.#offset);
     this.#offset = mark;

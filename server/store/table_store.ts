@@ -33,7 +33,7 @@ import type {
 import { TRY_ADMISSION_MS } from "../lock/admission.ts";
 import { enclosingSubtrees, isRelated, publicGrants } from "../lock/paths.ts";
 import { findBreakTargets, publicName, refuseBreak, slotsElsewhere } from "../lock/slots.ts";
-import type { LockRequest, RestoredRequest, SessionLocks } from "../lock/request.ts";
+import type { LockRequest, QueueEntry, RestoredRequest, SessionLocks } from "../lock/request.ts";
 import { LockTable, type RestoredState } from "../lock/table.ts";
 import {
   type AbandonedNames,
@@ -281,11 +281,9 @@ export class TableStore extends LockTable implements Store {
   }
 
   restoredRequestsOf(session: SessionId): RestoredRequest[] {
-    const restored = this.sessions.get(session)?.restoredRequests() ?? [];
-    return restored.map((each) => {
-      const entry = this.lockOf({ session, lock: each.request })?.entry;
-      return { ...each, value: entry?.valueOpen ? this.arbiter.value(entry.resource.name) : entry?.value };
-    });
+    const valueOf = ({ valueOpen, resource, value }: QueueEntry) =>
+      valueOpen ? this.arbiter.value(resource.name) : value;
+    return this.sessions.get(session)?.restoredRequests(valueOf) ?? [];
   }
 
   conversionsOf(session: SessionId, lock: number): number[] {

@@ -51,6 +51,30 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
   });
 }
 
+Deno.test("[I-21] a standalone journal with conflicting locks is reported, and repair keeps the newer lock", async () => {
+  using directory = temporaryDirectory();
+  const run = (...args: string[]) => runCommand("", [...args, "--directory", directory.path]);
+  const before = await startDaemonProcess(directory.path, ["--standalone"]);
+  const older = await new RestPeer(before).acquire({ name: "a", ttl: "1h" });
+  await new RestPeer(before).release(older);
+  const newer = await new RestPeer(before).acquire({ name: "a", ttl: "1h" });
+  await before[Symbol.asyncDispose]();
+  const file = `${directory.path}/.distrilock/sessions`;
+  const lines = Deno.readTextFileSync(file).split(/(?<=\n)/);
+  const endsOlderLock = (line: string) => new RegExp(`\\["${older.session}",(1|null)\\]`).test(line);
+  Deno.writeTextFileSync(file, lines.filter((line) => !endsOlderLock(line)).join(""));
+
+  const refused = await run("serve", "--standalone", "--address=127.0.0.1:0", "--http-address=off");
+  equal(refused.code, 69);
+  match(refused.errors, /is damaged: two of its locks conflict.* Run "distrilock repair"/);
+  match((await run("doctor", "--standalone")).output, /fail +journal +the journal is damaged/);
+  equal((await run("repair")).code, 0);
+
+  await using after = await startDaemonProcess(directory.path, ["--standalone"]);
+  const { body: { held } } = await new RestPeer(after).request("GET /v1/names/a");
+  deepEqual(held.map(({ token }: { token: number }) => token), [newer.token]);
+});
+
 Deno.test("repair explains that managed etcd needs running servers", async () => {
   using directory = temporaryDirectory();
   // Nothing listens on port 1.

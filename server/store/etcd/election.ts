@@ -110,6 +110,7 @@ export class Election {
       snapshotWeight,
       token: floor,
       atMs,
+      isRestoring: true,
     };
     const bytes = encodeValue(head);
     // The last term may have staged chunks of a batch that it never committed.

@@ -265,7 +265,13 @@ export class EtcdJournal implements JournalSink {
   /** Returns the head that commits the chunks before `end`. */
   #nextHead(end: number): Head {
     const atMs = Math.floor(this.epochMs + this.#options.clock.now());
-    let head: Head = { ...this.#head, end, token: this.#token, atMs };
+    let head: Head = {
+      ...this.#head,
+      end,
+      token: this.#token,
+      atMs,
+      isRestoring: this.#host ? undefined : true,
+    };
     if (this.#snapshot) {
       const first = this.#snapshot.first ??= this.#head.end;
       if (this.#snapshot.isComplete) head = { ...head, first, snapshotWeight: end - first };

@@ -44,6 +44,8 @@ export interface Head {
   readonly token: number;
   /** The journal's time, see `../journal/records.ts`. */
   readonly atMs: number;
+  /** Whether the daemon is still restoring the journal, during which it can stall for longer than usual. */
+  readonly isRestoring?: true | undefined;
   /** Whether the daemon has handed over, so that a standby need not wait. */
   readonly isReleased?: true;
 }

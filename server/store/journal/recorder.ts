@@ -6,6 +6,7 @@
 import type { ClientProfile } from "../../../client/protocol/messages.ts";
 import type { SessionId, SessionParams } from "../../lock/commands.ts";
 import type { LockRequest } from "../../lock/request.ts";
+import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
 import type { Log } from "../../runtime/log.ts";
@@ -248,6 +249,7 @@ export class Recorder {
     }
     this.#changed = [];
     if (dueMs !== Infinity) {
+      assert(!this.#options.recordsAll, "a cluster's journal is never void");
       // A void journal still tracks the changes that it misses, until it can be replaced.
       this.#write(() => journal.append(entries), dueMs);
       if (now < dueMs && !hasClockStepped) return;
@@ -298,6 +300,7 @@ export class Recorder {
     if (this.#copying !== copying) return;
     if (count === COPY_BATCH_SIZE) return timers.set(this.#copy, now + COPY_INTERVAL_MS);
     this.#copying = undefined;
+    assert(!this.hasChanges, "a snapshot replaces the journal only once all of it has been appended");
     this.#write(() => journal.finishCompaction?.());
   }
 
@@ -359,10 +362,16 @@ export class Recorder {
     }
     if (!this.#isRecorded(request) || state === "admitting") return;
     if (!session) {
+      assert(!this.#options.recordsAll, "a cluster journals a session before its locks");
       const saved = { client, account, graceMs: 0, sinceMs: 0 };
       session = { saved, isSaved: false, endedId: 0 };
       this.#sessions.set(id, session);
     }
+    const isGranted = request.entries.every(({ token }) => token > 0);
+    assert(
+      state !== "held" || isGranted,
+      "a held lock is journaled with its tokens, which tell it from a wait",
+    );
     if (!session.isSaved) entries.push(...openingEntries(id, session));
     session.isSaved = request.isSaved = true;
     entries.push([id, request.id, savedRequest(request, this.#epochMs)]);

@@ -5,8 +5,6 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
 import { writeJson } from "../../../../server/cluster/wire.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
-import { type Log, type LogFields, SILENT_LOG } from "../../../../server/runtime/log.ts";
-import { type ActiveDaemon, decodeValue, encodeValue, Keys } from "../../../../server/store/etcd/keys.ts";
 import { raiseEtcdTokens, repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/certificates.ts";
@@ -22,41 +20,11 @@ import { FakeEtcd } from "../../../support/fake_etcd.ts";
 import { connectRaw } from "../../../support/raw_peer.ts";
 import { Relay } from "../../../support/relay.ts";
 import { type RestGrant, RestPeer } from "../../../support/rest_peer.ts";
+import { KEYS, TestCluster } from "../../../support/test_cluster.ts";
 
-const KEYS = new Keys("distrilock/");
 const VALIDITY_MS = 3_000;
 const SHORT_VALIDITY = { flags: ["--cluster-validity", `${VALIDITY_MS}ms`] };
 const LOCK_INFO = { ID: "9db590f1", Operation: "OperationTypeApply", Who: "ana@app3" };
-
-/** Daemons that share an etcd and a log. The first one to start is active. */
-class TestCluster extends AsyncDisposableStack {
-  readonly etcd = new FakeEtcd();
-  readonly log: (LogFields & { readonly event: string })[] = [];
-
-  async start(options: FakeClusterOptions = {}): Promise<StartedDaemon & { readonly rest: RestPeer }> {
-    const write = (event: string, fields?: LogFields) => void this.log.push({ ...fields, event });
-    const log: Log = { ...SILENT_LOG, info: write, warn: write, error: write };
-    const daemon = this.use(await startOnEtcd({ etcd: this.etcd, log, ...options }));
-    return { ...daemon, rest: new RestPeer(daemon) };
-  }
-
-  /** Starts an active daemon, and a standby that reaches it through a relay. Both reach etcd directly. */
-  async startWithRelay(options: FakeClusterOptions = {}) {
-    const active = await this.start(options);
-    const relay = this.use(await Relay.open(this.active.port));
-    this.etcd.set(KEYS.active, encodeValue({ ...this.active, port: relay.port }));
-    const standby = await this.start(options);
-    return { active, relay, standby };
-  }
-
-  logged(event: string): Promise<LogFields> {
-    return eventually(`${event} is logged`, () => this.log.find((line) => line.event === event));
-  }
-
-  get active(): ActiveDaemon {
-    return decodeValue<ActiveDaemon>(this.etcd.get(KEYS.active)!.value)!;
-  }
-}
 
 Deno.test("[H-6] [H-9] HTTP locks are acquired, retried, renewed and released at any daemon", async () => {
   await using cluster = new TestCluster();
@@ -481,11 +449,11 @@ Deno.test("[P-109] a granted conversion waits for etcd, however long that takes"
   const daemon = await cluster.start();
   await using peer = await connectRaw(daemon, "tcp");
   await peer.request({ id: 2, op: "acquire", name: "a" });
-  const { lock, key } = await daemon.rest.acquire({ name: "b" });
+  const { lock, key, version } = await daemon.rest.acquire({ name: "b" });
   cluster.etcd.isDown = true;
   const converted = Promise.all([
     peer.request({ id: 3, op: "convert", lock: 2, mode: "PR", wait: 0 }),
-    daemon.rest.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } }),
+    daemon.rest.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", version } }),
   ]);
   // Outlast the time after which a try-lock would be refused.
   await sleep(1_200);

@@ -1,0 +1,177 @@
+// A takeover restores the journal completely before anything runs, however long that takes.
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { Buffer } from "node:buffer";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "../../../../client/mod.ts";
+import type { HistoryStorage } from "../../../../server/history/entries.ts";
+import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
+import { SILENT_LOG } from "../../../../server/runtime/log.ts";
+import { Election } from "../../../../server/store/etcd/election.ts";
+import { EtcdJournal } from "../../../../server/store/etcd/journal.ts";
+import { decodeValue, encodeValue, type Head } from "../../../../server/store/etcd/keys.ts";
+import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
+import type { JournalRecord } from "../../../../server/store/journal/records.ts";
+import { MemoryStore } from "../../../../server/store/memory_store.ts";
+import { eventually } from "../../../support/eventually.ts";
+import type { FakeEtcd } from "../../../support/fake_etcd.ts";
+import type { RestPeer } from "../../../support/rest_peer.ts";
+import { KEYS, TestCluster } from "../../../support/test_cluster.ts";
+
+/** A daemon that nobody can reach. */
+const GHOST = { term: "ghost", name: "ghost", host: "127.0.0.1", port: 1, key: "" };
+
+const DISCARDED_HISTORY: HistoryStorage = {
+  write: () => Promise.resolve(),
+  endPeriod() {},
+  query: () => Promise.resolve(undefined),
+  close: () => Promise.resolve(),
+};
+
+/** Makes every pause of a restore last `ms`, until the result is disposed. */
+function slowRestores(ms: number): Disposable {
+  const { prototype, prototype: { restoreAll } } = MemoryStore;
+  prototype.restoreAll = function (pause) {
+    return restoreAll.call(this, () => sleep(ms).then(pause));
+  };
+  return { [Symbol.dispose]: () => void (prototype.restoreAll = restoreAll) };
+}
+
+function untilReady(rest: RestPeer): Promise<unknown> {
+  return eventually(
+    "the daemon is ready",
+    async () => (await rest.request("GET /v1/names/x")).status === 200,
+  );
+}
+
+/** Appends records to the journal, in a term of its own. */
+async function append(etcd: FakeEtcd, records: readonly JournalRecord[]): Promise<void> {
+  const calls = etcd.calls();
+  const election = new Election(calls, KEYS);
+  const won = (await election.takeOver(await election.read(), GHOST, Date.now()))!;
+  const times = { stepDownMs: Infinity, availableMs: Infinity };
+  const journal = new EtcdJournal({ calls, keys: KEYS, clock: SYSTEM_CLOCK, log: SILENT_LOG, won, ...times });
+  journal.append(records);
+  await journal.release();
+}
+
+function headOf(etcd: FakeEtcd): Head {
+  return decodeValue<Head>(etcd.get(KEYS.head)!.value)!;
+}
+
+function valueRecords(count: number): JournalRecord[] {
+  const value = { text: "v".repeat(1_000), isReleased: true };
+  return Array.from({ length: count }, (_, index) => ({ table: "values", key: `doc/${index}`, value }));
+}
+
+Deno.test("[I-1] [I-23] a lease that expires during a restore ends in the journal too", async () => {
+  await using cluster = new TestCluster();
+  const withHistory = { openHistory: () => DISCARDED_HISTORY };
+  const first = await cluster.start(withHistory);
+  const second = await cluster.start(withHistory);
+  await using reader = await connect(first.url, { grace: "1m" });
+  // A restore pauses only after 2,000 locks, and begins with the exclusive ones.
+  await Promise.all(Array.from({ length: 2_100 }, (_, index) => reader.acquire(`${index}`, { mode: "PR" })));
+  await first.rest.acquire({ name: "report", ttl: 400 });
+  {
+    using _slow = slowRestores(1_200);
+    await first.daemon.drain();
+    await untilReady(second.rest);
+  }
+  const successor = await second.rest.acquire({ name: "report", ttl: "10m", wait: 2_000 });
+  const third = await cluster.start(withHistory);
+
+  await second.daemon.drain();
+  await untilReady(third.rest);
+
+  const { body: { held } } = await third.rest.request("GET /v1/names/report");
+  deepEqual(held.map(({ token }: { token: number }) => token), [successor.token]);
+});
+
+Deno.test("[I-21] a journal with conflicting locks is reported as damage, and repair keeps the newer lock", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  const old = await cluster.start();
+  const older = await old.rest.acquire({ name: "payroll", ttl: "1h" });
+  const election = new Election(etcd.calls(), KEYS);
+  const recordsOfOlder = [...(await election.replay((await election.read()).stored!)).records()];
+  await old.rest.release(older);
+  const newer = await old.rest.acquire({ name: "payroll", ttl: "1h" });
+  await old.daemon.stop();
+  await append(etcd, recordsOfOlder);
+
+  const { rest } = await cluster.start();
+  const refused = await rest.request("POST /v1/locks", { body: { name: "other" } });
+  equal(refused.status, 503);
+  match(refused.body.detail, /is damaged: two of its locks conflict.* Run "distrilock repair"/);
+  equal(refused.body.detail.includes("payroll"), false, "the error reveals no lock name");
+
+  equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), 1);
+  await untilReady(rest);
+  await rest.release(newer);
+});
+
+Deno.test("[I-23] a takeover reads a large journal in small pages", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  const randomText = () => crypto.getRandomValues(new Uint8Array(750)).toBase64();
+  await append(
+    etcd,
+    valueRecords(6_000).map((row) => ({ ...row, value: { text: randomText(), isReleased: true } })),
+  );
+  const pageSizes: number[] = [];
+  const list = etcd.list.bind(etcd);
+  etcd.list = (query) => {
+    const page = list(query);
+    pageSizes.push(page.entries.reduce((sum, { value }) => sum + value.length, 0));
+    return page;
+  };
+
+  const { rest } = await cluster.start();
+  await untilReady(rest);
+
+  equal((await rest.acquire({ name: "doc/5999" })).value.text.length, 1_000);
+  ok(Math.max(...pageSizes) < 2 ** 21, `${pageSizes}`);
+});
+
+Deno.test("[I-21] chunks that a deposed daemon has staged never become part of the journal", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  await append(etcd, valueRecords(1));
+  etcd.set(KEYS.chunk(headOf(etcd).end + 100), Buffer.from("the second chunk of an uncommitted batch"));
+  const first = await cluster.start();
+  const second = await cluster.start();
+  const grant = await first.rest.acquire({ name: "payroll" });
+
+  await first.daemon.drain();
+  await untilReady(second.rest);
+
+  await second.rest.release(grant);
+});
+
+for (const isRestoring of [true, undefined] as const) {
+  const outcome = isRestoring
+    ? "is given time while it restores a large journal"
+    : "is replaced once it has restored";
+  Deno.test(`[I-23] a silent daemon ${outcome}`, async () => {
+    await using cluster = new TestCluster();
+    const { etcd } = cluster;
+    await append(etcd, valueRecords(20_000));
+    const election = new Election(etcd.calls(), KEYS);
+    const { head } = (await election.takeOver(await election.read(), GHOST, Date.now()))!;
+    if (!isRestoring) etcd.set(KEYS.head, encodeValue({ ...head, isRestoring }));
+
+    // Starting takes 3 s unless the daemon can serve. It would take over after 1 s, or after 5 s.
+    await cluster.start();
+
+    equal(headOf(etcd).term === GHOST.term, isRestoring === true);
+  });
+}
+
+Deno.test("the head no longer announces a restore once the daemon serves", async () => {
+  await using cluster = new TestCluster();
+  const { rest } = await cluster.start();
+
+  await rest.acquire({ name: "a" });
+
+  equal(headOf(cluster.etcd).isRestoring, undefined);
+});
