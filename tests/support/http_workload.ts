@@ -91,6 +91,7 @@ export class HttpClient {
   readonly #hasOwnKey: boolean;
   /** The key's leases, by their ids. */
   readonly #leases = new Map<string, HttpLease>();
+  readonly #startedAtMs: number;
   #key: string;
   #hasConverted = false;
 
@@ -101,6 +102,7 @@ export class HttpClient {
     this.#mode = process.random.pick(options.modes);
     this.#hasOwnKey = process.random.oneIn(2);
     this.#key = options.id;
+    this.#startedAtMs = process.world.nowMs;
   }
 
   /** Acquires a lease, changes it a few times, and then releases or abandons it. May then reuse the key. */
@@ -170,7 +172,8 @@ export class HttpClient {
       isNested: false,
       names: [name],
       options: { mode: lease.mode, renew: false },
-      sentAtMs: result.earliestMs,
+      // Any earlier request or its copy may have begun this lease.
+      sentAtMs: this.#startedAtMs,
     };
     lease.hold = checker.granted(request, lease);
     return lease;

@@ -8,13 +8,7 @@ import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { raiseEtcdTokens, repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/certificates.ts";
-import {
-  type FakeClusterOptions,
-  scrape,
-  type StartedDaemon,
-  startOnEtcd,
-  temporaryDirectory,
-} from "../../../support/daemon.ts";
+import { scrape, temporaryDirectory } from "../../../support/daemon.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/fake_etcd.ts";
 import { connectRaw } from "../../../support/raw_peer.ts";

@@ -63,7 +63,7 @@ function valueRecords(count: number): JournalRecord[] {
   return Array.from({ length: count }, (_, index) => ({ table: "values", key: `doc/${index}`, value }));
 }
 
-Deno.test("[I-1] [I-23] a lease that expires during a restore ends in the journal too", async () => {
+Deno.test("[I-1] [I-23] a lock that expires during a restore ends in the journal too", async () => {
   await using cluster = new TestCluster();
   const withHistory = { openHistory: () => DISCARDED_HISTORY };
   const first = await cluster.start(withHistory);
@@ -71,7 +71,7 @@ Deno.test("[I-1] [I-23] a lease that expires during a restore ends in the journa
   await using reader = await connect(first.url, { grace: "1m" });
   // A restore pauses only after 2,000 locks, and begins with the exclusive ones.
   await Promise.all(Array.from({ length: 2_100 }, (_, index) => reader.acquire(`${index}`, { mode: "PR" })));
-  await first.rest.acquire({ name: "report", ttl: 400 });
+  await reader.acquire("report", { ttl: 400, renew: false });
   {
     using _slow = slowRestores(1_200);
     await first.daemon.drain();
