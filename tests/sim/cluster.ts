@@ -24,9 +24,6 @@ import { Channel, Host, Killed, Process, type World } from "./world.ts";
 export const STORES = ["directory", "nfs", "standalone", "etcd"] as const;
 export type StoreKind = typeof STORES[number];
 
-/** Three times the interval of the history's timer. */
-const RESTORE_MS_MAX = 1_500;
-
 const FLAGS = {
   directory: ["--directory=/locks"],
   nfs: ["--directory=/locks"],
@@ -41,8 +38,10 @@ export class Cluster implements Deployment {
   readonly disk: Disk;
   readonly etcd: Etcd;
   readonly servers: readonly Server[];
-  /** Small journal sizes make every run split its batches and write snapshots. */
+  /** Small journal sizes make most runs split its batches and write snapshots. */
   readonly sizes;
+  /** How long a restore can take. The default is three times the interval of the history's timer. */
+  restoreMsMax = 1_500;
   /** The daemon that has last become active. */
   active: Server | undefined;
   journal: Deployment["journal"] = "intact";
@@ -53,11 +52,14 @@ export class Cluster implements Deployment {
     this.etcd = new Etcd(world);
     replaceSystem(world, this.disk, store === "nfs");
     replaceServe(world);
-    slowDownRestores(world);
+    slowDownRestores(this);
     // A job that is skipped because of a clock step emits a warning.
     world.replace(process, { emitWarning() {} });
     const { pick } = world.random;
-    this.sizes = { chunkBytesMax: pick([150, 1_000, 100_000]), snapshotWeightMin: pick([1, 8_000, 50_000]) };
+    this.sizes = {
+      chunkBytesMax: pick([150, 1_000, 100_000]),
+      snapshotWeightMin: pick([1, 8_000, 50_000, 2_000_000]),
+    };
     const shared = store === "directory" ? new Host(world, "host") : undefined;
     const length = store === "standalone" ? 1 : world.random.pick([1, 2, 2, 3]);
     this.servers = Array.from({ length }, (_, index) => {
@@ -181,14 +183,16 @@ function discardingHistory(world: World): HistoryStorage {
 /**
  * Makes the restore of a few locks take as long as that of a large table, so that timers are due meanwhile.
  */
-function slowDownRestores(world: World): void {
+function slowDownRestores(cluster: Cluster): void {
+  const { world } = cluster;
   const { restoreAll } = MemoryStore.prototype;
   world.replace(MemoryStore.prototype, {
     restoreAll(this: MemoryStore, pause: () => Promise<void>) {
       const { random } = world.current;
-      let leftMs = random.pick([0, 700, RESTORE_MS_MAX]);
+      const totalMs = random.oneIn(4) ? 0 : cluster.restoreMsMax;
+      let leftMs = totalMs;
       const longPause = async () => {
-        const ms = random.below(leftMs + 1);
+        const ms = Math.min(leftMs, random.below(1 + totalMs / 3));
         leftMs -= ms;
         await world.sleep(ms);
         await pause();

@@ -66,6 +66,19 @@ export const FAULTS: readonly Fault[] = [
   },
   { name: "daemon restart", weight: 2, inject: ({ server }) => server.terminate() },
   {
+    name: "two restarts",
+    weight: 3,
+    stores: ["etcd"],
+    isSevere: true,
+    async inject({ cluster, cluster: { world }, server, random }) {
+      // The second takeover reads whatever the first one has left in the journal.
+      const { process } = cluster.active ?? server;
+      (cluster.active ?? server).terminate();
+      await world.sleep(cluster.restoreMsMax + random.below(3_000));
+      if (cluster.active?.process !== process) cluster.active?.terminate();
+    },
+  },
+  {
     name: "daemon pause",
     weight: 2,
     isSurvivable: true,

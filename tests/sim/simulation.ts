@@ -62,7 +62,10 @@ class Simulation {
       modes: ["EX" as const, ...sample(MODES, pick([2, 3, 6]))],
     };
     this.#faultMsMax = severity === "mild" ? 1_500 : pick([1_500, 8_000, 30_000, 60_000]);
-    if (severity === "severe") this.#cluster.disk.nfsLeaseMs = 10_000;
+    if (severity === "severe") {
+      this.#cluster.disk.nfsLeaseMs = 10_000;
+      this.#cluster.restoreMsMax = pick([1_500, 6_000]);
+    }
     const faults = FAULTS.filter(({ stores = STORES, isSevere }) =>
       stores.includes(store) && (isSevere ? severity === "severe" : severity !== "none")
     ).flatMap((fault) => Array<typeof fault>(fault.weight ?? 1).fill(fault));

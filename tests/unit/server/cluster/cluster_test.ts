@@ -12,8 +12,7 @@ import { scrape, temporaryDirectory } from "../../../support/daemon.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/fake_etcd.ts";
 import { connectRaw } from "../../../support/raw_peer.ts";
-import { Relay } from "../../../support/relay.ts";
-import { type RestGrant, RestPeer } from "../../../support/rest_peer.ts";
+import type { RestGrant } from "../../../support/rest_peer.ts";
 import { KEYS, TestCluster } from "../../../support/test_cluster.ts";
 
 const VALIDITY_MS = 3_000;
