@@ -359,7 +359,6 @@ export class Leases {
     const lease = this.#byId(id);
     if (!lease) throw notHeld(id);
     if (version !== undefined) this.requireVersion(lease, { version }, "release");
-    this.#lastRequest = Math.max(this.#lastRequest, session.lease(request)?.version ?? 0);
     lease.releases++;
     try {
       await session.execute("released", { op: "release", lock: request }, () => this.#end(lease));
@@ -385,7 +384,7 @@ export class Leases {
     if (selector.token === undefined && !factsOf(lease).isKeyGenerated) {
       const message =
         "Cannot release the lease: a key that you chose can be reused, so the request needs the " +
-        "lease's token as well.";
+        `lease's "token" as well (--token in the CLI).`;
       throw new Refusal({ code: "BAD_REQUEST", message });
     }
     await this.release(lease, selector);
@@ -575,6 +574,7 @@ export class Leases {
       const lease = this.#add(holder, { request, names, mode, isTree, slotCount, ttlMs, account });
       lease.state = "held";
       lease.value = value;
+      session.lastRequest = Math.max(session.lastRequest, this.versionOf(lease));
       // The previous daemon may have sent the response.
       lease.responses = 1;
     }
@@ -587,6 +587,8 @@ export class Leases {
     lease.state = "ended";
     const { sessionId, idempotencyKey, account } = lease;
     this.#quotas.add(account, -1);
+    // Each change of a lease takes a request id, so none of its versions exceeds the session's last id.
+    this.#lastRequest = Math.max(this.#lastRequest, lease.session.lastRequest);
     const now = this.#options.sessions.clock.now();
     if (idempotencyKey && (lease.responses > 0 || lease.isUsed)) {
       this.#idempotencyKeys.end(idempotencyKey, { account, now });
