@@ -318,8 +318,8 @@ export async function releaseLatest(failover: Failover, reference: LeaseReferenc
 }
 
 async function releaseLease(failover: Failover, reference: LeaseReference): Promise<void> {
-  let isRepeated = false;
   for (let { version } = reference;;) {
+    let isRepeated = false;
     try {
       await sendLeaseRequest(failover, "releaseLease", { ...reference, version }, () => isRepeated = true);
       return;

@@ -369,7 +369,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
         name: "key",
         value: "KEY",
         help:
-          "Use this lock key instead of a random one; if it already has the lock, succeed without changing it",
+          "Use this lock key instead of a random one; if it already has the lock, extend that to at least --ttl",
       },
       MODE_OPTION,
       TREE_OPTION,

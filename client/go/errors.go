@@ -37,6 +37,7 @@ const (
 	codeNotHeld          = "NOT_HELD"
 	codeSessionGone      = "SESSION_GONE"
 	codeStaleToken       = "STALE_TOKEN"
+	codeStaleVersion     = "STALE_VERSION"
 	codeStoreUnavailable = "STORE_UNAVAILABLE"
 	codeTimeout          = "TIMEOUT"
 	codeUnauthenticated  = "UNAUTHENTICATED"
@@ -54,7 +55,8 @@ type Error struct {
 	BlockedBy []Party `json:"blockedBy"`
 
 	cause          error
-	sessionUnknown bool // another daemon on the directory may know the session or lease [P-15, P-114]
+	sessionUnknown bool  // another daemon on the directory may know the session or lease [P-15, P-114]
+	version        int64 // for STALE_VERSION, the lease's current one [P-147]
 }
 
 // Party describes a holder or waiter.

@@ -19,7 +19,8 @@ type Lease struct {
 
 	// busy admits one request at a time, so that an old response cannot undo a shorter TTL or a release.
 	busy     chan struct{}
-	released bool // guarded by busy
+	released bool  // guarded by busy
+	version  int64 // the latest that the server has reported [P-147]; guarded by busy
 
 	mu       sync.Mutex
 	deadline time.Time
@@ -34,18 +35,17 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 	if err != nil {
 		return nil, err
 	}
-	key, idempotencyKey := randomKey(), randomKey()
+	keys := leaseFields{Key: randomKey(), KeyGenerated: o.key == nil, IdempotencyKey: randomKey()}
 	if o.key != nil {
-		key = *o.key
+		keys.Key = *o.key
 	}
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
 	var l *Lease
 	err = c.withSession(ctx, o.grace, func(s *session) error {
-		req.leaseFields = &leaseFields{Key: key, IdempotencyKey: idempotencyKey}
-		l, err = s.acquireLease(ctx, req, o.key == nil)
+		l, err = s.acquireLease(ctx, req, &keys)
 		if errors.Is(err, ErrLost) { // The next attempt is for another grant.
-			idempotencyKey = randomKey()
+			keys.IdempotencyKey = randomKey()
 		}
 		return err
 	})
@@ -53,10 +53,12 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 }
 
 // acquireLease makes one attempt. It releases a lease that the caller will not receive, but only if the key
-// is private: others may be relying on a key that the caller has chosen.
-func (s *session) acquireLease(ctx context.Context, req request, private bool) (*Lease, error) {
+// was generated: others may be relying on a key that the caller has chosen.
+func (s *session) acquireLease(ctx context.Context, req request, keys *leaseFields) (*Lease, error) {
+	attemptKeys := *keys
+	req.leaseFields = &attemptKeys
 	discardLocked := func(m *message, err error) {
-		if err == nil && private {
+		if err == nil && req.KeyGenerated { // Without a version, which a cancelled renewal may have raised.
 			fields := &leaseFields{Key: req.Key, Token: m.Token}
 			s.deliverLocked(request{Op: "releaseLease", Name: m.Name, leaseFields: fields}, func() {})
 		}
@@ -83,6 +85,9 @@ func (s *session) acquireLease(ctx context.Context, req request, private bool) (
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			discardLocked(m, nil)
+			if keys.KeyGenerated { // The next attempt must not find the lease that is about to be released.
+				keys.Key, keys.IdempotencyKey = randomKey(), randomKey()
+			}
 			return nil, err
 		}
 	}
@@ -111,6 +116,7 @@ func (c *Client) newLease(key string, m *message, sent time.Time) *Lease {
 		client:   c,
 		key:      key,
 		isNew:    m.New,
+		version:  m.Version,
 		busy:     make(chan struct{}, 1),
 		deadline: safeDeadline(sent, left, left),
 	}
@@ -141,8 +147,9 @@ func (l *Lease) Remaining() time.Duration {
 	return max(remaining(l.deadline), 0)
 }
 
-// Renew makes the lease last for ttl from now or, if ttl is 0, for its previous TTL. It returns [ErrLost] if
-// the lease has ended, and [ErrUnavailable] after retrying for the connect timeout.
+// Renew makes the lease last for ttl from now or, if ttl is 0, for its previous TTL. If the lease has changed
+// since l last heard from the server, Renew only extends it, because another process may rely on that change.
+// It returns [ErrLost] if the lease has ended, and [ErrUnavailable] after retrying for the connect timeout.
 func (l *Lease) Renew(ctx context.Context, ttl time.Duration) error {
 	return l.exclusively(ctx, func() error {
 		// A shorter TTL may take effect although its response never arrives [P-43].
@@ -165,6 +172,11 @@ func (l *Lease) Release(ctx context.Context) error {
 		l.setDeadline(time.Time{})
 		release := &leaseCall{request: l.request("releaseLease")}
 		_, err := release.do(ctx, l.client)
+		for stale := new(Error); errors.As(err, &stale) && stale.Code == codeStaleVersion; {
+			l.version = stale.version
+			release = &leaseCall{request: l.request("releaseLease")}
+			_, err = release.do(ctx, l.client)
+		}
 		if errors.Is(err, ErrLost) && release.uncertain {
 			err = nil
 		}
@@ -185,13 +197,22 @@ func (l *Lease) exclusively(ctx context.Context, fn func() error) error {
 
 func (l *Lease) request(op string) request {
 	fields := &leaseFields{Key: l.key, Token: l.Token()}
+	if op != "getLease" {
+		fields.Version = l.version
+	}
 	return request{Op: op, Name: l.client.cfg.prefix + l.Name(), leaseFields: fields}
 }
 
 func (l *Lease) refresh(ctx context.Context, req request) error {
 	c := &leaseCall{request: req}
 	m, err := c.do(ctx, l.client)
+	if codeOf(err) == codeStaleVersion {
+		// Without a version, the renewal cannot shorten what the later change has promised.
+		c.leaseFields = &leaseFields{Key: req.Key, Token: req.Token}
+		m, err = c.do(ctx, l.client)
+	}
 	if err == nil {
+		l.version = m.Version
 		left := m.ExpiresIn.duration()
 		l.setDeadline(safeDeadline(c.sent, left, left))
 	} else if errors.Is(err, ErrLost) {

@@ -82,7 +82,7 @@ func WithLabels(labels map[string]string) Option {
 }
 
 // WithKey, for [Client.AcquireLease] only, replaces the random key. If the key already holds the name, the
-// call returns that lease.
+// call extends that lease to at least the given TTL, and returns it.
 func WithKey(key string) Option { return func(o *options) { o.key = &key } }
 
 // WithFailover, for [Client.Lead] only, sets the longest time until another candidate replaces a leader that

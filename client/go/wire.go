@@ -70,6 +70,8 @@ type lockFields struct {
 type leaseFields struct {
 	Key            string `json:"key"`
 	Token          int64  `json:"token,omitempty"`
+	Version        int64  `json:"version,omitempty"`
+	KeyGenerated   bool   `json:"keyGenerated,omitempty"`
 	IdempotencyKey string `json:"idempotencyKey,omitempty"`
 }
 
@@ -126,6 +128,7 @@ type message struct {
 	Mode      Mode    `json:"mode"`
 	TTL       millis  `json:"ttl"`
 	ExpiresIn millis  `json:"expiresIn"`
+	Version   int64   `json:"version"`
 	New       bool    `json:"new"`
 	ValidFor  millis  `json:"validFor"`
 	Reason    string  `json:"reason"`
@@ -144,14 +147,15 @@ type message struct {
 
 type wireError struct {
 	Error
-	SessionUnknown bool `json:"sessionUnknown"`
+	SessionUnknown bool  `json:"sessionUnknown"`
+	Version        int64 `json:"version"`
 }
 
 func (w *wireError) err() error {
 	if w == nil {
 		return nil
 	}
-	w.sessionUnknown = w.SessionUnknown
+	w.sessionUnknown, w.version = w.SessionUnknown, w.Version
 	return &w.Error
 }
 

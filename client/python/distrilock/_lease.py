@@ -45,6 +45,7 @@ class BaseLease:
         self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
         self._client = client
         self._is_released = False
+        self._version = 0
         self._update(state, sent)
 
     def __repr__(self) -> str:
@@ -58,7 +59,9 @@ class BaseLease:
         return max(self._until - clock.now(), 0)
 
     def _update(self, state: Message, sent: float) -> None:
-        self._until = clock.deadline_of(sent, state["expiresIn"] / 1000)
+        until = clock.deadline_of(sent, state["expiresIn"] / 1000)
+        if state["version"] >= self._version:  # The responses to concurrent calls can arrive in any order.
+            self._version, self._until = state["version"], until
 
     def _reference(self) -> Message:
         return {"key": self.key, "name": self.name, "token": self.token}
@@ -66,7 +69,14 @@ class BaseLease:
     def _renew(self, ttl: Optional[Duration], at_least: Optional[Duration] = None) -> Steps[None]:
         if ttl is not None:  # A shorter TTL may take effect although its response never arrives.
             self._until = min(self._until, clock.deadline_of(clock.now(), to_seconds("ttl", ttl)))
-        yield from self._request("renewLease", to_fields(ttl=ttl, at_least=at_least))
+        fields = to_fields(ttl=ttl, at_least=at_least)
+        try:
+            yield from self._request("renewLease", {**fields, "version": self._version})
+        except LockError as error:
+            if error.code != "STALE_VERSION":
+                raise
+            # Without a version, the renewal cannot shorten what the later change has promised [P-147].
+            yield from self._request("renewLease", fields)
 
     def _request(self, op: str, fields: Message) -> Steps[None]:
         sent = clock.now()
@@ -78,17 +88,20 @@ class BaseLease:
 
     def _release(self) -> Steps[bool]:
         self._until = -math.inf
-        repeats = []
-        try:
-            if not self._is_released:
-                fields = self._reference()
+        fields = {**self._reference(), "version": self._version}
+        while not self._is_released:
+            repeats = []
+            try:
                 yield from self._client._lease_request("releaseLease", fields, lambda: repeats.append(True))
-        except LockLostError as error:
-            if is_interrupt(error):
-                raise
-            if not repeats:  # Otherwise the first attempt may have succeeded without its response arriving.
-                return False
-        self._is_released = True
+            except LockError as error:
+                if error.code == "STALE_VERSION":
+                    fields["version"] = error._version
+                    continue
+                if not isinstance(error, LockLostError) or is_interrupt(error):
+                    raise
+                if not repeats:  # Otherwise the first attempt may have succeeded without its response arriving.
+                    return False
+            self._is_released = True
         return True
 
     def _lost_error(self) -> LockLostError:
@@ -118,7 +131,7 @@ def acquire_lease(
         raise TypeError("A lease has no callbacks, because nothing monitors it.")
     is_key_shared = key is not None
     key = secrets.token_hex(16) if key is None else key
-    fields = to_fields(**options, names=to_names(names), key=key)
+    fields = to_fields(**options, names=to_names(names), key=key, key_generated=not is_key_shared)
     late_grants = 0
     if is_key_shared:  # Lets the server tell this call's retries from other users of the key.
         fields["idempotencyKey"] = secrets.token_hex(16)

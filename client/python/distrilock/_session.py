@@ -279,8 +279,7 @@ class Session:
         """Cancels a lease request. A cancel cannot undo its grant, so that needs a release."""
 
         def release(grant: Message, _sent: float) -> None:
-            # Only a key that the caller has chosen comes with an idempotency key. Others may rely on its lease.
-            if "idempotencyKey" not in request.fields:
+            if request.fields.get("keyGenerated"):  # Others may rely on the lease of a key that the caller chose.
                 self.release_lease({"key": request.fields["key"], "name": grant["name"], "token": grant["token"]})
 
         if not request.settled.is_open:
@@ -290,7 +289,10 @@ class Session:
             release(request.response, request.sent)
 
     def release_lease(self, reference: Message) -> None:
-        """Releases a lease that its caller will never receive, without waiting for the response."""
+        """
+        Releases a lease that its caller will never receive, without waiting for the response. It sends no
+        version, because nobody else has the key and a cancelled renewal may have raised the version.
+        """
         request = Request("releaseLease", add_prefix(self._client._prefix, "releaseLease", reference))
         self.send(request)
 

@@ -130,8 +130,9 @@ class Lease(BaseLease):
 
     def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
         """
-        Extends the lease by `ttl` from now (default: the current TTL). `at_least` replaces the minimum hold.
-        Raises LockLostError if the lease has ended.
+        Makes the lease expire `ttl` from now (default: the current TTL). `at_least` replaces the minimum hold.
+        If the lease has changed since this object last heard from the server, the call only extends it, because
+        another process may rely on that change. Raises LockLostError if the lease has ended.
         """
         run(self._renew(ttl, at_least))
 
@@ -318,9 +319,9 @@ class Client(BaseClient[Lock]):
             lease = client.lease("export/42", ttl="10m", wait=0)
             export.delay(lease.name, lease.key, lease.token)
 
-        If your own `key` already has the lease, it is returned unchanged, with `is_new` False. Use a key for only
-        one acquisition of a name, unless everyone who restores the lease also has its token. Raises the same
-        errors as `acquire`.
+        If your own `key` already has the lease, that lease is extended to at least `ttl` and returned, with
+        `is_new` False. Use a key for only one acquisition of a name, unless everyone who restores the lease also
+        has its token. Raises the same errors as `acquire`.
         """
         return run(acquire_lease(self, Lease, names, key, ttl=ttl, **options))
 

@@ -145,7 +145,7 @@ class Lease(BaseLease):
                 raise self._lost_error()
 
     async def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
-        """Extends the lease by `ttl` from now. Raises LockLostError if it has ended."""
+        """Makes the lease expire `ttl` from now. See `distrilock.Lease.renew`."""
         await _run(self._renew(ttl, at_least))
 
     async def release(self) -> bool:

@@ -65,6 +65,12 @@ class LeaseTest(unittest.TestCase):
                 first.renew()
             self.assertEqual(caught.exception.code, "STALE_TOKEN")
 
+    def test_only_a_generated_key_releases_its_lease_without_the_token(self) -> None:
+        generated = self.client.lease("export", ttl=60)
+        self.other.raw_request("releaseLease", key=generated.key)
+        with self.client.lease("export", ttl=60, key="job-7", wait=0):
+            self.assertRaises(distrilock.InvalidRequestError, self.other.raw_request, "releaseLease", key="job-7")
+
     def test_wait_for_a_lease_continues_after_a_disconnect(self) -> None:
         client = self.create(RELAY)
         with concurrent.futures.ThreadPoolExecutor() as pool:

@@ -445,6 +445,39 @@ scenario("acquiring a lease with the caller's key is idempotent", { needs: "leas
   await lease("the-key-of-the-second-job").fails("busy");
 });
 
+scenario("[P-147] an up-to-date lease object shortens its lease", { needs: "leases" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const lease = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS });
+  const { key } = await lease.succeeds();
+  await driver.send("renew", { target: lease.id, ttlMs: 10 * LONG_TTL_MS }).succeeds();
+  await driver.send("renew", { target: lease.id, ttlMs: LONG_TTL_MS }).succeeds();
+  ok((await rival.restoreLease("a", key)).remaining() <= LONG_TTL_MS);
+});
+
+scenario(
+  "[P-147] [I-22] an outdated lease object extends and releases its lease, but does not shorten it",
+  { needs: "leases" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const outdated = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS });
+    const { key } = await outdated.succeeds();
+    const renewElsewhere = async () => await (await rival.restoreLease("a", key)).renew(10 * LONG_TTL_MS);
+    const remainingMs = async () => (await rival.restoreLease("a", key)).remaining();
+
+    await renewElsewhere();
+    await driver.send("renew", { target: outdated.id, ttlMs: LONG_TTL_MS }).succeeds();
+    ok(await remainingMs() > 5 * LONG_TTL_MS, "the other process keeps the time that it has gained");
+
+    await renewElsewhere();
+    await driver.send("renew", { target: outdated.id, ttlMs: 100 * LONG_TTL_MS }).succeeds();
+    ok(await remainingMs() > 50 * LONG_TTL_MS, "the lease is extended");
+
+    await renewElsewhere();
+    await driver.release(outdated).succeeds();
+    ok(await rival.tryAcquire("a"));
+  },
+);
+
 scenario("a lease expires unless the application renews it", { needs: "leases" }, async (stage) => {
   const { driver, rival } = await stage.start();
   const lease = driver.send("lease", { name: "a", ttlMs: 1_000 });

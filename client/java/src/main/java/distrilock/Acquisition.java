@@ -181,16 +181,24 @@ final class Acquisition {
     var cancel = new Call("POST", "/v1/lease/cancel", key, null);
     long untilMs = Tasks.nowMs() + transport.connectTimeoutMs;
     for (int round = 0; !exchange.reply.isDone() && Tasks.nowMs() < untilMs; round++) {
-      if (transport.start(exchange.server, cancel).finish(Transport.RESPONSE_MS).isUnavailable()) {
+      Reply reply = transport.start(exchange.server, cancel).finish(Transport.RESPONSE_MS);
+      boolean isGranted = reply.error() instanceof InvalidRequestException;
+      if (isGranted || reply.isUnavailable()) {
         break;
       }
       Tasks.awaitUninterruptibly(exchange.reply, Tasks.backoffMs(round));
     }
     exchange.finish(0);
     try {
-      transport.call(cancel);
+      try {
+        transport.call(cancel);
+      } catch (InvalidRequestException e) {
+        // The lease has been granted, and a cancel without its token cannot release it.
+        Reply grant = transport.call(new Call("GET", "/v1/lease", key, null));
+        new Lease(transport, key, grant).release();
+      }
     } catch (LockLostException e) {
-      // Nothing was granted, or an earlier cancel has released it.
+      // Nothing was granted, or the grant has ended.
     } catch (LockException e) {
       Tasks.LOG.log(
           Level.WARNING,

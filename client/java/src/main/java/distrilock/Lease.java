@@ -2,9 +2,11 @@ package distrilock;
 
 import distrilock.Transport.Call;
 import distrilock.Transport.Reply;
+import distrilock.Transport.StaleVersionException;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.Collections;
+import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
@@ -32,11 +34,15 @@ public final class Lease implements AutoCloseable {
   /** The end of {@link #remaining} on the steady clock. */
   private volatile long validUntilMs;
 
+  /** Keeps a request that arrives late from undoing a later one [H-67]. */
+  private volatile long version;
+
   Lease(Transport transport, String key, Reply reply) {
     this.transport = transport;
     this.key = key;
     grant = Transport.JSON.fromJson(reply.body(), Grant.class);
     isNew = reply.body().has("new") && reply.body().get("new").getAsBoolean();
+    version = reply.body().get("version").getAsLong();
     requestedMs = reply.sentMs();
     validUntilMs = requestedMs + withoutMargin(grant.expiresIn());
   }
@@ -82,7 +88,8 @@ public final class Lease implements AutoCloseable {
   }
 
   /**
-   * Makes the lease expire {@code ttl} from now.
+   * Makes the lease expire {@code ttl} from now. If the lease has changed since this object last
+   * heard from the server, this only extends it, because another process may rely on that change.
    *
    * @throws LockLostException if the lease has ended
    * @throws UnavailableException if no server responds within the connect timeout
@@ -93,7 +100,7 @@ public final class Lease implements AutoCloseable {
       // A shorter TTL may take effect although its response never arrives.
       validUntilMs = Math.min(validUntilMs, Tasks.nowMs() + withoutMargin(ttlMs));
     }
-    update(call("POST", "/renew", Map.of("ttl", ttlMs)), transport.connectTimeoutMs);
+    sendRenewal(Map.of("ttl", ttlMs), transport.connectTimeoutMs);
   }
 
   /**
@@ -109,7 +116,7 @@ public final class Lease implements AutoCloseable {
     }
     validUntilMs = 0;
     try {
-      transport.call(call("DELETE", "", null));
+      sendRelease();
     } catch (LockLostException e) {
       throw lost(e);
     } catch (RuntimeException e) {
@@ -135,9 +142,11 @@ public final class Lease implements AutoCloseable {
 
   /** Gets a fresh deadline after a wait, because the time of the grant is unknown [H-6]. */
   void refreshIfLate() {
-    if (Tasks.nowMs() - requestedMs >= grant.expiresIn() / 10) {
-      update(
-          isNew ? call("POST", "/renew", null) : call("GET", "", null), transport.connectTimeoutMs);
+    boolean isLate = Tasks.nowMs() - requestedMs >= grant.expiresIn() / 10;
+    if (isLate && isNew) {
+      sendRenewal(Map.of(), transport.connectTimeoutMs);
+    } else if (isLate) {
+      update(call("GET", "", null), transport.connectTimeoutMs);
     }
     if (remaining().isZero()) {
       throw new LockLostException(
@@ -147,16 +156,39 @@ public final class Lease implements AutoCloseable {
 
   /** Renews with the current TTL, and retries for as long as the lease is valid. */
   void keepAlive() {
-    update(call("POST", "/renew", null), remaining().toMillis());
+    sendRenewal(Map.of(), remaining().toMillis());
   }
 
   Call call(String method, String suffix, Object body) {
     return new Call(method, "/v1/locks/" + grant.lock() + suffix, key, body);
   }
 
+  private void sendRenewal(Map<String, Long> fields, long budgetMs) {
+    var versioned = new HashMap<>(fields);
+    versioned.put("version", version);
+    try {
+      update(call("POST", "/renew", versioned), budgetMs);
+    } catch (StaleVersionException e) {
+      // Without a version, the renewal cannot shorten what the later change has promised.
+      update(call("POST", "/renew", fields), budgetMs);
+    }
+  }
+
+  private void sendRelease() {
+    while (true) {
+      try {
+        transport.call(call("DELETE", "?version=" + version, null));
+        return;
+      } catch (StaleVersionException e) {
+        version = e.version;
+      }
+    }
+  }
+
   private void update(Call call, long budgetMs) {
     try {
       Reply reply = transport.call(call, budgetMs);
+      version = reply.body().get("version").getAsLong();
       validUntilMs = reply.sentMs() + withoutMargin(reply.body().get("expiresIn").getAsLong());
     } catch (LockLostException e) {
       validUntilMs = 0;

@@ -149,8 +149,8 @@ public final class LockClient implements AutoCloseable {
   }
 
   /**
-   * Waits for a lease with your own key, or returns the one that the key already holds. If this
-   * call fails, the key may still get the lease.
+   * Waits for a lease with your own key, or extends the one that the key already holds to at least
+   * the request's TTL. If this call fails, the key may still get the lease.
    *
    * @param key 1 to 255 printable ASCII characters without spaces
    */

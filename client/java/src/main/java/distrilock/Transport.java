@@ -60,6 +60,16 @@ final class Transport {
     }
   }
 
+  /** The refusal of a request that lacks a lease's current version. {@link Lease} handles it. */
+  static final class StaleVersionException extends LockException {
+    final long version;
+
+    StaleVersionException(JsonObject problem) {
+      super("STALE_VERSION", problem.get("detail").getAsString(), null);
+      version = problem.get("version").getAsLong();
+    }
+  }
+
   final long connectTimeoutMs;
   private final Settings settings;
   private final HttpClient http;
@@ -213,10 +223,11 @@ final class Transport {
               ? JsonParser.parseString(response.body()).getAsJsonObject()
               : new JsonObject();
       if (body.has("code") && body.has("detail")) {
-        return new Reply(
-            sentMs,
-            body,
-            LockException.of(body.get("code").getAsString(), body.get("detail").getAsString()));
+        String code = body.get("code").getAsString();
+        if (code.equals("STALE_VERSION")) {
+          return new Reply(sentMs, body, new StaleVersionException(body));
+        }
+        return new Reply(sentMs, body, LockException.of(code, body.get("detail").getAsString()));
       }
       if (response.statusCode() < 300 && body.size() > 0) {
         return new Reply(sentMs, body, null);
