@@ -28,6 +28,12 @@ function register(group) {
     await createStore().extend("foo", "bob", 1000);
   }).throws(E_LOCK_NOT_OWNED.message, E_LOCK_NOT_OWNED);
 
+  test("an owner that waits for its own lock does not keep it from expiring", async () => {
+    const store = createStore();
+    await store.save("foo", "alice", 500);
+    while (!await store.save("foo", "alice", 500));
+  });
+
   test("forceDelete tolerates a free lock and a concurrent call", async ({ assert }) => {
     const store = createStore();
     await store.forceDelete("foo");
@@ -62,7 +68,7 @@ async function checkStore(server: string, restart?: () => Promise<void>): Promis
   using app = await compiledApplication();
   const env = { DISTRILOCK_SERVER: server };
   // 25 tests are Verrou's.
-  match(await app.run(["node", "suite.js"], env), /\b27 passed \(27\)/);
+  match(await app.run(["node", "suite.js"], env), /\b28 passed \(28\)/);
 
   const evaluate = (code: string) =>
     app.run(["node", "--input-type=module", "--eval", `import { verrou } from "./verrou.js"; ${code}`], env);
