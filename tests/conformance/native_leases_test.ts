@@ -17,20 +17,22 @@ async function untilWaiting(peer: RawPeer, count: number): Promise<void> {
 
 rule("[P-112] a lease survives its connection, and works by key on another", async ({ connect }) => {
   const [first, second] = [await connect(), await connect()];
-  const { token, expires, expiresIn, ...grant } = await first.request({ id: 2, ...LEASE });
+  const { token, expires, expiresIn, version, ...grant } = await first.request({ id: 2, ...LEASE });
   deepEqual(grant, { id: 2, ok: true, name: "a", mode: "EX", guarantee: GUARANTEE, ttl: 60_000, new: true });
   ok(expiresIn > 50_000 && expiresIn <= 60_000, `${expiresIn}`);
+  ok(Number.isSafeInteger(version), `${version}`);
   await first.request({ id: 3, op: "bye" });
   equal((await second.request({ id: 2, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
   equal((await second.request({ id: 3, op: "getLease", key: KEY })).token, token);
   const renewed = await second.request({ id: 4, op: "renewLease", key: KEY, name: "a", token, ttl: 90_000 });
   ok(renewed.ttl === 90_000 && renewed.expires > expires, JSON.stringify(renewed));
-  deepEqual(await second.request({ id: 5, op: "releaseLease", key: KEY, name: "a" }), { id: 5, ok: true });
-  equal((await second.request({ id: 6, op: "releaseLease", key: KEY, name: "a" })).error.code, "NOT_HELD");
+  const release = { op: "releaseLease", key: KEY, name: "a", token };
+  deepEqual(await second.request({ id: 5, ...release }), { id: 5, ok: true });
+  equal((await second.request({ id: 6, ...release })).error.code, "NOT_HELD");
   ok((await second.request({ id: 7, op: "acquire", name: "a", wait: 0 })).token > token);
 });
 
-rule("[P-112] a repeated lease is unchanged, and is new only to the first call", async ({ connect }) => {
+rule("[P-112] a repeated lease keeps its token, and is new only to the first call", async ({ connect }) => {
   const peer = await connect();
   const first = await peer.request({ id: 2, ...LEASE, idempotencyKey: "call-1" });
   const retry = await peer.request({ id: 3, ...LEASE, idempotencyKey: "call-1" });
@@ -43,9 +45,10 @@ rule("[P-112] a key can have several leases, but not overlapping ones", async ({
   const peer = await connect();
   await peer.request({ id: 2, ...LEASE, mode: "PR" });
   equal((await peer.request({ id: 3, ...LEASE, mode: "EX" })).error.code, "BAD_REQUEST");
-  equal((await peer.request({ id: 4, ...LEASE, name: "b" })).new, true);
-  equal((await peer.request({ id: 5, op: "releaseLease", key: KEY })).error.code, "BAD_REQUEST");
-  equal((await peer.request({ id: 6, op: "releaseLease", key: KEY, name: "b" })).ok, true);
+  const { new: isNew, token } = await peer.request({ id: 4, ...LEASE, name: "b" });
+  equal(isNew, true);
+  equal((await peer.request({ id: 5, op: "releaseLease", key: KEY, token })).error.code, "BAD_REQUEST");
+  equal((await peer.request({ id: 6, op: "releaseLease", key: KEY, name: "b", token })).ok, true);
   equal((await peer.request({ id: 7, op: "getLease", key: KEY })).name, "a");
 });
 
@@ -60,7 +63,7 @@ rule("[P-104] [P-112] a repeated lease never gets fewer slots than it asks for",
 rule("[P-112] a stale token cannot renew or release the key's later lease", async ({ connect }) => {
   const peer = await connect();
   const { token } = await peer.request({ id: 2, ...LEASE });
-  await peer.request({ id: 3, op: "releaseLease", key: KEY });
+  await peer.request({ id: 3, op: "releaseLease", key: KEY, token });
   await peer.request({ id: 4, ...LEASE });
   for (const op of ["getLease", "renewLease", "releaseLease"]) {
     equal((await peer.request({ id: 5, op, key: KEY, token })).error.code, "STALE_TOKEN", op);

@@ -100,8 +100,8 @@ testRest("[H-16] a stream delivers events for its prefix, each with an id", asyn
   controller.abort();
   await wait;
   equal(await events.nextLockEvent(), "gave-up x/1");
-  const { lock, key, token } = grant;
-  await peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "CR" } });
+  const { lock, key, token, version } = grant;
+  await peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "CR", version } });
   equal(await events.nextLockEvent(), "converted x/1");
   await peer.request("POST /v1/break", { body: { name: "x/1", token, reason: "stuck" } });
   const broken = await events.next();

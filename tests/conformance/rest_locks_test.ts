@@ -3,6 +3,7 @@ import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
 import { GUARANTEE } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
+import type { RestGrant } from "../support/rest_peer.ts";
 import { withLimit } from "../support/limits.ts";
 import { codeOf, testRest } from "./rest_fixture.ts";
 
@@ -18,7 +19,14 @@ testRest("[H-5] acquire returns the full grant, and others see the holder", asyn
   });
   equal(response.status, 201);
   const { lock, session, key, expires, expiresIn, token, ...rest } = response.body;
-  deepEqual(rest, { name: "invoice/42", mode: "PW", guarantee: GUARANTEE, ttl: 30_000, new: true });
+  deepEqual(rest, {
+    name: "invoice/42",
+    mode: "PW",
+    guarantee: GUARANTEE,
+    ttl: 30_000,
+    version: 1,
+    new: true,
+  });
   ok(expiresIn > 0 && expiresIn <= 30_000, `${expiresIn}`);
   equal(response.headers.get("location"), `/v1/locks/${lock}`);
   equal(lock, `${session}.1`);
@@ -101,8 +109,9 @@ testRest("[H-7] acquire tries once without wait, and a timeout reports the block
 });
 
 testRest("a refused conversion names the lock", async (peer) => {
-  const { lock, key } = await peer.acquire({ name: "pool", slots: 3, take: 2 });
-  const { body } = await peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR" } });
+  const { lock, key, version } = await peer.acquire({ name: "pool", slots: 3, take: 2 });
+  const conversion = { mode: "PR", version };
+  const { body } = await peer.request(`POST /v1/locks/${lock}/convert`, { key, body: conversion });
   equal(body.detail, 'Cannot convert "pool" to PR: not supported for a semaphore.');
 });
 
@@ -148,7 +157,7 @@ testRest("[H-7] a client that disconnects during a conversion keeps the old mode
   const line = `POST /v1/locks/${one.lock}/convert`;
   const wait = peer.request(line, {
     key: one.key,
-    body: { mode: "EX", wait: 60_000 },
+    body: { mode: "EX", wait: 60_000, version: one.version },
     signal: controller.signal,
   });
   const gone = wait.catch((error: Error) => error.name);
@@ -190,7 +199,7 @@ testRest("[H-8] a request with a missing or wrong key has no effect", async (pee
 
 testRest("[H-11] a key authorizes every operation on its lock, from GET to release", async (peer) => {
   const grant = await peer.acquire({ name: "a", ttl: 60_000 });
-  const { lock, key, session, token, expires } = grant;
+  const { lock, key, session, token, expires, version } = grant;
   const path = `/v1/locks/${lock}`;
   const { expiresIn, ...state } = (await peer.request(`GET ${path}`, { key })).body;
   deepEqual(state, {
@@ -202,17 +211,17 @@ testRest("[H-11] a key authorizes every operation on its lock, from GET to relea
     guarantee: GUARANTEE,
     ttl: 60_000,
     expires,
+    version,
   });
   ok(expiresIn <= grant.expiresIn, "expiresIn is the remaining time");
-  deepEqual((await peer.request(`POST ${path}/convert`, { key, body: { mode: "shared" } })).body, {
-    lock,
-    mode: "PR",
-    token,
-  });
-  const up = await peer.request(`POST ${path}/convert`, { key, body: { mode: "EX" } });
+  const down = await peer.request(`POST ${path}/convert`, { key, body: { mode: "shared", version } });
+  deepEqual(down.body, { lock, mode: "PR", token, version: version + 1 });
+  const up = await peer.request(`POST ${path}/convert`, { key, body: { mode: "EX", version: version + 1 } });
   ok(up.body.token > token);
   deepEqual((await peer.request(`POST ${path}/verify`, { key })).body, { lock, token: up.body.token });
-  deepEqual((await peer.request(`PUT ${path}/value`, { key, body: { value: "page 7" } })).body, { lock });
+  const value = { value: "page 7", version: up.body.version };
+  const stored = await peer.request(`PUT ${path}/value`, { key, body: value });
+  deepEqual(stored.body, { lock, version: version + 3 });
   const reported = await peer.request(`GET ${path}`, { key });
   deepEqual([reported.body.value, reported.body.token], [{ text: "page 7", valid: true }, up.body.token]);
   deepEqual((await peer.request(`DELETE ${path}`, { key })).body, { lock });
@@ -225,11 +234,13 @@ testRest(
   async (peer) => {
     const writer = await peer.acquire({ name: "a", mode: "PW" });
     const reader = await peer.acquire({ name: "a", mode: "NL" });
-    await peer.request(`PUT /v1/locks/${writer.lock}/value`, { key: writer.key, body: { value: "new" } });
+    const value = { value: "new", version: writer.version };
+    await peer.request(`PUT /v1/locks/${writer.lock}/value`, { key: writer.key, body: value });
     for (const [held, mode] of [[writer, "NL"], [reader, "CR"], [reader, "EX"]] as const) {
+      const { version } = (await peer.request(`GET /v1/locks/${held.lock}`, { key: held.key })).body;
       const converted = await peer.request(`POST /v1/locks/${held.lock}/convert`, {
         key: held.key,
-        body: { mode },
+        body: { mode, version },
       });
       const reported = await peer.request(`GET /v1/locks/${held.lock}`, { key: held.key });
       deepEqual([converted.body.value?.text, reported.body.value?.text], ["new", "new"]);
@@ -266,13 +277,14 @@ testRest(
       await peer.acquire({ name: "a", mode: "PR" }),
       await peer.acquire({ name: "a", mode: "PR" }),
     ];
-    const body = { mode: "EX", wait: 10_000 };
-    const first = peer.request(`POST /v1/locks/${one.lock}/convert`, { key: one.key, body });
+    const upgrade = ({ lock, key, version }: RestGrant) =>
+      peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 10_000, version } });
+    const first = upgrade(one);
     await eventually("the conversion is waiting", async () => {
       const { body } = await peer.request("GET /v1/names/a");
       return body.held.some(({ convertingTo }: { convertingTo?: string }) => convertingTo === "EX");
     });
-    const second = await peer.request(`POST /v1/locks/${two.lock}/convert`, { key: two.key, body });
+    const second = await upgrade(two);
     deepEqual(codeOf(second), [409, "DEADLOCK"]);
     equal(second.body.cycle.length, 2);
     await peer.release(two);

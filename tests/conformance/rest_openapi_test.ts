@@ -168,19 +168,29 @@ async function exerciseLockRoutes(validator: ResponseValidator): Promise<void> {
   equal(refused.status, 423);
   await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x", wait: 10 } });
   await validator.call("releaseLock", `DELETE /v1/locks/${several.lock}`, { key: several.key });
-  const { body: { lock, key } } = await validator.call("acquireLock", "POST /v1/locks", {
-    body: { name: "x" },
-  });
+  const { body: { lock, key, version: staleVersion } } = await validator.call(
+    "acquireLock",
+    "POST /v1/locks",
+    {
+      body: { name: "x" },
+    },
+  );
   const path = `/v1/locks/${lock}`;
-  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "PR", wait: 10 } });
+  const change = async (id: string, line: string, fields: object) => {
+    const { body: { version } } = await validator.call("getLock", `GET ${path}`, { key });
+    await validator.call(id, line, { key, body: { ...fields, version } });
+    await validator.call(id, line, { key, body: { ...fields, version: staleVersion } });
+  };
+  await change("convertLock", `POST ${path}/convert`, { mode: "PR", wait: 10 });
   const other = await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x", mode: "PR" } });
-  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
-  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX", wait: 10 } });
+  await change("convertLock", `POST ${path}/convert`, { mode: "EX" });
+  await change("convertLock", `POST ${path}/convert`, { mode: "EX", wait: 10 });
   await validator.call("releaseLock", `DELETE /v1/locks/${other.body.lock}`, { key: other.body.key });
-  await validator.call("convertLock", `POST ${path}/convert`, { key, body: { mode: "EX" } });
-  await validator.call("renewLock", `POST ${path}/renew`, { key });
+  await change("convertLock", `POST ${path}/convert`, { mode: "EX" });
+  await change("renewLock", `POST ${path}/renew`, {});
   await validator.call("verifyLock", `POST ${path}/verify`, { key });
-  await validator.call("setLockValue", `PUT ${path}/value`, { key, body: { value: "v" } });
+  await change("setLockValue", `PUT ${path}/value`, { value: "v" });
+  await validator.call("releaseLock", `DELETE ${path}?version=${staleVersion}`, { key });
   await validator.call("getLock", `GET ${path}`, { key });
   const { body: work } = await validator.call("acquireLock", "POST /v1/locks", {
     body: { name: "w" },
@@ -231,6 +241,7 @@ async function exerciseLeaseRoutes(validator: ResponseValidator, peer: RestPeer)
     await validator.call("releaseLease", `DELETE /v1/lease?name=leased&token=${each}`, { key });
   }
   const cancelled = await peer.acquire({ name: "leased" });
+  await validator.call("cancelLease", `POST /v1/lease/cancel?token=${token}`, { key: cancelled.key });
   await validator.call("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
   await validator.call("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });
 }

@@ -23,10 +23,12 @@ testRest("[H-9] a retried acquire returns the same grant", async (peer) => {
 
 testRest("[H-9] a retried acquire returns the lock's current state", async (peer) => {
   const body = { name: "a", mode: "PR", ttl: 60_000 };
-  const { lock, key, token } = await peer.acquire(body, IDEMPOTENT);
+  const { lock, key, token, version } = await peer.acquire(body, IDEMPOTENT);
   const path = `/v1/locks/${lock}`;
-  equal((await peer.request(`POST ${path}/convert`, { key, body: { mode: "EX" } })).status, 200);
-  equal((await peer.request(`PUT ${path}/value`, { key, body: { value: "page 7" } })).status, 200);
+  const converted = await peer.request(`POST ${path}/convert`, { key, body: { mode: "EX", version } });
+  equal(converted.status, 200);
+  const value = { value: "page 7", version: converted.body.version };
+  equal((await peer.request(`PUT ${path}/value`, { key, body: value })).status, 200);
   equal((await peer.request(`POST ${path}/renew`, { key, body: { ttl: 600_000 } })).status, 200);
   const { key: _key, new: _new, expiresIn, ...retried } = await peer.acquire(body, IDEMPOTENT);
   const { expiresIn: _expiresIn, ...current } = (await peer.request(`GET ${path}`, { key })).body;
@@ -167,7 +169,7 @@ testRest("[H-66] a cancel ends the key's wait, or releases its grant", async (pe
   await peer.untilWaiting("a", 1);
   deepEqual(codeOf(await cancel("wrong")), [404, "NOT_HELD"]);
   deepEqual(codeOf(await cancel("k", "?name=b")), [404, "NOT_HELD"]);
-  deepEqual(codeOf(await cancel("k", "?token=1")), [400, "BAD_REQUEST"]);
+  deepEqual(codeOf(await cancel("k", "?token=1")), [404, "NOT_HELD"], "a token names a grant, not a wait");
   equal((await cancel("k")).status, 200);
   deepEqual(codeOf(await waiter), [499, "CANCELLED"]);
   deepEqual(codeOf(await cancel("k")), [404, "NOT_HELD"]);
@@ -178,7 +180,7 @@ testRest("[H-66] a cancel ends the key's wait, or releases its grant", async (pe
 testRest("[H-48] [P-112] a lease passes between the native protocol and REST", async (peer, daemon) => {
   await using native = await connectRaw(daemon, "tcp");
   const { token } = await native.request({ id: 2, op: "lease", name: "a", ttl: 60_000, key: "k" });
-  equal((await peer.request("DELETE /v1/lease?name=a", { key: "k" })).status, 200);
+  equal((await peer.request(`DELETE /v1/lease?name=a&token=${token}`, { key: "k" })).status, 200);
   const { key, token: next } = await peer.acquire({ name: "a" });
   ok(next > token);
   equal((await native.request({ id: 3, op: "releaseLease", name: "a", key, token: next })).ok, true);

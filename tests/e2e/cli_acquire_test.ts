@@ -161,11 +161,34 @@ Deno.test("the CLI and the library pass leases to each other by key", () =>
     await (await client.restoreLease("deploy", "run-7")).release();
   }));
 
+Deno.test("[P-147] renew --ttl shortens a lease, and a repeated acquire only extends it", () =>
+  setUp(async ({ url }) => {
+    await using client = await connect(url);
+    const remainingMs = async () => (await client.restoreLease("deploy", "run-7")).remaining();
+    await run(url, "acquire deploy --ttl 1m --key run-7", 0);
+    await run(url, "acquire deploy --ttl 1h --key run-7", 0);
+    await run(url, "acquire deploy --ttl 1m --key run-7", 0);
+    ok(await remainingMs() > 3_000_000);
+    await run(url, "renew deploy --ttl 1m --key run-7", 0);
+    ok(await remainingMs() <= 60_000);
+  }));
+
+Deno.test("[P-148] release needs --token for a key that you chose, but not for a generated one", () =>
+  setUp(async ({ url }) => {
+    const chosen = parseEnv((await run(url, "acquire deploy --ttl 1m --key run-7", 0)).output);
+    const refusal = await run(url, "release deploy --key run-7", 64);
+    match(refusal.errors, /a key that you chose .*--token/);
+    await run(url, `release deploy --key run-7 --token ${chosen.DISTRILOCK_TOKEN}`, 0);
+    const generated = parseEnv((await run(url, "acquire deploy --ttl 1m -n", 0)).output);
+    await run(url, `release deploy --key ${generated.DISTRILOCK_KEY}`, 0);
+    await run(url, "acquire deploy --ttl 1m -n", 0);
+  }));
+
 Deno.test("release uses the name and token that came with its key, and so spares a later lease", () =>
   setUp(async ({ url }, keyFile) => {
     await run(url, `acquire deploy --ttl 1m --key run-7 --key-file ${keyFile}`, 0);
     const environment = parseEnv(Deno.readTextFileSync(keyFile)) as Record<string, string>;
-    await run(url, "release --key run-7", 0);
+    await run(url, `release --key run-7 --token ${environment.DISTRILOCK_TOKEN}`, 0);
     for (const name of ["other", "deploy"]) {
       await run(url, `acquire ${name} --ttl 1m --key run-7`, 0);
       await using command = startCommand(url, ["release"], { environment });

@@ -18,6 +18,7 @@ import { readToEnd } from "../support/hostile_input.ts";
 import { rawHttp, UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type Transport, TRANSPORTS } from "../support/raw_peer.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
+import type { RestGrant } from "../support/rest_peer.ts";
 import { hasTool, runTool } from "../support/tools.ts";
 import { withLimit } from "../support/limits.ts";
 
@@ -154,17 +155,17 @@ Deno.test("[H-23] [P-88] waiting requests with lock keys cannot exceed the conne
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "3"]);
   const http = await lockOverHttp(daemon, "a");
-  const locks: { lock: string; key: string }[] = [];
+  const locks: RestGrant[] = [];
   while (locks.length < 30) {
     const { body } = await http.request("POST", "/v1/locks", {
       body: { name: "a", mode: "NL", ttl: 60_000 },
     });
     locks.push(JSON.parse(body));
   }
-  const wait = JSON.stringify({ mode: "EX", wait: 600_000 });
   let disconnected = 0;
   const waits: Deno.TcpConn[] = [];
-  for (const { lock, key } of locks) {
+  for (const { lock, key, version } of locks) {
+    const wait = JSON.stringify({ mode: "EX", wait: 600_000, version });
     const socket = await Deno.connect({ port: daemon.httpPort });
     const head = [`POST /v1/locks/${lock}/convert HTTP/1.1`, "Host: localhost", `Distrilock-Key: ${key}`];
     const type = ["Content-Type: application/json", `Content-Length: ${wait.length}`];

@@ -235,8 +235,8 @@ Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", a
     (await peer.request(`GET /v1/locks/${lock}`, { key })).body.value;
   const first = await peer.acquire({ name: "found" });
   const set = await peer.acquire({ name: "set" });
-  for (const { lock, key } of [first, set]) {
-    await peer.request(`PUT /v1/locks/${lock}/value`, { key, body: { value: "page 7" } });
+  for (const { lock, key, version } of [first, set]) {
+    await peer.request(`PUT /v1/locks/${lock}/value`, { key, body: { value: "page 7", version } });
   }
   await peer.release(first);
   const found = await peer.acquire({ name: "found" });
@@ -257,8 +257,8 @@ Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal
   ];
   const { key } = await peer.acquire({ name: "brief", ttl: 2_000 });
   await peer.acquire({ name: "second", ttl: 60_000 }, { key });
-  for (const [{ lock, key }, ttl] of [[longer, 60_000], [shorter, 100]] as const) {
-    equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl } })).status, 200);
+  for (const [{ lock, key, version }, ttl] of [[longer, 60_000], [shorter, 100]] as const) {
+    equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl, version } })).status, 200);
   }
   daemon = await restart(daemon, directory.path, "SIGKILL");
   const codes = ["longer", "second", "brief", "shorter"].map(async (name) => {
@@ -440,9 +440,9 @@ Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTT
   // The drain waits for this session's lock.
   await using plain = await connectRaw(daemon, "tcp");
   await plain.request({ id: 1, op: "acquire", name: "terraform/a", mode: "PR" });
-  const { lock, key } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
+  const { lock, key, version } = await peer.acquire({ name: "terraform/a", mode: "PR", ttl: 600_000 });
   const convert = () =>
-    peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 60_000 } });
+    peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 60_000, version } });
   const waits = [
     peer.request("POST /v1/locks", { body: { name: "terraform/a", wait: 60_000 } }),
     peer.request("LOCK /terraform/a?wait=60000", { body: { ID: "1" } }),

@@ -31,6 +31,7 @@ export interface RestGrant {
   readonly name: string;
   readonly token: number;
   readonly expires: number;
+  readonly version: number;
   readonly [field: string]: RestBody;
 }
 

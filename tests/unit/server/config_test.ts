@@ -155,6 +155,7 @@ const OPTION_CASES: readonly [
   ["--notify-url", "https://h/x", "NOTIFY_URL", "notifyUrl", "https://h/x", { notifyUrl: "https://h/x" }],
   ["--api-key", "s e c", "API_KEY", "apiKey", "s e c", { apiKey: "s e c" }],
   ["--leases-max", "7", "LEASES_MAX", "leasesMax", 7, limits({ leasesMax: 7 })],
+  ["--data-bytes-max", "7", "DATA_BYTES_MAX", "dataBytesMax", 7, limits({ dataBytesMax: 7 })],
   ["--jobs-max", "7", "JOBS_MAX", "jobsMax", 7, limits({ jobsMax: 7 })],
   ["--drain-timeout", "0ms", "DRAIN_TIMEOUT", "drainTimeout", "0ms", limits({ drainTimeoutMs: 0 })],
   ["--etcd", "http://a:1, http://b:2/", "ETCD", "etcd", "http://a:1,http://b:2", {

@@ -35,6 +35,7 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     lossesPerSessionMax: 100,
     jobsMax: 1_000,
     leasesMax: 10_000,
+    dataBytesMax: 100_000_000,
     httpWaitMsMax: 600_000,
     idempotencyKeysMax: 10_000,
     eventStreamsMax: 256,
