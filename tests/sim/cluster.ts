@@ -10,9 +10,10 @@ import type { LogFields } from "../../server/runtime/log.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
 import { ClusterNode } from "../../server/cluster/node.ts";
 import { JournalDamagedError } from "../../server/store/journal/codec.ts";
+import type { Deployment } from "../support/environment.ts";
 import { Disk } from "./disk.ts";
 import { Etcd } from "./etcd.ts";
-import { HTTP_PORT, replaceServe } from "./http.ts";
+import { HTTP_PORT, httpRequest, replaceServe } from "./http.ts";
 import { Network } from "./network.ts";
 import { replaceSystem } from "./system.ts";
 import { Channel, Host, Killed, Process, type World } from "./world.ts";
@@ -27,7 +28,9 @@ const FLAGS = {
   etcd: ["--etcd=http://127.0.0.1:2379"],
 };
 
-export class Cluster {
+export class Cluster implements Deployment {
+  readonly prefix = "";
+  readonly httpRequest = httpRequest;
   readonly network: Network;
   readonly disk: Disk;
   readonly etcd: Etcd;
@@ -36,8 +39,7 @@ export class Cluster {
   readonly sizes;
   /** The daemon that has last become active. */
   active: Server | undefined;
-  /** Whether a journal has been damaged, and whether a daemon has reported that. */
-  journal: "intact" | "damaged" | "reported" = "intact";
+  journal: Deployment["journal"] = "intact";
 
   constructor(readonly world: World, readonly store: StoreKind) {
     this.network = new Network(world);
@@ -59,12 +61,18 @@ export class Cluster {
     this.journal = "reported";
   }
 
-  /** Whether any daemon can renew any HTTP lock. */
+  isHalfOpen(process: Process): boolean {
+    return this.network.isHalfOpen(process);
+  }
+
+  get hasDiskFailed(): boolean {
+    return this.disk.hasFailed;
+  }
+
   get servesHttp(): boolean {
     return this.store === "etcd" || this.store === "standalone";
   }
 
-  /** Whether all requests share one queue, which FIFO order and deadlock detection require. */
   get hasOneQueue(): boolean {
     return this.store === "etcd" || this.servers.length === 1;
   }

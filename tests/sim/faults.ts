@@ -9,16 +9,18 @@ import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { Keys } from "../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../server/store/etcd/repair.ts";
 import { pathOf } from "../../server/store/standalone/owner.ts";
+import type { Random } from "../support/environment.ts";
+import { HTTP_TTL_MS_MAX } from "../support/http_workload.ts";
+import { GRACE_MS } from "../support/workload.ts";
+import type { SimulatedApplication } from "./application.ts";
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
-import { type Application, GRACE_MS } from "./workload.ts";
-import { HTTP_TTL_MS_MAX } from "./http_workload.ts";
-import { Host, Process, type Random } from "./world.ts";
+import { Host, Process } from "./world.ts";
 
 /** The randomly chosen targets and duration of a fault. */
 interface Context {
   readonly cluster: Cluster;
   readonly server: Server;
-  readonly application: Application;
+  readonly application: SimulatedApplication;
   readonly random: Random;
   readonly untilMs: number;
 }

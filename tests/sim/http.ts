@@ -7,17 +7,10 @@
 import { Buffer } from "node:buffer";
 import { writeAll } from "../../server/runtime/write_all.ts";
 import { closeQuietly, type Socket } from "../../server/net/socket.ts";
-import type { RestBody } from "../support/rest_peer.ts";
+import type { HttpOptions, HttpResult } from "../support/environment.ts";
 import type { World } from "./world.ts";
 
 export const HTTP_PORT = 13124;
-
-export interface HttpResult {
-  readonly status: number;
-  readonly body: RestBody;
-  /** The true time at which the daemon made the response, from which its promises count. */
-  readonly sentAtMs: number;
-}
 
 export function replaceServe(world: World): void {
   world.replace(Deno, {
@@ -57,7 +50,7 @@ async function serveOne(world: World, socket: Socket, handle: Deno.ServeHandler)
 export async function httpRequest(
   hostname: string,
   line: string,
-  { headers, body, timeoutMs }: { headers: Record<string, string>; body?: object; timeoutMs: number },
+  { headers, body, timeoutMs }: HttpOptions,
 ): Promise<HttpResult | undefined> {
   const timeout = new AbortController();
   const timer = setTimeout(() => timeout.abort(), timeoutMs);
@@ -69,10 +62,12 @@ export async function httpRequest(
   const response = await readMessage(socket);
   clearTimeout(timer);
   closeQuietly(socket);
+  const sentAtMs = Number(response?.headers.get("sent-at"));
   return response && {
     status: Number(response.line[1]),
     body: JSON.parse(`${response.body}` || "{}"),
-    sentAtMs: Number(response.headers.get("sent-at")),
+    earliestMs: sentAtMs,
+    latestMs: sentAtMs,
   };
 }
 

@@ -8,10 +8,11 @@
  */
 import { createHash } from "node:crypto";
 import { MODES } from "../../client/protocol/modes.ts";
-import { Checker } from "./checker.ts";
+import { Checker } from "../support/checker.ts";
+import { FEATURES, GRACE_MS, NAMES } from "../support/workload.ts";
+import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { FAULTS } from "./faults.ts";
-import { Application, FEATURES, GRACE_MS, NAMES } from "./workload.ts";
 import { World } from "./world.ts";
 
 /** The total length of the rounds. */
@@ -45,7 +46,7 @@ class Simulation {
   readonly #workload;
   readonly #faultMsMax;
   readonly #faults;
-  readonly #applications: Application[] = [];
+  readonly #applications: SimulatedApplication[] = [];
 
   constructor(readonly world: World, store: StoreKind) {
     const { pick, oneIn, sample } = this.#random = world.random.fork();
@@ -91,7 +92,7 @@ class Simulation {
     await world.sleep(10_000);
     for (const server of this.#cluster.servers) {
       const options = { name: `p${server.name}`, servers: [server], graceMs: 0, ...this.#workload };
-      const prober = new Application(this.#checker, options);
+      const prober = createApplication(this.#cluster, this.#checker, options);
       prober.probe();
       await this.#awaitTasks("[I-4] A name is not free although no client holds it", [prober]);
     }
@@ -100,7 +101,7 @@ class Simulation {
     await this.#checkLeaks();
   }
 
-  get #alive(): Application[] {
+  get #alive(): SimulatedApplication[] {
     return this.#applications.filter(({ process }) => process.isAlive);
   }
 
@@ -109,7 +110,7 @@ class Simulation {
     const { length } = this.#applications;
     const shortMs = this.#checker.severity === "severe" ? 3_000 : GRACE_MS;
     this.#applications.push(
-      new Application(this.#checker, {
+      createApplication(this.#cluster, this.#checker, {
         name: `c${length}`,
         servers: servers.map((_, index) => servers[(length + index) % servers.length]!),
         graceMs: this.#random.pick([0, shortMs, GRACE_MS, GRACE_MS]),
@@ -170,7 +171,7 @@ class Simulation {
     );
   }
 
-  #awaitTasks(violation: string, applications: readonly Application[]): Promise<void> {
+  #awaitTasks(violation: string, applications: readonly SimulatedApplication[]): Promise<void> {
     return this.#awaitNone(
       violation,
       () => applications.flatMap(({ tasks }) => [...tasks].map((it) => it.join(": "))),

@@ -7,7 +7,7 @@
  * @module
  */
 import { nextTick } from "node:process";
-import { randomFrom } from "../support/random.ts";
+import { Random } from "../support/environment.ts";
 
 const EPOCH_MS = Date.UTC(2030, 0, 1, 12);
 /** A run with more events than this is in a busy loop. */
@@ -16,25 +16,6 @@ const realSetImmediate = setImmediate;
 
 /** Unwinds the stack of a process that dies in the middle of an event. */
 export class Killed extends Error {}
-
-export class Random {
-  readonly below: (limit: number) => number;
-
-  constructor(seed: number) {
-    this.below = randomFrom(seed);
-  }
-
-  fraction = (): number => this.below(2 ** 32) / 2 ** 32;
-  oneIn = (count: number): boolean => this.below(count) === 0;
-  pick = <const T>(choices: readonly T[]): T => choices[this.below(choices.length)]!;
-  /** Returns a duration from 1 ms to `maxMs`. Every order of magnitude is equally likely. */
-  ms = (maxMs: number): number => Math.round(maxMs ** this.fraction());
-  /** Returns up to `count` choices, with repetitions. */
-  sample = <T>(choices: readonly T[], count: number): T[] =>
-    choices.slice(0, count).map(() => this.pick(choices));
-  /** Returns an independent stream, so that an extra draw in one component does not change the others. */
-  fork = (): Random => new Random(this.below(2 ** 32));
-}
 
 /** A machine with its own clocks. Fields that end in `AtMs` or `UntilMs` are in the world's true time. */
 export class Host {

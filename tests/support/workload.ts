@@ -1,20 +1,17 @@
 /**
- * Applications that use the real client library at random.
+ * Applications that use the real client library at random, in the simulator and in the chaos test.
  *
  * @module
  */
 import type { Client } from "../../client/client.ts";
-import { suspendAwareClock } from "../../client/clock.ts";
-import { connectWith } from "../../client/connect.ts";
 import { LockError, LockLostError } from "../../client/errors.ts";
 import type { Lock } from "../../client/lock.ts";
 import type { Party } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
-import type { Server } from "./cluster.ts";
+import type { Process, Random, World } from "./environment.ts";
 import { HttpLock } from "./http_workload.ts";
 import { useLease } from "./lease_workload.ts";
-import { Host, Process, type Random, type World } from "./world.ts";
 
 export const GRACE_MS = 15_000;
 export const FEATURES = [
@@ -30,7 +27,8 @@ const ABORTED = new Error("aborted by the application");
 
 export interface ApplicationOptions {
   readonly name: string;
-  readonly servers: readonly Server[];
+  /** Opens a client whose grace period is `graceMs`. */
+  readonly connect: () => Promise<Client>;
   readonly graceMs: number;
   readonly features: readonly Feature[];
   /** The lock names and modes to choose from. */
@@ -38,8 +36,7 @@ export interface ApplicationOptions {
   readonly modes: readonly Mode[];
 }
 
-export class Application {
-  readonly process: Process;
+export class Application<P extends Process = Process> {
   /** What each unfinished task is doing. */
   readonly tasks = new Map<string, string>();
   readonly #world: World;
@@ -48,11 +45,8 @@ export class Application {
   #connected: Promise<void> | undefined;
   #lastId = 0;
 
-  constructor(readonly checker: Checker, readonly options: ApplicationOptions) {
+  constructor(readonly checker: Checker, readonly process: P, readonly options: ApplicationOptions) {
     this.#world = checker.cluster.world;
-    this.process = new Process(new Host(this.#world, options.name));
-    this.process.afterEvent = () => checker.observe();
-    this.process.exitHooks.push(() => this.tasks.clear());
     this.#random = this.process.random.fork();
   }
 
@@ -113,7 +107,7 @@ export class Application {
   }
 
   #spawn(body: (task: string) => Promise<void>): void {
-    const task = `${this.process.name}/${this.tasks.size}`;
+    const task = `${this.options.name}/${this.tasks.size}`;
     this.tasks.set(task, "connect");
     this.process.after(0, () => {
       (this.#connected ??= this.#connect()).then(() => body(task))
@@ -122,17 +116,8 @@ export class Application {
   }
 
   async #connect(): Promise<void> {
-    const { process, options: { name, servers, graceMs } } = this;
-    const after = (ms: number, run: () => void) => {
-      const timer = setTimeout(run, ms + 0.01);
-      return () => clearTimeout(timer);
-    };
-    const clock = { now: suspendAwareClock(process.now, process.host.wallMs), after };
-    const urls = servers.map((server) => `distrilock://${server.name}`);
-    const { dial } = this.checker.cluster.network;
     while (!this.#client) {
-      await connectWith(urls, { name, pid: 1, grace: graceMs }, { clock, dial })
-        .then((client) => this.#client = client, (error) => this.#expect(error));
+      await this.options.connect().then((client) => this.#client = client, (error) => this.#expect(error));
     }
   }
 

@@ -6,8 +6,7 @@
  */
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Checker, ObservedLock } from "./checker.ts";
-import { httpRequest, type HttpResult } from "./http.ts";
-import type { Process } from "./world.ts";
+import type { HttpResult, Process } from "./environment.ts";
 
 /** The longest TTL in use. */
 export const HTTP_TTL_MS_MAX = 20_000;
@@ -57,7 +56,7 @@ export class HttpLock implements ObservedLock {
     };
     const sentAtMs = world.nowMs;
     const grant = await this.#send("POST /v1/locks", { "idempotency-key": id }, {
-      name,
+      name: checker.cluster.prefix + name,
       reason: id,
       ...options,
     });
@@ -81,22 +80,27 @@ export class HttpLock implements ObservedLock {
     const result = await this.#send(`POST ${this.#path}/renew`, { "distrilock-key": this.#key });
     if (result?.status === 200) return this.#recordExpiry(result);
     if (!result) return;
-    const isExcused = result.sentAtMs > this.#promisedUntilMs || this.checker.mayLoseValues ||
-      this.checker.isRevoked(this) || this.checker.cluster.disk.hasFailed;
+    const isExcused = result.latestMs > this.#promisedUntilMs || this.checker.mayLoseValues ||
+      this.checker.isRevoked(this) || this.checker.cluster.hasDiskFailed;
     this.process.world.check(isExcused, `[I-20] ${id} cannot be renewed: ${JSON.stringify(result.body)}`);
   }
 
-  #recordExpiry({ sentAtMs, body }: HttpResult): void {
+  #recordExpiry({ earliestMs, body }: HttpResult): void {
     // Allow for the drift of the daemon's clock, and for the time that the simulator's clock reads take.
-    this.#promisedUntilMs = Math.max(this.#promisedUntilMs, sentAtMs + 0.99 * body.expiresIn - 5);
+    this.#promisedUntilMs = Math.max(this.#promisedUntilMs, earliestMs + 0.99 * body.expiresIn - 5);
   }
 
   /** Retries at random daemons for a while. Resolves to undefined if the outcome is still unknown. */
   async #send(line: string, headers: Record<string, string>, body?: object): Promise<HttpResult | undefined> {
     const { world, random } = this.process;
+    const { cluster } = this.checker;
     for (let attempts = 8; attempts > 0; attempts--) {
-      const { name } = random.pick(this.checker.cluster.servers);
-      const result = await httpRequest(name, line, { headers, timeoutMs: 2_500, ...body && { body } });
+      const { name } = random.pick(cluster.servers);
+      const result = await cluster.httpRequest(name, line, {
+        headers,
+        timeoutMs: 2_500,
+        ...body && { body },
+      });
       world.check(![400, 403, 500].includes(result?.status ?? 0), `${line}: ${JSON.stringify(result)}`);
       if (result && result.status !== 503) return result;
       await world.sleep(random.ms(1_000));

@@ -31,7 +31,7 @@ export async function useLease(checker: Checker, client: Client, request: Reques
     } catch (error) {
       const isExcused = !(error instanceof LockLostError) || world.nowMs > promisedUntilMs ||
         checker.mayLoseValues || checker.mayBeUnsaved(hold) || checker.isRevoked(observed) ||
-        checker.cluster.disk.hasFailed;
+        checker.cluster.hasDiskFailed;
       world.check(isExcused, `[I-20] ${id} has ended early: ${error}`);
       throw error;
     }

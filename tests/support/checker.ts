@@ -7,9 +7,8 @@
 import { LockError, LockLostError } from "../../client/errors.ts";
 import type { AcquireOptions, Lock } from "../../client/lock.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
-import type { Cluster } from "./cluster.ts";
-import type { Process, World } from "./world.ts";
+import { COMPATIBLE_MODES } from "./compatible_modes.ts";
+import type { Deployment, Process, World } from "./environment.ts";
 
 /**
  * Mild faults are brief and come one at a time, so sessions with a grace period must keep their locks. Severe
@@ -62,8 +61,8 @@ export interface Hold<L extends ObservedLock = ObservedLock> extends Request {
 /** A grant or upgrade of one name or semaphore slot. */
 interface Grant {
   readonly hold: Hold;
-  readonly mode: Mode;
   readonly token: number;
+  readonly atMs: number;
 }
 
 export class Checker {
@@ -79,11 +78,15 @@ export class Checker {
   /** When the last fault so far ends. */
   faultsUntilMs = 0;
   readonly #world: World;
+  /** By name, oldest first. */
   readonly #grants = new Map<string, Grant[]>();
+  /** By name and mode, the grant with the highest token. */
+  readonly #highest = new Map<string, Map<Mode, Grant>>();
+  #atLeastMsMax = 0;
   /** By name, the last confirmed value. Values are increasing numbers. */
   readonly #values = new Map<string, number>();
 
-  constructor(readonly cluster: Cluster, readonly severity: Severity) {
+  constructor(readonly cluster: Deployment, readonly severity: Severity) {
     this.#world = cluster.world;
   }
 
@@ -101,6 +104,7 @@ export class Checker {
     const { id, names, options } = request;
     const hold = { ...request, lock, modes: [options.mode], heldUntilMs: 0, changedAtMs: 0 };
     this.holds.add(hold);
+    this.#atLeastMsMax = Math.max(this.#atLeastMsMax, Number(options.atLeast ?? 0));
     lock.signal.addEventListener("abort", () => this.#lost(hold));
     const count = options.take ?? options.any ?? names.length;
     this.#world.check(tokensOf(lock).size === count, `[I-8] ${id} got only ${lock.names}`);
@@ -140,13 +144,9 @@ export class Checker {
     }
     if (!isUpgrade) return;
     for (const [name, token] of tokensOf(lock)) {
-      const grants = this.#grants.getOrInsert(name, []);
-      const earlier = grants.find((it) => it.hold !== hold && conflict(it.mode, mode) && it.token >= token);
-      this.#world.check(
-        !earlier,
-        `[I-2] ${id} got token ${token} after ${earlier?.hold.id} got ${earlier?.token}`,
-      );
-      grants.push({ hold, mode, token });
+      const grant = { hold, token, atMs: this.#world.nowMs };
+      this.#checkToken(name, mode, grant);
+      this.#grants.getOrInsert(name, []).push(grant);
       if (this.#values.has(name)) this.#checkValue(hold, name);
     }
   }
@@ -154,6 +154,23 @@ export class Checker {
   valueSet(hold: Hold, value: number): void {
     hold.changedAtMs = this.#world.nowMs;
     this.#values.set(hold.lock.name, Math.max(value, this.#values.get(hold.lock.name) ?? 0));
+  }
+
+  #checkToken(name: string, mode: Mode, grant: Grant): void {
+    const { hold, token } = grant;
+    const highest = this.#highest.getOrInsert(name, new Map());
+    for (const [earlierMode, earlier] of highest) {
+      this.#world.check(
+        earlier.hold === hold || !conflict(earlierMode, mode) || earlier.token < token,
+        `[I-2] ${hold.id} got token ${token} after ${earlier.hold.id} got ${earlier.token}`,
+      );
+    }
+    if (token >= (highest.get(mode)?.token ?? 0)) highest.set(mode, grant);
+  }
+
+  #grantsSince(name: string, sinceMs: number): readonly Grant[] {
+    const grants = this.#grants.get(name) ?? [];
+    return grants.slice(grants.findLastIndex(({ atMs }) => atMs < sinceMs) + 1);
   }
 
   #checkValue({ id, lock }: Hold, name: string): void {
@@ -182,7 +199,7 @@ export class Checker {
     const survivesFaults = store === "etcd" && !this.#mayExpire(hold);
     const keepsPosition = hasOneQueue && !this.revoked.has(hold.queuedIn ?? "") && this.#mustSurvive(hold) &&
       (this.severity === "none" || survivesFaults);
-    for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
+    for (const { hold: other } of this.#grantsSince(lock.name, queuedAtMs)) {
       if (other === hold || !conflict(other.options.mode, options.mode)) continue;
       if ((other.options.priority ?? 0) > (options.priority ?? 0)) continue;
       const isOvertaken = keepsPosition && !options.any && other.sentAtMs > queuedAtMs;
@@ -192,7 +209,7 @@ export class Checker {
 
   #checkMinimumHolds({ id, lock, options }: Hold): void {
     const { world, store, journal } = this.cluster;
-    for (const { hold: other } of this.#grants.get(lock.name) ?? []) {
+    for (const { hold: other } of this.#grantsSince(lock.name, world.nowMs - this.#atLeastMsMax)) {
       if (other.id === id || !conflict(other.options.mode, options.mode)) continue;
       const isEarly = world.nowMs < other.sentAtMs + 0.99 * Number(other.options.atLeast ?? 0);
       // A cluster journals every lock, and has no exceptions for power loss or a full disk.
@@ -231,7 +248,7 @@ export class Checker {
   #isProtected(hold: Hold): boolean {
     const { process, heldUntilMs, hasGrace } = hold;
     return process.isAlive && heldUntilMs > this.#world.nowMs && !this.isRevoked(hold.lock) &&
-      (hasGrace || !this.cluster.network.isHalfOpen(process));
+      (hasGrace || !this.cluster.isHalfOpen(process));
   }
 
   isRevoked(lock: ObservedLock): boolean {
