@@ -398,7 +398,7 @@ export class Session implements ConnectionListener, LockSession {
       this.requests.resend(waiting, held);
       // Resubscribe, because a different or restarted daemon does not know the watches.
       for (const [id, { prefix }] of this.#watches) {
-        connection.send(JSON.stringify({ id, op: "watch", prefix }));
+        connection.send(JSON.stringify({ id, op: "watch", prefix: (this.#options.prefix ?? "") + prefix }));
       }
       this.#extendTimers(sentMs, validFor);
       this.locks.onResumed(hello);

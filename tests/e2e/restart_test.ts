@@ -631,6 +631,23 @@ Deno.test("[I-18] a waiter keeps its queue position even if the daemon was idle 
   deepEqual(order, ["first", "second"]);
 });
 
+Deno.test("[P-56] a watch stays within the client's prefix after a restart", async () => {
+  using directory = temporaryDirectory();
+  let daemon = await startDaemonProcess(directory.path);
+  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using client = await connect(daemon.url, { grace: 30_000, prefix: "billing/" });
+  await client.acquire("held");
+  await using watch = client.watch("w/");
+  await watch.ready;
+  daemon = await restart(daemon, directory.path, "SIGKILL");
+  deepEqual((await within("the watch reports the gap", watch.next())).value, { event: "resync" });
+  await using other = await connect(daemon.url);
+  await other.acquire("w/outside");
+  await other.acquire("billing/w/inside");
+  const { value } = await within("the next event arrives", watch.next());
+  deepEqual(value?.event === "granted" && value.name, "w/inside");
+});
+
 Deno.test("[P-56] a watch continues across a restart and reports the gap", async () => {
   using directory = temporaryDirectory();
   let daemon = await startDaemonProcess(directory.path);
