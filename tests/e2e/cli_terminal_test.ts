@@ -5,8 +5,7 @@ import { SAME_SIGNAL_MS } from "../../server/cli/serve.ts";
 import { HeartbeatTree } from "../support/heartbeat_tree.ts";
 import { commandArgv } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
-import { eventually, within } from "../support/eventually.ts";
-import { pause } from "../support/storm_workload.ts";
+import { eventually, pause, within } from "../support/eventually.ts";
 import { openTerminal, type Terminal, terminalMissing } from "../support/terminal.ts";
 
 const missing = terminalMissing();

@@ -13,9 +13,8 @@ import {
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
-import { eventually, within } from "../support/eventually.ts";
+import { eventually, pause, within } from "../support/eventually.ts";
 import { countCalls } from "../support/count_calls.ts";
-import { pause } from "../support/storm_workload.ts";
 import { type Greedy, type GreedyKind, startGreedy } from "../support/greedy.ts";
 import { UPGRADE } from "../support/raw_http.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "../support/raw_peer.ts";

@@ -5,8 +5,7 @@ import { SAME_SIGNAL_MS } from "../../server/cli/serve.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
-import { eventually, within } from "../support/eventually.ts";
-import { pause } from "../support/storm_workload.ts";
+import { eventually, pause, within } from "../support/eventually.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 

@@ -72,7 +72,7 @@ export class Checker {
   readonly crashesAtMs: number[] = [];
   /** The hold that has set each value. */
   readonly writers = new Map<string, Hold>();
-  /** The token of each job's confirmed run. */
+  /** By job name and due time, the token of the confirmed run. */
   readonly doneJobs = new Map<string, number>();
   mayLoseValues = false;
   /** When the last fault so far ends. */

@@ -29,8 +29,6 @@ export interface Hold {
   toMs: number;
   /** Whether its client learned of a loss. */
   lost: boolean;
-  /** The hold that this one was converted from. */
-  readonly before?: Hold;
 }
 
 /** A request and its number of outcomes. */
@@ -70,10 +68,7 @@ function checkName(holds: readonly Hold[]): string[] {
     real.slice(0, index).flatMap((earlier) => {
       if (COMPATIBLE_MODES[earlier.mode].includes(later.mode)) return [];
       if (endOf(earlier) > later.fromMs) return [`${formatHold(earlier)} overlaps ${formatHold(later)}`];
-      // A downgrade keeps its token.
-      if (earlier.token < later.token || (later.before === earlier && earlier.token === later.token)) {
-        return [];
-      }
+      if (earlier.token < later.token) return [];
       return [`${formatHold(later)} has no greater token than ${formatHold(earlier)}`];
     })
   );

@@ -1,10 +1,9 @@
 /**
- * Runs a lock holder as a subprocess that tests can kill, pause or partition.
+ * Runs a lock holder as a subprocess that tests can kill or pause.
  *
  * @module
  */
 import { fileURLToPath } from "node:url";
-import { Libc } from "../../ffi/libc.ts";
 import { eventually } from "./eventually.ts";
 import { DIE_WITH_PARENT } from "./tools.ts";
 
@@ -14,26 +13,15 @@ const PROGRAM = fileURLToPath(new URL("./holder_program.ts", import.meta.url));
 export interface HolderProcess extends AsyncDisposable {
   readonly token: number;
   readonly pid: number;
-  /** When the process reported losing the lock, on this process's `performance.now()` clock. */
-  readonly lostMs: number | undefined;
   /** Sends a signal. Default: SIGKILL. */
   kill(signal?: Deno.Signal): void;
 }
 
 /** Starts a process that takes a lock, at a daemon or in a directory, and waits until it has it. */
-export async function startHolderProcess(
-  target: string,
-  { name, mode = "EX", graceMs = 0, through = [] }: {
-    readonly name: string;
-    readonly mode?: string;
-    readonly graceMs?: number;
-    /** A wrapper command that execs the process. */
-    readonly through?: readonly string[];
-  },
-): Promise<HolderProcess> {
-  const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
+export async function startHolderProcess(target: string, { name }: { name: string }): Promise<HolderProcess> {
+  const [program = "", ...before] = [...DIE_WITH_PARENT, Deno.execPath()];
   const child = new Deno.Command(program, {
-    args: [...before, "run", "--no-prompt", "--quiet", "-A", PROGRAM, target, name, mode, `${graceMs}`],
+    args: [...before, "run", "--no-prompt", "--quiet", "-A", PROGRAM, target, name],
     stdin: "null",
     stdout: "piped",
     stderr: "inherit",
@@ -54,11 +42,6 @@ export async function startHolderProcess(
   return {
     token,
     pid: child.pid,
-    get lostMs() {
-      const [, bootMs] = printed();
-      using libc = Libc.open();
-      return bootMs && bootMs - libc.bootMs() + performance.now();
-    },
     kill,
     [Symbol.asyncDispose]: async () => {
       kill();

@@ -41,7 +41,7 @@ export interface NetNamespace {
   readonly host: string;
   /** A command prefix that execs a program in the namespace. */
   readonly through: readonly string[];
-  /** Silently drops all traffic. Unavailable in the loopback fallback. */
+  /** Silently drops all traffic. */
   cut(): void;
   heal(): void;
 }
@@ -65,19 +65,11 @@ export class NetNamespaces implements Disposable {
   readonly all: readonly NetNamespace[];
   readonly #mark: string;
 
-  /** Falls back to loopback if namespaces are unavailable. */
   constructor(count: number) {
     // Interface names are limited to 15 characters. Parallel test files share the pid, but no variables.
     const mark = this.#mark = `${Deno.pid}x${randomInt(100, 1_000)}`;
     const [half = 0, net = 0] = crypto.getRandomValues(new Uint8Array(2));
     const network = `10.${192 + half % 32}.${net}`;
-    if (NO_NAMESPACES !== undefined) {
-      const cut = () => {
-        throw new Error(NO_NAMESPACES);
-      };
-      this.all = Array.from({ length: count }, () => ({ host: "127.0.0.1", through: [], cut, heal: cut }));
-      return;
-    }
     removeOrphans();
     mustIp(`link add dls${mark} type bridge`);
     mustIp(`addr add ${network}.1/24 dev dls${mark}`);
@@ -117,7 +109,6 @@ export class NetNamespaces implements Disposable {
   }
 
   [Symbol.dispose](): void {
-    if (NO_NAMESPACES !== undefined) return;
     for (const index of this.all.keys()) {
       // Delete the link explicitly, because lingering connections keep the namespace alive.
       mustIp(`link delete dls${this.#mark}${index}`);

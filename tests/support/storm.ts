@@ -15,6 +15,7 @@ import {
   type Mode,
 } from "../../client/mod.ts";
 import type { DaemonProcess } from "./daemon.ts";
+import { pause } from "./eventually.ts";
 import type { History, Hold, Lifetime, RequestRecord } from "./history.ts";
 import { oneOf, type Random } from "./random.ts";
 import { Relay } from "./relay.ts";
@@ -208,8 +209,4 @@ let connections = 0;
 
 function newConnection(): Lifetime {
   return { what: `connection ${++connections}`, endedMs: Infinity };
-}
-
-function pause(ms: number): Promise<void> {
-  return new Promise((resolve) => setTimeout(resolve, ms));
 }

@@ -34,26 +34,31 @@ export interface ApplicationOptions {
   /** The lock names and modes to choose from. */
   readonly names: readonly string[];
   readonly modes: readonly Mode[];
+  /** The source of choices and durations. Default: a fork of the process's. */
+  readonly random?: Random | undefined;
 }
 
 export class Application<P extends Process = Process> {
   /** What each unfinished task is doing. */
   readonly tasks = new Map<string, string>();
+  /** How many operations the tasks have attempted. */
+  steps = 0;
   readonly #world: World;
   readonly #random: Random;
   #client!: Client;
   #connected: Promise<void> | undefined;
   #lastId = 0;
+  #isStopped = false;
 
   constructor(readonly checker: Checker, readonly process: P, readonly options: ApplicationOptions) {
     this.#world = checker.cluster.world;
-    this.#random = this.process.random.fork();
+    this.#random = options.random ?? process.random.fork();
   }
 
   /** Starts a task that uses locks until `untilMs`, and then more slowly while a long fault lasts. */
   work(untilMs: number): void {
     this.#spawn(async (task) => {
-      while (this.#world.nowMs < Math.max(untilMs, this.checker.faultsUntilMs - 1_500)) {
+      while (!this.#isStopped && this.#world.nowMs < Math.max(untilMs, this.checker.faultsUntilMs - 1_500)) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
         if (this.checker.cluster.servesHttp && this.#uses("http", 4)) await this.#useHttpLock(task);
         if (this.#uses("lease", 3)) await this.#attempt(task, "use a lease", () => this.#useLease(task));
@@ -66,6 +71,11 @@ export class Application<P extends Process = Process> {
         );
       }
     });
+  }
+
+  /** Makes the tasks of {@link work} end after their current round. */
+  stop(): void {
+    this.#isStopped = true;
   }
 
   /** Starts a task that takes every name exclusively, and so finishes only if no lock has leaked. */
@@ -135,6 +145,7 @@ export class Application<P extends Process = Process> {
   /** Runs one step of a task, and returns its error, if any. */
   async #attempt(task: string, step: string, run: () => Promise<unknown>): Promise<Error | undefined> {
     this.tasks.set(task, step);
+    this.steps++;
     try {
       return void await run();
     } catch (error) {
@@ -316,15 +327,19 @@ export class Application<P extends Process = Process> {
     const { doneJobs } = this.checker;
     const name = `job${Math.floor(this.#world.nowMs / 3_000)}`;
     try {
-      const outcome = await this.#client.once(name, { every: "1d", tz: "UTC" }, async ({ token }) => {
-        this.#world.check(
-          token < (doneJobs.get(name) ?? Infinity) || this.#world.mayRepeatJobs,
-          `[P-101] ${name} runs again after a success`,
-        );
-        await this.#world.sleep(this.#random.ms(300));
-        return token;
-      });
-      if (outcome.ran) doneJobs.set(name, outcome.result);
+      const outcome = await this.#client.once(
+        name,
+        { every: "1d", tz: "UTC" },
+        async ({ token }, { due }) => {
+          this.#world.check(
+            token < (doneJobs.get(`${name} ${due}`) ?? Infinity) || this.#world.mayRepeatJobs,
+            `[P-101] ${name} runs again after a success`,
+          );
+          await this.#world.sleep(this.#random.ms(300));
+          return { token, due };
+        },
+      );
+      if (outcome.ran) doneJobs.set(`${name} ${outcome.result.due}`, outcome.result.token);
     } catch (error) {
       // Jobs are refused after a large clock step.
       if (!this.#world.mayRepeatJobs || !(error instanceof LockError)) throw error;

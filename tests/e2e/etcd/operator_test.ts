@@ -5,7 +5,8 @@
  */
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { type Client, connect, LockError } from "../../../client/mod.ts";
-import { ClusterStorm, GRACE_MS } from "../../support/cluster_storm.ts";
+import { Load } from "../../chaos/load.ts";
+import { RealWorld } from "../../chaos/world.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import {
@@ -16,12 +17,13 @@ import {
   restoreSnapshot,
   takeSnapshot,
 } from "../../support/etcd_operator.ts";
-import { eventually, within } from "../../support/eventually.ts";
-import { randomFrom } from "../../support/random.ts";
-import { pause } from "../../support/storm_workload.ts";
+import { eventually, pause, within } from "../../support/eventually.ts";
+import { startProxiedCluster } from "../../support/proxied_cluster.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
+/** The clients' grace period, long enough for a heavily loaded machine. */
+const GRACE_MS = 15_000;
 const FLAGS = ["--cluster-validity", "3s", withLimit("etcdCallMs", 1_000), "--heartbeat", "1s"];
 
 Deno.test({
@@ -29,12 +31,19 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
-    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
-    const { workload, cluster } = storm;
-    await using holder = await connect(storm.servers(0), { grace: GRACE_MS });
+    await using proxied = await startProxiedCluster(directory.path);
+    const { etcd: cluster, daemons, urls } = proxied;
+    await using holder = await connect(urls, { grace: GRACE_MS });
     const kept = await holder.acquire("kept");
-    const workloads = Promise.all([0, 1, 2, 3].map((index) => storm.play(index)));
-    const fromMs = performance.now();
+    using world = new RealWorld(1);
+    // Under mild faults, the checker also reports every lost lock and overtaken waiter.
+    const load = new Load(world, {
+      store: "etcd",
+      routes: [daemons.map(({ daemon }) => daemon)],
+      severity: "mild",
+      namespaces: [{ features: ["names", "abort", "convert", "inspect"], isFast: true }],
+      gracesMs: Array(4).fill(GRACE_MS),
+    });
     const leader = await cluster.leader();
     for (const gone of [leader, cluster.members.find((member) => member !== leader)!]) {
       await gone.kill();
@@ -43,15 +52,9 @@ Deno.test({
       const member = await replaceMember(cluster, gone);
       await eventually("the new member is healthy", () => serves(member.url), LONG_MS);
     }
-    const toMs = performance.now();
-    console.log(
-      `two members replaced in ${Math.round(toMs - fromMs)} ms: service gap ${
-        workload.gapMs(fromMs, toMs)
-      } ms`,
-    );
-    workload.isOver = true;
-    await within("the workloads finish", workloads, LONG_MS);
-    deepEqual(workload.faults(), []);
+    await within("the workloads finish", load.finish(), LONG_MS);
+    deepEqual(world.violations, []);
+    ok(load.grants > 0);
     equal(kept.signal.aborted, false);
     const { members } = await callGateway(cluster.members[0]!, "cluster/member/list");
     equal(members.length, 3);

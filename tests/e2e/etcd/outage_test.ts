@@ -7,16 +7,14 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect, type Lock, LockError } from "../../../client/mod.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
-import { ClusterStorm } from "../../support/cluster_storm.ts";
 import { runCommand } from "../../support/command.ts";
 import { startDaemonProcess, startOnEtcd, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
-import { eventually, within } from "../../support/eventually.ts";
+import { eventually, pause, within } from "../../support/eventually.ts";
 import { FakeEtcd } from "../../support/fake_etcd.ts";
+import { startProxiedCluster } from "../../support/proxied_cluster.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
-import { randomFrom } from "../../support/random.ts";
-import { pause } from "../../support/storm_workload.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const LONG_MS = 30_000;
@@ -32,10 +30,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
-    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
-    const [first, second] = storm.servers(0);
+    await using cluster = await startProxiedCluster(directory.path);
+    const [first, second] = cluster.urls;
     await using withoutGrace = await connect(first!, { grace: 0, name: "bound", reconnect: false });
-    await using withGrace = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
+    await using withGrace = await connect(cluster.urls, { name: "lasting", grace: 15_000 });
     await using other = await connect(second!, { name: "other", grace: 15_000 });
     const lost = await withoutGrace.acquire("bound");
     const kept = await withGrace.acquire("lasting");
@@ -44,7 +42,7 @@ Deno.test({
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await pause(300);
-    const [one, two] = storm.cluster.members;
+    const [one, two] = cluster.etcd.members;
     const fromMs = performance.now();
     await Promise.all([one!.kill(), two!.kill()]);
     await rejects(within("tryAcquire settles", other.tryAcquire("new"), 3_000), (error) => {
@@ -78,10 +76,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
-    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
-    const [first, second] = storm.servers(0);
+    await using cluster = await startProxiedCluster(directory.path);
+    const [first, second] = cluster.urls;
     await using withoutGrace = await connect(first!, { grace: 0, name: "bound", reconnect: false });
-    await using withGrace = await connect(storm.servers(0), { name: "lasting", grace: 15_000 });
+    await using withGrace = await connect(cluster.urls, { name: "lasting", grace: 15_000 });
     await using other = await connect(second!, { name: "other", grace: 15_000 });
     const lost = await withoutGrace.acquire("bound");
     const kept = await withGrace.acquire("lasting");
@@ -91,7 +89,7 @@ Deno.test({
     next.catch(() => {});
     await pause(300);
     const fromMs = performance.now();
-    for (const proxy of storm.daemons[0]!.etcdProxies) proxy.partition();
+    for (const proxy of cluster.daemons[0]!.etcdProxies) proxy.partition();
     const lostMs = await within("the holder is notified", reported, LONG_MS);
     const { lock, ms } = await within("the waiter gets the lock", next, LONG_MS);
     ok(ms > lostMs, "the holder is notified before the next grant");
@@ -99,7 +97,7 @@ Deno.test({
     // The session has moved to another daemon, or is about to.
     await within("the session with a grace period fails over", kept.release(), LONG_MS);
     equal(kept.signal.reason?.reason, undefined);
-    for (const proxy of storm.daemons[0]!.etcdProxies) proxy.heal();
+    for (const proxy of cluster.daemons[0]!.etcdProxies) proxy.heal();
     await using back = await connect(first!, { name: "back" });
     await within("the daemon serves again", eventuallyAcquire(() => back.acquire("again")), LONG_MS);
     console.log(
@@ -115,8 +113,8 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     using directory = temporaryDirectory();
-    await using storm = await ClusterStorm.open(directory.path, randomFrom(1));
-    const servers = storm.servers(0);
+    await using cluster = await startProxiedCluster(directory.path);
+    const servers = cluster.urls;
     await using holder = await connect(servers[1]!);
     await using waiter = await connect(servers, { grace: 0 });
     const held = await holder.acquire("x");
@@ -124,8 +122,8 @@ Deno.test({
     // Avoid an unhandled rejection if the test fails early.
     next.catch(() => {});
     await eventually("the request is queued", async () => (await waiter.who("x")).waitingCount === 1);
-    for (const proxy of storm.daemons[0]!.etcdProxies) proxy.partition();
-    const health = `http://127.0.0.1:${storm.daemons[0]!.daemon.httpPort}/readyz`;
+    for (const proxy of cluster.daemons[0]!.etcdProxies) proxy.partition();
+    const health = `http://127.0.0.1:${cluster.daemons[0]!.daemon.httpPort}/readyz`;
     await eventually(
       "the partitioned daemon is not ready",
       async () => (await fetch(health, { method: "HEAD" })).status === 503,

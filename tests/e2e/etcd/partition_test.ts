@@ -8,9 +8,8 @@ import { type Client, connect, LockError } from "../../../client/mod.ts";
 import { startDaemon, temporaryDirectory } from "../../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
 import { NetNamespaces, NO_NAMESPACES } from "../../support/net_namespaces.ts";
-import { eventually, within } from "../../support/eventually.ts";
+import { eventually, pause, within } from "../../support/eventually.ts";
 import { checkHistory, type History, type Hold } from "../../support/history.ts";
-import { pause } from "../../support/storm_workload.ts";
 import { withLimit } from "../../support/limits.ts";
 
 const VALIDITY_MS = 3_000;

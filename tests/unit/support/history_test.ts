@@ -8,9 +8,9 @@ const lifetime = (what: string, endedMs = Infinity): Lifetime => ({ what, endedM
 function hold(
   [fromMs, toMs]: readonly [number, number],
   token: number,
-  { mode = "EX" as Mode, name = "a", lives = [lifetime("daemon")], lost = false, before }: Partial<Hold> = {},
+  { mode = "EX" as Mode, name = "a", lives = [lifetime("daemon")], lost = false }: Partial<Hold> = {},
 ): Hold {
-  return { name, mode, token, lives, fromMs, toMs, lost, ...(before ? { before } : {}) };
+  return { name, mode, token, lives, fromMs, toMs, lost };
 }
 
 function violations(...holds: Hold[]): string[] {
@@ -40,14 +40,6 @@ Deno.test("checkHistory requires a higher token for a conflicting grant", () => 
   match(violations(hold([1, 2], 5), hold([3, 4], 5))[0] ?? "", /no greater token/);
   match(violations(hold([1, 2], 5, { mode: "PR" }), hold([3, 4], 4))[0] ?? "", /no greater token/);
   deepEqual(violations(hold([1, 2], 5, { mode: "PR" }), hold([3, 4], 5, { mode: "PR" })), []);
-});
-
-Deno.test("checkHistory lets a conversion keep its token, but reports decreasing or reused tokens", () => {
-  const before = hold([1, 2], 5);
-  deepEqual(violations(before, hold([3, 4], 5, { mode: "PR", before })), []);
-  match(violations(before, hold([3, 4], 4, { mode: "PR", before }))[0] ?? "", /no greater token/);
-  match(violations(before, hold([3, 4], 5, { mode: "PR" }))[0] ?? "", /no greater token/);
-  match(violations(before, hold([1.9, 4], 5, { mode: "PR", before }))[0] ?? "", /overlaps/);
 });
 
 Deno.test("checkHistory ends a hold when its daemon or connection dies", () => {

@@ -1,0 +1,97 @@
+/**
+ * The faults that a run injects.
+ *
+ * @module
+ */
+import type { Random } from "../support/environment.ts";
+import { CLIENT_HOSTS, type Cluster, type Node } from "./cluster.ts";
+
+export interface Fault {
+  readonly name: string;
+  /** The processes that receive signals. Simultaneous faults must not share any. */
+  readonly nodes: readonly Node[];
+  /** Resolves once the fault is over, which takes at least `ms`. */
+  inject(ms: number): Promise<unknown>;
+}
+
+/** Chooses a fault that spares the processes of `current`. It prefers the active daemon and etcd's leader. */
+export function chooseFault(cluster: Cluster, random: Random, current?: Fault): Fault {
+  const choose = (preferred: Node | undefined, nodes: readonly Node[]) => {
+    const [any, isPreferred] = [random.pick(nodes), !random.oneIn(3)];
+    return isPreferred ? preferred ?? any : any;
+  };
+  const daemon = choose(cluster.active, cluster.daemons);
+  const host = random.pick(CLIENT_HOSTS);
+  const daemons = cluster.daemons.map(({ name }) => name);
+  const faults = [
+    // Daemons are what is tested, so their faults count twice.
+    ...processFaults(cluster, [daemon]),
+    ...processFaults(cluster, [daemon]),
+    cut(cluster, [daemon.name], "its clients", CLIENT_HOSTS),
+    cut(cluster, [host], "the daemons", daemons),
+    reset(cluster, daemon.name),
+    ...cluster.store === "etcd" ? etcdFaults(cluster, daemon, choose(cluster.leader, cluster.members)) : [],
+  ];
+  const start = random.below(faults.length);
+  return [...faults.slice(start), ...faults].find(({ nodes }) =>
+    !nodes.some((node) => current?.nodes.includes(node))
+  )!;
+}
+
+function etcdFaults(cluster: Cluster, daemon: Node, member: Node): Fault[] {
+  const [daemons, members] = [cluster.daemons, cluster.members].map((nodes) => nodes.map(({ name }) => name));
+  const host = [daemon.name, member.name];
+  const rest = [...CLIENT_HOSTS, ...daemons!, ...members!].filter((name) => !host.includes(name));
+  return [
+    ...processFaults(cluster, [member]),
+    // A host usually runs a daemon and a member.
+    ...processFaults(cluster, [daemon, member]),
+    cut(cluster, host, "everything else", rest),
+    cut(cluster, [daemon.name], "etcd", members!),
+    cut(cluster, [daemon.name], "the other daemons", daemons!),
+    cut(cluster, [member.name], "the other members", members!),
+  ];
+}
+
+function processFaults({ world }: Cluster, nodes: readonly Node[]): Fault[] {
+  const fault = (verb: string, inject: (node: Node, ms: number) => Promise<void>): Fault => ({
+    name: `${verb} ${nodes.map(({ name }) => name).join(" and ")}`,
+    nodes,
+    inject: (ms) => Promise.all(nodes.map((node) => inject(node, ms))),
+  });
+  const restart = (signal: "SIGKILL" | "SIGTERM") => async (node: Node, ms: number) => {
+    await Promise.all([node.stop(signal), world.sleep(ms)]);
+    node.start();
+  };
+  const freeze = async (node: Node, ms: number) => {
+    node.signal("SIGSTOP");
+    await world.sleep(ms);
+    node.signal("SIGCONT");
+  };
+  return [fault("kill", restart("SIGKILL")), fault("restart", restart("SIGTERM")), fault("freeze", freeze)];
+}
+
+function cut(
+  { network, world }: Cluster,
+  names: readonly string[],
+  from: string,
+  others: readonly string[],
+): Fault {
+  return {
+    name: `cut ${names.join(" and ")} off from ${from}`,
+    nodes: [],
+    inject: (ms) => network.cut([names, others], world.sleep(ms)),
+  };
+}
+
+function reset({ network, world, nodes }: Cluster, name: string): Fault {
+  return {
+    name: `reset the connections of ${name}`,
+    nodes: [],
+    async inject(ms) {
+      for (const endMs = world.nowMs + ms; world.nowMs < endMs; await world.sleep(1_000)) {
+        network.reset([[name], [...CLIENT_HOSTS, ...nodes.map((node) => node.name)]]);
+      }
+    },
+  };
+}

@@ -1,0 +1,169 @@
+/**
+ * Runs the simulator's applications against real daemons.
+ *
+ * The applications compete for a handful of names, which allows only a few grants per second. The load
+ * therefore consists of several namespaces, each with its own applications, features and checker.
+ *
+ * @module
+ */
+import { connect, LockError } from "../../client/mod.ts";
+import { MODES } from "../../client/protocol/modes.ts";
+import { Checker, type Hold, type ObservedLock, type Request, type Severity } from "../support/checker.ts";
+import { type Deployment, type HttpOptions, type HttpResult, Random } from "../support/environment.ts";
+import { Application, type Feature, NAMES } from "../support/workload.ts";
+import type { Ports, Store } from "./cluster.ts";
+import { LOOPBACK } from "./network.ts";
+import type { RealWorld } from "./world.ts";
+
+const PREFIX = "load/";
+
+export interface Namespace {
+  readonly features: readonly Feature[];
+  /** Holds locks only briefly, even during faults, so that every fault finds requests in flight. */
+  readonly isFast?: boolean;
+}
+
+export interface LoadOptions {
+  readonly store: Store;
+  /** For each host of clients, where it reaches the daemons. */
+  readonly routes: readonly (readonly Ports[])[];
+  readonly severity: Severity;
+  readonly namespaces: readonly Namespace[];
+  /** The grace period of each application in a namespace. */
+  readonly gracesMs: readonly number[];
+}
+
+/** Returns the addresses of all daemons, starting with the daemon at index `first`. */
+export function urlsOf(route: readonly Ports[], first: number, isWebSocket = false): string[] {
+  return route.map((_, index) => {
+    const { tcpPort, httpPort } = route[(first + index) % route.length]!;
+    return isWebSocket ? `ws://${LOOPBACK}:${httpPort}/v1/ws` : `distrilock://${LOOPBACK}:${tcpPort}`;
+  });
+}
+
+export class Load {
+  grants = 0;
+  /** Locks that were lost, other than by the workload's own breaks, kicks and time limits. */
+  lost = 0;
+  #httpRequests = 0;
+  readonly #slowCheckers: Checker[] = [];
+  readonly #applications: Application[] = [];
+
+  /** Starts the applications. */
+  constructor(readonly world: RealWorld, readonly options: LoadOptions) {
+    const { routes, severity, namespaces, gracesMs } = options;
+    const { below, oneIn, pick, sample } = world.random;
+    for (const [index, { features, isFast }] of namespaces.entries()) {
+      const prefix = `${PREFIX}${index}/`;
+      const checker = new CountingChecker(this, this.#deployment(prefix, pick(routes)), severity);
+      const choices = { features, names: NAMES, modes: ["EX" as const, ...sample(MODES, pick([2, 3, 6]))] };
+      const random = isFast ? new FastRandom(below(2 ** 32)) : undefined;
+      if (!isFast) this.#slowCheckers.push(checker);
+      for (const [number, graceMs] of gracesMs.entries()) {
+        const name = `${prefix}client${number}`;
+        const urls = urlsOf(pick(routes), below(3), oneIn(4));
+        const open = () => connect(urls, { name, prefix, grace: graceMs });
+        this.#applications.push(
+          new Application(checker, world, { name, graceMs, connect: open, random, ...choices }),
+        );
+      }
+    }
+    // Each client runs two tasks at once.
+    for (const application of [...this.#applications, ...this.#applications]) application.work(Infinity);
+  }
+
+  get operations(): number {
+    return this.#applications.reduce((sum, { steps }) => sum + steps, this.#httpRequests);
+  }
+
+  /** Makes some holders keep their locks until a fault has ended. */
+  expectFault(untilMs: number): void {
+    for (const checker of this.#slowCheckers) {
+      checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
+    }
+  }
+
+  /** Stops the applications, and checks that every request ends and that no lock remains. */
+  async finish(): Promise<void> {
+    const steps = [
+      ["[I-15] No progress after the faults have stopped", (application: Application) => application.stop()],
+      ["A client cannot list the locks", (application: Application) => application.audit()],
+      ["A client cannot close", (application: Application) => application.close()],
+    ] as const;
+    for (const [violation, step] of steps) {
+      this.#applications.forEach(step);
+      await this.world.awaitNone(
+        violation,
+        () => this.#applications.flatMap(({ tasks }) => [...tasks].map((task) => task.join(": "))),
+      );
+    }
+    for (const url of urlsOf(this.options.routes[0]!, 0)) {
+      await this.world.awaitNone("[I-19] Left after all clients have closed", async () => {
+        try {
+          await using client = await connect(url, { prefix: PREFIX, grace: 0 });
+          return await Array.fromAsync(client.list(), (entry) => JSON.stringify(entry));
+        } catch (error) {
+          if (!(error instanceof LockError)) throw error;
+          return [error.message];
+        }
+      });
+    }
+  }
+
+  #deployment(prefix: string, route: readonly Ports[]): Deployment {
+    const { world, options: { store } } = this;
+    return {
+      world,
+      store,
+      prefix,
+      servers: route.map(({ httpPort }) => ({ name: `${LOOPBACK}:${httpPort}` })),
+      journal: "intact",
+      hasDiskFailed: false,
+      servesHttp: store !== "directory",
+      hasOneQueue: store !== "directory",
+      // A disconnect may be waiting in a socket, so a lock without a grace period is never certain.
+      isHalfOpen: () => true,
+      httpRequest: (server, line, options) => this.#httpRequest(server, line, options),
+    };
+  }
+
+  async #httpRequest(server: string, line: string, options: HttpOptions): Promise<HttpResult | undefined> {
+    const { world } = this;
+    const [method = "", path] = line.split(" ");
+    const [id, earliestMs] = [++this.#httpRequests, world.nowMs];
+    const body = options.body ? JSON.stringify(options.body) : null;
+    world.log(`http#${id} to ${server}: ${line} ${JSON.stringify(options.headers)} ${body ?? ""}`);
+    let response, text;
+    try {
+      const headers = { ...options.headers, "content-type": "application/json" };
+      const signal = AbortSignal.timeout(options.timeoutMs);
+      response = await fetch(`http://${server}${path}`, { method, headers, body, signal });
+      text = await response.text();
+    } catch (error) {
+      world.log(`http#${id} fails: ${error}`);
+      return undefined;
+    }
+    world.log(`http#${id} returns ${response.status} ${text.trim()}`);
+    return { status: response.status, body: JSON.parse(text || "{}"), earliestMs, latestMs: world.nowMs };
+  }
+}
+
+/** Shortens the applications' pauses and timeouts. */
+class FastRandom extends Random {
+  override ms = (maxMs: number): number => Math.round((maxMs / 50) ** this.fraction());
+}
+
+class CountingChecker extends Checker {
+  constructor(readonly load: Load, deployment: Deployment, severity: Severity) {
+    super(deployment, severity);
+  }
+
+  override granted<L extends ObservedLock>(request: Request, lock: L): Hold<L> {
+    const { maxHold, renew } = request.options;
+    this.load.grants++;
+    lock.signal.addEventListener("abort", () => {
+      if (maxHold === undefined && renew !== false && !this.isRevoked(lock)) this.load.lost++;
+    });
+    return super.granted(request, lock);
+  }
+}

@@ -1,0 +1,200 @@
+/**
+ * The chaos test: real daemons, etcd members and clients under random faults, judged by the simulator's
+ * checker. See `docs/internals/testing.md`.
+ *
+ * Source: etcd's robustness tests (`tests/robustness` in its repository).
+ *
+ * @module
+ */
+import { parseArgs } from "node:util";
+import { durationMs } from "../../client/protocol/duration.ts";
+import { Random } from "../support/environment.ts";
+import { hasTool } from "../support/tools.ts";
+import { type Feature, FEATURES } from "../support/workload.ts";
+import { BackgroundLocks } from "./background.ts";
+import { Cluster, DAEMON_COUNTS, type Store } from "./cluster.ts";
+import { chooseFault, type Fault } from "./faults.ts";
+import { Load, type Namespace } from "./load.ts";
+import { LOOPBACK } from "./network.ts";
+import { RealWorld } from "./world.ts";
+
+const STORES = Object.keys(DAEMON_COUNTS);
+const USAGE = `Usage: deno task chaos [--store ${STORES.join("|")}] [--duration 1m] [--locks N] [--seed N]`;
+/** Mostly the client's default. The others lose their locks in brief faults, or keep them in long ones. */
+const GRACES_MS = [10_000, 10_000, 3_000, 30_000, 0];
+/** The longest faults outlast the cluster's validity period and the default grace period, both 10 s. */
+const FAULT_MS_MAX = [1_000, 4_000, 4_000, 16_000];
+const PROGRESS_MS = 10_000;
+/** A run with fewer grants has tested too little to pass. */
+const GRANTS_PER_SECOND_MIN = 5;
+
+function readOptions(): { store: Store; durationMs: number; locks: number; seed: number } {
+  const string = { type: "string" } as const;
+  try {
+    const options = { store: string, duration: string, locks: string, seed: string };
+    const { values } = parseArgs({ args: Deno.args, options });
+    const { store = "etcd", duration = "1m", locks = "0", seed = `${Math.floor(Math.random() * 1e9)}` } =
+      values;
+    const ms = durationMs(duration);
+    if (!STORES.includes(store)) throw new Error(`Invalid --store "${store}".`);
+    if (typeof ms !== "number" || !(ms > 0)) throw new Error(`Invalid --duration "${duration}".`);
+    if (!/^\d{1,7}$/.test(locks)) throw new Error(`Invalid --locks "${locks}".`);
+    if (!/^\d{1,10}$/.test(seed)) throw new Error(`Invalid --seed "${seed}".`);
+    return { store: store as Store, durationMs: ms, locks: Number(locks), seed: Number(seed) };
+  } catch (error) {
+    console.error(`${(error as Error).message}\n${USAGE}`);
+    Deno.exit(64);
+  }
+}
+
+/** Different subsets of the features reach different states, as in the simulator. */
+function chooseNamespaces({ oneIn }: Random): Namespace[] {
+  const subset = (excluded: readonly Feature[]) =>
+    FEATURES.filter((name) => !excluded.includes(name) && oneIn(2));
+  return [
+    { features: FEATURES },
+    // Every job leaves a record, which counts against `--jobs-max`.
+    ...Array.from({ length: 12 }, () => ({ features: subset(["job"]) })),
+    // Abandoned leases and minimum holds would block the names for seconds.
+    ...Array.from(
+      { length: 3 },
+      () => ({ features: subset(["job", "http", "lease", "atLeast"]), isFast: true }),
+    ),
+  ];
+}
+
+class Run {
+  readonly #options;
+  readonly #directory = Deno.makeTempDirSync({ prefix: "distrilock-chaos-" });
+  readonly #world;
+  readonly #cluster;
+  readonly #background;
+  #load: Load | undefined;
+  #history = "";
+  #faults = 0;
+
+  constructor(options: ReturnType<typeof readOptions>) {
+    this.#options = options;
+    this.#world = new RealWorld(options.seed, (line) => this.#history += line);
+    this.#cluster = new Cluster(this.#world, options.store, this.#directory);
+    this.#background = new BackgroundLocks(this.#world, this.#cluster.routes, options.locks);
+  }
+
+  /** Runs until the end, the first violation or a signal, and returns the exit status. */
+  async main(): Promise<number> {
+    const world = this.#world;
+    const interrupted = Promise.withResolvers<true>();
+    for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) {
+      Deno.addSignalListener(signal, () => interrupted.resolve(true));
+    }
+    for (const type of ["error", "unhandledrejection"]) {
+      addEventListener(type, (event: Event & { reason?: unknown; error?: unknown }) => {
+        event.preventDefault();
+        world.uncaught(event.reason ?? event.error);
+      });
+    }
+    const timers = [
+      setInterval(() => this.#syncLogs(), 250),
+      setInterval(() => this.#say(this.#counts()), PROGRESS_MS),
+    ];
+    const running = this.#run().catch((error) => world.uncaught(error));
+    const isInterrupted = await Promise.race([running, world.violated, interrupted.promise]);
+    timers.forEach(clearInterval);
+    this.#syncLogs();
+    // What clients observe while the cluster is being killed is of no interest.
+    const violations = [...new Set(world.violations)];
+    const counts = this.#counts();
+    await this.#cluster.kill();
+    for (const violation of violations.slice(0, 10)) console.log(`VIOLATION: ${violation}`);
+    const grantsMin = Math.ceil(GRANTS_PER_SECOND_MIN * this.#options.durationMs / 1_000);
+    const isVacuous = (this.#load?.grants ?? 0) < grantsMin || this.#faults === 0;
+    let [verdict, status] = ["ok", 0];
+    if (violations.length > 0) [verdict, status] = ["FAILED", 1];
+    else if (isInterrupted) [verdict, status] = ["interrupted", 130];
+    else if (isVacuous) [verdict, status] = [`FAILED: a run needs a fault and ${grantsMin} grants`, 1];
+    if (status === 1) console.log(`The history, the logs and the data are in ${this.#directory}`);
+    else Deno.removeSync(this.#directory, { recursive: true });
+    console.log(`${verdict} | ${counts} | ${violations.length} violations`);
+    return status;
+  }
+
+  async #run(): Promise<void> {
+    const { store, durationMs, locks, seed } = this.#options;
+    const [world, cluster] = [this.#world, this.#cluster];
+    this.#say(
+      `Starting ${cluster.nodes.map(({ name }) => name).join(", ")} (--store ${store} --seed ${seed})`,
+    );
+    for (const node of cluster.nodes) node.start();
+    await cluster.untilServing("The daemons do not start");
+    await this.#background.start();
+    if (locks > 0) this.#say(`Holding ${locks} locks in the background`);
+    const namespaces = chooseNamespaces(world.random);
+    const { routes } = cluster;
+    this.#load = new Load(world, { store, routes, severity: "severe", namespaces, gracesMs: GRACES_MS });
+    await this.#injectFaults(world.nowMs + durationMs);
+    this.#say("The faults are over. Checking that every request ends and no lock has leaked");
+    await Promise.all([this.#load.finish(), this.#background.finish()]);
+  }
+
+  async #injectFaults(endMs: number): Promise<void> {
+    const [world, cluster] = [this.#world, this.#cluster];
+    // The workload's draws depend on timing, so the faults have their own generator.
+    const random = new Random(this.#options.seed);
+    const chooseMs = () => 100 + random.below(random.pick(FAULT_MS_MAX));
+    for (await world.sleep(2_000); world.nowMs < endMs; await world.sleep(500 + random.below(2_500))) {
+      const [fault, ms] = [chooseFault(cluster, random), chooseMs()];
+      const injections = [this.#inject(fault, ms)];
+      if (random.oneIn(4)) {
+        await world.sleep(random.below(ms));
+        injections.push(this.#inject(chooseFault(cluster, random, fault), chooseMs(), "meanwhile "));
+      }
+      await Promise.all(injections);
+      await cluster.untilServing("[I-15] No recovery after the faults have ended");
+      world.log("every daemon grants locks");
+    }
+  }
+
+  async #inject(fault: Fault, ms: number, prefix = ""): Promise<void> {
+    const { active, leader } = this.#cluster;
+    const roles = active ? ` (${active.name} is active, ${leader?.name} leads)` : "";
+    this.#faults++;
+    this.#say(`Fault: ${prefix}${fault.name} for ${(ms / 1_000).toFixed(1)} s${roles}`);
+    this.#load?.expectFault(this.#world.nowMs + ms);
+    await fault.inject(ms);
+    this.#world.log(`End of fault: ${fault.name}`);
+  }
+
+  #counts(): string {
+    const { operations = 0, grants = 0, lost = 0 } = this.#load ?? {};
+    const { store, locks } = this.#options;
+    return [
+      `${operations} operations`,
+      `${grants} grants`,
+      `${this.#faults} faults`,
+      ...store === "etcd" ? [`${Math.max(0, this.#cluster.terms - 1)} takeovers`] : [],
+      `${lost} locks lost`,
+      ...locks > 0 ? [`${this.#background.lost} background locks lost`] : [],
+    ].join(" | ");
+  }
+
+  #say(text: string): void {
+    this.#world.log(text);
+    console.log(`${(this.#world.nowMs / 1_000).toFixed(0).padStart(4)} s  ${text}`);
+  }
+
+  #syncLogs(): void {
+    this.#cluster.readLogs();
+    Deno.writeTextFileSync(`${this.#directory}/history.log`, this.#history, { append: true });
+    this.#history = "";
+  }
+}
+
+const options = readOptions();
+if (options.store === "etcd" && !hasTool("etcd")) {
+  console.error(
+    "Cannot run --store etcd: etcd is not on the PATH. Install etcd 3.5, or pass --store standalone.",
+  );
+  Deno.exit(69);
+}
+Deno.env.set("NO_PROXY", LOOPBACK);
+Deno.exit(await new Run(options).main());
