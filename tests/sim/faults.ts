@@ -110,6 +110,8 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "step of all clocks",
+    // The directory store journals wall-clock times, so a step back prolongs the locks of its dead daemons.
+    stores: ["standalone", "etcd"],
     weight: 2,
     isSevere: true,
     inject({ cluster: { world }, application, random }) {
