@@ -28,12 +28,16 @@ const DISCARDED_HISTORY: HistoryStorage = {
 };
 
 /** Makes every pause of a restore last `ms`, until the result is disposed. */
-function slowRestores(ms: number): Disposable {
+function slowRestores(ms: number): Disposable & { readonly pauses: number } {
   const { prototype, prototype: { restoreAll } } = MemoryStore;
+  const restores = { pauses: 0, [Symbol.dispose]: () => void (prototype.restoreAll = restoreAll) };
   prototype.restoreAll = function (pause) {
-    return restoreAll.call(this, () => sleep(ms).then(pause));
+    return restoreAll.call(this, () => {
+      restores.pauses++;
+      return sleep(ms).then(pause);
+    });
   };
-  return { [Symbol.dispose]: () => void (prototype.restoreAll = restoreAll) };
+  return restores;
 }
 
 function untilReady(rest: RestPeer): Promise<unknown> {
@@ -174,4 +178,62 @@ Deno.test("the head no longer announces a restore once the daemon serves", async
   await rest.acquire({ name: "a" });
 
   equal(headOf(cluster.etcd).isRestoring, undefined);
+});
+
+Deno.test("[I-21] a journal without its last chunk is damaged", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  await append(etcd, valueRecords(1));
+  await append(etcd, valueRecords(2));
+  etcd.set(etcd.keys(`${KEYS.prefix}log/`).at(-1)!);
+
+  await cluster.start();
+
+  match(`${(await cluster.logged("store.journal_damaged")).finding}`, /last chunk is missing/);
+});
+
+Deno.test("[I-21] without a head, repair finds the locks of a journal that has been compacted many times", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  const old = await cluster.start();
+  await old.rest.acquire({ name: "payroll", ttl: "1h" });
+  await old.daemon.stop();
+  for (const key of etcd.keys(`${KEYS.prefix}log/`)) {
+    etcd.set(KEYS.chunk(KEYS.positionOf(key) + 2 ** 40), etcd.get(key)!.value);
+    etcd.set(key);
+  }
+  etcd.set(KEYS.head);
+
+  equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), 1);
+});
+
+Deno.test("a journal that is as large as its last snapshot is not compacted again, even after a takeover", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  await append(etcd, valueRecords(3_000));
+  const old = await cluster.start();
+  await eventually("the first snapshot is complete", () => headOf(etcd).first > 0);
+  const { first } = headOf(etcd);
+  const next = await cluster.start();
+  await old.daemon.drain();
+  await untilReady(next.rest);
+
+  await next.rest.acquire({ name: "a" });
+  await sleep(500);
+
+  equal(headOf(etcd).first, first);
+});
+
+Deno.test("a daemon that stops during a restore does not finish it", async () => {
+  await using cluster = new TestCluster();
+  const [old, next] = [await cluster.start(), await cluster.start()];
+  await using reader = await connect(old.url, { grace: "1m" });
+  await Promise.all(Array.from({ length: 6_100 }, (_, index) => reader.acquire(`${index}`)));
+  using restores = slowRestores(500);
+  await old.daemon.drain();
+  await eventually("the restore has begun", () => restores.pauses > 0);
+
+  await next.daemon.stop();
+
+  ok(restores.pauses < 3, `${restores.pauses} pauses`);
 });

@@ -91,6 +91,22 @@ for (const request of PIPELINED) {
   });
 }
 
+Deno.test("[I-22] [P-25] a lock that a repeated acquire has reported is kept, although the first one has failed", async () => {
+  await using cluster = new TestCluster();
+  const daemon = await cluster.start();
+  await using peer = await connectRaw(daemon, "tcp");
+  const acquire = { id: 2, op: "acquire", name: "payroll", wait: 0 };
+  cluster.etcd.isDown = true;
+
+  await peer.send(acquire);
+  await peer.send(acquire);
+  equal((await peer.receive()).error.code, "STORE_UNAVAILABLE");
+  cluster.etcd.isDown = false;
+
+  equal((await peer.receive()).ok, true);
+  equal(await rivalStatus(daemon.rest, "payroll"), 423);
+});
+
 Deno.test("[P-109] a request about another lock does not keep a grant from being withdrawn", async () => {
   await using cluster = new TestCluster();
   const daemon = await cluster.start();

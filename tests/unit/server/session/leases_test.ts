@@ -352,3 +352,37 @@ Deno.test("[H-8] derived keys depend on the secret and on every part, and do not
   // The secret's bytes are all 7, which is "BwcH" in base64.
   equal(/7, 7|BwcH/.test(inspect(fixture.leases, { showHidden: true, depth: 9 })), false);
 });
+
+Deno.test("[I-22] a lease that a request has found by its id is not withdrawn", async () => {
+  using fixture = new LeaseFixture();
+  const lease = await fixture.request().lock;
+  await fixture.leases.findById(HOLDER, lease.id);
+
+  fixture.leases.withdraw(lease);
+
+  equal(fixture.store.lockCount, 1);
+});
+
+Deno.test("[I-22] [P-113] a lease that a second caller has seen keeps its whole TTL after a long wait", async () => {
+  using fixture = new LeaseFixture();
+  const lease = await fixture.request({ ttl: 600_000 }).lock;
+  const promised = fixture.leases.describe(await fixture.leases.find(HOLDER, { name: "x" }));
+
+  await fixture.leases.requireRenewal(lease, 10_000);
+
+  equal(fixture.leases.describe(lease).expires, promised.expires);
+});
+
+Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disconnect of its acquire", async () => {
+  using fixture = new LeaseFixture();
+  const holder = fixture.open(new RecordingListener());
+  fixture.acquire(holder, 1);
+  const { lock, disconnect } = fixture.request();
+  holder.execute({ id: 2, op: "release", lock: 1 });
+  await fixture.leases.find(HOLDER, { name: "x" });
+
+  disconnect();
+
+  await rejects(lock, refusedAs("CANCELLED"));
+  equal(fixture.store.lockCount, 1);
+});

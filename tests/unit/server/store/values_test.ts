@@ -1,0 +1,34 @@
+import { equal } from "node:assert/strict";
+import { Values } from "../../../../server/store/values.ts";
+
+const LONG = "x".repeat(1_000);
+
+/** Returns values of which one account can store six, and Ana has. */
+function filledByAna(): Values {
+  const values = new Values(new Map(), 9_000);
+  for (let index = 0; index < 6; index++) values.set(`doc/${index}`, LONG, "ana");
+  return values;
+}
+
+Deno.test("[P-146] an account at its quota leaves room for others", () => {
+  const values = filledByAna();
+
+  equal(values.set("more", LONG, "ana")?.code, "LIMIT");
+  equal(values.set("more", LONG, "bob"), undefined);
+});
+
+Deno.test("[P-146] overwriting a value does not move it to another account", () => {
+  const values = filledByAna();
+
+  equal(values.set("doc/0", LONG, "bob"), undefined);
+
+  equal(values.set("more", LONG, "ana")?.code, "LIMIT");
+});
+
+Deno.test("[P-146] a value counts for the account that has made it longer", () => {
+  const values = filledByAna();
+
+  equal(values.set("doc/0", `${LONG}x`, "bob"), undefined);
+
+  equal(values.get("doc/0")?.account, "bob");
+});
