@@ -153,7 +153,7 @@ export interface OpenedStore {
 }
 
 /** A restored store, with the parts that it was opened with. */
-interface Foundation extends Pick<StoreParts, "timers" | "operations" | "resources"> {
+interface RestoredStore extends Pick<StoreParts, "timers" | "operations" | "resources"> {
   readonly opened: OpenedStore;
 }
 
@@ -187,7 +187,7 @@ export class Service {
   #finished: Promise<void> | undefined;
   #isClosing = false;
 
-  private constructor(context: ServiceContext, { opened, timers, operations, resources }: Foundation) {
+  private constructor(context: ServiceContext, { opened, timers, operations, resources }: RestoredStore) {
     const { config, clock, limits, log, onBroken } = this.#context = context;
     const { store, replication, keySecret } = this.#opened = opened;
     this.#timers = timers;
@@ -312,7 +312,9 @@ export class Service {
 
   /** See `JournalHost`. */
   commit(): void {
-    this.#batch(() => this.#opened.store.commit());
+    const { store } = this.#opened;
+    // The end of a batch can change the table again, because a drain then disconnects idle sessions.
+    do this.#batch(() => store.commit()); while (store.hasChanges);
   }
 
   /** See `JournalHost`. */

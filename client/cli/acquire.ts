@@ -216,8 +216,9 @@ function readReference(args: ParsedArgs): LeaseReference | undefined {
   const [name, token] = [args.operands[0], args.integer("token")];
   if (path === undefined) {
     const key = readKeyOption(args);
-    const reference: LeaseReference | undefined = key === undefined
-      ? referenceOf(exportedVariable, name)
+    const exported = referenceOf(exportedVariable, name);
+    const reference: LeaseReference | undefined = key === undefined || key === exported?.key
+      ? exported
       : { key, name };
     if (reference) return { ...reference, token: token ?? reference.token };
     throw new UsageError(

@@ -312,7 +312,7 @@ export const OPERATIONS = {
       new: "flag",
     },
   },
-  /** Returns the state of a lease. */
+  /** Returns the state of a lease, and raises its version. */
   getLease: { fields: LEASE_REFERENCE, response: LEASE_STATE },
   /** Renews a lease. Without `version`, it only extends the lease. */
   renewLease: { fields: { ...LEASE_CHANGE, ...RENEWAL_FIELDS }, response: LEASE_STATE },

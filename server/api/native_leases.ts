@@ -96,6 +96,7 @@ export class NativeLeases {
     }
     const lease = await leases.find(caller, request);
     if (request.op === "renewLease") await leases.renew(lease, request);
+    else await leases.confirm(lease);
     return { fields: () => leases.describe(lease) };
   }
 

@@ -54,7 +54,7 @@ const SLOW_POLL_MS = 500;
 /** How long a daemon may take at startup to find its role, before it reports that it has started. */
 const SETTLE_MS = 3_000;
 /**
- * A restore may stall for 1 s per 5 MB of journal. That is several times what a whole restore usually takes.
+ * A restore may stall for 1 ms per this many bytes of journal, which is longer than it usually takes in all.
  */
 const RESTORED_WEIGHT_PER_MS = 5_000;
 /** Connections are closed this early, as a fraction of `validFor`, to allow for drift and delivery. */

@@ -116,6 +116,8 @@ export interface Renew extends LockCommand {
   readonly limitMs?: number | undefined;
   /** Ignores a TTL or minimum hold that would end sooner than the current one [P-147]. */
   readonly extendsOnly?: boolean | undefined;
+  /** Only raises the version. */
+  readonly changesNothing?: boolean | undefined;
 }
 
 /** Stores a value on the name of a lock. */

@@ -112,6 +112,8 @@ export class LockRequest implements Timed {
   /** Chosen by the client; identifies the lock within its session. */
   readonly id: number;
   readonly priority: number;
+  /** See {@link metadataBytes}. */
+  readonly metadataBytes: number;
 
   constructor(
     readonly session: SessionLocks,
@@ -126,6 +128,7 @@ export class LockRequest implements Timed {
     this.ttlMs = command.ttlMs ?? Infinity;
     this.id = this.version = command.request;
     this.priority = command.priority ?? 0;
+    this.metadataBytes = metadataBytes(command);
   }
 
   /** How long other daemons respect the lock after this daemon has died, in milliseconds. */
@@ -227,13 +230,18 @@ const ENTRY_BYTES = 64;
 
 /** Estimates how much more of the journal a request takes than an ordinary lock [P-146]. */
 export function metadataBytes({ names, paths, slots, take = 1, owner, reason, labels }: Acquire): number {
-  let bytes = (owner?.length ?? 0) + (reason?.length ?? 0);
-  for (const name of names) bytes += name.length;
-  if (names.length > 1) { for (const name of names) bytes += name.length + ENTRY_BYTES; }
-  if (slots !== undefined) bytes += take * (names[0]!.length + ENTRY_BYTES);
-  if (paths) { for (const path of paths) bytes += path.length; }
-  if (labels) bytes += JSON.stringify(labels).length;
+  let bytes = bytesOf(owner) + bytesOf(reason);
+  // Each of several names is journaled twice: in the command, and in its entry.
+  for (const name of names) bytes += names.length > 1 ? 2 * bytesOf(name) + ENTRY_BYTES : bytesOf(name);
+  if (slots !== undefined) bytes += take * (bytesOf(names[0]) + ENTRY_BYTES);
+  if (paths) bytes += bytesOf(paths.join());
+  if (labels) bytes += bytesOf(JSON.stringify(labels));
   return Math.max(0, bytes - names.length * FREE_METADATA_BYTES);
+}
+
+/** Returns an upper bound for the size in UTF-8, which is exact for ASCII. */
+function bytesOf(text = ""): number {
+  return /[\u0080-\uffff]/.test(text) ? 3 * text.length : text.length;
 }
 
 /** A request or a conversion: both can wait. */
@@ -333,7 +341,7 @@ export class SessionLocks {
     this.names += request.command.names.length;
     // New requests were already checked, so only requests restored after a restart can exceed the quota.
     this.used?.forceAdd(this.account, request.command.names.length);
-    this.#countBytes(metadataBytes(request.command));
+    this.#countBytes(request.metadataBytes);
     if (this.#requestsOfOwner) addTo(this.#requestsOfOwner, request.command.owner, request);
   }
 
@@ -342,7 +350,7 @@ export class SessionLocks {
     this.requests.delete(request.id);
     this.names -= request.command.names.length;
     this.used?.add(this.account, -request.command.names.length);
-    this.#countBytes(-metadataBytes(request.command));
+    this.#countBytes(-request.metadataBytes);
     if (this.#requestsOfOwner) removeFrom(this.#requestsOfOwner, request.command.owner, request);
   }
 

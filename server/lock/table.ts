@@ -148,6 +148,8 @@ export class LockTable {
   readonly resources: Resources = new Resources();
   /** The number of held locks. A multi-name lock counts once. */
   lockCount = 0;
+  /** How many values were refused because of a limit. */
+  valuesRefused = 0;
   #observer: TableObserver | undefined;
   readonly #admitter: Admitter;
   readonly #emit: EffectSink;
@@ -500,6 +502,15 @@ export class LockTable {
   renew(renewal: Renew, now: number): void {
     const held = this.#held(renewal, "renew");
     if (!held) return;
+    const refusal = renewal.changesNothing ? undefined : this.#changeLifetime(held, renewal, now);
+    if (refusal) return this.#responder.refused(renewal.session, renewal.request, refusal);
+    this.#raiseVersion(held);
+    this.#observer?.onRenew?.(held);
+    this.#emit(renewed(renewal, held, { now, epochMs: this.#epochMs() }));
+  }
+
+  /** Applies a renewal's TTL and minimum hold, or changes nothing and returns the store's error. */
+  #changeLifetime(held: LockRequest, renewal: Renew, now: number): Fault | undefined {
     const { ttlMs, command } = held;
     const { atLeastMs, limitMs = Infinity, extendsOnly = false } = renewal;
     const keepsMinimumHold = extendsOnly && now + (atLeastMs ?? 0) < minimumHoldEndMs(held);
@@ -514,12 +525,10 @@ export class LockTable {
       if (!refusal) continue;
       held.ttlMs = ttlMs;
       held.command = command;
-      return this.#responder.refused(renewal.session, renewal.request, refusal);
+      return refusal;
     }
     if (!keepsExpiry) this.expiry.restart(held, now, Math.max(now + limitMs, minimumHoldEndMs(held)));
-    this.#raiseVersion(held);
-    this.#observer?.onRenew?.(held);
-    this.#emit(renewed(renewal, held, { now, epochMs: this.#epochMs() }));
+    return undefined;
   }
 
   /** Stores a value for later holders. */
@@ -529,6 +538,7 @@ export class LockTable {
     const refusal = refuseValue(held, held.entry.mode) ??
       this.#admitter.setValue(command, held.entry.resource.name, held.session.account);
     if (typeof refusal === "object") {
+      if (refusal.code === "LIMIT") this.valuesRefused++;
       return this.#responder.refused(command.session, command.request, refusal);
     }
     held.entry.valueOpen = true;

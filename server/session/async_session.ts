@@ -7,7 +7,7 @@ import type { ClientProfile, HeldLock } from "../../client/protocol/messages.ts"
 import { assert } from "../runtime/assert.ts";
 import { deferred } from "../runtime/portable.ts";
 import type { Effect } from "../lock/commands.ts";
-import type { LeaseFacts } from "../store/store.ts";
+import type { LeaseVersioning } from "../store/store.ts";
 import type { Access } from "./access.ts";
 import { Refusal } from "./refusal.ts";
 import type { Command, Session, SessionListener } from "./session.ts";
@@ -218,9 +218,9 @@ export class AsyncSession implements SessionListener {
   }
 
   /** Like {@link holding}, for what only leases need. */
-  lease(request: number): LeaseFacts | undefined {
+  versioning(request: number): LeaseVersioning | undefined {
     const session = this.#session;
-    return session && this.#context.sessions.store.leaseOf(session.id, request);
+    return session && this.#context.sessions.store.versioningOf(session.id, request);
   }
 
   /** Closes the session, dropping all its locks and waits. Idempotent. */

@@ -15,12 +15,16 @@ export interface IdempotencyRecord<T> {
   readonly fingerprint: string;
   /** The lock, or undefined once it is released or lost. */
   readonly active: T | undefined;
+  /** Instead of `active`, the id of another call's lock that this call has returned. It may have ended. */
+  readonly joined?: string | undefined;
 }
 
 /** An idempotency key in the journal: with the id of its lock, or once that has ended, with its account. */
-export type SavedKey =
-  & { readonly fingerprint: string }
-  & ({ readonly lock: string } | { readonly account: string });
+export type SavedKey = { readonly fingerprint: string; readonly lock: string } | EndedKey;
+
+interface EndedKey extends Pick<IdempotencyRecord<never>, "fingerprint" | "joined"> {
+  readonly account: string;
+}
 
 /**
  * Tracks idempotency keys, so that a retry gets the original lock and never a second one. Pure.
@@ -28,10 +32,12 @@ export type SavedKey =
  * ```text
  *   begin ──▶ ACTIVE ──▶ ENDED ──▶ forgotten      [end; then expiry or eviction]
  *                └──▶ forgotten                   [forget: never granted, so the key can be reused]
+ *   join ─────────────────▶ ENDED
  * ```
  *
  * - ACTIVE: the lock is held or pending. The limit on locks bounds these keys.
- * - ENDED: the lock was released or lost, so a late retry is rejected. Kept oldest first.
+ * - ENDED: the lock was released or lost, or belongs to another call, so a late retry must not acquire a new
+ *   one. Kept oldest first.
  *
  * Source: draft-ietf-httpapi-idempotency-key-header.
  */
@@ -88,12 +94,21 @@ export class IdempotencyKeys<T extends { readonly id: string }> {
     if (this.#active.delete(key)) this.#saved.delete(key);
   }
 
-  /** Marks a key as ended. Over the limit, evicts the oldest key of the account that has the most. */
+  /** Marks a key as ended. */
   end(key: string, { account, now }: { readonly account: string; readonly now: number }): void {
     const replay = this.#active.get(key);
     if (!replay) return;
     this.#active.delete(key);
-    const saved = { fingerprint: replay.fingerprint, account };
+    this.#retain(key, { fingerprint: replay.fingerprint, account }, now);
+  }
+
+  /** Registers the key of a call that has returned another call's lock. A known key stays as it is. */
+  join(key: string, saved: EndedKey & { readonly joined: string }, now: number): void {
+    if (!this.find(key, now)) this.#retain(key, saved, now);
+  }
+
+  /** Adds an ENDED key. Over the limit, evicts the oldest key of the account that has the most. */
+  #retain(key: string, saved: EndedKey, now: number): void {
     this.#saved.set(key, saved);
     this.#addEnded(key, saved, now);
     this.#purge(now);
@@ -105,11 +120,11 @@ export class IdempotencyKeys<T extends { readonly id: string }> {
 
   #addEnded(
     key: string,
-    { fingerprint, account }: { fingerprint: string; account: string },
+    { fingerprint, account, joined }: EndedKey,
     now: number,
   ): void {
     this.#ended.set(key, {
-      replay: { fingerprint, active: undefined },
+      replay: { fingerprint, active: undefined, ...joined && { joined } },
       untilMs: now + RETENTION_MS,
       account,
     });

@@ -21,6 +21,7 @@
  * @module
  */
 import { createHash } from "node:crypto";
+import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
 import { covers, type Mode } from "../../client/protocol/modes.ts";
 import { TRY_ADMISSION_MS } from "../lock/admission.ts";
@@ -30,8 +31,9 @@ import { epochMsOf } from "../runtime/clock.ts";
 import { type Deferred, deferred, find, getOrCreate } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
+import { within } from "../runtime/within.ts";
 import type { SessionId } from "../lock/commands.ts";
-import type { LeaseFacts } from "../store/store.ts";
+import type { LeaseVersioning } from "../store/store.ts";
 import { type Access, checkPermission } from "./access.ts";
 import { AsyncSession, type Caller, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
@@ -39,6 +41,8 @@ import { Refusal } from "./refusal.ts";
 
 /** How long a request without `wait` may spend searching the journals of exited daemons. */
 const SEARCH_MS = 10_000;
+/** A retry usually has the deadline of the wait that it joins, whose error also names the blockers. */
+const JOINED_WAIT_SLACK_MS = 100;
 /** The length of derived keys and session ids: 32 characters, as in DoubleDutch, which is 192 bits. */
 const DIGEST_LENGTH = 32;
 
@@ -75,9 +79,11 @@ export interface Requester extends KeyHolder {
   readonly signal: AbortSignal;
   /** Identifies the retries of one call. */
   readonly idempotencyKey?: string | undefined;
-  /** Set if the key was generated for this request, so that no journal needs to be searched for it. */
+  /** Set if this daemon has just generated the key, so that no journal needs to be searched for it. */
   readonly isKeyNew?: boolean;
-  /** Set if the key was generated for this call, although possibly for an earlier attempt [P-148]. */
+  /**
+   * Set if the user has not chosen the key, so that it is never reused and a release needs no token [P-148].
+   */
   readonly isKeyGenerated?: boolean | undefined;
   /** Awaited after a wait, so that a client that has disconnected just before the grant is noticed. */
   readonly pollConnection?: () => Promise<void>;
@@ -99,6 +105,8 @@ interface TrackedLease extends Lease {
   state: "waiting" | "held" | "ended";
   /** The requested names or, for a restored lease, the granted ones. */
   readonly names: readonly string[];
+  /** How many of the requested names the lease will not get, because of `any`. */
+  readonly spareCount: number;
   readonly mode: Mode;
   readonly isTree: boolean;
   /** How many slots of a semaphore the lease has, or 0 for an ordinary lock. */
@@ -121,7 +129,7 @@ interface TrackedLease extends Lease {
   /** How many responses to acquires have reported the grant, or are about to. */
   responses: number;
   /** Whether any other request has found the lease by its key. Its response is a promise too. */
-  isUsed: boolean;
+  isPromised: boolean;
   /** The number of pending releases. Another client may get the lock before they complete. */
   releases: number;
 }
@@ -207,19 +215,27 @@ export class Leases {
     const lease = original ?? joined ??
       this.#begin(sessionId, { ...command, wait }, { ...requester, idempotencyKey });
     lease.session.updateAccess(requester.access, lease.request);
-    await this.#awaitGrant(lease, requester);
+    await this.#awaitGrant(lease, requester, (original ?? joined) && wait);
     if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
     const isFirst = lease.responses++ === 0;
     if (isFirst) lease.reportedTo = idempotencyKey;
     // Another call's lease may have a shorter TTL, or little of it left.
     if (joined) await this.renew(lease, { ttl: command.ttl, atLeast: command.atLeast });
+    if (joined && idempotencyKey) {
+      const saved = {
+        fingerprint: fingerprintOf(sessionId, command),
+        account: requester.access.account,
+        joined: lease.id,
+      };
+      this.#idempotencyKeys.join(idempotencyKey, saved, clock.now());
+    }
     return { lease, isNew: isFirst || (idempotencyKey !== undefined && idempotencyKey === lease.reportedTo) };
   }
 
   /** Releases a lease whose grant will not reach the client, unless another response reports it. */
   withdraw({ id }: Lease): void {
     const lease = this.#byId(id);
-    if (lease && --lease.responses === 0 && !lease.isUsed) this.#abandon(lease);
+    if (lease && --lease.responses === 0 && !lease.isPromised) this.#abandon(lease);
   }
 
   /** Returns the held lease that a key has on a name, or its only lease if there is no name. */
@@ -236,7 +252,7 @@ export class Leases {
         "or belongs to another subject, or it is held on another server.";
       throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#isShared || undefined });
     }
-    lease.isUsed = true;
+    lease.isPromised = true;
     const current = held.all?.find((each) => each.name === name)?.token ?? held.token;
     if (token !== undefined && token !== current) {
       const message = `${subject} with token ${token} has ended. The key now holds it with token ${current}.`;
@@ -271,7 +287,7 @@ export class Leases {
       throw new Refusal({ code: "DENIED", message: `The key does not match lock ${JSON.stringify(id)}.` });
     }
     lease.session.updateAccess(caller.access);
-    lease.isUsed = true;
+    lease.isPromised = true;
     return lease;
   }
 
@@ -311,7 +327,7 @@ export class Leases {
 
   /** Returns the version of a lease that is still held. */
   versionOf(lease: Lease): number {
-    return factsOf(lease).version;
+    return versioningOf(lease).version;
   }
 
   /**
@@ -345,12 +361,21 @@ export class Leases {
   }
 
   /**
+   * Raises the version for a caller that is going to rely on the lease, which rejects all earlier requests.
+   */
+  async confirm({ session, request }: Lease): Promise<void> {
+    await session.execute("renewed", { op: "renew", lock: request, changesNothing: true });
+  }
+
+  /**
    * Makes a new lease expire within `limitMs` unless it is renewed. Does nothing if another request shares
    * the grant, because that one may already have been promised the whole TTL.
    */
   async requireRenewal({ id, session, request }: Lease, limitMs: number): Promise<void> {
     const lease = this.#byId(id);
-    if (lease?.responses !== 1 || lease.isUsed || lease.waiters.size > 0 || lease.ttlMs <= limitMs) return;
+    if (lease?.responses !== 1 || lease.isPromised || lease.waiters.size > 0 || lease.ttlMs <= limitMs) {
+      return;
+    }
     await session.execute("renewed", { op: "renew", lock: request, limitMs });
   }
 
@@ -373,18 +398,17 @@ export class Leases {
   }
 
   /**
-   * A key that the caller chose may have had earlier leases on the name, and a late release is for one of
-   * them.
+   * Releases the selected lease. A key that the caller chose needs the token too, because a late release may
+   * be meant for an earlier lease of that key.
    */
   async #releaseSelected(
     found: TrackedLease | undefined,
     selector: LeaseSelector & Precondition,
   ): Promise<Lease> {
     const lease = this.#select(found, selector);
-    if (selector.token === undefined && !factsOf(lease).isKeyGenerated) {
-      const message =
-        "Cannot release the lease: a key that you chose can be reused, so the request needs the " +
-        `lease's "token" as well (--token in the CLI).`;
+    if (selector.token === undefined && !versioningOf(lease).isKeyGenerated) {
+      const message = "The lease is held with a key that you chose, so releasing it requires its token. " +
+        'Pass the "token" of the grant (--token in the CLI), which "distrilock who" and GET /v1/lease also show.';
       throw new Refusal({ code: "BAD_REQUEST", message });
     }
     await this.release(lease, selector);
@@ -428,7 +452,8 @@ export class Leases {
       const message = "This idempotency key was already used for a different request.";
       throw new Refusal({ code: "BAD_REQUEST", message });
     }
-    if (record.active?.releases === 0) return record.active;
+    const lease = record.joined === undefined ? record.active : this.#byId(record.joined);
+    if (lease?.releases === 0) return lease;
     const message = "The lock acquired with this idempotency key is no longer held. Use a new one.";
     throw new Refusal({ code: "NOT_HELD", message });
   }
@@ -448,7 +473,9 @@ export class Leases {
       if (denial) throw new Refusal(denial);
       const heldMode = lease.session.holding(lease.request)?.mode ?? lease.mode;
       const isSameKind = lease.isTree === tree && lease.slotCount === slotCountOf(command);
-      if (shared.length >= any && covers(heldMode, mode) && isSameKind) return lease;
+      // A wait for any of several names may be granted all the others first.
+      const certainCount = shared.length - (lease.state === "waiting" ? lease.spareCount : 0);
+      if (certainCount >= any && covers(heldMode, mode) && isSameKind) return lease;
       const why = "this key already has a lease on it with other names, slots or another mode. Use a new key";
       throw new Refusal({ code: "BAD_REQUEST", message: `Cannot lock "${shared[0]}": ${why}.` });
     }
@@ -476,6 +503,7 @@ export class Leases {
     const lease = this.#add(holder, {
       request: session.lastRequest + 1,
       names,
+      spareCount: names.length - (command.any ?? names.length),
       mode,
       isTree,
       slotCount: slotCountOf(command),
@@ -498,12 +526,19 @@ export class Leases {
     return lease;
   }
 
-  /** Waits until a lease is no longer WAITING. A lease that its last request has left is abandoned. */
-  async #awaitGrant(lease: TrackedLease, { signal, pollConnection }: Requester): Promise<void> {
+  /**
+   * Waits until a lease is no longer WAITING. A lease that its last request has left is abandoned.
+   * `ownWaitMs` limits a request that has joined an earlier request's wait.
+   */
+  async #awaitGrant(
+    lease: TrackedLease,
+    { signal, pollConnection }: Requester,
+    ownWaitMs?: number,
+  ): Promise<void> {
     const { promise: woken, resolve: wake } = deferred();
     const leave = () => {
       const isLast = lease.waiters.delete(wake) && lease.waiters.size === 0;
-      if (isLast && lease.responses === 0 && !lease.isUsed) this.#abandon(lease);
+      if (isLast && lease.responses === 0 && !lease.isPromised) this.#abandon(lease);
       wake();
     };
     lease.waiters.add(wake);
@@ -511,10 +546,21 @@ export class Leases {
     if (signal.aborted) leave();
     signal.addEventListener("abort", leave);
     // A request that was refused at once has no response pending, but is also woken.
-    if (lease.state === "waiting") await woken;
+    if (lease.state === "waiting") {
+      const limitMs = (ownWaitMs ?? Infinity) + JOINED_WAIT_SLACK_MS;
+      await (limitMs > WAIT_MS_MAX ? woken : within(woken, limitMs));
+    }
+    const hasTimedOut = lease.state === "waiting" && !signal.aborted;
+    if (hasTimedOut) leave();
     if (waits && lease.state === "held") await pollConnection?.();
     signal.removeEventListener("abort", leave);
     lease.waiters.delete(wake);
+    if (hasTimedOut) {
+      const message = `Cannot lock "${
+        lease.names[0]
+      }": an earlier request with this key is still waiting for it.`;
+      throw new Refusal({ code: ownWaitMs === 0 ? "BUSY" : "TIMEOUT", message });
+    }
     if (!signal.aborted) return;
     if (signal.reason instanceof Refusal) throw signal.reason;
     throw new Refusal({ code: "CANCELLED", message: "The request was cancelled." });
@@ -541,7 +587,10 @@ export class Leases {
 
   #add(
     { id: sessionId, session, leases }: Holder,
-    params: Pick<TrackedLease, "request" | "names" | "mode" | "isTree" | "slotCount" | "ttlMs" | "account">,
+    params: Pick<
+      TrackedLease,
+      "request" | "names" | "spareCount" | "mode" | "isTree" | "slotCount" | "ttlMs" | "account"
+    >,
   ): TrackedLease {
     const lease: TrackedLease = {
       ...params,
@@ -552,7 +601,7 @@ export class Leases {
       value: undefined,
       waiters: new Set(),
       responses: 0,
-      isUsed: false,
+      isPromised: false,
       releases: 0,
     };
     // Only restored leases can exceed the quota here.
@@ -571,7 +620,16 @@ export class Leases {
       const isTree = restored.names.some(isSubtreeName);
       const slotCount = held.slot === undefined ? 0 : held.all?.length ?? 1;
       const names = grantedNames(held);
-      const lease = this.#add(holder, { request, names, mode, isTree, slotCount, ttlMs, account });
+      const lease = this.#add(holder, {
+        request,
+        names,
+        spareCount: 0,
+        mode,
+        isTree,
+        slotCount,
+        ttlMs,
+        account,
+      });
       lease.state = "held";
       lease.value = value;
       session.lastRequest = Math.max(session.lastRequest, this.versionOf(lease));
@@ -590,7 +648,7 @@ export class Leases {
     // Each change of a lease takes a request id, so none of its versions exceeds the session's last id.
     this.#lastRequest = Math.max(this.#lastRequest, lease.session.lastRequest);
     const now = this.#options.sessions.clock.now();
-    if (idempotencyKey && (lease.responses > 0 || lease.isUsed)) {
+    if (idempotencyKey && (lease.responses > 0 || lease.isPromised)) {
       this.#idempotencyKeys.end(idempotencyKey, { account, now });
     } else if (idempotencyKey) this.#idempotencyKeys.forget(idempotencyKey);
     lease.onEnd?.();
@@ -663,10 +721,10 @@ function namesOf({ session, request, names }: TrackedLease): readonly string[] {
   return held ? grantedNames(held) : names;
 }
 
-function factsOf({ id, session, request }: Lease): LeaseFacts {
-  const facts = session.lease(request);
-  if (!facts) throw notHeld(id);
-  return facts;
+function versioningOf({ id, session, request }: Lease): LeaseVersioning {
+  const versioning = session.versioning(request);
+  if (!versioning) throw notHeld(id);
+  return versioning;
 }
 
 function slotCountOf({ slots, take = 1 }: LeaseCommand): number {

@@ -40,7 +40,7 @@ export type JobOperation =
 export type Command =
   | ProtocolCommand
   | AcquireCommand
-  | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly">;
+  | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly" | "changesNothing">;
 
 type AcquireCommand = Checked<"acquire"> & Pick<Acquire, "isKeyGenerated">;
 
@@ -256,8 +256,11 @@ export class Session implements Timed {
       case "convert":
         return this.#convert(command, now);
       case "renew": {
-        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs, extendsOnly } = command;
-        return store.renew({ session, request, lock, ttlMs, atLeastMs, limitMs, extendsOnly }, now);
+        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs, extendsOnly, changesNothing } = command;
+        return store.renew(
+          { session, request, lock, ttlMs, atLeastMs, limitMs, extendsOnly, changesNothing },
+          now,
+        );
       }
       case "verify":
         return store.verify({ session, request, lock: command.lock }, now);

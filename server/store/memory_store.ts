@@ -104,9 +104,9 @@ export class MemoryStore extends TableStore {
 
   /**
    * Puts all recovered locks and waits back into the table, in their order, and returns their sessions. It
-   * awaits `pause` regularly, because a large table takes seconds. No waiter is granted yet, and the caller
-   * must not use the store or run its timers until this has resolved. Rejects with a JournalDamagedError if
-   * the journal contradicts itself.
+   * awaits `pause` after every `perSlice` requests, because a large table takes seconds. No waiter is granted
+   * yet, and the caller must not use the store or run its timers until this has resolved. Rejects with a
+   * JournalDamagedError if the journal contradicts itself.
    */
   async restoreAll(pause: () => Promise<void>, perSlice = RESTORES_PER_SLICE): Promise<RestoredSession[]> {
     const { recovered, epochMs, validForMs } = this.#persistence!;

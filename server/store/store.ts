@@ -135,8 +135,10 @@ export interface Store {
   holdingsOf(session: SessionId): Holdings;
   /** Looks up one lock of {@link holdingsOf} without building the whole list. */
   holdingOf(session: SessionId, lock: number): HeldLock | undefined;
+  /** How many values were refused because of a limit. */
+  readonly valuesRefused: number;
   /** Returns what protects a held lease from late requests. */
-  leaseOf(session: SessionId, lock: number): LeaseFacts | undefined;
+  versioningOf(session: SessionId, lock: number): LeaseVersioning | undefined;
   /** Returns a session's locks and waits with their start times, after {@link adoptSession}. */
   restoredRequestsOf(session: SessionId): readonly RestoredRequest[];
   /** Returns the request ids of a lock's pending conversions. */
@@ -303,7 +305,7 @@ function withAbandoned(state: NameState, abandoned: AbandonedName | undefined): 
 }
 
 /** See `LockRequest.version` and `Acquire.isKeyGenerated`. */
-export interface LeaseFacts {
+export interface LeaseVersioning {
   readonly version: number;
   readonly isKeyGenerated: boolean;
 }

@@ -41,7 +41,7 @@ import {
   type Adopter,
   CONGESTION_POLL_MS,
   type Holdings,
-  type LeaseFacts,
+  type LeaseVersioning,
   listNames,
   type ListQuery,
   type SessionStatus,
@@ -275,7 +275,7 @@ export class TableStore extends LockTable implements Store {
     return held && heldLock(held, this.#epochMs);
   }
 
-  leaseOf(session: SessionId, lock: number): LeaseFacts | undefined {
+  versioningOf(session: SessionId, lock: number): LeaseVersioning | undefined {
     const held = this.lockOf({ session, lock });
     return held && { version: held.version, isKeyGenerated: held.command.isKeyGenerated === true };
   }

@@ -104,5 +104,6 @@ export class Values {
 }
 
 function bytesOf(key: string, text: string): number {
-  return RECORD_BYTES + Buffer.byteLength(key) + Buffer.byteLength(text);
+  // JSON takes six bytes for a control character.
+  return RECORD_BYTES + Buffer.byteLength(JSON.stringify([key, text]));
 }

@@ -68,7 +68,11 @@ function processFaults({ world }: Cluster, nodes: readonly Node[]): Fault[] {
     await world.sleep(ms);
     node.signal("SIGCONT");
   };
-  return [fault("kill", restart("SIGKILL")), fault("restart", restart("SIGTERM")), fault("freeze", freeze)];
+  return [
+    fault("kill", restart("SIGKILL")),
+    fault("drain and restart", restart("SIGTERM")),
+    fault("freeze", freeze),
+  ];
 }
 
 function cut(

@@ -31,8 +31,18 @@ const GRANTS_PER_SECOND_MIN = 5;
 function readOptions(): { store: Store; durationMs: number; locks: number; seed: number } {
   const string = { type: "string" } as const;
   try {
-    const options = { store: string, duration: string, locks: string, seed: string };
+    const options = {
+      store: string,
+      duration: string,
+      locks: string,
+      seed: string,
+      help: { type: "boolean" },
+    } as const;
     const { values } = parseArgs({ args: Deno.args, options });
+    if (values.help) {
+      console.log(USAGE);
+      Deno.exit();
+    }
     const { store = "etcd", duration = "1m", locks = "0", seed = `${Math.floor(Math.random() * 1e9)}` } =
       values;
     const ms = durationMs(duration);
@@ -114,6 +124,9 @@ class Run {
     else if (isVacuous) [verdict, status] = [`FAILED: a run needs a fault and ${grantsMin} grants`, 1];
     if (status === 1) console.log(`The history, the logs and the data are in ${this.#directory}`);
     else Deno.removeSync(this.#directory, { recursive: true });
+    if (this.#load?.lost) {
+      console.log("A lost lock is no violation: its holder was notified before it passed on.");
+    }
     console.log(`${verdict} | ${counts} | ${violations.length} violations`);
     return status;
   }

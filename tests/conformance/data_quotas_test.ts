@@ -1,7 +1,7 @@
 // The quotas that bound the journal.
 import { equal, match, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { startDaemon, temporaryDirectory, TEST_STORE } from "../support/daemon.ts";
+import { scrape, startDaemon, temporaryDirectory, TEST_STORE } from "../support/daemon.ts";
 
 /** One account can use three quarters: six values, or six locks, of about 1 KB. */
 const LIMIT = ["--data-bytes-max", "9000"];
@@ -27,6 +27,16 @@ Deno.test("[P-146] [I-11] values have a quota, which a deletion frees", async ()
   await setValue(client, "doc/0", "y".repeat(1_000));
   await setValue(client, "doc/1", "");
   await setValue(client, "more", LONG);
+});
+
+Deno.test("[P-146] a refused value is counted in the metrics", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, ["--standalone", "--data-bytes-max", "0"]);
+  await using client = await connect(daemon.url);
+
+  await rejects(setValue(client, "doc", LONG), { code: "LIMIT" });
+
+  equal((await scrape(daemon.httpPort)).get('distrilock_limit_refusals_total{limit="values"}'), 1);
 });
 
 Deno.test("[P-146] [I-23] values still count against their account after a restart", async () => {
@@ -58,5 +68,6 @@ Deno.test("[P-146] [I-11] long names and metadata have a quota, which ordinary l
   await rejects(client.acquire("pool", { slots: 100, take: 100 }), { code: "LIMIT" });
   for (let index = 0; index < 100; index++) await client.acquire(`invoice/${index}`, { reason: "rebill" });
   await first.release();
+  await rejects(client.acquire(["漢".repeat(300), "字".repeat(100)]), { code: "LIMIT" });
   await client.acquire(`7${LONG}`);
 });

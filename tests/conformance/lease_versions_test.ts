@@ -50,6 +50,7 @@ testRest("[H-67] [I-22] a late renewal, conversion, value or release changes not
     await lock.convert({ mode: "PR", version }),
     await lock.setValue({ value: "old", version }),
     await lock.release(version),
+    await peer.request(`DELETE /v1/locks/${grant.lock}`, { key, body: { version } }),
     await peer.request("POST /v1/lease/renew", { key, body: { ttl: 100, version } }),
     await peer.request(`DELETE /v1/lease?token=${token}&version=${version}`, { key }),
     await peer.request(`POST /v1/lease/cancel?token=${token}&version=${version}`, { key }),
@@ -73,7 +74,7 @@ rule("[P-147] [I-22] a late renewLease or releaseLease changes nothing", async (
     deepEqual([error.code, error.version], ["STALE_VERSION", renewed.version]);
   }
   const current = await peer.request({ id: 6, op: "getLease", key: KEY });
-  deepEqual([current.ttl, current.version], [HOUR_MS, renewed.version]);
+  deepEqual([current.ttl, current.version], [HOUR_MS, renewed.version + 1]);
   const release = await peer.request({ id: 7, op: "releaseLease", ...reference, version: current.version });
   equal(release.ok, true);
 });
@@ -297,3 +298,67 @@ testRest("[H-23] requests under /v1/lease are served at the connection limit", a
   equal(await statusOf(`DELETE /v1/lease?token=${token}`), 200);
   equal(await statusOf("POST /v1/lease/cancel"), 404);
 }, ["--connections-max", "3"]);
+
+// Several callers with one key
+
+rule("[P-147] [I-22] a release that was sent before a getLease changes nothing", async ({ connect }) => {
+  const peer = await connect();
+  const { token, version, expires } = await peer.request({ id: 2, ...LEASE });
+  const restored = await peer.request({ id: 3, op: "getLease", key: KEY });
+
+  const late = await peer.request({ id: 4, op: "releaseLease", key: KEY, token, version });
+
+  equal(late.error.code, "STALE_VERSION");
+  deepEqual([restored.expires, restored.ttl], [expires, LEASE.ttl]);
+});
+
+testRest("[P-112] [I-8] a request does not join a wait that may be granted other names", async (peer) => {
+  await peer.acquire({ name: "a" });
+  const holderOfB = await peer.acquire({ name: "b" });
+  const anyOf = { names: ["a", "b"], any: 1, wait: MINUTE_MS };
+  const first = peer.acquire(anyOf, CHOSEN_KEY);
+  await peer.untilWaiting("a", 1);
+
+  const onlyA = await peer.request("POST /v1/locks", { key: KEY, body: { name: "a" } });
+  const both = await peer.request("POST /v1/locks", { key: KEY, body: { names: ["a", "b"] } });
+  const retry = peer.acquire(anyOf, CHOSEN_KEY);
+  await peer.release(holderOfB);
+
+  deepEqual([onlyA.status, both.status], [400, 400]);
+  equal((await retry).lock, (await first).lock);
+});
+
+testRest("[P-112] [I-17] a request that joins a wait keeps its own limit", async (peer) => {
+  const holder = await peer.acquire({ name: "a" });
+  const first = peer.acquire({ name: "a", wait: MINUTE_MS }, CHOSEN_KEY);
+  await peer.untilWaiting("a", 1);
+
+  const tried = await peer.request("POST /v1/locks", { key: KEY, body: { name: "a" } });
+  const waited = await peer.request("POST /v1/locks", { key: KEY, body: { name: "a", wait: 50 } });
+  await peer.release(holder);
+
+  deepEqual([tried.body.code, waited.body.code], ["BUSY", "TIMEOUT"]);
+  equal((await first).new, true);
+});
+
+testRest(
+  "[H-9] [I-5] the late copy of a repeated acquire neither extends the lease nor takes a new one",
+  async (peer) => {
+    const grant = await peer.acquire({ name: "a" }, CHOSEN_KEY);
+    const repeated = {
+      key: KEY,
+      headers: { "idempotency-key": "second-call" },
+      body: { name: "a", ttl: HOUR_MS },
+    };
+    const { body: { version } } = await peer.request("POST /v1/locks", repeated);
+    await requestsFor(peer, grant).renew({ ttl: MINUTE_MS, version });
+
+    const whileHeld = await peer.request("POST /v1/locks", repeated);
+    await peer.release(grant);
+    const afterRelease = await peer.request("POST /v1/locks", repeated);
+
+    deepEqual([whileHeld.body.lock, whileHeld.body.ttl], [grant.lock, MINUTE_MS]);
+    equal(afterRelease.body.code, "NOT_HELD");
+    ok(await isFree(peer, "a"));
+  },
+);

@@ -179,6 +179,12 @@ Deno.test("[P-148] release needs --token for a key that you chose, but not for a
     const refusal = await run(url, "release deploy --key run-7", 64);
     match(refusal.errors, /a key that you chose .*--token/);
     await run(url, `release deploy --key run-7 --token ${chosen.DISTRILOCK_TOKEN}`, 0);
+    const environment = parseEnv((await run(url, "acquire deploy --ttl 1m --key run-7", 0)).output) as Record<
+      string,
+      string
+    >;
+    await using withExportedToken = startCommand(url, ["release", "--key", "run-7"], { environment });
+    equal((await within("the command exits", withExportedToken.status)).code, 0);
     const generated = parseEnv((await run(url, "acquire deploy --ttl 1m -n", 0)).output);
     await run(url, `release deploy --key ${generated.DISTRILOCK_KEY}`, 0);
     await run(url, "acquire deploy --ttl 1m -n", 0);

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { type Fields, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
+import { type Fields, formatValue, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
 import { covers } from "../../../client/protocol/modes.ts";
 import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
 import { randomString } from "../../runtime/random_string.ts";
@@ -27,14 +27,15 @@ export const KEY_BYTES = 24;
 export function leaseRoutes(context: HttpContext): Routes {
   const { leases } = context;
   const byId = (request: HttpRequest) => findById(request, leases);
-  const releaseInQuery = (request: HttpRequest, holder: KeyHolder) =>
-    readRest("releaseLease", request.queryFields("token", "version"), { key: holder.key });
+  const readRelease = (request: HttpRequest, holder: KeyHolder) =>
+    readRest("releaseLease", releaseFields(request), { key: holder.key });
   return {
     "POST /v1/locks": (request) => acquire(request, context),
     "GET /v1/locks/:lock": async (request) => stateResponse(leases, await byId(request)),
     "DELETE /v1/locks/:lock": async (request) => {
       const lease = await byId(request);
-      const { version, fields } = splitVersion(request.queryFields("version"));
+      const { version, fields } = splitVersion(releaseFields(request));
+      // Rejects unknown fields.
       readRest("release", fields, { lock: lease.request });
       await leases.release(lease, { version });
       return json({ lock: lease.id });
@@ -60,7 +61,7 @@ export function leaseRoutes(context: HttpContext): Routes {
         lease.value = { text: command.value ?? "", valid: true };
       });
       // On NFS, the lease can end before its value has been written.
-      const raised = lease.session.lease(lease.request)?.version;
+      const raised = lease.session.versioning(lease.request)?.version;
       await stored;
       return json({ lock: lease.id, version: raised });
     },
@@ -71,11 +72,11 @@ export function leaseRoutes(context: HttpContext): Routes {
     },
     "DELETE /v1/lease": async (request) => {
       const holder = keyHolderOf(request);
-      return json({ lock: (await leases.releaseByKey(holder, releaseInQuery(request, holder))).id });
+      return json({ lock: (await leases.releaseByKey(holder, readRelease(request, holder))).id });
     },
     "POST /v1/lease/cancel": async (request) => {
       const holder = keyHolderOf(request);
-      return json({ lock: (await leases.cancel(holder, releaseInQuery(request, holder))).id });
+      return json({ lock: (await leases.cancel(holder, readRelease(request, holder))).id });
     },
     "POST /v1/lease/renew": async (request) => {
       const holder = keyHolderOf(request);
@@ -87,10 +88,19 @@ export function leaseRoutes(context: HttpContext): Routes {
   };
 }
 
+/**
+ * Returns the fields of a release. They belong in the query, but a precondition in the body must not be
+ * ignored.
+ */
+function releaseFields(request: HttpRequest): Fields {
+  return { ...request.bodyFields(), ...request.queryFields("token", "version") };
+}
+
 /** Separates and validates `version`, which the native operations on a session's locks do not have. */
 function splitVersion({ version, ...fields }: Fields): Precondition & { readonly fields: Fields } {
   if (version === undefined) return { fields };
-  return { version: readRest("releaseLease", { version }, { key: "-" }).version, fields };
+  if (typeof version === "number" && Number.isSafeInteger(version) && version > 0) return { version, fields };
+  throw badRequest(`Invalid field "version": ${formatValue(version)} is not a positive integer.`);
 }
 
 /** Reads a header that holds a lease key or an idempotency key. Throws a {@link Refusal}. */

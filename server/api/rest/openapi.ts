@@ -189,7 +189,8 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   }),
   operation("renewLock", "POST /v1/locks/{lock}/renew", {
     summary: "Renew a lock",
-    description: "Restarts the TTL. Call this well before `expiresIn` elapses.",
+    description:
+      "Restarts the TTL. Call this well before `expiresIn` elapses. Shortening requires `version`.",
     body: "RenewRequest",
     response: "HeldLock",
     refusals: CHANGING,
@@ -552,7 +553,7 @@ const PARAMETERS = {
   ownKey: parameter(
     "header",
     "Distrilock-Key",
-    "A key of your own for the lock. If the key already has the lock, the response has `new: false`.",
+    "A key of your own for the lock. If the key already has the lock, that is extended and `new` is false.",
     KEY,
   ),
   leaseName: parameter(

@@ -481,3 +481,25 @@ Deno.test("[P-46] a session keeps its age through several handovers", async () =
   const [{ since }] = (await daemon.rest.request("GET /v1/sessions")).body.sessions;
   ok(Math.abs(since - now) < 10_000, `${since - now}`);
 });
+
+Deno.test("[I-18] the active daemon drains hundreds of sessions that release their locks", async () => {
+  await using cluster = new TestCluster();
+  const old = await cluster.start();
+  // With more than 100 sessions, a drain looks for idle ones only in some batches.
+  const peers = [];
+  for (let index = 0; index < 150; index++) {
+    await old.rest.acquire({ name: `lease/${index}` });
+    const peer = cluster.use(await connectRaw(old, "tcp"));
+    await peer.request({ id: 2, op: "acquire", name: `lock/${index}` });
+    peers.push(peer);
+  }
+
+  const drained = old.daemon.drain();
+  const releases = await Promise.all(peers.map(async (peer, index) => {
+    await sleep(3 * index);
+    return await peer.request({ id: 3, op: "release", lock: 2 });
+  }));
+
+  await within("the daemon stops", drained);
+  equal(releases.filter(({ ok }) => ok).length, peers.length);
+});

@@ -22,7 +22,7 @@ Deno.test("[P-146] overwriting a value does not move it to another account", () 
 
   equal(values.set("doc/0", LONG, "bob"), undefined);
 
-  equal(values.set("more", LONG, "ana")?.code, "LIMIT");
+  equal(values.get("doc/0")?.account, "ana");
 });
 
 Deno.test("[P-146] a value counts for the account that has made it longer", () => {
@@ -31,4 +31,12 @@ Deno.test("[P-146] a value counts for the account that has made it longer", () =
   equal(values.set("doc/0", `${LONG}x`, "bob"), undefined);
 
   equal(values.get("doc/0")?.account, "bob");
+});
+
+Deno.test("[P-146] a value counts with the size that it has in the journal", () => {
+  const values = new Values(new Map(), 9_000);
+  const controlCharacters = "\u0001".repeat(1_000);
+
+  equal(values.set("a", controlCharacters, "ana"), undefined);
+  equal(values.set("b", controlCharacters, "ana")?.code, "LIMIT");
 });
