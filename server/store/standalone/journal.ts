@@ -111,6 +111,8 @@ export class Journal implements JournalSink {
     // The uptime does not shorten the pause, because the disk may have moved to another host.
     this.#pauseMs = Math.max(pauseMs, downMs === undefined ? unsyncedMs : 0);
     this.#isVoid = isVoid;
+    // The journal can become void before the first snapshot, if the startup fails.
+    for (const lock of replay.requests()) this.protect(graceMsOfSaved(lock));
     if (this.#pauseMs === 0) return;
     // A lock whose changes were not synced may have passed to another holder in the lines that were lost.
     for (const lock of [...replay.requests()]) {

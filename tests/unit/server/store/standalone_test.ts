@@ -10,7 +10,7 @@ import { exportLockFiles } from "../../../../server/store/standalone/migration.t
 import { pathOf, shareDirectory } from "../../../../server/store/standalone/owner.ts";
 import { readFloor, TokenCounter } from "../../../../server/store/standalone/token_counter.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { type FixtureDaemon, LIBC, StoreFixture } from "../../../support/store_fixture.ts";
+import { FixtureDaemon, LIBC, StoreFixture } from "../../../support/store_fixture.ts";
 
 const GRACE_MS = 2_000;
 const WITH_GRACE = { session: "g", graceMs: GRACE_MS };
@@ -199,6 +199,18 @@ Deno.test("[I-12] the pause after a full disk covers the held and restored locks
     daemon.kill();
     equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
   }
+});
+
+Deno.test("[I-12] a daemon that fails before it has restored the locks leaves a pause that covers them", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const first = await restart(fixture, disk);
+  first.grant(1, "EX", WITH_GRACE);
+  first.kill();
+  disk.isFull = true;
+  const failing = new FixtureDaemon(fixture, { openRecordFile: (path) => disk.open(path) }, true);
+  failing.close();
+  equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
 });
 
 for (const name of ["order/1", "@".repeat(190)]) {
