@@ -132,8 +132,11 @@ export class Connection implements TransportEvents {
 
   onMessage(text: string): void {
     if (this.#isClosed) return;
-    this.#hasReceived = true;
     const message = decodeServerMessage(text);
+    // A server that is cut off from its store still sends these errors, but confirms no session [P-17].
+    const isOutage = typeof message === "object" && "ok" in message && !message.ok &&
+      message.error.code === "STORE_UNAVAILABLE";
+    this.#hasReceived ||= !isOutage;
     if (message === undefined) {
       // Proxies return these statuses while the server is down (RFC 9110, 15.6), so the error is retryable.
       const status = /^HTTP\/1\.[01] (50[234])\b/.exec(text)?.[1];

@@ -281,7 +281,10 @@ func (s *session) dispatch(m *message) {
 	if s.state == ended {
 		return
 	}
-	s.received = time.Now()
+	// A server that is cut off from its store still sends these errors, but confirms no session [P-17].
+	if m.Error == nil || m.Error.Code != codeStoreUnavailable {
+		s.received = time.Now()
+	}
 	switch m.Push {
 	case "":
 		if m.Error != nil && m.Error.Code == codeDraining {

@@ -177,7 +177,7 @@ Deno.test("[P-148] release needs --token for a key that you chose, but not for a
   setUp(async ({ url }) => {
     const chosen = parseEnv((await run(url, "acquire deploy --ttl 1m --key run-7", 0)).output);
     const refusal = await run(url, "release deploy --key run-7", 64);
-    match(refusal.errors, /a key that you chose .*--token/);
+    match(refusal.errors, /a key that you chose, .*--token/);
     await run(url, `release deploy --key run-7 --token ${chosen.DISTRILOCK_TOKEN}`, 0);
     const environment = parseEnv((await run(url, "acquire deploy --ttl 1m --key run-7", 0)).output) as Record<
       string,

@@ -57,7 +57,8 @@ export class Cluster implements Deployment {
     world.replace(process, { emitWarning() {} });
     const { pick } = world.random;
     this.sizes = {
-      chunkBytesMax: pick([150, 1_000, 100_000]),
+      // Each chunk takes a round trip, so tiny chunks on a slow network would make a snapshot outlast a TTL.
+      chunkBytesMax: pick([world.latencyMsMax > 20 ? 500 : 150, 1_000, 100_000]),
       snapshotWeightMin: pick([1, 8_000, 50_000, 2_000_000]),
     };
     const shared = store === "directory" ? new Host(world, "host") : undefined;

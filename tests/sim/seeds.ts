@@ -10,6 +10,7 @@ const REGRESSIONS: readonly number[] = [
   541, // At 1fe33d63, with the NFS lease validity doubled, a restored waiter was granted again after a crash.
   189_273_974, // A daemon whose startup failed declared the journal void, without a recovery pause.
   287_707_111, // A client that was paused for 20 s while it reconnected failed with an internal error.
+  642_032_179, // A client stayed with a daemon that was cut off from etcd, because its errors counted as traffic.
 ];
 
 /** About one minute of CPU time. */

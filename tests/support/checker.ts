@@ -136,7 +136,9 @@ export class Checker {
       process.pausedUntilMs < sentAtMs;
     world.check(!isLate || error instanceof LockLostError, `[I-17] ${id} outlasted its wait of ${wait} ms`);
     if (this.severity !== "none" || !(error instanceof LockError) || error.code !== "DEADLOCK") return;
-    world.check(isNested, `[I-9] ${id} holds nothing, but is a deadlock victim`);
+    // Passing a waiter can complete a cycle, too [P-110].
+    const wouldPass = error.cycle.some(({ priority = 0 }) => priority < (options.priority ?? 0));
+    world.check(isNested || wouldPass, `[I-9] ${id} holds nothing, but is a deadlock victim`);
   }
 
   /** Checks a hold after its grant or conversion. */
@@ -232,8 +234,9 @@ export class Checker {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
     const writer = this.#writers.get(value?.text ?? "");
-    // A standalone daemon may crash after it has stored a value, and before it has journaled the writer.
-    const isTorn = this.cluster.store === "standalone" && this.crashesAtMs.length > 0 &&
+    // On a local disk, a daemon may crash after it has stored a value, and before it has journaled the
+    // writer.
+    const isTorn = ["standalone", "directory"].includes(this.cluster.store) && this.crashesAtMs.length > 0 &&
       Number(value?.text) > confirmed;
     if (writer && value?.valid === false && !isTorn) {
       const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);

@@ -461,14 +461,17 @@ class Session:
                 if not data:
                     raise ConnectionResetError("the server closed the connection")
                 self._input += data
-                self._received_at = clock.now()
         except _BLOCKED:
             pass
         except OSError as error:
             broken = error
         *lines, self._input = self._input.split(b"\n")
         for line in lines:
-            self._on_message(json.loads(line.decode()))
+            message = json.loads(line.decode())
+            # A server that is cut off from its store still sends these errors, but confirms no session [P-17].
+            if message.get("ok", True) or message["error"]["code"] != "STORE_UNAVAILABLE":
+                self._received_at = clock.now()
+            self._on_message(message)
         if broken is not None:
             raise broken
         # Run timers last, so that data received during a stall prevents a heartbeat timeout.

@@ -148,6 +148,15 @@ Deno.test("[P-17] Connection resets the missed heartbeat count on traffic and st
   deepEqual(beats.events, ["ping", "ping"]);
 });
 
+Deno.test("[P-17] Connection leaves a server that responds only with STORE_UNAVAILABLE", () => {
+  const beats = new HeartbeatClock();
+  const unavailable = { id: 2, ok: false, error: { code: "STORE_UNAVAILABLE", message: "etcd is down." } };
+  beats.beat(3);
+  beats.connection.onMessage(JSON.stringify(unavailable));
+  beats.beat(1);
+  deepEqual(beats.events, ["ping", "no response from the server for 300 ms."]);
+});
+
 const GRACE_MS = 10_000;
 /** The safety margin is 2% for clock drift and 3% for the holder to stop. */
 const USABLE_GRACE_MS = 9_500;
