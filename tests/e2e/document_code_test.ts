@@ -93,7 +93,7 @@ const EXAMPLES = [
     document: "docs/internals/http.md",
     language: "sh",
     tool: "jq",
-    expected: /"expiresIn":\d+\}\{"lock":"\S+"\}$/,
+    expected: /"expiresIn":\d+,"version":2\}\{"lock":"\S+"\}$/,
   },
   {
     document: "docs/internals/http.md",
@@ -111,7 +111,7 @@ const EXAMPLES = [
     document: "docs/reference/http-api.md",
     language: "sh",
     tool: "jq",
-    expected: /"expiresIn":\d+\}\{"lock":"\S+"\}$/,
+    expected: /"expiresIn":\d+,"version":2\}\{"lock":"\S+"\}$/,
   },
   {
     document: "docs/internals/protocol.md",
