@@ -6,7 +6,8 @@ from __future__ import annotations
 
 import math
 import secrets
-from typing import Any, Callable, Dict, Optional, Protocol, TypeVar
+from functools import partial
+from typing import Any, Callable, Dict, List, Optional, Protocol, TypeVar
 
 from . import _clock as clock
 from ._errors import (
@@ -90,9 +91,9 @@ class BaseLease:
         self._until = -math.inf
         fields = {**self._reference(), "version": self._version}
         while not self._is_released:
-            repeats = []
+            repeats: List[bool] = []
             try:
-                yield from self._client._lease_request("releaseLease", fields, lambda: repeats.append(True))
+                yield from self._client._lease_request("releaseLease", fields, partial(repeats.append, True))
             except LockError as error:
                 if error.code == "STALE_VERSION":
                     fields["version"] = error._version
