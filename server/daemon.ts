@@ -13,7 +13,7 @@ import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
-import type { ClusterNode } from "./cluster/node.ts";
+import { ClusterNode } from "./cluster/node.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
 import type { HistoryStorage, Query } from "./history/entries.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
@@ -43,7 +43,6 @@ import {
 } from "./service.ts";
 import { OPEN_GATE } from "./session/access.ts";
 import { openAccessKeyGate } from "./session/access_keys.ts";
-import { memoryContents } from "./store/contents.ts";
 import { DirectoryContents } from "./store/directory/contents.ts";
 import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
 import { SharingError } from "./store/format/ledger.ts";
@@ -54,18 +53,20 @@ import { JobThread } from "./store/directory/nfs/job_thread.ts";
 import type { NfsFacts } from "./store/directory/nfs/mount.ts";
 import { clientLimits, detectNfs, openStore } from "./store/directory/open_store.ts";
 import { secretOf } from "./store/directory/secret.ts";
+import { shareDirectory } from "./store/directory/sharing.ts";
 import { checkDirectoryAtStartup } from "./store/doctor/directory.ts";
-import { isOnNfs } from "./store/doctor/standalone.ts";
+import { isOnNfs } from "./store/doctor/local.ts";
 import { JobFiles } from "./store/job_files.ts";
 import type { JobStore } from "./store/job_store.ts";
-import type { Boot } from "./store/standalone/journal.ts";
-import { exportLockFiles } from "./store/standalone/migration.ts";
-import { openStandaloneStore, standaloneSecret } from "./store/standalone/open_store.ts";
-import { shareDirectory } from "./store/standalone/owner.ts";
+import { LocalElection, type LocalElectionOptions, startExclusiveTerm } from "./store/local/election.ts";
+import type { Boot } from "./store/local/journal_time.ts";
 import type { Store } from "./store/store.ts";
 
 /** The open file limit to assume without libc. Deno raises the limit at startup; macOS has `OPEN_MAX`. */
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
+
+/** Where the standbys of a local directory connect if they cannot use its Unix socket. */
+const LOCAL_PEER = { host: "127.0.0.1", listenHost: "127.0.0.1", port: 0 };
 
 /** A daemon's injected dependencies. */
 export interface DaemonOptions
@@ -96,6 +97,7 @@ export class Daemon {
   readonly #nfs: NfsFacts | undefined;
   readonly #plan: DescriptorPlan;
   readonly #reloads = new Reloads();
+  readonly #resources = new DisposableStack();
   /** Exactly one of these is set once the daemon has started. */
   #localService: Service | undefined;
   #cluster: ClusterNode | undefined;
@@ -107,8 +109,9 @@ export class Daemon {
     const { log, audit = auditInLog(log), onBroken, fetchWebhook: fetch } = options;
     const { directory, etcd, accessKeys, tlsCert, notifyUrl } = config;
     const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
-    const isShared = libc !== undefined && !etcd && !config.standalone;
+    const isShared = libc !== undefined && !etcd && !config.noLockFiles;
     if (isShared) prepareDirectory(config, libc, log, clock);
+    else if (!etcd) prepareLocalDirectory(directory, libc);
     this.#libc = libc;
     this.#nfs = isShared ? detectNfs(libc, directory) : undefined;
     const { plan, limits: fitted } = fitLimits(config, libc);
@@ -120,11 +123,10 @@ export class Daemon {
     const peerTimeoutMs = limits.heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * limits.heartbeatMs);
     const serverName = config.serverName ?? hostName(libc) ?? "distrilock";
     const history = options.openHistory?.(config, libc, log);
-    const localStoreKind = isShared ? "directory" : "standalone";
     this.#context = {
       ...options,
       config,
-      storeKind: etcd ? "etcd" : localStoreKind,
+      storeKind: etcd ? "etcd" : "directory",
       serverName,
       limits,
       clock,
@@ -169,12 +171,12 @@ export class Daemon {
     const context = this.#context;
     const { config, poll, log } = context;
     const libc = this.#libc;
-    if (!config.etcd) {
+    if (libc && this.#hasLockFiles) {
       this.#localService = await Service.open(
         context,
-        (parts) => openLocalStore(context, parts, libc, this.#nfs),
+        (parts) => openLockFiles(context, parts, libc, this.#nfs),
       );
-    }
+    } else if (!config.address && !config.httpAddress) await this.#startEmbedded();
     // Bind the ports before joining a cluster, so that a daemon that cannot start causes no failover.
     const ports = this.#ports = new Ports(config, log);
     for (const port of ports.numbers) context.tunePort(port);
@@ -184,10 +186,34 @@ export class Daemon {
     if (config.etcd) {
       assert(joinCluster, "joinCluster is provided when etcd is configured");
       this.#cluster = await joinCluster(context, libc);
+    } else if (!this.#localService) {
+      const election = new LocalElection(this.#electionOptions());
+      this.#cluster = await ClusterNode.start(context, { election, peer: LOCAL_PEER });
     }
     const handler: Pick<Service, "serve"> = this.#cluster ?? this.#service;
     const { connections } = this.#cluster?.idle ?? this.#service;
     ports.serve(connections, (kind, socket: Socket) => handler.serve(kind, socket));
+  }
+
+  /**
+   * An embedded daemon has no standbys, because the host program's blocked thread would stall their clients.
+   */
+  async #startEmbedded(): Promise<void> {
+    const term = startExclusiveTerm(this.#electionOptions());
+    this.#resources.defer(() => term.close());
+    this.#localService = await Service.restore(this.#context, term);
+    term.serve(this.#localService);
+  }
+
+  #electionOptions(): LocalElectionOptions {
+    const { config: { directory }, clock, log } = this.#context;
+    const throttled = throttledLog(log, this.#resources.use(new Throttle()));
+    return { directory, clock, log: throttled, boot: bootOf(this.#libc) };
+  }
+
+  get #hasLockFiles(): boolean {
+    const { etcd, noLockFiles } = this.#context.config;
+    return this.#libc !== undefined && !etcd && !noLockFiles;
   }
 
   get #service(): Service {
@@ -256,6 +282,7 @@ export class Daemon {
     await this.#cluster?.stop(() => this.#ports?.close());
     this.#ports?.close();
     await this.#localService?.close();
+    this.#resources.dispose();
     await this.#ports?.closed;
     await this.#context.history?.close();
     await this.#context.notifier?.close();
@@ -263,13 +290,14 @@ export class Daemon {
   }
 
   #logReady(): void {
-    const { config: { directory, etcd, etcdPrefix, standalone }, storeKind: store, log } = this.#context;
+    const { config: { directory, etcd, etcdPrefix, noLockFiles }, storeKind: store, log } = this.#context;
     log.info("daemon.ready", {
       tcp: formatAddress(this.addresses.tcp),
       http: formatAddress(this.addresses.http),
       ...(etcd ? { etcd, etcdPrefix } : { directory: Deno.realPathSync(directory) }),
       store,
-      ...store === "standalone" && !standalone && { reason: "sharing a directory requires Linux and FFI" },
+      ...!etcd && { lockFiles: this.#hasLockFiles },
+      ...!etcd && !this.#libc && !noLockFiles && { reason: "they require Linux and FFI" },
       guarantee: this.guarantee,
       version: SOFTWARE_VERSION,
       pid: Deno.pid,
@@ -284,29 +312,18 @@ function formatAddress(address: Deno.NetAddr | null): string | null {
   return hostname.includes(":") ? `[${hostname}]:${port}` : `${hostname}:${port}`;
 }
 
-/** Opens the directory store or the standalone store. Throws the errors listed at {@link Daemon.start}. */
-function openLocalStore(
-  { config: { directory, keepFiles }, storeKind, serverName, clock, limits, log, onBroken }: ServiceContext,
+/** Opens the store of a directory with lock files. Throws the errors listed at {@link Daemon.start}. */
+function openLockFiles(
+  { config: { directory, keepFiles }, serverName, clock, limits, log, onBroken }: ServiceContext,
   { effects, timers, wake, operations, resources }: StoreParts,
-  libc: Libc | undefined,
+  libc: Libc,
   facts: NfsFacts | undefined,
 ): OpenedStore {
   const common = { directory, effects, clock, timers, limits, log, onBroken, boot: bootOf(libc) };
   const throttled = throttledLog(log, resources.use(new Throttle()));
-  if (!libc || storeKind === "standalone") {
-    prepareStandalone(directory, libc);
-    const store = openStandaloneStore({ ...common, log: throttled });
-    resources.defer(() => void store.close());
-    return {
-      store,
-      jobRecords: openJobFiles(directory, store, resources),
-      contents: memoryContents(store),
-      keySecret: standaloneSecret(directory),
-    };
-  }
   const ownership = resources.use(new DisposableStack());
-  exportLockFiles(libc, directory, { ...common, owner: ownership.use(shareDirectory(libc, directory)) });
-  // Standalone daemons refuse NFS, and closing the file later could hang while the file server is down.
+  ownership.use(shareDirectory(libc, directory));
+  // Daemons without lock files refuse NFS, and closing the file later could hang while the server is down.
   if (facts) ownership.dispose();
   const report = failureReporter(directory, throttled);
   const store = openStore(facts, {
@@ -353,15 +370,15 @@ function bootOf(libc: Libc | undefined): Boot {
   };
 }
 
-/** Creates a standalone daemon's directory if needed, and throws if it is on NFS. */
-function prepareStandalone(directory: string, libc: Libc | undefined): void {
+/** Creates the directory of a daemon without lock files if needed, and throws if it is on NFS. */
+function prepareLocalDirectory(directory: string, libc: Libc | undefined): void {
   withErrorContext(
     `Cannot create the directory ${JSON.stringify(directory)}`,
     () => Deno.mkdirSync(`${directory}/${PRIVATE_DIRECTORY}`, { recursive: true, mode: 0o700 }),
   );
   if (!isOnNfs(directory, libc)) return;
   throw new SharingError(
-    `Cannot use ${directory}: the standalone store does not support NFS. Use a local disk, or run with FFI and without --standalone.`,
+    `Cannot use ${directory}: NFS requires lock files. Use a local disk, or run with FFI and without --no-lock-files.`,
   );
 }
 

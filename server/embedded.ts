@@ -23,8 +23,8 @@ export interface DirectoryOptions
   extends Pick<ConnectOptions, "name" | "host" | "prefix" | "reason" | "labels"> {
   /** Path of the C library; found automatically by default. */
   readonly libc?: string | undefined;
-  /** Use the standalone store, which is faster but refuses other processes. Default: only without FFI. */
-  readonly standalone?: boolean | undefined;
+  /** Create no lock files, which is faster but refuses other processes. Default: only without FFI. */
+  readonly noLockFiles?: boolean | undefined;
   /** Keep unused lock files instead of deleting them. Default: false. */
   readonly keepFiles?: boolean | undefined;
   /**
@@ -42,7 +42,7 @@ export interface DirectoryOptions
  * relative path is resolved against the current working directory.
  *
  * Requires `--allow-read` and `--allow-write` for the directory. Sharing it between processes requires Linux
- * and `--allow-ffi` for the C library. Otherwise the standalone store is used, which needs `--allow-sys`.
+ * and `--allow-ffi` for the C library. Otherwise it has no lock files, and needs `--allow-sys`.
  *
  * Like a client with `unref`, it keeps the process alive only while a request is pending, not while it holds
  * a lock or waits for a `watch` or `leader` event. On NFS, worker threads (loaded from separate files) renew
@@ -114,7 +114,7 @@ async function startPortless(
   const flags = ["--heartbeat=0s", `--directory=${directory}`];
   if (libc !== undefined) flags.push(`--libc=${libc}`);
   if (keepFiles) flags.push("--keep-files");
-  if (options.standalone) flags.push("--standalone");
+  if (options.noLockFiles) flags.push("--no-lock-files");
   if (force) flags.push("--force");
   const config = { ...readConfig(flags, () => undefined, () => ""), address: null, httpAddress: null };
   const log = write ? createLog({ level: "info", write, clock: SYSTEM_CLOCK }) : SILENT_LOG;

@@ -1,6 +1,6 @@
 /**
- * The lock service: a store, its sessions, and the protocols that serve them on accepted sockets. A daemon on
- * a directory has one. In a cluster the active daemon has one per term, so that no state outlives its term.
+ * The lock service: a store, its sessions, and the protocols that serve them on accepted sockets. The active
+ * daemon has one per term, so that no state outlives its term.
  *
  * ```text
  *   open ──▶ SERVING ──▶ DRAINING ──▶ FINISHING ──▶ CLOSED
@@ -17,6 +17,7 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
 import process from "node:process";
 import type { ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
@@ -33,7 +34,7 @@ import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import type { HistoryStorage } from "./history/entries.ts";
 import { LossLog } from "./history/loss_log.ts";
-import { type History, HistoryQueries, NO_HISTORY, type Term } from "./history/queries.ts";
+import { type History, HistoryQueries, NO_HISTORY, type Term as HistoryTerm } from "./history/queries.ts";
 import { HistoryRecorder } from "./history/recorder.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
@@ -67,8 +68,9 @@ import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Observer, observers, Sessions } from "./session/sessions.ts";
-import type { ContentStore } from "./store/contents.ts";
-import type { JobStore } from "./store/job_store.ts";
+import { type ContentStore, memoryContents } from "./store/contents.ts";
+import type { Term } from "./store/election.ts";
+import { type JobStore, jobTables } from "./store/job_store.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { RestoredSession } from "./store/store.ts";
 import type { TableStore } from "./store/table_store.ts";
@@ -88,7 +90,7 @@ export const KEY_SECRET_BYTES = 32;
 /** What a daemon provides to its services. */
 export interface ServiceContext {
   readonly config: Config;
-  readonly storeKind: "directory" | "standalone" | "etcd";
+  readonly storeKind: "directory" | "etcd";
   readonly serverName: string;
   /** The configured limits, lowered to fit the available memory and file descriptors. */
   readonly limits: Limits & { readonly lockFilesMax: number };
@@ -130,6 +132,8 @@ export interface StoreParts {
   readonly timers: Timers;
   /** Schedules a batch for work that the store has completed asynchronously. */
   readonly wake: () => void;
+  /** Lets other work run during a restore. Rejects if the restore has been cancelled. */
+  readonly pause: () => Promise<void>;
   readonly operations: StoreCounters;
   /** Disposed when the service closes. */
   readonly resources: DisposableStack;
@@ -143,9 +147,9 @@ export interface OpenedStore {
   readonly contents?: ContentStore;
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
-  /** In a cluster, the journal that confirms all output. */
+  /** The journal that confirms all output. */
   readonly replication?: { wake(): void; readonly outage: string | undefined };
-  /** Set on the active daemon of a cluster. */
+  /** Set on the active daemon. */
   readonly callStandbys?: CallStandbys;
   readonly cluster?: ClusterView;
   /** Returns the number of connections that this daemon forwards. */
@@ -223,7 +227,7 @@ export class Service {
       limits,
       scheduler: new Scheduler(clock, () => context.poll.next()),
       afterBatch: () => this.#afterBatch(),
-      // In a cluster the journal collects the changes itself, when its previous transaction has completed.
+      // A term's journal collects the changes itself, when its previous write has completed.
       commit: replication ? () => store.hasChanges && replication.wake() : () => store.commit(),
       outputGate: this.#outputGate,
       onBroken,
@@ -243,7 +247,7 @@ export class Service {
    */
   static async open(
     context: ServiceContext,
-    openStore: (parts: StoreParts) => OpenedStore,
+    openStore: (parts: StoreParts) => OpenedStore | Promise<OpenedStore>,
     signal?: AbortSignal,
   ): Promise<Service> {
     const { clock, poll } = context;
@@ -265,10 +269,11 @@ export class Service {
     };
     const pause = () => poll.next().then(() => signal?.throwIfAborted());
     try {
-      const opened = openStore({ ...parts, effects, wake });
+      const opened = await openStore({ ...parts, effects, wake, pause });
       const { store } = opened;
       const canRestore = store instanceof MemoryStore && store.restoresSessions;
       const restored = canRestore ? await store.restoreAll(pause) : [];
+      signal?.throwIfAborted();
       service = new Service(context, { ...parts, opened });
       service.#start(restored);
       return service;
@@ -276,6 +281,28 @@ export class Service {
       resources.dispose();
       throw error;
     }
+  }
+
+  /** Restores the journal of a term. The caller must pass the service to `term.serve`. See {@link open}. */
+  static restore(
+    context: ServiceContext,
+    term: Term,
+    { signal, ...standbys }: Pick<OpenedStore, "callStandbys" | "cluster"> & { signal?: AbortSignal } = {},
+  ): Promise<Service> {
+    const { clock, limits } = context;
+    return Service.open(context, async (parts) => {
+      const store = new MemoryStore({ ...parts, clock, limits, persistence: await term.recover(parts) });
+      const secrets = store.table<string>("secrets");
+      if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
+      return {
+        store,
+        jobRecords: jobTables(store),
+        contents: memoryContents(store),
+        keySecret: Buffer.from(secrets.get("lock-keys")!),
+        replication: term,
+        ...standbys,
+      };
+    }, signal);
   }
 
   #start(restored: readonly RestoredSession[]): void {
@@ -306,7 +333,7 @@ export class Service {
 
   /** See `JournalHost`. */
   get gate(): OutputGate {
-    assert(this.#outputGate, "the service belongs to a cluster");
+    assert(this.#outputGate, "the service belongs to a term");
     return this.#outputGate;
   }
 
@@ -353,7 +380,6 @@ export class Service {
 
   /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
   join(events: TransportEvents): Transport {
-    assert(!this.#outputGate, "in-process clients do not pass the output gate");
     return connectInProcess(this.connections, this.#protocols.native, events);
   }
 
@@ -510,7 +536,7 @@ export class Service {
     });
     store.observe(recorder);
     this.#resources.defer(() => this.#stopHistory());
-    const terms = callStandbys ? store.table<Term>("terms") : new Map();
+    const terms = callStandbys ? store.table<HistoryTerm>("terms") : new Map();
     return new HistoryQueries({ ...common, recorder, callStandbys, terms, ageMsMax: config.historyAge });
   }
 

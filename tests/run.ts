@@ -4,7 +4,8 @@
  * - By default, runs every test except the NFS tests (`deno task nfs`).
  * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out `tests/e2e/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
- * - `--store=standalone` or `--store=standby` replaces the directory store of in-process daemons.
+ * - `--store` replaces the directory store of in-process daemons: by a lone daemon without lock files
+ *   (`local`), by a standby of such a daemon (`local-standby`), or by a standby of a cluster (`standby`).
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
  * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The
@@ -19,7 +20,7 @@ import { fileURLToPath } from "node:url";
 import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 
 const ROOT = new URL("../", import.meta.url);
-const STORES = ["directory", "standalone", "standby"];
+const STORES = ["directory", "local", "local-standby", "standby"];
 /** Fails a test that hangs, and cancels the rest of its module. Deno has no limit for all tests of a run. */
 const DEADLINE = `
 let timer;

@@ -17,7 +17,7 @@ import { configOptions } from "../config/options.ts";
 import { checkCluster } from "../store/doctor/etcd.ts";
 import { checkDirectory, checkLedger, type SecondProcessResult } from "../store/doctor/directory.ts";
 import { type Finding, formatReport, worstOf } from "../store/doctor/finding.ts";
-import { checkStandalone } from "../store/doctor/standalone.ts";
+import { checkLocalDirectory } from "../store/doctor/local.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
 import { Keys } from "../store/etcd/keys.ts";
 import { isEtcdDamaged } from "../store/etcd/repair.ts";
@@ -74,14 +74,14 @@ async function checkJournal(isDamaged: () => boolean | Promise<boolean>): Promis
 }
 
 /** Checks a lock directory, creating it temporarily if it does not exist. */
-function examine({ directory, limits, standalone, libc: path }: Config): readonly Finding[] {
+function examine({ directory, limits, noLockFiles, libc: path }: Config): readonly Finding[] {
   using libc = Libc.openIfAvailable(path);
   const created = makeDirectories(directory);
   try {
     const wallMs = SYSTEM_CLOCK.wallMs();
-    const findings = libc && !standalone
+    const findings = libc && !noLockFiles
       ? checkShared(libc, { directory, limits }, wallMs)
-      : checkStandalone(directory, libc, wallMs);
+      : checkLocalDirectory(directory, libc, wallMs);
     const text = `${directory} does not exist yet; the server will create it`;
     return created.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
   } finally {

@@ -10,12 +10,13 @@ import { configOptions } from "../config/options.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { LedgerError } from "../store/format/ledger.ts";
 import { isLedgerInUse } from "../store/directory/ledger.ts";
+import { raiseLedger } from "../store/directory/sharing.ts";
 import { PRIVATE_DIRECTORY } from "../store/format/private_directory.ts";
 import { withEtcd } from "../cluster/etcd_client.ts";
 import { raiseEtcdTokens } from "../store/etcd/repair.ts";
-import { ifExists, openFile, syncDirectory } from "../store/standalone/files.ts";
-import { inUse, ownDirectory, pathOf } from "../store/standalone/owner.ts";
-import { readFloor, writeLimit } from "../store/standalone/token_counter.ts";
+import { ifExists, openFile, syncDirectory } from "../store/local/files.ts";
+import { checkFormat, hasLocalJournal, inUse, ownDirectory, pathOf } from "../store/local/owner.ts";
+import { readFloor, writeLimit } from "../store/local/token_counter.ts";
 import { FLOOR_MAX } from "../store/token_floor.ts";
 
 /** Resolves to the text to print. Rejects with a UsageError, a LedgerError, an EtcdFault or an OS error. */
@@ -39,7 +40,10 @@ export async function runRaiseTokens(argv: readonly string[], env: ReadVariable)
     );
   }
   using libc = Libc.openIfAvailable(libcPath);
-  const [own, path] = [`${directory}/${PRIVATE_DIRECTORY}`, pathOf(directory, "ledger")];
+  const own = `${directory}/${PRIVATE_DIRECTORY}`;
+  const hasLedger = libc !== undefined && !config.noLockFiles && !hasLocalJournal(directory);
+  if (!hasLedger) checkFormat(directory);
+  const path = pathOf(directory, hasLedger ? "ledger" : "tokens");
   if (libc) {
     // Files created through libc inherit the directory's owner, so the command is safe to run as root.
     libc.makeDirectory(own);
@@ -53,9 +57,15 @@ export async function runRaiseTokens(argv: readonly string[], env: ReadVariable)
     }
   } else Deno.mkdirSync(own, { recursive: true, mode: 0o700 });
   using _owner = ownDirectory(directory);
-  using ledger = openFile(path);
-  const floor = Math.max(Number(text), readFloor(ledger, path, SYSTEM_CLOCK.wallMs()));
-  writeLimit(ledger, floor);
+  const floor = (hasLedger ? raiseLedger : raiseLimit)(directory, Number(text), SYSTEM_CLOCK.wallMs());
   for (const each of [own, directory]) syncDirectory(each);
   return `Fencing tokens in ${directory} now start above ${floor}.\n`;
+}
+
+function raiseLimit(directory: string, token: number, wallMs: number): number {
+  const path = pathOf(directory, "tokens");
+  using file = openFile(path);
+  const floor = Math.max(token, readFloor(file, path, wallMs));
+  writeLimit(file, floor);
+  return floor;
 }

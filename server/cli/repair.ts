@@ -11,12 +11,12 @@ import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { JOURNAL_NAME } from "../store/directory/journal.ts";
 import { LedgerError } from "../store/format/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../store/format/private_directory.ts";
-import { isOnNfs } from "../store/doctor/standalone.ts";
+import { isOnNfs } from "../store/doctor/local.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
 import { decodeLines } from "../store/journal/codec.ts";
-import { ifExists, RecordFile } from "../store/standalone/files.ts";
-import { replayFile, type StandaloneRecord } from "../store/standalone/journal.ts";
-import { ownDirectory, pathOf } from "../store/standalone/owner.ts";
+import { ifExists, RecordFile } from "../store/local/files.ts";
+import { type LocalRecord, LocalReplay } from "../store/local/journal_time.ts";
+import { ownDirectory, pathOf } from "../store/local/owner.ts";
 
 const INTACT = "The journal is not damaged. Nothing was changed.\n";
 
@@ -48,11 +48,7 @@ export async function runRepair(config: Config): Promise<string> {
     ifExists(() => Deno.removeSync(copy));
     // A link needs no disk space, and keeps the content because the file is replaced by a rename.
     Deno.linkSync(path, copy);
-    const kept = salvage(path);
-    const outcome = path === pathOf(directory, "values")
-      ? `Rewrote ${path}. Values that were recorded only in its damaged parts are lost.`
-      : describeSalvage(path, kept);
-    return `${outcome} The damaged file is kept as ${copy}.`;
+    return `${describeSalvage(path, salvage(path))} The damaged file is kept as ${copy}.`;
   });
   return lines.length > 0 ? `${lines.join("\n")}\n` : INTACT;
 }
@@ -64,13 +60,13 @@ export function damagedFiles({ directory, libc: libcPath }: Config): string[] {
   const journals = names.filter((name) => JOURNAL_NAME.test(name)).map((name) => `${own}/${name}`);
   using libc = journals.length > 0 ? Libc.openIfAvailable(libcPath) : undefined;
   const direct = libc && isOnNfs(directory, libc) ? libc : undefined;
-  return [...journals, pathOf(directory, "sessions"), pathOf(directory, "values")].filter((path) => {
+  return [...journals, pathOf(directory, "journal")].filter((path) => {
     const bytes = (direct && readDirect(direct, path)) ?? ifExists(() => Deno.readFileSync(path));
     if (bytes === undefined) return false;
     const lines = [...decodeLines(bytes)];
     if (lines.some(({ records }) => !records)) return true;
-    const records = lines.flatMap(({ records }) => records as readonly StandaloneRecord[]);
-    return path === pathOf(directory, "sessions") && replayFile(records).replay.hasConflict;
+    const records = lines.flatMap(({ records }) => records as readonly LocalRecord[]);
+    return path === pathOf(directory, "journal") && new LocalReplay(records).state.hasConflict;
   });
 }
 
@@ -93,16 +89,17 @@ function readDirect(libc: Libc, path: string): Uint8Array | undefined {
 }
 
 /**
- * Replaces a file of the standalone store by the state in its intact lines, and returns the number of
+ * Replaces a local journal by the state in its intact lines, and returns the number of
  * requests.
  */
 function salvage(path: string): number {
   const { uid, gid } = Deno.statSync(path);
-  using file = new RecordFile<StandaloneRecord>(path);
-  const { replay, last } = replayFile(file.recover(() => {}));
+  using file = new RecordFile<LocalRecord>(path);
+  const { state: replay, last } = new LocalReplay(file.recover(() => {}));
   replay.reconcile();
   file.beginCompaction([...last ? [last] : [], ...replay.records()]);
   file.finishCompaction();
+  file.sync();
   // The command may run as root, and the daemon must still be able to open the file.
   if (uid !== null) Deno.chownSync(path, uid, gid);
   return [...replay.requests()].length;

@@ -37,7 +37,7 @@ import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { fetchSecretUrl, loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../session/access_keys.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
-import { KeyLayoutError } from "../store/etcd/election.ts";
+import { KeyLayoutError } from "../store/etcd/terms.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
 import { LedgerError } from "../store/format/ledger.ts";
 
@@ -288,10 +288,7 @@ function formatInfo(event: string, fields: LogFields, { tlsCert }: Config): stri
   const at = tcp === null ? `ws${secure}://${http}` : `distrilock${secure}://${tcp}`;
   const source = directory ?? `etcd (${etcd})`;
   const lines = [`Serving locks from ${source} at ${at}`];
-  if (fields.store === "standalone") {
-    const because = fields.reason ? `, because ${fields.reason}` : "";
-    lines.push(`Using the standalone store${because}.`);
-  }
+  if (fields.reason) lines.push(`Not using lock files, because ${fields.reason}.`);
   if (http) {
     // Browsers cannot open a wildcard address, so show localhost.
     const address = String(http).replace(/^(0\.0\.0\.0|\[::\])/, "localhost");

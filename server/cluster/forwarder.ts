@@ -12,15 +12,17 @@ import {
   closeQuietly,
   isDisconnect,
   LINGER_MS,
+  mayUseUnixSocket,
   PrefixedSocket,
   READ_BYTES,
   type Socket,
+  unixSocket,
 } from "../net/socket.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
 import type { StandbyMethods } from "../runtime/standby_calls.ts";
-import type { ActiveDaemon } from "../store/etcd/keys.ts";
+import type { ActiveDaemon } from "../store/election.ts";
 import {
   type ActiveStatus,
   type CallNotice,
@@ -47,7 +49,7 @@ export interface ForwarderOptions {
   readonly clock: Clock;
   readonly log: Log;
   readonly methods: StandbyMethods;
-  /** How long the link may be silent before all clients are disconnected. */
+  /** How long the link may be silent before all clients are disconnected, or Infinity. */
   readonly silenceMsMax: number;
   /** Returns the time left until this daemon's drain times out, if it is draining. */
   readonly drainsInMs: () => number | undefined;
@@ -197,7 +199,6 @@ export class Forwarder {
   }
 
   async #dial(hello: Hello, timeoutMs: number): Promise<Socket> {
-    const { host: hostname, port, tls } = this.active;
     const attempt = new AbortController();
     const abort = () =>
       attempt.abort(new Deno.errors.TimedOut(`no response within ${Math.round(timeoutMs)} ms`));
@@ -206,10 +207,8 @@ export class Forwarder {
     this.#closed.signal.addEventListener("abort", abort, { signal });
     let socket: Socket | undefined;
     try {
-      const tcp = await Deno.connect({ hostname, port, signal });
-      tcp.setNoDelay(true);
-      socket = tcp;
-      if (tls) socket = await Deno.startTls(tcp, { hostname: tls.hostname, caCerts: [tls.certificate] });
+      socket = await connectUnix(this.active) ?? await connectTcp(this.active, signal);
+      signal.throwIfAborted();
       // The write includes the TLS handshake, which a frozen daemon never completes.
       const aborted = new Promise((_, reject) =>
         signal.addEventListener("abort", () => reject(signal.reason))
@@ -232,6 +231,26 @@ export class Forwarder {
       `Cannot reach the active server ${name} at ${host} port ${port}: ${(error as Error).message}. ` +
       "If it is running, check its --peer-address and the firewall.";
     log.warn("cluster.active_unreachable", { finding });
+  }
+}
+
+/**
+ * Resolves to undefined if the active daemon has no Unix socket that this daemon can use, for example because
+ * its path is too long.
+ */
+async function connectUnix({ socket: path }: ActiveDaemon): Promise<Socket | undefined> {
+  if (path === undefined || !mayUseUnixSocket(path)) return undefined;
+  return await Deno.connect({ transport: "unix", path }).then(unixSocket, () => undefined);
+}
+
+async function connectTcp({ host: hostname, port, tls }: ActiveDaemon, signal: AbortSignal): Promise<Socket> {
+  const tcp = await Deno.connect({ hostname, port, signal });
+  try {
+    tcp.setNoDelay(true);
+    return tls ? await Deno.startTls(tcp, { hostname: tls.hostname, caCerts: [tls.certificate] }) : tcp;
+  } catch (error) {
+    closeQuietly(tcp);
+    throw error;
   }
 }
 

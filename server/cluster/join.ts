@@ -4,16 +4,54 @@
  * @module
  */
 import type { Libc } from "../../ffi/libc.ts";
+import { type Config, peerAddressOf } from "../config/config.ts";
 import { PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { ServiceContext } from "../service.ts";
-import { openCluster } from "./etcd_client.ts";
+import { watchCluster } from "../store/doctor/etcd.ts";
+import { EtcdElection, type EtcdElectionOptions } from "../store/etcd/election.ts";
+import { Keys } from "../store/etcd/keys.ts";
 import { MemberProbe } from "../store/etcd/member_probe.ts";
-import { ClusterNode } from "./node.ts";
+import { openCluster } from "./etcd_client.ts";
+import { ClusterNode, stepDownMsOf } from "./node.ts";
+
+/** The connection to etcd, which the node closes when it stops. */
+export interface EtcdConnection extends Pick<EtcdElectionOptions, "calls" | "sizes"> {
+  /** Absent with a simulated etcd, which has no members. */
+  readonly probe?: MemberProbe;
+}
 
 /** See `ClusterNode.start`. Also rejects if a credential file cannot be read. */
 export async function joinCluster(context: ServiceContext, libc: Libc | undefined): Promise<ClusterNode> {
   const { config, limits, log } = context;
   const calls = openCluster(config, limits.etcdCallMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
   const probe = new MemberProbe({ ...calls.options, callMs: PROBE_TIMEOUT_MS });
-  return await ClusterNode.start(context, { calls, probe });
+  return await joinThrough(context, { calls, probe });
+}
+
+/** Like {@link joinCluster}, with a given connection. */
+export async function joinThrough(
+  context: ServiceContext,
+  { probe, ...connection }: EtcdConnection,
+): Promise<ClusterNode> {
+  const { config, clock, limits, log } = context;
+  const tls = usesTls(config) ? (await import("../net/certificates.ts")).createPeerCertificate() : undefined;
+  const keys = new Keys(config.etcdPrefix);
+  const stepDownMs = stepDownMsOf(limits);
+  const election = new EtcdElection({ ...connection, keys, clock, limits, log, stepDownMs });
+  election.resources.defer(() => probe?.close());
+  const certificateExpires = () =>
+    Math.min(context.certificateExpires(), probe?.certificateExpires() ?? Infinity);
+  const node = await ClusterNode.start({ ...context, certificateExpires }, {
+    election,
+    peer: peerAddressOf(config),
+    tls,
+    etcdMembers: async () => await probe?.members() ?? [],
+  });
+  election.resources.use(watchCluster(connection.calls, keys.prefix, log));
+  return node;
+}
+
+/** Forwarded traffic is encrypted if the traffic to clients or to etcd is. */
+function usesTls({ tlsCert, etcd }: Config): boolean {
+  return tlsCert !== null || (etcd ?? []).some((url) => url.startsWith("https:"));
 }

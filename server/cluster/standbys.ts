@@ -14,7 +14,7 @@ import type { CallStandbys } from "../runtime/standby_calls.ts";
 import { within } from "../runtime/within.ts";
 import type { Service } from "../service.ts";
 import type { Forwarding, Standby } from "../session/session.ts";
-import type { EtcdJournal } from "../store/etcd/journal.ts";
+import type { Term } from "../store/election.ts";
 import {
   type ActiveStatus,
   type CallNotice,
@@ -29,14 +29,19 @@ import {
 
 /** A standby that has missed more status messages is probably down, so calls do not wait for it. */
 const CALLABLE_SILENT_CHECKS_MAX = 6;
+/** A standby that stays frozen gets no more status messages, which would pile up. */
+const REPORTED_SILENCE_MS_MAX = 60_000;
 
 export interface StandbysOptions {
   /** See `ActiveDaemon.key`. */
   readonly key: string;
-  readonly journal: Pick<EtcdJournal, "isConfirmed" | "outage">;
+  readonly term: Pick<Term, "isConfirmed" | "outage">;
   readonly clock: Clock;
   readonly log: Log;
-  /** How long a standby may be silent before its connections count as broken. */
+  /**
+   * How long a standby may be silent before its connections count as broken. With Infinity, only the end of
+   * its link counts.
+   */
   readonly silenceMsMax: number;
 }
 
@@ -64,6 +69,11 @@ export class Standbys {
   constructor(options: StandbysOptions) {
     this.#options = options;
     this.#timer = setInterval(() => this.#links.forEach((link) => this.#check(link)), STATUS_INTERVAL_MS);
+  }
+
+  /** Whether a standby could take over. */
+  get hasSuccessor(): boolean {
+    return this.#links.values().some(({ drainEndsMs }) => drainEndsMs === undefined);
   }
 
   /** Starts accepting clients. */
@@ -155,13 +165,23 @@ export class Standbys {
     socket: Socket,
     reader: MessageReader,
   ): Promise<void> {
-    const { clock, log } = this.#options;
+    const { log } = this.#options;
     // A standby that reconnects its link keeps its clients.
     const link = this.#links.getOrInsertComputed(id, () => new StandbyLink(id, name, socket));
     if (link.socket !== socket) closeQuietly(link.socket);
     link.socket = socket;
     log.info("cluster.standby_joined", { name });
     this.#report(link);
+    try {
+      await this.#readStatus(link, reader);
+    } finally {
+      const isGone = this.#options.silenceMsMax === Infinity && link.socket === socket;
+      if (isGone && !this.#isClosed) this.#links.delete(id);
+    }
+  }
+
+  async #readStatus(link: StandbyLink, reader: MessageReader): Promise<never> {
+    const { clock } = this.#options;
     for (;;) {
       link.silentChecks = 0;
       const { drainsInMs } = await reader.nextJson<StandbyStatus>();
@@ -179,7 +199,8 @@ export class Standbys {
       for (const call of this.#calls.values()) if (call.link === link) call.resolve(undefined);
     }
     // Count the checks instead of the time, in case this process was the one that paused.
-    if (++link.silentChecks * STATUS_INTERVAL_MS < silenceMsMax) return this.#report(link);
+    const silentMs = ++link.silentChecks * STATUS_INTERVAL_MS;
+    if (silentMs < silenceMsMax) return silentMs < REPORTED_SILENCE_MS_MAX ? this.#report(link) : undefined;
     if (link.clients.size > 0) {
       log.warn("cluster.standby_lost", { name: link.name, clients: link.clients.size });
     }
@@ -190,7 +211,7 @@ export class Standbys {
   }
 
   #report(link: StandbyLink): void {
-    const { journal: { isConfirmed, outage } } = this.#options;
+    const { term: { isConfirmed, outage } } = this.#options;
     const { isDrained, mustDrain } = link;
     // The result goes into the next report, so that it cannot overtake the clients' last responses.
     if (link.drainEndsMs !== undefined) {

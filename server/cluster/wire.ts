@@ -1,5 +1,6 @@
 /**
- * The protocol between a standby and the active daemon, on the active daemon's `--peer-address`.
+ * The protocol between a standby and the active daemon, on the active daemon's `--peer-address` or Unix
+ * socket.
  *
  * A standby opens one *link*, and one more connection for each client. Every connection starts with a {@link
  * Hello}. A message is a 16-bit length and that many bytes.
@@ -57,7 +58,7 @@ export interface StandbyStatus {
 export interface ActiveStatus {
   /** Whether it has restored the lock table and accepts clients. */
   readonly isServing: boolean;
-  /** Whether etcd has recently confirmed its term. */
+  /** Whether the store has recently confirmed its term. */
   readonly isConfirmed: boolean;
   /** Why it cannot commit changes, if that is the case. */
   readonly outage: string | undefined;

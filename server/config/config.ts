@@ -183,15 +183,15 @@ function checkStore(config: Config): void {
   const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser", "peerAddress");
   if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
   const ofDirectory = etcd || hosts
-    ? firstNonDefault("directory", "keepFiles", "standalone", "force")
+    ? firstNonDefault("directory", "keepFiles", "noLockFiles", "force")
     : undefined;
   if (ofDirectory) {
     throw new UsageError(
       `Cannot use ${flagOf(ofDirectory)} with --etcd: it applies only to the directory store.`,
     );
   }
-  if (config.standalone && config.keepFiles) {
-    throw new UsageError("Cannot use --keep-files with --standalone, which creates no lock files.");
+  if (config.noLockFiles && config.keepFiles) {
+    throw new UsageError("Cannot use --keep-files with --no-lock-files.");
   }
   if (hosts) checkMember(config, hosts.map(hostName));
 }

@@ -213,11 +213,11 @@ export const OPTIONS = {
   /** Absolute, or relative to the working directory. */
   directory: { form: PATH, initial: "./locks", help: "Directory for lock files, created if missing" },
   keepFiles: { form: SWITCH, initial: "false", help: "Never delete unused lock files" },
-  standalone: {
+  noLockFiles: {
     form: SWITCH,
     initial: "false",
     help:
-      "Run as the directory's only server, with locks in memory instead of lock files; automatic on macOS and Windows, and without FFI",
+      "Create no lock files, which only external programs need; automatic on macOS and Windows, and without FFI",
   },
   /** Null to derive the limit from the available memory. */
   locksMax: {

@@ -21,6 +21,8 @@ const RETRIES_MAX = 20_000;
 export interface ArchiveOptions {
   /** The file's path without its extension. Undefined to keep the history in memory. */
   readonly stem: string | undefined;
+  /** Whether the file passes from one active daemon to the next. Otherwise each daemon has its own. */
+  readonly isShared?: boolean;
   readonly ageMsMax: number;
   readonly bytesMax: number;
 }
@@ -85,8 +87,8 @@ export class Archive {
   }
 
   #open(): HistoryDatabase {
-    const { stem } = this.#options;
-    this.#file = stem === undefined ? undefined : lockFile(stem);
+    const { stem, isShared } = this.#options;
+    if (stem !== undefined) this.#file = isShared ? awaitFile(stem) : lockFile(stem);
     try {
       return openDatabase(this.#file);
     } catch (error) {
@@ -162,6 +164,13 @@ function freeBytes(directory: string): number {
 interface LockedFile {
   readonly path: string;
   readonly lock: Deno.FsFile;
+}
+
+/** Locks `STEM.db`, once the previous active daemon has closed it. */
+function awaitFile(stem: string): LockedFile {
+  const lock = openPrivate(`${stem}.db.lock`);
+  lock.lockSync(true);
+  return { path: `${stem}.db`, lock };
 }
 
 /** Locks `STEM.db` or, while other daemons use that, `STEM.2.db` and so on. */

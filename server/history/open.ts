@@ -8,18 +8,19 @@ import { type Config, managedCluster } from "../config/config.ts";
 import type { Log } from "../runtime/log.ts";
 import { isSystemError } from "../runtime/system_error.ts";
 import { PRIVATE_DIRECTORY } from "../store/format/private_directory.ts";
-import { isOnNfs } from "../store/doctor/standalone.ts";
+import { isOnNfs } from "../store/doctor/local.ts";
 import type { HistoryStorage } from "./entries.ts";
 import { HistoryThread } from "./thread.ts";
 
 /** Starts the history, unless it is turned off. Problems are logged, and never prevent the daemon's start. */
 export function openHistory(config: Config, libc: Libc | undefined, log: Log): HistoryStorage | undefined {
-  const { historyAge: ageMsMax, historySize: bytesMax, address, httpAddress, etcd, standalone } = config;
+  const { historyAge: ageMsMax, historySize: bytesMax, address, httpAddress, etcd, noLockFiles } = config;
   if (bytesMax === 0) return undefined;
   const directory = localDirectory(config, libc, log);
-  // The daemons that share a directory find their own files again by their ports.
-  const name = etcd || standalone ? "history" : `history-${(address ?? httpAddress)?.port}`;
-  return new HistoryThread({ stem: directory && `${directory}/${name}`, ageMsMax, bytesMax }, log);
+  const isShared = !etcd && (noLockFiles || !libc);
+  // The daemons of a directory with lock files find their own history again by their ports.
+  const name = etcd || isShared ? "history" : `history-${(address ?? httpAddress)?.port}`;
+  return new HistoryThread({ stem: directory && `${directory}/${name}`, isShared, ageMsMax, bytesMax }, log);
 }
 
 function localDirectory(config: Config, libc: Libc | undefined, log: Log): string | undefined {

@@ -15,12 +15,21 @@ const CLOSE_TIMEOUT_MS = 2_000;
 const PENDING_CALLS_MAX = 64;
 
 export class HistoryThread implements HistoryStorage {
-  /** Undefined once the worker has failed or was closed. */
+  /** Starts the worker. Undefined once it has been called. */
+  #start: (() => void) | undefined;
+  /** Undefined before the start, and once the worker has failed or was closed. */
   #worker: Worker | undefined;
   /** Resolves each pending call, in order. */
   readonly #pending: ((result: QueryResult | void) => void)[] = [];
 
+  /** A shared file is opened by the first write, which only the active daemon makes. */
   constructor(options: ArchiveOptions, log: Log) {
+    if (options.isShared) this.#start = () => this.#startWorker(options, log);
+    else this.#startWorker(options, log);
+  }
+
+  #startWorker(options: ArchiveOptions, log: Log): void {
+    this.#start = undefined;
     const worker = this.#worker = new Worker(WORKER.href, { type: "module" });
     worker.onmessage = ({ data }: MessageEvent<WorkerMessage>) => {
       if ("warning" in data) log.warn("history.failed", { finding: data.warning });
@@ -36,6 +45,7 @@ export class HistoryThread implements HistoryStorage {
   }
 
   async write(batch: Batch): Promise<void> {
+    this.#start?.();
     await this.#call({ method: "write", batch });
   }
 
@@ -49,6 +59,7 @@ export class HistoryThread implements HistoryStorage {
   }
 
   async close(): Promise<void> {
+    this.#start = undefined;
     await within(this.#call({ method: "close" }), CLOSE_TIMEOUT_MS);
     this.#terminate();
   }

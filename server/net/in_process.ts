@@ -20,6 +20,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
 import { assert } from "../runtime/assert.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
+import { RESPONSE_TIMEOUT_MS } from "../runtime/output_gate.ts";
 import type { Channel, CloseCode, HandlerFactory, ProtocolHandler } from "../api/protocol_handler.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";
@@ -120,11 +121,11 @@ class InProcessConnection implements Connection, Channel {
     this.liveness.hasWritten = true;
     const written = this.#outbox;
     this.#outbox = [];
-    if (written.length > 0) {
+    const deliver = () =>
       void Promise.resolve().then(() => {
         for (const frame of written) this.#events.onMessage(frame);
       });
-    }
+    if (written.length > 0) this.#afterConfirmation(deliver, () => this.destroy());
     if (this.#state === "closing") this.#end();
   }
 
@@ -162,9 +163,17 @@ class InProcessConnection implements Connection, Channel {
     assert(this.#state !== "closed", "a connection closes once");
     this.#state = "closed";
     this.#connections.beginClose(this);
-    void Promise.resolve().then(() => {
-      this.#connections.batch(() => this.#connections.remove(this));
-      this.#events.onClose(undefined);
-    });
+    const notify = () =>
+      void Promise.resolve().then(() => {
+        this.#connections.batch(() => this.#connections.remove(this));
+        this.#events.onClose(undefined);
+      });
+    this.#afterConfirmation(notify, notify);
+  }
+
+  #afterConfirmation(deliver: () => void, giveUp: () => void): void {
+    const { outputGate, clock } = this.#connections;
+    if (outputGate) outputGate.hold({ dueMs: clock.now() + RESPONSE_TIMEOUT_MS, deliver, giveUp });
+    else deliver();
   }
 }

@@ -4,8 +4,9 @@
  * @module
  */
 import type { SecureContext } from "node:tls";
+import { assert } from "../runtime/assert.ts";
 import type { Connections } from "./connections.ts";
-import { isDisconnect, type Socket } from "./socket.ts";
+import { isDisconnect, type Socket, unixSocket } from "./socket.ts";
 import { TlsSocket } from "./tls.ts";
 import { wrongPortResponse } from "./wrong_port.ts";
 
@@ -25,23 +26,28 @@ const TLS_REQUIRED = {
 type ListenerKind = keyof typeof TLS_REQUIRED;
 
 export class Listener {
-  readonly addr: Deno.NetAddr;
   /** The certificate for new connections; undefined without TLS. Open connections keep theirs. */
   tls: SecureContext | undefined;
   readonly #kind: ListenerKind;
-  readonly #listener: Deno.TcpListener;
+  readonly #listener: Deno.TcpListener | Deno.UnixListener;
   #isOpen = true;
 
-  /** Binds the port. Throws AddrInUse, AddrNotAvailable or NotCapable. */
-  constructor(kind: ListenerKind, { host, port }: { host: string; port: number }, tls?: SecureContext) {
+  /** Binds a port or a Unix socket. Throws an OS error such as AddrInUse, or NotCapable. */
+  constructor(
+    kind: ListenerKind,
+    at: { host: string; port: number } | { path: string },
+    tls?: SecureContext,
+  ) {
     this.#kind = kind;
     this.tls = tls;
-    try {
-      this.#listener = Deno.listen({ hostname: host, port, tcpBacklog: BACKLOG });
-    } catch (error) {
-      throw listenError(error, kind, host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
-    }
-    this.addr = this.#listener.addr;
+    this.#listener = "path" in at ? Deno.listen({ transport: "unix", path: at.path }) : listenTcp(kind, at);
+  }
+
+  /** The address of the port. */
+  get addr(): Deno.NetAddr {
+    const { addr } = this.#listener;
+    assert(addr.transport === "tcp", "the listener has a port");
+    return addr;
   }
 
   /** Accepts connections until {@link close}, then waits for their handlers. `handle` must not reject. */
@@ -78,7 +84,8 @@ export class Listener {
     return this.#kind === "http" ? "http" : "tcp";
   }
 
-  #prepare(socket: Deno.TcpConn, { log }: Connections): Socket {
+  #prepare(socket: Deno.TcpConn | Deno.UnixConn, { log }: Connections): Socket {
+    if (!("setNoDelay" in socket)) return unixSocket(socket);
     socket.setNoDelay(true);
     socket.setKeepAlive(true);
     if (!this.tls) return socket;
@@ -86,6 +93,14 @@ export class Listener {
       log.warn(`${this.#protocol}.wrong_port`, { peer: socket.remoteAddr.hostname, speaks: "no TLS" });
       return wrongPortResponse(first, TLS_REQUIRED[this.#kind]);
     });
+  }
+}
+
+function listenTcp(kind: ListenerKind, { host, port }: { host: string; port: number }): Deno.TcpListener {
+  try {
+    return Deno.listen({ hostname: host, port, tcpBacklog: BACKLOG });
+  } catch (error) {
+    throw listenError(error, kind, host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
   }
 }
 

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { resolve } from "node:path";
 import type { Forwarding } from "../session/session.ts";
 import type { ConnectionLimiter } from "./limiter.ts";
 
@@ -94,6 +95,23 @@ export class PrefixedSocket implements Socket {
   close(): void {
     closeQuietly(this.#socket);
   }
+}
+
+/** Whether this process may use a Unix socket at this path. Trying it could prompt for the permission. */
+export function mayUseUnixSocket(path: string): boolean {
+  if (Deno.build.os === "windows") return false;
+  return Deno.permissions.querySync({ name: "net", host: `unix:${resolve(path)}` }).state === "granted";
+}
+
+/** Presents a Unix socket as a connection from the loopback address. */
+export function unixSocket(connection: Deno.UnixConn): Socket {
+  return {
+    remoteAddr: { transport: "tcp", hostname: "127.0.0.1", port: 0 },
+    read: (buffer) => connection.read(buffer),
+    write: (bytes) => connection.write(bytes),
+    closeWrite: () => connection.closeWrite(),
+    close: () => connection.close(),
+  };
 }
 
 /** Whether an error is an ordinary disconnect, caused by the peer, the network or our own `close`. */

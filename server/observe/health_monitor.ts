@@ -23,7 +23,8 @@ export type ClusterView =
     readonly hostCount: number | undefined;
     /** Resolves to the standbys that respond. */
     standbys(): Promise<readonly ServerHealth[]>;
-    etcdMembers(): Promise<readonly EtcdMemberHealth[]>;
+    /** Resolves to undefined on a directory. */
+    etcdMembers(): Promise<readonly EtcdMemberHealth[] | undefined>;
   }
   | {
     /** It reports only its own outage, which matters when no daemon is active to report anything. */

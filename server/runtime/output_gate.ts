@@ -1,8 +1,9 @@
 /**
- * Enforces a cluster's safety rule: *every output waits for an etcd transaction that was sent after the
- * output was computed*. All transports pass their output through {@link OutputGate.hold}. The journal takes a
- * {@link OutputGate.mark} before each transaction, and releases up to that mark once the transaction has
- * succeeded. See `docs/internals/design/0017-etcd-store.md`.
+ * Enforces the safety rule: *every output waits for a commit that began after the output was computed*. All
+ * transports pass their output through {@link OutputGate.hold}. The journal takes a {@link OutputGate.mark}
+ * before each commit, and releases up to that mark once the commit has succeeded. In etcd a commit is a
+ * transaction, which also confirms the term, and in a local directory it is a write. See
+ * `docs/internals/design/0017-etcd-store.md`.
  *
  * @module
  */
@@ -68,7 +69,7 @@ export class OutputGate {
   /** The error that replaces an output. */
   get fault(): Fault {
     const outage = this.#options.outage() ?? "etcd is not responding.";
-    return { code: "STORE_UNAVAILABLE", message: `The cluster is unavailable: ${outage} Retry later.` };
+    return { code: "STORE_UNAVAILABLE", message: `The service is unavailable: ${outage} Retry later.` };
   }
 
   /** Delivers an output once it is confirmed. Call it in a batch. */
@@ -110,7 +111,7 @@ export class OutputGate {
     });
   }
 
-  /** Delivers the pongs before `mark`, because the term is confirmed although etcd accepts no writes. */
+  /** Delivers the pongs before `mark`, because the term is confirmed although the store accepts no writes. */
   releasePongs(mark: number): void {
     this.#options.batch(() => {
       for (const pong of this.#take(mark, ({ isPong }) => isPong === true)) pong.deliver();

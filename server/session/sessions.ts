@@ -184,9 +184,9 @@ export class Sessions {
     return this.#hasDisconnected;
   }
 
-  /** Whether other daemons take over at shutdown, so that a drain concerns only some sessions. */
-  get #isCluster(): boolean {
-    return this.store.guarantee === "quorum";
+  /** Whether a standby or the restarted daemon takes over, so that a drain concerns only some sessions. */
+  get #hasSuccessor(): boolean {
+    return this.store.restoresSessions && !this.#isFinal;
   }
 
   /** Begins a command, and returns its time. */
@@ -224,7 +224,7 @@ export class Sessions {
     const { access: { account }, transport, isQueryOnly } = options;
     const graceMs = this.graceFor(options.graceMs);
     const isAllowedDuringDrain = (isQueryOnly && graceMs === 0) ||
-      (this.#isCluster && (graceMs > 0 || isConnectionless(transport)));
+      (this.#hasSuccessor && (graceMs > 0 || isConnectionless(transport)));
     if (this.#hasDisconnected || (!isAllowedDuringDrain && this.drainsInMsFor(listener) !== undefined)) {
       return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
     }
@@ -532,7 +532,7 @@ export class Sessions {
    * requests, and deadlocks between the two sessions would go undetected.
    */
   survivesDrain(session: Session): boolean {
-    if (this.#isCluster) {
+    if (this.#hasSuccessor) {
       return session.graceMs > 0 || session.isConnectionless || session.state === "detached";
     }
     const hasNext = !this.#isFinal || this.#adoptedDuringDrain.has(session);
@@ -542,7 +542,7 @@ export class Sessions {
   /** Whether the session may lock and wait now. A lease survives a shutdown, but its wait cannot. */
   mayWait(session: Session): boolean {
     if (this.drainsInMsFor(session) === undefined) return true;
-    const isStillServed = this.#isCluster && !this.#hasDisconnected;
+    const isStillServed = this.#hasSuccessor && !this.#hasDisconnected;
     return this.survivesDrain(session) && (!session.isConnectionless || isStillServed);
   }
 
@@ -666,7 +666,7 @@ export class Sessions {
    */
   #handOver(session: Session): void {
     const { listener, id } = session;
-    const isLeft = this.#isCluster ? this.survivesDrain(session) : this.store.leaveSession(id);
+    const isLeft = this.#hasSuccessor ? this.survivesDrain(session) : this.store.leaveSession(id);
     if (isLeft) this.#forget(session, true);
     else this.end(session, SERVER_STOPPED);
     listener?.disconnect();

@@ -68,7 +68,7 @@ export interface ArbiterHost {
 
 /**
  * Decides the lock table's admissions, and so excludes other daemons, running or dead. The arbiters of a
- * local directory and of the standalone store are synchronous, while NFS goes through workers, so callbacks
+ * local directory and of the in-memory store are synchronous, while NFS goes through workers, so callbacks
  * may run synchronously or later. Times are monotonic milliseconds.
  */
 export interface Arbiter extends Admitter {

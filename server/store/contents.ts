@@ -25,7 +25,7 @@ export interface ContentStore {
   write(floor: number, values: readonly ExportedValue[]): Promise<boolean>;
 }
 
-/** Returns the contents of a standalone server or a cluster. */
+/** Returns the contents of a store that keeps everything in its journal. */
 export function memoryContents(store: MemoryStore): ContentStore {
   return {
     read: () =>
@@ -34,7 +34,6 @@ export function memoryContents(store: MemoryStore): ContentStore {
       if (store.lockCount > 0) return Promise.resolve(false);
       store.raiseTokens(floor);
       for (const [fileName, value] of values) store.values.import(fileName, value);
-      store.values.sync();
       return Promise.resolve(true);
     },
   };

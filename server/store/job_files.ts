@@ -1,5 +1,5 @@
 /**
- * Stores job records for the directory and standalone stores. I/O is asynchronous, so a sync does not block
+ * Stores job records in a directory with lock files. I/O is asynchronous, so a sync does not block
  * the event loop. On NFS, this code runs in a worker (`directory/nfs/job_thread.ts`).
  *
  * Each write creates an immutable file, `KEY.TOKEN.REVISION.json`, and deletes the older ones. The highest

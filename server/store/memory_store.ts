@@ -1,23 +1,23 @@
 /**
- * The store of a daemon that shares its locks with no other process: a lock table, one token counter and a
- * map of values. A free name without a value takes no space. The standalone store adds {@link Persistence} in
- * local files, and a cluster's active daemon adds it in etcd. This module does no I/O, and also runs on Node.
+ * The store of the active daemon: a lock table, one token counter and a map of values. A free name without a
+ * value takes no space. The daemon's term adds {@link Persistence}, in a local directory or in etcd. This
+ * module does no I/O, and also runs on Node.
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Guarantee, ValueBlock } from "../../client/protocol/messages.ts";
-import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
-import type { Admission, Candidate } from "../lock/admission.ts";
+import { CONFLICTS } from "../../client/protocol/modes.ts";
+import type { Admission } from "../lock/admission.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
 import { isKeptSession } from "../lock/minimum_hold.ts";
 import type { LockRequest, QueueEntry } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
+import type { Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
 import {
   type Arbiter,
-  type ExternalLocks,
   type ExternalLookup,
   NO_EXTERNAL_LOCKS,
   type OnBroken,
@@ -28,7 +28,7 @@ import { compareForRestore, type JournalSink, type SavedLock, VALUES_TABLE } fro
 import type { Replay } from "./journal/replay.ts";
 import type { RestoredSession, SessionStatus } from "./store.ts";
 import { TableStore, type TableStoreOptions } from "./table_store.ts";
-import { Values } from "./values.ts";
+import { type StoredValue, Values } from "./values.ts";
 
 /** How many requests {@link MemoryStore.restoreAll} restores between two pauses. */
 const RESTORES_PER_SLICE = 2_000;
@@ -46,8 +46,6 @@ export interface Persistence {
   readonly epochMs: number;
   /** In a cluster, how long the locks of a session without a grace period survive its daemon. */
   readonly validForMs?: number;
-  /** By default, values are rows in the journal. */
-  readonly values?: Values;
   /** Why no lock can be granted at the moment, if that is the case. */
   readonly outage: string | undefined;
   /** Returns a token above all earlier tokens. */
@@ -56,13 +54,9 @@ export interface Persistence {
   raiseTokens(floor: number): number;
   /** Announces that the next journal write changes a lock with this grace period. */
   protect?(graceMs: number): void;
-  /** Called after each journal write, before any response. */
-  commit?(): void;
-  /** Whether a lock that is not in the journal may conflict with a grant. */
-  blocks?(name: string, mode: Mode): boolean;
-  /** Returns the locks on a name that are not in the journal. */
-  locksOn?(name: string): ExternalLocks;
-  close?(): void;
+  /** How long nothing may be granted, because locks may be missing. It is 0 after {@link endPause}. */
+  readonly pauseMs?: number;
+  endPause?(): void;
 }
 
 /** Options of {@link MemoryStore}. */
@@ -77,6 +71,7 @@ export class MemoryStore extends TableStore {
   readonly values: Values;
   readonly #persistence: Persistence | undefined;
   readonly #clock: Clock;
+  readonly #timers: Timers;
   /** The journal already has the request that is being restored, so its changes are not recorded. */
   #restoring: Pick<SavedLock, "id" | "lock"> | undefined;
 
@@ -90,16 +85,17 @@ export class MemoryStore extends TableStore {
       epochMs: () => persistence.epochMs,
       requests: () => this.allRequests(),
       tables: persistence.recovered.tables,
-      recordsAll: persistence.validForMs !== undefined,
+      isOfTerm: true,
     });
-    const values = persistence?.values ??
-      new Values(recorder?.table(VALUES_TABLE) ?? new Map(), limits.dataBytesMax);
+    const rows = recorder?.table<StoredValue>(VALUES_TABLE) ?? new Map();
+    const values = new Values(rows, limits.dataBytesMax, () => persistence?.journal.requestSync?.());
     const arbiter = () => new MemoryArbiter(persistence, values, limits.locksMax ?? Infinity);
     super({ ...options, limits: { ...limits, lockFilesMax: Infinity }, daemon: "", arbiter });
     this.recorder = recorder;
     this.values = values;
     this.#persistence = persistence;
     this.#clock = clock;
+    this.#timers = timers;
   }
 
   /**
@@ -109,7 +105,7 @@ export class MemoryStore extends TableStore {
    * JournalDamagedError if the journal contradicts itself.
    */
   async restoreAll(pause: () => Promise<void>, perSlice = RESTORES_PER_SLICE): Promise<RestoredSession[]> {
-    const { recovered, epochMs, validForMs } = this.#persistence!;
+    const { recovered, epochMs, pauseMs = 0 } = this.#persistence!;
     const sessions = this.#restoreSessions(recovered, epochMs);
     const requests = [...recovered.requests()].sort((one, other) =>
       compareForRestore(one.saved, other.saved)
@@ -121,9 +117,16 @@ export class MemoryStore extends TableStore {
       this.#restoreRequest(request, epochMs);
     }
     this.#restoring = undefined;
-    // A cluster continues its journal. A local file is replaced, which drops any records that were ignored.
-    if (validForMs === undefined) this.recorder!.rewrite();
+    if (pauseMs > 0) {
+      const task = { dueMs: Infinity, heapIndex: -1, run: (now: number) => this.#endPause(now) };
+      this.#timers.set(task, this.#clock.now() + pauseMs);
+    }
     return sessions;
+  }
+
+  #endPause(now: number): void {
+    this.#persistence?.endPause?.();
+    for (const name of [...this.resources.keys()]) this.retry(name, now);
   }
 
   /** Opens the saved sessions, and returns those that have a client. */
@@ -180,11 +183,6 @@ export class MemoryStore extends TableStore {
     return this.#persistence?.validForMs ?? Infinity;
   }
 
-  override commit(): void {
-    super.commit();
-    this.#persistence?.commit?.();
-  }
-
   protected override changed(request: LockRequest): void {
     if (this.#restoring) {
       const { id, lock } = this.#restoring;
@@ -228,9 +226,9 @@ class MemoryArbiter implements Arbiter {
     return this.#persistence?.outage;
   }
 
-  admit({ resource, mode }: Candidate): Admission {
+  admit(): Admission {
     if (!this.#persistence) return ++this.#token;
-    return this.#persistence.blocks?.(resource.name, mode) ? "external" : this.#persistence.nextToken();
+    return this.#persistence.pauseMs ? "external" : this.#persistence.nextToken();
   }
 
   /** Always succeeds, because nothing was granted between the journal's last record and the restore. */
@@ -241,7 +239,7 @@ class MemoryArbiter implements Arbiter {
 
   settle(): void {}
 
-  /** Needs no polling, because the persistence retries the waiters of a name that it stops blocking. */
+  /** Needs no polling, because all waiters are retried at the end of a recovery pause. */
   awaitExternal(): void {}
 
   isBlockedExternally(): boolean {
@@ -267,16 +265,15 @@ class MemoryArbiter implements Arbiter {
 
   closeValue(name: string, how: "released" | "died"): void {
     this.#writing.delete(name);
-    const value = this.#values.get(name);
-    if (!value || how === "died") return;
-    // A failed write is safe, because the next holder then sees an invalid value.
-    this.#values.put(name, value.text === "" ? undefined : { ...value, isReleased: true });
+    if (how === "released") this.#values.release(name);
   }
 
   externalHolder(): undefined {}
 
   inspect(_names: readonly string[], _now: number, done: (external: ExternalLookup) => void): void {
-    done((name) => this.#persistence?.locksOn?.(name) ?? NO_EXTERNAL_LOCKS);
+    const message = this.#persistence?.pauseMs ? this.outage : undefined;
+    const fault = message === undefined ? undefined : { code: "STORE_UNAVAILABLE", message } as const;
+    done(() => fault ? { ...NO_EXTERNAL_LOCKS, fault } : NO_EXTERNAL_LOCKS);
   }
 
   verify(_name: string, _lock: QueueEntry, now: number, done: (verdict: Verdict, now: number) => void): void {
@@ -292,7 +289,6 @@ class MemoryArbiter implements Arbiter {
   }
 
   close(): Promise<void> {
-    this.#persistence?.close?.();
     return Promise.resolve();
   }
 }

@@ -32,10 +32,15 @@ export type ExportedValue = readonly [fileName: string, value: StoredValue];
 export class Values {
   readonly #rows: Map<string, StoredValue>;
   readonly #quotas: Quotas;
+  readonly #requestSync: () => void;
   #hasHashedKeys: boolean;
 
-  /** `bytesMax` is the capacity of the quota [P-146]. The given rows may exceed it. */
-  constructor(rows: Map<string, StoredValue>, bytesMax = Infinity) {
+  /**
+   * `bytesMax` is the capacity of the quota [P-146], which the given rows may exceed. `requestSync` is called
+   * for each new text. Otherwise a power failure could bring back an older one, marked as valid.
+   */
+  constructor(rows: Map<string, StoredValue>, bytesMax = Infinity, requestSync = () => {}) {
+    this.#requestSync = requestSync;
     this.#rows = rows;
     this.#quotas = new Quotas("--data-bytes-max", bytesMax);
     for (const [key, value] of rows) this.#count(key, value, 1);
@@ -55,25 +60,35 @@ export class Values {
     const key = this.#keyOf(name);
     const old = this.#rows.get(key);
     const [oldBytes, newBytes] = [old ? bytesOf(key, old.text) : 0, bytesOf(key, text)];
-    if (newBytes <= oldBytes) return this.put(name, { text, isReleased: false, account: old?.account });
-    const refusal = this.#quotas.refusal(account, newBytes - (old?.account === account ? oldBytes : 0));
-    if (refusal === undefined) return this.put(name, { text, isReleased: false, account });
-    const message = `Cannot set the value of "${name}": no space is left for values; ${refusal}. ` +
-      'Delete unused values by setting them to "".';
-    return { code: "LIMIT", message };
-  }
-
-  /** Stores or deletes a value. After a fault the previous value remains. */
-  put(name: string, value: StoredValue | undefined): Fault | undefined {
-    this.write(this.#keyOf(name), value);
+    const isGrowing = newBytes > oldBytes;
+    const addedBytes = newBytes - (old?.account === account ? oldBytes : 0);
+    const refusal = isGrowing ? this.#quotas.refusal(account, addedBytes) : undefined;
+    if (refusal !== undefined) {
+      const message = `Cannot set the value of "${name}": no space is left for values; ${refusal}. ` +
+        'Delete unused values by setting them to "".';
+      return { code: "LIMIT", message };
+    }
+    this.#write(key, { text, isReleased: false, account: isGrowing ? account : old?.account });
+    this.#requestSync();
     return undefined;
   }
 
-  /** Stores the value of a lock file. Throws if it cannot be written. */
+  /**
+   * Records that the writer has released its lock, and deletes an empty value. That needs no sync, because
+   * the value is merely invalid if the record is lost.
+   */
+  release(name: string): void {
+    const key = this.#keyOf(name);
+    const value = this.#rows.get(key);
+    if (value) this.#write(key, value.text === "" ? undefined : { ...value, isReleased: true });
+  }
+
+  /** Stores the value of a lock file. */
   import(fileName: string, value: StoredValue): void {
     const name = lockNameOf(fileName);
     this.#hasHashedKeys ||= name === undefined;
-    this.write(name ?? HASHED + fileName, value);
+    this.#write(name ?? HASHED + fileName, value);
+    this.#requestSync();
   }
 
   *export(): Generator<ExportedValue> {
@@ -82,10 +97,7 @@ export class Values {
     }
   }
 
-  /** Makes imported values durable, if the journal does not. */
-  sync(): void {}
-
-  protected write(key: string, value: StoredValue | undefined): void {
+  #write(key: string, value: StoredValue | undefined): void {
     this.#count(key, this.#rows.get(key), -1);
     this.#count(key, value, 1);
     if (value) this.#rows.set(key, value);

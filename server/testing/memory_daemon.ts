@@ -116,7 +116,7 @@ export class MemoryDaemon {
     return new Administration({
       sessions,
       clock: this.#clock,
-      daemon: { version: SOFTWARE_VERSION, server: SERVER_NAME, store: "standalone", limits },
+      daemon: { version: SOFTWARE_VERSION, server: SERVER_NAME, store: "memory", limits },
       health: { check: () => Promise.resolve(HEALTH), forget: () => Promise.resolve(false) },
       connectionCount: () => this.#connections.size,
       // Draining runs its own batch, so it must start after the request's batch.

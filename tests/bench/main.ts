@@ -25,7 +25,7 @@ const WORKLOADS: readonly (Workload & { readonly title: string })[] = [
   ONE_TASK,
   { title: "16 tasks, one hot name", tasks: 16, names: "hot" },
 ];
-const STORES = { directory: [], standalone: ["--standalone"] };
+const STORES = { directory: [], local: ["--no-lock-files"] };
 const ROUNDS = 5;
 /** Differences of a few percent show only if the systems alternate faster than the machine's speed varies. */
 const FINE_SLICES = 5;
@@ -87,7 +87,7 @@ async function measureApplication(bed: Testbed): Promise<string> {
   const redis = await bed.redis();
   const rows = await measure({
     "distrilock, directory": await startWithDaemon(bed, STORES.directory),
-    "distrilock, standalone": await startWithDaemon(bed, STORES.standalone),
+    "distrilock, no lock files": await startWithDaemon(bed, STORES.local),
     redlock: start(bed, "redlock", redis),
     "redlock, pipelined": start(bed, "pipelined-redlock", redis),
     "redis-semaphore": start(bed, "redis-semaphore", redis),
@@ -101,9 +101,9 @@ async function measureGo(bed: Testbed): Promise<string> {
   const path = await bed.buildGoApplication();
   const startGo = (library: string, server: Server) =>
     bed.program(path, [library, String(server.port)], library, server);
-  const daemon = await bed.daemon(current, [...STORES.standalone, "--directory", bed.directory()]);
+  const daemon = await bed.daemon(current, [...STORES.local, "--directory", bed.directory()]);
   const rows = await measure({
-    "distrilock, standalone": startGo("distrilock", daemon),
+    "distrilock, no lock files": startGo("distrilock", daemon),
     redsync: startGo("redsync", await bed.redis()),
   });
   return comparisonTable(rows, "redsync");
@@ -175,16 +175,16 @@ async function measureFailover(): Promise<string> {
     rows.push([title, ...await survive(bed, server, count, () => HOST_FAULTS[title](host))]);
   }
   await using bed = new Testbed();
-  const flags = [...STORES.standalone, "--directory", bed.directory()];
+  const flags = [...STORES.local, "--directory", bed.directory()];
   const daemon = await bed.daemon(current, flags);
   const restart = () => daemon[Symbol.asyncDispose]().then(() => bed.daemon(current, flags, daemon.port));
-  rows.push(["Standalone: SIGKILL and restart", ...await survive(bed, daemon, 100_000, restart)]);
+  rows.push(["No lock files: SIGKILL and restart", ...await survive(bed, daemon, 100_000, restart)]);
   return markdownTable(["Fault", "Locks held", "Pause", "Locks lost"], rows);
 }
 
 async function measureHistory(bed: Testbed): Promise<string> {
   const startDaemon = (size: string) =>
-    bed.daemon(current, [...STORES.standalone, "--directory", bed.directory(), "--history-size", size]);
+    bed.daemon(current, [...STORES.local, "--directory", bed.directory(), "--history-size", size]);
   const [on, off] = [await startDaemon("256MB"), await startDaemon("off")];
   // One process drives both daemons, because two Node processes can differ by more than the history costs.
   const application = start(bed, "distrilock", { ...on, otherPorts: [off.port] });
@@ -196,7 +196,7 @@ async function measureHistory(bed: Testbed): Promise<string> {
 }
 
 async function measureScale(bed: Testbed): Promise<string> {
-  const flags = [...STORES.standalone, "--locks-max", String(2 * lockCount + 1_000)];
+  const flags = [...STORES.local, "--locks-max", String(2 * lockCount + 1_000)];
   const fullFlags = [...flags, "--directory", bed.directory()];
   const daemon = await bed.daemon(current, fullFlags);
   const holder = start(bed, "distrilock", daemon);

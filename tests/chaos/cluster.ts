@@ -10,7 +10,7 @@ import { hasTool } from "../support/tools.ts";
 import { LOOPBACK, Network } from "./network.ts";
 import type { RealWorld } from "./world.ts";
 
-export const DAEMON_COUNTS = { etcd: 3, standalone: 1, directory: 2 };
+export const DAEMON_COUNTS = { etcd: 3, local: 2, directory: 2 };
 export type Store = keyof typeof DAEMON_COUNTS;
 /** Clients are spread over these hosts, each of which has its own links to the daemons. */
 export const CLIENT_HOSTS = ["clients0", "clients1", "clients2"];
@@ -204,7 +204,7 @@ export class Cluster {
       if (store !== "etcd") {
         const flags = [
           `--directory=${this.directory}/locks`,
-          ...store === "standalone" ? ["--standalone"] : [],
+          ...store === "local" ? ["--no-lock-files"] : [],
         ];
         return new Node(this, name, [...deno, ...serve, ...flags]);
       }

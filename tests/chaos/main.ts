@@ -184,7 +184,7 @@ class Run {
       `${operations} operations`,
       `${grants} grants`,
       `${this.#faults} faults`,
-      ...store === "etcd" ? [`${Math.max(0, this.#cluster.terms - 1)} takeovers`] : [],
+      ...store !== "directory" ? [`${Math.max(0, this.#cluster.terms - 1)} takeovers`] : [],
       `${lost} locks lost`,
       ...locks > 0 ? [`${this.#background.lost} background locks lost`] : [],
     ].join(" | ");
@@ -205,7 +205,7 @@ class Run {
 const options = readOptions();
 if (options.store === "etcd" && !hasTool("etcd")) {
   console.error(
-    "Cannot run --store etcd: etcd is not on the PATH. Install etcd 3.5, or pass --store standalone.",
+    "Cannot run --store etcd: etcd is not on the PATH. Install etcd 3.5, or pass --store local.",
   );
   Deno.exit(69);
 }

@@ -7,7 +7,7 @@ import { checkRestored, fillServer, nextToken } from "../support/backup.ts";
 import { ON_DIRECTORY, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 
-const STORES = ["directory", "standalone", "cluster"] as const;
+const STORES = ["directory", "local", "cluster"] as const;
 
 /** Starts a store with two clients. On a directory, each has its own daemon. */
 async function openStore(kind: typeof STORES[number]) {
@@ -15,7 +15,7 @@ async function openStore(kind: typeof STORES[number]) {
   const etcd = new FakeEtcd();
   const startServer = () => {
     if (kind === "cluster") return startBehindStandby({ etcd });
-    return startDaemon(directory.path, [kind === "directory" ? ON_DIRECTORY : "--standalone"]);
+    return startDaemon(directory.path, [kind === "directory" ? ON_DIRECTORY : "--no-lock-files"]);
   };
   let running: AsyncDisposableStack | undefined;
   async function restart() {
@@ -78,7 +78,7 @@ for (const from of STORES) {
   });
 
   Deno.test(`[P-141] ${from}: a target with a lock, value or job is refused and stays unchanged`, async () => {
-    await using source = await openStore("standalone");
+    await using source = await openStore("local");
     await using target = await openStore(from);
     const { client, administrator } = target;
     await fillServer(source.client);
@@ -125,7 +125,7 @@ Deno.test("[P-141] a damaged file is refused, and a file of several chunks is no
 });
 
 Deno.test("[P-141] an interrupted restore can be repeated, and a complete one cannot", async () => {
-  await using source = await openStore("standalone");
+  await using source = await openStore("local");
   await using target = await openStore("directory");
   const jobs = await fillServer(source.client);
   const { file } = await source.administrator.backup();
@@ -140,7 +140,7 @@ Deno.test("[P-141] an interrupted restore can be repeated, and a complete one ca
 });
 
 Deno.test("[P-142] a restore skips the tokens that may have been issued since the backup", async () => {
-  await using target = await openStore("standalone");
+  await using target = await openStore("local");
   const weekSeconds = 7 * 24 * 3_600;
   const { file } = await target.administrator.backup();
   await target.administrator.restore(

@@ -6,7 +6,7 @@ import { scrape, startDaemon, temporaryDirectory, TEST_STORE } from "../support/
 /** One account can use three quarters: six values, or six locks, of about 1 KB. */
 const LIMIT = ["--data-bytes-max", "9000"];
 /** The directory store keeps its values in lock files, outside its journal. */
-const JOURNALED = TEST_STORE === "directory" ? ["--standalone", ...LIMIT] : LIMIT;
+const JOURNALED = TEST_STORE === "directory" ? ["--no-lock-files", ...LIMIT] : LIMIT;
 const LONG = "x".repeat(1_000);
 
 function setValue(client: Client, name: string, value: string): Promise<void> {
@@ -31,7 +31,7 @@ Deno.test("[P-146] [I-11] values have a quota, which a deletion frees", async ()
 
 Deno.test("[P-146] a refused value is counted in the metrics", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--standalone", "--data-bytes-max", "0"]);
+  await using daemon = await startDaemon(directory.path, ["--no-lock-files", "--data-bytes-max", "0"]);
   await using client = await connect(daemon.url);
 
   await rejects(setValue(client, "doc", LONG), { code: "LIMIT" });

@@ -40,7 +40,7 @@ class Site implements AsyncDisposable {
     if (this.#store === "etcd") {
       return this.#stack.use(await startOnEtcd({ etcd: this.#etcd, flags, ...options }));
     }
-    const storeFlag = this.#store === "standalone" ? "--standalone" : ON_DIRECTORY;
+    const storeFlag = this.#store === "local" ? "--no-lock-files" : ON_DIRECTORY;
     return this.#stack.use(await startDaemon(this.path, [storeFlag, ...flags], options));
   }
 
@@ -73,7 +73,7 @@ class Site implements AsyncDisposable {
   }
 }
 
-for (const store of ["directory", "standalone", "etcd"]) {
+for (const store of ["directory", "local", "etcd"]) {
   Deno.test(`[P-128] a failure and a recovery are sent once each, also across a restart (${store})`, async () => {
     await using site = new Site(store);
     const first = await site.start();

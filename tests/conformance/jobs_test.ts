@@ -17,12 +17,12 @@ const YEARLY = { schedule: "@yearly" };
 const [work, never] = [() => {}, () => fail("the job must not run")];
 
 function test(name: string, body: (one: Client, other: Client) => Promise<void>): void {
-  for (const store of ["directory", "standalone", "etcd", "test server"]) {
+  for (const store of ["directory", "local", "etcd", "test server"]) {
     Deno.test(`${name} (${store})`, async () => {
       await using stack = new AsyncDisposableStack();
       const [{ path }, etcd] = [stack.use(temporaryDirectory()), new FakeEtcd()];
       const memory = store === "test server" && stack.use(await createTestServer());
-      const sole = store === "standalone" && stack.use(await startDaemon(path, ["--standalone"]));
+      const sole = store === "local" && stack.use(await startDaemon(path, ["--no-lock-files"]));
       const open = async (host: string) => {
         if (memory) return await memory.connect({ host });
         const { url } = sole ||
@@ -178,37 +178,35 @@ test(
   },
 );
 
-for (const flags of [[], ["--standalone"]]) {
-  Deno.test(`[P-127] a damaged file affects only its job, which can be removed ${flags}`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
-    await using client = await connect(daemon.url);
-    for (const name of ["empty", "garbled", "healthy", "paused"]) await client.once(name, YEARLY, work);
-    await client.pauseJob("paused");
-    await client.close();
-    await daemon[Symbol.asyncDispose]();
-    const damage = (pattern: string, text: string) =>
-      Deno.writeTextFileSync(globSync(`${directory.path}/.distrilock/jobs/${pattern}`)[0]!, text);
-    damage(`${jobKey("empty")}.*`, "");
-    damage(`${jobKey("garbled")}.*`, '{"name":"garbled"}');
-    damage(`${jobKey("paused")}-pause.*`, "");
-    await using restarted = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
-    await using later = await connect(restarted.url);
-    ok((await later.once("new", YEARLY, work)).ran);
-    const statuses = async () => (await later.jobs()).map(({ status }) => status);
-    deepEqual(await statuses(), ["damaged", "damaged", "ok", "ok", "damaged"]);
-    for (const name of ["empty", "paused"]) {
-      await rejects(later.once(name, YEARLY, never), { code: "INTERNAL", message: /damaged.*--remove/ });
-      deepEqual(await later.jobs({ prefix: name }), [{ name, status: "damaged", runs: [] }]);
-      ok(await later.removeJob(name));
-    }
-    ok(
-      await later.removeJob((await later.jobs())[0]!.name),
-      "a damaged job can be removed by its listed name",
-    );
-    deepEqual(await statuses(), ["ok", "ok"]);
-  });
-}
+Deno.test("[P-127] a damaged file affects only its job, which can be removed", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using client = await connect(daemon.url);
+  for (const name of ["empty", "garbled", "healthy", "paused"]) await client.once(name, YEARLY, work);
+  await client.pauseJob("paused");
+  await client.close();
+  await daemon[Symbol.asyncDispose]();
+  const damage = (pattern: string, text: string) =>
+    Deno.writeTextFileSync(globSync(`${directory.path}/.distrilock/jobs/${pattern}`)[0]!, text);
+  damage(`${jobKey("empty")}.*`, "");
+  damage(`${jobKey("garbled")}.*`, '{"name":"garbled"}');
+  damage(`${jobKey("paused")}-pause.*`, "");
+  await using restarted = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using later = await connect(restarted.url);
+  ok((await later.once("new", YEARLY, work)).ran);
+  const statuses = async () => (await later.jobs()).map(({ status }) => status);
+  deepEqual(await statuses(), ["damaged", "damaged", "ok", "ok", "damaged"]);
+  for (const name of ["empty", "paused"]) {
+    await rejects(later.once(name, YEARLY, never), { code: "INTERNAL", message: /damaged.*--remove/ });
+    deepEqual(await later.jobs({ prefix: name }), [{ name, status: "damaged", runs: [] }]);
+    ok(await later.removeJob(name));
+  }
+  ok(
+    await later.removeJob((await later.jobs())[0]!.name),
+    "a damaged job can be removed by its listed name",
+  );
+  deepEqual(await statuses(), ["ok", "ok"]);
+});
 
 Deno.test("[H-60] [H-61] [H-62] a job runs over HTTP, shows its error, and can be paused", async () => {
   using directory = temporaryDirectory();
@@ -320,27 +318,25 @@ Deno.test("the documented Prometheus key receives the metrics that the job alert
   match(await response.text(), /job_status\{name="nightly"/);
 });
 
-for (const flags of [[], ["--standalone"]]) {
-  Deno.test(`[P-102] a success is confirmed only once its file and folder are synced ${flags}`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
-    await using client = await connect(daemon.url);
-    const lock = await client.acquire("job");
-    await startJob(lock, YEARLY, performance.now());
-    const [{ prototype }, synced] = [Deno.FsFile, [] as string[]];
-    const { sync } = prototype;
-    using _restore = { [Symbol.dispose]: () => void (prototype.sync = sync) };
-    prototype.sync = async function () {
-      // The daemon keeps serving during a sync.
-      await client.who("job");
-      if (synced.push(this.statSync().isFile ? "file" : "folder") === 2) throw new Error("I/O error");
-      await sync.call(this);
-    };
-    await finishJob(lock, { outcome: "succeeded" });
-    deepEqual(synced, ["file", "folder", "file", "folder"]);
-    equal([...Deno.readDirSync(`${directory.path}/.distrilock/jobs`)].length, 1);
-  });
-}
+Deno.test("[P-102] a success is confirmed only once its file and folder are synced", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using client = await connect(daemon.url);
+  const lock = await client.acquire("job");
+  await startJob(lock, YEARLY, performance.now());
+  const [{ prototype }, synced] = [Deno.FsFile, [] as string[]];
+  const { sync } = prototype;
+  using _restore = { [Symbol.dispose]: () => void (prototype.sync = sync) };
+  prototype.sync = async function () {
+    // The daemon keeps serving during a sync.
+    await client.who("job");
+    if (synced.push(this.statSync().isFile ? "file" : "folder") === 2) throw new Error("I/O error");
+    await sync.call(this);
+  };
+  await finishJob(lock, { outcome: "succeeded" });
+  deepEqual(synced, ["file", "folder", "file", "folder"]);
+  equal([...Deno.readDirSync(`${directory.path}/.distrilock/jobs`)].length, 1);
+});
 
 Deno.test("[P-102] a former holder's late write does not replace a newer record", async () => {
   using directory = temporaryDirectory();

@@ -15,7 +15,7 @@ import { RestPeer } from "../support/rest_peer.ts";
 
 const STORES: Record<string, (directory: string) => Promise<StartedDaemon>> = {
   directory: (directory) => startDaemon(directory),
-  standalone: (directory) => startDaemon(directory, ["--standalone"]),
+  local: (directory) => startDaemon(directory, ["--no-lock-files"]),
   etcd: () => startOnEtcd(),
 };
 

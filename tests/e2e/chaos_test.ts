@@ -8,7 +8,7 @@ import { runTool } from "../support/tools.ts";
 
 const CHAOS = ["run", "-A", fileURLToPath(new URL("../chaos/main.ts", import.meta.url))];
 
-for (const store of ["etcd", "standalone", "directory"]) {
+for (const store of ["etcd", "local", "directory"]) {
   Deno.test({
     name:
       `[I-1] [I-2] [I-4] [I-6] [I-8] [I-12] [I-15] [I-19] [I-20] [P-22] [P-24] random faults cause no conflicting grant, lost request or leaked lock (${store})`,
@@ -33,7 +33,7 @@ Deno.test("chaos explains that it needs etcd", async () => {
 
 Deno.test("chaos fails if it has tested too little, and keeps the history", async () => {
   using directory = temporaryDirectory();
-  const args = [...CHAOS, "--store=standalone", "--duration=1s"];
+  const args = [...CHAOS, "--store=local", "--duration=1s"];
   const run = await runTool("env", [`TMPDIR=${directory.path}`, Deno.execPath(), ...args]);
   equal(run?.code, 1);
   match(run.text, /FAILED: a run needs a fault/);
@@ -44,7 +44,7 @@ Deno.test("chaos fails if it has tested too little, and keeps the history", asyn
 Deno.test("chaos leaves no process or file behind after Ctrl-C", async () => {
   using directory = temporaryDirectory();
   await using chaos = new Deno.Command(Deno.execPath(), {
-    args: [...CHAOS, "--store=standalone"],
+    args: [...CHAOS, "--store=local"],
     env: { TMPDIR: directory.path },
     stdout: "null",
   }).spawn();

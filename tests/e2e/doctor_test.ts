@@ -371,10 +371,10 @@ for (
   });
 }
 
-Deno.test("doctor leaves the ledger unchanged and passes while a standalone daemon runs", async () => {
+Deno.test("doctor leaves the token limit unchanged and passes while a daemon without lock files runs", async () => {
   using directory = temporaryDirectory();
-  await using _daemon = await startDaemonProcess(directory.path, ["--standalone"]);
-  const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/ledger`);
+  await using _daemon = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/tokens`);
   const before = read();
   equal((await run(["-A"], ["doctor", "--directory", directory.path])).code, 0);
   equal(read(), before);

@@ -6,7 +6,7 @@ import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { startProgram } from "../support/program.ts";
 
-for (const store of ["directory", "standalone", "etcd"]) {
+for (const store of ["directory", "local", "etcd"]) {
   Deno.test({
     name: `[I-20] [P-112] a lease survives its process and its server, and a worker releases it (${store})`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
@@ -14,7 +14,7 @@ for (const store of ["directory", "standalone", "etcd"]) {
       using directory = temporaryDirectory();
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
       const flags = cluster ? ["--etcd", cluster.urls] : [];
-      if (store === "standalone") flags.push("--standalone");
+      if (store === "local") flags.push("--no-lock-files");
       await using stack = new AsyncDisposableStack();
       const daemons: DaemonProcess[] = [];
       const start = async () => daemons.unshift(stack.use(await startDaemonProcess(directory.path, flags)));

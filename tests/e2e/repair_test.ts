@@ -9,9 +9,9 @@ import { RestPeer } from "../support/rest_peer.ts";
 const STORES = [
   { store: "a directory", flags: [], journal: "journal-*", lockedAfterRepair: ["a", "b", "c"] },
   {
-    store: "a standalone store",
-    flags: ["--standalone"],
-    journal: "sessions",
+    store: "a directory without lock files",
+    flags: ["--no-lock-files"],
+    journal: "journal",
     lockedAfterRepair: ["a", "c"],
   },
 ];
@@ -39,7 +39,7 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
     match((await run("doctor", ...flags)).output, /fail +journal +the journal is damaged/);
 
     equal((await run("repair")).code, 0);
-    if (journal === "sessions") deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
+    if (journal === "journal") deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
     await using after = await startDaemonProcess(path, flags);
     const locked = [];
     for (const name of "abcd") {
@@ -51,26 +51,26 @@ for (const { store, flags, journal, lockedAfterRepair } of STORES) {
   });
 }
 
-Deno.test("[I-21] a standalone journal with conflicting locks is reported, and repair keeps the newer lock", async () => {
+Deno.test("[I-21] a local journal with conflicting locks is reported, and repair keeps the newer lock", async () => {
   using directory = temporaryDirectory();
   const run = (...args: string[]) => runCommand("", [...args, "--directory", directory.path]);
-  const before = await startDaemonProcess(directory.path, ["--standalone"]);
+  const before = await startDaemonProcess(directory.path, ["--no-lock-files"]);
   const older = await new RestPeer(before).acquire({ name: "a", ttl: "1h" });
   await new RestPeer(before).release(older);
   const newer = await new RestPeer(before).acquire({ name: "a", ttl: "1h" });
   await before[Symbol.asyncDispose]();
-  const file = `${directory.path}/.distrilock/sessions`;
+  const file = `${directory.path}/.distrilock/journal`;
   const lines = Deno.readTextFileSync(file).split(/(?<=\n)/);
   const endsOlderLock = (line: string) => new RegExp(`\\["${older.session}",(1|null)\\]`).test(line);
   Deno.writeTextFileSync(file, lines.filter((line) => !endsOlderLock(line)).join(""));
 
-  const refused = await run("serve", "--standalone", "--address=127.0.0.1:0", "--http-address=off");
+  const refused = await run("serve", "--no-lock-files", "--address=127.0.0.1:0", "--http-address=off");
   equal(refused.code, 69);
   match(refused.errors, /is damaged: two of its locks conflict.* Run "distrilock repair"/);
-  match((await run("doctor", "--standalone")).output, /fail +journal +the journal is damaged/);
+  match((await run("doctor", "--no-lock-files")).output, /fail +journal +the journal is damaged/);
   equal((await run("repair")).code, 0);
 
-  await using after = await startDaemonProcess(directory.path, ["--standalone"]);
+  await using after = await startDaemonProcess(directory.path, ["--no-lock-files"]);
   const { body: { held } } = await new RestPeer(after).request("GET /v1/names/a");
   deepEqual(held.map(({ token }: { token: number }) => token), [newer.token]);
 });

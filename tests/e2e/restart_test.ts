@@ -342,7 +342,7 @@ async function countLasting({ httpPort }: DaemonProcess): Promise<object> {
   return samples.filter(([sample]) => !/CR|losses/.test(sample));
 }
 
-for (const flags of [[], ["--standalone"]]) {
+for (const flags of [[], ["--no-lock-files"]]) {
   Deno.test(`[I-18] locks of every kind survive restarts ${flags.join()}`, async () => {
     using directory = temporaryDirectory();
     let daemon = await startDaemonProcess(directory.path, flags);
@@ -506,7 +506,7 @@ Deno.test("[H-52] [H-53] after a restart, a Terraform state stays locked by its 
   }
 });
 
-for (const flags of [[], ["--standalone"]]) {
+for (const flags of [[], ["--no-lock-files"]]) {
   Deno.test(`[P-44] a lock can be broken after a restart before its client reconnects ${flags.join()}`, async () => {
     using directory = temporaryDirectory();
     let daemon = await startDaemonProcess(directory.path, flags);
@@ -517,7 +517,7 @@ for (const flags of [[], ["--standalone"]]) {
     await client.request({ id: 3, op: "acquire", name: "kept" });
     daemon = await restart(daemon, directory.path, "SIGKILL", flags);
     await using other = await connect(daemon.url);
-    // A standalone server has restored the lock into its table.
+    // A server without lock files has restored the lock into its table.
     const { externalHolder, held } = await other.who("broken");
     const token = (externalHolder ?? held[0])!.token!;
     const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });

@@ -10,7 +10,7 @@ import type { HistoryStorage } from "../../server/history/entries.ts";
 import { AssertionError } from "../../server/runtime/assert.ts";
 import type { LogFields } from "../../server/runtime/log.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
-import { ClusterNode } from "../../server/cluster/node.ts";
+import { joinThrough } from "../../server/cluster/join.ts";
 import { JournalDamagedError } from "../../server/store/journal/codec.ts";
 import { MemoryStore } from "../../server/store/memory_store.ts";
 import type { Deployment } from "../support/environment.ts";
@@ -21,13 +21,13 @@ import { Network } from "./network.ts";
 import { replaceSystem } from "./system.ts";
 import { Channel, Host, Killed, Process, type World } from "./world.ts";
 
-export const STORES = ["directory", "nfs", "standalone", "etcd"] as const;
+export const STORES = ["directory", "nfs", "local", "etcd"] as const;
 export type StoreKind = typeof STORES[number];
 
 const FLAGS = {
   directory: ["--directory=/locks"],
   nfs: ["--directory=/locks"],
-  standalone: ["--directory=/locks", "--standalone"],
+  local: ["--directory=/locks", "--no-lock-files"],
   etcd: ["--etcd=http://127.0.0.1:2379"],
 };
 
@@ -61,8 +61,8 @@ export class Cluster implements Deployment {
       chunkBytesMax: pick([world.latencyMsMax > 20 ? 500 : 150, 1_000, 100_000]),
       snapshotWeightMin: pick([1, 8_000, 50_000, 2_000_000]),
     };
-    const shared = store === "directory" ? new Host(world, "host") : undefined;
-    const length = store === "standalone" ? 1 : world.random.pick([1, 2, 2, 3]);
+    const shared = store === "directory" || store === "local" ? new Host(world, "host") : undefined;
+    const length = world.random.pick([1, 2, 2, 3]);
     this.servers = Array.from({ length }, (_, index) => {
       return new Server(this, `d${index}`, shared ?? new Host(world, `d${index}`));
     });
@@ -82,11 +82,11 @@ export class Cluster implements Deployment {
   }
 
   get servesHttp(): boolean {
-    return this.store === "etcd" || this.store === "standalone";
+    return this.store === "etcd" || this.store === "local";
   }
 
   get hasOneQueue(): boolean {
-    return this.store === "etcd" || this.servers.length === 1;
+    return this.store === "etcd" || this.store === "local" || this.servers.length === 1;
   }
 }
 
@@ -152,7 +152,7 @@ export class Server {
       fetchWebhook: () => Promise.resolve(new Response()),
       jobWatchIntervalMs: 2_000,
       joinCluster: (context) =>
-        ClusterNode.start(context, { calls: etcd.connect(context.limits.etcdCallMs), sizes }),
+        joinThrough(context, { calls: etcd.connect(context.limits.etcdCallMs), sizes }),
       onBroken: (error) => {
         this.#onFatalError(error);
         throw new Killed();

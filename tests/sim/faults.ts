@@ -13,13 +13,14 @@ import type { JobRecord } from "../../server/store/job_store.ts";
 import { decodeLines } from "../../server/store/journal/codec.ts";
 import type { JournalRecord } from "../../server/store/journal/records.ts";
 import { Replay } from "../../server/store/journal/replay.ts";
-import { pathOf } from "../../server/store/standalone/owner.ts";
+import { pathOf } from "../../server/store/local/owner.ts";
 import type { Random } from "../support/environment.ts";
 import { HTTP_TTL_MS_MAX } from "../support/http_workload.ts";
 import { GRACE_MS } from "../support/workload.ts";
 import type { SimulatedApplication } from "./application.ts";
 import type { FakeEtcd } from "../support/fake_etcd.ts";
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
+import type { Disk } from "./disk.ts";
 import { Host, Process } from "./world.ts";
 
 /** The randomly chosen targets and duration of a fault. */
@@ -44,7 +45,7 @@ interface Fault {
   inject(context: Context): void;
 }
 
-const FILE_STORES = ["directory", "nfs", "standalone"] as const;
+const FILE_STORES = ["directory", "nfs", "local"] as const;
 
 export const FAULTS: readonly Fault[] = [
   {
@@ -111,7 +112,7 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "step of all clocks",
     // The directory store journals wall-clock times, so a step back prolongs the locks of its dead daemons.
-    stores: ["standalone", "etcd"],
+    stores: ["local", "etcd"],
     weight: 2,
     isSevere: true,
     inject({ cluster: { world }, application, random }) {
@@ -145,7 +146,7 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "power failure",
     weight: 2,
-    stores: ["directory", "standalone"],
+    stores: ["directory", "local"],
     isSevere: true,
     inject({ cluster: { world, servers, disk, store }, server, application }) {
       for (const each of servers) {
@@ -192,7 +193,7 @@ export const FAULTS: readonly Fault[] = [
       server.process.kill();
     },
   },
-  { name: "journal damage", stores: ["etcd", "standalone"], isSevere: true, inject: damageJournal },
+  { name: "journal damage", stores: ["etcd", "local"], isSevere: true, inject: damageJournal },
   {
     name: "full etcd",
     weight: 2,
@@ -208,9 +209,7 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   const config = readConfig(["--directory=/locks"], () => undefined, () => "");
   const keys = new Keys(config.etcdPrefix);
   const key = random.pick([keys.head, ...etcd.state.keys(`${keys.prefix}log/`)]);
-  const stored = store === "etcd"
-    ? etcd.state.get(key)?.value
-    : disk.paths.get(pathOf("/locks", "sessions"))?.bytes;
+  const stored = store === "etcd" ? etcd.state.get(key)?.value : journalFile(disk);
   // Both documented kinds of data loss at once could leave no trace of a lock.
   if (!stored?.length || cluster.journal !== "intact" || etcd.state.space !== "free" || disk.hasFailed) {
     return;
@@ -226,11 +225,9 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
     while (cluster.journal !== "reported") await world.sleep(5_000);
     await world.sleep(1.1 * HTTP_TTL_MS_MAX);
     checker.mayLoseValues = true;
-    // A standalone daemon keeps its jobs outside the journal.
-    if (store === "etcd") {
-      const jobs = intactJobs(etcd.state, keys);
-      checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
-    }
+    const journal = store === "etcd" ? chunksOf(etcd.state, keys) : journalFile(disk)!;
+    const jobs = intactJobs(journal);
+    checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
     const repair = () =>
       store === "etcd" ? repairEtcd(etcd.connect(2_000), keys, SYSTEM_CLOCK) : runRepair(config);
     for (;;) {
@@ -246,11 +243,18 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   });
 }
 
+function journalFile(disk: Disk): Uint8Array | undefined {
+  return disk.paths.get(pathOf("/locks", "journal"))?.bytes;
+}
+
+function chunksOf(etcd: FakeEtcd, keys: Keys): Uint8Array {
+  return Buffer.concat(etcd.keys(`${keys.prefix}log/`).map((key) => decodeChunk(etcd.get(key)!.value)));
+}
+
 /** Returns the job records in the lines of the journal that are not damaged. */
-function intactJobs(etcd: FakeEtcd, keys: Keys): ReadonlyMap<string, JobRecord> {
+function intactJobs(journal: Uint8Array): ReadonlyMap<string, JobRecord> {
   const replay = new Replay();
-  const chunks = etcd.keys(`${keys.prefix}log/`).map((key) => decodeChunk(etcd.get(key)!.value));
-  for (const { records = [] } of decodeLines(Buffer.concat(chunks))) {
+  for (const { records = [] } of decodeLines(journal)) {
     for (const record of records) replay.apply(record as JournalRecord);
   }
   return replay.tables.get("jobs") as Map<string, JobRecord> ?? new Map();

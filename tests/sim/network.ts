@@ -215,15 +215,22 @@ export class Network {
 
   constructor(readonly world: World) {
     world.replace(Deno, {
-      listen: ({ port }: Deno.ListenOptions) => this.#listen(port),
-      connect: (options: Deno.ConnectOptions) => this.#connect(options),
+      listen: (options: Deno.TcpListenOptions | Deno.UnixListenOptions) => this.#listen(options),
+      connect: (options: Deno.ConnectOptions | Deno.UnixConnectOptions) =>
+        "path" in options ? this.#connect({ port: 0 }, options.path) : this.#connect(options),
     });
   }
 
-  async #connect({ hostname = LOOPBACK, port, signal }: Deno.ConnectOptions): Promise<Endpoint> {
+  /**
+   * Each process has its own loopback interface, like a container, so daemons need the Unix socket's `path`.
+   */
+  async #connect(
+    { hostname = LOOPBACK, port, signal }: Deno.ConnectOptions,
+    path?: string,
+  ): Promise<Endpoint> {
     const { world, world: { current: client } } = this;
     const isLoopback = hostname === LOOPBACK;
-    const find = () => this.#listeners.get(`${isLoopback ? client.name : hostname}:${port}`);
+    const find = () => this.#listeners.get(path ?? `${isLoopback ? client.name : hostname}:${port}`);
     const blockedUntilMs = () =>
       isLoopback ? 0 : Math.max(client.host.offlineUntilMs, find()?.server.host.offlineUntilMs ?? 0);
     await new Promise<void>((resolve, reject) => {
@@ -293,16 +300,20 @@ export class Network {
     );
   }
 
-  #listen(port: number | undefined): object {
+  #listen(options: Deno.TcpListenOptions | Deno.UnixListenOptions): object {
     // Makes `IoPoll` fall back to a timer.
-    if (port === 0) throw new Deno.errors.AddrNotAvailable("no loopback in the simulator");
+    if ("port" in options && options.port === 0 && !options.tcpBacklog) {
+      throw new Deno.errors.AddrNotAvailable("not in the simulator");
+    }
     const [server, backlog] = [this.world.current, new Inbox<{ close(): void }>()];
-    this.#listeners.set(`${server.name}:${port}`, { server, backlog });
+    const port = "port" in options && options.port || ++this.#lastPort;
+    const address = "path" in options ? options.path : `${server.name}:${port}`;
+    this.#listeners.set(address, { server, backlog });
     return {
       addr: { transport: "tcp", hostname: server.name, port },
       accept: () => backlog.take(),
       close: () => {
-        this.#listeners.delete(`${server.name}:${port}`);
+        this.#listeners.delete(address);
         for (const socket of backlog.items.splice(0)) socket.close();
         backlog.fail(new Deno.errors.BadResource());
       },

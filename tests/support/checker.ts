@@ -234,9 +234,9 @@ export class Checker {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
     const writer = this.#writers.get(value?.text ?? "");
-    // On a local disk, a daemon may crash after it has stored a value, and before it has journaled the
+    // With lock files, a daemon may crash after it has stored a value, and before it has journaled the
     // writer.
-    const isTorn = ["standalone", "directory"].includes(this.cluster.store) && this.crashesAtMs.length > 0 &&
+    const isTorn = this.cluster.store === "directory" && this.crashesAtMs.length > 0 &&
       Number(value?.text) > confirmed;
     if (writer && value?.valid === false && !isTorn) {
       const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);

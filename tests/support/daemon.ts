@@ -11,8 +11,7 @@ import { Libc } from "../../ffi/libc.ts";
 import { type Clock, SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
 import { Daemon, type DaemonOptions } from "../../server/daemon.ts";
-import { joinCluster } from "../../server/cluster/join.ts";
-import { ClusterNode, type ClusterOptions } from "../../server/cluster/node.ts";
+import { type EtcdConnection, joinCluster, joinThrough } from "../../server/cluster/join.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
 import type { Statistics } from "../../server/observe/statistics.ts";
 import { eventually } from "./eventually.ts";
@@ -29,7 +28,8 @@ const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
 /** The default store of {@link startDaemon}. `tests/run.ts --store=NAME` sets it. */
 export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "directory") as
   | "directory"
-  | "standalone"
+  | "local"
+  | "local-standby"
   | "standby";
 
 /**
@@ -81,11 +81,14 @@ export function startDaemon(
   flags: readonly string[] = [],
   options: Partial<DaemonOptions> = {},
 ): Promise<StartedDaemon> {
-  const hasStore = flags.some((flag) => /^--(etcd|standalone)/.test(flag) || flag === ON_DIRECTORY) ||
-    (TEST_STORE === "standby" && flags.includes(ONE_SERVER));
+  const isOneServer = flags.includes(ONE_SERVER);
+  const hasStore = flags.some((flag) => /^--(etcd|no-lock-files)/.test(flag) || flag === ON_DIRECTORY) ||
+    (TEST_STORE === "standby" && isOneServer);
   flags = flags.filter((flag) => flag !== ON_DIRECTORY && flag !== ONE_SERVER);
   if (hasStore || TEST_STORE === "directory") return startOne(directory, flags, options);
-  if (TEST_STORE === "standalone") return startOne(directory, ["--standalone", ...flags], options);
+  const startLocal = () => startOne(directory, ["--no-lock-files", ...flags], options);
+  if (TEST_STORE === "local" || isOneServer) return startLocal();
+  if (TEST_STORE === "local-standby") return startPair(startLocal);
   return startBehindStandby({
     ...options,
     flags,
@@ -130,7 +133,7 @@ export function steppingClock(): Clock & Disposable {
   return { now: () => nowMs, wallMs: () => startMs + nowMs, [Symbol.dispose]: () => clearInterval(timer) };
 }
 
-export interface FakeClusterOptions extends Partial<DaemonOptions>, Pick<ClusterOptions, "sizes"> {
+export interface FakeClusterOptions extends Partial<DaemonOptions>, Pick<EtcdConnection, "sizes"> {
   readonly flags?: readonly string[];
   readonly etcd?: FakeEtcd;
   /** Identifies the daemon to {@link FakeEtcd.faultFor}. */
@@ -143,16 +146,21 @@ export function startOnEtcd(
 ): Promise<StartedDaemon> {
   return startOne("", ["--etcd", "http://127.0.0.1:1", ...flags], {
     ...options,
-    joinCluster: (context) => ClusterNode.start(context, { calls: etcd.calls(name), sizes }),
+    joinCluster: (context) => joinThrough(context, { calls: etcd.calls(name), sizes }),
   });
 }
 
 /** Starts two daemons on a fake etcd, and returns the standby. */
-export async function startBehindStandby(options: FakeClusterOptions = {}): Promise<StartedDaemon> {
-  await using both = new AsyncDisposableStack();
+export function startBehindStandby(options: FakeClusterOptions = {}): Promise<StartedDaemon> {
   const shared = { etcd: new FakeEtcd(), ...options };
-  const active = both.use(await startOnEtcd(shared));
-  const standby = both.use(await startOnEtcd(shared));
+  return startPair(() => startOnEtcd(shared));
+}
+
+/** Starts two daemons, and returns the standby. */
+async function startPair(start: () => Promise<StartedDaemon>): Promise<StartedDaemon> {
+  await using both = new AsyncDisposableStack();
+  const active = both.use(await start());
+  const standby = both.use(await start());
   // An operator changes the access keys on every host.
   const reloads = [...active.daemon.reloads].map(([name, reload]) => {
     const other = standby.daemon.reloads.get(name)!;

@@ -16,7 +16,7 @@ export const SMOKE_AREAS = [
   "nfs",
   "web",
   "history",
-  "standalone",
+  "local",
   "embedded",
   "http",
   "jobs",

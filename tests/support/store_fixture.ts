@@ -14,11 +14,12 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import type { Fenced } from "../../client/protocol/messages.ts";
 import type { Acquire, Effect, Granted, SessionId } from "../../server/lock/commands.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
-import { openStandaloneStore } from "../../server/store/standalone/open_store.ts";
+import { startExclusiveTerm } from "../../server/store/local/election.ts";
 import { DirectoryStore, type LocalStoreOptions } from "../../server/store/directory/directory_store.ts";
 import { PRIVATE_DIRECTORY } from "../../server/store/format/private_directory.ts";
 import type { Adopted } from "../../server/store/store.ts";
-import { MemoryStore } from "../../server/store/memory_store.ts";
+import type { Term } from "../../server/store/election.ts";
+import { MemoryStore, type MemoryStoreOptions } from "../../server/store/memory_store.ts";
 import type { TableStore } from "../../server/store/table_store.ts";
 import { OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
 import { Secret } from "../../server/session/session.ts";
@@ -47,7 +48,7 @@ export interface FixtureOptions {
   readonly wrap?: (calls: FileCalls) => FileCalls;
   /** Connects the store to an enclosing fixture, which then drives it. */
   readonly wiring?: Pick<LocalStoreOptions, "effects" | "clock" | "timers" | "limits" | "daemon">;
-  /** On a standalone store: opens the journal and the value file. */
+  /** Without lock files: opens the journal. */
   readonly openRecordFile?: (path: string) => Deno.FsFile;
 }
 
@@ -110,11 +111,11 @@ export class StoreFixture implements Disposable {
     return daemon;
   }
 
-  /** Starts a standalone daemon, which restores the sessions of its predecessor. */
-  async standalone(options: FixtureOptions = {}): Promise<FixtureDaemon> {
+  /** Starts a daemon without lock files, which restores the sessions of its predecessor. */
+  async withoutLockFiles(options: FixtureOptions = {}): Promise<FixtureDaemon> {
     const daemon = new FixtureDaemon(this, options, true);
     this.daemons.push(daemon);
-    await daemon.restore();
+    await daemon.restored;
     return daemon;
   }
 
@@ -153,7 +154,7 @@ export class StoreFixture implements Disposable {
   }
 }
 
-/** The secret of every standalone session. */
+/** The secret of every session without lock files. */
 const SECRET = "secret";
 let lastAttempt = 0;
 
@@ -164,7 +165,9 @@ export class FixtureDaemon {
   /** The clock that advances within a command. */
   runningMs = () => 0;
   readonly clock: BatchClock;
-  readonly store: TableStore;
+  store!: TableStore;
+  /** Without lock files: resolves when {@link store} is ready. */
+  readonly restored: Promise<void> | undefined;
   /** The worker pool, on NFS only. */
   readonly pool: InlineWorkerPool | undefined;
   readonly effects: Effect[] = [];
@@ -172,12 +175,12 @@ export class FixtureDaemon {
   readonly reports: string[] = [];
   readonly #fixture: StoreFixture;
   readonly #sessions = new Set<string>();
-  readonly #isStandalone: boolean;
-  /** On a standalone store: ends the restored sessions that are not resumed. */
+  readonly #hasTerm: boolean;
+  /** Without lock files: ends the restored sessions that are not resumed. */
   #restored: Sessions | undefined;
   #alive = true;
 
-  constructor(fixture: StoreFixture, options: FixtureOptions, isStandalone = false) {
+  constructor(fixture: StoreFixture, options: FixtureOptions, hasTerm = false) {
     this.#fixture = fixture;
     const { libc, mounts, directories } = fixture;
     this.calls = new FaultyFiles(options.wrap?.(libc) ?? (mounts ? openedDirect(libc) : libc));
@@ -208,12 +211,10 @@ export class FixtureDaemon {
     const { calls } = this;
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
     const saving = options.saves ? { log, boot: fixture.boot, bootMs: () => fixture.nowMs } : undefined;
-    this.#isStandalone = isStandalone;
-    if (isStandalone) {
+    this.#hasTerm = hasTerm;
+    if (hasTerm) {
       const boot = { id: fixture.boot, uptimeMs: () => fixture.nowMs };
-      const onBroken = () => void this.reports.push("broken");
-      const { openRecordFile } = options;
-      this.store = openStandaloneStore({ ...common, log, boot, onBroken, openRecordFile });
+      this.restored = this.#restore(startExclusiveTerm({ ...options, directory, clock, log, boot }), common);
       return;
     }
     if (options.over !== "nfs") {
@@ -245,9 +246,10 @@ export class FixtureDaemon {
     this.store = nfs.store;
   }
 
-  async restore(): Promise<void> {
-    const { store, timers, clock } = this;
-    ok(store instanceof MemoryStore);
+  async #restore(term: Term, options: MemoryStoreOptions): Promise<void> {
+    const { timers, clock } = this;
+    const persistence = await term.recover({ timers, pause: () => Promise.resolve() });
+    const store = this.store = new MemoryStore({ ...options, persistence });
     const ids = { newId: () => "", newSecret: () => "" };
     const limits = {
       graceMsMax: Infinity,
@@ -261,7 +263,7 @@ export class FixtureDaemon {
     this.work();
   }
 
-  /** Resumes a session that a standalone daemon has restored, and returns whether it still exists. */
+  /** Resumes a session that the daemon has restored, and returns whether it still exists. */
   resume(session = "s"): boolean {
     const options = { attempt: ++lastAttempt, access: OPEN_ACCESS, transport: "tcp" };
     const listener = { unsentBytes: 0, onEffect() {}, disconnect() {} };
@@ -433,9 +435,9 @@ export class FixtureDaemon {
 
   /** Simulates SIGKILL by closing the descriptors without cleanup. */
   kill(): void {
-    if (this.#isStandalone && this.#alive) {
+    if (this.#hasTerm && this.#alive) {
       // Its descriptors are private, so close the store and undo what that wrote.
-      const paths = ["owner", "sessions"].map((name) => this.#fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
+      const paths = ["owner", "journal"].map((name) => this.#fixture.path(`${PRIVATE_DIRECTORY}/${name}`));
       const files = paths.filter(existsSync).map((path) => [path, Deno.readFileSync(path)] as const);
       this.close();
       for (const [path, bytes] of files) Deno.writeFileSync(path, bytes);
@@ -448,7 +450,7 @@ export class FixtureDaemon {
   #open(session: string, graceMs: number, account?: string): void {
     if (this.#sessions.has(session)) return;
     this.#sessions.add(session);
-    const credentials = this.#isStandalone && graceMs > 0 &&
+    const credentials = this.#hasTerm && graceMs > 0 &&
       { digest: new Secret(SECRET).digest, subject: OPEN_ACCESS.subject };
     const params = { graceMs, account, ...credentials };
     this.store.openSession(session as SessionId, { name: session }, this.#fixture.nowMs, params);

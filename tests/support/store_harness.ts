@@ -7,7 +7,7 @@
 import { Timers } from "../../server/runtime/deadlines.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
 import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
-import { Election } from "../../server/store/etcd/election.ts";
+import { Terms } from "../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../server/store/etcd/journal.ts";
 import { Keys } from "../../server/store/etcd/keys.ts";
 import type { TableStore } from "../../server/store/table_store.ts";
@@ -122,8 +122,8 @@ export class DirectoryHarness extends StoreHarness {
   }
 }
 
-/** A standalone store without persistence. */
-export class StandaloneHarness extends StoreHarness {
+/** A store without persistence. */
+export class MemoryHarness extends StoreHarness {
   readonly stores = [
     new MemoryStore({
       effects: (effect) => this.effects.push(effect),
@@ -176,16 +176,16 @@ export class EtcdHarness extends StoreHarness {
 
   async #takeOver(): Promise<void> {
     const [calls, keys, { clock, timers }, log] = [this.#calls, this.#keys, this, SILENT_LOG];
-    const election = new Election(calls, keys);
+    const terms = new Terms(calls, keys);
     const active = { term: crypto.randomUUID(), name: "active", host: "", port: 0, key: "" };
-    const won = (await election.takeOver(await election.read(), active, clock.wallMs()))!;
+    const won = (await terms.takeOver(await terms.read(), active, clock.wallMs()))!;
     const times = { stepDownMs: Infinity, availableMs: Infinity };
     const journal = this.#journal = new EtcdJournal({ calls, keys, clock, log, won, ...times });
     const persistence = {
       guarantee: "quorum",
       log,
       journal,
-      recovered: await election.replay(won),
+      recovered: await terms.replay(won),
       damaged: (fault: string) => keys.damaged(fault),
       epochMs: journal.epochMs,
       validForMs: 10_000,
@@ -248,6 +248,6 @@ export const STORE_HARNESSES: Readonly<Record<string, () => StoreHarness | Promi
   "a directory": () => new DirectoryHarness(),
   "two daemons of a directory": () => new DirectoryHarness({ daemons: 2 }),
   "a directory on NFS": () => new DirectoryHarness({ over: "nfs" }),
-  "a standalone store": () => new StandaloneHarness(),
+  "an in-memory store": () => new MemoryHarness(),
   "etcd with a failover after every step": () => EtcdHarness.open({ failsOver: true }),
 };

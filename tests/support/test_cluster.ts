@@ -4,7 +4,8 @@
  * @module
  */
 import { type Log, type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
-import { type ActiveDaemon, decodeValue, encodeValue, Keys } from "../../server/store/etcd/keys.ts";
+import type { ActiveDaemon } from "../../server/store/election.ts";
+import { decodeValue, encodeValue, Keys } from "../../server/store/etcd/keys.ts";
 import { type FakeClusterOptions, type StartedDaemon, startOnEtcd } from "./daemon.ts";
 import { eventually } from "./eventually.ts";
 import { FakeEtcd } from "./fake_etcd.ts";

@@ -31,15 +31,7 @@ export const LAYERS: readonly Layer[] = [
   { scope: "ffi/", mayImport: ["ffi/", "server/runtime/"] },
   { scope: "server/runtime/", mayImport: ["server/runtime/", "client/protocol/"] },
   { scope: "server/lock/", mayImport: ["server/lock/", "server/runtime/", "client/protocol/"] },
-  {
-    // Converts between the files of the directory store and those of the standalone store.
-    scope: "server/store/standalone/migration.ts",
-    mayImport: ["server/store/", ...UNDER_STORE],
-  },
-  {
-    scope: "server/store/standalone/",
-    mayImport: ["server/store/standalone/", ...SHARED_BY_STORES, ...UNDER_STORE],
-  },
+  { scope: "server/store/local/", mayImport: ["server/store/local/", ...SHARED_BY_STORES, ...UNDER_STORE] },
   { scope: "server/store/format/", mayImport: [...SHARED_BY_STORES, ...UNDER_STORE] },
   { scope: "server/store/journal/", mayImport: [...SHARED_BY_STORES, ...UNDER_STORE] },
   {

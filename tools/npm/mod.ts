@@ -15,7 +15,7 @@ export async function startServer({ args = [] }: ServerOptions = {}): Promise<Se
   const directory = mkdtempSync(join(tmpdir(), "distrilock-server-"));
   const removeDirectory = () => rmSync(directory, { recursive: true, force: true, maxRetries: 5 });
   const serve = [
-    ...["serve", "--standalone", "--directory", directory],
+    ...["serve", "--no-lock-files", "--directory", directory],
     ...["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"],
     ...args,
     // The ports are read from the log.

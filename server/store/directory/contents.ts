@@ -12,7 +12,7 @@ import { withoutSlot } from "../../lock/slot_names.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Contents, ContentStore } from "../contents.ts";
 import { isLockFileName, lockNameOf } from "../file_names.ts";
-import { syncDirectory } from "../standalone/files.ts";
+import { syncDirectory } from "../local/files.ts";
 import type { ExportedValue, StoredValue } from "../values.ts";
 import { Ledger } from "./ledger.ts";
 import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";

@@ -1,187 +1,168 @@
 /**
- * The etcd operations of a takeover: reading who is active, winning a term, and reading the journal. The
- * decision when to take over is in `server/cluster/node.ts`.
+ * Decides when a standby takes over a cluster. A wrong decision costs only a failover, because the takeover
+ * fences the previous daemon. See `docs/internals/design/0017-etcd-store.md`.
  *
  * @module
  */
-import { Buffer } from "node:buffer";
-import { decodeLines } from "../journal/codec.ts";
-import type { JournalRecord } from "../journal/records.ts";
-import { Replay } from "../journal/replay.ts";
-import { tokenFloorAt } from "../token_floor.ts";
-import { type Entry, type EtcdCalls, get, put } from "./calls.ts";
-import {
-  type ActiveDaemon,
-  decodeChunk,
-  decodeValue,
-  encodeValue,
-  type Head,
-  KEY_WEIGHT,
-  type Keys,
-  POSITION_MAX,
-  weightOf,
-} from "./keys.ts";
+import type { Clock } from "../../runtime/clock.ts";
+import type { Limits } from "../../runtime/limits.ts";
+import { type Log, Throttle, throttledLog } from "../../runtime/log.ts";
+import type { ActiveState, Candidate, Election, RecoverOptions, Term } from "../election.ts";
+import { JournalDamagedError } from "../journal/codec.ts";
+import type { Replay } from "../journal/replay.ts";
+import type { Persistence } from "../memory_store.ts";
+import { EtcdFault } from "./calls.ts";
+import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "./journal.ts";
+import { type ClusterState, type StoredHead, Terms } from "./terms.ts";
 
-/** The positions that one read covers, so that it stays well within the timeout of a call. */
-const PAGE_WEIGHT = 2 ** 20;
-/** The folders of the key layout in which every lock had its own keys. */
-const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
-
-/** etcd contains data that this version cannot use. */
-export class KeyLayoutError extends Error {
-  override readonly name = "KeyLayoutError";
-}
-
-/** A head as it is stored. */
-export interface StoredHead {
-  readonly head: Head;
-  readonly bytes: Uint8Array;
-  /** The revision at which it was written. */
-  readonly revision: number;
-}
-
-/** The result of one linearizable read. */
-export interface ClusterState {
-  /** Undefined in a new installation. */
-  readonly stored: StoredHead | undefined;
-  readonly active: ActiveDaemon | undefined;
-  readonly tokenFloor: number;
-  readonly revision: number;
-}
-
+/** A poll that takes longer may have spanned an etcd election, during which no daemon could write. */
+const SLOW_POLL_MS = 500;
 /**
- * Reads and takes over the journal under one key prefix. Methods reject with an EtcdFault or a
- * JournalDamagedError.
+ * A restore may stall for 1 ms per this many bytes of journal, which is longer than it usually takes in all.
  */
-export class Election {
-  readonly #calls: EtcdCalls;
-  readonly #keys: Keys;
+const RESTORED_WEIGHT_PER_MS = 5_000;
 
-  constructor(calls: EtcdCalls, keys: Keys) {
-    this.#calls = calls;
-    this.#keys = keys;
+/** Options of {@link EtcdElection}. */
+export interface EtcdElectionOptions
+  extends Pick<EtcdJournalOptions, "calls" | "keys" | "sizes" | "stepDownMs"> {
+  readonly clock: Clock;
+  readonly log: Log;
+  readonly limits: Pick<Limits, "etcdCallMs" | "clusterValidityMs">;
+}
+
+/** Elects through the head key in etcd. {@link poll} rejects with a KeyLayoutError. */
+export class EtcdElection implements Election {
+  readonly guarantee = "quorum";
+  readonly eagerPollMs = 50;
+  /** Disposed by {@link close}, beginning with the last. */
+  readonly resources: DisposableStack = new DisposableStack();
+  readonly #options: EtcdElectionOptions;
+  readonly #terms: Terms;
+  readonly #throttledLog: Log;
+  #timeoutMs = SLOW_POLL_MS;
+  /** The last head, and since when it is known to have been unchanged while etcd was working. */
+  #lastHead: { readonly revision: number | undefined; readonly sinceMs: number } | undefined;
+  /** The damage that the last poll has found, so that it is logged only once. */
+  #damage: string | undefined;
+
+  constructor(options: EtcdElectionOptions) {
+    const { calls, keys, log } = this.#options = options;
+    this.#terms = new Terms(calls, keys);
+    this.#throttledLog = throttledLog(log, this.resources.use(new Throttle()));
+    this.resources.defer(() => calls.close());
   }
 
-  /** Reads the head, the active daemon and the token floor at one revision. */
-  async read(timeoutMs?: number): Promise<ClusterState> {
-    const keys = this.#keys;
-    const then = [get(keys.head), get(keys.active), get(keys.floor)];
-    const { found: [head, active, floor], revision } = await this.#calls.transact(
-      { when: [], then, otherwise: [] },
-      timeoutMs,
-    );
-    if (!head && active) throw keys.damaged("its head is missing");
-    return {
-      stored: head && { head: this.#decode<Head>(head), bytes: head.value, revision: head.modified },
-      active: active && this.#decode<ActiveDaemon>(active),
-      tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
-      revision,
-    };
-  }
-
-  #decode<T extends object>({ key, value }: Entry): T {
-    const decoded = decodeValue<T>(value);
-    if (!decoded) throw this.#keys.damaged(`bad checksum in the key "${key}"`);
-    return decoded;
-  }
-
-  /**
-   * Starts the term of `active`, unless the head has changed since `state` was read. If the outcome is
-   * unknown, the next {@link read} shows it. Also rejects with a {@link KeyLayoutError}.
-   */
-  async takeOver(
-    { stored, tokenFloor }: {
-      stored: { head: Head; bytes: Uint8Array | undefined } | undefined;
-      tokenFloor: number;
-    },
-    active: ActiveDaemon,
-    wallMs: number,
-  ): Promise<StoredHead | undefined> {
-    const keys = this.#keys;
-    if (!stored) await this.#checkIsEmpty();
-    const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = stored?.head ??
-      {};
-    const floor = Math.max(token, tokenFloor, tokenFloorAt(wallMs));
-    const head: Head = {
-      term: active.term,
-      sequence: sequence + 1,
-      first,
-      end,
-      snapshotWeight,
-      token: floor,
-      atMs,
-      isRestoring: true,
-    };
-    const bytes = encodeValue(head);
-    // The last term may have staged chunks of a batch that it never committed.
-    const dropStaged = { do: "delete", key: keys.chunk(end), end: keys.chunk(POSITION_MAX) } as const;
-    const { succeeded, revision } = await this.#calls.transact({
-      when: [{ key: keys.head, value: stored?.bytes }],
-      then: [put(keys.head, bytes), put(keys.active, encodeValue(active)), dropStaged],
-      otherwise: [],
-    });
-    return succeeded ? { head, bytes, revision } : undefined;
-  }
-
-  async #checkIsEmpty(): Promise<void> {
-    const { prefix } = this.#keys;
-    const hasKeys = async (folder: string) => {
-      const range = { key: `${prefix}${folder}/`, end: `${prefix}${folder}0`, limit: 1 };
-      return (await this.#calls.list(range)).entries.length > 0;
-    };
-    const [hasChunks, ...old] = await Promise.all(["log", ...OLD_FOLDERS].map(hasKeys));
-    // Another daemon may have started the journal since the last read.
-    if (hasChunks && !(await this.read()).stored) throw this.#keys.damaged("its head is missing");
-    if (!old.includes(true)) return;
-    throw new KeyLayoutError(
-      `Cannot use the etcd keys under "${prefix}": an earlier version of distrilock wrote them in another ` +
-        `layout. Stop its servers and run "etcdctl del --prefix ${prefix}", or choose another --etcd-prefix.`,
-    );
-  }
-
-  /**
-   * Replays the journal as of the takeover that wrote `head`. Other work can run between its pages, and
-   * `signal` cancels it there.
-   */
-  async replay({ head: { first, end }, revision }: StoredHead, signal?: AbortSignal): Promise<Replay> {
-    const keys = this.#keys;
-    const replay = new Replay();
-    let next = first;
-    let rest: Uint8Array = new Uint8Array();
-    for await (const page of this.pages(first, end, revision)) {
-      signal?.throwIfAborted();
-      const chunks = [rest];
-      for (const { key, value } of page) {
-        if (key !== keys.chunk(next)) throw keys.damaged(`a chunk before ${key} is missing or has changed`);
-        const chunk = decodeChunk(value);
-        chunks.push(chunk);
-        next += weightOf(chunk);
-      }
-      const bytes = rest = Buffer.concat(chunks);
-      for (const { records, end } of decodeLines(bytes)) {
-        if (!records) throw keys.damaged(`bad checksum before position ${next}`);
-        for (const record of records) replay.apply(record as JournalRecord);
-        rest = bytes.subarray(end);
-      }
+  async poll(candidate: Candidate): Promise<Term | undefined> {
+    try {
+      const won = await this.#tryTakeOver(candidate);
+      if (!won) return undefined;
+      this.#lastHead = undefined;
+      const { limits } = this.#options;
+      const options = { ...this.#options, log: this.#throttledLog, won, availableMs: limits.etcdCallMs };
+      return new EtcdTerm(options, limits.clusterValidityMs);
+    } catch (error) {
+      if (!(error instanceof EtcdFault || error instanceof JournalDamagedError)) throw error;
+      this.#lastHead = undefined;
+      this.#timeoutMs = Math.min(1.25 * this.#timeoutMs, this.#options.limits.etcdCallMs);
+      if (!this.resources.disposed) candidate.onOutage(this.#report(error));
+      return undefined;
     }
-    if (next !== end || rest.length > 0) throw keys.damaged("its last chunk is missing or has changed");
-    return replay;
   }
 
-  /** Yields the chunks in a range of positions. Revision 0 is the latest. */
-  async *pages(first: number, end: number, revision: number): AsyncGenerator<readonly Entry[]> {
-    const keys = this.#keys;
-    const list = async (from: number, to: number, limit: number) =>
-      (await this.#calls.list({ key: keys.chunk(from), end: keys.chunk(to), revision, limit })).entries;
-    for (let position = first; position < end;) {
-      const pageEnd = Math.min(position + PAGE_WEIGHT, end);
-      const page = await list(position, pageEnd, PAGE_WEIGHT / KEY_WEIGHT);
-      yield page;
-      position = pageEnd;
-      if (page.length > 0 || position === end) continue;
-      // Only a damaged journal has gaps, and they can be of any length.
-      const [afterGap] = await list(position, end, 1);
-      position = afterGap ? keys.positionOf(afterGap.key) : end;
+  close(): void {
+    this.resources.dispose();
+  }
+
+  /** Resolves to undefined once the candidate follows a daemon that it has no reason to replace. */
+  async #tryTakeOver(candidate: Candidate): Promise<StoredHead | undefined> {
+    const { clock } = this.#options;
+    for (;;) {
+      const sentMs = clock.now();
+      const state = await this.#terms.read(this.#timeoutMs);
+      const { stored, active } = state;
+      this.#damage = undefined;
+      // An earlier takeover with an unknown outcome has succeeded.
+      if (stored?.head.term === candidate.daemon.term) return stored;
+      const activeState = candidate.follow(stored?.head.isReleased ? undefined : active);
+      const isSlow = clock.now() - sentMs > SLOW_POLL_MS;
+      if (!this.#lastHead || this.#lastHead.revision !== stored?.revision || isSlow) {
+        this.#lastHead = { revision: stored?.revision, sinceMs: clock.now() };
+      }
+      if (!isSlow) this.#timeoutMs = SLOW_POLL_MS;
+      const unchangedMs = Math.max(0, sentMs - this.#lastHead.sinceMs);
+      if (!candidate.isEligible || unchangedMs < this.#takeoverDelayMs(state, activeState)) return undefined;
+      const won = await this.#terms.takeOver(state, candidate.daemon, clock.wallMs());
+      if (won) return won;
+    }
+  }
+
+  /** Returns how long the head must be unchanged before the active daemon is replaced. */
+  #takeoverDelayMs({ stored }: ClusterState, active: ActiveState): number {
+    if (!stored || active === "gone") return 0;
+    if (active === "confirmed") return Infinity;
+    const { etcdCallMs } = this.#options.limits;
+    // A daemon that still responds may be failing over to another etcd member.
+    const timeoutMs = active === "unconfirmed" ? etcdCallMs : Math.max(etcdCallMs / 2, 2 * HEARTBEAT_MS);
+    // Replacing a daemon that is busy with a large journal would only make the next one start again.
+    const { isRestoring, first, end } = stored.head;
+    return timeoutMs + (isRestoring ? (end - first) / RESTORED_WEIGHT_PER_MS : 0);
+  }
+
+  /** Logs a failed poll, and describes it to clients, who must not learn etcd's addresses. */
+  #report(error: EtcdFault | JournalDamagedError): string {
+    if (error instanceof JournalDamagedError) {
+      const finding = error.message;
+      if (this.#damage !== finding) this.#options.log.error("store.journal_damaged", { finding });
+      return this.#damage = finding;
+    }
+    this.#damage = undefined;
+    this.#throttledLog.warn("etcd.call_failed", { error: error.message });
+    if (error.reason === "denied") return "etcd rejects this server's credentials.";
+    return error.reason === "no-space" ? "etcd's database is full." : "etcd is not responding.";
+  }
+}
+
+class EtcdTerm extends EtcdJournal implements Term {
+  readonly #options: EtcdJournalOptions;
+  readonly #validForMs: number;
+
+  constructor(options: EtcdJournalOptions, validForMs: number) {
+    super(options);
+    this.#options = options;
+    this.#validForMs = validForMs;
+  }
+
+  async recover({ pause }: RecoverOptions): Promise<Persistence> {
+    const { keys, log } = this.#options;
+    const outage = () => this.outage;
+    return {
+      guarantee: "quorum",
+      log,
+      journal: this,
+      recovered: await this.#replay(pause),
+      damaged: (fault) => keys.damaged(fault),
+      epochMs: this.epochMs,
+      validForMs: this.#validForMs,
+      get outage() {
+        return outage();
+      },
+      nextToken: () => this.nextToken(),
+      raiseTokens: (floor) => this.raiseTokens(floor),
+    };
+  }
+
+  /** Gives up the term if etcd fails, because another daemon may have a better connection. */
+  async #replay(pause: () => Promise<void>): Promise<Replay> {
+    const { calls, keys, won, log } = this.#options;
+    try {
+      return await new Terms(calls, keys).replay(won, pause);
+    } catch (error) {
+      if (!(error instanceof EtcdFault)) throw error;
+      log.warn("etcd.call_failed", { error: error.message });
+      this.close();
+      await this.ended;
+      await pause();
+      throw error;
     }
   }
 }

@@ -19,11 +19,11 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Log } from "../../runtime/log.ts";
-import type { OutputGate } from "../../runtime/output_gate.ts";
+import type { JournalHost, TermEnd } from "../election.ts";
 import { encodeLines } from "../journal/codec.ts";
 import type { JournalRecord, JournalSink } from "../journal/records.ts";
 import { type EtcdCalls, EtcdFault, get, type Operation, type Outcome, put } from "./calls.ts";
-import type { StoredHead } from "./election.ts";
+import type { StoredHead } from "./terms.ts";
 import { encodeChunk, encodeValue, type Head, type Keys, weightOf } from "./keys.ts";
 
 /** The head is written at least this often. That records the time, and shows standbys that we are alive. */
@@ -39,9 +39,6 @@ const FULL_PAUSE_MS = 200;
 
 const FULL = "etcd's database is full.";
 
-/** Why a term has ended. */
-export type TermEnd = "fenced" | "unconfirmed" | "released";
-
 /** Options of {@link EtcdJournal}. */
 export interface EtcdJournalOptions {
   readonly calls: EtcdCalls;
@@ -56,16 +53,6 @@ export interface EtcdJournalOptions {
   readonly availableMs: number;
   /** For tests. */
   readonly sizes?: { readonly chunkBytesMax: number; readonly snapshotWeightMin: number } | undefined;
-}
-
-/** The source of the changes and outputs. */
-export interface JournalHost {
-  /** Appends all pending changes. */
-  commit(): void;
-  readonly hasChanges: boolean;
-  /** Counts a transaction in the metrics. */
-  record?(outcome: "ok" | "failed", seconds: number): void;
-  readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
 }
 
 /** Commits the records of one term to etcd, in batches. */

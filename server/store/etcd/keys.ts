@@ -19,8 +19,6 @@ import { decodeLines, encodeLine, JournalDamagedError } from "../journal/codec.t
 
 /** A position after every chunk. */
 export const POSITION_MAX = Number.MAX_SAFE_INTEGER;
-/** The random bytes in a term id. */
-export const TERM_BYTES = 9;
 /** Smaller chunks take longer to compress than to send. */
 const COMPRESSED_BYTES_MIN = 2_048;
 /** Starts a compressed chunk. It cannot occur in UTF-8. */
@@ -48,18 +46,6 @@ export interface Head {
   readonly isRestoring?: true | undefined;
   /** Whether the daemon has handed over, so that a standby need not wait. */
   readonly isReleased?: true;
-}
-
-/** How standbys reach the active daemon. */
-export interface ActiveDaemon {
-  readonly term: string;
-  readonly name: string;
-  readonly host: string;
-  readonly port: number;
-  /** Authenticates the standbys during this term. */
-  readonly key: string;
-  /** The certificate (PEM) to trust for the connection, and its host name. Absent without TLS. */
-  readonly tls?: { readonly certificate: string; readonly hostname: string } | undefined;
 }
 
 /** The names of a cluster's keys under one prefix. */

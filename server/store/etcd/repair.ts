@@ -7,11 +7,12 @@ import { Buffer } from "node:buffer";
 import type { Clock } from "../../runtime/clock.ts";
 import { SILENT_LOG } from "../../runtime/log.ts";
 import { randomString } from "../../runtime/random_string.ts";
+import { TERM_BYTES } from "../election.ts";
 import { decodeLines, JournalDamagedError } from "../journal/codec.ts";
 import type { JournalRecord } from "../journal/records.ts";
 import { Replay } from "../journal/replay.ts";
 import { type Entry, type EtcdCalls, EtcdFault, get, put } from "./calls.ts";
-import { Election, type StoredHead } from "./election.ts";
+import { type StoredHead, Terms } from "./terms.ts";
 import { EtcdJournal } from "./journal.ts";
 import {
   decodeChunk,
@@ -20,7 +21,6 @@ import {
   type Head,
   type Keys,
   POSITION_MAX,
-  TERM_BYTES,
   weightOf,
 } from "./keys.ts";
 
@@ -28,7 +28,7 @@ const REPAIR_TIMEOUT_MS = 10_000;
 
 /** Makes the tokens of all later terms exceed `token`. Resolves to the new floor. */
 export async function raiseEtcdTokens(calls: EtcdCalls, keys: Keys, token: number): Promise<number> {
-  const floor = Math.max(token, (await new Election(calls, keys).read()).tokenFloor);
+  const floor = Math.max(token, (await new Terms(calls, keys).read()).tokenFloor);
   await calls.transact({ when: [], then: [put(keys.floor, encodeValue({ token: floor }))], otherwise: [] });
   return floor;
 }
@@ -52,21 +52,21 @@ class Repair {
   readonly #calls: EtcdCalls;
   readonly #keys: Keys;
   readonly #clock: Clock;
-  readonly #election: Election;
+  readonly #terms: Terms;
 
   constructor(calls: EtcdCalls, keys: Keys, clock: Clock) {
     this.#calls = calls;
     this.#keys = keys;
     this.#clock = clock;
-    this.#election = new Election(calls, keys);
+    this.#terms = new Terms(calls, keys);
   }
 
   async isNeeded(): Promise<boolean> {
     try {
-      const { stored, revision } = await this.#election.read();
+      const { stored, revision } = await this.#terms.read();
       // Chunks without a head are damage too.
       if (!stored) return (await this.#readChunks(undefined)).length > 0;
-      return (await this.#election.replay({ ...stored, revision })).hasConflict;
+      return (await this.#terms.replay({ ...stored, revision })).hasConflict;
     } catch (error) {
       if (error instanceof JournalDamagedError) return true;
       throw error;
@@ -96,7 +96,7 @@ class Repair {
       const bytes = await this.#read(this.#keys.head);
       const head = (bytes && decodeValue<Head>(bytes)) ?? await this.#reconstructHead();
       const state = { stored: { head, bytes }, tokenFloor: 0 };
-      const won = await this.#election.takeOver(state, active, this.#clock.wallMs());
+      const won = await this.#terms.takeOver(state, active, this.#clock.wallMs());
       if (won) return won;
     }
   }
@@ -130,7 +130,7 @@ class Repair {
 
   /** Reads the committed chunks or, without a head, all of them. */
   async #readChunks(head: Head | undefined): Promise<Entry[]> {
-    const pages = this.#election.pages(head?.first ?? 0, head?.end ?? POSITION_MAX, 0);
+    const pages = this.#terms.pages(head?.first ?? 0, head?.end ?? POSITION_MAX, 0);
     return (await Array.fromAsync(pages)).flat();
   }
 }

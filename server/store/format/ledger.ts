@@ -1,6 +1,5 @@
 /**
- * The part of the ledger that the directory store and the standalone store both use, so that each continues
- * above the other's tokens. `directory/ledger.ts` describes the file.
+ * The token limit of a directory. `directory/ledger.ts` and `local/token_counter.ts` describe its files.
  *
  * @module
  */

@@ -1,5 +1,5 @@
 /**
- * The private subdirectory of a lock directory, which the directory store and the standalone store share.
+ * The private subdirectory of a lock directory.
  *
  * @module
  */

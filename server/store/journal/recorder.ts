@@ -19,6 +19,7 @@ import {
   type SavedRequest,
   type SavedSession,
   shiftTimes,
+  VALUES_TABLE,
 } from "./records.ts";
 
 /** Options of {@link Recorder}. */
@@ -33,8 +34,9 @@ export interface RecorderOptions {
   readonly requests: () => Iterable<LockRequest>;
   /** The rows that the journal already contains. */
   readonly tables?: Map<string, Map<string, unknown>>;
-  /** Whether to record every session and lock, as a cluster must. Default: those with a grace period. */
-  readonly recordsAll?: boolean;
+  /** Whether the journal belongs to a term, whose successor restores all of it. */
+  readonly isOfTerm?: boolean;
+  /** See `Persistence.validForMs`. With it, locks without a grace period are recorded too. */
   readonly validForMs?: number;
 }
 
@@ -127,7 +129,11 @@ export class Recorder {
   table<T>(table: string): Map<string, T> {
     const create = () => {
       const rows = this.#options.tables?.get(table) ?? [];
-      return new JournaledMap(rows, (key, value) => void this.#records.push({ table, key, value }));
+      return new JournaledMap(rows, (key, value) => {
+        this.#records.push({ table, key, value });
+        // Values are written twice, and `Values` knows which write needs a sync.
+        if (table !== VALUES_TABLE) this.#options.journal.requestSync?.();
+      });
     };
     return getOrCreate(this.#tables, table, create) as Map<string, T>;
   }
@@ -140,9 +146,9 @@ export class Recorder {
 
   /** Tracks a session that was opened at the monotonic time `now`, if it needs recording. */
   open(id: SessionId, client: ClientProfile | undefined, params: Partial<SessionParams>, now: number): void {
-    const { recordsAll, validForMs, epochMs } = this.#options;
+    const { isOfTerm, validForMs, epochMs } = this.#options;
     const { graceMs = 0, digest, subject, account, isConnectionless } = params;
-    if (graceMs === 0 && !recordsAll) return;
+    if (graceMs === 0 && !this.#recordsAll) return;
     const saved: SavedSession = {
       client,
       graceMs,
@@ -153,8 +159,8 @@ export class Recorder {
       sinceMs: Math.round(epochMs() + now),
       validForMs: graceMs === 0 ? validForMs : undefined,
     };
-    // In a cluster even an idle client resumes its session, so that a failover does not fail its requests.
-    const isSaved = recordsAll === true && graceMs > 0;
+    // Even an idle client resumes its session, so that a failover does not fail its requests.
+    const isSaved = isOfTerm === true && graceMs > 0;
     this.#sessions.set(id, { saved, isSaved, endedId: 0 });
     if (isSaved) this.#records.push([id, null, saved]);
   }
@@ -197,7 +203,11 @@ export class Recorder {
 
   #isRecorded(request: LockRequest): boolean {
     // A renewal can remove the minimum hold for which a lock was saved.
-    return request.graceMs > 0 || request.isSaved || this.#options.recordsAll === true;
+    return request.graceMs > 0 || request.isSaved || this.#recordsAll;
+  }
+
+  get #recordsAll(): boolean {
+    return this.#options.validForMs !== undefined;
   }
 
   /**
@@ -249,7 +259,7 @@ export class Recorder {
     }
     this.#changed = [];
     if (dueMs !== Infinity) {
-      assert(!this.#options.recordsAll, "a cluster's journal is never void");
+      assert(!this.#options.isOfTerm, "a term's journal is never void");
       // A void journal still tracks the changes that it misses, until it can be replaced.
       this.#write(() => journal.append(entries), dueMs);
       if (now < dueMs && !hasClockStepped) return;
@@ -292,7 +302,7 @@ export class Recorder {
   #copyBatch(now: number): void {
     const { journal, timers } = this.#options;
     const copying = this.#copying;
-    if (!copying) return;
+    if (!copying || journal.isCompacting === false) return;
     let count = 0;
     while (count < COPY_BATCH_SIZE && !copying.next().done) count++;
     this.commit();
@@ -310,8 +320,8 @@ export class Recorder {
       write();
       this.#options.timers.set(this.#repair, repairMs);
     } catch (error) {
-      // A cluster's journal never fails here, and its responses must not be sent without their records.
-      if (this.#options.recordsAll) throw error;
+      // A term's journal retries its writes itself, so it throws only if the daemon must exit.
+      if (this.#options.isOfTerm) throw error;
       this.#failed(error, { isFirst: this.#repair.dueMs === Infinity, repairMs });
     }
   }
@@ -362,7 +372,7 @@ export class Recorder {
     }
     if (!this.#isRecorded(request) || state === "admitting") return;
     if (!session) {
-      assert(!this.#options.recordsAll, "a cluster journals a session before its locks");
+      assert(!this.#recordsAll, "a cluster journals a session before its locks");
       const saved = { client, account, graceMs: 0, sinceMs: 0 };
       session = { saved, isSaved: false, endedId: 0 };
       this.#sessions.set(id, session);

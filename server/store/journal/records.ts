@@ -96,6 +96,10 @@ export interface JournalSink {
    */
   beginCompaction?(records: readonly JournalRecord[]): void;
   finishCompaction?(): void;
+  /** False if the journal has given up the running compaction. */
+  readonly isCompacting?: boolean;
+  /** Makes the next append survive a power failure. Absent if every append does. */
+  requestSync?(): void;
   /** On NFS, calls `done` once the worker has processed all changes so far. */
   afterWrites?(done: () => void): void;
   /** Closes this daemon's journal so that other daemons can take over, or deletes it if `isEmpty`. */

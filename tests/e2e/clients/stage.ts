@@ -59,7 +59,7 @@ export class Stage implements AsyncDisposable {
   }
 
   /** Starts a server. To restart a server that has exited, pass it as `ports`. */
-  async server(ports: Ports = unusedPorts(), flags = ["--standalone"]): Promise<DaemonProcess> {
+  async server(ports: Ports = unusedPorts(), flags = ["--no-lock-files"]): Promise<DaemonProcess> {
     const addresses = [`--address=127.0.0.1:${ports.tcpPort}`, `--http-address=127.0.0.1:${ports.httpPort}`];
     const permissions = [`--allow-read=${this.directory}`];
     return this.#resources.use(
@@ -72,7 +72,7 @@ export class Stage implements AsyncDisposable {
     const { ca, cert, key } = makeCertificates(this.directory, "server");
     const keys = `${this.directory}/access-keys`;
     writeAccessKeys(keys, { alice: "read,acquire:mine/*" });
-    const flags = ["--standalone", "--access-keys", keys, "--tls-cert", cert, "--tls-key", key];
+    const flags = ["--no-lock-files", "--access-keys", keys, "--tls-cert", cert, "--tls-key", key];
     const server = await this.server(unusedPorts(), flags);
     return {
       DISTRILOCK_SERVER: this.address(server).replace("://127.0.0.1", "s://localhost"),

@@ -23,7 +23,12 @@ import { type Host, openHost } from "./host.ts";
 import { checkOutcomes } from "./outcomes.ts";
 import { installedProject, type Project } from "./project.ts";
 import type { TransportName } from "./suite/fixture.ts";
-import { EMBEDDED_CASE_NAMES, type Outcome, runEmbeddedCases, STANDALONE_CASE_NAMES } from "./suite/suite.ts";
+import {
+  EMBEDDED_CASE_NAMES,
+  type Outcome,
+  runEmbeddedCases,
+  WITHOUT_FFI_CASE_NAMES,
+} from "./suite/suite.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
 
 /** An executable and the arguments that precede the suite's own. */
@@ -66,11 +71,11 @@ for (const transport of ["tcp", "websocket"] as const) {
     checkOutcomes(await runSuiteProcess([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport));
   });
 
-  Deno.test(`client: the suite passes against a standalone daemon without FFI (${transport})`, async () => {
-    await using host = await openHost(undefined, { standalone: true });
+  Deno.test(`client: the suite passes against a daemon without FFI (${transport})`, async () => {
+    await using host = await openHost(undefined, { withoutFfi: true });
     checkOutcomes(
       await runSuiteProcess([deno, "run", "-A", "--quiet"], SOURCES_MAIN, host, transport),
-      STANDALONE_CASE_NAMES,
+      WITHOUT_FFI_CASE_NAMES,
     );
   });
 }

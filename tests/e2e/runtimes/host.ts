@@ -45,7 +45,7 @@ export interface Scripts {
 /** Starts the test environment. */
 export async function openHost(
   scripts: Scripts = { page: "", worker: "" },
-  { standalone = false } = {},
+  { withoutFfi = false } = {},
 ): Promise<Host> {
   await using stack = new AsyncDisposableStack();
   const directory = stack.use(temporaryDirectory());
@@ -55,9 +55,9 @@ export async function openHost(
   const origin = `http://127.0.0.1:${http.addr.port}`;
   const hostUrl = `${origin}/`;
   // The page is of another origin than the daemons.
-  resources.flags = ["--allow-origin", origin, ...standalone ? ["--standalone"] : []];
+  resources.flags = ["--allow-origin", origin, ...withoutFfi ? ["--no-lock-files"] : []];
   const daemon = resources.daemon = stack.use(
-    await startDaemonProcess(directory.path, resources.flags, {}, standalone ? WITHOUT_FFI : []),
+    await startDaemonProcess(directory.path, resources.flags, {}, withoutFfi ? WITHOUT_FFI : []),
   );
   const parts = stack.move();
   return {
@@ -67,7 +67,7 @@ export async function openHost(
       url: urlOf(daemon, transport),
       muteUrl: `${transport === "tcp" ? "distrilock" : "ws"}://127.0.0.1:${mute.port}`,
       hostUrl,
-      standalone,
+      withoutFfi,
       ...(scripts.worker === "" ? {} : { worker: `${hostUrl}worker.js` }),
     }),
     [Symbol.asyncDispose]: () => parts.disposeAsync(),

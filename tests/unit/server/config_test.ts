@@ -48,7 +48,7 @@ const DEFAULTS: Config = {
   insecure: false,
   keepFiles: false,
   locksMax: null,
-  standalone: false,
+  noLockFiles: false,
   force: false,
   etcd: null,
   etcdManaged: null,
@@ -115,7 +115,7 @@ const OPTION_CASES: readonly [
     7,
     limits({ connectionsPerAddressMax: 7 }),
   ],
-  ["--standalone", "true", "STANDALONE", "standalone", true, { standalone: true }],
+  ["--no-lock-files", "true", "NO_LOCK_FILES", "noLockFiles", true, { noLockFiles: true }],
   ["--locks-max", "7", "LOCKS_MAX", "locksMax", 7, { locksMax: 7 }],
   ["--keep-files", "true", "KEEP_FILES", "keepFiles", true, { keepFiles: true }],
   [
@@ -347,7 +347,7 @@ const REFUSED: readonly Refused[] = [
   ...refused("--etcd-prefix", ["a", "", "a b/", "ä/", `${"a".repeat(100)}/`], WRONG_PREFIX),
   ["certificate without key", { argv: ["--etcd-cert", "c", "--etcd", "https://h"] }, REQUIRES_KEY],
   ["user without password", { argv: ["--etcd-user", "u", "--etcd", "http://h"] }, REQUIRES_PASSWORD],
-  ...[["--standalone"], ["--directory", "d"], ["--keep-files"], ["--force"]].map((option) =>
+  ...[["--no-lock-files"], ["--directory", "d"], ["--keep-files"], ["--force"]].map((option) =>
     [
       `${option[0]} with etcd`,
       { argv: [...option, "--etcd", "http://h"] },

@@ -24,8 +24,8 @@ export interface Setting {
   readonly muteUrl: string;
   /** URL of the control server. */
   readonly hostUrl: string;
-  /** Whether the daemon is standalone, so that no second server can share its locks. */
-  readonly standalone?: boolean;
+  /** Whether the daemon runs without FFI, and therefore without lock files. */
+  readonly withoutFfi?: boolean;
   /** The `worker` connect option, needed when the client is bundled. */
   readonly worker?: string;
   /** The `webSocket` connect option, to replace the runtime's implementation. */

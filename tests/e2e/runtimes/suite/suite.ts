@@ -35,8 +35,8 @@ export const CASE_NAMES: readonly string[] = Object.keys({
   ...STALL_CASES,
 });
 
-/** Titles of the cases that apply to a standalone daemon. */
-export const STANDALONE_CASE_NAMES: readonly string[] = CASE_NAMES.filter((name) =>
+/** Titles of the cases that apply to a daemon without FFI. */
+export const WITHOUT_FFI_CASE_NAMES: readonly string[] = CASE_NAMES.filter((name) =>
   !(name in TWO_SERVER_CASES)
 );
 
@@ -57,7 +57,7 @@ export async function runSuite(
   order: "at once" | "one by one",
 ): Promise<readonly Outcome[]> {
   const newFixture = () => new ConnectionFixture(setting, nextPrefix(run));
-  const connection = { ...CONNECTION_CASES, ...setting.standalone ? {} : TWO_SERVER_CASES };
+  const connection = { ...CONNECTION_CASES, ...setting.withoutFfi ? {} : TWO_SERVER_CASES };
   const [together, alone] = order === "at once"
     ? [{ ...CASES, ...connection }, STALL_CASES]
     : [CASES, { ...connection, ...STALL_CASES }];

@@ -6,7 +6,7 @@ import { connect } from "../../../../client/mod.ts";
 import type { HistoryStorage } from "../../../../server/history/entries.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
-import { Election } from "../../../../server/store/etcd/election.ts";
+import { Terms } from "../../../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../../../server/store/etcd/journal.ts";
 import { decodeValue, encodeValue, type Head } from "../../../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
@@ -50,8 +50,8 @@ function untilReady(rest: RestPeer): Promise<unknown> {
 /** Appends records to the journal, in a term of its own. */
 async function append(etcd: FakeEtcd, records: readonly JournalRecord[]): Promise<void> {
   const calls = etcd.calls();
-  const election = new Election(calls, KEYS);
-  const won = (await election.takeOver(await election.read(), GHOST, Date.now()))!;
+  const terms = new Terms(calls, KEYS);
+  const won = (await terms.takeOver(await terms.read(), GHOST, Date.now()))!;
   const times = { stepDownMs: Infinity, availableMs: Infinity };
   const journal = new EtcdJournal({ calls, keys: KEYS, clock: SYSTEM_CLOCK, log: SILENT_LOG, won, ...times });
   journal.append(records);
@@ -96,8 +96,8 @@ Deno.test("[I-21] a journal with conflicting locks is reported as damage, and re
   const { etcd } = cluster;
   const old = await cluster.start();
   const older = await old.rest.acquire({ name: "payroll", ttl: "1h" });
-  const election = new Election(etcd.calls(), KEYS);
-  const recordsOfOlder = [...(await election.replay((await election.read()).stored!)).records()];
+  const terms = new Terms(etcd.calls(), KEYS);
+  const recordsOfOlder = [...(await terms.replay((await terms.read()).stored!)).records()];
   await old.rest.release(older);
   const newer = await old.rest.acquire({ name: "payroll", ttl: "1h" });
   await old.daemon.stop();
@@ -160,8 +160,8 @@ for (const isRestoring of [true, undefined] as const) {
     await using cluster = new TestCluster();
     const { etcd } = cluster;
     await append(etcd, valueRecords(20_000));
-    const election = new Election(etcd.calls(), KEYS);
-    const { head } = (await election.takeOver(await election.read(), GHOST, Date.now()))!;
+    const terms = new Terms(etcd.calls(), KEYS);
+    const { head } = (await terms.takeOver(await terms.read(), GHOST, Date.now()))!;
     if (!isRestoring) etcd.set(KEYS.head, encodeValue({ ...head, isRestoring }));
 
     // Starting takes 3 s unless the daemon can serve. It would take over after 1 s, or after 5 s.

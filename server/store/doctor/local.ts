@@ -1,5 +1,5 @@
 /**
- * Checks of a directory for the standalone store. They need no FFI.
+ * Checks of a directory without lock files. They need no FFI.
  *
  * @module
  */
@@ -8,9 +8,9 @@ import type { Libc } from "../../../ffi/libc.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { LedgerError } from "../format/ledger.ts";
 import { detectNfs } from "../directory/open_store.ts";
-import { ifExists, openFile, writeAt } from "../standalone/files.ts";
-import { pathOf } from "../standalone/owner.ts";
-import { readFloor } from "../standalone/token_counter.ts";
+import { ifExists, openFile, writeAt } from "../local/files.ts";
+import { checkFormat, pathOf } from "../local/owner.ts";
+import { readFloor } from "../local/token_counter.ts";
 import { assessClock } from "./directory.ts";
 import { type Finding, findings } from "./finding.ts";
 
@@ -24,15 +24,17 @@ export function isOnNfs(directory: string, libc: Libc | undefined): boolean {
 }
 
 /** Runs the checks without disturbing a daemon that is using the directory. */
-export function checkStandalone(directory: string, libc: Libc | undefined, wallMs: number): Finding[] {
-  const path = pathOf(directory, "ledger");
+export function checkLocalDirectory(directory: string, libc: Libc | undefined, wallMs: number): Finding[] {
+  const path = pathOf(directory, "tokens");
   return [
     attempt(
       "store",
-      ({ ok, fail }) =>
-        isOnNfs(directory, libc)
-          ? fail("the standalone store does not support NFS", "use a local disk, or the directory store")
-          : ok("standalone: one server at a time can use this directory"),
+      ({ ok, fail }) => {
+        checkFormat(directory);
+        return isOnNfs(directory, libc)
+          ? fail("NFS requires lock files", "use a local disk, or run with FFI and without --no-lock-files")
+          : ok("a local directory without lock files");
+      },
     ),
     attempt("locking", ({ ok, fail }) => {
       using stack = new DisposableStack();
@@ -44,12 +46,10 @@ export function checkStandalone(directory: string, libc: Libc | undefined, wallM
         ? ok("a file can be created, written, synced and locked exclusively")
         : fail("file locks do not exclude each other", "put the directory on a local disk");
     }),
-    attempt("ledger", ({ ok }) => {
-      using ledger = ifExists(() => Deno.openSync(path));
+    attempt("tokens", ({ ok }) => {
+      using file = ifExists(() => Deno.openSync(path));
       return ok(
-        ledger
-          ? `after a restart, tokens continue above ${readFloor(ledger, path, wallMs)}`
-          : "not created yet",
+        file ? `after a restart, tokens continue above ${readFloor(file, path, wallMs)}` : "not created yet",
       );
     }),
     ...[assessClock(wallMs, undefined)].filter(({ verdict }) => verdict !== "ok"),

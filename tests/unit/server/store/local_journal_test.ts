@@ -1,32 +1,22 @@
-// The standalone store's persistence, with a simulated clock.
+// The journal in a local directory, with a simulated clock.
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { compatible, MODES } from "../../../../client/protocol/modes.ts";
-import { SILENT_LOG } from "../../../../server/runtime/log.ts";
 import { LIMIT_STEP } from "../../../../server/store/format/ledger.ts";
-import { openFile } from "../../../../server/store/standalone/files.ts";
-import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/standalone/journal.ts";
-import { exportLockFiles } from "../../../../server/store/standalone/migration.ts";
-import { pathOf, shareDirectory } from "../../../../server/store/standalone/owner.ts";
-import { readFloor, TokenCounter } from "../../../../server/store/standalone/token_counter.ts";
+import { openFile } from "../../../../server/store/local/files.ts";
+import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/local/journal.ts";
+import { jobTables } from "../../../../server/store/job_store.ts";
+import { pathOf } from "../../../../server/store/local/owner.ts";
+import { readFloor, TokenCounter, writeLimit } from "../../../../server/store/local/token_counter.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { FixtureDaemon, LIBC, StoreFixture } from "../../../support/store_fixture.ts";
+import { type FixtureDaemon, StoreFixture } from "../../../support/store_fixture.ts";
 
 const GRACE_MS = 2_000;
 const WITH_GRACE = { session: "g", graceMs: GRACE_MS };
 
 function restart(fixture: StoreFixture, disk?: FaultyDisk): Promise<FixtureDaemon> {
   fixture.daemons.at(-1)?.kill();
-  return fixture.standalone(disk && { openRecordFile: (path) => disk.open(path) });
-}
-
-function restartShared(fixture: StoreFixture): FixtureDaemon {
-  fixture.daemons.at(-1)?.kill();
-  using owner = shareDirectory(LIBC, fixture.directory);
-  const clock = { now: () => fixture.nowMs, wallMs: () => fixture.wallOffsetMs + fixture.nowMs };
-  const boot = { id: fixture.boot, uptimeMs: clock.now };
-  exportLockFiles(LIBC, fixture.directory, { owner, clock, boot, log: SILENT_LOG, onBroken: reportError });
-  return fixture.daemon({ saves: true });
+  return fixture.withoutLockFiles(disk && { openRecordFile: (path) => disk.open(path) });
 }
 
 /** Returns how long an EX request has to wait. */
@@ -40,9 +30,15 @@ function valueOf(daemon: FixtureDaemon, request: number, name = "x") {
   return daemon.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === request)?.value;
 }
 
+function systemError(code: string): Error {
+  return Object.assign(new Error(code), { code });
+}
+
 /** Opens real files, records their syncs, and fails their writes while it is full. */
 class FaultyDisk {
-  isFull = false;
+  /** Writes fail for the files whose paths end like this. */
+  fullFor: string | undefined;
+  failsSyncs = false;
   syncs = 0;
   /** Each file's content at its last sync, by inode, which a rename does not change. */
   readonly #synced = new Map<number | null, Uint8Array>();
@@ -51,19 +47,26 @@ class FaultyDisk {
     const file = openFile(path);
     const write = file.writeSync.bind(file);
     file.writeSync = (bytes) => {
-      if (this.isFull) throw new Error("ENOSPC");
-      return write(bytes);
+      if (this.fullFor === undefined || !path.endsWith(this.fullFor)) return write(bytes);
+      write(bytes.subarray(0, bytes.length >> 1));
+      throw systemError("ENOSPC");
     };
     file.syncDataSync = () => {
+      if (this.failsSyncs) throw systemError("EIO");
       this.syncs++;
       this.#synced.set(file.statSync().ino, Deno.readFileSync(path));
     };
     return file;
   }
 
-  /** Reverts a file to its last sync, as a power failure would. */
-  loseUnsyncedWrites(path: string): void {
-    Deno.writeFileSync(path, this.#synced.get(Deno.statSync(path).ino) ?? new Uint8Array());
+  /** Kills the daemon, reverts the journal to its last sync, and starts a new boot. */
+  losePower(fixture: StoreFixture): void {
+    const path = pathOf(fixture.directory, "journal");
+    // The fixture's kill closes the journal, which syncs it.
+    const synced = this.#synced.get(Deno.statSync(path).ino) ?? new Uint8Array();
+    fixture.daemons.at(-1)?.kill();
+    Deno.writeFileSync(path, synced);
+    fixture.boot = "second";
   }
 }
 
@@ -111,9 +114,7 @@ Deno.test("[P-59] values survive a kill, and an unreleased value is valid only w
   }
   first.release(1);
   first.kill();
-  for (const file of ["values", "sessions"] as const) {
-    Deno.writeTextFileSync(pathOf(fixture.directory, file), '["torn', { append: true });
-  }
+  Deno.writeTextFileSync(pathOf(fixture.directory, "journal"), '["torn', { append: true });
   const daemon = await restart(fixture);
   deepEqual(valueOf(daemon, 1, "done"), { text: "done", valid: true });
   deepEqual(valueOf(daemon, 2, "dead"), { text: "dead", valid: false });
@@ -131,16 +132,14 @@ Deno.test("[P-59] an acknowledged value survives a power failure", async () => {
     first.setValue(index + 1, text);
     first.release(index + 1);
   }
-  first.kill();
-  disk.loseUnsyncedWrites(pathOf(fixture.directory, "values"));
-  fixture.boot = "second";
+  disk.losePower(fixture);
   equal(valueOf(await restart(fixture), 1)?.text, "two");
 });
 
 Deno.test("[I-12] after a power failure, nothing is granted until lost locks have run out", async () => {
   using fixture = new StoreFixture();
   const first = await restart(fixture);
-  const path = pathOf(fixture.directory, "sessions");
+  const path = pathOf(fixture.directory, "journal");
   const synced = Deno.readFileSync(path);
   first.grant(1, "EX", WITH_GRACE);
   first.kill();
@@ -151,7 +150,6 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
   const paused = await restart(fixture);
   equal(paused.refusal(1, "EX"), "STORE_UNAVAILABLE");
   match(JSON.stringify(paused.responseTo(1)), /grants no locks for 2 s after starting/);
-  throws(() => restartShared(fixture), /Run the server with --standalone for 2 s first/);
   equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
   equal(waitedMs(fixture, await restart(fixture)), 0);
 });
@@ -167,71 +165,123 @@ Deno.test("[I-12] only locks that could outlast the recovery pause are synced", 
   equal(disk.syncs, 1);
 });
 
-Deno.test("[I-12] locks granted on a full disk stay exclusive after a kill, and resumable once there is space", async () => {
-  for (const isRepaired of [false, true]) {
-    using fixture = new StoreFixture();
-    const disk = new FaultyDisk();
-    const first = await restart(fixture, disk);
-    first.grant(1, "EX", { ...WITH_GRACE, name: "released" });
-    disk.isFull = true;
-    first.grant(2, "EX", WITH_GRACE);
-    first.release(1, "g");
-    disk.isFull = false;
-    if (isRepaired) fixture.pass(1_000);
-    const daemon = await restart(fixture);
-    if (!isRepaired) equal(waitedMs(fixture, daemon), GRACE_MS);
-    daemon.resume("g");
-    deepEqual([daemon.holds(1, "g"), daemon.holds(2, "g")], [false, isRepaired]);
-  }
+Deno.test("[I-12] a lock that a power failure may have ended stays dropped after the next restart", async () => {
+  using fixture = new StoreFixture();
+  (await restart(fixture)).grant(1, "EX", WITH_GRACE);
+  fixture.boot = "second";
+  await restart(fixture);
+  const daemon = await restart(fixture);
+  ok(daemon.resume("g"));
+  equal(daemon.holds(1, "g"), false);
+  equal(waitedMs(fixture, daemon), GRACE_MS);
 });
 
-Deno.test("[I-12] the pause after a full disk covers the held and restored locks, but not released ones", async () => {
-  for (const isRestored of [false, true]) {
-    using fixture = new StoreFixture();
-    const disk = new FaultyDisk();
-    let daemon = await restart(fixture, disk);
-    daemon.grant(1, "EX", WITH_GRACE);
-    if (isRestored) daemon = await restart(fixture, disk);
-    daemon.grant(1, "EX", { name: "released", graceMs: 86_400_000 });
-    disk.isFull = true;
-    daemon.release(1);
-    fixture.pass(1_000);
-    daemon.kill();
-    equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
-  }
+Deno.test("[I-12] the pause after a power failure covers a lease that the last daemon only restored", async () => {
+  using fixture = new StoreFixture();
+  const first = await restart(fixture);
+  const session = "lease" as SessionId;
+  first.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
+  first.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
+  first.work();
+  (await restart(fixture)).grant(1, "EX", { name: "short", session: "short", graceMs: GRACE_MS / 2 });
+  fixture.boot = "second";
+  equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
 });
 
-Deno.test("[I-12] a daemon that fails before it has restored the locks leaves a pause that covers them", async () => {
+Deno.test("[I-20] a daemon syncs what it restores, because its predecessor may have died before a sync", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const first = await restart(fixture);
+  first.grant(1, "EX");
+  first.setValue(1, "unsynced");
+  await restart(fixture, disk);
+  disk.losePower(fixture);
+  equal(valueOf(await restart(fixture), 1)?.text, "unsynced");
+});
+
+Deno.test("a reboot after a clean stop needs no pause, and keeps the locks", async () => {
   using fixture = new StoreFixture();
   const disk = new FaultyDisk();
   const first = await restart(fixture, disk);
   first.grant(1, "EX", WITH_GRACE);
-  first.kill();
-  disk.isFull = true;
-  const failing = new FixtureDaemon(fixture, { openRecordFile: (path) => disk.open(path) }, true);
-  failing.close();
-  equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
+  first.close();
+  disk.losePower(fixture);
+  const daemon = await restart(fixture);
+  equal(waitedMs(fixture, daemon, "another name"), 0);
+  equal(daemon.refusal(901, "EX"), "BUSY");
 });
 
-for (const name of ["order/1", "@".repeat(190)]) {
-  Deno.test(`[I-2] [I-12] switching kinds keeps values, token order and grace periods (${name.slice(0, 7)})`, async () => {
-    using fixture = new StoreFixture();
-    let token = 0;
-    for (const [round, start] of [restartShared, restart, restartShared, restart].entries()) {
-      const daemon = await start(fixture);
-      if (round > 0) {
-        ok(waitedMs(fixture, daemon, name) >= GRACE_MS);
-        daemon.release(900);
-        deepEqual(valueOf(daemon, 901, name), { text: `${round - 1}`, valid: true });
-      }
-      ok(daemon.grant(902, "EX", { name }) > token);
-      daemon.setValue(902, `${round}`);
-      daemon.release(902);
-      token = daemon.grant(1, "EX", { ...WITH_GRACE, name });
-    }
-    deepEqual(fixture.lockFiles(), []);
-  });
-}
+Deno.test("a job's record survives a power failure", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const first = await restart(fixture, disk);
+  await jobTables(first.store).writeNotes("nightly", { pause: { state: "paused", at: 1, by: "ops" } });
+  first.work();
+  disk.losePower(fixture);
+  ok((await restart(fixture)).store.table("job-notes").has("nightly"));
+});
+
+Deno.test("[I-20] a full disk stops new grants, and a restart then restores every earlier lock", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const first = await restart(fixture, disk);
+  first.grant(1, "EX", WITH_GRACE);
+  disk.fullFor = "";
+  first.setValue(1, "never confirmed", "g");
+  equal(first.refusal(1, "EX", { name: "new" }), "STORE_UNAVAILABLE");
+
+  const daemon = await restart(fixture);
+  ok(daemon.resume("g"));
+  ok(daemon.holds(1, "g"));
+  equal(valueOf(daemon, 1), undefined);
+  equal(waitedMs(fixture, daemon, "new"), 0);
+});
+
+Deno.test("[I-20] the changes that a full disk has delayed are written in order once there is space", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const first = await restart(fixture, disk);
+  first.grant(1, "EX", WITH_GRACE);
+  first.grant(2, "EX", { ...WITH_GRACE, name: "first" });
+  disk.fullFor = "";
+  first.setValue(2, "first", "g");
+  first.setValue(1, "older", "g");
+  first.setValue(1, "newer", "g");
+  disk.fullFor = undefined;
+  fixture.until(() => first.store.available, 1_000);
+  disk.losePower(fixture);
+
+  const daemon = await restart(fixture);
+  fixture.pass(GRACE_MS);
+  equal(valueOf(daemon, 1)?.text, "newer");
+  equal(valueOf(daemon, 2, "first")?.text, "first");
+});
+
+Deno.test("a snapshot that does not fit is given up, and the journal continues", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const daemon = await restart(fixture, disk);
+  daemon.grant(1, "EX", WITH_GRACE);
+  disk.fullFor = "journal.new";
+  for (let id = 2; id < 20; id++) {
+    daemon.grant(id, "EX", { ...WITH_GRACE, name: "big", params: { reason: "x".repeat(1_000_000) } });
+    daemon.release(id, "g");
+    fixture.pass(10);
+  }
+  deepEqual(daemon.reports, ["directory.failed"]);
+  ok(!existsSync(`${pathOf(fixture.directory, "journal")}.new`));
+  equal((await restart(fixture)).refusal(1, "EX"), "BUSY");
+});
+
+Deno.test("[P-59] a failed fsync is fatal", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const daemon = await restart(fixture, disk);
+  daemon.grant(1, "EX");
+  disk.failsSyncs = true;
+  throws(() => daemon.setValue(1, "value"), /EIO/);
+  equal(daemon.store.available, false);
+});
 
 Deno.test("compaction keeps values, held locks and restored locks", async () => {
   using fixture = new StoreFixture();
@@ -246,9 +296,7 @@ Deno.test("compaction keeps values, held locks and restored locks", async () => 
     daemon.release(id);
     fixture.pass(2);
   }
-  for (const file of ["values", "sessions"] as const) {
-    ok(Deno.statSync(pathOf(fixture.directory, file)).size < 20e6);
-  }
+  ok(Deno.statSync(pathOf(fixture.directory, "journal")).size < 20e6);
   const next = await restart(fixture);
   for (const session of ["g", "s"]) ok(next.resume(session) && next.holds(1, session));
   deepEqual(valueOf(next, 99, "held"), { text: "kept", valid: true });
@@ -260,7 +308,7 @@ Deno.test("[I-1] a snapshot does not erase a lock that reuses the ids of an ende
   const retrying = { session: "terraform", graceMs: GRACE_MS };
   for (let id = 1; id <= 1_000; id++) daemon.grant(id, "EX", { ...WITH_GRACE, name: `${id}` });
   daemon.wait(1, "EX", { ...retrying, name: "1" });
-  const next = `${pathOf(fixture.directory, "sessions")}.new`;
+  const next = `${pathOf(fixture.directory, "journal")}.new`;
   for (let id = 1_001; !existsSync(next); id++) {
     daemon.grant(id, "EX", { ...WITH_GRACE, params: { reason: "x".repeat(1_000_000) } });
     daemon.release(id, "g");
@@ -272,17 +320,26 @@ Deno.test("[I-1] a snapshot does not erase a lock that reuses the ids of an ende
   equal((await restart(fixture)).refusal(1, "EX", { name: "state" }), "BUSY");
 });
 
-Deno.test("[I-2] the ledger stays ahead of the tokens when a block runs out", () => {
+Deno.test("[I-2] the token limit stays ahead of the tokens when a block runs out", () => {
   using fixture = new StoreFixture();
-  using ledger = openFile(pathOf(fixture.directory, "ledger"));
-  const tokens = new TokenCounter(ledger, 0);
+  using file = openFile(pathOf(fixture.directory, "tokens"));
+  const tokens = new TokenCounter(file, 0);
   for (let count = 0; count < LIMIT_STEP; count++) tokens.next();
-  ok(tokens.next() <= readFloor(ledger, "ledger", 0));
+  ok(tokens.next() <= readFloor(file, "tokens", 0));
+});
+
+Deno.test("[I-2] a torn write of the token limit leaves the previous limit", () => {
+  using fixture = new StoreFixture();
+  const path = pathOf(fixture.directory, "tokens");
+  using file = openFile(path);
+  for (const limit of [100, 200, 300]) writeLimit(file, limit);
+  Deno.writeTextFileSync(path, Deno.readTextFileSync(path).replace(":300", ":3xx"));
+  equal(readFloor(file, path, 0), 200);
 });
 
 Deno.test("[I-11] the number of values is limited", async () => {
   using fixture = new StoreFixture();
-  const daemon = await fixture.standalone({ locksMax: 4 });
+  const daemon = await fixture.withoutLockFiles({ locksMax: 4 });
   for (let id = 1; id <= 5; id++) {
     daemon.grant(id, "EX", { name: `${id}` });
     daemon.store.setValue({ session: "s" as SessionId, request: 100 + id, lock: id, value: "v" });
@@ -296,10 +353,8 @@ Deno.test("[I-11] the number of values is limited", async () => {
 
 Deno.test("[I-1] a daemon stops when its owner file is deleted", async () => {
   using fixture = new StoreFixture();
-  const daemon = await restart(fixture);
+  await restart(fixture);
   fixture.pass(1_000);
-  deepEqual(daemon.reports, []);
   Deno.removeSync(pathOf(fixture.directory, "owner"));
-  fixture.pass(1_000);
-  deepEqual(daemon.reports, ["broken"]);
+  throws(() => fixture.pass(1_000), /was deleted or moved while in use/);
 });

@@ -1,12 +1,12 @@
 /**
- * File access for the standalone store, using only portable Deno APIs. Failures throw OS errors.
+ * File access for a local directory, using only portable Deno APIs. Failures throw OS errors.
  *
  * @module
  */
 import { dirname } from "node:path";
 import { assert } from "../../runtime/assert.ts";
 import { writeAllSync } from "../../runtime/write_all.ts";
-import { decodeLines, encodeLine, encodeLines, JournalDamagedError } from "../journal/codec.ts";
+import { decodeLines, encodeLines, JournalDamagedError } from "../journal/codec.ts";
 
 const CHUNK_BYTES = 2 ** 20;
 /** A file is compacted once it exceeds this size and has doubled since the last compaction. */
@@ -67,6 +67,8 @@ export class RecordFile<T extends object> implements Disposable {
   /** The file, if its position is known to be `#bytes`, which saves a seek per append. */
   #positioned: Deno.FsFile | undefined;
   #bytesMax = COMPACTION_BYTES_MIN;
+  /** Whether the directory entry may not be on disk, because the file was created or replaced. */
+  #isEntryNew = true;
   /** The file that a running compaction writes. */
   #next: { readonly file: Deno.FsFile; bytes: number } | undefined;
 
@@ -105,34 +107,44 @@ export class RecordFile<T extends object> implements Disposable {
     return this.#bytes > this.#bytesMax && !this.#next;
   }
 
+  get isCompacting(): boolean {
+    return this.#next !== undefined;
+  }
+
   /** Appends one line. The remains of a failed write lack a newline, and the next line overwrites them. */
-  append(records: readonly T[]): void {
-    const line = encodeLine(records);
+  append(line: Uint8Array): void {
     const file = this.#current;
     if (file !== this.#positioned) file.seekSync(this.#bytes, Deno.SeekMode.Start);
     this.#positioned = undefined;
     writeAllSync(file, line);
     this.#bytes += line.length;
     this.#positioned = file;
-    if (this.#next) this.#next.bytes += writeAt(this.#next.file, this.#next.bytes, line);
+  }
+
+  /** Appends one line to the new file of the running compaction. */
+  copy(line: Uint8Array): void {
+    assert(this.#next, "a compaction is running");
+    this.#next.bytes += writeAt(this.#next.file, this.#next.bytes, line);
   }
 
   /** Makes the appended lines durable. */
   sync(): void {
     this.#current.syncDataSync();
+    if (this.#isEntryNew) syncDirectory(dirname(this.#path));
+    this.#isEntryNew = false;
   }
 
-  /** Starts a new file with these records. Appends go to both files until {@link finishCompaction}. */
+  /** Starts a new file with these records. Later lines must be appended and also copied. */
   beginCompaction(records: readonly T[]): void {
     this.abortCompaction();
     // If this compaction fails, do not retry it at every append.
     this.#bytesMax = this.#bytes + COMPACTION_BYTES_MIN;
     const next = this.#next = { file: this.#open(`${this.#path}.new`), bytes: 0 };
     next.file.truncateSync();
-    for (const line of encodeLines(records)) next.bytes += writeAt(next.file, next.bytes, line);
+    for (const line of encodeLines(records)) this.copy(line);
   }
 
-  /** Replaces the file, durably. */
+  /** Replaces the file. Until the next {@link sync}, a power failure may bring back the old one. */
   finishCompaction(): void {
     if (!this.#next) return;
     const { file, bytes } = this.#next;
@@ -144,8 +156,7 @@ export class RecordFile<T extends object> implements Disposable {
     Deno.renameSync(`${this.#path}.new`, this.#path);
     this.#bytes = bytes;
     this.#bytesMax = Math.max(COMPACTION_BYTES_MIN, 2 * bytes);
-    this.#file = this.#open(this.#path);
-    syncDirectory(dirname(this.#path));
+    this.#isEntryNew = true;
   }
 
   /** Deletes the new file of the running compaction, if there is one. */

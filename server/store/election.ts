@@ -1,0 +1,106 @@
+/**
+ * What differs between the stores: who decides which daemon is active, and where that daemon's journal lives.
+ * `server/cluster/node.ts` drives these interfaces.
+ *
+ * @module
+ */
+import type { Guarantee } from "../../client/protocol/messages.ts";
+import type { Timers } from "../runtime/deadlines.ts";
+import type { OutputGate } from "../runtime/output_gate.ts";
+import type { Persistence } from "./memory_store.ts";
+
+/** The random bytes in a term id. */
+export const TERM_BYTES = 9;
+
+/** How standbys reach the active daemon. */
+export interface ActiveDaemon {
+  readonly term: string;
+  readonly name: string;
+  readonly host: string;
+  readonly port: number;
+  /** The path of a Unix socket, which is preferred to the port. */
+  readonly socket?: string | undefined;
+  /** Authenticates the standbys during this term. */
+  readonly key: string;
+  /** Whether the daemon authenticates its clients. */
+  readonly hasAccessKeys?: boolean;
+  /** The certificate (PEM) to trust for the connection, and its host name. Absent without TLS. */
+  readonly tls?: { readonly certificate: string; readonly hostname: string } | undefined;
+}
+
+/**
+ * What a standby's link shows about the active daemon: it no longer runs, it does not respond, or it responds
+ * and has or has not recently confirmed its term.
+ */
+export type ActiveState = "gone" | "silent" | "unconfirmed" | "confirmed";
+
+/** A standby, as its election sees it. */
+export interface Candidate {
+  /** What the standby publishes if it wins. */
+  readonly daemon: ActiveDaemon;
+  /** False while the standby is shutting down. */
+  readonly isEligible: boolean;
+  /** Links the standby to the daemon of the current term, if there is one. */
+  follow(active: ActiveDaemon | undefined): ActiveState;
+  /** Reports that the store cannot be read. Clients see `reason`. */
+  onOutage(reason: string): void;
+}
+
+/** Decides which of a store's daemons is active. */
+export interface Election {
+  /**
+   * "local" means that all daemons run on one kernel, which knows for certain when one of them has exited.
+   */
+  readonly guarantee: Guarantee;
+  /** How often to poll while no daemon is serving. */
+  readonly eagerPollMs: number;
+  /**
+   * Calls one of the candidate's methods, and takes over if that is appropriate. Rejects if the store cannot
+   * be used without an operator.
+   */
+  poll(candidate: Candidate): Promise<Term | undefined>;
+  close(): void;
+}
+
+/** Why a term has ended. */
+export type TermEnd = "fenced" | "unconfirmed" | "released";
+
+/** The source of a term's changes and outputs. */
+export interface JournalHost {
+  /** Appends all pending changes. */
+  commit(): void;
+  readonly hasChanges: boolean;
+  readonly lockCount?: number;
+  /** Counts a transaction in the metrics. */
+  record?(outcome: "ok" | "failed", seconds: number): void;
+  readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
+}
+
+/** Options of {@link Term.recover}. */
+export interface RecoverOptions {
+  readonly timers: Timers;
+  /** Lets other work run. Rejects if the term has ended. */
+  readonly pause: () => Promise<void>;
+}
+
+/** The period in which one daemon is active, and its access to the journal. */
+export interface Term {
+  /** The Unix socket at which standbys expect this daemon, if any. */
+  readonly socket?: string | undefined;
+  /** Resolves when the term has ended. Rejects only on an internal error. */
+  readonly ended: Promise<TermEnd>;
+  /** Whether the store has recently confirmed that this daemon is active. */
+  readonly isConfirmed: boolean;
+  /** Why nothing can be committed at the moment, if that is the case. */
+  readonly outage: string | undefined;
+  /** Reads the journal. Rejects with a JournalDamagedError, an OS error or the error of `pause`. */
+  recover(options: RecoverOptions): Promise<Persistence>;
+  /** Starts committing the changes of the restored table, and confirming its output. */
+  serve(host: JournalHost): void;
+  /** Requests a commit. It starts after the current task. */
+  wake(): void;
+  /** Commits what is pending, and ends the term so that a standby can take over at once. */
+  release(): Promise<TermEnd>;
+  /** Ends the term without confirming any more output. */
+  close(): void;
+}

@@ -1,0 +1,186 @@
+/**
+ * The etcd operations of a takeover: reading who is active, winning a term, and reading the journal. The
+ * decision when to take over is in `election.ts`.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import type { ActiveDaemon } from "../election.ts";
+import { decodeLines } from "../journal/codec.ts";
+import type { JournalRecord } from "../journal/records.ts";
+import { Replay } from "../journal/replay.ts";
+import { tokenFloorAt } from "../token_floor.ts";
+import { type Entry, type EtcdCalls, get, put } from "./calls.ts";
+import {
+  decodeChunk,
+  decodeValue,
+  encodeValue,
+  type Head,
+  KEY_WEIGHT,
+  type Keys,
+  POSITION_MAX,
+  weightOf,
+} from "./keys.ts";
+
+/** The positions that one read covers, so that it stays well within the timeout of a call. */
+const PAGE_WEIGHT = 2 ** 20;
+/** The folders of the key layout in which every lock had its own keys. */
+const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
+
+/** etcd contains data that this version cannot use. */
+export class KeyLayoutError extends Error {
+  override readonly name = "KeyLayoutError";
+}
+
+/** A head as it is stored. */
+export interface StoredHead {
+  readonly head: Head;
+  readonly bytes: Uint8Array;
+  /** The revision at which it was written. */
+  readonly revision: number;
+}
+
+/** The result of one linearizable read. */
+export interface ClusterState {
+  /** Undefined in a new installation. */
+  readonly stored: StoredHead | undefined;
+  readonly active: ActiveDaemon | undefined;
+  readonly tokenFloor: number;
+  readonly revision: number;
+}
+
+/**
+ * Reads and takes over the journal under one key prefix. Methods reject with an EtcdFault or a
+ * JournalDamagedError.
+ */
+export class Terms {
+  readonly #calls: EtcdCalls;
+  readonly #keys: Keys;
+
+  constructor(calls: EtcdCalls, keys: Keys) {
+    this.#calls = calls;
+    this.#keys = keys;
+  }
+
+  /** Reads the head, the active daemon and the token floor at one revision. */
+  async read(timeoutMs?: number): Promise<ClusterState> {
+    const keys = this.#keys;
+    const then = [get(keys.head), get(keys.active), get(keys.floor)];
+    const { found: [head, active, floor], revision } = await this.#calls.transact(
+      { when: [], then, otherwise: [] },
+      timeoutMs,
+    );
+    if (!head && active) throw keys.damaged("its head is missing");
+    return {
+      stored: head && { head: this.#decode<Head>(head), bytes: head.value, revision: head.modified },
+      active: active && this.#decode<ActiveDaemon>(active),
+      tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
+      revision,
+    };
+  }
+
+  #decode<T extends object>({ key, value }: Entry): T {
+    const decoded = decodeValue<T>(value);
+    if (!decoded) throw this.#keys.damaged(`bad checksum in the key "${key}"`);
+    return decoded;
+  }
+
+  /**
+   * Starts the term of `active`, unless the head has changed since `state` was read. If the outcome is
+   * unknown, the next {@link read} shows it. Also rejects with a {@link KeyLayoutError}.
+   */
+  async takeOver(
+    { stored, tokenFloor }: {
+      stored: { head: Head; bytes: Uint8Array | undefined } | undefined;
+      tokenFloor: number;
+    },
+    active: ActiveDaemon,
+    wallMs: number,
+  ): Promise<StoredHead | undefined> {
+    const keys = this.#keys;
+    if (!stored) await this.#checkIsEmpty();
+    const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = stored?.head ??
+      {};
+    const floor = Math.max(token, tokenFloor, tokenFloorAt(wallMs));
+    const head: Head = {
+      term: active.term,
+      sequence: sequence + 1,
+      first,
+      end,
+      snapshotWeight,
+      token: floor,
+      atMs,
+      isRestoring: true,
+    };
+    const bytes = encodeValue(head);
+    // The last term may have staged chunks of a batch that it never committed.
+    const dropStaged = { do: "delete", key: keys.chunk(end), end: keys.chunk(POSITION_MAX) } as const;
+    const { succeeded, revision } = await this.#calls.transact({
+      when: [{ key: keys.head, value: stored?.bytes }],
+      then: [put(keys.head, bytes), put(keys.active, encodeValue(active)), dropStaged],
+      otherwise: [],
+    });
+    return succeeded ? { head, bytes, revision } : undefined;
+  }
+
+  async #checkIsEmpty(): Promise<void> {
+    const { prefix } = this.#keys;
+    const hasKeys = async (folder: string) => {
+      const range = { key: `${prefix}${folder}/`, end: `${prefix}${folder}0`, limit: 1 };
+      return (await this.#calls.list(range)).entries.length > 0;
+    };
+    const [hasChunks, ...old] = await Promise.all(["log", ...OLD_FOLDERS].map(hasKeys));
+    // Another daemon may have started the journal since the last read.
+    if (hasChunks && !(await this.read()).stored) throw this.#keys.damaged("its head is missing");
+    if (!old.includes(true)) return;
+    throw new KeyLayoutError(
+      `Cannot use the etcd keys under "${prefix}": an earlier version of distrilock wrote them in another ` +
+        `layout. Stop its servers and run "etcdctl del --prefix ${prefix}", or choose another --etcd-prefix.`,
+    );
+  }
+
+  /**
+   * Replays the journal as of the takeover that wrote `head`. It awaits `pause` before each page.
+   */
+  async replay({ head: { first, end }, revision }: StoredHead, pause?: () => Promise<void>): Promise<Replay> {
+    const keys = this.#keys;
+    const replay = new Replay();
+    let next = first;
+    let rest: Uint8Array = new Uint8Array();
+    for await (const page of this.pages(first, end, revision)) {
+      await pause?.();
+      const chunks = [rest];
+      for (const { key, value } of page) {
+        if (key !== keys.chunk(next)) throw keys.damaged(`a chunk before ${key} is missing or has changed`);
+        const chunk = decodeChunk(value);
+        chunks.push(chunk);
+        next += weightOf(chunk);
+      }
+      const bytes = rest = Buffer.concat(chunks);
+      for (const { records, end } of decodeLines(bytes)) {
+        if (!records) throw keys.damaged(`bad checksum before position ${next}`);
+        for (const record of records) replay.apply(record as JournalRecord);
+        rest = bytes.subarray(end);
+      }
+    }
+    if (next !== end || rest.length > 0) throw keys.damaged("its last chunk is missing or has changed");
+    return replay;
+  }
+
+  /** Yields the chunks in a range of positions. Revision 0 is the latest. */
+  async *pages(first: number, end: number, revision: number): AsyncGenerator<readonly Entry[]> {
+    const keys = this.#keys;
+    const list = async (from: number, to: number, limit: number) =>
+      (await this.#calls.list({ key: keys.chunk(from), end: keys.chunk(to), revision, limit })).entries;
+    for (let position = first; position < end;) {
+      const pageEnd = Math.min(position + PAGE_WEIGHT, end);
+      const page = await list(position, pageEnd, PAGE_WEIGHT / KEY_WEIGHT);
+      yield page;
+      position = pageEnd;
+      if (page.length > 0 || position === end) continue;
+      // Only a damaged journal has gaps, and they can be of any length.
+      const [afterGap] = await list(position, end, 1);
+      position = afterGap ? keys.positionOf(afterGap.key) : end;
+    }
+  }
+}

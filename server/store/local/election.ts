@@ -1,0 +1,96 @@
+/**
+ * The election on a local directory: the daemon that holds the owner file's lock is active. The kernel
+ * releases that lock only when the daemon exits or hands over, so a term needs no timeout and no fencing. See
+ * `docs/internals/design/0032-local-directory.md`.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { isSystemError } from "../../runtime/system_error.ts";
+import { randomString } from "../../runtime/random_string.ts";
+import type { ActiveDaemon, Candidate, Election } from "../election.ts";
+import { decodeLines, encodeLine } from "../journal/codec.ts";
+import { ifExists, openFile, writeAt } from "./files.ts";
+import { LocalJournal, type LocalJournalOptions } from "./journal.ts";
+import { checkFormat, ownDirectory, OwnerFile, pathOf, privateDirectoryOf } from "./owner.ts";
+
+/** The `active` file keeps this size, so that a daemon can take over on a full disk. */
+const ACTIVE_BYTES = 1_024;
+const SOCKET_PREFIX = "socket-";
+const SOCKET_ID_BYTES = 3;
+
+/** Options of {@link LocalElection}. The directory's private subdirectory must exist. */
+export type LocalElectionOptions = Omit<LocalJournalOptions, "owner" | "socket">;
+
+/** Elects through the owner file. Methods throw or reject with a SharingError or an OS error. */
+export class LocalElection implements Election {
+  readonly guarantee = "local";
+  readonly eagerPollMs = 10;
+  readonly #options: LocalElectionOptions;
+  /**
+   * Stays open between polls. If someone deletes the file, a standby then still waits for the active daemon,
+   * instead of locking a new file beside it.
+   */
+  #owner: OwnerFile | undefined;
+
+  constructor(options: LocalElectionOptions) {
+    this.#options = options;
+  }
+
+  poll(candidate: Candidate): Promise<LocalJournal | undefined> {
+    return Promise.try(() => {
+      const { directory } = this.#options;
+      if (!this.#owner) checkFormat(directory);
+      const owner = this.#owner ??= new OwnerFile(directory);
+      if (!candidate.isEligible || !owner.tryLock()) return void candidate.follow(this.#readActive());
+      // A daemon of the other kind may have used the directory meanwhile.
+      checkFormat(directory);
+      const socket = this.#publish(candidate.daemon);
+      this.#owner = undefined;
+      return new LocalJournal({ ...this.#options, owner, socket });
+    });
+  }
+
+  close(): void {
+    this.#owner?.[Symbol.dispose]();
+    this.#owner = undefined;
+  }
+
+  /** Returns undefined while the file is being written. A file that cannot be read is retried, too. */
+  #readActive(): ActiveDaemon | undefined {
+    const { directory, log } = this.#options;
+    try {
+      const [line] = decodeLines(
+        ifExists(() => Deno.readFileSync(pathOf(directory, "active"))) ?? Buffer.of(),
+      );
+      const active = line?.records?.[0] as ActiveDaemon | undefined;
+      // Containers can mount the directory at different paths.
+      return active && { ...active, socket: `${privateDirectoryOf(directory)}/${active.socket}` };
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
+      log.warn("directory.failed", { error });
+      return undefined;
+    }
+  }
+
+  /** Tells the standbys where to connect, and returns the path of the term's socket. */
+  #publish(daemon: ActiveDaemon): string {
+    const { directory } = this.#options;
+    const folder = privateDirectoryOf(directory);
+    for (const { name } of [...Deno.readDirSync(folder)]) {
+      if (name.startsWith(SOCKET_PREFIX)) ifExists(() => Deno.removeSync(`${folder}/${name}`));
+    }
+    // The name is new, because the previous daemon deletes its socket when it stops listening.
+    const socket = SOCKET_PREFIX + randomString(SOCKET_ID_BYTES);
+    const line = encodeLine([{ ...daemon, socket }]);
+    using file = openFile(pathOf(directory, "active"));
+    writeAt(file, 0, Buffer.concat([line], Math.max(line.length, ACTIVE_BYTES)));
+    return `${folder}/${socket}`;
+  }
+}
+
+/** Starts a term that no standby can join. Throws a SharingError if a daemon is active, or an OS error. */
+export function startExclusiveTerm(options: LocalElectionOptions): LocalJournal {
+  checkFormat(options.directory);
+  return new LocalJournal({ ...options, owner: ownDirectory(options.directory) });
+}

@@ -1,0 +1,83 @@
+/**
+ * The files of a local directory, and the lock on its owner file. That lock is the runtime's, flock(2) on
+ * Unix, so daemons with and without FFI exclude each other.
+ *
+ * @module
+ */
+import { SharingError } from "../format/ledger.ts";
+import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
+import { ifExists, openFile } from "./files.ts";
+
+/** Returns the subdirectory for everything other than lock files. */
+export function privateDirectoryOf(directory: string): string {
+  return `${directory}/${PRIVATE_DIRECTORY}`;
+}
+
+/** Returns the path of one of a directory's files. Only a directory with lock files has a ledger. */
+export function pathOf(
+  directory: string,
+  file: "owner" | "active" | "tokens" | "journal" | "ledger",
+): string {
+  return `${privateDirectoryOf(directory)}/${file}`;
+}
+
+/** Whether a daemon without lock files has used the directory. */
+export function hasLocalJournal(directory: string): boolean {
+  return ifExists(() => Deno.statSync(pathOf(directory, "tokens"))) !== undefined;
+}
+
+/** Throws a SharingError if the directory has locks and values that its journal would not show. */
+export function checkFormat(directory: string): void {
+  if (!ifExists(() => Deno.statSync(pathOf(directory, "ledger")))) return;
+  throw new SharingError(
+    `Cannot use ${directory}: a server with lock files, or an earlier version, has written it in another ` +
+      'format. Nothing was changed. Run "distrilock backup" against that server, start this one on a new ' +
+      'directory, and run "distrilock restore".',
+  );
+}
+
+/** An open owner file. Disposal releases its lock. */
+export class OwnerFile implements Disposable {
+  readonly file: Deno.FsFile;
+  readonly #path: string;
+
+  /** Creates the file if it is missing. */
+  constructor(directory: string) {
+    this.#path = pathOf(directory, "owner");
+    // On NFS a read-only open would get a delegation, whose recall can block other hosts during a partition.
+    this.file = openFile(this.#path);
+  }
+
+  /** Returns false if another daemon has a conflicting lock. */
+  tryLock({ isShared = false } = {}): boolean {
+    return this.file.tryLockSync(!isShared);
+  }
+
+  /** Throws if the path no longer leads to this file, because another daemon could then lock it too. */
+  checkLinked(): void {
+    if (ifExists(() => Deno.statSync(this.#path))?.ino === this.file.statSync().ino) return;
+    throw new SharingError(`${this.#path} was deleted or moved while in use. Restart the server.`);
+  }
+
+  [Symbol.dispose](): void {
+    // Closing alone keeps the lock while a child process that is being spawned has a copy of the descriptor.
+    // Windows does not fork, and under Wine the explicit unlock fails.
+    if (Deno.build.os !== "windows") this.file.unlockSync();
+    this.file.close();
+  }
+}
+
+/** Excludes all daemons until the result is disposed. Throws a SharingError if one is running. */
+export function ownDirectory(directory: string): OwnerFile {
+  const owner = new OwnerFile(directory);
+  if (owner.tryLock()) return owner;
+  owner[Symbol.dispose]();
+  throw inUse(directory);
+}
+
+/** Returns the error for a directory that cannot be used exclusively. */
+export function inUse(directory: string): SharingError {
+  return new SharingError(
+    `Cannot get exclusive use of ${directory}: another server is using it. Stop that server, or use a different directory.`,
+  );
+}

@@ -1,0 +1,77 @@
+/**
+ * One fencing token counter for all names. Tokens are reserved in blocks, by raising the limit in the
+ * `tokens` file. That file has two copies of the limit in separate disk blocks, so one of them survives a
+ * torn write. It is kept outside the journal, so that tokens keep rising after a repair.
+ *
+ * @module
+ */
+import { Buffer } from "node:buffer";
+import { assert } from "../../runtime/assert.ts";
+import { floorOf, LedgerError, LIMIT_STEP, TOKEN_MAX } from "../format/ledger.ts";
+import { decodeLines, encodeLine } from "../journal/codec.ts";
+import { readAt, writeAt } from "./files.ts";
+
+const COPY_BYTES = 4_096;
+const COPY_OFFSETS = [0, COPY_BYTES];
+
+/** Returns a number that no token of the directory has exceeded. Throws a LedgerError if that is unknown. */
+export function readFloor(file: Deno.FsFile, path: string, wallMs: number): number {
+  return floorOf(path, {
+    highest: Math.max(...readLimits(file)),
+    isEmpty: file.statSync().size === 0,
+    wallMs,
+  });
+}
+
+/** Syncs a new limit to disk, in place of the lower copy. */
+export function writeLimit(file: Deno.FsFile, limit: number): void {
+  const [first = -1, second = -1] = readLimits(file);
+  const copy = Buffer.concat([encodeLine([{ limit }])], COPY_BYTES);
+  // A new file gets both copies, so that later writes need no free space.
+  if (Math.max(first, second) < 0) writeAt(file, 0, Buffer.concat([copy, copy]));
+  else writeAt(file, first <= second ? 0 : COPY_BYTES, copy);
+  file.syncDataSync();
+}
+
+/** Returns the limit in each copy, or -1 if the copy is damaged or missing. */
+function readLimits(file: Deno.FsFile): number[] {
+  return COPY_OFFSETS.map((offset) => {
+    const [line] = decodeLines(readAt(file, offset, COPY_BYTES));
+    return (line?.records?.[0] as { limit: number } | undefined)?.limit ?? -1;
+  });
+}
+
+/** Issues the tokens above `floor`. Throws if a block cannot be reserved. */
+export class TokenCounter {
+  readonly #file: Deno.FsFile;
+  #token: number;
+  /** The highest token that the file on disk allows. */
+  #limit = 0;
+
+  constructor(file: Deno.FsFile, floor: number) {
+    assert(Number.isSafeInteger(floor) && floor >= 0, "the token floor is a non-negative integer");
+    this.#file = file;
+    this.#token = floor;
+    this.#reserve();
+  }
+
+  /** Returns a token above all earlier ones. */
+  next(): number {
+    if (this.#token >= this.#limit) this.#reserve();
+    return ++this.#token;
+  }
+
+  /** Makes all later tokens exceed `floor`, and returns a number that no token has exceeded. */
+  raise(floor: number): number {
+    this.#token = Math.max(this.#token, floor);
+    if (this.#token > this.#limit) this.#reserve();
+    return this.#token;
+  }
+
+  #reserve(): void {
+    assert(this.#token >= this.#limit, "a block is reserved only when the previous one is used up");
+    if (this.#token > TOKEN_MAX) throw new LedgerError(`Fencing tokens are exhausted at ${this.#token}.`);
+    writeLimit(this.#file, this.#token + LIMIT_STEP);
+    this.#limit = this.#token + LIMIT_STEP;
+  }
+}

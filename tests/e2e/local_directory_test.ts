@@ -1,0 +1,227 @@
+// Daemon processes that share a local directory without lock files, and `raise-tokens`.
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "../../client/mod.ts";
+import { openDirectory } from "../../server/embedded.ts";
+import { writeAccessKeys } from "../support/access_keys.ts";
+import { runCommand } from "../support/command.ts";
+import {
+  type DaemonProcess,
+  startDaemonProcess,
+  temporaryDirectory,
+  WITHOUT_FFI,
+} from "../support/daemon.ts";
+import { eventually } from "../support/eventually.ts";
+import { RestPeer } from "../support/rest_peer.ts";
+
+const NO_LOCK_FILES = ["--no-lock-files"];
+const WEEK_MS = 7 * 24 * 3_600_000;
+
+/** Starts a daemon whose minimal permissions rule out the Unix socket, unless `permissions` allow it. */
+function start(directory: string, permissions: readonly string[] = []): Promise<DaemonProcess> {
+  return startDaemonProcess(directory, NO_LOCK_FILES, {}, permissions);
+}
+
+function isActive({ log }: DaemonProcess): boolean {
+  return log.some(({ event }) => event === "cluster.active");
+}
+
+function limitFileSize({ pid }: DaemonProcess, bytes: number | "unlimited"): void {
+  ok(new Deno.Command("prlimit", { args: [`--pid=${pid}`, `--fsize=${bytes}:`] }).outputSync().success);
+}
+
+Deno.test("[smoke:local] [I-2] [I-20] a standby takes over locks, leases, values and the history after kill -9", async () => {
+  using directory = temporaryDirectory();
+  await using active = await start(directory.path, WITHOUT_FFI);
+  await using standby = await start(directory.path, ["-A"]);
+  await using client = await connect([active.url, standby.url], { grace: 30_000 });
+  const lock = await client.acquire("held");
+  await lock.setValue("kept");
+  const lease = await new RestPeer(standby).acquire({ name: "leased", ttl: WEEK_MS });
+  await client.history({ name: "held" });
+
+  active.kill("SIGKILL");
+  await eventually("the standby is active", () => isActive(standby));
+
+  await using contender = await connect(standby.url);
+  equal(await contender.tryAcquire("held"), null);
+  equal(await contender.tryAcquire("leased"), null);
+  await lock.release();
+  await using next = await contender.acquire("held");
+  ok(next.token > lease.token);
+  deepEqual(next.value, { text: "kept", valid: true });
+  const { entries, gaps } = await contender.history({ name: "held" });
+  equal(entries[0]?.token, lock.token);
+  ok(gaps.every(({ message }) => !message.includes("are missing")), JSON.stringify(gaps));
+});
+
+Deno.test("[I-16] waiters at two daemons are served in order", async () => {
+  using directory = temporaryDirectory();
+  await using active = await start(directory.path);
+  await using standby = await start(directory.path);
+  await using first = await connect(active.url);
+  await using second = await connect(standby.url);
+  await using holder = await connect(active.url);
+  const lock = await holder.acquire("a");
+  const served: number[] = [];
+  const waits = [];
+  for (const [index, client] of [first, second, second, first, second, first].entries()) {
+    waits.push(client.request("a", () => served.push(index)));
+    await client.who("a");
+  }
+  await lock.release();
+  await Promise.all(waits);
+  deepEqual(served, [0, 1, 2, 3, 4, 5]);
+});
+
+Deno.test("[I-1] daemons that share no loopback interface connect through the directory", async () => {
+  using directory = temporaryDirectory();
+  await using active = await start(directory.path, ["-A"]);
+  const activeFile = Deno.readTextFileSync(`${directory.path}/.distrilock/active`);
+  const [, peerPort] = /"port":(\d+)/.exec(activeFile)!;
+  await using standby = await start(directory.path, ["-A", `--deny-net=127.0.0.1:${peerPort}`]);
+  await new RestPeer(standby).acquire({ name: "a" });
+  equal((await new RestPeer(active).request("POST /v1/locks", { body: { name: "a" } })).status, 423);
+});
+
+Deno.test("daemons share a directory whose path is too long for a Unix socket", async () => {
+  using directory = temporaryDirectory();
+  const path = `${directory.path}/${"x".repeat(120)}`;
+  await using active = await start(path, ["-A"]);
+  await using standby = await start(path, ["-A"]);
+  await new RestPeer(standby).acquire({ name: "a" });
+  equal((await new RestPeer(active).request("POST /v1/locks", { body: { name: "a" } })).status, 423);
+});
+
+Deno.test("[I-6] a frozen standby keeps its clients' locks, and a killed one frees them at once", async () => {
+  using directory = temporaryDirectory();
+  await using active = await startDaemonProcess(directory.path, [...NO_LOCK_FILES, "--heartbeat=0s"]);
+  await using standby = await start(directory.path);
+  await using holder = await connect(standby.url, { grace: 0 });
+  await using contender = await connect(active.url);
+  await holder.acquire("a");
+
+  standby.kill("SIGSTOP");
+  // A cluster would give up on the standby after 10 s, and free the lock within another 10 s.
+  await sleep(11_000);
+  equal(await contender.tryAcquire("a"), null);
+
+  standby.kill("SIGKILL");
+  await contender.acquire("a", { wait: 2_000 });
+});
+
+Deno.test("[I-1] a standby does not take over beside a frozen daemon, even if the owner file is deleted", async () => {
+  using directory = temporaryDirectory();
+  await using active = await start(directory.path);
+  await using standby = await start(directory.path);
+  active.kill("SIGSTOP");
+  Deno.removeSync(`${directory.path}/.distrilock/owner`);
+  await sleep(3_000);
+  equal((await new RestPeer(standby).request("POST /v1/locks", { body: { name: "a" } })).status, 503);
+
+  active.kill("SIGKILL");
+  equal((await standby.status).success, false);
+  equal(isActive(standby), false);
+});
+
+Deno.test("[I-10] a standby with access keys does not forward to an active daemon without any", async () => {
+  using directory = temporaryDirectory();
+  const keys = `${directory.path}/access-keys`;
+  writeAccessKeys(keys, { alice: "read,acquire:*" });
+  await using _active = await start(directory.path);
+  await using standby = await startDaemonProcess(directory.path, [...NO_LOCK_FILES, "--access-keys", keys]);
+
+  const { status, body } = await new RestPeer(standby).request("POST /v1/locks", { body: { name: "a" } });
+  equal(status, 503);
+  match(body.detail, /the active server has no --access-keys/);
+});
+
+Deno.test("[I-6] [I-20] a server that cannot write refuses new locks, and keeps connected holders", async () => {
+  using directory = temporaryDirectory();
+  const ignoringLimit = ["env", "--ignore-signal=XFSZ"];
+  await using daemon = await startDaemonProcess(directory.path, NO_LOCK_FILES, {}, [], ignoringLimit);
+  await using client = await connect(daemon.url, { grace: 2_000 });
+  const lock = await client.acquire("held");
+  const rest = new RestPeer(daemon);
+
+  limitFileSize(daemon, 0);
+  const refused = await rest.request("POST /v1/locks", { body: { name: "refused" } });
+  equal(refused.status, 503);
+  match(refused.body.detail, /cannot write its journal/);
+  await sleep(4_000);
+  equal(lock.signal.aborted, false);
+
+  limitFileSize(daemon, "unlimited");
+  await eventually("the server is ready", async () => (await rest.request("GET /readyz")).status === 200);
+  await client.acquire("later");
+  equal((await rest.request("POST /v1/locks", { body: { name: "held" } })).status, 423);
+});
+
+Deno.test("[I-23] a directory of the other kind is refused and left intact", async () => {
+  using withFiles = temporaryDirectory();
+  using withoutFiles = temporaryDirectory();
+  await (await openDirectory(withFiles.path)).close();
+  await (await openDirectory(withoutFiles.path, { noLockFiles: true })).close();
+  const ledger = Deno.readFileSync(`${withFiles.path}/.distrilock/ledger`);
+
+  const flags = [
+    "--directory",
+    withFiles.path,
+    "--address=127.0.0.1:0",
+    "--http-address=off",
+    ...NO_LOCK_FILES,
+  ];
+  const { errors } = await runCommand("", ["serve", ...flags]);
+  match(errors, /another format. Nothing was changed. Run "distrilock backup"/);
+  await rejects(openDirectory(withoutFiles.path), /Pass --no-lock-files/);
+  deepEqual(Deno.readFileSync(`${withFiles.path}/.distrilock/ledger`), ledger);
+  await (await openDirectory(withFiles.path)).close();
+  await (await openDirectory(withoutFiles.path, { noLockFiles: true })).close();
+});
+
+Deno.test("100,000 names leave four files, apart from the history", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(
+    directory.path,
+    ["--no-lock-files", "--history-size=off"],
+    {},
+    WITHOUT_FFI,
+  );
+  await using client = await connect(daemon.url, { grace: 30_000 });
+  for (let batch = 0; batch < 100; batch++) {
+    const locks = await Promise.all(
+      Array.from({ length: 1_000 }, (_, n) => client.acquire(`order/${batch}/${n}`)),
+    );
+    await Promise.all(locks.map((lock) => lock.release()));
+  }
+  daemon.kill("SIGTERM");
+  equal((await daemon.status).code, 0);
+  const namesIn = (path: string) => [...Deno.readDirSync(path)].map(({ name }) => name).sort();
+  deepEqual(namesIn(directory.path), [".distrilock"]);
+  deepEqual(namesIn(`${directory.path}/.distrilock`), ["active", "journal", "owner", "tokens"]);
+});
+
+for (const noLockFiles of [false, true]) {
+  Deno.test(`[I-2] raise-tokens never lowers tokens, and needs a stopped server (no lock files: ${noLockFiles})`, async () => {
+    using directory = temporaryDirectory();
+    const flags = ["--directory", directory.path, ...noLockFiles ? NO_LOCK_FILES : []];
+    const raise = (token: number) => runCommand("", ["raise-tokens", `${token}`, ...flags]);
+    equal((await raise(1.5)).code, 64);
+    for (const token of [1e15, 1]) equal((await raise(token)).code, 0);
+    await using client = await openDirectory(directory.path, { noLockFiles });
+    ok((await client.acquire("a", { mode: "CR" })).token > 1e15);
+    match((await raise(3e15)).errors, /another server is using it/);
+  });
+}
+
+Deno.test("doctor --no-lock-files passes on a new directory, and reports a corrupt token limit", async () => {
+  using directory = temporaryDirectory();
+  const doctor = () => runCommand("", ["doctor", "--no-lock-files", "--directory", directory.path]);
+  equal((await doctor()).code, 0);
+  deepEqual([...Deno.readDirSync(directory.path)], []);
+  Deno.mkdirSync(`${directory.path}/.distrilock`);
+  Deno.writeTextFileSync(`${directory.path}/.distrilock/tokens`, "damaged");
+  const { code, output } = await doctor();
+  equal(code, 1);
+  match(output, /corrupt/);
+});
