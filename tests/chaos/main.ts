@@ -169,7 +169,8 @@ class Run {
 
   async #inject(fault: Fault, ms: number, prefix = ""): Promise<void> {
     const { active, leader } = this.#cluster;
-    const roles = active ? ` (${active.name} is active, ${leader?.name} leads)` : "";
+    const ofEtcd = leader ? `, ${leader.name} leads` : "";
+    const roles = active ? ` (${active.name} is active${ofEtcd})` : "";
     this.#faults++;
     this.#say(`Fault: ${prefix}${fault.name} for ${(ms / 1_000).toFixed(1)} s${roles}`);
     this.#load?.expectFault(this.#world.nowMs + ms);
