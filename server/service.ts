@@ -443,7 +443,7 @@ export class Service {
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
-    // A cluster confirms nothing after the handover, which follows at once.
+    // Nothing is confirmed after the handover, which may follow at once.
     void this.#recorder?.flush();
     const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.stop()]);
     return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});

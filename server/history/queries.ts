@@ -43,7 +43,7 @@ export interface HistoryQueriesOptions {
   readonly serverName: string;
   readonly ageMsMax: number;
   readonly callStandbys: CallStandbys | undefined;
-  /** The recent terms. A cluster journals this table, so it knows whose history is missing. */
+  /** The recent terms. The table is journaled, so the active daemon knows whose history is missing. */
   readonly terms: Map<string, Term>;
 }
 

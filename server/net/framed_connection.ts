@@ -10,7 +10,7 @@
  * - closing: the outbox is still being sent, within a time limit. Input is discarded.
  * - closed: the socket is released. `destroy` jumps here from any state.
  *
- * In a cluster, frames pass the {@link OutputGate} before they enter the outbox, and so does the close.
+ * If there is an {@link OutputGate}, frames pass it before they enter the outbox, and so does the close.
  *
  * @module
  */
@@ -49,7 +49,7 @@ export abstract class FramedConnection implements Connection, Channel {
   #outbox: string[] = [];
   /** The size of the outbox, counting one byte per character. */
   #outboxBytes = 0;
-  /** Undefined outside a cluster, and after {@link abort}. */
+  /** Undefined on a directory with lock files, and after {@link abort}. */
   #gate: OutputGate | undefined;
   /** The size of the frames at the gate. */
   #heldBytes = 0;
@@ -243,7 +243,7 @@ export abstract class FramedConnection implements Connection, Channel {
     let next = first;
     const gate = this.#gate;
     if (gate && frames.length > 0) {
-      // An established session waits for a stalled etcd, but a new client should try another daemon.
+      // An established session waits for a stalled store, but a new client should try another daemon.
       const isUnavailable = handler.isHandshakeDone ? gate.isClosed : gate.isStalled;
       if (isUnavailable) this.abort(gate.fault);
     }

@@ -245,7 +245,7 @@ export class HttpServer {
     return response;
   }
 
-  /** Holds a response until etcd has confirmed it, or replaces it by "unavailable". */
+  /** Holds a response until the journal has confirmed it, or replaces it by "unavailable". */
   async #confirm(gate: OutputGate, request: HttpRequest, response: HttpResponse): Promise<HttpResponse> {
     const { clock } = this.#options.connections;
     const sinceMs = clock.now();

@@ -13,7 +13,7 @@ const CONFIRMING_CHECKS = 4;
 
 export interface Observation {
   readonly servers: readonly ServerHealth[];
-  /** Undefined outside a cluster. */
+  /** Undefined without etcd. */
   readonly etcdMembers: readonly EtcdMemberHealth[] | undefined;
   /** With managed etcd, the number of hosts. It reveals a daemon that has never reached the active one. */
   readonly hostCount?: number | undefined;

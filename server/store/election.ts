@@ -55,8 +55,8 @@ export interface Election {
   /** How often to poll while no daemon is serving. */
   readonly eagerPollMs: number;
   /**
-   * Calls one of the candidate's methods, and takes over if that is appropriate. Rejects if the store cannot
-   * be used without an operator.
+   * Reads the store once. Resolves to a new term if the candidate has taken over, and otherwise tells it
+   * whom to follow, or of an outage. Rejects if the store cannot be used without an operator.
    */
   poll(candidate: Candidate): Promise<Term | undefined>;
   close(): void;

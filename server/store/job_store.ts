@@ -101,7 +101,7 @@ export function damagedJobName(key: string): string {
   return `damaged-${key.slice(0, 12)}`;
 }
 
-/** Keeps the jobs in tables of the store. In a cluster, every response waits until they are durable. */
+/** Keeps the jobs in tables of the store. With a journal, every response waits until they are durable. */
 export function jobTables(store?: { table<T>(name: string): Map<string, T> }): JobStore {
   const records = store?.table<JobRecord>("jobs") ?? new Map<string, JobRecord>();
   const notes = store?.table<JobNotes>("job-notes") ?? new Map<string, JobNotes>();

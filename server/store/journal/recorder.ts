@@ -131,7 +131,7 @@ export class Recorder {
       const rows = this.#options.tables?.get(table) ?? [];
       return new JournaledMap(rows, (key, value) => {
         this.#records.push({ table, key, value });
-        // Values are written twice, and `Values` knows which write needs a sync.
+        // `Values` requests its own syncs, because marking a value as released needs none.
         if (table !== VALUES_TABLE) this.#options.journal.requestSync?.();
       });
     };

@@ -43,7 +43,7 @@ export class LocalElection implements Election {
       if (!this.#owner) checkFormat(directory);
       const owner = this.#owner ??= new OwnerFile(directory);
       if (!candidate.isEligible || !owner.tryLock()) return void candidate.follow(this.#readActive());
-      // A daemon of the other kind may have used the directory meanwhile.
+      // A daemon with lock files may have used the directory meanwhile.
       checkFormat(directory);
       const socket = this.#publish(candidate.daemon);
       this.#owner = undefined;
