@@ -14,7 +14,7 @@
  *
  * @module
  */
-import { globSync } from "node:fs";
+import { existsSync, globSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
@@ -99,7 +99,7 @@ Deno.addSignalListener("SIGINT", () => {});
 const { code } = await new Deno.Command(Deno.execPath(), {
   args: ["test", "-A", "--no-check", "--parallel", ...flags, ...modules],
   cwd: ROOT,
-  env: { DENO_JOBS: `${jobs}`, SHORT: isShort ? "1" : "0", TEST_STORE: store },
+  env: { DENO_JOBS: `${jobs}`, SHORT: isShort ? "1" : "0", TEST_STORE: store, XDG_STATE_HOME: folder },
 }).spawn().status;
 
 const uncovered = isSmoke && paths.length === 0 && code === 0
@@ -108,5 +108,7 @@ const uncovered = isSmoke && paths.length === 0 && code === 0
 for (const area of uncovered) {
   console.error(`The test tagged ${SMOKE_TAG}${area}] is missing or was skipped.`);
 }
+const hasUsedDefault = existsSync(`${folder}/distrilock`);
+if (hasUsedDefault) console.error("A test used the default lock directory. Pass --directory to its daemon.");
 Deno.removeSync(folder, { recursive: true });
-Deno.exit(uncovered.length > 0 ? 1 : code);
+Deno.exit(uncovered.length > 0 || hasUsedDefault ? 1 : code);

@@ -26,7 +26,9 @@ RUN deno cache --frozen server/main.ts server/agents/mcp.ts server/agents/change
   && install -d -o 13123 -g 13123 -m 0750 /var/lib/distrilock
 
 USER 13123:13123
-# Contains ./locks or, with --etcd-managed, ./etcd.
+# Makes the volume the default lock directory. DISTRILOCK_DIRECTORY would conflict with the etcd options.
+ENV XDG_STATE_HOME=/var/lib
+# With --etcd-managed, the volume contains ./etcd instead.
 WORKDIR /var/lib/distrilock
 VOLUME /var/lib/distrilock
 EXPOSE 13123 13124 13125

@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { posix, win32 } from "node:path";
 import { ParsedArgs, UsageError } from "../../client/cli/command.ts";
 import {
   addressQuota,
@@ -40,6 +41,8 @@ type Value<O> = O extends { readonly form: ValueFormat<infer T> }
 export type Config =
   & { readonly [K in keyof typeof OPTIONS]: Value<(typeof OPTIONS)[K]> }
   & {
+    /** Empty with etcd. */
+    readonly directory: string;
     readonly limits: Limits;
     /** False if `--connections-max` was given. Otherwise the daemon lowers that limit to fit its memory. */
     readonly fitsConnectionsToMemory: boolean;
@@ -55,7 +58,8 @@ export type ReadVariable = (name: string) => string | undefined;
  * ```ts
  * import { deepEqual, equal } from "node:assert/strict";
  *
- * const config = readConfig(["--address", "[::1]:0", "--drain-timeout=5s"], () => undefined, () => "");
+ * const flags = ["--directory=/srv/locks", "--address", "[::1]:0", "--drain-timeout=5s"];
+ * const config = readConfig(flags, () => undefined, () => "");
  * deepEqual(config.address, { host: "::1", port: 0 });
  * equal(config.limits.drainTimeoutMs, 5_000);
  * ```
@@ -104,8 +108,32 @@ export function configOf(args: ParsedArgs, env: ReadVariable, readText: (path: s
   checkListening(config);
   checkRelations(config.limits);
   const cluster = managedCluster(config);
-  if (!cluster) return config;
-  return { ...config, etcd: [cluster.self, ...otherHosts(cluster)].map((host) => clientUrl(cluster, host)) };
+  const etcd = cluster
+    ? [cluster.self, ...otherHosts(cluster)].map((host) => clientUrl(cluster, host))
+    : config.etcd;
+  return { ...config, etcd, directory: etcd ? "" : config.directory ?? defaultDirectory(env) };
+}
+
+/**
+ * Returns the lock directory to use without `--directory`. It does not depend on the working directory,
+ * because a server that restarts on an empty directory would grant held locks again.
+ *
+ * Source: XDG Base Directory Specification, which says to ignore relative paths.
+ *
+ * @throws {UsageError} if the environment names no state directory.
+ */
+export function defaultDirectory(env: ReadVariable, os: typeof Deno.build.os = Deno.build.os): string {
+  const { isAbsolute, join } = os === "windows" ? win32 : posix;
+  const inHome = os === "darwin" ? "Library/Application Support" : ".local/state";
+  const [home, subdirectory] = os === "windows" ? ["LOCALAPPDATA", ""] : ["HOME", inHome];
+  for (const [variable, path] of [["XDG_STATE_HOME", ""], [home, subdirectory]] as const) {
+    const base = env(variable) ?? "";
+    if (isAbsolute(base)) return join(base, path, "distrilock");
+  }
+  throw new UsageError(
+    `Cannot determine the default lock directory: neither XDG_STATE_HOME nor ${home} is set to an absolute ` +
+      "path, or --allow-env does not cover them. Pass --directory.",
+  );
 }
 
 /** An option's unparsed values, and where they came from for use in error messages. */

@@ -210,8 +210,12 @@ export const OPTIONS = {
   /** The daemon's own origins are always allowed. */
   allowOrigin: { form: ORIGINS, initial: "", help: "Allow browser requests from this origin; repeatable" },
   insecure: { form: SWITCH, initial: "false", help: "Allow non-loopback addresses without authentication" },
-  /** Absolute, or relative to the working directory. */
-  directory: { form: PATH, initial: "./locks", help: "Directory for lock files, created if missing" },
+  /** Absolute, or relative to the working directory. See `defaultDirectory`. */
+  directory: {
+    form: PATH,
+    help:
+      "Lock directory, created if missing (default: distrilock in your state directory, ~/.local/state on Linux)",
+  },
   keepFiles: { form: SWITCH, initial: "false", help: "Never delete unused lock files" },
   noLockFiles: {
     form: SWITCH,

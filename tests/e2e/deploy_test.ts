@@ -8,6 +8,7 @@ import { readConfig } from "../../server/config/config.ts";
 import { configOptions } from "../../server/config/options.ts";
 import { metricName, METRICS } from "../../server/observe/metrics.ts";
 import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { IMAGE_VOLUME, imageVariable } from "../support/image.ts";
 import { hasTool, runTool } from "../support/tools.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
@@ -145,7 +146,8 @@ function variableOf(option: string): string {
 }
 
 Deno.test("the systemd unit uses valid settings, and its stop timeout exceeds the drain timeout", () => {
-  const { tlsCert, etcd, auditLog, limits } = configured(["a"], "a");
+  const { tlsCert, etcd, auditLog, limits, directory } = configured(["a"], "a");
+  equal(directory, "/var/lib/distrilock");
   deepEqual([tlsCert, etcd, auditLog], [
     "/etc/distrilock/cert.pem",
     null,
@@ -195,7 +197,8 @@ Deno.test("the Compose files reference existing services, volumes, images and fl
       const flags = command.slice(1).filter((word, index, all) =>
         word !== "--etcd" && all[index - 1] !== "--etcd"
       );
-      const { address, insecure } = readConfig(flags, () => undefined, () => "");
+      const { address, insecure, directory } = readConfig(flags, imageVariable, () => "");
+      equal(directory, IMAGE_VOLUME);
       deepEqual([command[0], address, insecure], ["serve", { host: "0.0.0.0", port: 13_123 }, true]);
     }
   }

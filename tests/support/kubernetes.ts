@@ -11,6 +11,7 @@ import { startProcess } from "./command.ts";
 import { temporaryDirectory } from "./daemon.ts";
 import { NO_ETCD } from "./etcd_cluster.ts";
 import { eventually } from "./eventually.ts";
+import { imageVariable } from "./image.ts";
 import type { Machines } from "./machines.ts";
 import { freePorts } from "./ports.ts";
 import { DIE_WITH_PARENT, runTool } from "./tools.ts";
@@ -99,7 +100,7 @@ export class ApiServer extends AsyncDisposableStack {
 /** Returns the variables of one of a StatefulSet's pods. */
 export function podEnvironment(set: StatefulSet, podName: string, podIp: string): Map<string, string> {
   const fields: Record<string, string> = { "metadata.name": podName, "status.podIP": podIp };
-  const variables = new Map<string, string>();
+  const variables = new Map([["XDG_STATE_HOME", imageVariable("XDG_STATE_HOME") ?? ""]]);
   for (const { name, value, valueFrom } of set.spec!.template.spec!.containers[0]!.env!) {
     const expanded = value?.replace(/\$\((\w+)\)/g, (text, other) => variables.get(other) ?? text);
     variables.set(name, expanded ?? fields[valueFrom!.fieldRef!.fieldPath]!);

@@ -6,7 +6,13 @@
 import { deepEqual, doesNotThrow, equal, match, ok, throws } from "node:assert/strict";
 import { UsageError } from "../../../client/cli/command.ts";
 import { completeLimits, DEFAULT_LIMITS, LIMIT_NAMES } from "../../../server/runtime/limits.ts";
-import { type Config, listeningWarnings, managedCluster, readConfig } from "../../../server/config/config.ts";
+import {
+  type Config,
+  defaultDirectory,
+  listeningWarnings,
+  managedCluster,
+  readConfig,
+} from "../../../server/config/config.ts";
 import { configOptions } from "../../../server/config/options.ts";
 
 interface Sources {
@@ -19,7 +25,7 @@ interface Sources {
 /** Reads the configuration without touching the real environment or file system. */
 function read({ argv = [], env = {}, file }: Sources): Config {
   const args = file === undefined ? argv : ["--config", "daemon.json", ...argv];
-  return readConfig(args, (name) => env[name], (path) => {
+  return readConfig(args, (name) => ({ XDG_STATE_HOME: "/state", ...env })[name], (path) => {
     equal(path, "daemon.json");
     return typeof file === "string" ? file : JSON.stringify(file);
   });
@@ -29,7 +35,7 @@ const DEFAULTS: Config = {
   fitsConnectionsToMemory: true,
   address: { host: "127.0.0.1", port: 13_123 },
   httpAddress: { host: "127.0.0.1", port: 13_124 },
-  directory: "./locks",
+  directory: "/state/distrilock",
   serverName: null,
   peerAddress: null,
   apiKey: null,
@@ -160,6 +166,7 @@ const OPTION_CASES: readonly [
   ["--drain-timeout", "0ms", "DRAIN_TIMEOUT", "drainTimeout", "0ms", limits({ drainTimeoutMs: 0 })],
   ["--etcd", "http://a:1, http://b:2/", "ETCD", "etcd", "http://a:1,http://b:2", {
     etcd: ["http://a:1", "http://b:2"],
+    directory: "",
   }],
   ["--etcd-prefix", "locks/", "ETCD_PREFIX", "etcdPrefix", "locks/", { etcdPrefix: "locks/" }],
   ["--etcd-ca", "ca.pem", "ETCD_CA", "etcdCa", "ca.pem", { etcdCa: "ca.pem" }],
@@ -288,6 +295,27 @@ Deno.test("listeningWarnings reports missing authentication and TLS, except on l
   match(warnings(...nonLoopback, "--insecure", ...tls), /Authentication is disabled/);
   equal(warnings("--access-keys", "t"), "");
   equal(warnings("--insecure"), "");
+});
+
+Deno.test("the default directory is in the user's state directory", () => {
+  const cases = [
+    ["linux", { XDG_STATE_HOME: "/state", HOME: "/home/a" }, "/state/distrilock"],
+    ["linux", { XDG_STATE_HOME: "relative", HOME: "/home/a" }, "/home/a/.local/state/distrilock"],
+    ["linux", { XDG_STATE_HOME: "", HOME: "/home/a" }, "/home/a/.local/state/distrilock"],
+    ["darwin", { HOME: "/Users/a" }, "/Users/a/Library/Application Support/distrilock"],
+    ["windows", { HOME: "/a", LOCALAPPDATA: "C:\\Users\\a\\Local" }, "C:\\Users\\a\\Local\\distrilock"],
+  ] as const;
+  for (const [os, env, expected] of cases) {
+    equal(defaultDirectory((name) => (env as Record<string, string>)[name], os), expected);
+  }
+});
+
+Deno.test("only the directory store needs a state directory", () => {
+  const env = { XDG_STATE_HOME: "", HOME: "relative" };
+  throws(() => read({ env }), /Pass --directory/);
+  doesNotThrow(() => read({ env, argv: ["--directory", "d"] }));
+  doesNotThrow(() => read({ env, argv: ["--etcd", "http://a:2379"] }));
+  doesNotThrow(() => read({ env, argv: ["--etcd-managed", "localhost"] }));
 });
 
 Deno.test("configOptions has every flag, with its default", () => {
