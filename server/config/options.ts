@@ -226,7 +226,8 @@ export const OPTIONS = {
   /** Null to derive the limit from the available memory. */
   locksMax: {
     form: count(1, 10_000_000),
-    help: "Maximum locks and waiting requests; one account can use three quarters (default: based on memory)",
+    help:
+      "Maximum locks, leases and waiting requests; one account can use three quarters (default: based on memory)",
   },
   force: { form: SWITCH, initial: "false", help: 'Start even if the directory fails "distrilock doctor"' },
   /** Null with the directory store. With managed etcd, the daemon's own member comes first. */

@@ -298,7 +298,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "limit_refusals_total",
     "limit",
-    "Rejections by limit: connections, sessions, locks (per session, or lock files), queue, watches, leases, values, streams (of events), frame or output.",
+    "Rejections by limit: connections, sessions, locks (per session, or lock files), queue, watches, values, streams (of events), frame or output.",
     countLimitRefusals,
   ),
   {
@@ -404,7 +404,6 @@ function countLimitRefusals(
     locks: sum("limit"),
     queue: sum("queue_full"),
     watches: sessions.counts.watchesRefused,
-    leases: sessions.counts.leasesRefused,
     values: sessions.store.valuesRefused,
     streams: sessions.counts.streamsRefused,
     frame: counts.longFrames,

@@ -39,8 +39,6 @@ export const LIMIT_RULES = {
    * with `LIMIT` [P-100].
    */
   graceMsMax: [86_400_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
-  /** Counted across all HTTP sessions. Excess acquires fail with `LIMIT` [H-20]. */
-  leasesMax: [10_000, 0, COUNT_MAX, "Maximum leases, held or awaited, including all locks over HTTP"],
   /**
    * Two quotas of this size bound the journal, so that a takeover can restore it: one for values, and one for
    * the names and metadata of locks [P-146]. Excess requests fail with `LIMIT`.
@@ -104,13 +102,12 @@ export type ConfigurableLimit = keyof typeof LIMIT_RULES;
 /** The limits of one daemon. */
 export type Limits = { readonly [L in ConfigurableLimit | keyof typeof FIXED_LIMITS]: number };
 
-/** Adds the limits without a flag. Three of them grow when a related flag is raised. */
+/** Adds the limits without a flag. Two of them grow when a related flag is raised. */
 export function completeLimits(configured: Pick<Limits, ConfigurableLimit>): Limits {
   return {
     ...configured,
     ...FIXED_LIMITS,
     detachedSessionsMax: Math.max(FIXED_LIMITS.detachedSessionsMax, configured.connectionsMax),
-    idempotencyKeysMax: Math.max(FIXED_LIMITS.idempotencyKeysMax, configured.leasesMax),
     etcdCallMs: Math.max(FIXED_LIMITS.etcdCallMs, Math.floor(configured.clusterValidityMs / 5)),
   };
 }

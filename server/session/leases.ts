@@ -29,7 +29,6 @@ import { isSubtreeName, publicGrants } from "../lock/paths.ts";
 import { assert } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
 import { type Deferred, deferred, find, getOrCreate } from "../runtime/portable.ts";
-import { Quotas } from "../runtime/quotas.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
 import { within } from "../runtime/within.ts";
 import type { SessionId } from "../lock/commands.ts";
@@ -47,7 +46,7 @@ const JOINED_WAIT_SLACK_MS = 100;
 const DIGEST_LENGTH = 32;
 
 export interface LeasesOptions extends SessionContext {
-  readonly limits: { readonly leasesMax: number; readonly idempotencyKeysMax: number };
+  readonly limits: { readonly idempotencyKeysMax: number };
   /** At least 32 random bytes, which all daemons of a store share. */
   readonly keySecret: Uint8Array;
 }
@@ -111,7 +110,7 @@ interface TrackedLease extends Lease {
   readonly isTree: boolean;
   /** How many slots of a semaphore the lease has, or 0 for an ordinary lock. */
   readonly slotCount: number;
-  /** The account whose quota the lease counts against. */
+  /** The account that the lease's idempotency key counts against once the lease has ended. */
   readonly account: string;
   ttlMs: number;
   /** The grant, with the values of all names. Undefined for a restored lease. */
@@ -151,13 +150,11 @@ export class Leases {
   readonly #holders = new Map<string, Holder>();
   readonly #searches = new Map<string, Search>();
   readonly #idempotencyKeys: IdempotencyKeys<TrackedLease>;
-  readonly #quotas: Quotas;
   /** Keeps request ids rising across the sessions of reused keys, so that no lease id or version repeats. */
   #lastRequest = 0;
 
   constructor(options: LeasesOptions) {
     const { limits, sessions: { store } } = this.#options = options;
-    this.#quotas = new Quotas("--leases-max", limits.leasesMax);
     const saved = store.table<SavedKey>("idempotency");
     this.#idempotencyKeys = new IdempotencyKeys({ endedMax: limits.idempotencyKeysMax, saved });
   }
@@ -485,11 +482,6 @@ export class Leases {
   /** Creates a WAITING lease, and sends its acquire to the store. */
   #begin(sessionId: string, command: LeaseCommand, requester: Requester): TrackedLease {
     const { access: { account }, idempotencyKey } = requester;
-    const refusal = this.#quotas.refusal(account);
-    if (refusal) {
-      this.#options.sessions.counts.leasesRefused++;
-      throw new Refusal({ code: "LIMIT", message: `Too many leases: ${refusal}.` });
-    }
     const { names, mode, tree: isTree = false, ttl: ttlMs } = command;
     const holder = this.#holders.get(sessionId) ??
       this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId, ttlMs }));
@@ -604,8 +596,6 @@ export class Leases {
       isPromised: false,
       releases: 0,
     };
-    // Only restored leases can exceed the quota here.
-    this.#quotas.forceAdd(lease.account);
     leases.set(lease.request, lease);
     return lease;
   }
@@ -639,12 +629,11 @@ export class Leases {
     this.#closeIfEmpty(holder);
   }
 
-  /** Moves a lease to ENDED, and frees its quota. Idempotent. */
+  /** Moves a lease to ENDED. Idempotent. */
   #end(lease: TrackedLease): void {
     if (lease.state === "ended") return;
     lease.state = "ended";
     const { sessionId, idempotencyKey, account } = lease;
-    this.#quotas.add(account, -1);
     // Each change of a lease takes a request id, so none of its versions exceeds the session's last id.
     this.#lastRequest = Math.max(this.#lastRequest, lease.session.lastRequest);
     const now = this.#options.sessions.clock.now();

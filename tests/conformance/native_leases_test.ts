@@ -97,12 +97,12 @@ rule("[P-113] after a long wait, a lease gets its whole TTL only by a renewal", 
   ok((await waiter.request({ id: 3, op: "renewLease", key: KEY })).expiresIn > 50_000);
 });
 
-rule("[P-112] leases count towards leasesMax", async ({ connect }) => {
+rule("[P-112] leases count towards locksMax", async ({ connect }) => {
   const peer = await connect();
   equal((await peer.request({ id: 2, ...LEASE })).ok, true);
   equal((await peer.request({ id: 3, ...LEASE, name: "b" })).error.code, "LIMIT");
   equal((await peer.request({ id: 4, ...LEASE })).ok, true, "a repeated request needs no capacity");
-}, ["--leases-max", "1"]);
+}, ["--locks-max", "1"]);
 
 rule("[P-112] a key is neither listed nor stored", async ({ connect, directory }) => {
   const peer = await connect();

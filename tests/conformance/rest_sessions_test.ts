@@ -319,22 +319,22 @@ testRest("[H-15] a pending response is still sent at shutdown", async (peer, dae
 }, [ONE_SERVER]);
 
 testRest(
-  "[H-20] locks and waits over leasesMax are refused without affecting existing ones",
+  "[H-20] locks and waits over locksMax are refused without affecting existing ones",
   async (peer) => {
     const one = await peer.acquire({ name: "a" });
     const two = await peer.acquire({ name: "b" });
     const refused = await peer.request("POST /v1/locks", { body: { name: "c" } });
     deepEqual(codeOf(refused), [429, "LIMIT"]);
-    match(refused.body.detail, /--leases-max/);
+    match(refused.body.detail, /locksMax/);
     await peer.release(one);
     await peer.acquire({ name: "c" });
     equal((await peer.request(`GET /v1/locks/${two.lock}`, { key: two.key })).status, 200);
   },
-  ["--leases-max", "2"],
+  ["--locks-max", "2"],
 );
 
 testRest(
-  "[H-20] a lock released twice does not count toward the limit during its minimum hold",
+  "[H-20] a lock released twice counts toward the limit once during its minimum hold",
   async (peer) => {
     const kept = await peer.acquire({ name: "a", atLeast: 60_000 });
     await peer.release(kept);
@@ -343,9 +343,9 @@ testRest(
       "NOT_HELD",
     ]);
     await peer.acquire({ name: "b" });
-    await peer.acquire({ name: "c" });
+    deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "c" } })), [429, "LIMIT"]);
   },
-  ["--leases-max", "2"],
+  ["--locks-max", "2"],
 );
 
 testRest("[H-20] a request is refused while connectionsMax connections are busy", async (peer, daemon) => {
@@ -360,7 +360,7 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
   using directory = temporaryDirectory();
   const keysFile = `${directory.path}/access-keys`;
   writeAccessKeys(keysFile, { eve: "read:* acquire:*", ana: "read:* acquire:*" });
-  const flags = ["--access-keys", keysFile, "--leases-max", "8", withLimit("eventStreamsMax", 8)];
+  const flags = ["--access-keys", keysFile, "--locks-max", "8", withLimit("eventStreamsMax", 8)];
   await using daemon = await startDaemon(directory.path, flags);
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();
@@ -377,7 +377,7 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
     streams.defer(() => response.body?.cancel());
     return "ok";
   };
-  for (const [send, limit] of [[lock, "--leases-max"], [listen, "eventStreamsMax"]] as const) {
+  for (const [send, limit] of [[lock, "locksMax"], [listen, "eventStreamsMax"]] as const) {
     const responses = [];
     for (let count = 0; count < 8; count++) responses.push(await send("eve"));
     deepEqual(responses.slice(0, 7), Array(7).fill("ok"));
@@ -402,17 +402,17 @@ testRest(
       return detail;
     };
     for (let count = 0; count < 7; count++) equal(await lock("127.0.0.2"), "ok");
-    match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: --leases-max/);
+    match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: locksMax/);
     equal(await lock("127.0.0.3"), "ok");
   },
-  ["--leases-max", "8"],
+  ["--locks-max", "8"],
 );
 
-Deno.test("[H-30] locks recovered after a restart do not use other callers' quota", async () => {
+Deno.test("[H-30] locks recovered after a restart count toward their own caller's quota", async () => {
   using directory = temporaryDirectory();
   const keysFile = `${directory.path}/access-keys`;
   writeAccessKeys(keysFile, { eve: "acquire:*", ana: "acquire:*" });
-  const flags = ["--access-keys", keysFile, "--leases-max", "8"];
+  const flags = ["--access-keys", keysFile, "--locks-max", "8"];
   const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
   const fillQuota = (peer: RestPeer, prefix: string) =>
     Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));
@@ -421,7 +421,10 @@ Deno.test("[H-30] locks recovered after a restart do not use other callers' quot
   await first.daemon.stop();
   await using next = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
   const peer = new RestPeer(next);
-  await fillQuota(peer, "new");
+  deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "new" }, ...as("eve") })), [
+    429,
+    "LIMIT",
+  ]);
   for (const { lock, key } of old) {
     equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, ...as("eve") })).status, 200);
   }

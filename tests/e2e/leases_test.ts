@@ -1,6 +1,7 @@
 // A lease outlives its process, a server restart and a failover, on every store.
 import { equal, ok, rejects } from "node:assert/strict";
 import { ConnectionError, createClient, LockLostError } from "../../client/mod.ts";
+import { LOCK_BYTES } from "../../server/runtime/limits.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -74,4 +75,29 @@ Deno.test("a wait for a lease continues through a server restart", async () => {
   await holder.release();
   const lease = await within("the lock is granted", waiting);
   ok(lease.remaining() > 500_000, "the lease has its whole TTL");
+});
+
+Deno.test("100,000 leases fit the default limits and the memory budget, and survive a restart", async () => {
+  const [count, batch] = [100_000, 500];
+  using directory = temporaryDirectory();
+  const forEachJob = async (work: (name: string) => Promise<unknown>) => {
+    for (let first = 0; first < count; first += batch) {
+      await Promise.all(Array.from({ length: batch }, (_, index) => work(`job/${first + index}`)));
+    }
+  };
+  await using first = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  await using producer = createClient(first.url);
+  const keys = new Map<string, string>();
+  await forEachJob(async (name) => keys.set(name, (await producer.lease(name, { ttl: "1h" })).key));
+  await producer.request("other", () => {});
+  await first[Symbol.asyncDispose]();
+
+  // A restore needs the most memory. The default limit of this heap would leave no room for another lock.
+  const heap = `--v8-flags=--max-old-space-size=${Math.floor(count * LOCK_BYTES / 2 ** 20)}`;
+  const flags = ["--no-lock-files", `--locks-max=${2 * count}`];
+  await using second = await startDaemonProcess(directory.path, flags, {}, [heap]);
+  await using worker = createClient(second.url);
+  equal(await worker.tryAcquire("job/0"), null);
+  await forEachJob((name) => worker.restoreLease(name, keys.get(name)!));
+  await worker.request("other", () => {});
 });

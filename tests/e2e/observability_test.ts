@@ -117,10 +117,11 @@ Deno.test("/metrics counts connections and watches rejected by a limit", async (
 
 Deno.test("/metrics counts HTTP requests rejected by a limit", async () => {
   using directory = temporaryDirectory();
-  const flags = ["--leases-max", "0", withLimit("eventStreamsMax", 0)];
+  const flags = ["--locks-max", "1", withLimit("eventStreamsMax", 0)];
   await using daemon = await startDaemon(directory.path, flags);
   const url = `http://127.0.0.1:${daemon.httpPort}`;
   const headers = { "content-type": "application/json" };
+  await (await fetch(`${url}/getLock/only`)).text();
   const refusals = [
     await fetch(`${url}/v1/locks`, { method: "POST", headers, body: '{"name":"a"}' }),
     await fetch(`${url}/v1/events`),
@@ -129,7 +130,7 @@ Deno.test("/metrics counts HTTP requests rejected by a limit", async () => {
   deepEqual(refusals.map(({ status }) => status), [429, 429, 429]);
   for (const { body } of refusals) await body?.cancel();
   const samples = await scrape(daemon.httpPort);
-  equal(samples.get('distrilock_limit_refusals_total{limit="leases"}'), 2);
+  equal(samples.get('distrilock_limit_refusals_total{limit="locks"}'), 2);
   equal(samples.get('distrilock_limit_refusals_total{limit="streams"}'), 1);
 });
 

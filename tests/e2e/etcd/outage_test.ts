@@ -143,7 +143,7 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ members: 1 });
     const [member] = cluster.members;
     using directory = temporaryDirectory();
-    const flags = ["--etcd", cluster.urls, "--leases-max", "4"];
+    const flags = ["--etcd", cluster.urls, "--locks-max", "4"];
     await using daemon = await startDaemonProcess(directory.path, flags);
     const peer = new RestPeer(daemon);
     for (let round = 0; round < 3; round++) {

@@ -160,7 +160,6 @@ const OPTION_CASES: readonly [
   ["--grace-max", "2d", "GRACE_MAX", "graceMax", "2d", limits({ graceMsMax: 172_800_000 })],
   ["--notify-url", "https://h/x", "NOTIFY_URL", "notifyUrl", "https://h/x", { notifyUrl: "https://h/x" }],
   ["--api-key", "s e c", "API_KEY", "apiKey", "s e c", { apiKey: "s e c" }],
-  ["--leases-max", "7", "LEASES_MAX", "leasesMax", 7, limits({ leasesMax: 7 })],
   ["--data-bytes-max", "7", "DATA_BYTES_MAX", "dataBytesMax", 7, limits({ dataBytesMax: 7 })],
   ["--jobs-max", "7", "JOBS_MAX", "jobsMax", 7, limits({ jobsMax: 7 })],
   ["--drain-timeout", "0ms", "DRAIN_TIMEOUT", "drainTimeout", "0ms", limits({ drainTimeoutMs: 0 })],
@@ -325,7 +324,7 @@ Deno.test("configOptions has every flag, with its default", () => {
   }
   const lines = options.map(({ name, value, help }) => `--${name} ${value ?? ""} ${help}`).join("\n");
   match(lines, /^--drain-timeout TIME .*\(default 30s\)$/m);
-  match(lines, /^--leases-max N .*\(default 10000\)$/m);
+  match(lines, /^--jobs-max N .*\(default 1000\)$/m);
   match(lines, /^--insecure {2}\S.*authentication$/m);
 });
 

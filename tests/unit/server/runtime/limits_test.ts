@@ -34,7 +34,6 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     detachedSessionsMax: 10_000,
     lossesPerSessionMax: 100,
     jobsMax: 1_000,
-    leasesMax: 10_000,
     dataBytesMax: 100_000_000,
     httpWaitMsMax: 600_000,
     idempotencyKeysMax: 10_000,

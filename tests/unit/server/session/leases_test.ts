@@ -16,7 +16,7 @@ class LeaseFixture extends SessionFixture {
   readonly leases = this.createLeases(new Uint8Array(32).fill(7));
 
   createLeases(keySecret: Uint8Array): Leases {
-    const limits = { leasesMax: 100, idempotencyKeysMax: 10 };
+    const limits = { idempotencyKeysMax: 10 };
     return new Leases({ sessions: this.sessions, batch: (work) => work(), keySecret, limits });
   }
 
