@@ -719,8 +719,8 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Returns the holders and waiters of a name. With the directory store, `held` and `waiting` cover only this
-   * daemon, and `external` reports locks held by other processes.
+   * Returns the holders and waiters of a name. `external` reports a lock that another program holds on the
+   * lock file.
    *
    * ```ts ignore
    * const { held, waitingCount } = await client.who("invoice/42");
@@ -906,9 +906,6 @@ export class Client extends Requester implements AsyncDisposable {
   /**
    * Yields the current leader (null if there is none) and then each change. A slow consumer sees only the
    * latest state. Nothing is yielded while no server is reachable.
-   *
-   * Changes are pushed, except that with the directory store, leaders on other daemons are detected by
-   * polling, within about 1.5 s.
    *
    * To stop from outside the loop, abort `signal`. As with any generator, `return()` waits for a pending
    * `next()`.

@@ -50,8 +50,6 @@ export class LockError extends Error {
    * be released.
    */
   declare result?: unknown;
-  /** @internal See `ErrorBody.sessionUnknown`. */
-  declare readonly sessionUnknown?: true;
   /** @internal See `ErrorBody.version`. */
   declare readonly version?: number;
 
@@ -64,12 +62,11 @@ export class LockError extends Error {
 
   /** @internal */
   constructor(body: ErrorBody & { readonly cause?: unknown }) {
-    const { code, message, blockedBy = [], cycle = [], sessionUnknown, version, cause } = body;
+    const { code, message, blockedBy = [], cycle = [], version, cause } = body;
     super(message, cause === undefined ? undefined : { cause });
     this.code = code;
     this.blockedBy = blockedBy;
     this.cycle = cycle;
-    if (sessionUnknown) this.sessionUnknown = sessionUnknown;
     if (version) this.version = version;
   }
 }

@@ -54,7 +54,7 @@ export const BACKOFF_MS_MAX = 5_000;
 const RESUME_MS_MAX = 1_000;
 /**
  * How long to wait for a server before trying the next in parallel, and for the last server before starting a
- * new round. A resume may give each server the longer time, because a new hello cancels the previous hello.
+ * new round.
  */
 const HEAD_START_MS = 1_000;
 const ROUND_MS = 5_000;
@@ -68,8 +68,6 @@ const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
 /** Internal abort reason that cancels the remaining attempts once one has succeeded. */
 const FOUND = new ConnectionError(CONNECTION_LOST);
 
-/** The connect timeout for a single request to another server. */
-const OTHER_SERVER_CONNECT_MS = 2_000;
 /** Operations that are safe to retry in another session. */
 const REPEATABLE: ReadonlySet<Operation> = new Set([
   ...["who", "explain", "list", "history", "top", "jobs", "jobPeriod", "sessions", "status"] as const,
@@ -109,11 +107,6 @@ interface LiveSession {
   address: URL;
   /** When the current connection was opened. */
   sinceMs: number;
-  /**
-   * Servers with an unanswered resume request. A paused server may process the request much later, and take
-   * over the session when its current daemon restarts.
-   */
-  readonly pendingResumes: Set<URL>;
 }
 
 /** The latest connection error for each server. */
@@ -121,14 +114,6 @@ type Failures = Map<URL, ConnectionError>;
 
 /** Connection attempts that are still opening their transport. */
 type Opening = Map<URL, AbortController>;
-
-/** Tracks which servers might own a session during a resume. */
-interface ResumeState {
-  /** Servers that received a resume request and may have taken over the session. */
-  readonly candidates: Set<URL>;
-  /** Whether the session's previous server has responded with `SESSION_GONE`. */
-  isGoneAtHome: boolean;
-}
 
 interface Waiter {
   readonly sequence: number;
@@ -310,28 +295,6 @@ export class Failover implements SessionEvents {
         if (!REPEATABLE.has(op) || !isOver || !this.hasLeft(session)) throw error;
       } finally {
         stop();
-      }
-    }
-  }
-
-  /**
-   * Yields a temporary client for each server other than the current one. Each connects on first use, and is
-   * closed when the loop continues.
-   */
-  async *otherServers(): AsyncGenerator<Failover> {
-    const helloFields = { ...this.#options.helloFields, graceMs: undefined, queryOnly: true } as const;
-    const options = {
-      ...this.#options,
-      helloFields,
-      connectTimeoutMs: OTHER_SERVER_CONNECT_MS,
-      onClosed() {},
-    };
-    for (const address of this.#options.servers.filter((each) => each !== this.#current?.address)) {
-      const client = new Failover({ ...options, servers: [address] });
-      try {
-        yield client;
-      } finally {
-        await client.close();
       }
     }
   }
@@ -536,7 +499,7 @@ export class Failover implements SessionEvents {
       throw new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });
     }
     search.abort(FOUND);
-    const entry = { session, address, sinceMs: this.clock.now(), pendingResumes: new Set<URL>() };
+    const entry = { session, address, sinceMs: this.clock.now() };
     this.#entries.set(session, entry);
     this.#current = entry;
     this.#emitConnected(entry, false);
@@ -554,16 +517,13 @@ export class Failover implements SessionEvents {
 
   /**
    * Tries to resume a detached session until that succeeds, the grace period expires, or a server confirms
-   * that the session is gone. In a cluster, any daemon can resume a session.
+   * that the session is gone. Any daemon of the store can resume a session. An idle session is resumed too,
+   * because only a resume reveals whether a request that failed as "unavailable" was granted ([P-109]).
    */
   async #resume(entry: LiveSession, search: AbortController): Promise<void> {
     const { session, address: home } = entry;
-    const { servers, reconnect } = this.#options;
-    const isCluster = session.hello.guarantee === "quorum";
-    const others = servers.filter((address) => address !== home);
-    // With the directory store, another daemon can take over only after the home daemon exits, so try home
-    // first.
-    const addresses = isCluster && session.wasSilent ? [...others, home] : [home, ...others];
+    const others = this.#options.servers.filter((address) => address !== home);
+    const addresses = session.wasSilent ? [...others, home] : [home, ...others];
     const rounds = this.#rounds;
     // A lock's TTL may be shorter than the grace period, so cap the delay to fit several attempts into it.
     const delayMs = (round: number) =>
@@ -571,24 +531,21 @@ export class Failover implements SessionEvents {
     if (rounds > 0) await pause(this.clock, delayMs(rounds - 1), search.signal);
     const failures: Failures = new Map();
     const opening: Opening = new Map();
-    const resumeState: ResumeState = { candidates: new Set(entry.pendingResumes), isGoneAtHome: false };
-    // Each hello cancels the previous one. Double the timeout after an unanswered hello so a slow cluster can
+    // Each hello cancels the previous one. Double the timeout after an unanswered hello so a slow server can
     // finish.
     let doubledTimeoutMs = 0;
     for (let round = rounds;; round++) {
       for (const address of addresses) {
         if (session.end !== undefined) return;
-        // Divide the remaining time between the servers, and keep one part for a second round.
-        const leftMs = session.remainingMs();
-        const perServerMs = Math.max(leftMs / (addresses.length + 1), HEAD_START_MS);
-        // Any daemon of a cluster can resume the session, so move on to the next one early.
-        const usualMs = isCluster ? HEAD_START_MS : Math.min(perServerMs, ROUND_MS);
-        const headStartMs = Math.max(usualMs, Math.min(doubledTimeoutMs, leftMs * 2 / 3));
+        const headStartMs = Math.max(
+          HEAD_START_MS,
+          Math.min(doubledTimeoutMs, session.remainingMs() * 2 / 3),
+        );
         try {
           return await this.#attempt(
             { address, headStartMs, search, failures, opening },
             async (open, signal) => {
-              await this.#resumeAt(entry, { address, resumeState }, open, signal);
+              await resumeAt(session, address, open, signal);
               search.abort(FOUND);
               entry.address = address;
               entry.sinceMs = this.clock.now();
@@ -599,56 +556,12 @@ export class Failover implements SessionEvents {
           // An earlier attempt has succeeded, or the client is closed.
           if (search.signal.aborted) return;
           if (!(error instanceof ConnectionError)) throw error;
-          if (isCluster && session.isHandshaking) doubledTimeoutMs = 2 * headStartMs;
+          if (session.isHandshaking) doubledTimeoutMs = 2 * headStartMs;
         }
       }
       const error = combineFailures(failures);
-      // An idle session has nothing to lose, so replace it with a new session on any server. A cluster is the
-      // exception: a request that failed as "unavailable" may have been granted, and only a resume reveals
-      // that ([P-109]).
-      if (reconnect && session.isIdle && !isCluster) session.terminate(error);
       if (session.end !== undefined) return;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);
-    }
-  }
-
-  /**
-   * Tries to resume a session on one server, and ends the session on an authoritative `SESSION_GONE`. In a
-   * cluster, every daemon is authoritative.
-   */
-  async #resumeAt(
-    { session, address: home, pendingResumes }: LiveSession,
-    { address, resumeState }: { address: URL; resumeState: ResumeState },
-    open: OpenTransport,
-    signal: AbortSignal,
-  ): Promise<void> {
-    const { candidates } = resumeState;
-    try {
-      await session.resume(async (events) => {
-        const transport = await open(events);
-        pendingResumes.add(address);
-        if (!resumeState.isGoneAtHome) candidates.add(address);
-        return transport;
-      }, signal);
-      pendingResumes.delete(address);
-    } catch (error) {
-      const failure = connectError(address, error);
-      if (failure.code === "STORE_UNAVAILABLE") candidates.add(address);
-      if (failure.code !== "SESSION_GONE") throw error;
-      const { message, sessionUnknown } = error as LockError;
-      pendingResumes.delete(address);
-      candidates.delete(address);
-      // Another daemon on the same directory may have taken over the session without its response reaching
-      // us.
-      const isFinal = session.hello.guarantee === "quorum" ||
-        (address === home && !(candidates.size > 0 && sessionUnknown));
-      if (isFinal) session.terminate(failure, message);
-      if (address === home) {
-        // The session may have been kicked before a restart, so stop waiting for unresponsive servers.
-        resumeState.isGoneAtHome = true;
-        candidates.clear();
-      }
-      throw error;
     }
   }
 
@@ -816,6 +729,22 @@ export class Failover implements SessionEvents {
     const why = message === undefined ? "" : ` ${message}`;
     const text = `No server was available within ${Math.round(ms)} ms.${why}`;
     return notConnected(text, { code, cause: this.#failure });
+  }
+}
+
+/** Tries to resume a session on one server. Any daemon's `SESSION_GONE` ends the session ([P-15]). */
+async function resumeAt(
+  session: Session,
+  address: URL,
+  open: OpenTransport,
+  signal: AbortSignal,
+): Promise<void> {
+  try {
+    await session.resume(open, signal);
+  } catch (error) {
+    const failure = connectError(address, error);
+    if (failure.code === "SESSION_GONE") session.terminate(failure, (error as LockError).message);
+    throw error;
   }
 }
 

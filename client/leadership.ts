@@ -244,8 +244,8 @@ export interface Leader {
   readonly value: string | undefined;
 }
 
-/** Polling interval for a leader on another daemon, whose events do not reach this client. */
-const POLL_MS = 1_000;
+/** How soon to repeat a query for the leader that has failed. */
+const RETRY_MS = 1_000;
 
 /** Events that concern only waiters, and so cannot change the leader. */
 const WAITER_EVENTS: ReadonlySet<EventName> = new Set(["waiting", "gave-up"]);
@@ -288,8 +288,7 @@ export async function* leader(
       }
       if (hasChanged || isOver) continue;
       const changed = new Promise<void>((resolve) => wake = resolve);
-      const isPushed = client.guarantee === "quorum" && found !== undefined;
-      const cancel = isPushed ? () => {} : IDLE_CLOCK.after(POLL_MS, wake);
+      const cancel = found === undefined ? IDLE_CLOCK.after(RETRY_MS, wake) : () => {};
       await changed;
       cancel();
     }

@@ -6,9 +6,9 @@
  */
 import { keepingAlive } from "./clock.ts";
 import type { SentRequest } from "./connection.ts";
-import { ConnectionError, invalidRequest, LockError, LockLostError, withCallerStack } from "./errors.ts";
+import { invalidRequest, LockError, LockLostError, withCallerStack } from "./errors.ts";
 import { withoutMargin } from "./expiry_timer.ts";
-import { backoffMs, type Failover, pause } from "./failover.ts";
+import type { Failover } from "./failover.ts";
 import {
   type AcquireOptions,
   checkedOptions,
@@ -340,8 +340,7 @@ function isStaleVersion(error: unknown): error is LockError {
 type LeaseOperation = "getLease" | "renewLease" | "releaseLease";
 
 /**
- * Sends a request about a held lease. Where daemons share a directory, only one of them knows the lease, so
- * this tries them in turn, and repeats that for `connectTimeoutMs` while one is unreachable.
+ * Sends a request about a held lease.
  *
  * @throws {LockLostError} if the key does not hold the lease.
  */
@@ -351,38 +350,14 @@ async function sendLeaseRequest<O extends LeaseOperation>(
   fields: LeaseReference,
   onRepeat?: () => void,
 ): Promise<ResponseByOperation[O]> {
-  const { clock, connectTimeoutMs } = failover;
-  const untilMs = clock.now() + connectTimeoutMs;
-  const request = (server: Failover) => server.request(op, fields, onRepeat).catch(lockErrorOnly);
-  for (let round = 0;; round++) {
-    let result = await request(failover);
-    let unreachable: ConnectionError | undefined;
-    for await (const other of mayBeElsewhere(result) ? failover.otherServers() : []) {
-      const found = await request(other);
-      if (found instanceof ConnectionError) unreachable = found;
-      else result = found;
-      if (!mayBeElsewhere(result)) break;
-    }
-    if (!(result instanceof LockError)) return result;
-    if (unreachable && mayBeElsewhere(result)) {
-      if (clock.now() >= untilMs) throw unreachable;
-      await keepingAlive(clock, pause(clock, backoffMs(round, Math.random()), undefined));
-    } else if (result.code === "NOT_HELD" || result.code === "STALE_TOKEN") {
-      throw lost(result, fields);
-    } else throw result;
+  try {
+    return await failover.request(op, fields, onRepeat);
+  } catch (error) {
+    const isLost = error instanceof LockError && (error.code === "NOT_HELD" || error.code === "STALE_TOKEN");
+    throw isLost ? lost(error, fields) : error;
   }
 }
 
 function lost(refusal: LockError, { name = "", token = 0 }: Partial<LeaseReference>): LockLostError {
   return new LockLostError({ name, token }, "expired", { refusal });
-}
-
-function lockErrorOnly(error: unknown): LockError {
-  if (error instanceof LockError) return error;
-  throw error;
-}
-
-/** Whether the daemon does not know the key, although another daemon on its directory might ([P-114]). */
-function mayBeElsewhere(result: unknown): boolean {
-  return result instanceof LockError && result.sessionUnknown === true;
 }

@@ -39,8 +39,8 @@ import type { WatchListener } from "./watch.ts";
 
 /** How long to wait for the server to close the connection after a `bye`. */
 const BYE_MS_MAX = 1_000;
-/** In a cluster another daemon can take over at once, so a long grace period must not delay the move. */
-const CLUSTER_BEAT_MS_MAX = 1_000;
+/** Another daemon can take over at once, so a long grace period must not delay the move. */
+const RESUMABLE_BEAT_MS_MAX = 1_000;
 
 /** An access key, or a callback that returns the current key. */
 export type AccessKey = string | (() => string | undefined | PromiseLike<string | undefined>);
@@ -379,8 +379,7 @@ export class Session implements ConnectionListener, LockSession {
     if (grace !== undefined) {
       // Detect a dead connection early enough to resume within the grace period. Without a grace period, the
       // session timer handles this.
-      const beatMsMax = hello.guarantee === "quorum" ? CLUSTER_BEAT_MS_MAX : Infinity;
-      const beatMs = Math.min(heartbeatMs || Infinity, grace / MISSED_BEATS_MAX ** 2, beatMsMax);
+      const beatMs = Math.min(heartbeatMs || Infinity, grace / MISSED_BEATS_MAX ** 2, RESUMABLE_BEAT_MS_MAX);
       connection.startHeartbeat(this.clock, beatMs, () => this.#sendHeartbeat());
     }
     if (isNew) {

@@ -436,7 +436,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     operands: "NAME",
     summary: "Show a lock's holders and waiters",
     description:
-      "Shows who holds or is waiting for a lock, for how long, and why. Includes holders in other servers or programs that share the lock directory, with their identity if they recorded it.",
+      "Shows who holds or is waiting for a lock, for how long, and why. Includes other programs that hold its lock file.",
     options: QUERY_OPTIONS,
     examples: [
       ["distrilock who deploy", "Show who is deploying"],

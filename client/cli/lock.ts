@@ -304,8 +304,7 @@ const CHECK_MS = 10_000;
  */
 function warnOfOtherStores({ lock, servers }: HeldRun): void {
   const { addresses } = servers;
-  // Daemons that share a directory cannot see each other's NL locks, or semaphore slots after the first.
-  if (addresses.length === 1 || lock.mode === "NL" || (lock.slot ?? 0) > 0) return;
+  if (addresses.length === 1) return;
   // The client does not expose which daemon granted the lock, so query all of them.
   for (const address of addresses) {
     const server = { ...servers, addresses: [address], connectTimeoutMs: CHECK_MS };
@@ -506,7 +505,7 @@ function environmentOf(lock: Lock): Record<string, string | undefined> {
 
 /** How long to retry a release, unless a signal interrupts. Long enough to cover a daemon restart. */
 const RELEASE_MS = 10_000;
-/** Cap on the extra release time for failover in a cluster, which takes up to half the grace period. */
+/** Cap on the extra release time for a failover, which takes up to half the grace period. */
 const FAILOVER_MS_MAX = 60_000;
 /** A healthy daemon responds within this time. */
 const RESPONSE_MS = 1_000;
@@ -627,7 +626,7 @@ async function followConnection(
  */
 async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
   const { client, lock, signals, recorder } = run;
-  const failoverMs = lock.guarantee === "quorum" ? Math.min(Math.ceil(client.grace / 2), FAILOVER_MS_MAX) : 0;
+  const failoverMs = Math.min(Math.ceil(client.grace / 2), FAILOVER_MS_MAX);
   const names = quoteNames(lock.names);
   let isRecorded = recorder === undefined;
   const timeout = new AbortController();

@@ -6,7 +6,6 @@
  */
 import type { BreakOptions, Client } from "../client.ts";
 import { ConnectionError, LockError } from "../errors.ts";
-import type { ErrorCode } from "../protocol/codes.ts";
 import { SLOTS_MAX, VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { NameReport, Party, SessionState, ValueBlock } from "../protocol/messages.ts";
 import { clientText, textFault } from "../protocol/text.ts";
@@ -26,7 +25,7 @@ import {
   table,
   type TableOptions,
 } from "./output.ts";
-import { QUERY_DEFAULTS, readServers, type Servers, withClient, withClientOf } from "./session.ts";
+import { readServers, withClient, withClientOf } from "./session.ts";
 
 /** Lists locks that have holders or waiters. */
 export async function ls(args: ParsedArgs): Promise<void> {
@@ -194,15 +193,11 @@ export async function verify(args: ParsedArgs): Promise<number> {
   const servers = readServers(args);
   // Reconnect, so that a daemon restart that preserves the lock does not fail the job.
   return await withClientOf(servers, { reconnect: true, queryOnly: true }, async (client) => {
-    // A daemon sees at most one holder from other daemons that share its directory, so query those directly.
-    const others = client.guarantee !== "quorum" && servers.addresses.length > 1 ? servers.addresses : [];
     for (const lock of locks) {
-      const here = await isHeld(client, lock);
-      if (here) continue;
-      const results = [here, ...await Promise.all(others.map((other) => isHeldAt(servers, other, lock)))];
-      if (results.includes(true)) continue;
+      const result = await isHeld(client, lock);
+      if (result) continue;
       const { name, token } = lock;
-      const isUnknown = results.includes(undefined);
+      const isUnknown = result === undefined;
       printMessage(
         isUnknown
           ? `Cannot determine whether "${name}" is held with token ${token}: the server truncated the list of holders.`
@@ -225,18 +220,6 @@ interface KnownLock {
   readonly session?: string | undefined;
 }
 
-/** Checks the lock on one daemon. If the query fails, prints the error and returns false. */
-async function isHeldAt(servers: Servers, address: URL, lock: KnownLock): Promise<boolean | undefined> {
-  const server = { ...servers, addresses: [address], connectTimeoutMs: undefined };
-  try {
-    return await withClientOf(server, QUERY_DEFAULTS, (client) => isHeld(client, lock));
-  } catch (error) {
-    if (!(error instanceof LockError)) throw error;
-    printMessage(error.message);
-    return false;
-  }
-}
-
 /** Whether the daemon reports the lock as held. Undefined if a truncated holder list leaves that open. */
 async function isHeld(
   client: Client,
@@ -246,15 +229,9 @@ async function isHeld(
     party?.token === token && (session ?? party.session) === party.session &&
     (slot === undefined || slot === (party.slot ?? 0));
   for (let polls = 1;; polls++) {
-    const { held, heldCount, external, externalHolder } = await client.who(name);
-    // Trust another daemon's holder note only in single-holder modes. In shared modes it can be stale.
-    const isSole = externalHolder?.mode === external && (external === "EX" || external === "PW");
-    if (held.some(matches) || (isSole && matches(externalHolder))) return true;
-    // Locks not yet resumed after a restart appear only in `list`, which may truncate them.
-    const { value: listed } = await client.list({ prefix: name }).next();
-    const all = listed?.name === name ? listed : { held, heldCount };
-    if (all.held.some(matches)) return true;
-    if (all.heldCount <= Math.max(all.held.length, held.length)) return false;
+    const { held, heldCount } = await client.who(name);
+    if (held.some(matches)) return true;
+    if (heldCount <= held.length) return false;
     if (polls === POLLS_MAX) return undefined;
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
@@ -283,46 +260,12 @@ function readKnownLocks(
 /** Breaks the locks of another client. */
 export async function breakLock(args: ParsedArgs): Promise<void> {
   const { name, ...options } = readBreak(args);
-  const broken = await atAnyDaemon(
-    args,
-    ["NOT_HELD", "STALE_TOKEN"],
-    (client) => client.break(name, options),
-  );
+  const broken = await withClient(args, (client) => client.break(name, options));
   for (const { mode, client, session, since } of broken) {
     const at = new Date(since).toISOString();
     printMessage(`Broke lock "${name}" (${mode}), held by ${clientText(client, session)} since ${at}.`);
   }
   await printResult(args, broken);
-}
-
-/**
- * Tries `work` on each daemon in turn, moving on after a connection error or an error code in `missing`. Each
- * daemon manages only its own sessions and, with the directory store, its own locks. If all fail, prints the
- * connection errors and throws the most informative error.
- */
-async function atAnyDaemon<T>(
-  args: ParsedArgs,
-  missing: readonly ErrorCode[],
-  work: (client: Client) => Promise<T>,
-): Promise<T> {
-  const servers = readServers(args);
-  const refusals: LockError[] = [];
-  const isConnectFailure = (error: LockError) =>
-    error instanceof ConnectionError || error.code === "UNAUTHENTICATED";
-  for (const address of servers.addresses) {
-    try {
-      return await withClientOf({ ...servers, addresses: [address] }, QUERY_DEFAULTS, work);
-    } catch (error) {
-      if (!(error instanceof LockError)) throw error;
-      if (!isConnectFailure(error) && !missing.includes(error.code)) throw error;
-      refusals.push(error);
-    }
-  }
-  const last = refusals.find((error) => !isConnectFailure(error)) ?? refusals.at(-1);
-  for (const error of refusals) {
-    if (isConnectFailure(error) && error !== last) printMessage(error.message);
-  }
-  throw last;
 }
 
 /**
@@ -359,7 +302,7 @@ export async function kick(args: ParsedArgs): Promise<number> {
   const [session = ""] = args.operands;
   const reason = readReason(args);
   try {
-    await atAnyDaemon(args, ["SESSION_GONE"], ({ administrator }) => administrator.kick(session, reason));
+    await withClient(args, ({ administrator }) => administrator.kick(session, reason));
   } catch (error) {
     // Exit with 76 only for an unknown session, not for an unreachable daemon.
     if (!(error instanceof LockError) || error instanceof ConnectionError || error.code !== "SESSION_GONE") {

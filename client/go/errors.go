@@ -54,9 +54,8 @@ type Error struct {
 	// BlockedBy lists up to 8 conflicting holders and waiters of a busy lock, holders first.
 	BlockedBy []Party `json:"blockedBy"`
 
-	cause          error
-	sessionUnknown bool  // another daemon on the directory may know the session or lease [P-15, P-114]
-	version        int64 // for STALE_VERSION, the lease's current one [P-147]
+	cause   error
+	version int64 // for STALE_VERSION, the lease's current one [P-147]
 }
 
 // Party describes a holder or waiter.
@@ -118,9 +117,4 @@ func messageOf(err error) string {
 		return e.Message
 	}
 	return err.Error()
-}
-
-func isSessionUnknown(err error) bool {
-	var e *Error
-	return errors.As(err, &e) && e.sessionUnknown
 }

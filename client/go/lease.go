@@ -255,35 +255,28 @@ func (lc *leaseCall) do(ctx context.Context, c *Client) (*message, error) {
 	}
 }
 
-// attempt uses the session if it can, and otherwise dials each server. Only one of the daemons that share a
-// directory knows the lease [P-114], and a draining daemon accepts only queryOnly sessions [P-51].
-func (lc *leaseCall) attempt(ctx context.Context, s *session) (m *message, err error) {
+// attempt uses the session if it can, and otherwise dials the servers in turn, because a draining daemon accepts
+// only queryOnly sessions [P-51].
+func (lc *leaseCall) attempt(ctx context.Context, s *session) (*message, error) {
 	if s.isAttached() {
 		c := &call{request: lc.request}
-		m, err = s.roundTrip(ctx, c)
+		m, err := s.roundTrip(ctx, c)
 		lc.sent = c.sent
 		lc.uncertain = lc.uncertain || c.writes > 1 || errors.Is(err, ErrUnavailable)
-		if !isSessionUnknown(err) {
-			return m, err
-		}
+		return m, err
 	}
 	targets := s.client.targets(s.client.lastServer.Load(), false)
-	unanswered := false
 	for _, t := range targets {
-		m, err = lc.sendDirect(ctx, s.client.cfg, t.server)
-		switch {
-		case err == nil:
+		m, err := lc.sendDirect(ctx, s.client.cfg, t.server)
+		if err == nil {
 			return m, nil
-		case codeOf(err) == "" || errors.Is(err, ErrUnavailable):
-			t.err, unanswered = err, true
-		case !isSessionUnknown(err):
+		}
+		if codeOf(err) != "" && !errors.Is(err, ErrUnavailable) {
 			return nil, err
 		}
+		t.err = err
 	}
-	if unanswered {
-		return nil, connectError(targets)
-	}
-	return nil, err
+	return nil, connectError(targets)
 }
 
 // sendDirect sends the request over a connection of its own.

@@ -73,37 +73,17 @@ func (s *session) open() *conn {
 // resume returns a connection that replaces old, or nil once the session has ended.
 func (s *session) resume(token resumeToken, old *conn, silent bool) *conn {
 	targets := s.client.targets(&old.server, silent)
-	for round := 0; !s.endIfIdle(old); round++ {
-		// Among daemons that share a directory, an unknown session is gone only if its own daemon says so, and no
-		// other daemon may have taken it over [P-15].
-		var goneAtHome error
-		mayHaveMoved := false
+	for round := 0; !s.endIfIdle(); round++ {
 		for _, t := range targets {
 			cn, err := s.dial(t, helloRequest{Resume: &token})
 			if err == nil {
 				return cn
 			}
 			s.recordFailure(targets, t, err)
-			switch codeOf(err) {
-			case codeStoreUnavailable:
-				mayHaveMoved = true
-			case codeSessionGone:
-				if !isSessionUnknown(err) { // a kick, for example
-					s.end(err, revoked)
-					return nil
-				}
-				if old.isCluster() {
-					s.end(err, expired)
-					return nil
-				}
-				if t.server == old.server {
-					goneAtHome = err
-				}
+			if codeOf(err) == codeSessionGone { // final from any daemon [P-15]
+				s.end(err, revoked)
+				return nil
 			}
-		}
-		if goneAtHome != nil && !mayHaveMoved {
-			// This is no revocation: a restart drops a session whose last release has succeeded.
-			s.end(goneAtHome, expired)
 		}
 		if sleep(s.ctx, min(backoff(round), max(s.timeLeft()/4, minBackoff))) != nil {
 			break
@@ -113,11 +93,11 @@ func (s *session) resume(token resumeToken, old *conn, silent bool) *conn {
 }
 
 // endIfIdle ends a detached session that has nothing to resume, and reports whether the session has ended.
-func (s *session) endIfIdle(old *conn) bool {
+func (s *session) endIfIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// In a cluster, an acquire that failed may have been granted, which only a resume reveals [P-109].
-	idle := len(s.locks) == 0 && (!old.isCluster() || s.draining)
+	// An acquire that failed may have been granted, which only a resume reveals [P-109].
+	idle := len(s.locks) == 0 && s.draining
 	for _, c := range s.calls {
 		if c.writes > 0 && c.Op != "ping" {
 			idle = false

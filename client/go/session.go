@@ -10,8 +10,8 @@ import (
 const (
 	// missedHeartbeats is after how many silent intervals a connection counts as dead [P-17].
 	missedHeartbeats = 3
-	// maxClusterPingInterval keeps a long grace period from delaying the move to another daemon.
-	maxClusterPingInterval = time.Second
+	// maxResumablePingInterval keeps a long grace period from delaying the move to another daemon.
+	maxResumablePingInterval = time.Second
 	// minValidityPingInterval limits the pings while a store outage shrinks validFor.
 	minValidityPingInterval = 100 * time.Millisecond
 )
@@ -389,10 +389,7 @@ func (s *session) extendLocked(sent time.Time, validFor millis) {
 	if hello.Grace > 0 {
 		// Detect a dead connection within a third of the grace period, which leaves the rest for resuming.
 		lifetime = hello.Grace.duration()
-		interval = min(interval, lifetime/3/missedHeartbeats)
-		if s.conn.isCluster() {
-			interval = min(interval, maxClusterPingInterval)
-		}
+		interval = min(interval, lifetime/3/missedHeartbeats, maxResumablePingInterval)
 	}
 	if hello.ValidFor != nil {
 		lifetime = min(lifetime, validFor.duration())

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	clusterHello = `"session":"s","secret":"x","guarantee":"quorum","grace":60000`
-	grantFields  = `"name":"a","token":7,"mode":"EX"`
+	resumableHello = `"session":"s","secret":"x","grace":60000`
+	grantFields    = `"name":"a","token":7,"mode":"EX"`
 )
 
 // script is the server's side of a test.
@@ -107,7 +107,7 @@ func TestLossPrecedesEveryPromise(t *testing.T) {
 		{name: "grace", hello: `"session":"s","secret":"x","grace":6000`},
 		{name: "heartbeats", hello: `"session":"s","heartbeatMs":2000`},
 		{name: "validFor", hello: `"session":"s","secret":"x","grace":60000,"validFor":6000`},
-		{name: "ttl", hello: clusterHello, ttl: promise},
+		{name: "ttl", hello: resumableHello, ttl: promise},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			ctx, c, s := newScript(t)
@@ -128,7 +128,7 @@ func TestLossPrecedesEveryPromise(t *testing.T) {
 
 func TestContextReadsTheClock(t *testing.T) {
 	ctx, c, s := newScript(t)
-	l := s.grant(ctx, c, clusterHello)
+	l := s.grant(ctx, c, resumableHello)
 	l.session.mu.Lock()
 	l.session.deadline = time.Now() // as after a pause, before any timer has fired
 	l.session.mu.Unlock()
@@ -138,7 +138,7 @@ func TestContextReadsTheClock(t *testing.T) {
 
 func TestReleaseIsRepeatedAfterStoreOutage(t *testing.T) {
 	ctx, c, s := newScript(t)
-	l := s.grant(ctx, c, clusterHello)
+	l := s.grant(ctx, c, resumableHello)
 	released := async(func() error { return l.Release(ctx) })
 	s.reject(s.expect("release"), codeStoreUnavailable)
 	s.reject(s.expect("release"), codeNotHeld)
@@ -147,7 +147,7 @@ func TestReleaseIsRepeatedAfterStoreOutage(t *testing.T) {
 
 func TestBreakThatCrossesReleaseIsReported(t *testing.T) {
 	ctx, c, s := newScript(t)
-	l := s.grant(ctx, c, clusterHello)
+	l := s.grant(ctx, c, resumableHello)
 	released := async(func() error { return l.Release(ctx) })
 	release := s.expect("release")
 	fmt.Fprintf(s.conn, `{"push":"lost","lock":%d,"reason":"broken"}`+"\n", l.id)
@@ -157,14 +157,14 @@ func TestBreakThatCrossesReleaseIsReported(t *testing.T) {
 
 func TestResumeReconcilesLocks(t *testing.T) {
 	ctx, c, s := newScript(t)
-	missing := s.grant(ctx, c, clusterHello)
+	missing := s.grant(ctx, c, resumableHello)
 	done := async(func() error { return c.Do(ctx, "b", untilCanceled) })
 	unreported := s.expect("acquire")
 	s.reject(unreported, codeStoreUnavailable)
 	wantErr(t, <-done, ErrUnavailable)
 
 	s.conn.Close()
-	s.accept(fmt.Sprintf(`%s,"locks":[{"lock":%d}]`, clusterHello, unreported.ID))
+	s.accept(fmt.Sprintf(`%s,"locks":[{"lock":%d}]`, resumableHello, unreported.ID))
 	if got := s.expect("cancel").Request; got != unreported.ID {
 		t.Errorf("canceled request %d, want %d", got, unreported.ID)
 	}
@@ -178,7 +178,7 @@ func TestLeaseThatCrossesCancelIsReleased(t *testing.T) {
 		_, err := c.AcquireLease(ctx, "a", time.Hour)
 		return err
 	})
-	s.accept(clusterHello)
+	s.accept(resumableHello)
 	lease := s.expect("lease")
 	cancel()
 	wantErr(t, <-done, context.Canceled)

@@ -147,15 +147,14 @@ type message struct {
 
 type wireError struct {
 	Error
-	SessionUnknown bool  `json:"sessionUnknown"`
-	Version        int64 `json:"version"`
+	Version int64 `json:"version"`
 }
 
 func (w *wireError) err() error {
 	if w == nil {
 		return nil
 	}
-	w.sessionUnknown, w.version = w.SessionUnknown, w.Version
+	w.version = w.Version
 	return &w.Error
 }
 
@@ -178,7 +177,6 @@ type resumeToken struct {
 type helloResponse struct {
 	Error *wireError `json:"error"`
 	resumeToken
-	Guarantee        string    `json:"guarantee"`
 	Heartbeat        millis    `json:"heartbeatMs"`
 	Grace            millis    `json:"grace"`
 	ValidFor         *millis   `json:"validFor"`
@@ -262,5 +260,3 @@ func (c *conn) read(v any) error {
 
 // close is idempotent, and interrupts reads and writes.
 func (c *conn) close() { _ = c.socket.Close() }
-
-func (c *conn) isCluster() bool { return c.hello.Guarantee == "quorum" }

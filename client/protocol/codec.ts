@@ -540,7 +540,7 @@ export function decodeServerMessage(text: string): ServerMessage | "ignored" | u
 
 function readError({ id, error }: Fields): ErrorResponse | undefined {
   if ((id !== null && !Number.isSafeInteger(id)) || !isFields(error)) return undefined;
-  const { code, message, blockedBy, cycle, sessionUnknown, lastResumeId, version } = error;
+  const { code, message, blockedBy, cycle, lastResumeId, version } = error;
   if (typeof code !== "string" || typeof message !== "string") return undefined;
   return {
     id: id as number | null,
@@ -550,7 +550,6 @@ function readError({ id, error }: Fields): ErrorResponse | undefined {
       message,
       ...(isParties(blockedBy) ? { blockedBy } : {}),
       ...(isParties(cycle) ? { cycle: cycle as readonly CycleParty[] } : {}),
-      ...(sessionUnknown === true ? { sessionUnknown } : {}),
       ...(isWithin(lastResumeId, 0, REQUEST_ID_MAX) ? { lastResumeId } : {}),
       ...(isWithin(version, 1, REQUEST_ID_MAX) ? { version } : {}),
     },

@@ -503,11 +503,6 @@ export interface ErrorBody {
   readonly blockedBy?: readonly Party[] | undefined;
   /** With `DEADLOCK`: the wait cycle, starting with the rejected request. At most 100 entries. */
   readonly cycle?: readonly CycleParty[] | undefined;
-  /**
-   * With `SESSION_GONE` on a resume, or `NOT_HELD` for a lease: this daemon does not know the session or key,
-   * but another might ([P-15], [P-114]).
-   */
-  readonly sessionUnknown?: true | undefined;
   /** With `BAD_REQUEST` on a resume: the id of the latest resume. Retry with a greater id ([P-16]). */
   readonly lastResumeId?: number | undefined;
   /** With `STALE_VERSION`: the current version of the lease ([P-147]). */

@@ -264,8 +264,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
    */
   #refuseResume(id: number): void {
     if (!this.#options.sessions.isShuttingDown) {
-      const message = "Session not found. It has ended, or belongs to another server or store.";
-      return this.#send({ id, ok: false, error: { code: "SESSION_GONE", message, sessionUnknown: true } });
+      const message = "Session not found. It has ended, or belongs to another store.";
+      return this.#send({ id, ok: false, error: { code: "SESSION_GONE", message } });
     }
     this.#refuse(id, "DRAINING", "The server is shutting down. Retry, or use another server.");
     this.#channel.close(CLOSE.goingAway);

@@ -145,11 +145,11 @@ function toOutcome(error: unknown): Outcome {
 
 function errorFrame(
   id: number,
-  { code, message, blockedBy, cycle, sessionUnknown, version }: ErrorBody,
+  { code, message, blockedBy, cycle, version }: ErrorBody,
 ): string {
   return encodeMessage({
     id,
     ok: false,
-    error: { code, message, blockedBy, cycle, sessionUnknown, version },
+    error: { code, message, blockedBy, cycle, version },
   });
 }

@@ -247,7 +247,7 @@ export class Leases {
       const message =
         `${subject} is not held with this key. It has expired or was released, the key is wrong ` +
         "or belongs to another subject, or it is held on another server.";
-      throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#isShared || undefined });
+      throw new Refusal({ code: "NOT_HELD", message });
     }
     lease.isPromised = true;
     const current = held.all?.find((each) => each.name === name)?.token ?? held.token;
@@ -420,7 +420,7 @@ export class Leases {
     const lease = await this.#lookUp(caller, selector.name);
     if (!lease) {
       const message = "Nothing to cancel: this key neither holds nor awaits the lock on this server.";
-      throw new Refusal({ code: "NOT_HELD", message, sessionUnknown: this.#isShared || undefined });
+      throw new Refusal({ code: "NOT_HELD", message });
     }
     if (lease.state !== "waiting" || selector.token !== undefined) {
       return await this.#releaseSelected(lease, selector);
@@ -742,6 +742,5 @@ function notHeld(id: string, { mayBeElsewhere = false } = {}): Refusal {
   return new Refusal({
     code: "NOT_HELD",
     message: `Lock ${JSON.stringify(id)} is no longer held${elsewhere}.`,
-    sessionUnknown: mayBeElsewhere || undefined,
   });
 }

@@ -114,14 +114,13 @@ rule("[P-112] a key is neither listed nor stored", async ({ connect, directory }
   equal(code, 1, "grep finds the key in no file");
 });
 
-rule("[P-114] another daemon on the directory reports that it does not know the key", async (fixture) => {
-  await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
+rule("[P-112] another daemon on the directory serves the lease", async (fixture) => {
+  await using other = await startDaemon(fixture.directory, [ON_DIRECTORY, "--no-lock-files"]);
   await using elsewhere = await connectRaw(other, "tcp");
-  await (await fixture.connect()).request({ id: 2, ...LEASE });
-  const { error } = await elsewhere.request({ id: 2, op: "releaseLease", key: KEY });
-  deepEqual([error.code, error.sessionUnknown], ["NOT_HELD", true]);
-  equal((await elsewhere.request({ id: 3, ...LEASE, wait: 0 })).error.code, "BUSY");
-}, [ON_DIRECTORY]);
+  const { token } = await (await fixture.connect()).request({ id: 2, ...LEASE });
+  equal((await elsewhere.request({ id: 2, op: "releaseLease", key: KEY, token })).ok, true);
+  equal((await elsewhere.request({ id: 3, op: "getLease", key: KEY })).error.code, "NOT_HELD");
+}, [ON_DIRECTORY, "--no-lock-files"]);
 
 Deno.test("[P-81] [P-111] [P-112] permissions and subjects apply to leases and to supersede", async () => {
   using directory = temporaryDirectory();

@@ -224,7 +224,7 @@ rule(
       // A peer without the secret still learns nothing.
       const intruder = await resumeSession(connect, { ...resume, secret: "guessed" }, id);
       equal(intruder.hello.error.code, "SESSION_GONE");
-      equal(intruder.hello.error.sessionUnknown, true);
+      match(intruder.hello.error.message, /^Session not found/);
       equal(intruder.hello.error.lastResumeId, undefined);
     }
     equal((await again.peer.request({ id: 10, op: "release", lock: 2 })).ok, true);

@@ -207,8 +207,7 @@ testWithAccessKeys(
       const { hello: refused } = await connectAs(subject, { resume });
       deepEqual(refused.error, {
         code: "SESSION_GONE",
-        message: "Session not found. It has ended, or belongs to another server or store.",
-        sessionUnknown: true,
+        message: "Session not found. It has ended, or belongs to another store.",
       });
     }
     equal((await connectAs(undefined, { resume })).hello.error.code, "UNAUTHENTICATED");

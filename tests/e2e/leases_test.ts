@@ -1,6 +1,6 @@
 // A lease outlives its process, a server restart and a failover, on every store.
 import { equal, ok, rejects } from "node:assert/strict";
-import { ConnectionError, createClient, LockLostError } from "../../client/mod.ts";
+import { createClient, LockLostError } from "../../client/mod.ts";
 import { LOCK_BYTES } from "../../server/runtime/limits.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
@@ -45,19 +45,16 @@ for (const store of ["directory", "local", "etcd"]) {
   });
 }
 
-Deno.test("[P-114] a client finds a lease at whichever daemon of a directory has it", async () => {
+Deno.test("[P-112] any daemon of a directory serves a lease, also after the granting daemon has died", async () => {
   using directory = temporaryDirectory();
-  await using one = await startDaemonProcess(directory.path);
-  await using two = await startDaemonProcess(directory.path);
-  await using handler = createClient(two.url);
-  await using worker = createClient([one.url, two.url], { connectTimeoutMs: 1_000 });
+  await using one = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  await using two = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  await using handler = createClient(one.url);
+  await using worker = createClient(two.url);
   const { key } = await handler.lease("a", { ttl: "10m" });
   const lease = await worker.restoreLease("a", key);
   await rejects(worker.restoreLease("a", "wrong"), LockLostError);
-  two.kill("SIGSTOP");
-  await within("the renewal fails", rejects(lease.renew(), ConnectionError), 30_000);
-  two.kill("SIGKILL");
-  await two.status;
+  await one[Symbol.asyncDispose]();
   await lease.release();
   ok(await worker.tryAcquire("a"));
 });

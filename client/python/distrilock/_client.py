@@ -32,7 +32,6 @@ GRACE_SECONDS = 10.0
 FAILOVER_SECONDS = 15.0  # as long as the default of a Kubernetes Lease
 FAILOVER_SECONDS_MIN = 1.5
 RENEWALS_PER_FAILOVER = 15
-OTHER_SERVER_CONNECT_SECONDS = 2.0  # the connect timeout for a single request to another server
 TERM_SECONDS_MIN = 1.0  # prevents a busy loop if a leader's work returns immediately
 DEFAULT_SCOPE = object()  # shared by the temporary clients of the `lock` functions, so that their blocks nest
 _PERMANENT_CODES = {"BAD_REQUEST", "DENIED", "UNAUTHENTICATED", "UNSUPPORTED", "DEADLOCK"}  # end a campaign
@@ -87,7 +86,6 @@ class BaseClient(Generic[LockT]):
             self._tls = lambda: tls_context(pem=config().get("ca"))
         self._connect_timeout = to_seconds("connect_timeout", connect_timeout)
         self._is_closed = False
-        self._is_query_only = False  # declares that the client takes no locks, so a draining server accepts it
         self._reset()
         # During the first connect, other exceptions (from the access key callback, say) propagate to the
         # caller.
@@ -134,39 +132,6 @@ class BaseClient(Generic[LockT]):
     def _lease_request(
         self, op: str, fields: Message, on_repeat: Callable[[], object] = lambda: None
     ) -> Steps[Message]:
-        """
-        Sends a request about a held lease. Where daemons share a directory, only one of them knows the lease,
-        so this tries them in turn, and repeats that for `connect_timeout` while one is unreachable.
-        """
-        until, rounds = clock.now() + self._offline_timeout(), 0
-        while True:
-            try:
-                return (yield from self._request_with_retry(op, fields, on_repeat))
-            except LockLostError as error:
-                if not error._session_unknown:
-                    raise
-                failure: LockError = error
-            current = self._current()
-            for address in [one for one in self._servers if not current or one != current._address]:
-                other = self._fork(0)
-                other._servers = [address]
-                other._connect_timeout = OTHER_SERVER_CONNECT_SECONDS
-                other._is_query_only = True
-                try:
-                    return (yield from other._request_with_retry(op, fields, on_repeat))
-                except ConnectionError as error:
-                    failure = error
-                except LockLostError as error:
-                    if not error._session_unknown:
-                        raise
-                finally:
-                    self._drop_fork(other)
-            if isinstance(failure, LockLostError) or clock.now() >= until:
-                raise failure
-            yield from sleep(clock.backoff(rounds))
-            rounds += 1
-
-    def _request_with_retry(self, op: str, fields: Message, on_repeat: Callable[[], object]) -> Steps[Message]:
         """Sends a lease request, again if its session ends. Calls `on_repeat` if it was sent twice."""
         while True:
             session = yield from self._any_session()

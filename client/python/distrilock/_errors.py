@@ -17,7 +17,6 @@ class LockError(Exception):
         self.code = code
         self.blocked_by: List[Message] = details.get("blockedBy", [])  # conflicting holders, then waiters
         self.cycle: List[Message] = details.get("cycle", [])  # for DEADLOCK: the wait cycle
-        self._session_unknown: bool = details.get("sessionUnknown", False)  # see [P-15]
         self._version: int = details.get("version", 0)  # for STALE_VERSION: the current one [P-147]
         self._detail: str = details.get("detail", message)  # the cause alone, for use in other messages
 

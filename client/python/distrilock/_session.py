@@ -111,7 +111,6 @@ class SessionOwner(Protocol):
     _connect_timeout: float
     _connect_until: float
     _retryable: Tuple[Type[Exception], ...]
-    _is_query_only: bool
     _is_closed: bool
     _sessions: Set[Session]
 
@@ -170,9 +169,6 @@ class Session:
         self.watches: Dict[int, EventSink] = {}  # by request id
         self._client = client
         self._address = client._servers[0]
-        self._pending_resumes: Set[SplitResult] = set()  # servers with an unanswered resume request
-        self._candidates: Set[SplitResult] = set()  # servers that may have taken over the session
-        self._is_gone_at_home = False
         self._locks: Dict[int, TrackedLock] = {}
         self._requests: Dict[int, Request] = {}
         self._last_id = 0
@@ -390,8 +386,7 @@ class Session:
         io_threads.add(threading.get_ident())
         try:
             profile = to_fields(name=self._client._name, host=self._client._host, pid=os.getpid())
-            query_only = self._client._is_query_only or None
-            self._connect(to_fields(client=profile, grace=self._client._grace, query_only=query_only))
+            self._connect(to_fields(client=profile, grace=self._client._grace))
             while self.end is None:
                 try:
                     self._poll()
@@ -561,8 +556,7 @@ class Session:
         """
         client = self._client
         addresses = [self._address, *(one for one in client._servers if one != self._address)]
-        is_cluster = self.hello.get("guarantee") == "quorum"
-        if is_cluster and clock.now() >= self._received_at + MISSED_BEATS_MAX * self._beat:
+        if self.hello and clock.now() >= self._received_at + MISSED_BEATS_MAX * self._beat:
             addresses.append(addresses.pop(0))  # Try the server that timed out last.
         attempts: List[_Attempt] = []
         count, next_at, slow_timeout = 0, 0.0, 0.0
@@ -571,9 +565,8 @@ class Session:
                 self._run_timers()
                 until = client._connect_until if cause is None else self.alive_until
                 is_pending = any(one.op != "ping" for one in self._requests.values())
-                # A request that failed as "unavailable" may have been granted. Only a resume shows [P-109].
-                is_unsure = is_cluster and not self.is_draining
-                is_idle = not (self._locks or self._lost or is_pending or is_unsure)
+                # A request that failed as "unavailable" may have been granted. Only a resume reveals that [P-109].
+                is_idle = self.is_draining and not (self._locks or self._lost or is_pending)
                 if client._is_closed or clock.now() >= until or (cause is not None and is_idle):
                     self.finish(session_ended(str(cause or "no server was reached")))
                 if self.end is not None:
@@ -584,9 +577,9 @@ class Session:
                     try:
                         return self._handshake(attempt, fields)
                     except Exception as error:  # The access key callback can raise anything.
-                        # Each hello cancels the previous one, so double the timeout to let a slow cluster
+                        # Each hello cancels the previous one, so double the timeout to let a slow server
                         # finish.
-                        if is_cluster and isinstance(error, TimeoutError) and error is not attempt.error:
+                        if self.hello and isinstance(error, TimeoutError) and error is not attempt.error:
                             slow_timeout = 2 * attempt.timeout
                         attempt.abandon()
                         if self._is_final(attempt.address, error):
@@ -603,7 +596,7 @@ class Session:
                         # Give the last server longer, because it delays the rejection of an invalid access
                         # key.
                         share = max(share, min(clock.HEAD_START_SECONDS, until - clock.now()))
-                    if is_cluster and len(addresses) == 1:  # A balancer sends the next attempt to another daemon.
+                    if self.hello and len(addresses) == 1:  # A balancer sends the next attempt to another daemon.
                         share = min(share, clock.HEAD_START_SECONDS)
                     timeout = max(min(share, client._connect_timeout), min(slow_timeout, (until - clock.now()) * 2 / 3))
                     attempt = _Attempt(self, addresses[count % len(addresses)], timeout)
@@ -636,7 +629,7 @@ class Session:
         if isinstance(error, LockError) or not isinstance(self.failures.get(address), LockError):
             self.failures[address] = error
         if self.hello:
-            return self._is_gone(address, error)
+            return getattr(error, "code", "") == "SESSION_GONE"  # final from any daemon [P-15]
         # A client that has connected before keeps retrying, because its key may be mid-rotation or a proxy
         # may be responding. Only UNSUPPORTED from the server itself is then final; errors from `dial` have a
         # cause.
@@ -647,28 +640,10 @@ class Session:
         is_everywhere = len(codes) == len(set(self._client._servers))
         return not isinstance(error, self._client._retryable) or (is_everywhere and permanent.issuperset(codes))
 
-    def _is_gone(self, address: SplitResult, error: Exception) -> bool:
-        """Returns whether a failed resume proves that the session has ended [P-15]."""
-        code = getattr(error, "code", "")
-        if code == "STORE_UNAVAILABLE":
-            self._candidates.add(address)
-        if code != "SESSION_GONE":
-            return False
-        self._pending_resumes.discard(address)
-        self._candidates.discard(address)
-        if self.hello["guarantee"] == "quorum":
-            return True
-        if address != self._address:
-            return False
-        # Another daemon on the directory may have taken over the session. It may also have been kicked before
-        # a restart, so from now on stop waiting for unresponsive servers.
-        candidates, self._candidates, self._is_gone_at_home = self._candidates, set(), True
-        return not (candidates and getattr(error, "_session_unknown", False))
-
     def _handshake(self, attempt: _Attempt, fields: Message) -> None:
         """Performs the hello handshake on a new connection."""
-        # The handshake blocks other attempts. A resume still gets the full timeout, because only the daemon
-        # that owns the session can give a definite response.
+        # The handshake blocks other attempts. A resume still gets the full timeout, because the next
+        # hello would cancel this one.
         connection = attempt.connection
         until = clock.now() + (attempt.timeout if self.hello else attempt.head_start)
         if connection is None:
@@ -676,10 +651,6 @@ class Session:
         self._last_id += 1
         hello = Request("hello", {"version": 1, **to_fields(access_key=attempt.key), **fields})
         hello.id, sent, data = self._last_id, clock.now(), b""
-        if self.hello:
-            self._pending_resumes.add(attempt.address)
-            if not self._is_gone_at_home:
-                self._candidates.add(attempt.address)
         connection.sendall(hello.frame())
         while b"\n" not in data:
             try:
@@ -708,8 +679,6 @@ class Session:
         self._socket, self._address = connection, attempt.address
         self._opened = self._received_at = clock.now()
         self.failures.clear()
-        self._pending_resumes.discard(attempt.address)
-        self._candidates, self._is_gone_at_home = set(self._pending_resumes), False
         self._on_hello(response, sent)
         if not self.hello:
             self.hello = response
@@ -731,8 +700,8 @@ class Session:
         self._life = grace or MISSED_BEATS_MAX * beat
         # Detect a dead connection early enough to resume within the grace period.
         self._beat = min(beat, grace / MISSED_BEATS_MAX**2 or beat, response.get("validFor", math.inf) / 3000)
-        if grace and response["guarantee"] == "quorum":
-            self._beat = min(self._beat, clock.CLUSTER_BEAT_SECONDS_MAX)
+        if grace:
+            self._beat = min(self._beat, clock.RESUMABLE_BEAT_SECONDS_MAX)
         self._ping_at = sent + self._beat
         if self.valid_until == -math.inf:
             # If the first hello has `validFor`, a later response without it guarantees nothing.

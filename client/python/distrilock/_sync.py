@@ -338,8 +338,8 @@ class Client(BaseClient[Lock]):
 
     def who(self, name: str) -> Message:
         """
-        Returns a dict with the lists `held` and `waiting` for a name. For locks held through another daemon
-        on the same directory, `external` gives the mode (or None) and `externalHolder` the holder.
+        Returns a dict with the lists `held` and `waiting` for a name. If another program holds the lock file,
+        `external` gives the mode, and is None otherwise.
         """
         return self.raw_request("who", name=name)
 

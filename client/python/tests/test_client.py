@@ -947,7 +947,6 @@ class FakeServer:
         self.hello = hello
         self.received: "queue.SimpleQueue[str]" = queue.SimpleQueue()
         self.is_silent = False
-        self.error_fields: Dict[str, Any] = {}  # added to each error response
         self.responses: Dict[str, Dict[str, Any]] = {}  # response overrides by operation
         # Hooks that run before each response. A hook can return an error code to reject the request.
         self.before: Dict[str, Callable[[], Optional[str]]] = {}
@@ -977,7 +976,7 @@ class FakeServer:
                 response = {"id": request["id"], "ok": True, **responses.get(request["op"], {})}
                 code = self.before.get(request["op"], lambda: None)()
                 if code is not None:
-                    error = {"code": code, "message": "Cannot do that: test", **self.error_fields}
+                    error = {"code": code, "message": "Cannot do that: test"}
                     response = {"id": request["id"], "ok": False, "error": error}
                 if not self.is_silent:
                     connection.sendall(json.dumps(response).encode() + b"\n")
@@ -1495,7 +1494,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 self.assertEqual(connection.recv(1), b"")
 
     def test_session_resumes_on_another_cluster_daemon(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        hello = {"grace": 60_000, "secret": "x"}
         # The hello is request 1, the acquire request 2.
         held = {"lock": 2, "mode": "EX", "token": 1}
         with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
@@ -1506,7 +1505,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             self.assertEqual(two.next_ops(4), ["hello", "who", "release", "bye"])
 
     def test_idle_cluster_session_is_resumed_and_cleaned_up(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        hello = {"grace": 60_000, "secret": "x"}
         with FakeServer(hello) as one, FakeServer({**hello, "waiting": [2]}) as two:
             one.before["acquire"] = lambda: "TIMEOUT"
             with distrilock.connect([one.url, two.url]) as client:
@@ -1537,7 +1536,7 @@ class SeveralDaemonsTest(unittest.TestCase):
 
     def test_break_during_release_is_a_loss_but_expiry_is_not(self) -> None:
         for loss in ({"reason": "expired"}, {"reason": "broken", "why": "test"}, {"reason": "kicked"}):
-            hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+            hello = {"grace": 60_000, "secret": "x"}
             with FakeServer(hello) as one, FakeServer({**hello, "lost": [{"lock": 2, **loss}]}) as two:
                 with distrilock.connect([one.url, two.url]) as client:
                     if loss["reason"] == "kicked":
@@ -1553,26 +1552,13 @@ class SeveralDaemonsTest(unittest.TestCase):
             one.before["release"] = hang_up
             self.assertFalse(client.acquire("a").release())
 
-    def test_daemon_with_a_lost_resume_response_is_retried(self) -> None:
-        hello = {"grace": 60_000, "secret": "x"}
-        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 7}]}
-        with FakeServer(hello) as one, FakeServer(resumed) as two, contextlib.ExitStack() as later:
-
-            def restart_both() -> None:
-                two.is_silent = True
-                two.listener.close()
-                one.thread.join()
-                home, _ = (later.enter_context(FakeServer(resumed, int(old.url.split(":")[2]))) for old in (one, two))
-                home.before["hello"] = lambda: "SESSION_GONE"
-                home.error_fields = {"sessionUnknown": True}
-                two.connection.shutdown(socket.SHUT_RDWR)
-
-            two.before["hello"] = restart_both
+    def test_session_gone_from_any_daemon_is_final(self) -> None:
+        with FakeServer({"grace": 60_000, "secret": "x"}) as one, FakeServer({}) as two:
+            two.before["hello"] = lambda: "SESSION_GONE"
             with distrilock.connect([one.url, two.url]) as client:
                 lock = client.acquire("a")
                 one.hang_up()
-                client.who("a")
-                lock.check()
+                self.assertTrue(lock.lost.wait(5))
 
     def test_stall_within_the_grace_period_keeps_the_connection(self) -> None:
         original = _clock.now
@@ -1589,7 +1575,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                 self.assertRaises(distrilock.LockLostError, client.acquire("a", mode="PR", ttl=60).convert, "EX")
 
     def test_conversion_missing_from_the_store_is_repeated(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        hello = {"grace": 60_000, "secret": "x"}
         held = {"lock": 2, "mode": "EX", "token": 1}
         with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
             with distrilock.connect([one.url, two.url]) as client, client.lock("a") as lock:
@@ -1600,7 +1586,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             self.assertEqual(sorted(two.next_ops(5)), ["bye", "convert", "hello", "release", "who"])
 
     def test_lock_that_was_given_up_is_cancelled_before_an_acquire_is_repeated(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        hello = {"grace": 60_000, "secret": "x"}
         held = {"lock": 2, "mode": "EX", "token": 1}
         with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
             with distrilock.connect([one.url, two.url]) as client:
@@ -1627,7 +1613,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             lock.check()
 
     def test_session_resumes_in_a_slow_cluster(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 12_000, "secret": "x"}
+        hello = {"grace": 12_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
         with FakeServer(hello) as one, FakeServer(resumed) as two, FakeServer(resumed) as three:
             for slow in (two, three):
@@ -1639,7 +1625,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                     lock.check()
 
     def test_cluster_resume_tries_the_unresponsive_daemon_last(self) -> None:
-        hello = {"guarantee": "quorum", "grace": 60_000, "secret": "x"}
+        hello = {"grace": 60_000, "secret": "x"}
         resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
         with FakeServer(hello) as one, one.listener.dup() as backlog, FakeServer(resumed) as two:
             with distrilock.connect([one.url, two.url]) as client, client.lock("a"):

@@ -774,7 +774,6 @@ const SCHEMAS: Schemas = {
     code: { enum: Object.keys(ERROR_CODES) },
     blockedBy: responseType("party[]"),
     cycle: responseType("cycleParty[]"),
-    sessionUnknown: { type: "boolean", description: "Another server on the directory may have the lock." },
     version: { ...VERSION, description: "With STALE_VERSION: the current version of the lock" },
   }, ["type", "title", "status", "detail", "code"]),
   EventData: open({ event: TEXT, name: TEXT, party: ref("Party"), reason: TEXT }, ["event"]),

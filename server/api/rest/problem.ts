@@ -70,7 +70,7 @@ export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
  * ```
  */
 export function problemResponse(
-  { code, message: detail, blockedBy, cycle, sessionUnknown, version }: ErrorBody,
+  { code, message: detail, blockedBy, cycle, version }: ErrorBody,
   { status: own, headers }: {
     readonly status?: HttpStatus | undefined;
     readonly headers?: HttpResponse["headers"];
@@ -95,7 +95,6 @@ export function problemResponse(
       code,
       blockedBy,
       cycle,
-      sessionUnknown,
       version,
     }),
   };

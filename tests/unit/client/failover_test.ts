@@ -291,13 +291,13 @@ Deno.test("An idle client with unref lets the process exit during an outage", as
   await client.close();
 });
 
-Deno.test("Client with a long grace period tries the next server after 5 s", async () => {
+Deno.test("Client with a long grace period tries the next server after 1 s", async () => {
   const opened = await openClient({ grace: 600_000 }, URLS);
   await grantedLock(opened, "a");
-  await opened.clock.advance(BACKOFF_MS_MAX);
   opened.server.disconnect();
-  await settle();
-  await opened.clock.advance(5_000);
+  await opened.clock.advance(999);
+  deepEqual(opened.network.tried, ["one", "one"]);
+  await opened.clock.advance(101);
   deepEqual(opened.network.tried, ["one", "one", "two"]);
   await opened.client.close();
 });

@@ -76,7 +76,7 @@ Deno.test("[P-15] [P-16] decodeServerMessage keeps valid resume error fields and
     error: { code: "BAD_REQUEST", message: "", ...fields },
   });
   const decode = (fields: object) => decodeServerMessage(JSON.stringify(response(fields)));
-  const valid = { sessionUnknown: true, lastResumeId: 9 };
+  const valid = { lastResumeId: 9 };
   deepEqual(decode(valid), response(valid));
-  deepEqual(decode({ sessionUnknown: "yes", lastResumeId: "9" }), response({}));
+  deepEqual(decode({ lastResumeId: "9" }), response({}));
 });

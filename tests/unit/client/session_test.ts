@@ -434,9 +434,9 @@ Deno.test("[I-12] Lock.signal aborts before the grace period expires, counted fr
   const { clock, server, network } = opened;
   const lock = await grantedLock(opened, "a");
   network.faults.set("one", new Error("no route"));
-  await clock.advance(GRACE_MS / 9);
+  await clock.advance(1_000);
   // The client pings after one silent interval. This is the last response that it receives.
-  await clock.advance(GRACE_MS / 9);
+  await clock.advance(1_000);
   const ping = server.take("ping");
   await clock.advance(500);
   server.deliver({ id: ping.id, ok: true });
@@ -584,8 +584,8 @@ Deno.test("Client detects a dead server in time to resume within the grace perio
   ok(opened.server.isClosed);
 });
 
-Deno.test("Client tries an unresponsive cluster daemon last", async () => {
-  const cases = [["quorum", true, "two"], ["quorum", false, "one"], ["local", true, "one"]] as const;
+Deno.test("Client tries an unresponsive daemon last", async () => {
+  const cases = [["quorum", true, "two"], ["quorum", false, "one"], ["local", true, "two"]] as const;
   for (const [guarantee, isSilent, next] of cases) {
     const opened = await openClient({ grace: GRACE_MS }, ["distrilock://one", "distrilock://two"], {
       guarantee,
@@ -786,6 +786,7 @@ Deno.test("Client resumes despite a slow access key callback", async () => {
   keyMs = 6_000;
   opened.server.disconnect();
   await opened.clock.advance(6_100);
+  keyMs = 0;
   const [, first, second] = opened.network.dialled.map(({ server }) => server);
   const held = { lock: lock.id, name: "a", mode: "EX", token: lock.token } as const;
   first!.acceptHello({ resumed: true, grace: 30_000, locks: [held], waiting: [], lost: [] });
@@ -796,7 +797,7 @@ Deno.test("Client resumes despite a slow access key callback", async () => {
 });
 
 Deno.test("Client resumes in a cluster that is slower than the first attempt's timeout", async () => {
-  const more = { guarantee: "quorum", grace: 10_000 } as const;
+  const more = { grace: 10_000 } as const;
   const opened = await openClient({ grace: 10_000 }, [...TWO_SERVERS, "distrilock://three"], more);
   const { client, network, clock } = opened;
   const lock = await grantedLock(opened, "a");
@@ -815,7 +816,7 @@ Deno.test("Client resumes in a cluster that is slower than the first attempt's t
 });
 
 Deno.test("Client resumes on another daemon of a cluster", async () => {
-  const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS, { guarantee: "quorum" });
+  const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
   const { client, network, clock, server } = opened;
   const lock = await grantedLock(opened, "a");
   network.faults.set("one", REFUSED);
@@ -823,7 +824,6 @@ Deno.test("Client resumes on another daemon of a cluster", async () => {
   await clock.advance(100);
   equal(network.dialled.at(-1)?.address, "two");
   const more = {
-    guarantee: "quorum",
     grace: GRACE_MS,
     locks: [heldBy(lock)],
     waiting: [],
@@ -835,8 +835,8 @@ Deno.test("Client resumes on another daemon of a cluster", async () => {
   await client.close();
 });
 
-Deno.test("[P-15] Client resumes an idle cluster session and cancels leftover requests", async () => {
-  const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO_SERVERS, { guarantee: "quorum" });
+Deno.test("[P-15] Client resumes an idle session and cancels leftover requests", async () => {
+  const opened = await openClient({ grace: GRACE_MS, reconnect: true }, TWO_SERVERS);
   const { client, network, clock, server } = opened;
   const refused = rejects(client.acquire("a", { wait: 100 }), LockBusyError);
   const { id } = server.take("acquire");
@@ -849,7 +849,6 @@ Deno.test("[P-15] Client resumes an idle cluster session and cancels leftover re
   while (network.server === server) await clock.advance(100);
   network.server.acceptHello({
     resumed: true,
-    guarantee: "quorum",
     grace: GRACE_MS,
     locks: [],
     waiting: [id],
@@ -859,90 +858,18 @@ Deno.test("[P-15] Client resumes an idle cluster session and cancels leftover re
   await client.close();
 });
 
-Deno.test("Client trusts a definite SESSION_GONE from its home daemon", async () => {
+Deno.test("[P-15] Client trusts SESSION_GONE from any daemon", async () => {
   const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
   const { client, network, clock, server } = opened;
   const lock = await grantedLock(opened, "a");
-  const next = async (address: string) => {
-    while (network.dialled.at(-1)?.address !== address) await clock.advance(10);
-    return network.server;
-  };
   network.faults.set("one", REFUSED);
   server.disconnect();
-  (await next("two")).disconnect();
-  network.faults.clear();
-  const own = await next("one");
-  own.refuse(own.take("hello").id, "SESSION_GONE");
+  while (network.dialled.at(-1)?.address !== "two") await clock.advance(10);
+  network.server.refuse(network.server.take("hello").id, "SESSION_GONE");
   await settle();
   equal(lock.held, false);
   await client.close();
 });
-
-for (const other of ["has the session", "does not have the session", "disconnects"]) {
-  Deno.test(`[I-18] Client retries a slow daemon after sessionUnknown from home: the slow daemon ${other}`, async () => {
-    const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
-    const { client, network, clock, server } = opened;
-    const lock = await grantedLock(opened, "a");
-    const next = async (address: string) => {
-      while (lock.held && network.dialled.at(-1)?.address !== address) await clock.advance(10);
-      equal(lock.held, true);
-      return network.server;
-    };
-    const unknownAt = async (address: string) => {
-      const dialled = await next(address);
-      dialled.refuse(dialled.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
-      await settle();
-    };
-    network.faults.set("one", REFUSED);
-    server.disconnect();
-    await next("two");
-    network.faults.clear();
-    await unknownAt("one");
-    if (other === "has the session") {
-      const busy = await next("two");
-      busy.refuse(busy.take("hello").id, "STORE_UNAVAILABLE");
-      await unknownAt("one");
-      const locks = [{ lock: 2, name: "a", mode: "EX", token: lock.token }] as const;
-      (await next("two")).acceptHello({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
-      await settle();
-    } else {
-      if (other === "disconnects") (await next("two")).disconnect();
-      else await unknownAt("two");
-      await unknownAt("one");
-    }
-    equal(lock.held, other === "has the session");
-    await client.close();
-  });
-}
-
-for (const isPaused of [true, false]) {
-  const other = isPaused ? "retries a daemon that was paused" : "skips a daemon that responded";
-  Deno.test(`[P-16] [I-18] Client whose own daemon does not know the session ${other} in an earlier outage`, async () => {
-    const opened = await openClient({ grace: GRACE_MS }, TWO_SERVERS);
-    const { client, network, clock, server } = opened;
-    const lock = await grantedLock(opened, "a");
-    const locks = [{ lock: 2, name: "a", mode: "EX", token: lock.token }] as const;
-    let dialled = server;
-    const next = async (address: string, response?: "resumed" | "unknown") => {
-      while (lock.held && network.server === dialled) await clock.advance(10);
-      equal(network.dialled.at(-1)?.address, address);
-      dialled = network.server;
-      if (response === "resumed") dialled.acceptHello({ resumed: true, grace: GRACE_MS, locks, waiting: [] });
-      else if (response) dialled.refuse(dialled.take("hello").id, "SESSION_GONE", { sessionUnknown: true });
-      network.faults.clear();
-      await settle();
-    };
-    network.faults.set("one", REFUSED);
-    server.disconnect();
-    await next("two", isPaused ? undefined : "unknown");
-    await next("one", "resumed");
-    dialled.disconnect();
-    await next("one", "unknown");
-    if (isPaused) await next("two", "resumed");
-    equal(lock.held, isPaused);
-    await client.close();
-  });
-}
 
 Deno.test("Client treats grace: 0 as no grace period", async () => {
   const opened = await openClient({ grace: 0 });
@@ -1751,7 +1678,7 @@ Deno.test("[P-107] A delayed startJob reports the current time and keeps its inv
 });
 
 Deno.test("[P-15] in a cluster, a long grace period does not delay the move from a frozen daemon", async () => {
-  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO_SERVERS, { guarantee: "quorum" });
+  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO_SERVERS);
   const { network, clock, server } = opened;
   await clock.advance(4_100);
   ok(network.server !== server, "the client has reconnected");

@@ -94,12 +94,7 @@ final class Acquisition {
         }
         return reply.orThrow();
       }
-      // If only the connection broke, the same daemon may have the grant. Other daemons of a
-      // shared directory would queue the retry behind that grant.
-      boolean hasConnectionBroken = reply.isUncertain() && reply.error().getCause() != null;
-      if (failures > 0 || !hasConnectionBroken) {
-        transport.avoid(exchange.server);
-      }
+      transport.avoid(exchange.server);
       failures++;
       boolean hasTriedAll = failures > transport.servers().size();
       boolean isWaitOver = hasTriedAll && waitLeftMs() == 0 && !request.maxWait.isZero();

@@ -119,7 +119,11 @@ final class Transport {
     long timeoutMs = Math.max(RESPONSE_MS_MIN, Math.min(RESPONSE_MS, budgetMs / 3));
     boolean mayHaveReleased = false;
     for (int round = 0; ; round++) {
-      Reply reply = askServers(call, timeoutMs);
+      URI server = preferred;
+      Reply reply = start(server, call).finish(timeoutMs);
+      if (reply.isUnavailable()) {
+        avoid(server);
+      }
       if (mayHaveReleased && reply.error() instanceof LockLostException) {
         return reply;
       }
@@ -129,29 +133,6 @@ final class Transport {
       mayHaveReleased |= call.method().equals("DELETE") && reply.isUncertain();
       Tasks.sleepUninterruptibly(Tasks.backoffMs(round));
     }
-  }
-
-  /**
-   * Asks the preferred server and, where daemons share a directory, looks for the lease's daemon
-   * [P-114].
-   */
-  private Reply askServers(Call call, long timeoutMs) {
-    Reply result = null;
-    for (URI server : servers()) {
-      Reply reply = start(server, call).finish(timeoutMs);
-      if (reply.isUnavailable()) {
-        avoid(server);
-        if (result == null) {
-          return reply;
-        }
-        result = reply;
-      } else if (!reply.body().has("sessionUnknown")) {
-        return reply;
-      } else if (result == null) {
-        result = reply;
-      }
-    }
-    return result;
   }
 
   Exchange start(URI server, Call call) {
