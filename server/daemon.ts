@@ -1,25 +1,21 @@
 /**
- * A daemon: its ports, its configuration and its lifecycle. It serves clients through a {@link Service} on
- * its own store, or through a `ClusterNode`.
+ * A daemon: its ports, its configuration and its lifecycle. It serves clients through a `ClusterNode`.
  *
  * @module
  */
-import { dirname } from "node:path";
 import { getHeapStatistics } from "node:v8";
-import type { Fault } from "../client/protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "../client/protocol/limits.ts";
 import type { Guarantee } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
-import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
-import { ClusterNode } from "./cluster/node.ts";
+import { Directory } from "./cluster/directory.ts";
+import type { ClusterNode } from "./cluster/node.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
 import type { HistoryStorage, Query } from "./history/entries.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
 import { type Socket, SOCKET_BUFFER_BYTES } from "./net/socket.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
-import { CountedCalls } from "./observe/counters.ts";
 import { assert } from "./runtime/assert.ts";
 import { BatchClock, type Clock, SYSTEM_CLOCK } from "./runtime/clock.ts";
 import { IoPoll } from "./runtime/io_poll.ts";
@@ -31,42 +27,14 @@ import {
   planDescriptors,
   planLocks,
 } from "./runtime/limits.ts";
-import { type Log, Throttle, throttledLog } from "./runtime/log.ts";
+import type { Log } from "./runtime/log.ts";
 import { Notifier, type NotifierOptions } from "./runtime/notifier.ts";
-import { withErrorContext } from "./runtime/system_error.ts";
-import {
-  KEY_SECRET_BYTES,
-  type OpenedStore,
-  Service,
-  type ServiceContext,
-  type StoreParts,
-} from "./service.ts";
+import type { Service, ServiceContext } from "./service.ts";
 import { OPEN_GATE } from "./session/access.ts";
 import { openAccessKeyGate } from "./session/access_keys.ts";
-import { DirectoryContents } from "./store/directory/contents.ts";
-import { TOMBSTONE_DIRECTORY } from "./store/directory/journal.ts";
-import { SharingError } from "./store/format/ledger.ts";
-import { PRIVATE_DIRECTORY } from "./store/format/private_directory.ts";
-import { ContentsThread } from "./store/directory/nfs/contents_thread.ts";
-import { DirectFiles } from "./store/directory/nfs/direct_files.ts";
-import { JobThread } from "./store/directory/nfs/job_thread.ts";
-import type { NfsFacts } from "./store/directory/nfs/mount.ts";
-import { clientLimits, detectNfs, openStore } from "./store/directory/open_store.ts";
-import { secretOf } from "./store/directory/secret.ts";
-import { shareDirectory } from "./store/directory/sharing.ts";
-import { checkDirectoryAtStartup } from "./store/doctor/directory.ts";
-import { isOnNfs } from "./store/doctor/local.ts";
-import { JobFiles } from "./store/job_files.ts";
-import type { JobStore } from "./store/job_store.ts";
-import { LocalElection, type LocalElectionOptions, startExclusiveTerm } from "./store/local/election.ts";
-import type { Boot } from "./store/local/journal_time.ts";
-import type { Store } from "./store/store.ts";
 
 /** The open file limit to assume without libc. Deno raises the limit at startup; macOS has `OPEN_MAX`. */
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
-
-/** Where the standbys of a local directory connect if they cannot use its Unix socket. */
-const LOCAL_PEER = { host: "127.0.0.1", listenHost: "127.0.0.1", port: 0 };
 
 /** A daemon's injected dependencies. */
 export interface DaemonOptions
@@ -94,12 +62,10 @@ export interface DaemonOptions
 export class Daemon {
   readonly #context: ServiceContext & Pick<DaemonOptions, "audit">;
   readonly #libc: Libc | undefined;
-  readonly #nfs: NfsFacts | undefined;
+  /** Undefined with etcd. */
+  readonly #directory: Directory | undefined;
   readonly #plan: DescriptorPlan;
   readonly #reloads = new Reloads();
-  readonly #resources = new DisposableStack();
-  /** Exactly one of these is set once the daemon has started. */
-  #localService: Service | undefined;
   #cluster: ClusterNode | undefined;
   #ports: Ports | undefined;
   #stopped: Promise<void> | undefined;
@@ -107,16 +73,12 @@ export class Daemon {
 
   private constructor(config: Config, options: DaemonOptions, libc: Libc | undefined) {
     const { log, audit = auditInLog(log), onBroken, fetchWebhook: fetch } = options;
-    const { directory, etcd, accessKeys, tlsCert, notifyUrl } = config;
+    const { etcd, accessKeys, tlsCert, notifyUrl } = config;
     const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
-    const isShared = libc !== undefined && !etcd && !config.noLockFiles;
-    if (isShared) prepareDirectory(config, libc, log, clock);
-    else if (!etcd) prepareLocalDirectory(directory, libc);
     this.#libc = libc;
-    this.#nfs = isShared ? detectNfs(libc, directory) : undefined;
-    const { plan, limits: fitted } = fitLimits(config, libc);
+    this.#directory = etcd ? undefined : new Directory(config, libc, log, clock);
+    const { plan, limits } = fitLimits(config, libc);
     this.#plan = plan;
-    const limits = { ...fitted, ...clientLimits(config.limits, this.#nfs?.nfsLeaseMs, log) };
     const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
     // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
     // client may stall indefinitely.
@@ -127,6 +89,7 @@ export class Daemon {
       ...options,
       config,
       storeKind: etcd ? "etcd" : "directory",
+      directory: this.#directory?.path,
       serverName,
       limits,
       clock,
@@ -149,7 +112,7 @@ export class Daemon {
 
   /**
    * Starts a daemon. On failure, closes everything opened so far and rejects with an error about the
-   * platform, libc, the directory, the ledger, the journal, the limits, the access keys or the TLS files, or
+   * platform, libc, the directory, the journal, the limits, the access keys or the TLS files, or
    * with a system error such as an address in use.
    */
   static async start(config: Config, options: DaemonOptions): Promise<Daemon> {
@@ -170,56 +133,21 @@ export class Daemon {
   async #start({ joinCluster }: DaemonOptions): Promise<void> {
     const context = this.#context;
     const { config, poll, log } = context;
-    const libc = this.#libc;
-    if (libc && this.#hasLockFiles) {
-      this.#localService = await Service.open(
-        context,
-        (parts) => openLockFiles(context, parts, libc, this.#nfs),
-      );
-    } else if (!config.address && !config.httpAddress) await this.#startEmbedded();
     // Bind the ports before joining a cluster, so that a daemon that cannot start causes no failover.
     const ports = this.#ports = new Ports(config, log);
     for (const port of ports.numbers) context.tunePort(port);
     if (ports.numbers.length > 0) {
       await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
     }
-    if (config.etcd) {
-      assert(joinCluster, "joinCluster is provided when etcd is configured");
-      this.#cluster = await joinCluster(context, libc);
-    } else if (!this.#localService) {
-      const election = new LocalElection(this.#electionOptions());
-      this.#cluster = await ClusterNode.start(context, { election, peer: LOCAL_PEER });
-    }
-    const handler: Pick<Service, "serve"> = this.#cluster ?? this.#service;
-    const { connections } = this.#cluster?.idle ?? this.#service;
-    ports.serve(connections, (kind, socket: Socket) => handler.serve(kind, socket));
-  }
-
-  /**
-   * An embedded daemon has no standbys, because the host program's blocked thread would stall their clients.
-   */
-  async #startEmbedded(): Promise<void> {
-    const term = startExclusiveTerm(this.#electionOptions());
-    this.#resources.defer(() => term.close());
-    this.#localService = await Service.restore(this.#context, term);
-    term.serve(this.#localService);
-  }
-
-  #electionOptions(): LocalElectionOptions {
-    const { config: { directory }, clock, log } = this.#context;
-    const throttled = throttledLog(log, this.#resources.use(new Throttle()));
-    return { directory, clock, log: throttled, boot: bootOf(this.#libc) };
-  }
-
-  get #hasLockFiles(): boolean {
-    const { etcd, noLockFiles } = this.#context.config;
-    return this.#libc !== undefined && !etcd && !noLockFiles;
+    const joining = this.#directory?.join(context) ?? joinCluster?.(context, this.#libc);
+    assert(joining, "joinCluster is provided when etcd is configured");
+    const cluster = this.#cluster = await joining;
+    ports.serve(cluster.idle.connections, (kind, socket: Socket) => cluster.serve(kind, socket));
   }
 
   get #service(): Service {
-    const service = this.#localService ?? this.#cluster?.service;
-    assert(service, "the daemon has started");
-    return service;
+    assert(this.#cluster, "the daemon has started");
+    return this.#cluster.service;
   }
 
   get guarantee(): Guarantee {
@@ -252,7 +180,7 @@ export class Daemon {
    * will be none on this directory, so the drain waits for those sessions too.
    */
   async drain(isFinal = false): Promise<void> {
-    if (!this.#stopped) await (this.#cluster ?? this.#service).drain(isFinal);
+    if (!this.#stopped) await this.#cluster!.drain(isFinal);
     await this.stop();
   }
 
@@ -269,9 +197,6 @@ export class Daemon {
   async #stop(): Promise<void> {
     const { log } = this.#context;
     log.info("daemon.stopping", { sessions: this.#service.sessionCount, locks: this.#service.lockCount });
-    // Keep the ports bound until the clients are disconnected. A replacement daemon that started earlier
-    // would tell resuming clients that their sessions are gone.
-    await this.#localService?.finish();
     await this.#close();
     this.#libc?.[Symbol.dispose]();
     log.info("daemon.stopped");
@@ -281,8 +206,7 @@ export class Daemon {
   async #close(): Promise<void> {
     await this.#cluster?.stop(() => this.#ports?.close());
     this.#ports?.close();
-    await this.#localService?.close();
-    this.#resources.dispose();
+    await this.#directory?.[Symbol.asyncDispose]();
     await this.#ports?.closed;
     await this.#context.history?.close();
     await this.#context.notifier?.close();
@@ -290,13 +214,13 @@ export class Daemon {
   }
 
   #logReady(): void {
-    const { config: { directory, etcd, etcdPrefix, noLockFiles }, storeKind: store, log } = this.#context;
+    const { config: { etcd, etcdPrefix, noLockFiles }, directory, storeKind: store, log } = this.#context;
     log.info("daemon.ready", {
       tcp: formatAddress(this.addresses.tcp),
       http: formatAddress(this.addresses.http),
-      ...(etcd ? { etcd, etcdPrefix } : { directory: Deno.realPathSync(directory) }),
+      ...(etcd ? { etcd, etcdPrefix } : { directory }),
       store,
-      ...!etcd && { lockFiles: this.#hasLockFiles },
+      ...!etcd && { lockFiles: this.#directory?.hasLockFiles },
       ...!etcd && !this.#libc && !noLockFiles && { reason: "they require Linux and FFI" },
       guarantee: this.guarantee,
       version: SOFTWARE_VERSION,
@@ -312,74 +236,12 @@ function formatAddress(address: Deno.NetAddr | null): string | null {
   return hostname.includes(":") ? `[${hostname}]:${port}` : `${hostname}:${port}`;
 }
 
-/** Opens the store of a directory with lock files. Throws the errors listed at {@link Daemon.start}. */
-function openLockFiles(
-  { config: { directory, keepFiles }, serverName, clock, limits, log, onBroken }: ServiceContext,
-  { effects, timers, wake, operations, resources }: StoreParts,
-  libc: Libc,
-  facts: NfsFacts | undefined,
-): OpenedStore {
-  const common = { directory, effects, clock, timers, limits, log, onBroken, boot: bootOf(libc) };
-  const throttled = throttledLog(log, resources.use(new Throttle()));
-  const ownership = resources.use(new DisposableStack());
-  ownership.use(shareDirectory(libc, directory));
-  // Daemons without lock files refuse NFS, and closing the file later could hang while the server is down.
-  if (facts) ownership.dispose();
-  const report = failureReporter(directory, throttled);
-  const store = openStore(facts, {
-    ...common,
-    daemon: `${serverName}[${Deno.pid}]`,
-    wake,
-    libc,
-    saving: { log, bootMs: common.boot.uptimeMs, boot: common.boot.id },
-    effects: (effect) => effects(effect.type === "refused" ? report(effect) : effect),
-    report,
-    calls: new CountedCalls(libc, operations, clock.running),
-    onCall: operations.record.bind(operations),
-    keepFiles,
-  });
-  resources.defer(() => void store.close());
-  // The secret is persistent if sessions are.
-  const keySecret = store.savesSessions
-    ? secretOf(store.guarantee === "nfs" ? new DirectFiles(libc) : libc, directory)
-    : crypto.getRandomValues(new Uint8Array(KEY_SECRET_BYTES));
-  const contents = store.guarantee === "nfs"
-    ? new ContentsThread(libc.path, directory)
-    : resources.use(new DirectoryContents(libc, directory, clock.running));
-  return { store, contents, jobRecords: openJobFiles(directory, store, resources), keySecret };
-}
-
-function openJobFiles(directory: string, { guarantee }: Store, resources: DisposableStack): JobStore {
-  const folder = `${directory}/${PRIVATE_DIRECTORY}/jobs`;
-  return guarantee === "nfs" ? resources.use(new JobThread(folder)) : new JobFiles(folder);
-}
-
 /** Returns the host name. Prefers libc, because `Deno.hostname()` requires an additional permission. */
 function hostName(libc: Libc | undefined): string | undefined {
   if (libc) return readKernelText(libc, "/proc/sys/kernel/hostname")?.trim();
   return Deno.permissions.querySync({ name: "sys", kind: "hostname" }).state === "granted"
     ? Deno.hostname()
     : undefined;
-}
-
-function bootOf(libc: Libc | undefined): Boot {
-  if (!libc) return { id: undefined, resolutionMs: 1_000, uptimeMs: () => Deno.osUptime() * 1_000 };
-  return {
-    id: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
-    uptimeMs: () => libc.bootMs(),
-  };
-}
-
-/** Creates the directory of a daemon without lock files if needed, and throws if it is on NFS. */
-function prepareLocalDirectory(directory: string, libc: Libc | undefined): void {
-  withErrorContext(
-    `Cannot create the directory ${JSON.stringify(directory)}`,
-    () => Deno.mkdirSync(`${directory}/${PRIVATE_DIRECTORY}`, { recursive: true, mode: 0o700 }),
-  );
-  if (!isOnNfs(directory, libc)) return;
-  throw new SharingError(
-    `Cannot use ${directory}: NFS requires lock files. Use a local disk, or run with FFI and without --no-lock-files.`,
-  );
 }
 
 /** Lowers the configured limits to fit the memory and file descriptors of this process. */
@@ -393,47 +255,6 @@ function fitLimits(config: Config, libc: Libc | undefined) {
   const locksMax = config.locksMax ?? planLocks({ heapBytes, memoryBytes });
   const connectionsPerAddressMax = planAddress(plan, config.limits);
   return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
-}
-
-/** Creates the lock directory if needed, and throws if it does not support reliable locking. */
-function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): void {
-  const { directory, force, limits } = config;
-  // A new directory is private to its owner, because anyone who can open a lock file can lock it. It inherits
-  // its parent's owner even when root creates it. An existing directory keeps its permissions.
-  const make = (path: string): number => {
-    const failure = libc.makeDirectory(path);
-    const isParentMissing = failure === -ERRNO.ENOENT && dirname(path) !== path;
-    return isParentMissing && make(dirname(path)) === 0 ? libc.makeDirectory(path) : failure;
-  };
-  if (make(directory) < 0) {
-    withErrorContext(
-      `Cannot create the directory ${JSON.stringify(directory)}`,
-      () => Deno.mkdirSync(directory, { recursive: true, mode: 0o700 }),
-    );
-  }
-  // Report a failure to create the subdirectory only after the directory checks, which give better advice.
-  const own = `${directory}/${PRIVATE_DIRECTORY}`;
-  const failure = libc.makeDirectory(own);
-  checkDirectoryAtStartup({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
-  if (failure < 0 && failure !== -ERRNO.EEXIST) {
-    withErrorContext(
-      `Cannot create the directory ${JSON.stringify(own)}`,
-      () => Deno.mkdirSync(own, { mode: 0o700 }),
-    );
-  }
-  libc.makeDirectory(`${own}/${TOMBSTONE_DIRECTORY}`);
-}
-
-/** Logs directory failures, and strips the directory's path from the error that clients receive. */
-function failureReporter(directory: string, log: Log): <T extends Fault>(fault: T) => T {
-  const folders = [`${directory}/`, `${Deno.realPathSync(directory)}/`];
-  return (fault) => {
-    if (fault.code === "STORE_UNAVAILABLE") log.warn("directory.failed", { error: fault.message });
-    return {
-      ...fault,
-      message: folders.reduce((text, folder) => text.replaceAll(folder, ""), fault.message),
-    };
-  };
 }
 
 /**

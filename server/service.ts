@@ -19,7 +19,7 @@
  */
 import { Buffer } from "node:buffer";
 import process from "node:process";
-import type { ServerHealth } from "../client/protocol/messages.ts";
+import type { Guarantee, ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
@@ -71,9 +71,9 @@ import { type Observer, observers, Sessions } from "./session/sessions.ts";
 import { type ContentStore, memoryContents } from "./store/contents.ts";
 import type { Term } from "./store/election.ts";
 import { type JobStore, jobTables } from "./store/job_store.ts";
+import type { LockFiles, LockFilesHost } from "./store/lock_files/lock_files.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { RestoredSession } from "./store/store.ts";
-import type { TableStore } from "./store/table_store.ts";
 
 /** Longest delay of the service's single timer, in milliseconds. */
 const TIMER_MS_MAX = 60_000;
@@ -91,6 +91,8 @@ export const KEY_SECRET_BYTES = 32;
 export interface ServiceContext {
   readonly config: Config;
   readonly storeKind: "directory" | "etcd";
+  /** The real path of the directory, unless the store is etcd. */
+  readonly directory: string | undefined;
   readonly serverName: string;
   /** The configured limits, lowered to fit the available memory and file descriptors. */
   readonly limits: Limits & { readonly lockFilesMax: number };
@@ -106,6 +108,8 @@ export interface ServiceContext {
   readonly jobWatchIntervalMs?: number | undefined;
   /** Lets tests check the health more often. */
   readonly healthIntervalMs?: number | undefined;
+  /** Opens a term's lock files. Absent if there are none. */
+  readonly openLockFiles?: ((host: LockFilesHost, parts: TermParts) => LockFiles) | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
   /** What the active daemon of a cluster can call while this daemon is a standby. */
@@ -139,16 +143,19 @@ export interface StoreParts {
   readonly resources: DisposableStack;
 }
 
+/** What the lock files of a term are opened with. */
+export type TermParts = Pick<StoreParts, "operations" | "wake"> & { readonly term: Term };
+
 /** A store, and what it keeps besides locks. */
 export interface OpenedStore {
-  readonly store: TableStore;
+  readonly store: MemoryStore;
   readonly jobRecords: JobStore;
   /** Absent on a standby. */
   readonly contents?: ContentStore;
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** The journal that confirms all output. */
-  readonly replication?: { wake(): void; readonly outage: string | undefined };
+  readonly replication: { wake(): void; readonly outage: string | undefined };
   /** Set on the active daemon. */
   readonly callStandbys?: CallStandbys;
   readonly cluster?: ClusterView;
@@ -170,7 +177,8 @@ export class Service {
   readonly #sessions: Sessions;
   readonly #locks: LockCounters;
   readonly #operations: StoreCounters;
-  readonly #outputGate: OutputGate | undefined;
+  /** See `JournalHost`. */
+  readonly gate: OutputGate;
   readonly #jobs: Jobs;
   readonly #health: HealthMonitor;
   readonly #leases: Leases;
@@ -206,19 +214,17 @@ export class Service {
       newId: () => randomString(SESSION_ID_BYTES),
       newSecret: () => randomString(SECRET_BYTES),
       limits,
-      keepMsMax: config.limits.graceMsMax,
       audit: throttledAudit(context.audit, resources.use(new Throttle())),
       observer: observers(this.#locks, ...context.extraObservers ?? []),
     });
     const batch = this.#batch;
-    this.#outputGate = replication &&
-      new OutputGate({
-        clock,
-        timers,
-        batch,
-        onHeld: () => replication.wake(),
-        outage: () => replication.outage,
-      });
+    this.gate = new OutputGate({
+      clock,
+      timers,
+      batch,
+      onHeld: () => replication.wake(),
+      outage: () => replication.outage,
+    });
     this.connections = new Connections({
       clock,
       timers,
@@ -228,8 +234,8 @@ export class Service {
       scheduler: new Scheduler(clock, () => context.poll.next()),
       afterBatch: () => this.#afterBatch(),
       // A term's journal collects the changes itself, when its previous write has completed.
-      commit: replication ? () => store.hasChanges && replication.wake() : () => store.commit(),
-      outputGate: this.#outputGate,
+      commit: () => store.hasChanges && replication.wake(),
+      outputGate: this.gate,
       onBroken,
     });
     const jobs = this.#jobs = this.#createJobs();
@@ -271,8 +277,7 @@ export class Service {
     try {
       const opened = await openStore({ ...parts, effects, wake, pause });
       const { store } = opened;
-      const canRestore = store instanceof MemoryStore && store.restoresSessions;
-      const restored = canRestore ? await store.restoreAll(pause) : [];
+      const restored = store.restoresSessions ? await store.restoreAll(pause) : [];
       signal?.throwIfAborted();
       service = new Service(context, { ...parts, opened });
       service.#start(restored);
@@ -289,9 +294,12 @@ export class Service {
     term: Term,
     { signal, ...standbys }: Pick<OpenedStore, "callStandbys" | "cluster"> & { signal?: AbortSignal } = {},
   ): Promise<Service> {
-    const { clock, limits } = context;
+    const { clock, limits, openLockFiles: open } = context;
     return Service.open(context, async (parts) => {
-      const store = new MemoryStore({ ...parts, clock, limits, persistence: await term.recover(parts) });
+      const persistence = await term.recover(parts);
+      const openLockFiles = open && ((host: LockFilesHost) => open(host, { ...parts, term }));
+      const store = new MemoryStore({ ...parts, clock, limits, persistence, openLockFiles });
+      parts.resources.defer(() => store.close());
       const secrets = store.table<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       return {
@@ -319,7 +327,7 @@ export class Service {
     this.#sessions.deliver(effect);
   }
 
-  get guarantee(): TableStore["guarantee"] {
+  get guarantee(): Guarantee {
     return this.#opened.store.guarantee;
   }
 
@@ -332,9 +340,8 @@ export class Service {
   }
 
   /** See `JournalHost`. */
-  get gate(): OutputGate {
-    assert(this.#outputGate, "the service belongs to a term");
-    return this.#outputGate;
+  disconnect(): void {
+    this.#batch(() => this.connections.abortAll(this.gate.fault));
   }
 
   /** See `JournalHost`. */
@@ -430,10 +437,10 @@ export class Service {
 
   /** Drops all unconfirmed output, and responds "unavailable" from now on. */
   fence(): void {
-    const { gate } = this;
-    gate.close();
+    this.gate.close();
+    this.#opened.store.close();
     this.#stopHistory();
-    this.#batch(() => this.connections.abortAll(gate.fault));
+    this.disconnect();
   }
 
   /** Disconnects the clients, and waits a limited time for them to receive their last responses. */
@@ -453,13 +460,12 @@ export class Service {
   async close(): Promise<void> {
     this.#isClosing = true;
     this.#health.stop();
-    this.#outputGate?.close();
+    this.gate.close();
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
     this.#batch(() => this.#sessions.disconnect("all"));
     this.#stopHistory();
     clearTimeout(this.#timer);
-    await this.#opened.store.close();
     this.#wakeState = "disabled";
     this.#resources.dispose();
   }
@@ -471,7 +477,7 @@ export class Service {
     const { config: { address, httpAddress }, clock } = this.#context;
     if (this.#drained && this.#sessions.isDrained()) this.#drained.resolve();
     if (this.#finished || this.#isClosing || this.#isAwaitingPoll) return;
-    const dueMs = Math.min(this.#timers.nextMs(), this.#opened.store.nextDueMs);
+    const dueMs = this.#timers.nextMs();
     if (dueMs >= this.#timerDueMs) return;
     clearTimeout(this.#timer);
     this.#timerDueMs = dueMs;
@@ -499,9 +505,7 @@ export class Service {
 
   #tick(): void {
     this.#timerDueMs = Infinity;
-    const now = this.#context.clock.now();
-    this.#timers.run(now);
-    this.#opened.store.tick(now);
+    this.#timers.run(this.#context.clock.now());
   }
 
   /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
@@ -523,15 +527,12 @@ export class Service {
       store.observe(lossLog);
       return NO_HISTORY;
     }
-    const whenConfirmed = (deliver: () => void) => {
-      if (!this.#outputGate) return deliver();
+    const whenConfirmed = (deliver: () => void) =>
       this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
-    };
     const common = { storage, clock, serverName };
     const recorder = this.#recorder = new HistoryRecorder({
       ...common,
       lossLog,
-      restoresLazily: !store.restoresSessions,
       whenConfirmed,
     });
     store.observe(recorder);
@@ -567,7 +568,7 @@ export class Service {
       leases: this.#leases,
     });
     // A standby may forward HTTP clients although this daemon's own HTTP port is off.
-    if (!config.httpAddress && !(this.#outputGate && app)) return;
+    if (!config.httpAddress && !app) return;
     const { httpAddress, allowOrigin: origins } = config;
     const originGuard = new OriginGuard({
       origins,
@@ -604,7 +605,7 @@ export class Service {
       sessions,
       connections,
       forwardedCount,
-      isActive: () => !this.#outputGate?.isClosed,
+      isActive: () => !this.gate.isClosed,
       lags: this.#resources.use(new EventLoopLag(clock)).lags,
       audit: audit.counts,
       reloads,
@@ -657,8 +658,8 @@ export class Service {
   }
 
   #createAdministration(): Administration {
-    const { config, storeKind: store, serverName: server, limits, clock, requestDrain } = this.#context;
-    const where = store !== "etcd" ? { directory: Deno.realPathSync(config.directory) } : {};
+    const { directory, storeKind: store, serverName: server, limits, clock, requestDrain } = this.#context;
+    const where = directory === undefined ? {} : { directory };
     return new Administration({
       sessions: this.#sessions,
       clock,

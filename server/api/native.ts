@@ -3,11 +3,9 @@
  *
  * ```text
  *   NEW ──hello──▶ OPEN ──▶ CLOSED      [onClose, disconnect, bye]; from NEW too
- *    └──▶ RESUMING ──▲ └──▶ NEW        [resume]
  * ```
  *
  * - NEW: no session yet. Only `hello` is accepted.
- * - RESUMING: the store is looking up the session, which another daemon may own. Reading is paused.
  * - OPEN: requests go to the session, and its effects are sent as responses and pushes.
  * - CLOSED: the connection is done. The session may outlive it, see `server/session/sessions.ts`.
  *
@@ -30,12 +28,11 @@ import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
 import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
-import { type Deferred, deferred } from "../runtime/portable.ts";
 import { type Access, isAccess } from "../session/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
 import type { Leases } from "../session/leases.ts";
 import type { Forwarding, Session, SessionListener } from "../session/session.ts";
-import { adoptSession, type ResumeOptions, type Sessions } from "../session/sessions.ts";
+import type { ResumeOptions, Sessions } from "../session/sessions.ts";
 import type { WatchEffect, WatchEvent } from "../session/watches.ts";
 import type { Effect } from "../lock/commands.ts";
 import { publicExplanation, publicGrants } from "../lock/paths.ts";
@@ -72,8 +69,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   #session: Session | undefined;
   /** Created by the first lease request. */
   #leases: NativeLeases | undefined;
-  /** Set in the RESUMING state, and resolved on leaving it. */
-  #resuming: Deferred | undefined;
   #isClosed = false;
   /** In a cluster: when the wait of each pending acquire and convert ends. */
   readonly #waitEndsMs = new Map<number, number>();
@@ -95,7 +90,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   get backlog(): Promise<void> | undefined {
-    return this.#resuming?.promise ?? this.#session?.backlog;
+    return this.#session?.backlog;
   }
 
   receive(frame: string): void {
@@ -131,7 +126,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   onClose(): void {
     this.#isClosed = true;
-    this.#endResuming();
     this.#leases?.close();
     this.#session?.detach(this);
     this.#session = undefined;
@@ -230,7 +224,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     return false;
   }
 
-  /** Resumes a local session, or adopts the session from another daemon. */
   #resume(id: number, resume: Resume, access: Access): void {
     const options: ResumeOptions = { attempt: id, access, transport: this.#channel.transport };
     const { sessions } = this.#options;
@@ -238,23 +231,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     const session = sessions.resume(this, resume, options);
     if (session && "code" in session) return this.#sendResumeFault(id, session);
     if (session) return this.#onResumed(id, this.#session = session);
-    const isConnected = () => !this.#isClosed;
-    this.#resuming = deferred();
-    const isLookupStarted = adoptSession(
-      sessions,
-      resume,
-      { ...options, listener: this, isConnected },
-      (found) => {
-        this.#endResuming();
-        if (found && "code" in found) this.#sendResumeFault(id, found);
-        else if (!found) this.#refuseResume(id);
-        // The connection closed during the lookup. Treat that as a disconnect right after the resume.
-        else if (this.#isClosed) found.detach(this);
-        else this.#onResumed(id, this.#session = found);
-      },
-    );
-    if (isLookupStarted) return;
-    this.#endResuming();
     this.#refuseResume(id);
   }
 
@@ -436,11 +412,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     return Math.round(epochMsOf(clock) + clock.now());
   }
 
-  #endResuming(): void {
-    this.#resuming?.resolve();
-    this.#resuming = undefined;
-  }
-
   #refuse(id: number | null, code: ErrorCode, message: string): void {
     this.#send({ id, ok: false, error: { code, message } });
   }
@@ -503,8 +474,8 @@ export function messageOf(
       return { push: "lost", lock, name, token, reason, why };
     }
     case "described": {
-      const { request: id, state, external, externalHolder, paths } = effect;
-      return { id, ok: true, ...state, external, externalHolder, paths };
+      const { request: id, state, external, paths } = effect;
+      return { id, ok: true, ...state, external, paths };
     }
     case "explained":
       return { id: effect.request, ok: true, names: effect.names.map(publicExplanation) };

@@ -94,7 +94,7 @@ export class NativeLeases {
       await leases.releaseByKey(caller, request);
       return { fields: () => ({}) };
     }
-    const lease = await leases.find(caller, request);
+    const lease = leases.find(caller, request);
     if (request.op === "renewLease") await leases.renew(lease, request);
     else await leases.confirm(lease);
     return { fields: () => leases.describe(lease) };

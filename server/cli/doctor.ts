@@ -15,13 +15,15 @@ import { isSystemError } from "../runtime/system_error.ts";
 import { type Config, configOf, type ReadVariable } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
 import { checkCluster } from "../store/doctor/etcd.ts";
-import { checkDirectory, checkLedger, type SecondProcessResult } from "../store/doctor/directory.ts";
+import { checkDirectory, type SecondProcessResult } from "../store/doctor/directory.ts";
 import { type Finding, formatReport, worstOf } from "../store/doctor/finding.ts";
-import { checkLocalDirectory } from "../store/doctor/local.ts";
+import { checkContents, checkLocalDirectory } from "../store/doctor/local.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
 import { Keys } from "../store/etcd/keys.ts";
 import { isEtcdDamaged } from "../store/etcd/repair.ts";
-import { damagedFiles } from "./repair.ts";
+import { SharingError } from "../store/format/ledger.ts";
+import { detectNfs } from "../store/nfs/mount.ts";
+import { isDirectoryDamaged } from "./repair.ts";
 
 /**
  * Runs `doctor`. Resolves to the text to print, and the exit code.
@@ -38,7 +40,7 @@ export async function runDoctor(
   const { etcd, directory } = config;
   const findings = etcd
     ? await examineEtcd(config)
-    : [...examine(config), ...await checkJournal(() => damagedFiles(config).length > 0)];
+    : [...examine(config), ...await checkJournal(() => isDirectoryDamaged(config))];
   const verdict = worstOf(findings);
   const report = { ...(etcd ? { etcd } : { directory }), verdict, findings };
   return {
@@ -66,7 +68,7 @@ async function checkJournal(isDamaged: () => boolean | Promise<boolean>): Promis
   try {
     if (!await isDamaged()) return [];
   } catch (error) {
-    if (error instanceof EtcdFault || isSystemError(error)) return [];
+    if (error instanceof EtcdFault || error instanceof SharingError || isSystemError(error)) return [];
     throw error;
   }
   const text = "the journal is damaged, so the next server to read it will grant no locks";
@@ -79,24 +81,17 @@ function examine({ directory, limits, noLockFiles, libc: path }: Config): readon
   const created = makeDirectories(directory);
   try {
     const wallMs = SYSTEM_CLOCK.wallMs();
-    const findings = libc && !noLockFiles
-      ? checkShared(libc, { directory, limits }, wallMs)
-      : checkLocalDirectory(directory, libc, wallMs);
+    const hasLockFiles = libc !== undefined && !noLockFiles;
+    const rival = (path: string) => runLockProbe(path, libc!.path);
+    const findings = libc && (hasLockFiles || detectNfs(libc, directory))
+      ? checkDirectory({ calls: libc, directory, limits, wallMs, rival })
+      : checkLocalDirectory(directory, wallMs);
+    if (worstOf(findings) !== "fail") findings.push(...checkContents(directory, libc, hasLockFiles, wallMs));
     const text = `${directory} does not exist yet; the server will create it`;
     return created.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;
   } finally {
     for (const path of created) Deno.removeSync(path);
   }
-}
-
-function checkShared(
-  libc: Libc,
-  { directory, limits }: Pick<Config, "directory" | "limits">,
-  wallMs: number,
-): Finding[] {
-  const rival = (path: string) => runLockProbe(path, libc.path);
-  const findings = checkDirectory({ calls: libc, directory, limits, wallMs, rival });
-  return worstOf(findings) === "fail" ? findings : [...findings, ...checkLedger(libc, directory, wallMs)];
 }
 
 /**

@@ -9,15 +9,17 @@ import { configOf, type ReadVariable } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { LedgerError } from "../store/format/ledger.ts";
-import { isLedgerInUse } from "../store/directory/ledger.ts";
-import { raiseLedger } from "../store/directory/sharing.ts";
-import { PRIVATE_DIRECTORY } from "../store/format/private_directory.ts";
+import { makeDirectories } from "../cluster/directory.ts";
 import { withEtcd } from "../cluster/etcd_client.ts";
 import { raiseEtcdTokens } from "../store/etcd/repair.ts";
 import { ifExists, openFile, syncDirectory } from "../store/local/files.ts";
-import { checkFormat, hasLocalJournal, inUse, ownDirectory, pathOf } from "../store/local/owner.ts";
+import { ownDirectory, pathOf, privateDirectoryOf } from "../store/local/owner.ts";
+import { compareSettings } from "../store/local/settings.ts";
 import { readFloor, writeLimit } from "../store/local/token_counter.ts";
+import { isOnNfs } from "../store/nfs/mount.ts";
+import { raiseNfsTokens } from "../store/nfs/repair.ts";
 import { FLOOR_MAX } from "../store/token_floor.ts";
+import { startThreads } from "./repair.ts";
 
 /** Resolves to the text to print. Rejects with a UsageError, a LedgerError, an EtcdFault or an OS error. */
 export async function runRaiseTokens(argv: readonly string[], env: ReadVariable): Promise<string> {
@@ -40,32 +42,25 @@ export async function runRaiseTokens(argv: readonly string[], env: ReadVariable)
     );
   }
   using libc = Libc.openIfAvailable(libcPath);
-  const own = `${directory}/${PRIVATE_DIRECTORY}`;
-  const hasLedger = libc !== undefined && !config.noLockFiles && !hasLocalJournal(directory);
-  if (!hasLedger) checkFormat(directory);
-  const path = pathOf(directory, hasLedger ? "ledger" : "tokens");
-  if (libc) {
-    // Files created through libc inherit the directory's owner, so the command is safe to run as root.
-    libc.makeDirectory(own);
-    for (const each of [path, pathOf(directory, "owner")]) {
-      const fd = libc.open(each, "open-or-create");
-      if (fd < 0) throw new LedgerError(`Cannot open ${each}. Run "distrilock doctor" to find out why.`);
-      // Daemons on NFS do not lock the owner file.
-      const isUsed = isLedgerInUse(libc, fd);
-      libc.close(fd);
-      if (isUsed) throw inUse(directory);
-    }
-  } else Deno.mkdirSync(own, { recursive: true, mode: 0o700 });
-  using _owner = ownDirectory(directory);
-  const floor = (hasLedger ? raiseLedger : raiseLimit)(directory, Number(text), SYSTEM_CLOCK.wallMs());
-  for (const each of [own, directory]) syncDirectory(each);
+  const failure = makeDirectories(directory, libc);
+  if (failure) throw failure;
+  const isNfs = isOnNfs(directory, libc);
+  compareSettings(directory, { election: isNfs ? "nfs" : "local" });
+  let floor: number;
+  if (isNfs) {
+    await using threads = startThreads(config);
+    libc!.makeDirectory(pathOf(directory, "terms"));
+    floor = await raiseNfsTokens(threads, directory, Number(text));
+  } else floor = raiseLimit(directory, Number(text), SYSTEM_CLOCK.wallMs());
   return `Fencing tokens in ${directory} now start above ${floor}.\n`;
 }
 
 function raiseLimit(directory: string, token: number, wallMs: number): number {
   const path = pathOf(directory, "tokens");
+  using _owner = ownDirectory(directory);
   using file = openFile(path);
   const floor = Math.max(token, readFloor(file, path, wallMs));
   writeLimit(file, floor);
+  for (const each of [privateDirectoryOf(directory), directory]) syncDirectory(each);
   return floor;
 }

@@ -25,6 +25,7 @@ import {
   configOptions,
   flagOf,
   isLoopback,
+  isWildcard,
   LIMIT_KEYS,
   LIMIT_OPTIONS,
   type Option,
@@ -208,7 +209,7 @@ function checkStore(config: Config): void {
   if (etcd && hosts) throw new UsageError("Cannot combine --etcd with --etcd-managed.");
   const ofMember = hosts ? undefined : firstNonDefault("etcdSelf", "etcdData", "bootstrap");
   if (ofMember) throw new UsageError(`Option ${flagOf(ofMember)} requires --etcd-managed.`);
-  const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser", "peerAddress");
+  const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser");
   if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
   const ofDirectory = etcd || hosts
     ? firstNonDefault("directory", "keepFiles", "noLockFiles", "force")
@@ -301,17 +302,25 @@ export function listeningWarnings(config: Config): string[] {
 }
 
 /**
- * Returns where the other daemons of a cluster reach this one, and the address to bind for that.
+ * Returns where the daemons on other hosts reach this one, and the address to bind for that. On NFS,
+ * `nfsAddress` is the address at which the NFS server knows this host.
  *
  * @throws {UsageError} if `--peer-address` is required.
  */
-export function peerAddressOf(config: Config): { host: string; listenHost: string; port: number } {
+export function peerAddressOf(
+  config: Config,
+  nfsAddress?: string,
+): { host: string; listenHost: string; port: number } {
   const { address, httpAddress, peerAddress } = config;
-  const self = managedCluster(config)?.self;
-  const isExposed = [address, httpAddress].some((listen) => listen !== null && !isLoopback(listen));
-  if (!peerAddress && !self && isExposed) {
+  const exposed = [address, httpAddress].find((listen) => listen !== null && !isLoopback(listen));
+  const nfsHost = exposed && isWildcard(exposed) ? nfsAddress : exposed?.host;
+  const self = nfsAddress !== undefined && nfsHost
+    ? { host: nfsHost, port: PEER_PORT }
+    : managedCluster(config)?.self;
+  if (!peerAddress && !self && exposed) {
+    const subject = config.etcd ? "Option --etcd" : "A directory on NFS";
     throw new UsageError(
-      "Option --etcd requires --peer-address HOST, at which the other servers can reach this one.",
+      `${subject} requires --peer-address HOST, at which the other servers can reach this one.`,
     );
   }
   const ofMember = self && { host: self.host, port: isLoopback(self) ? 0 : PEER_PORT };

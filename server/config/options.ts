@@ -56,7 +56,7 @@ const PEER_ADDRESS: ValueFormat<ListenAddress> = {
   expected: "HOST or HOST:PORT with a host that the other servers can connect to",
   parse(text) {
     const address = parseHost(text, PEER_PORT);
-    return address && !["0.0.0.0", "::"].includes(address.host) ? address : undefined;
+    return address && !isWildcard(address) ? address : undefined;
   },
 };
 
@@ -244,7 +244,7 @@ export const OPTIONS = {
   peerAddress: {
     form: PEER_ADDRESS,
     help:
-      `Where the other servers of the cluster reach this one (default: loopback, or port ${PEER_PORT} of --etcd-self)`,
+      `Where the servers on other hosts reach this one (default: port ${PEER_PORT} of --etcd-self or, on NFS, of --address; otherwise loopback)`,
   },
   etcdPrefix: { form: PREFIX, initial: "distrilock/", help: "Prefix for all etcd keys" },
   etcdCa: { form: PATH, help: "CA certificates (PEM) to trust for etcd, in addition to public CAs" },
@@ -328,6 +328,11 @@ function optionSpec(key: string, { form, initial, help }: Option<unknown>): Opti
 /** Returns the flag of an option: `--http-address` for `httpAddress`. */
 export function flagOf(key: string): string {
   return `--${key.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
+}
+
+/** Whether the address stands for all interfaces. */
+export function isWildcard({ host }: ListenAddress): boolean {
+  return host === "0.0.0.0" || host === "::";
 }
 
 /** Whether the address is reachable only from this host. */

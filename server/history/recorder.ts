@@ -48,8 +48,6 @@ export interface HistoryRecorderOptions {
   readonly clock: Clock;
   readonly serverName: string;
   readonly lossLog: TableObserver;
-  /** Whether the next daemon restores a lock only when its client returns, as on a directory. */
-  readonly restoresLazily: boolean;
   /**
    * Calls `write` once everything so far is known to have happened. In a cluster that is after the next
    * commit, or never: a deposed daemon must not record that it has expired a lock that is still held.
@@ -110,11 +108,6 @@ export class HistoryRecorder implements TableObserver {
     this.#update(lock, now).grantedMs = now;
   }
 
-  onRenew(lock: LockRequest): void {
-    // The lock's reservation has changed.
-    if (this.#options.restoresLazily && lock.graceMs > 0) this.#update(lock, lock.sinceMs);
-  }
-
   onRestore(request: LockRequest): void {
     const progress = this.#update(request, request.sinceMs);
     progress.restoredMs = this.#options.clock.now();
@@ -145,14 +138,6 @@ export class HistoryRecorder implements TableObserver {
     const entries = this.#entriesOf(waiter, progress, ending, now);
     this.#bucket = Math.max(0, this.#bucket - entries.length);
     if (entries.length > 0) this.#finished.push({ entries, importance, key });
-  }
-
-  onAbandonedEnd(name: string, holder: Party, ending: Ending): void {
-    const { session, request, mode, token, slot, client, reason, since } = holder;
-    const now = this.#wallMs(this.#options.clock.now());
-    const times = { requested: since, granted: since, restored: now, ended: now };
-    const entry = { name, mode, token, slot, session, request, client, reason, ...times, ...ending };
-    this.#finished.push({ entries: [entry], importance: IMPORTANCE.notable, key: undefined });
   }
 
   /** Writes the pending entries. The result stays pending while the storage or the cluster is stalled. */
@@ -211,16 +196,9 @@ export class HistoryRecorder implements TableObserver {
         entries,
         importance: IMPORTANCE.notable,
         key,
-        reservation: this.#reservationOf(waiter),
       });
     }
     return records;
-  }
-
-  #reservationOf(waiter: Waiter): RequestRecord["reservation"] {
-    if (!this.#options.restoresLazily || waiter.state !== "held" || waiter.graceMs === 0) return undefined;
-    const { graceMs, endsMs } = waiter;
-    return { graceMs, expires: endsMs === Infinity ? undefined : this.#wallMs(endsMs) };
   }
 
   #takeGaps(now: number): HistoryGap[] {

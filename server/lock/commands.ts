@@ -30,8 +30,8 @@ export interface SessionParams {
   /** The account whose quotas the session uses. */
   readonly account?: string | undefined;
   /**
-   * Whether the client tracks each lock's TTL itself, as lease holders do. If the daemon dies, such a lock is
-   * protected for its TTL or the grace period, whichever is shorter.
+   * Whether the client tracks each lock's TTL itself, as lease holders do. Such a session is never
+   * detached.
    */
   readonly isConnectionless?: boolean | undefined;
 }
@@ -266,8 +266,6 @@ export interface Described extends Command {
   readonly type: "described";
   readonly state: NameState;
   readonly external: Mode | null;
-  /** A holder at another daemon, if that daemon has published one. */
-  readonly externalHolder?: Party;
   /** See `NameReport`. */
   readonly paths?: readonly Party[];
 }

@@ -5,7 +5,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import type { HistoryBlocker, Party } from "../../client/protocol/messages.ts";
+import type { HistoryBlocker } from "../../client/protocol/messages.ts";
 import type { Ending } from "./commands.ts";
 import type { Conversion, LockRequest, Waiter } from "./request.ts";
 
@@ -15,15 +15,12 @@ export interface TableObserver {
   onBlocked?(waiter: Waiter, blocker: HistoryBlocker | undefined): void;
   /** A lock was granted, or is kept for its minimum hold. */
   onGrant?(lock: LockRequest): void;
-  onRenew?(lock: LockRequest): void;
   /** A lock or wait of an earlier daemon was put back into the table. */
   onRestore?(request: LockRequest): void;
   /** A lock is about to change its mode. Only an upward change has a `conversion`. */
   onConvert?(lock: LockRequest, conversion?: Conversion): void;
   /** A lock is about to end, or a request has failed. */
   onEnd(waiter: Waiter, ending: Ending): void;
-  /** A lock of a dead daemon was broken before it was restored. */
-  onAbandonedEnd?(name: string, holder: Party, ending: Ending): void;
 }
 
 export const RELEASED: Ending = { outcome: "released" };

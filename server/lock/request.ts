@@ -5,21 +5,14 @@
  * A request represents one acquire, of one or more names, for its whole lifetime:
  *
  * ```text
- *               acquire
- *                  |
- *      +-----------+-----------+
- *      v           v           v
- *   WAITING --> ADMITTING --> HELD
- *      |           |           |
- *      v           v           v
- *    ENDED <-------+-----------+
+ *   acquire ──▶ WAITING ──▶ HELD ──▶ ENDED
+ *      │           └─────────▲────────▲
+ *      └─────────────────────┘
  * ```
  *
  * - WAITING [LockTable.#wait]: its entries are queued on their resources and reserve nothing.
- * - ADMITTING [#awaitAdmissions]: every entry reserves its mode, and at least one admission is pending.
  * - HELD [#grant]: the lock is held, and every entry has a token.
- * - ENDED [#end]: removed from its session and its resources. Entries with a pending admission become
- *   *orphans*, which keep their reservation until the admission completes.
+ * - ENDED [#end]: removed from its session and its resources.
  *
  * @module
  */
@@ -33,11 +26,11 @@ import { find, getOrCreate } from "../runtime/portable.ts";
 import type { Acquire, SessionId, SessionParams } from "./commands.ts";
 import { isKeptSession } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
-import { EntryList, isAhead, WaitQueue } from "./queue.ts";
+import { EntryList, WaitQueue } from "./queue.ts";
 import { slotOf, withoutSlot } from "./slot_names.ts";
 
 /** See the diagram above. */
-export type RequestState = "waiting" | "admitting" | "held" | "ended";
+export type RequestState = "waiting" | "held" | "ended";
 
 /** A request's entry for one name. It is in either the holder list or the wait queue of its resource. */
 export class QueueEntry {
@@ -47,10 +40,6 @@ export class QueueEntry {
   value: ValueBlock | undefined = undefined;
   /** Whether the holder has set a value that is not final yet. */
   valueOpen = false;
-  /** Whether an asynchronous admission is in flight for this entry. */
-  isAdmissionPending = false;
-  /** Whether the request ended or was rolled back while the admission was in flight. */
-  orphan = false;
   /** Neighbours in the list. */
   previous: QueueEntry | undefined = undefined;
   next: QueueEntry | undefined = undefined;
@@ -61,21 +50,6 @@ export class QueueEntry {
     /** The held or requested mode. */
     public mode: Mode,
   ) {}
-
-  /** See {@link LockRequest.graceMs}. */
-  get graceMs(): number {
-    return this.request.graceMs;
-  }
-
-  /** Whether the request fails immediately instead of waiting. */
-  get isTry(): boolean {
-    return this.request.command.waitMs === 0;
-  }
-
-  /** Whether the admission is granted or pending, which puts the entry in the holder list. */
-  get reserved(): boolean {
-    return this.isAdmissionPending || this.token > 0;
-  }
 }
 
 const NO_ENTRIES: readonly QueueEntry[] = [];
@@ -131,7 +105,12 @@ export class LockRequest implements Timed {
     this.metadataBytes = metadataBytes(command);
   }
 
-  /** How long other daemons respect the lock after this daemon has died, in milliseconds. */
+  /** Whether the request fails instead of waiting for other holders. */
+  get isTry(): boolean {
+    return this.command.waitMs === 0;
+  }
+
+  /** How long the holder may rely on the lock without a server, in milliseconds. */
   get graceMs(): number {
     return graceMsOf(this.session, this.ttlMs, this.command.atLeastMs);
   }
@@ -157,19 +136,9 @@ export class LockRequest implements Timed {
   }
 }
 
-/**
- * A conversion of a held lock. Until it succeeds, the old mode is held.
- *
- * ```text
- *   WAITING ──▶ ADMITTING ──▶ ENDED      the lock has the new mode
- *      └────────────┴───────▶ ENDED      refused, timed out, cancelled, or the lock ended
- * ```
- *
- * - WAITING: other locks or conversions conflict with the new mode.
- * - ADMITTING: no local session conflicts and the new mode is reserved, but the admission is pending.
- */
+/** A conversion of a held lock. Until it succeeds, the old mode is held. */
 export class Conversion implements Timed {
-  state: "waiting" | "admitting" | "ended" = "waiting";
+  state: "waiting" | "ended" = "waiting";
   /** Whether watches have seen a `waiting` event for this conversion. */
   hasWaited = false;
   heapIndex = -1;
@@ -198,11 +167,6 @@ export class Conversion implements Timed {
   /** The old mode, which stays held until the conversion succeeds. */
   get from(): Mode {
     return this.entry.mode;
-  }
-
-  /** See {@link LockRequest.graceMs}. */
-  get graceMs(): number {
-    return this.entry.graceMs;
   }
 
   /** Whether the conversion fails immediately instead of waiting. */
@@ -404,7 +368,7 @@ type ByMode<T> = Record<Mode, Set<T>>;
  * is the set of the new modes of all conversions.
  */
 export class Resource {
-  /** The entries that reserve their mode, in grant order: HELD and ADMITTING requests, and orphans. */
+  /** The holders, in grant order. */
   readonly held: EntryList<QueueEntry> = new EntryList();
   /** A bit mask of the modes in `held`. */
   heldModes = 0;
@@ -422,9 +386,6 @@ export class Resource {
   #heldByMode: ByMode<QueueEntry> | undefined;
   /** The pending conversions, with an index by target mode. Created lazily. */
   #converting: { readonly all: Set<Conversion>; readonly byMode: ByMode<Conversion> } | undefined;
-  /** The ADMITTING conversions. Created lazily. */
-  #admitting: ByMode<Conversion> | undefined;
-  #newestToken = 0;
   /** The semaphore slot, or 0 for the name itself. */
   readonly slot: number;
 
@@ -448,17 +409,14 @@ export class Resource {
     return this.queue?.size ?? 0;
   }
 
+  /** Whether a request or a conversion is waiting for it. */
+  get isAwaited(): boolean {
+    return this.waiting > 0 || this.conversions.size > 0;
+  }
+
   /** The modes that block the queue: held modes and the target modes of conversions. */
   get modesAhead(): number {
     return this.heldModes | this.convertingModes;
-  }
-
-  /** The modes that the admission must cover: held modes and the target modes of ADMITTING conversions. */
-  get admittedModes(): number {
-    let modes = this.heldModes;
-    if (!this.#admitting) return modes;
-    for (const mode of MODES) if (this.#admitting[mode].size > 0) modes |= MODE_BIT[mode];
-    return modes;
   }
 
   /** Whether a new request in `mode` would conflict with a holder, a conversion or a waiter. */
@@ -485,14 +443,14 @@ export class Resource {
     // There may be thousands, so check only the oldest of each mode: whatever blocks it also blocks the rest.
     // The exception is the sole holder of a mode, which does not block its own conversion.
     const found = setsIn(this.#converting.byMode, this.convertingModes)
-      .map((sameMode) => find(sameMode, ({ state }) => state === "waiting"));
+      .map((sameMode) => sameMode.values().next().value);
     for (const mode of MODES) {
       if (this.countOf(mode) === 1) {
         found.push(this.holdersIn(MODE_BIT[mode]).next().value!.request.conversion!);
       }
     }
-    const isFree = ({ state, mode, entry, arrival }: Conversion) =>
-      entry.resource === this && state === "waiting" && (skipped & MODE_BIT[mode]) === 0 &&
+    const isFree = ({ mode, entry, arrival }: Conversion) =>
+      entry.resource === this && (skipped & MODE_BIT[mode]) === 0 &&
       (CONFLICTS[mode] & this.heldModesWithout(entry)) === 0 &&
       this.conversionsIn(CONFLICTS[mode], arrival).next().done;
     return found.filter((one) => one !== undefined).sort((a, b) => a.arrival - b.arrival).find(isFree);
@@ -567,16 +525,6 @@ export class Resource {
     this.#count(entry);
   }
 
-  /**
-   * Returns the token to grant for an admission that produced `token`, ensuring that tokens never decrease. A
-   * multi-name request that was delayed on its other names may have been overtaken here, and then gets the
-   * newer token. This is safe because only compatible locks can overtake, and those may share a token.
-   */
-  newestToken(token: number): number {
-    assert(Number.isSafeInteger(token) && token > 0, "a fencing token is a positive integer");
-    return this.#newestToken = Math.max(this.#newestToken, token);
-  }
-
   /** Queues an entry by priority and arrival. */
   enqueue(entry: QueueEntry): void {
     (this.queue ??= new WaitQueue<QueueEntry>()).add(entry);
@@ -590,13 +538,6 @@ export class Resource {
     this.convertingModes |= MODE_BIT[conversion.mode];
   }
 
-  /** Sets a conversion's state and updates the index of ADMITTING conversions. */
-  setState(conversion: Conversion, state: Conversion["state"]): void {
-    conversion.state = state;
-    if (state === "admitting") (this.#admitting ??= emptyModeSets())[conversion.mode].add(conversion);
-    else this.#admitting?.[conversion.mode].delete(conversion);
-  }
-
   /** Removes a conversion that has ended. */
   removeConversion(conversion: Conversion): void {
     const converting = this.#converting;
@@ -605,24 +546,6 @@ export class Resource {
     sameMode.delete(conversion);
     this.queue?.blockerRemoved(conversion.mode);
     if (sameMode.size === 0) this.convertingModes &= ~MODE_BIT[conversion.mode];
-  }
-
-  /** Returns the entries that reserve their mode but are not granted: ADMITTING requests and orphans. */
-  ungrantedReservations(): QueueEntry[] {
-    const found = [];
-    // The iterator is ten times slower, and there may be hundreds of thousands of holders.
-    for (let entry = this.held.first; entry; entry = entry.next) {
-      if (entry.orphan || entry.request.state === "admitting") found.push(entry);
-    }
-    return found;
-  }
-
-  /** Yields the entries of ADMITTING and WAITING requests in queue order. */
-  *pendingEntries(): Generator<QueueEntry> {
-    const waiting = this.queue?.inOrder() ?? [];
-    const admitting = this.ungrantedReservations().filter(({ orphan }) => !orphan);
-    if (admitting.length === 0) yield* waiting;
-    else yield* [...admitting, ...waiting].sort((a, b) => isAhead(a.request, b.request) ? -1 : 1);
   }
 
   #count(entry: QueueEntry): void {

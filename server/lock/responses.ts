@@ -23,7 +23,7 @@ import type {
   Party,
   PartyRef,
 } from "../../client/protocol/messages.ts";
-import { compatible, type Mode } from "../../client/protocol/modes.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import { isWithinQuota, type Quotas } from "../runtime/quotas.ts";
 import { take } from "../runtime/portable.ts";
@@ -45,11 +45,10 @@ import {
   enclosingSubtrees,
   isRelated,
   isSubtreeName,
-  modeAt,
   pathAt,
   withoutSubtreeSuffix,
 } from "./paths.ts";
-import { slotNames, slotOf, withoutSlot } from "./slot_names.ts";
+import { slotOf, withoutSlot } from "./slot_names.ts";
 import { publicName, slotsOf } from "./slots.ts";
 import {
   Conversion,
@@ -72,8 +71,6 @@ import {
   waitsOf,
 } from "./wait_graph.ts";
 
-const TIMED_OUT = "the wait timed out";
-
 /** Emits the effects and events for the locks and waits of one store. */
 export class Responder {
   readonly #emit: EffectSink;
@@ -81,17 +78,14 @@ export class Responder {
   /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
   onEvent: ((event: LockEvent) => void) | undefined = undefined;
 
-  readonly #admitter: Pick<Admitter, "available" | "outage" | "externalHolder">;
+  readonly #admitter: Pick<Admitter, "outage" | "isPending">;
 
-  /**
-   * `epochMs` returns the Unix time in milliseconds at monotonic zero. `admitter` reports holders at other
-   * daemons.
-   */
+  /** `epochMs` returns the Unix time in milliseconds at monotonic zero. */
   constructor(
     emit: EffectSink,
     { epochMs, admitter }: {
       epochMs: () => number;
-      admitter: Pick<Admitter, "available" | "outage" | "externalHolder">;
+      admitter: Pick<Admitter, "outage" | "isPending">;
     },
   ) {
     this.#emit = emit;
@@ -121,7 +115,7 @@ export class Responder {
     this.#emit({ type: "refused", session, request, code, message });
   }
 
-  /** Refuses a request that is blocked by local or external holders, or whose admission is still pending. */
+  /** Refuses a request that is blocked by other requests or an external program, or whose file is pending. */
   blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT"): void {
     const blockedBy: Party[] = [];
     const named = new Set<LockRequest>();
@@ -133,42 +127,17 @@ export class Responder {
       if (blockedBy.push(partyOf(blocker, this.#epochMs())) === BLOCKED_BY_MAX) break;
     }
     const session = requestOf(waiter).session.id;
-    if (!isHeld && !this.#admitter.available) {
-      const { outage } = this.#admitter;
-      const message = outage === undefined
-        ? `${errorPrefix(waiter)}: the store is not responding. Retry later.`
-        : `${errorPrefix(waiter)}. ${outage}`;
+    const { outage } = this.#admitter;
+    if (!isHeld && outage !== undefined) {
+      const message = `${errorPrefix(waiter)}. ${outage}`;
       return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
     }
-    if (!isHeld) {
-      const { conflicting, sharing } = this.#externalHolders(waiter);
-      blockedBy.unshift(...distinct(conflicting.length + blockedBy.length > 0 ? conflicting : sharing));
-      blockedBy.splice(BLOCKED_BY_MAX);
-    }
-    const isPending = blockedBy.length === 0 && waiter.state === "admitting";
-    const fault = isPending ? "the store has not responded yet" : describeBlockers(blockedBy, session);
-    this.#notGranted(waiter, { code, fault, blockedBy });
-  }
-
-  /**
-   * Returns the known holders of a waiter's names at other daemons, by whether their modes conflict with it.
-   */
-  #externalHolders(waiter: Waiter): { conflicting: Party[]; sharing: Party[] } {
-    const conflicting: Party[] = [];
-    const sharing: Party[] = [];
-    const slots = Math.min(requestOf(waiter).command.slots ?? 1, BLOCKED_BY_MAX);
-    const awaited = waitEntriesOf(waiter).flatMap(({ resource, mode }) => {
-      return slotNames(resource.name, resource.slot > 0 ? 1 : slots).map((name) => ({ name, mode }));
-    });
-    for (const { name, mode } of awaited) {
-      const holder = this.#admitter.externalHolder(name);
-      if (!holder) continue;
-      // A path lock reports its mode on the path itself. On an ancestor it only holds an intention mode.
-      const held = holder.path ? modeAt({ mode: holder.mode, paths: [holder.path] }, name) : holder.mode;
-      if (!compatible(held, mode)) conflicting.push(holder);
-      else if (!isSubtreeName(name)) sharing.push(holder);
-    }
-    return { conflicting, sharing };
+    const names = waitEntriesOf(waiter).map(({ resource }) => resource.name);
+    const isPending = blockedBy.length === 0 && names.some((name) => this.#admitter.isPending(name));
+    const why = isPending ? "the store has not responded yet" : describeBlockers(blockedBy, session);
+    const message = `${errorPrefix(waiter)}: ${why}.`;
+    const blockedAt = [...new Set(names.map(withoutSlot))];
+    this.#emit({ type: "refused", session, request: waiter.id, code, message, blockedBy, blockedAt });
   }
 
   /** Describes the first holder or waiter that blocks a request, for the history. */
@@ -182,15 +151,7 @@ export class Responder {
         token: token || undefined,
       };
     }
-    const { name } = requestOf(waiter).entry.resource;
-    const holder = this.#admitter.externalHolder(name);
-    if (!holder) return undefined;
-    return {
-      name: holder.path ?? withoutSlot(name),
-      session: holder.session,
-      client: holder.client,
-      token: holder.token,
-    };
+    return undefined;
   }
 
   /**
@@ -199,25 +160,9 @@ export class Responder {
    */
   timedOut(waiter: Waiter, waitMs: number): void {
     if (waitMs > 0) return this.blocked(waiter, "TIMEOUT");
-    const why = this.#admitter.available ? "is slow or overloaded" : "is not responding";
+    const why = this.#admitter.outage === undefined ? "is slow or overloaded" : "is not responding";
     const message = `${errorPrefix(waiter)}: the store ${why}. Retry later.`;
     this.refused(requestOf(waiter).session.id, waiter.id, { code: "STORE_UNAVAILABLE", message });
-  }
-
-  /** Refuses a wait that expired while no daemon served its session. Its blockers are no longer known. */
-  overdue(request: LockRequest): void {
-    this.#notGranted(request, { code: "TIMEOUT", fault: TIMED_OUT, blockedBy: [] });
-  }
-
-  #notGranted(
-    waiter: Waiter,
-    { code, fault, blockedBy }: { code: "BUSY" | "TIMEOUT"; fault: string; blockedBy: Party[] },
-  ): void {
-    const session = requestOf(waiter).session.id;
-    const names = waitEntriesOf(waiter).map(({ resource }) => resource.name);
-    const message = `${errorPrefix(waiter)}: ${fault}.`;
-    const blockedAt = [...new Set(names.map(withoutSlot))];
-    this.#emit({ type: "refused", session, request: waiter.id, code, message, blockedBy, blockedAt });
   }
 
   /** Refuses a request that would deadlock, or for which deadlock detection hit its step limit. */
@@ -378,20 +323,10 @@ export function stateOf(
   limit: number,
   epochMs: number,
 ): NameState {
-  let heldCount = 0;
-  // A semaphore waiter is queued on the name itself.
-  let waitingCount = resources[0]?.waiting ?? 0;
-  for (const resource of resources) {
-    const ungranted = resource.ungrantedReservations();
-    heldCount += resource.held.size - ungranted.length;
-    waitingCount += ungranted.filter(({ orphan }) => !orphan).length;
-  }
+  const heldCount = resources.reduce((sum, { held }) => sum + held.size, 0);
+  const waitingCount = resources[0]?.waiting ?? 0;
   const held = shownHolders(resources, limit).map((entry) => partyOf(entry, epochMs));
-  const waiting: Party[] = [];
-  for (const entry of pendingEntries(resources)) {
-    if (waiting.length === limit) break;
-    waiting.push(partyOf(entry, epochMs));
-  }
+  const waiting = take(pendingEntries(resources), limit).map((entry) => partyOf(entry, epochMs));
   const slots = slotsOf(resources);
   return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
 }
@@ -406,16 +341,15 @@ function shownHolders(found: readonly Resource[], limit: number): QueueEntry[] {
   // Plain loops, because a generator is too slow for a name with 100,000 holders.
   for (const { held } of found) {
     for (const entry of held) {
-      if (entry.token > (newest?.token ?? 0) && entry.mode !== "NL" && isHolder(entry)) newest = entry;
+      if (entry.token > (newest?.token ?? 0) && entry.mode !== "NL") newest = entry;
     }
   }
   return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
 }
 
-/** Yields the pending entries of a name and its slots. */
-function* pendingEntries([first, ...others]: readonly Resource[]): Generator<QueueEntry> {
-  if (first) yield* first.pendingEntries();
-  for (const other of others) yield* other.ungrantedReservations().filter(({ orphan }) => !orphan);
+/** Returns the waiters for a name and its slots, which are all queued on the name itself. */
+function pendingEntries([first]: readonly Resource[]): Iterable<QueueEntry> {
+  return first?.queue?.inOrder() ?? [];
 }
 
 /**
@@ -432,8 +366,8 @@ export function pathHolders(
   const parties = () => [...found, ...inNl].slice(0, limit).map((entry) => partyOf(entry, epochMs));
   const seen = new Set<LockRequest>();
   for (const subtree of enclosingSubtrees(name)) {
-    for (const { request, orphan } of resources.get(subtree)?.held ?? []) {
-      if (request.state !== "held" || orphan || seen.has(request)) continue;
+    for (const { request } of resources.get(subtree)?.held ?? []) {
+      if (seen.has(request)) continue;
       seen.add(request);
       const entry = request.entries.find(({ resource }) => isRelated(resource.name, name));
       if (entry?.mode === "NL") inNl.push(entry);
@@ -507,20 +441,17 @@ export interface LockTableLimits {
 
 /**
  * Checks a new request against the account's quota and the session's limit. `used` counts the names of all
- * sessions. `reserved` is the part of each account's count that belongs to sessions from before a restart.
+ * sessions.
  */
 export function refuseLock(
   session: { readonly names: number; readonly account: string },
   command: Acquire,
   { locksPerSessionMax }: LockTableLimits,
   used: Quotas,
-  reserved?: ReadonlyMap<string, number>,
 ): Fault | undefined {
   const refusal = used.refusal(session.account, command.names.length);
   if (refusal) {
-    const left = reserved?.get(session.account);
-    const hint = left ? ` Sessions from before a restart still account for ${left}.` : "";
-    const message = `Cannot lock "${command.names[0]}": too many locks and waits; ${refusal}.${hint}`;
+    const message = `Cannot lock "${command.names[0]}": too many locks and waits; ${refusal}.`;
     return { code: "LIMIT", message };
   }
   if (session.names + command.names.length <= locksPerSessionMax) return undefined;
@@ -677,8 +608,8 @@ export interface ExplanationOptions {
   readonly epochMs: number;
   /** Maximum number of names in the result. */
   readonly namesMax: number;
-  /** The mode in which other processes hold a name, and the holder, if known. */
-  readonly external: (name: string) => { readonly mode: Mode | null; readonly holder: Party | undefined };
+  /** The mode in which other processes hold a name. */
+  readonly external: (name: string) => Mode | null;
 }
 
 /**
@@ -687,8 +618,7 @@ export interface ExplanationOptions {
  */
 export function explain(name: string, options: ExplanationOptions): ExplainedName[] {
   const { resources, epochMs, namesMax, external } = options;
-  const isUsed = (each: string) => resources.has(each) || external(each).mode !== null;
-  const names = new Set([name, ...enclosingSubtrees(name).filter(isUsed)]);
+  const names = new Set([name, ...enclosingSubtrees(name).filter((each) => resources.has(each))]);
   const explained: ExplainedName[] = [];
   let parties = 0;
   const visited = new Set<SessionLocks | string>();
@@ -697,8 +627,7 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
     const found = resources.withSlots(each);
     const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
     const state = explainHolders(found, holders, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
-    const { mode, holder } = external(each);
-    explained.push({ ...state, external: mode, ...(holder ? { externalHolder: holder } : {}) });
+    explained.push({ ...state, external: external(each) });
     parties += state.held.length + state.waiting.length;
     if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
     for (const next of blockingNames(found, holders, visited)) names.add(next);
@@ -734,13 +663,7 @@ function isFreeHere(waiter: QueueEntry): boolean {
 
 /** Yields the entries that `nameState` counts as holders. */
 function* heldEntries(found: readonly Resource[]): Generator<QueueEntry> {
-  for (const { held } of found) {
-    for (const entry of held) if (isHolder(entry)) yield entry;
-  }
-}
-
-function isHolder({ orphan, request }: QueueEntry): boolean {
-  return !orphan && request.state !== "admitting";
+  for (const { held } of found) yield* held;
 }
 
 function refs(entries: Iterable<QueueEntry>): PartyRef[] {

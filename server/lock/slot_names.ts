@@ -8,17 +8,9 @@ import { INTERNAL_SEPARATOR } from "../../client/protocol/names.ts";
 
 const SLOT = new RegExp(`${INTERNAL_SEPARATOR}(\\d+)$`);
 
-/** In a store query, a suffix that matches every slot except slot 0. */
-export const OTHER_SLOTS = `${INTERNAL_SEPARATOR}+`;
-
 /** Returns the internal name of a semaphore's slot. */
 export function slotName(name: string, slot: number): string {
   return slot === 0 ? name : name + INTERNAL_SEPARATOR + slot;
-}
-
-/** Lists the internal names of a semaphore's slots. */
-export function slotNames(name: string, slots: number): string[] {
-  return Array.from({ length: slots }, (_, slot) => slotName(name, slot));
 }
 
 /** Returns the slot number in an internal name, or 0 if it has no suffix. */

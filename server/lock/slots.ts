@@ -10,10 +10,7 @@ import type { Acquire, Break } from "./commands.ts";
 import { CONFLICTS } from "../../client/protocol/modes.ts";
 import { isAhead, type Rank } from "./queue.ts";
 import type { LockRequest, QueueEntry, Resource, Resources } from "./request.ts";
-import { OTHER_SLOTS, slotName, slotNames, slotOf, withoutSlot } from "./slot_names.ts";
-
-/** Bounds the search for slots that other daemons hold, which costs a file lookup per slot [P-40]. */
-export const SLOT_PROBES_MAX = 64;
+import { slotName, slotOf, withoutSlot } from "./slot_names.ts";
 
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
 export function publicName(
@@ -65,39 +62,18 @@ export function firstUncontestedSlot(resource: Resource | undefined, rank: Rank)
   return from;
 }
 
-/** A half-open range of slot numbers. */
-export interface SlotRange {
-  readonly from: number;
-  /** Defaults to the request's number of slots. */
-  readonly end?: number | undefined;
-}
-
 /** Yields the internal names of a request's slots that nobody holds, lowest first. */
 export function* freeSlots(
   resources: Resources,
   { names: [name = ""], slots = 0 }: Pick<Acquire, "names" | "slots">,
-  { from, end = slots }: SlotRange,
+  from: number,
 ): Generator<string> {
   const others = resources.otherSlots(name);
-  for (let slot = from; slot < Math.min(end, slots); slot++) {
+  for (let slot = from; slot < slots; slot++) {
     const resource = slot === 0 ? resources.get(name) : others[slot];
     const isHeld = resource && (resource.modesAhead & CONFLICTS.EX) !== 0;
     if (!isHeld) yield slotName(name, slot);
   }
-}
-
-/**
- * Lists the slots other than slot 0 that other daemons may hold. The semaphore's size is only known if the
- * name is in use locally.
- */
-export function slotsElsewhere(resources: Resources, name: string): string[] {
-  const count = slotsOf(resources.withSlots(name));
-  if (count !== undefined) {
-    const otherSlots = slotNames(name, count).slice(1);
-    return otherSlots.filter((slot) => !resources.get(slot)?.held.first).slice(0, SLOT_PROBES_MAX);
-  }
-  // The wildcard search is slow, and unnecessary if a local holder already shows that the name is taken.
-  return resources.get(name)?.blocks("EX") ? [] : [name + OTHER_SLOTS];
 }
 
 /** Returns an error if a name would be in use both as a semaphore and as an ordinary lock. */
@@ -145,18 +121,10 @@ export function findBreakTargets(
     if (!isInSlot(resource.name, slot)) continue;
     for (const entry of resource.held) {
       if (targets.size === BREAK_LOCKS_MAX) break;
-      if (entry.request.state !== "held" || entry.orphan || entry.mode === "NL") continue;
+      if (entry.mode === "NL") continue;
       if (entry.token === token) targets.set(entry.request, entry);
       else other ??= entry;
     }
   }
   return { targets: [...targets.values()], other };
-}
-
-/** Returns an error if the break is ambiguous because its token matches locks in several slots. */
-export function refuseBreak(command: Break, targets: readonly QueueEntry[]): Fault | undefined {
-  const slots = new Set(targets.map(({ resource }) => slotOf(resource.name)));
-  if (slots.size < 2) return undefined;
-  const why = `the token matches slots ${[...slots].join(", ")}. Specify the slot.`;
-  return { code: "BAD_REQUEST", message: `Cannot break ${describeBreak(command)}: ${why}` };
 }

@@ -73,7 +73,6 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
     assert(request.state === "held" && state !== "ended", "a listed conversion is pending on a held lock");
     assert(entry.resource.conversions.has(conversion), "a conversion is listed on its resource");
     checkDeadline(conversion);
-    if (state !== "waiting") continue;
     waiting++;
     checkBlocked(conversion, [entry], isHeldExternally);
   }
@@ -110,23 +109,21 @@ function checkBlocked(
 ): void {
   const resources = entries.map(({ resource }) => resource);
   if (resources.some(({ name }) => isHeldExternally(name))) return;
-  const orphans = resources.some(({ held }) => [...held].some(({ orphan }) => orphan));
   const enough = waiter instanceof LockRequest ? waiter.requiredCount : 1;
-  const blocked = orphans ||
-    (enough === entries.length
-      ? !blockersOf(waiter).next().done
-      : entries.filter((entry) => blockersAt(entry).next().done).length < enough);
+  const blocked = enough === entries.length
+    ? !blockersOf(waiter).next().done
+    : entries.filter((entry) => blockersAt(entry).next().done).length < enough;
   assert(blocked, `request ${waiter.id}, which waits for ${resources[0]?.name}, has a blocker`);
 }
 
 function checkSlotsBlocked(request: LockRequest, isHeldExternally: (name: string) => boolean): void {
   const { id, command, requiredCount, entry: { resource } } = request;
-  const free = [...freeSlots(resource.all, command, { from: firstUncontestedSlot(resource, request) })];
+  const free = [...freeSlots(resource.all, command, firstUncontestedSlot(resource, request))];
   const isBlocked = free.length < requiredCount || free.some(isHeldExternally);
   assert(isBlocked, `request ${id}, which waits for ${resource.name}, has too few free slots`);
 }
 
-/** Checks the holder list and returns the number of entries that are not orphans. */
+/** Checks the holder list and returns its length. */
 function checkHeld(resource: Resource): number {
   const held = [...resource.held];
   assert(held.length === resource.held.size, "the holder list's size matches its entries");
@@ -134,11 +131,7 @@ function checkHeld(resource: Resource): number {
   held.forEach((entry, index) => {
     modes |= MODE_BIT[entry.mode];
     assert(entry.resource === resource, "an entry is listed on its own resource");
-    assert(
-      entry.orphan || ["held", "admitting"].includes(entry.request.state),
-      "the holder list contains only held, admitting and orphaned entries",
-    );
-    assert(!entry.orphan || entry.isAdmissionPending, "an orphan has a pending admission");
+    assert(entry.request.state === "held", "the holder list contains only held entries");
     for (const other of held.slice(index + 1)) {
       assert(
         compatible(entry.mode, other.mode),
@@ -152,9 +145,7 @@ function checkHeld(resource: Resource): number {
     converting === resource.convertingModes,
     "convertingModes is the set of the conversions' target modes",
   );
-  for (const { state, mode } of resource.conversions) if (state === "admitting") modes |= MODE_BIT[mode];
-  assert(modes === resource.admittedModes, "admittedModes has the modes that are held or being admitted");
-  return held.filter(({ orphan }) => !orphan).length;
+  return held.length;
 }
 
 /** Checks the queue and returns its length. */

@@ -80,22 +80,6 @@ function entryPassing(request: LockRequest, waiter: Waiter): QueueEntry | undefi
   );
 }
 
-/**
- * Returns a cycle that starts at a wait restored after a restart. Unlike a new request, a restored wait
- * regains its queue position and may have waiters behind it.
- */
-export function findCycleThrough(request: LockRequest): Cycle | undefined {
-  const { entries, command: { owner } } = request;
-  // A single-name wait adds no dependency for later waiters in the same mode, who share all its blockers.
-  const blocksOthers = (entry: QueueEntry) =>
-    isContended(entry) && (entries.length > 1 || entry.resource.queue?.modes !== MODE_BIT[entry.mode]);
-  if (owner === undefined || isAnyOf(request)) return undefined;
-  if (canBeWaitedFor(request)) return searchFrom([request], actorOf(request));
-  if (!entries.some(blocksOthers)) return undefined;
-  const cycle = searchFrom([request], actorOf(request), { stepsMax: RESTORED_SEARCH_STEPS_MAX });
-  return cycle === "too long" ? undefined : cycle;
-}
-
 /** Searches breadth first for a path from `frontier`, a list of waits of `goal`, back to `goal`. */
 function searchFrom(
   frontier: Waiter[],
@@ -232,20 +216,14 @@ function* blockersOfConversion({ entry, mode, arrival }: Conversion): Generator<
   for (const earlier of entry.resource.conversionsIn(CONFLICTS[mode], arrival)) yield earlier.entry;
 }
 
-/** Yields the holders that conflict with `mode`, granted entries before ADMITTING ones. Skips orphans. */
+/** Yields the holders that conflict with `mode`. */
 function* conflictingHolders(
   resource: Resource,
   mode: Mode,
   excluded?: LockRequest,
 ): Generator<QueueEntry> {
   if ((CONFLICTS[mode] & resource.heldModes) === 0) return;
-  const admitting: QueueEntry[] = [];
-  for (const entry of resource.holdersIn(CONFLICTS[mode])) {
-    if (entry.orphan || entry.request === excluded) continue;
-    if (entry.request.state === "held") yield entry;
-    else admitting.push(entry);
-  }
-  yield* admitting;
+  for (const entry of resource.holdersIn(CONFLICTS[mode])) if (entry.request !== excluded) yield entry;
 }
 
 /** The state of a walk for one mode of one name. */

@@ -1,9 +1,8 @@
 /**
- * Yield notices for every store. A holder that has opted in is notified when its lock blocks a waiter.
+ * Yield notices. A holder that has opted in is notified when its lock blocks a waiter.
  *
  * @module
  */
-import type { Party } from "../../client/protocol/messages.ts";
 import { compatible, CONFLICTS, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { getOrCreate, take } from "../runtime/portable.ts";
 import type { EffectSink } from "./commands.ts";
@@ -38,44 +37,34 @@ export class YieldNotices {
     }
   }
 
-  /** Notifies the holders that block a waiter at another daemon, whose identity is unknown. */
-  onExternalWait(resource: Resource, mode: Mode, now: number): void {
-    const client = { name: "a client of another daemon" };
-    const by = { session: "unknown", request: 0, mode, since: Math.round(this.#epochMs() + now), client };
-    for (const holder of holdersToYield(resource, mode)) this.#send(holder, by);
-  }
-
   /** Notifies each of `locks` that blocks an existing waiter, after a grant, an upgrade or a resume. */
   onHold(locks: Iterable<LockRequest> | undefined): void {
     for (const [holder, waiter] of locksToYield(locks)) this.#notify(holder, waiter);
   }
 
-  #notify(holder: QueueEntry, waiter: QueueEntry): void {
-    this.#send(holder, partyOf(waiter, this.#epochMs()));
-  }
-
-  #send({ request: { session, id, command }, resource }: QueueEntry, by: Party): void {
+  #notify({ request: { session, id, command }, resource }: QueueEntry, waiter: QueueEntry): void {
+    const by = partyOf(waiter, this.#epochMs());
     const name = pathAt(command, resource.name) ?? withoutSlot(resource.name);
     this.#emit({ type: "yield", session: session.id, lock: id, name, by });
   }
 }
 
 /** Whether `holder` has opted in to yield notices and blocks `waiter`, which requests `mode`. */
-function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry | undefined, mode: Mode): boolean {
+function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry, mode: Mode): boolean {
   const { state, command } = holder.request;
-  if (!command.yieldNotice || state !== "held" || holder.orphan || holder === waiter) return false;
+  if (!command.yieldNotice || state !== "held" || holder === waiter) return false;
   if ((CONFLICTS[mode] & MODE_BIT[holder.mode]) === 0) return false;
   // Two locks on the same path conflict on both the path and its subtree, so skip the subtree to avoid a
   // duplicate notice. CR and PW are the exception: they conflict only on the subtree.
   const { name } = holder.resource;
-  if (!isSubtreeName(name) || !waiter) return true;
+  if (!isSubtreeName(name)) return true;
   const other = waiter.request.command;
   return compatible(command.mode, other.mode) || pathAt(command, name) !== pathAt(other, name);
 }
 
-/** Returns the holders to notify of a new wait in `mode`. `waiter` is absent if it is at another daemon. */
-function holdersToYield(resource: Resource, mode: Mode, waiter?: QueueEntry): QueueEntry[] {
-  const slots = waiter?.request.command.slots;
+/** Returns the holders to notify of a new wait in `mode`. */
+function holdersToYield(resource: Resource, mode: Mode, waiter: QueueEntry): QueueEntry[] {
+  const slots = waiter.request.command.slots;
   const holders: QueueEntry[] = [];
   for (const { yielding, heldModes } of slots ? resource.all.withSlots(resource.name, slots) : [resource]) {
     if (!yielding || (CONFLICTS[mode] & heldModes) === 0) continue;

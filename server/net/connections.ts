@@ -39,7 +39,7 @@ export interface ConnectionsOptions {
   readonly afterBatch: () => void;
   /** Writes pending changes to the journal. Must be called before a client can learn of them. */
   readonly commit: () => void;
-  /** The gate that all output must pass. Absent on a directory with lock files, and in the test server. */
+  /** The gate that all output must pass. Absent in the test server. */
   readonly outputGate?: OutputGate | undefined;
   /** Called when a batch throws, after which no state can be trusted. */
   readonly onBroken: (error: unknown) => void;

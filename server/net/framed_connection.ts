@@ -49,7 +49,7 @@ export abstract class FramedConnection implements Connection, Channel {
   #outbox: string[] = [];
   /** The size of the outbox, counting one byte per character. */
   #outboxBytes = 0;
-  /** Undefined on a directory with lock files, and after {@link abort}. */
+  /** Undefined after {@link abort}. */
   #gate: OutputGate | undefined;
   /** The size of the frames at the gate. */
   #heldBytes = 0;
@@ -229,9 +229,7 @@ export abstract class FramedConnection implements Connection, Channel {
         if (queued) await queued;
         if (this.#isOutboxFull) await this.#sending;
         if (this.#isOutboxFull && this.#heldBytes > 0) await this.#nextRelease();
-        // While a resume is pending we keep reading, so that a disconnect is noticed.
-        const { backlog, isHandshakeDone } = this.handler;
-        if (backlog && (isHandshakeDone || next < frames.length)) await backlog;
+        if (this.handler.backlog) await this.handler.backlog;
         if (next === frames.length) break;
       }
     }

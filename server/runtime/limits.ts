@@ -57,7 +57,7 @@ export const LIMIT_RULES = {
     10_000,
     2_000,
     HEARTBEAT_MS_MAX,
-    "How long locks without a grace period stay valid after the server loses contact with etcd",
+    "How long locks without a grace period stay valid after the server loses contact with etcd or NFS",
   ],
 } satisfies Record<string, LimitRule>;
 

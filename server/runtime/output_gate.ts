@@ -68,7 +68,7 @@ export class OutputGate {
 
   /** The error that replaces an output. */
   get fault(): Fault {
-    const outage = this.#options.outage() ?? "etcd is not responding.";
+    const outage = this.#options.outage() ?? "the store is slow to respond.";
     return { code: "STORE_UNAVAILABLE", message: `The service is unavailable: ${outage} Retry later.` };
   }
 

@@ -11,7 +11,7 @@ import type { LeaseVersioning } from "../store/store.ts";
 import type { Access } from "./access.ts";
 import { Refusal } from "./refusal.ts";
 import type { Command, Session, SessionListener } from "./session.ts";
-import { adoptSession, type OpenOptions, type Sessions } from "./sessions.ts";
+import type { OpenOptions, Sessions } from "./sessions.ts";
 import type { WatchEffect } from "./watches.ts";
 
 export interface SessionContext {
@@ -86,61 +86,13 @@ export class AsyncSession implements SessionListener {
   /** Wraps a session that the store has restored. */
   static restored(context: SessionContext, session: Session): AsyncSession {
     const restored = new AsyncSession(context);
-    restored.#attach(session);
+    const { store, clock } = context.sessions;
+    restored.#session = session;
+    session.listener = restored;
+    // Avoid reusing the previous daemon's request ids. Only those of acquires are journaled, but all are below
+    // the current Unix time in milliseconds.
+    restored.lastRequest = Math.max(Math.ceil(clock.wallMs()), store.highestIdOf(session.id));
     return restored;
-  }
-
-  /**
-   * Takes a lease session over from an exited daemon of a shared directory, and calls `done` in the same
-   * batch if there is one. The store may skip the search once `isAwaited` returns false. Rejects with a
-   * {@link Refusal}.
-   */
-  static adopt(
-    context: SessionContext,
-    { id, access, isAwaited }: {
-      readonly id: string;
-      readonly access: Access;
-      readonly isAwaited: () => boolean;
-    },
-    done: (session: AsyncSession) => void,
-  ): Promise<void> {
-    const { sessions, batch } = context;
-    const listener = new AsyncSession(context);
-    const { promise, resolve, reject } = deferred();
-    // The id is derived from the lease key and so proves ownership. The secret is only a placeholder.
-    const resume = { session: id, secret: crypto.randomUUID() };
-    const options = {
-      attempt: 1,
-      access,
-      listener,
-      transport: "lease",
-      isConnected: isAwaited,
-      isVerified: true,
-    };
-    batch(() => {
-      const isStarted = adoptSession(sessions, resume, options, (found) => {
-        if (found && "code" in found) return reject(new Refusal(found));
-        resolve();
-        if (!found) return;
-        listener.#attach(found);
-        // The requests behind these waits died with the daemon. Cancel them before any is granted.
-        for (const request of sessions.store.holdingsOf(found.id).waiting) {
-          found.execute({ op: "cancel", id: ++listener.lastRequest, request });
-        }
-        done(listener);
-      });
-      if (!isStarted) resolve();
-    });
-    return promise;
-  }
-
-  #attach(session: Session): void {
-    const { store, clock } = this.#context.sessions;
-    this.#session = session;
-    session.listener = this;
-    // Avoid reusing the previous daemon's request ids. A shared directory does not record them all, but they
-    // are below the current Unix time in milliseconds.
-    this.lastRequest = Math.max(Math.ceil(clock.wallMs()), store.highestIdOf(session.id));
   }
 
   /**
@@ -204,11 +156,6 @@ export class AsyncSession implements SessionListener {
   /** See {@link Session.withdraw}. */
   withdraw(lock: number): void {
     this.#context.batch(() => this.#session?.withdraw(lock));
-  }
-
-  /** See {@link Session.validForMs}. 0 once the session has closed. */
-  get validForMs(): number | undefined {
-    return this.#session ? this.#session.validForMs : 0;
   }
 
   /** Returns the lock that a request acquired, or undefined if it is no longer held. */

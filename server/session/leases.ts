@@ -24,11 +24,10 @@ import { createHash } from "node:crypto";
 import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
 import { covers, type Mode } from "../../client/protocol/modes.ts";
-import { TRY_ADMISSION_MS } from "../lock/admission.ts";
 import { isSubtreeName, publicGrants } from "../lock/paths.ts";
 import { assert } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
-import { type Deferred, deferred, find, getOrCreate } from "../runtime/portable.ts";
+import { deferred, find } from "../runtime/portable.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
 import { within } from "../runtime/within.ts";
 import type { SessionId } from "../lock/commands.ts";
@@ -38,8 +37,6 @@ import { AsyncSession, type Caller, type SessionContext } from "./async_session.
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
 import { Refusal } from "./refusal.ts";
 
-/** How long a request without `wait` may spend searching the journals of exited daemons. */
-const SEARCH_MS = 10_000;
 /** A retry usually has the deadline of the wait that it joins, whose error also names the blockers. */
 const JOINED_WAIT_SLACK_MS = 100;
 /** The length of derived keys and session ids: 32 characters, as in DoubleDutch, which is 192 bits. */
@@ -78,7 +75,7 @@ export interface Requester extends KeyHolder {
   readonly signal: AbortSignal;
   /** Identifies the retries of one call. */
   readonly idempotencyKey?: string | undefined;
-  /** Set if this daemon has just generated the key, so that no journal needs to be searched for it. */
+  /** Set if this daemon has just generated the key, which therefore has had no earlier session. */
   readonly isKeyNew?: boolean;
   /**
    * Set if the user has not chosen the key, so that it is never reused and a release needs no token [P-148].
@@ -140,15 +137,11 @@ interface Holder {
   readonly leases: Map<number, TrackedLease>;
 }
 
-/** The requests that wait for one journal search. */
-type Search = Set<Deferred>;
-
 /** All leases of this daemon. Methods fail with a {@link Refusal}, and must be called outside a batch. */
 export class Leases {
   readonly #options: LeasesOptions;
   /** By session id. */
   readonly #holders = new Map<string, Holder>();
-  readonly #searches = new Map<string, Search>();
   readonly #idempotencyKeys: IdempotencyKeys<TrackedLease>;
   /** Keeps request ids rising across the sessions of reused keys, so that no lease id or version repeats. */
   #lastRequest = 0;
@@ -200,19 +193,13 @@ export class Leases {
   async acquire(command: LeaseCommand, requester: Requester): Promise<{ lease: Lease; isNew: boolean }> {
     const { clock } = this.#options.sessions;
     const sessionId = this.#sessionIdOf(requester);
-    const sinceMs = clock.now();
-    if (!requester.isKeyNew && this.#mayBeInJournal(sessionId)) {
-      // A session must not be opened while a search may still adopt one with the same id.
-      do await this.#recover(sessionId, requester, command.wait); while (this.#searches.has(sessionId));
-    }
     const idempotencyKey = requester.idempotencyKey && scopedKey(requester.access, requester.idempotencyKey);
-    const wait = command.wait && remainingWaitMs(command.wait, clock.now() - sinceMs);
     const original = this.#findOriginal(sessionId, command, idempotencyKey);
     const joined = original ? undefined : this.#findSame(sessionId, command, requester);
     const lease = original ?? joined ??
-      this.#begin(sessionId, { ...command, wait }, { ...requester, idempotencyKey });
+      this.#begin(sessionId, command, { ...requester, idempotencyKey });
     lease.session.updateAccess(requester.access, lease.request);
-    await this.#awaitGrant(lease, requester, (original ?? joined) && wait);
+    await this.#awaitGrant(lease, requester, (original ?? joined) && command.wait);
     if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
     const isFirst = lease.responses++ === 0;
     if (isFirst) lease.reportedTo = idempotencyKey;
@@ -236,8 +223,8 @@ export class Leases {
   }
 
   /** Returns the held lease that a key has on a name, or its only lease if there is no name. */
-  async find(caller: KeyHolder, { name, token }: LeaseSelector): Promise<Lease> {
-    return this.#select(await this.#lookUp(caller, name), { name, token });
+  find(caller: KeyHolder, { name, token }: LeaseSelector): Lease {
+    return this.#select(this.#lookUp(caller, name), { name, token });
   }
 
   #select(lease: TrackedLease | undefined, { name, token }: LeaseSelector): TrackedLease {
@@ -245,8 +232,8 @@ export class Leases {
     const subject = name === undefined ? "The lease" : `The lease on "${name}"`;
     if (!lease || !held) {
       const message =
-        `${subject} is not held with this key. It has expired or was released, the key is wrong ` +
-        "or belongs to another subject, or it is held on another server.";
+        `${subject} is not held with this key. It has expired or was released, or the key is wrong ` +
+        "or belongs to another subject.";
       throw new Refusal({ code: "NOT_HELD", message });
     }
     lease.isPromised = true;
@@ -259,14 +246,12 @@ export class Leases {
   }
 
   /** Like {@link find}, but also returns a lease that is still awaited, and undefined if there is none. */
-  lookUp(caller: KeyHolder, name: string | undefined): Promise<Lease | undefined> {
+  lookUp(caller: KeyHolder, name: string | undefined): Lease | undefined {
     return this.#lookUp(caller, name);
   }
 
-  async #lookUp(caller: KeyHolder, name: string | undefined): Promise<TrackedLease | undefined> {
-    const sessionId = this.#sessionIdOf(caller);
-    await this.#recover(sessionId, caller);
-    const holder = this.#holders.get(sessionId);
+  #lookUp(caller: KeyHolder, name: string | undefined): TrackedLease | undefined {
+    const holder = this.#holders.get(this.#sessionIdOf(caller));
     if (!holder) return undefined;
     holder.session.updateAccess(caller.access);
     if (name !== undefined) return find(holder.leases.values(), (lease) => namesOf(lease).includes(name));
@@ -274,13 +259,11 @@ export class Leases {
     throw new Refusal({ code: "BAD_REQUEST", message: "This key has several leases. Specify the name." });
   }
 
-  /** Returns a held lease by its {@link Lease.id}. `waitMs` limits the search of the journals. */
-  async findById(caller: KeyHolder, id: string, waitMs?: number): Promise<Lease> {
-    const sessionId = this.#sessionIdOf(caller);
-    if (id.startsWith(`${sessionId}.`)) await this.#recover(sessionId, caller, waitMs);
+  /** Returns a held lease by its {@link Lease.id}. */
+  findById(caller: KeyHolder, id: string): Lease {
     const lease = this.#byId(id);
-    if (lease?.state !== "held") throw notHeld(id, { mayBeElsewhere: !lease && this.#isShared });
-    if (lease.sessionId !== sessionId) {
+    if (lease?.state !== "held") throw notHeld(id);
+    if (lease.sessionId !== this.#sessionIdOf(caller)) {
       throw new Refusal({ code: "DENIED", message: `The key does not match lock ${JSON.stringify(id)}.` });
     }
     lease.session.updateAccess(caller.access);
@@ -308,8 +291,7 @@ export class Leases {
     const { lock: _, expires, all, ...state } = held;
     assert(expires !== undefined, "a lease expires");
     const { store, clock } = this.#options.sessions;
-    // On NFS, the store may guarantee less than the TTL [P-18].
-    const leftMs = Math.min(expires - epochMsOf(clock) - clock.now(), lease.session.validForMs ?? Infinity);
+    const leftMs = expires - epochMsOf(clock) - clock.now();
     return {
       ...state,
       guarantee: store.guarantee,
@@ -391,7 +373,7 @@ export class Leases {
 
   /** Releases the lease that a key has on a name, and returns it. */
   async releaseByKey(caller: KeyHolder, selector: LeaseSelector & Precondition): Promise<Lease> {
-    return await this.#releaseSelected(await this.#lookUp(caller, selector.name), selector);
+    return await this.#releaseSelected(this.#lookUp(caller, selector.name), selector);
   }
 
   /**
@@ -417,9 +399,9 @@ export class Leases {
    * released as by {@link releaseByKey}.
    */
   async cancel(caller: KeyHolder, selector: LeaseSelector & Precondition): Promise<Lease> {
-    const lease = await this.#lookUp(caller, selector.name);
+    const lease = this.#lookUp(caller, selector.name);
     if (!lease) {
-      const message = "Nothing to cancel: this key neither holds nor awaits the lock on this server.";
+      const message = "Nothing to cancel: this key neither holds nor awaits the lock.";
       throw new Refusal({ code: "NOT_HELD", message });
     }
     if (lease.state !== "waiting" || selector.token !== undefined) {
@@ -427,12 +409,6 @@ export class Leases {
     }
     this.#abandon(lease);
     return lease;
-  }
-
-  /** Whether other daemons share the store, each with leases that this one does not know. */
-  get #isShared(): boolean {
-    const { savesSessions, restoresSessions } = this.#options.sessions.store;
-    return savesSessions && !restoresSessions;
   }
 
   #byId(id: string): TrackedLease | undefined {
@@ -484,7 +460,7 @@ export class Leases {
     const { access: { account }, idempotencyKey } = requester;
     const { names, mode, tree: isTree = false, ttl: ttlMs } = command;
     const holder = this.#holders.get(sessionId) ??
-      this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId, ttlMs }));
+      this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId }));
     const { session } = holder;
     session.updateAccess(requester.access);
     if (!requester.isKeyNew) {
@@ -656,52 +632,6 @@ export class Leases {
       holder.session.end();
     });
   }
-
-  #mayBeInJournal(sessionId: string): boolean {
-    return this.#isShared && !this.#holders.has(sessionId);
-  }
-
-  /** In a shared directory, takes a key's session over if an exited daemon's journal has it. */
-  async #recover(sessionId: string, { access, signal }: Caller, waitMs = SEARCH_MS): Promise<void> {
-    if (!this.#mayBeInJournal(sessionId) && !this.#searches.has(sessionId)) return;
-    const request = deferred();
-    const isStarted = this.#searches.has(sessionId);
-    const search = getOrCreate(this.#searches, sessionId, () => new Set()).add(request);
-    if (!isStarted) this.#search(sessionId, access, search);
-    const message = "Lock recovery timed out: the file server is not responding. Retry later.";
-    const giveUp = () => request.reject(new Refusal({ code: "STORE_UNAVAILABLE", message }));
-    const timer = setTimeout(giveUp, signal?.aborted ? 0 : Math.max(waitMs, TRY_ADMISSION_MS));
-    signal?.addEventListener("abort", giveUp);
-    try {
-      await request.promise;
-    } finally {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", giveUp);
-      search.delete(request);
-    }
-  }
-
-  /** Queues a journal search. The store skips the search if no request is still waiting for it. */
-  #search(id: string, access: Access, search: Search): void {
-    const end = () => {
-      if (this.#searches.get(id) === search) this.#searches.delete(id);
-    };
-    const isAwaited = () => {
-      // Unregister a skipped search now, or a later request could join it and conclude "not found".
-      if (search.size === 0) end();
-      return search.size > 0;
-    };
-    const onFound = (session: AsyncSession) => this.#addRestored(id, session, access.account);
-    AsyncSession.adopt(this.#options, { id, access, isAwaited }, onFound).finally(end).then(
-      () => search.forEach(({ resolve }) => resolve()),
-      (error) => search.forEach(({ reject }) => reject(error)),
-    );
-  }
-}
-
-/** Returns the remaining wait time. A nonzero wait never drops to 0, which would turn TIMEOUT into BUSY. */
-export function remainingWaitMs(waitMs: number, waitedMs: number): number {
-  return waitMs && Math.max(1, Math.ceil(waitMs - waitedMs));
 }
 
 /** Returns the names that a lease holds, which with `any` are fewer than it has waited for. */
@@ -737,10 +667,6 @@ function scopedKey({ subject }: Access, key: string): string {
   return createHash("sha256").update(JSON.stringify([subject, key])).digest("base64");
 }
 
-function notHeld(id: string, { mayBeElsewhere = false } = {}): Refusal {
-  const elsewhere = mayBeElsewhere ? ", or it is held on another server that shares the directory" : "";
-  return new Refusal({
-    code: "NOT_HELD",
-    message: `Lock ${JSON.stringify(id)} is no longer held${elsewhere}.`,
-  });
+function notHeld(id: string): Refusal {
+  return new Refusal({ code: "NOT_HELD", message: `Lock ${JSON.stringify(id)} is no longer held.` });
 }

@@ -263,14 +263,9 @@ export class Session implements Timed {
         );
       }
       case "verify":
-        return store.verify({ session, request, lock: command.lock }, now);
+        return store.verify({ session, request, lock: command.lock });
       case "set":
-        return store.setValue({
-          session,
-          request,
-          lock: command.lock,
-          value: command.value,
-        }, now);
+        return store.setValue({ session, request, lock: command.lock, value: command.value });
       case "cancel":
         return this.#cancel(request, command.request, now);
       case "break": {
@@ -279,15 +274,15 @@ export class Session implements Timed {
         return store.break({ session, request, name, token, slot, reason, by }, now);
       }
       case "who":
-        return store.who(session, request, command.name, now);
+        return store.who(session, request, command.name);
       case "explain":
-        return store.explain(session, request, command.name, now);
+        return store.explain(session, request, command.name);
       case "watch":
         return watches.begin(session, request, command.prefix, { isLate: request < this.lastAttempt });
       case "list": {
         const { prefix, after = "", limit } = command;
         const isVisible = (name: string) => this.access.allows("read", name);
-        return store.list(session, request, { prefix, after, limit, isVisible }, now);
+        return store.list(session, request, { prefix, after, limit, isVisible });
       }
       default:
         return assertNever(command, "command");
@@ -334,7 +329,7 @@ export class Session implements Timed {
    * if they are guaranteed for the session's lifetime.
    */
   get validForMs(): number | undefined {
-    const validForMs = this.#sessions.store.validForMs(this.id, this.#sessions.clock.now());
+    const validForMs = this.#sessions.store.validForMs(this.id);
     return validForMs === Infinity ? undefined : Math.max(0, Math.floor(validForMs));
   }
 
@@ -452,13 +447,6 @@ export class Secret {
   matches(text: string): boolean {
     return timingSafeEqual(this.#digest, digestOf(text));
   }
-}
-
-/** Checks in constant time whether `digest` is the hex-encoded SHA-256 of `text`. */
-export function isDigestOf(digest: string, text: string): boolean {
-  const known = Buffer.alloc(32);
-  known.write(digest, "hex");
-  return timingSafeEqual(known, digestOf(text)) && digest.length === 64;
 }
 
 function digestOf(text: string): Buffer {

@@ -11,7 +11,6 @@
  * | OPEN | ENDED | disconnect, without a grace period [detach] |
  * | DETACHED | ENDED | the grace period expires [end] |
  * | OPEN | DETACHED | a standby fails; without a grace period, the locks are only reserved [detach] |
- * | – | OPEN | resume of a dead daemon's session in a shared directory [admit] |
  * | – | DETACHED, or OPEN for leases | restart or takeover [restore] |
  * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [drain, disconnect] |
  *
@@ -24,6 +23,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
+import { LIFE_MS_MAX } from "../../client/protocol/limits.ts";
 import type {
   ClientProfile,
   ExplainedHolder,
@@ -52,12 +52,11 @@ import {
 import { CLOSED, SERVER_STOPPED } from "../lock/observer.ts";
 import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
 import type { RestoredRequest } from "../lock/request.ts";
-import { type Adopted, refuseStaleResume, type RestoredSession, type Store } from "../store/store.ts";
+import { refuseStaleResume, type RestoredSession, type Store } from "../store/store.ts";
 import { type Access, accessOfRestored, type Gate, OPEN_ACCESS } from "./access.ts";
 import {
   cancelWaits,
   isConnectionless,
-  isDigestOf,
   Secret,
   Session,
   type SessionListener,
@@ -118,8 +117,6 @@ export class Sessions {
   #drainEndsMs: number | undefined;
   /** Whether the drain is a final shutdown, with no restart expected. */
   #isFinal = false;
-  /** Sessions adopted during a final drain. Their original daemon may restart and take them back. */
-  readonly #adoptedDuringDrain = new WeakSet<Session>();
   /** Sessions opened during a drain for queries or administration. The drain only awaits their responses. */
   readonly #querySessions = new WeakSet<Session>();
   /** Whether shutdown has disconnected the sessions and left them for the next daemon. */
@@ -212,10 +209,6 @@ export class Sessions {
     return Math.min(requestedMs ?? 0, this.#options.limits.graceMsMax);
   }
 
-  get #keepMsMax(): number {
-    return this.#options.keepMsMax ?? this.#options.limits.graceMsMax;
-  }
-
   /**
    * Returns an error if this session cannot be opened now. May evict idle detached
    * sessions to make room.
@@ -239,20 +232,11 @@ export class Sessions {
 
   /** Returns an error if the minimum hold is too long. */
   checkMinimumHold(atLeastMs: number): Fault<"LIMIT"> | undefined {
-    if (atLeastMs <= this.#keepMsMax) return undefined;
+    const { graceMsMax } = this.#options.limits;
+    if (atLeastMs <= graceMsMax) return undefined;
     const message =
-      `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${this.#keepMsMax} ms).`;
+      `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${graceMsMax} ms).`;
     return { code: "LIMIT", message };
-  }
-
-  /**
-   * Returns the grace period of a lease session. Such a session is never detached, so this only limits how
-   * long its leases are protected after this daemon has died. On NFS they are protected for exactly that
-   * long.
-   */
-  #graceForLease(ttlMs: number): number {
-    if (!this.store.savesSessions) return 0;
-    return Math.max(this.#options.limits.graceMsMax, Math.min(ttlMs, this.#keepMsMax));
   }
 
   /** Opens a session for a listener; returns undefined when there is a {@link refusal}. */
@@ -263,7 +247,9 @@ export class Sessions {
   ): Session | undefined {
     if (this.refusal(listener, options)) return undefined;
     const { access, transport = "tcp", lease, isQueryOnly } = options;
-    const graceMs = lease ? this.#graceForLease(lease.ttlMs) : this.graceFor(options.graceMs);
+    // A lease session is never detached. Its grace period makes the store protect each lease for its whole TTL.
+    const leaseGraceMs = this.store.restoresSessions ? LIFE_MS_MAX : 0;
+    const graceMs = lease ? leaseGraceMs : this.graceFor(options.graceMs);
     const { newId, newSecret } = this.#options;
     const session = new Session({
       id: (lease?.sessionId ?? newId()) as SessionId,
@@ -301,8 +287,7 @@ export class Sessions {
     { attempt, access, transport }: ResumeOptions,
   ): Session | undefined | Fault {
     const session = this.#authenticate(resume, access);
-    // The caller may adopt the session from another daemon next. Adoption ignores limits, so make room now.
-    if (!session) return void this.#makeRoom(access.account);
+    if (!session) return undefined;
     const { endReason: why } = session;
     if (why !== undefined) return { code: "SESSION_GONE", message: `Cannot resume the session: ${why}.` };
     const refusal = refuseStaleResume(attempt, session.lastAttempt);
@@ -316,7 +301,6 @@ export class Sessions {
     session.listener = listener;
     session.transport = transport;
     this.store.updateSession(session.id, session);
-    this.#checkSoon(access);
     this.watches.onResume(session.id, this.clock.now());
     before?.disconnect("the session was resumed by another connection");
     return session;
@@ -334,17 +318,6 @@ export class Sessions {
     const isAuthentic = (session?.secret ?? this.#decoy).matches(secret);
     // A leaked secret is useless without an access key of the same subject.
     return isAuthentic && session?.secret && session.access.subject === access.subject ? session : undefined;
-  }
-
-  /** Registers a session adopted from another daemon, including its lost locks. */
-  admit(session: Session, { lost }: Pick<Adopted, "lost">): void {
-    this.counts.resumed++;
-    this.#sessions.set(session.id, session);
-    if (this.#isFinal && !session.isConnectionless) this.#adoptedDuringDrain.add(session);
-    this.#checkSoon(session.access);
-    for (const loss of lost) this.#remember(session, loss);
-    this.#trackRestored(session);
-    this.watches.onResume(session.id, this.clock.now());
   }
 
   /**
@@ -365,7 +338,7 @@ export class Sessions {
         transport: isConnectionless ? "lease" : "tcp",
       }, this);
       this.#sessions.set(id, session);
-      this.#trackRestored(session);
+      this.observer?.onRestore(id, this.store.restoredRequestsOf(id));
       if (!isConnectionless) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
     }
     // Only a client that can resume still expects its waits. This also grants the waiters that are free.
@@ -374,10 +347,6 @@ export class Sessions {
     for (const session of [...this.all()]) {
       if (!canResume(session) && this.usedBy(session) === 0) this.end(session);
     }
-  }
-
-  #trackRestored({ id }: Session): void {
-    this.observer?.onRestore(id, this.store.restoredRequestsOf(id));
   }
 
   /** The time left until the drain deadline, or undefined if the daemon is not draining. */
@@ -532,18 +501,14 @@ export class Sessions {
    * requests, and deadlocks between the two sessions would go undetected.
    */
   survivesDrain(session: Session): boolean {
-    if (this.#hasSuccessor) {
-      return session.graceMs > 0 || session.isConnectionless || session.state === "detached";
-    }
-    const hasNext = !this.#isFinal || this.#adoptedDuringDrain.has(session);
-    return session.graceMs > 0 && this.store.savesSessions && hasNext;
+    return this.#hasSuccessor &&
+      (session.graceMs > 0 || session.isConnectionless || session.state === "detached");
   }
 
   /** Whether the session may lock and wait now. A lease survives a shutdown, but its wait cannot. */
   mayWait(session: Session): boolean {
     if (this.drainsInMsFor(session) === undefined) return true;
-    const isStillServed = this.#hasSuccessor && !this.#hasDisconnected;
-    return this.survivesDrain(session) && (!session.isConnectionless || isStillServed);
+    return this.survivesDrain(session) && !(session.isConnectionless && this.#hasDisconnected);
   }
 
   /** Like {@link drain}, but only for the clients of one standby, whose drain deadline is already set. */
@@ -603,8 +568,7 @@ export class Sessions {
         ? this.#isDone(session, { isIdle: this.usedBy(session) === 0 && !survives })
         : scope === "all" || !hasSavedLeases(session);
       if (shouldDisconnect) this.#handOver(session);
-      // Wait for an adopted session's locks too, because its original daemon may never restart.
-      else if (!survives || (this.#adoptedDuringDrain.has(session) && this.usedBy(session) > 0)) remaining++;
+      else if (!survives) remaining++;
     }
     // A query session's break or kick may have released the last lock, and still needs its response.
     const awaited = querySessions.filter((session) => !this.#isDone(session, { isIdle: remaining === 0 }));
@@ -642,11 +606,6 @@ export class Sessions {
     assert(detached === this.detachedCount, "detached sessions are counted");
   }
 
-  /** Schedules an immediate check if the access key became invalid while a resume waited for the store. */
-  #checkSoon({ ended }: Access): void {
-    if (ended !== undefined) this.#options.timers.set(this.#keyExpiry, this.clock.now());
-  }
-
   /** Keys expire by the wall clock, which can be stepped, so the check runs at least once a minute. */
   #scheduleKeyExpiry(): void {
     const remainingMs = this.gate.nextExpiryWallMs - this.clock.wallMs();
@@ -665,8 +624,8 @@ export class Sessions {
    * or can rely on its locks for the grace period. Otherwise it ends.
    */
   #handOver(session: Session): void {
-    const { listener, id } = session;
-    const isLeft = this.#hasSuccessor ? this.survivesDrain(session) : this.store.leaveSession(id);
+    const { listener, graceMs } = session;
+    const isLeft = this.#hasSuccessor ? this.survivesDrain(session) : graceMs > 0 && this.usedBy(session) > 0;
     if (isLeft) this.#forget(session, true);
     else this.end(session, SERVER_STOPPED);
     listener?.disconnect();
@@ -692,7 +651,7 @@ export class Sessions {
 
   /** Unregisters a session that has ended or moved. Returns false if it was already unregistered. */
   #forget(session: Session, isResumable = false): boolean {
-    // Compare objects, because a session that moved away and back is a new object with the same id.
+    // Compare objects, because a lease key can have a new session with the same id.
     if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
     this.#sessions.delete(session.id);
@@ -742,11 +701,6 @@ export interface SessionsOptions {
     readonly detachedSessionsMax: number;
     readonly lossesPerSessionMax: number;
   };
-  /**
-   * The configured `graceMsMax`, before it is lowered for NFS, where clients give up their locks sooner.
-   * Limits minimum holds, and how long a lease is protected after its daemon has died.
-   */
-  readonly keepMsMax?: number;
   /** Writes the actions of administrators to the audit log. */
   readonly audit: (event: string, fields: LogFields) => void;
   /** Observes the sessions, for metrics and traces. */
@@ -762,8 +716,8 @@ export interface OpenOptions {
   readonly transport?: string;
   /** Whether the session is for queries or administration, and so is accepted during a drain. */
   readonly isQueryOnly?: boolean | undefined;
-  /** For the session of a lease key: its id, which must be unused, and the TTL of its first lease. */
-  readonly lease?: { readonly sessionId: string; readonly ttlMs: number } | undefined;
+  /** For the session of a lease key: its id, which must be unused. */
+  readonly lease?: { readonly sessionId: string } | undefined;
 }
 
 export interface ResumeOptions {
@@ -856,14 +810,13 @@ function redactExplained(
   mayRead: (name: string) => boolean,
 ): ExplainedName[] {
   const isShown = ({ path }: Party) => path === undefined || mayRead(path);
-  const names = explained.filter(({ name }) => mayRead(name)).map(({ externalHolder, ...state }) => ({
+  const names = explained.filter(({ name }) => mayRead(name)).map((state) => ({
     ...state,
-    ...(externalHolder && isShown(externalHolder) ? { externalHolder } : {}),
     held: state.held.filter(isShown),
     waiting: state.waiting.filter(isShown),
-  })).filter(({ name, held, waiting, externalHolder }) => {
+  })).filter(({ name, held, waiting }) => {
     // A subtree name would reveal its path.
-    return held.length + waiting.length > 0 || externalHolder || mayRead(withoutSubtreeSuffix(name));
+    return held.length + waiting.length > 0 || mayRead(withoutSubtreeSuffix(name));
   });
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
   const shown = new Set(names.flatMap(({ held, waiting }) => [...held, ...waiting].map(keyOf)));
@@ -918,7 +871,7 @@ export interface Observer {
   onConvert(command: Convert, now: number): void;
   /** Called for each effect, whether or not the session is connected. */
   onEffect(effect: Effect, now: number): void;
-  /** Called when a session is adopted from another daemon, with its locks and waits. */
+  /** Called when a session is restored from the journal, with its locks and waits. */
   onRestore(session: SessionId, requests: readonly RestoredRequest[]): void;
   /** Called when a session is removed. If `isResumable`, its locks and waits survive for another daemon. */
   onSessionEnd(session: SessionId, now: number, isResumable: boolean): void;
@@ -936,49 +889,4 @@ export function observers(first: Observer, ...others: readonly Observer[]): Obse
     onSessionEnd: (session, now, isResumable) =>
       all.forEach((each) => each.onSessionEnd(session, now, isResumable)),
   };
-}
-
-export interface HandoverOptions extends ResumeOptions {
-  readonly listener: SessionListener;
-  /** Returns false once the connection has closed. */
-  readonly isConnected: () => boolean;
-  /** Skips the secret check, because the caller has verified ownership of the session in another way. */
-  readonly isVerified?: boolean;
-}
-
-/**
- * Takes over a session from another daemon. Calls `done` once, possibly later, with undefined if the session
- * is unknown or the secret or subject does not match. Returns false without calling `done` if the session is
- * already here.
- */
-export function adoptSession(
-  sessions: Sessions,
-  { session, secret: text }: Resume,
-  { attempt, access, listener, transport, isConnected, isVerified = false }: HandoverOptions,
-  done: (session: Session | undefined | Fault) => void,
-): boolean {
-  const { store } = sessions;
-  const id = session as SessionId;
-  if (sessions.find(id)) return false;
-  const isAuthentic = (digest: string, subject: string) =>
-    (isVerified || isDigestOf(digest, text)) && subject === access.subject;
-  store.adoptSession(
-    id,
-    { isAuthentic, isConnected, account: access.account },
-    (adopted) => {
-      if (!adopted || "code" in adopted) return done(adopted);
-      const { client, graceMs, sinceWallMs } = adopted;
-      const sinceMs = sinceWallMs - epochMsOf(sessions.clock);
-      const secret = new Secret(text);
-      // The client already has the secret, so discard the plaintext.
-      secret.reveal();
-      const moved = new Session(
-        { id, client, access, listener, transport, graceMs, secret, sinceMs, lastAttempt: attempt },
-        sessions,
-      );
-      sessions.admit(moved, adopted);
-      done(moved);
-    },
-  );
-  return true;
 }

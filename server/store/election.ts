@@ -71,6 +71,8 @@ export interface JournalHost {
   commit(): void;
   readonly hasChanges: boolean;
   readonly lockCount?: number;
+  /** Fails all connections, because their clients must no longer rely on their locks. */
+  disconnect?(): void;
   /** Counts a transaction in the metrics. */
   record?(outcome: "ok" | "failed", seconds: number): void;
   readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
@@ -87,6 +89,8 @@ export interface RecoverOptions {
 export interface Term {
   /** The Unix socket at which standbys expect this daemon, if any. */
   readonly socket?: string | undefined;
+  /** On NFS, the name of the daemon whose journal was recovered. */
+  readonly predecessor?: string | undefined;
   /** Resolves when the term has ended. Rejects only on an internal error. */
   readonly ended: Promise<TermEnd>;
   /** Whether the store has recently confirmed that this daemon is active. */

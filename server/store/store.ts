@@ -1,6 +1,6 @@
 /**
- * The interface between sessions and the stores that enforce mutual exclusion. Commands are method calls, and
- * all results are emitted as effects. Only NFS responds asynchronously.
+ * The interface between sessions and the store that enforces mutual exclusion. Commands are method calls, and
+ * all results are emitted as effects. Only queries of lock files on NFS respond asynchronously.
  * `docs/internals/design/0001-store-interface.md` has the rationale.
  *
  * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
@@ -13,13 +13,7 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { LIST_PAGE_PARTIES_MAX, LIST_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import type {
-  ClientProfile,
-  Guarantee,
-  HeldLock,
-  LostLock,
-  NameState,
-} from "../../client/protocol/messages.ts";
+import type { ClientProfile, Guarantee, HeldLock, NameState } from "../../client/protocol/messages.ts";
 import { stateOf } from "../lock/responses.ts";
 import type {
   Acquire,
@@ -38,9 +32,6 @@ import { isSubtreeName } from "../lock/paths.ts";
 import type { Resources, RestoredRequest } from "../lock/request.ts";
 import { withoutSlot } from "../lock/slot_names.ts";
 
-/** How often a delayed read checks {@link Store.isCongested} again, in milliseconds. */
-export const CONGESTION_POLL_MS = 10;
-
 /** The parameters of a `list` command. */
 export interface ListQuery {
   readonly prefix: string;
@@ -50,15 +41,6 @@ export interface ListQuery {
   readonly isVisible: (name: string) => boolean;
   /** The maximum number of names per page. */
   readonly limit: number;
-}
-
-/** A client that tries to resume another daemon's session. */
-export interface Adopter {
-  /** Checks the session's stored digest and subject. */
-  readonly isAuthentic: (digest: string, subject: string) => boolean;
-  readonly isConnected?: () => boolean;
-  /** The account to charge for the lookup. */
-  readonly account?: string;
 }
 
 /** What changes about a session during its life, besides its locks. */
@@ -78,14 +60,6 @@ export interface RestoredSession extends SessionParams, Partial<SessionStatus> {
   readonly validForMs?: number | undefined;
 }
 
-/** A session that was taken over from another daemon. */
-export interface Adopted {
-  readonly client: ClientProfile | undefined;
-  readonly graceMs: number;
-  readonly sinceWallMs: number;
-  readonly lost: readonly LostLock[];
-}
-
 /** The locks and waiting requests of a session. */
 export interface Holdings {
   readonly locks: readonly HeldLock[];
@@ -96,8 +70,8 @@ export interface Holdings {
 /**
  * Stores locks and sessions. Times are monotonic milliseconds.
  *
- * `TableStore` is the only implementation. This interface hides what that class inherits from the lock table,
- * such as its mutable queues and the arbiter's callbacks, from the session layer.
+ * `MemoryStore` is the only implementation. This interface hides what that class inherits from the lock table,
+ * such as its mutable queues and the callbacks of its lock files, from the session layer.
  */
 export interface Store {
   /** The mechanism that enforces mutual exclusion. */
@@ -109,12 +83,10 @@ export interface Store {
    * Never contains lock names. Too slow for the hot path.
    */
   readonly problem: string | undefined;
-  /** When {@link tick} has something to do, or Infinity. */
-  readonly nextDueMs: number;
-  /** The number of locks held by this daemon's sessions. */
+  /** The number of locks that are held. */
   readonly lockCount: number;
 
-  /** The number of waiting acquires and conversions of this daemon's sessions. */
+  /** The number of waiting acquires and conversions. */
   readonly waiterCount: number;
 
   /**
@@ -139,7 +111,7 @@ export interface Store {
   readonly valuesRefused: number;
   /** Returns what protects a held lease from late requests. */
   versioningOf(session: SessionId, lock: number): LeaseVersioning | undefined;
-  /** Returns a session's locks and waits with their start times, after {@link adoptSession}. */
+  /** Returns a session's locks and waits with their start times, after a restore. */
   restoredRequestsOf(session: SessionId): readonly RestoredRequest[];
   /** Returns the request ids of a lock's pending conversions. */
   conversionsOf(session: SessionId, lock: number): readonly number[];
@@ -158,19 +130,8 @@ export interface Store {
     now: number,
     params?: SessionParams,
   ): void;
-  /** Whether sessions that have a grace period are journaled, to survive a restart of this daemon. */
-  readonly savesSessions: boolean;
-  /** Whether all saved sessions are restored at once, rather than each by {@link adoptSession}. */
+  /** Whether sessions are journaled, so that the next active daemon restores them. */
   readonly restoresSessions: boolean;
-  /**
-   * Takes over a session from a dead daemon that shared the directory. Calls `done`, possibly later, with
-   * undefined if the session is unknown or authentication fails.
-   */
-  adoptSession(
-    session: SessionId,
-    caller: Adopter,
-    done: (adopted: Adopted | undefined | Fault) => void,
-  ): void;
   /** Saves a session's status, if the store {@link restoresSessions}. */
   updateSession(session: SessionId, status: SessionStatus): void;
   /**
@@ -183,13 +144,7 @@ export interface Store {
    * store's server never responds again. Until then, none is granted elsewhere unless this session is
    * notified of the loss. Infinity if they are safe for as long as the session lasts.
    */
-  validForMs(session: SessionId, now: number): number;
-  /**
-   * Leaves a session in the store at shutdown, so that its client can resume it elsewhere, or at least rely
-   * on its locks for the grace period. Returns false if neither is possible, in which case the caller must
-   * end the session. After true, the caller makes no further calls for the session.
-   */
-  leaveSession(session: SessionId): boolean;
+  validForMs(session: SessionId): number;
   /** Removes a session with its locks and waits, except for minimum holds. Emits no response. */
   endSession(session: SessionId, now: number, how?: { readonly ending: Ending }): void;
   /** Effect: `granted` or `refused`. */
@@ -202,22 +157,22 @@ export interface Store {
   convert(command: Convert, now: number): void;
   /** Effect: `renewed`, or `refused` with NOT_HELD. */
   renew(command: Renew, now: number): void;
-  /** Effect: `verified`, or `refused` with NOT_HELD. Queries the kernel or server, and never reacquires. */
-  verify(command: LockCommand, now: number): void;
+  /** Effect: `verified`, or `refused` with NOT_HELD. Queries the kernel, and never reacquires. */
+  verify(command: LockCommand): void;
   /** Effect: `value-set` or `refused`. */
-  setValue(command: SetValue, now: number): void;
+  setValue(command: SetValue): void;
   /** Effect: `broken`, or `refused` with NOT_HELD or STALE_TOKEN; and `lost` for the holders. */
   break(command: Break, now: number): void;
   /** Effect: `cancelled`. */
   cancel(session: SessionId, request: number, target: number, now: number): void;
   /** Effect: `described`. */
-  who(session: SessionId, request: number, name: string, now: number): void;
+  who(session: SessionId, request: number, name: string): void;
   /** Effect: `explained`. */
-  explain(session: SessionId, request: number, name: string, now: number): void;
+  explain(session: SessionId, request: number, name: string): void;
   /** Effects: a `yield` for each of the session's locks that has opted in and blocks a waiter. */
   resendYieldNotices(session: SessionId): void;
   /** Effect: `listed`. */
-  list(session: SessionId, request: number, query: ListQuery, now: number): void;
+  list(session: SessionId, request: number, query: ListQuery): void;
   /** Sets the single callback for lock events, or removes it if undefined. */
   watch(watcher: ((event: LockEvent) => void) | undefined): void;
   /**
@@ -225,12 +180,6 @@ export interface Store {
    * Held locks are not affected.
    */
   drain(now: number, isExempt?: (session: SessionId) => boolean): void;
-  /** Does all work that is due. */
-  tick(now: number): void;
-  /** Persists the state that must survive a restart. Call before sending responses. */
-  commit(): void;
-  /** Closes the store and its locks. No effects follow. Resolves once closing has completed or failed. */
-  close(): Promise<void>;
 }
 
 /**
@@ -245,63 +194,37 @@ export function refuseStaleResume(attempt: number, last: number): Fault | undefi
   return { code: "BAD_REQUEST", message, lastResumeId: last };
 }
 
-/** The locks on a name whose daemons have exited, but whose clients can still resume them. */
-export type AbandonedName = Pick<NameState, "held" | "heldCount"> & { readonly slots?: number | undefined };
-
-/** Abandoned locks by name. `keys` may include stale names, while `get` is exact. */
-export interface AbandonedNames {
-  keys(): Iterable<string>;
-  has(name: string): boolean;
-  get(name: string): AbandonedName | undefined;
-}
-
 /**
- * Implements `list` for every store. Returns one sorted page of names, and a cursor if more follow. `epochMs`
+ * Implements `list`. Returns one sorted page of names, and a cursor if more follow. `epochMs`
  * is the Unix time in milliseconds at monotonic zero.
  */
 export function listNames(
   resources: Resources,
   { prefix, after, limit, isVisible }: ListQuery,
   epochMs: number,
-  abandoned: AbandonedNames = new Map(),
 ): { readonly names: readonly NameState[]; readonly next: string | null } {
   // Sorting hundreds of thousands of names takes a second, so keep only the candidates for this page.
   const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
   let found: string[] = [];
   let last: string | undefined;
-  for (const known of [resources, abandoned]) {
-    for (const key of known.keys()) {
-      const name = withoutSlot(key);
-      if (last !== undefined && name > last) continue;
-      const matches = name > after && name.startsWith(prefix) && !isSubtreeName(name) && isVisible(name);
-      if (matches && known.has(key)) found.push(name);
-      if (found.length < 4 * limit) continue;
-      found = firstOf(found);
-      last = found[limit];
-    }
+  for (const key of resources.keys()) {
+    const name = withoutSlot(key);
+    if (last !== undefined && name > last) continue;
+    if (name > after && name.startsWith(prefix) && !isSubtreeName(name) && isVisible(name)) found.push(name);
+    if (found.length < 4 * limit) continue;
+    found = firstOf(found);
+    last = found[limit];
   }
   found = firstOf(found);
   const names: NameState[] = [];
   let parties = 0;
   for (const [index, name] of found.entries()) {
     if (index === limit || parties >= LIST_PAGE_PARTIES_MAX) return { names, next: found[index - 1] ?? null };
-    const own = resources.withSlots(name);
-    const state = withAbandoned(stateOf(own, name, LIST_PARTIES_MAX, epochMs), abandoned.get(name));
+    const state = stateOf(resources.withSlots(name), name, LIST_PARTIES_MAX, epochMs);
     parties += state.held.length + state.waiting.length;
-    if (state.heldCount + state.waitingCount > 0) names.push(state);
+    names.push(state);
   }
   return { names, next: null };
-}
-
-function withAbandoned(state: NameState, abandoned: AbandonedName | undefined): NameState {
-  if (!abandoned) return state;
-  const { held, heldCount, slots = abandoned.slots } = state;
-  return {
-    ...state,
-    held: [...held, ...abandoned.held].slice(0, LIST_PARTIES_MAX),
-    heldCount: heldCount + abandoned.heldCount,
-    ...(slots === undefined ? {} : { slots }),
-  };
 }
 
 /** See `LockRequest.version` and `Acquire.isKeyGenerated`. */

@@ -126,7 +126,7 @@ export class MemoryDaemon {
   }
 
   #armTimer(): void {
-    const dueMs = Math.min(this.#timers.nextMs(), this.#sessions.store.nextDueMs);
+    const dueMs = this.#timers.nextMs();
     if (dueMs >= this.#timerDueMs) return;
     clearTimeout(this.#timer);
     this.#timerDueMs = dueMs;
@@ -138,8 +138,6 @@ export class MemoryDaemon {
 
   #tick(): void {
     this.#timerDueMs = Infinity;
-    const now = this.#clock.now();
-    this.#timers.run(now);
-    this.#sessions.store.tick(now);
+    this.#timers.run(this.#clock.now());
   }
 }

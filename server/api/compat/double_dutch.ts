@@ -201,7 +201,7 @@ class DutchLocks {
     this.#authenticate(request);
     const { leases } = this.#context;
     const name = readDutchName(text);
-    const lease = await leases.lookUp({ ...request.client, key }, name);
+    const lease = leases.lookUp({ ...request.client, key }, name);
     if (!lease) throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held with this key.` });
     await leases.release(lease);
     return "released";

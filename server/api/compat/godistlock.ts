@@ -369,10 +369,10 @@ function lineFor(effect: Effect, { nonce, fence }: PendingCommand): string | und
 }
 
 /** Returns the highest fence among a name's holders, or undefined if the name is free. */
-function newestFence({ state, external, externalHolder }: Described): number | undefined {
+function newestFence({ state, external }: Described): number | undefined {
   const held = state.held.filter(({ mode }) => mode !== "NL");
   const fences = held.map(({ token = UNKNOWN_FENCE }) => token);
-  if (external !== null) fences.push(externalHolder?.token ?? UNKNOWN_FENCE);
+  if (external !== null) fences.push(UNKNOWN_FENCE);
   return fences.length > 0 ? Math.max(...fences) : undefined;
 }
 

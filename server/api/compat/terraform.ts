@@ -59,7 +59,7 @@ export function terraformRoutes(context: HttpContext): Routes {
       }
       const name = nameOf(request);
       const key = keyOf(name, String(ID));
-      const lease = await leases.lookUp({ ...request.client, key }, name);
+      const lease = leases.lookUp({ ...request.client, key }, name);
       if (lease) await leases.release(lease);
       else if (ID !== undefined && leases.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });
@@ -87,10 +87,8 @@ async function forceUnlock(
   if (!caller.allows("read", name)) {
     context.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
   }
-  const { state, externalHolder } = await executeOnce(context, client, "described", { op: "who", name });
-  // The external holder may belong to a daemon that has exited, in which case it can be broken here.
-  const holders = externalHolder ? [...state.held, externalHolder] : state.held;
-  const holder = holders.find((party) =>
+  const { state } = await executeOnce(context, client, "described", { op: "who", name });
+  const holder = state.held.find((party) =>
     id === undefined ? party.mode !== "NL" : lockInfoOf(party).ID === id
   );
   if (holder?.token === undefined) {

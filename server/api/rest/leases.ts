@@ -12,7 +12,6 @@ import {
   type Lease,
   type Leases,
   type Precondition,
-  remainingWaitMs,
   type Requester,
 } from "../../session/leases.ts";
 import { Refusal } from "../../session/refusal.ts";
@@ -60,15 +59,15 @@ export function leaseRoutes(context: HttpContext): Routes {
       const stored = lease.session.execute("value-set", command, () => {
         lease.value = { text: command.value ?? "", valid: true };
       });
-      // On NFS, the lease can end before its value has been written.
+      // Another request can change the lease before this one resumes.
       const raised = lease.session.versioning(lease.request)?.version;
       await stored;
       return json({ lock: lease.id, version: raised });
     },
-    "GET /v1/lease": async (request) => {
+    "GET /v1/lease": (request) => {
       const holder = keyHolderOf(request);
       const selector = readRest("getLease", request.queryFields("token"), { key: holder.key });
-      return stateResponse(leases, await leases.find(holder, selector));
+      return stateResponse(leases, leases.find(holder, selector));
     },
     "DELETE /v1/lease": async (request) => {
       const holder = keyHolderOf(request);
@@ -81,7 +80,7 @@ export function leaseRoutes(context: HttpContext): Routes {
     "POST /v1/lease/renew": async (request) => {
       const holder = keyHolderOf(request);
       const command = readRest("renewLease", request.bodyFields(), { key: holder.key });
-      const lease = await leases.find(holder, command);
+      const lease = leases.find(holder, command);
       await leases.renew(lease, command);
       return stateResponse(leases, lease);
     },
@@ -119,11 +118,11 @@ function keyHolderOf(request: HttpRequest): KeyHolder {
   return { ...request.client, key };
 }
 
-/** Looks up the lease whose id is in the path. Rejects with a {@link Refusal}. */
-export async function findById(request: HttpRequest, leases: Leases, waitMs?: number): Promise<Lease> {
+/** Looks up the lease whose id is in the path. Throws a {@link Refusal}. */
+export function findById(request: HttpRequest, leases: Leases): Lease {
   const holder = keyHolderOf(request);
   const { lock: id = "" } = request.params;
-  if (/\.\d+$/.test(id)) return await leases.findById(holder, id, waitMs);
+  if (/\.\d+$/.test(id)) return leases.findById(holder, id);
   const message = `Invalid lock id ${JSON.stringify(id)}: use the "lock" field of the acquire response.`;
   throw new Refusal({ code: "NOT_HELD", message });
 }
@@ -179,19 +178,14 @@ async function acquire(request: HttpRequest, { limits, leases }: HttpContext): P
 /** Converts a lock. A pending conversion is cancelled if the client disconnects. */
 async function convert(
   request: HttpRequest,
-  { limits, leases, sessions: { clock } }: HttpContext,
+  { limits, leases }: HttpContext,
 ): Promise<HttpResponse> {
-  // Parse first, with a placeholder lock id, because the lookup counts against the request's wait time.
   const { version, fields } = splitVersion(request.bodyFields());
   const command = readRest("convert", fields, { lock: 1 });
-  const waitMs = readRestWait(command.wait, limits.httpWaitMsMax);
+  const wait = readRestWait(command.wait, limits.httpWaitMsMax);
   request.confirmWithinMs = WAIT_SLACK_MS;
-  const sinceMs = clock.now();
-  const held = await findById(request, leases, waitMs);
+  const held = findById(request, leases);
   const { id, session, request: lock } = held;
-  const wait = remainingWaitMs(waitMs, clock.now() - sinceMs);
-  // A concurrent request may have changed the session's permissions since the lookup.
-  session.updateAccess(request.caller);
   leases.requireVersion(held, { version }, "convert");
   const before = session.holding(lock)?.mode ?? "NL";
   const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {

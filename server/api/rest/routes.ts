@@ -163,9 +163,9 @@ function unmatchedResponse({ method, path }: HttpRequest, methods: readonly stri
 function nameRoutes(context: HttpContext): Routes {
   const who = ({ client }: HttpRequest, fields: Fields) =>
     executeOnce(context, client, "described", readRest("who", fields), (described) => {
-      const { state, external, externalHolder, paths } = described;
+      const { state, external, paths } = described;
       const free = external === null && state.held.every(({ mode }) => mode === "NL");
-      return json({ ...state, free, external, externalHolder, paths });
+      return json({ ...state, free, external, paths });
     });
   const explain = ({ client }: HttpRequest, fields: Fields) =>
     executeOnce(context, client, "explained", readRest("explain", fields), ({ names }) => {
@@ -220,12 +220,12 @@ function jobRoutes({ jobs, leases }: HttpContext): Routes {
   };
   return {
     "POST /v1/locks/:lock/start": async (request) => {
-      const lock = await findById(request, leases);
+      const lock = findById(request, leases);
       const command = readRest("startJob", request.bodyFields(), { lock: lock.request });
       return json(await execute(request, command, lock));
     },
     "POST /v1/locks/:lock/finish": async (request) => {
-      const lock = await findById(request, leases);
+      const lock = findById(request, leases);
       await execute(request, readRest("finishJob", request.bodyFields(), { lock: lock.request }), lock);
       return json({ lock: lock.id });
     },

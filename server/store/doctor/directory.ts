@@ -12,7 +12,6 @@ import { ERRNO, type ErrnoClass, errnoClass, errnoName, lockRefused } from "../.
 import {
   emptyStatus,
   type FileCalls,
-  LOCK_READ,
   LOCK_TO_END,
   LOCK_UNLOCK,
   LOCK_WRITE,
@@ -28,22 +27,18 @@ import {
 } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { TOMBSTONE_DIRECTORY } from "../directory/journal.ts";
 import { CLOCK_START_MS } from "../token_floor.ts";
-import { LedgerError } from "../format/ledger.ts";
-import { Ledger, ledgerClockMs } from "../directory/ledger.ts";
 import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
-import { type Mount, mountOf, nfsFacts } from "../directory/nfs/mount.ts";
+import { type Mount, mountOf, nfsFacts } from "../nfs/mount.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
-import { type DirectCalls, DirectFiles } from "../directory/nfs/direct_files.ts";
-import { assessNfs, probeNfs } from "./nfs.ts";
+import { assessNfs, type NfsProbeCalls, probeNfs } from "./nfs.ts";
 
 /** The system calls that the checks use. */
 export type CheckCalls =
-  & DirectCalls
+  & NfsProbeCalls
   & KernelTextCalls
   & LimitCalls
-  & Pick<Libc, "fileSystem" | "list">;
+  & Pick<Libc, "fileSystem">;
 
 /** Options of {@link checkDirectory}. */
 export interface CheckOptions {
@@ -123,7 +118,7 @@ export function checkDirectory(options: CheckOptions): Finding[] {
         calls,
         facts,
         trialPath,
-        rosterPath: `${directory}/${PRIVATE_DIRECTORY}/roster`,
+        directory,
         wallMs: () => SYSTEM_CLOCK.wallMs(),
         sleep: (ms) => void Atomics.wait(SLEEPER, 0, 0, ms),
       }),
@@ -136,7 +131,6 @@ export function checkDirectory(options: CheckOptions): Finding[] {
       check === "writing" && verdict === "fail"
     );
     // On NFS, a plain open would give this host a delegation on a file that other hosts need.
-    const files = facts ? new DirectFiles(calls) : calls;
     const open = (path: string) => facts ? calls.openDirect(path, "existing") : calls.open(path, "existing");
     return [
       ...checkFileSystem(calls, fd),
@@ -144,53 +138,10 @@ export function checkDirectory(options: CheckOptions): Finding[] {
       ...probeFindings,
       ...hasFailed || isInaccessible ? [] : probeOwners(calls, directory, open),
       assessDescriptors(descriptorLimit(calls).hard, limits),
-      assessClock(wallMs, ledgerClockMs(files, `${directory}/${PRIVATE_DIRECTORY}/ledger`)),
+      assessClock(wallMs),
     ];
   } finally {
     calls.close(fd);
-  }
-}
-
-/**
- * Checks with a dry run that a daemon could open the ledger. Only `distrilock doctor` needs this, because a
- * daemon opens the ledger for real.
- */
-export function checkLedger(calls: CheckCalls, directory: string, wallMs: number): Finding[] {
-  const fd = calls.openForReading(`${directory}/.`);
-  if (fd < 0) return [cannotOpen(directory, -fd)];
-  const files = nfsFacts(calls, fd) ? new DirectFiles(calls) : calls;
-  calls.close(fd);
-  const path = `${directory}/${PRIVATE_DIRECTORY}/ledger`;
-  // The dry run takes no lock and can race with a new ledger's first write, so confirm a failure by retrying.
-  const fault = findLedgerFault(files, path, wallMs) && findLedgerFault(files, path, wallMs);
-  return fault ? [findings("ledger").fail(fault)] : [];
-}
-
-/** Opens the ledger without creating, locking or writing anything. Returns the error message on failure. */
-function findLedgerFault(files: FileCalls, path: string, wallMs: number): string | undefined {
-  const fd = files.open(path, "existing");
-  if (fd === -ERRNO.ENOENT) return undefined;
-  const dry: FileCalls = {
-    open: () => fd,
-    close: files.close.bind(files),
-    conflicting: files.conflicting.bind(files),
-    status: files.status.bind(files),
-    statusAt: files.statusAt.bind(files),
-    links: files.links.bind(files),
-    read: files.read.bind(files),
-    write: (_fd, bytes) => bytes.length,
-    sync: () => 0,
-    unlink: () => 0,
-    // Report a conflict only for read locks, which running daemons hold on a shared directory's ledger.
-    tryLock: (_fd, type, start, length) =>
-      type === LOCK_WRITE && files.conflicting(fd, type, start, length) === LOCK_READ ? -ERRNO.EAGAIN : 0,
-  };
-  try {
-    Ledger.open(dry, path, { wallMs: () => wallMs }).close();
-    return undefined;
-  } catch (error) {
-    if (!(error instanceof LedgerError)) throw error;
-    return error.message;
   }
 }
 
@@ -228,7 +179,7 @@ function cannotOpen(directory: string, errno: number): Finding {
  * files at its target.
  */
 function findLink(directory: string): Finding | undefined {
-  for (const folder of [PRIVATE_DIRECTORY, `${PRIVATE_DIRECTORY}/${TOMBSTONE_DIRECTORY}`]) {
+  for (const folder of [PRIVATE_DIRECTORY, `${PRIVATE_DIRECTORY}/terms`]) {
     try {
       if (!Deno.lstatSync(`${directory}/${folder}`).isSymlink) continue;
       return findings("directory").fail(`${folder} is a symbolic link`, "replace it with a real directory");
@@ -358,9 +309,9 @@ export function assessMount(mount: Mount | undefined, readOnly: boolean): Findin
   return warn(text, `mount it without ${unsafeOptions}`);
 }
 
-/** Warning threshold for free space. Each lock file needs a block and a directory entry. */
+/** Warning threshold for free space. The journal needs room for a snapshot. */
 const FREE_BYTES_LOW = 16 * 1024 * 1024;
-/** Warning threshold for free inodes. Each name in use has a file. */
+/** Warning threshold for free inodes. Each plain name in use has a file. */
 const FREE_INODES_LOW = 1_000;
 
 /** Warns if disk space or inodes are running low. */
@@ -373,7 +324,7 @@ export function assessSpace(freeBytes: number, freeInodes: number): Finding {
   if (low.length === 0) return ok(freeInodes === Infinity ? shown : `${shown} and ${inodes}`);
   return warn(
     `only ${low.join(" and ")}`,
-    "free up space: on a full disk, held locks are kept but new names cannot be locked",
+    "free up space: on a full disk, held locks are kept but none is granted",
   );
 }
 
@@ -404,16 +355,8 @@ export function assessDescriptors(hard: number, limits: Pick<Limits, "connection
   }
 }
 
-/**
- * Warning threshold for a clock that is behind the ledger. Every daemon start advances the ledger by minutes,
- * so a small difference is normal.
- */
-const CLOCK_BEHIND_MS = 24 * 3_600_000;
-
-/**
- * Checks the wall clock against the ledger's time. `ledgerMs` is undefined if there is no readable ledger.
- */
-export function assessClock(wallMs: number, ledgerMs: number | undefined): Finding {
+/** Checks that the wall clock can provide a floor for fencing tokens. */
+export function assessClock(wallMs: number): Finding {
   const { ok, warn } = findings("clock");
   const advice = "set the clock and keep it synchronized (chrony, systemd-timesyncd)";
   if (wallMs < CLOCK_START_MS) {
@@ -423,15 +366,10 @@ export function assessClock(wallMs: number, ledgerMs: number | undefined): Findi
       "fencing tokens will be reused";
     return warn(text, advice);
   }
-  if (ledgerMs === undefined) return ok("plausible; no readable ledger to compare it with");
-  if (ledgerMs - wallMs <= CLOCK_BEHIND_MS) return ok("not behind the ledger");
-  const hours = Math.round((ledgerMs - wallMs) / 3_600_000);
-  const text = `${hours} hours behind the ledger: the clock was once set ahead, ` +
-    "or daemons restarted very often; fencing tokens keep increasing unless the directory is wiped";
-  return warn(text, advice);
+  return ok("plausible");
 }
 
-/** The modes CW, PR and PW lock byte ranges beyond 4 GiB, so the test does too. */
+/** A daemon locks bytes beyond 4 GiB, so the test does too. */
 const HIGH_OFFSET = 2 ** 32;
 const MOVE_ADVICE = "put the directory on a file system with working locks, such as a local disk";
 
@@ -536,7 +474,9 @@ const FILES_MAX = 1_000;
 /** The paths that a daemon must be able to open in order to start. */
 const REQUIRED_PATHS = [
   "./",
-  ...["ledger", "roster", "secret", ""].map((name) => `${PRIVATE_DIRECTORY}/${name}`),
+  ...["", "settings", "owner", "active", "tokens", "journal", "terms"].map((name) =>
+    `${PRIVATE_DIRECTORY}/${name}`
+  ),
 ];
 
 /**
@@ -547,12 +487,7 @@ const REQUIRED_PATHS = [
 function probeOwners(calls: CheckCalls, directory: string, open: (path: string) => number): Finding[] {
   const directoryInfo = Deno.statSync(directory);
   const lockFiles = calls.list(directory).take(FILES_MAX).filter((name) => name.endsWith(".lck"));
-  const paths = [
-    ...REQUIRED_PATHS,
-    `${PRIVATE_DIRECTORY}/${TOMBSTONE_DIRECTORY}`,
-    ...journalsIn(directory),
-    ...lockFiles,
-  ];
+  const paths = [...REQUIRED_PATHS, ...lockFiles];
   const [status, irregular] = [emptyStatus(), new Array<string>()];
   const inaccessible = paths.filter((path) => {
     const fd = open(`${directory}/${path}`);
@@ -575,17 +510,6 @@ function probeOwners(calls: CheckCalls, directory: string, open: (path: string) 
     irregular[0]
   } (${irregular.length} in total)`;
   return [...results, findings("lock files").warn(text, "move them out of the directory")];
-}
-
-/** Lists the session journals. Returns none if their directory is unreadable, which another check reports. */
-function journalsIn(directory: string): string[] {
-  try {
-    return [...Deno.readDirSync(`${directory}/${PRIVATE_DIRECTORY}`)]
-      .filter(({ name }) => name.startsWith("journal-")).map(({ name }) => `${PRIVATE_DIRECTORY}/${name}`);
-  } catch (error) {
-    if (!isSystemError(error)) throw error;
-    return [];
-  }
 }
 
 /**

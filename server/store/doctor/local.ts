@@ -1,41 +1,48 @@
 /**
- * Checks of a directory without lock files. They need no FFI.
+ * The checks of a directory that need no FFI.
  *
  * @module
  */
-import { statfsSync } from "node:fs";
 import type { Libc } from "../../../ffi/libc.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { LedgerError } from "../format/ledger.ts";
-import { detectNfs } from "../directory/open_store.ts";
 import { ifExists, openFile, writeAt } from "../local/files.ts";
-import { checkFormat, pathOf } from "../local/owner.ts";
+import { pathOf } from "../local/owner.ts";
+import { compareSettings, type Settings } from "../local/settings.ts";
+import { isOnNfs, NFS_NEEDS_FFI } from "../nfs/mount.ts";
 import { readFloor } from "../local/token_counter.ts";
 import { assessClock } from "./directory.ts";
 import { type Finding, findings } from "./finding.ts";
 
-/** `NFS_SUPER_MAGIC` of statfs(2). */
-const NFS_TYPE = 0x6969;
-
-/** Whether a directory is known to be on NFS, where a daemon could lose the owner file's lock unnoticed. */
-export function isOnNfs(directory: string, libc: Libc | undefined): boolean {
-  if (libc) return detectNfs(libc, directory) !== undefined;
-  return Deno.build.os === "linux" && statfsSync(directory).type === NFS_TYPE;
+/** Checks that a daemon could use what the directory contains, without disturbing the running daemons. */
+export function checkContents(
+  directory: string,
+  libc: Libc | undefined,
+  lockFiles: boolean,
+  wallMs: number,
+): Finding[] {
+  const path = pathOf(directory, "tokens");
+  let election: Settings["election"] = "local";
+  const store = attempt("store", ({ ok, fail }) => {
+    election = isOnNfs(directory, libc) ? "nfs" : "local";
+    if (election === "nfs" && !libc) return fail(NFS_NEEDS_FFI);
+    compareSettings(directory, { election, lockFiles });
+    const where = election === "nfs" ? "a directory on NFS" : "a local directory";
+    return ok(`${where} ${lockFiles ? "with" : "without"} lock files`);
+  });
+  if (election !== "local") return [store];
+  const tokens = attempt("tokens", ({ ok }) => {
+    using file = ifExists(() => Deno.openSync(path));
+    return ok(
+      file ? `after a restart, tokens continue above ${readFloor(file, path, wallMs)}` : "not created yet",
+    );
+  });
+  return [store, tokens];
 }
 
-/** Runs the checks without disturbing a daemon that is using the directory. */
-export function checkLocalDirectory(directory: string, libc: Libc | undefined, wallMs: number): Finding[] {
-  const path = pathOf(directory, "tokens");
+/** Checks a local directory without lock files. */
+export function checkLocalDirectory(directory: string, wallMs: number): Finding[] {
   return [
-    attempt(
-      "store",
-      ({ ok, fail }) => {
-        checkFormat(directory);
-        return isOnNfs(directory, libc)
-          ? fail("NFS requires lock files", "use a local disk, or run with FFI and without --no-lock-files")
-          : ok("a local directory without lock files");
-      },
-    ),
     attempt("locking", ({ ok, fail }) => {
       using stack = new DisposableStack();
       const scratch = stack.adopt(Deno.makeTempFileSync({ dir: directory }), Deno.removeSync);
@@ -46,13 +53,7 @@ export function checkLocalDirectory(directory: string, libc: Libc | undefined, w
         ? ok("a file can be created, written, synced and locked exclusively")
         : fail("file locks do not exclude each other", "put the directory on a local disk");
     }),
-    attempt("tokens", ({ ok }) => {
-      using file = ifExists(() => Deno.openSync(path));
-      return ok(
-        file ? `after a restart, tokens continue above ${readFloor(file, path, wallMs)}` : "not created yet",
-      );
-    }),
-    ...[assessClock(wallMs, undefined)].filter(({ verdict }) => verdict !== "ok"),
+    ...[assessClock(wallMs)].filter(({ verdict }) => verdict !== "ok"),
   ];
 }
 

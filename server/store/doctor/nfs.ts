@@ -6,20 +6,17 @@
  *
  * @module
  */
-import { NFS_LEASE_MS_MIN, nfsLeaseTimingOf } from "../directory/nfs/nfs_lease.ts";
-import { type DirectCalls, DirectFiles } from "../directory/nfs/direct_files.ts";
-import { type NfsFacts, optionOf } from "../directory/nfs/mount.ts";
-import {
-  type HostIdentity,
-  identitiesCollide,
-  parseRosterEntry,
-  Roster,
-  RosterError,
-  type RosterText,
-} from "../directory/nfs/roster.ts";
+import type { Libc } from "../../../ffi/libc.ts";
+import { pathOf } from "../local/owner.ts";
+import { type DirectCalls, openUncached } from "../nfs/calls.ts";
+import { HEARTBEAT_MS } from "../nfs/journal.ts";
+import { describeTwin, identitiesCollide, type NfsFacts, optionOf } from "../nfs/mount.ts";
+import { latestTermOf, parseTermFile, type Status, TERM_FILE_BYTES } from "../nfs/terms.ts";
 import { type Finding, findings } from "./finding.ts";
 
-/** Warning threshold for the NFS lease time, which is how long a dead host's locks stay held. */
+/** With a shorter NFS lease, a busy host could lose its kernel locks. */
+export const NFS_LEASE_MS_MIN = 5_000;
+/** Warning threshold for the NFS lease time, which is how long a dead host's lock files stay locked. */
 const NFS_LEASE_MS_LONG = 180_000;
 /** Warning threshold for clock skew between this host and the NFS server. */
 const CLOCK_SKEW_MS_MAX = 2_000;
@@ -89,7 +86,7 @@ function assessNfsLease({ nfsLeaseMs }: NfsFacts): Finding {
   }
   if (nfsLeaseMs <= NFS_LEASE_MS_LONG) return ok(text);
   return warn(
-    `${text}: a crashed host's locks stay held for this long`,
+    `${text}: a crashed host's lock files stay locked for this long`,
     `on the NFS server, lower ${where}`,
   );
 }
@@ -106,16 +103,6 @@ function assessHostName({ host: { hostname, identifier } }: NfsFacts): Finding {
   );
 }
 
-/** Reports `twin`, if given: another host in the roster with the same NFS client identity as this host. */
-export function assessDuplicateHost(thisHost: HostIdentity, twin: RosterText | undefined): Finding {
-  const { ok, fail } = findings("other hosts");
-  if (!twin) return ok("none has the same NFS client identity as this host");
-  const text =
-    `${twin.daemon} at ${twin.address} runs on another host that is also named ${thisHost.hostname}: ` +
-    "the NFS server treats both as one client, so each destroys the other's locks";
-  return fail(text, NAME_ADVICE);
-}
-
 /** Checks clock skew. `offsetMs` is how far this host is ahead of the NFS server. */
 export function assessServerClock(offsetMs: number): Finding {
   const { ok, warn } = findings("server clock");
@@ -127,10 +114,13 @@ export function assessServerClock(offsetMs: number): Finding {
   );
 }
 
+/** The system calls of {@link probeNfs}. */
+export type NfsProbeCalls = DirectCalls & Pick<Libc, "changedMs" | "list">;
+
 /** Options of {@link probeNfs}. */
 export interface NfsProbeOptions {
-  readonly calls: DirectCalls;
-  readonly rosterPath: string;
+  readonly calls: NfsProbeCalls;
+  readonly directory: string;
   /** A scratch file, which the test creates and removes. */
   readonly trialPath: string;
   readonly facts: NfsFacts;
@@ -140,74 +130,37 @@ export interface NfsProbeOptions {
   readonly sleep: (ms: number) => void;
 }
 
-/**
- * How many heartbeat intervals to watch a suspected duplicate host. A live daemon writes on every heartbeat,
- * but may first have to reacquire its roster entry.
- */
-const WATCH_HEARTBEATS = 2.5;
-const POLLS_PER_HEARTBEAT = 8;
-/** A host whose last heartbeat is older than this is considered dead, even allowing for clock skew. */
-const STALE_ENTRY_MS = 300_000;
+/** How many heartbeats to wait for from a host with this host's identity. */
+const WATCH_HEARTBEATS = 4;
 
-interface RosterEntry {
-  readonly text: string;
-  readonly peer: RosterText;
-  /** Whether the daemon's roster lock is visible from this host. */
-  readonly isAlive: boolean;
-}
-
-/**
- * Tests a mount: whether other daemons' locks are visible, whether another host has the same NFS client
- * identity, and how far the server's clock is off.
- */
+/** Tests whether the active daemon's host has this host's NFS client identity, and the server's clock. */
 export function probeNfs(options: NfsProbeOptions): Finding[] {
-  const roster = new Roster(new DirectFiles(options.calls), options.rosterPath);
-  try {
-    const entries = [...roster.read()].flatMap(([cell, text]) => {
-      const peer = parseRosterEntry(text);
-      return peer ? [{ text, peer, isAlive: roster.isAlive(cell) }] : [];
-    });
-    const twin = findDuplicateHost(roster, entries, options);
-    const duplicateFinding = assessDuplicateHost(options.facts.host, twin);
+  const { ok, fail } = findings("other hosts");
+  const before = readStatus(options);
+  const isTwin = before && !before.isReleased && identitiesCollide(options.facts.host, before.host);
+  // Without heartbeats, the other host may be this one before a reboot.
+  for (let beats = 0; isTwin && beats < WATCH_HEARTBEATS; beats++) {
+    options.sleep(HEARTBEAT_MS);
+    const status = readStatus(options);
+    const isAlive = status && status.beat !== before.beat &&
+      identitiesCollide(options.facts.host, status.host);
     // Stop here: every call from either host makes the server drop the other host's locks.
-    if (twin) return [duplicateFinding];
-    const alive = entries.filter(({ isAlive }) => isAlive).map(({ peer }) => peer.daemon);
-    const { ok, skip } = findings("two daemons");
-    const peers = alive.length > 0
-      ? ok(`the locks of ${alive.join(", ")} are visible from this host`)
-      : skip("not checked: no other daemon is using the directory");
-    return [duplicateFinding, peers, ...probeClock(options)];
-  } catch (error) {
-    if (!(error instanceof RosterError)) throw error;
-    const advice = "give the daemon's user read and write permission on the roster file";
-    return [findings("other hosts").fail(error.message, advice)];
-  } finally {
-    roster.close();
+    if (isAlive) return [fail(describeTwin(status.host), NAME_ADVICE)];
   }
+  return [ok("no active server has the same NFS client identity as this host"), ...probeClock(options)];
 }
 
-/**
- * Finds a live daemon on another host with the same NFS client identity. The server may have dropped that
- * daemon's lock because of the clash, so a recent entry without a lock is watched for heartbeats.
- */
-function findDuplicateHost(
-  roster: Roster,
-  entries: readonly RosterEntry[],
-  { facts: { host, nfsLeaseMs = 0 }, wallMs, sleep }: NfsProbeOptions,
-): RosterText | undefined {
-  const twins = entries.filter(({ peer }) => identitiesCollide(host, peer));
-  const alive = twins.find(({ isAlive }) => isAlive);
-  if (alive) return alive.peer;
-  const mayBeAlive = twins.some(({ peer }) => Math.abs(wallMs() - peer.written) < STALE_ENTRY_MS);
-  const initialTexts = new Set(twins.map(({ text }) => text));
-  for (let polls = mayBeAlive ? WATCH_HEARTBEATS * POLLS_PER_HEARTBEAT : 0; polls > 0; polls--) {
-    sleep(nfsLeaseTimingOf(nfsLeaseMs).heartbeatIntervalMs / POLLS_PER_HEARTBEAT);
-    for (const text of roster.read().values()) {
-      const peer = initialTexts.has(text) ? undefined : parseRosterEntry(text);
-      if (peer && identitiesCollide(host, peer)) return peer;
-    }
-  }
-  return undefined;
+/** Returns the status in the latest term, if it can be read. */
+export function readStatus(
+  { calls, directory }: Pick<NfsProbeOptions, "calls" | "directory">,
+): Status | undefined {
+  const folder = pathOf(directory, "terms");
+  const fd = openUncached(calls, `${folder}/${latestTermOf(calls.list(folder))}`, "existing");
+  if (fd < 0) return undefined;
+  const bytes = new Uint8Array(TERM_FILE_BYTES);
+  const count = calls.read(fd, bytes, 0);
+  calls.close(fd);
+  return count < 0 ? undefined : parseTermFile(bytes).status;
 }
 
 function probeClock({ calls, trialPath, wallMs }: NfsProbeOptions): Finding[] {

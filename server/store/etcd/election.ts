@@ -133,11 +133,10 @@ class EtcdTerm extends EtcdJournal implements Term {
   }
 
   async recover({ pause }: RecoverOptions): Promise<Persistence> {
-    const { keys, log } = this.#options;
+    const { keys } = this.#options;
     const outage = () => this.outage;
     return {
       guarantee: "quorum",
-      log,
       journal: this,
       recovered: await this.#replay(pause),
       damaged: (fault) => keys.damaged(fault),

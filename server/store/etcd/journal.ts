@@ -157,12 +157,6 @@ export class EtcdJournal implements JournalSink {
     this.wake();
   }
 
-  replace(records: readonly JournalRecord[]): void {
-    this.#lines = [];
-    this.beginCompaction(records);
-    this.finishCompaction();
-  }
-
   /** Requests a transaction. It starts after the current task, or after the transaction in flight. */
   wake(): void {
     this.#isBatchRequested = true;

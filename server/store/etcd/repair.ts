@@ -84,7 +84,8 @@ class Repair {
     const replay = replayIntactLines(await this.#readChunks(won.head));
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
     const journal = new EtcdJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
-    journal.replace([...replay.records()]);
+    journal.beginCompaction([...replay.records()]);
+    journal.finishCompaction();
     if (await journal.release() === "released") return [...replay.requests()].length;
     throw new EtcdFault("the repair was interrupted, so run it again", { ambiguous: true, reason: "failed" });
   }

@@ -1,5 +1,5 @@
 /**
- * The token limit of a directory. `directory/ledger.ts` and `local/token_counter.ts` describe its files.
+ * The token limit of a directory. `local/token_counter.ts` describes its file.
  *
  * @module
  */
@@ -9,24 +9,18 @@ import { tokenFloorAt } from "../token_floor.ts";
 export const LIMIT_STEP = 2 ** 24;
 /** The highest valid token record. Far above any real token, with headroom below 2^53. */
 export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
-/** Offsets of the two limit lines. */
-export const LIMITS_AT = [1024, 1536] as const;
 
-/**
- * Returns the floor for a cold start. `highest` is the greatest valid number in the ledger, or -1, and
- * `ahead` is a margin above the clock. Throws a LedgerError.
- */
+/** Returns the floor at a start. `highest` is the greatest valid limit, or -1. Throws a LedgerError. */
 export function floorOf(
   path: string,
   { highest, isEmpty, wallMs }: Readonly<{ highest: number; isEmpty: boolean; wallMs: number }>,
-  ahead = 0,
 ): number {
   if (highest < 0 && !isEmpty) {
     throw new LedgerError(
       `Cannot use ${path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
     );
   }
-  const floor = Math.max(highest, tokenFloorAt(wallMs) + ahead, 0);
+  const floor = Math.max(highest, tokenFloorAt(wallMs), 0);
   if (floor > TOKEN_MAX) {
     throw new LedgerError(`Cannot use ${path}: fencing tokens are exhausted at ${floor}.`);
   }

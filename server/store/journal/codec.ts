@@ -43,8 +43,7 @@ type PackedRequest = [
   sinceMs: number,
   endsMs?: number | null,
   ttlMs?: number | null,
-  version?: number | null,
-  brokenWhy?: string | undefined,
+  version?: number,
 ];
 
 /** Encodes records as one line. Besides entries and rows, a store may write header objects of its own. */
@@ -107,8 +106,7 @@ function checksumOf(body: Buffer | string): string {
 
 function pack(record: object): object {
   if (!isEntry(record) || record[1] === null || !record[2]) return record;
-  const { command, entries, arrival, sinceMs, endsMs, ttlMs, version = null, brokenWhy } =
-    record[2] as SavedRequest;
+  const { command, entries, arrival, sinceMs, endsMs, ttlMs, version } = record[2] as SavedRequest;
   const first = entries[0]!;
   const isUsual = entries.length === 1 && first.name === command.names[0] && first.mode === command.mode &&
     !first.valueOpen;
@@ -120,20 +118,18 @@ function pack(record: object): object {
     arrival,
     sinceMs,
   ];
-  if (brokenWhy !== undefined) packed.push(endsMs, ttlMs, version, brokenWhy);
-  else if (version !== null) packed.push(endsMs, ttlMs, version);
+  if (version !== undefined) packed.push(endsMs, ttlMs, version);
   else if (endsMs !== null || ttlMs !== null) packed.push(endsMs, ttlMs);
   return packed;
 }
 
 function unpack(record: object): object {
   if (!Array.isArray(record) || record.length <= 3) return record;
-  const [session, lock, command, packed, arrival, sinceMs, endsMs = null, ttlMs = null, version, brokenWhy] =
+  const [session, lock, command, packed, arrival, sinceMs, endsMs = null, ttlMs = null, version] =
     record as PackedRequest;
   const entries = typeof packed === "number"
     ? [{ name: command.names[0]!, mode: command.mode, token: packed, valueOpen: false }]
     : packed;
-  let saved: SavedRequest = { command, entries, arrival, sinceMs, endsMs, ttlMs };
-  if (version) saved = { ...saved, version };
-  return [session, lock, brokenWhy === undefined ? saved : { ...saved, brokenWhy }] satisfies Entry;
+  const saved: SavedRequest = { command, entries, arrival, sinceMs, endsMs, ttlMs };
+  return [session, lock, version ? { ...saved, version } : saved] satisfies Entry;
 }

@@ -9,7 +9,6 @@ import type { LockRequest } from "../../lock/request.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
-import type { Log } from "../../runtime/log.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
 import type { SessionStatus } from "../store.ts";
 import {
@@ -18,30 +17,24 @@ import {
   type JournalSink,
   type SavedRequest,
   type SavedSession,
-  shiftTimes,
   VALUES_TABLE,
 } from "./records.ts";
 
 /** Options of {@link Recorder}. */
 export interface RecorderOptions {
   readonly journal: JournalSink;
-  readonly log: Log;
   readonly clock: Clock;
   readonly timers: Timers;
-  /** Returns the journal's time at monotonic zero. If it changes, the journal is rewritten. */
-  readonly epochMs: () => number;
+  /** The journal's time at monotonic zero. */
+  readonly epochMs: number;
   /** Lists all locks and waits of the daemon. */
   readonly requests: () => Iterable<LockRequest>;
   /** The rows that the journal already contains. */
   readonly tables?: Map<string, Map<string, unknown>>;
-  /** Whether the journal belongs to a term, whose successor restores all of it. */
-  readonly isOfTerm?: boolean;
   /** See `Persistence.validForMs`. With it, locks without a grace period are recorded too. */
   readonly validForMs?: number;
 }
 
-/** Retry interval after a journal write has failed. */
-const REPAIR_INTERVAL_MS = 1_000;
 /** Records copied per batch during compaction, and the delay between batches. */
 const COPY_BATCH_SIZE = 256;
 const COPY_INTERVAL_MS = 8;
@@ -92,32 +85,14 @@ export class Recorder {
   #changed: LockRequest[] = [];
   /** The changes to sessions and tables since the last commit. */
   #records: JournalRecord[] = [];
-  /**
-   * Requests temporarily omitted from the journal, with their number of pending {@link beforeResponding}
-   * calls.
-   */
-  readonly #withheld = new Map<LockRequest, number>();
-  /** Rewrites the journal after a failed write. Due at Infinity while the journal is healthy. */
-  readonly #repair: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.commit() };
   /** The running compaction. Each step copies one request or row. */
   #copying: Iterator<void> | undefined;
   readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copyBatch(now) };
-  /** The value of `epochMs` that the journal's timestamps are based on. */
-  #epochMs: number;
 
   constructor(options: RecorderOptions) {
     this.#options = options;
-    this.#epochMs = options.epochMs();
-    options.journal.onFailed = (error, { isFirst }) =>
-      this.#failed(error, { isFirst, repairMs: this.#repair.dueMs });
     for (const name of options.tables?.keys() ?? []) this.table(name);
     options.tables?.clear();
-  }
-
-  /** Replaces the journal by a snapshot of the current state. */
-  rewrite(): void {
-    this.#records = [];
-    this.#write(() => this.#options.journal.replace(this.#snapshot()));
   }
 
   /** Whether there is something to {@link commit}. */
@@ -138,15 +113,9 @@ export class Recorder {
     return getOrCreate(this.#tables, table, create) as Map<string, T>;
   }
 
-  /** A health warning while the journal cannot be written. */
-  get problem(): string | undefined {
-    if (this.#repair.dueMs === Infinity) return undefined;
-    return "The journal cannot be written, so locks would not survive a restart. See store.journal_write_failed in the log.";
-  }
-
   /** Tracks a session that was opened at the monotonic time `now`, if it needs recording. */
   open(id: SessionId, client: ClientProfile | undefined, params: Partial<SessionParams>, now: number): void {
-    const { isOfTerm, validForMs, epochMs } = this.#options;
+    const { validForMs, epochMs } = this.#options;
     const { graceMs = 0, digest, subject, account, isConnectionless } = params;
     if (graceMs === 0 && !this.#recordsAll) return;
     const saved: SavedSession = {
@@ -156,11 +125,11 @@ export class Recorder {
       subject,
       account,
       isConnectionless,
-      sinceMs: Math.round(epochMs() + now),
+      sinceMs: Math.round(epochMs + now),
       validForMs: graceMs === 0 ? validForMs : undefined,
     };
     // Even an idle client resumes its session, so that a failover does not fail its requests.
-    const isSaved = isOfTerm === true && graceMs > 0;
+    const isSaved = graceMs > 0;
     this.#sessions.set(id, { saved, isSaved, endedId: 0 });
     if (isSaved) this.#records.push([id, null, saved]);
   }
@@ -174,24 +143,16 @@ export class Recorder {
   update(id: SessionId, { dueMs, lastAttempt, lastReleaseAll }: SessionStatus): boolean {
     const session = this.#sessions.get(id);
     if (!session) return false;
-    const detachedUntilMs = dueMs === Infinity ? undefined : Math.ceil(this.#epochMs + dueMs);
+    const detachedUntilMs = dueMs === Infinity ? undefined : Math.ceil(this.#options.epochMs + dueMs);
     session.saved = { ...session.saved, lastAttempt, lastReleaseAll, detachedUntilMs };
     if (session.isSaved) this.#records.push([id, null, session.saved]);
     return session.isSaved;
   }
 
-  /** Records the highest acquire id that a restored session finished on an earlier daemon. */
-  recordFinishedId(id: SessionId, request: number): void {
-    const session = this.#sessions.get(id);
-    if (session) session.endedId = request;
-  }
-
   /** Removes a session and its locks. */
   end(id: SessionId): void {
-    // Despite `isSaved`, the session may be in the file after a failed replace, or if an NFS worker put it
-    // there.
-    const mayBeThere = this.#sessions.get(id)?.isSaved || this.problem || this.#options.journal.afterWrites;
-    if (this.#sessions.delete(id) && mayBeThere) this.#records.push([id, null]);
+    if (this.#sessions.get(id)?.isSaved) this.#records.push([id, null]);
+    this.#sessions.delete(id);
   }
 
   /** Marks a request for the next commit. */
@@ -210,47 +171,10 @@ export class Recorder {
     return this.#options.validForMs !== undefined;
   }
 
-  /**
-   * Calls back once it is safe to confirm a grant, upgrade or longer TTL. On NFS the journal lags behind
-   * responses. A missing lock is safe, because its grace mark protects it. An outdated record of the lock or
-   * its predecessor is not: the next daemon would restore that record and could grant the name to someone
-   * else.
-   */
-  beforeResponding(request: LockRequest, respond: () => void): void {
-    const { journal } = this.#options;
-    if (!journal.afterWrites) return respond();
-    const withhold = (change: 1 | -1) => {
-      const count = (this.#withheld.get(request) ?? 0) + change;
-      if (count > 0) this.#withheld.set(request, count);
-      else this.#withheld.delete(request);
-      this.change(request);
-    };
-    withhold(1);
-    this.commit();
-    journal.afterWrites(() => {
-      withhold(-1);
-      respond();
-    });
-  }
-
-  /**
-   * Writes all pending changes. A failure is logged, and means that locks will not survive this daemon.
-   */
+  /** Hands all pending changes to the journal, which throws only if the daemon must exit. */
   commit(): void {
+    if (!this.hasChanges) return;
     const { clock, journal } = this.#options;
-    const now = clock.now();
-    const epochMs = this.#options.epochMs();
-    // After a clock step, the old timestamps would make the next daemon expire locks too early or too late.
-    const hasClockStepped = epochMs !== this.#epochMs;
-    if (hasClockStepped) {
-      for (const session of this.#sessions.values()) {
-        session.saved = shiftTimes(session.saved, epochMs - this.#epochMs);
-      }
-    }
-    const { dueMs } = this.#repair;
-    const needsRewrite = dueMs !== Infinity || hasClockStepped;
-    if (!this.hasChanges && !needsRewrite) return;
-    this.#epochMs = epochMs;
     const entries = this.#records;
     this.#records = [];
     for (const request of this.#changed) {
@@ -258,27 +182,15 @@ export class Recorder {
       this.#serialize(request, entries);
     }
     this.#changed = [];
-    if (dueMs !== Infinity) {
-      assert(!this.#options.isOfTerm, "a term's journal is never void");
-      // A void journal still tracks the changes that it misses, until it can be replaced.
-      this.#write(() => journal.append(entries), dueMs);
-      if (now < dueMs && !hasClockStepped) return;
-    }
-    this.#write(() => {
-      if (needsRewrite || (journal.needsCompaction && !journal.beginCompaction)) {
-        this.#copying = undefined;
-        return journal.replace(this.#snapshot());
-      }
-      journal.append(entries);
-      if (journal.needsCompaction) this.#beginCompaction(now);
-    });
+    journal.append(entries);
+    if (journal.needsCompaction) this.#beginCompaction(clock.now());
   }
 
   /** Starts a compaction, which copies in batches, because copying all at once would block for seconds. */
   #beginCompaction(now: number): void {
     const { journal, timers } = this.#options;
     const sessions = [...this.#sessions].filter(([, { isSaved }]) => isSaved);
-    journal.beginCompaction?.(sessions.flatMap(([id, session]) => openingEntries(id, session)));
+    journal.beginCompaction(sessions.flatMap(([id, session]) => openingEntries(id, session)));
     this.#copying = this.#copyAll();
     timers.set(this.#copy, now);
   }
@@ -306,50 +218,12 @@ export class Recorder {
     let count = 0;
     while (count < COPY_BATCH_SIZE && !copying.next().done) count++;
     this.commit();
-    // The commit may have failed, or replaced the journal.
+    // The journal may have given up this compaction, and started another.
     if (this.#copying !== copying) return;
     if (count === COPY_BATCH_SIZE) return timers.set(this.#copy, now + COPY_INTERVAL_MS);
     this.#copying = undefined;
     assert(!this.hasChanges, "a snapshot replaces the journal only once all of it has been appended");
-    this.#write(() => journal.finishCompaction?.());
-  }
-
-  /** `repairMs` is when the journal must be replaced even if this write succeeds. */
-  #write(write: () => void, repairMs = Infinity): void {
-    try {
-      write();
-      this.#options.timers.set(this.#repair, repairMs);
-    } catch (error) {
-      // A term's journal retries its writes itself, so it throws only if the daemon must exit.
-      if (this.#options.isOfTerm) throw error;
-      this.#failed(error, { isFirst: this.#repair.dueMs === Infinity, repairMs });
-    }
-  }
-
-  #failed(
-    error: unknown,
-    { isFirst, repairMs }: { readonly isFirst: boolean; readonly repairMs: number },
-  ): void {
-    const { log, clock, timers } = this.#options;
-    this.#copying = undefined;
-    if (isFirst) log.warn("store.journal_write_failed", { error });
-    timers.set(this.#repair, Math.min(repairMs, clock.now() + REPAIR_INTERVAL_MS));
-  }
-
-  /**
-   * Hands the journal over to the next daemon. `isTaking` means that it may contain a session whose takeover
-   * is unfinished.
-   */
-  close({ isTaking }: { readonly isTaking: boolean }): void {
-    const { timers, journal } = this.#options;
-    // No more responses will be sent, so withheld requests can be journaled as they are.
-    for (const request of this.#withheld.keys()) this.change(request);
-    this.#withheld.clear();
-    if (this.#repair.dueMs !== Infinity) timers.set(this.#repair, 0);
-    this.commit();
-    journal.onFailed = () => {};
-    for (const task of [this.#repair, this.#copy]) timers.set(task, Infinity);
-    journal.close(!isTaking && this.#isEmpty());
+    journal.finishCompaction();
   }
 
   #serialize(request: LockRequest, entries: JournalRecord[]): void {
@@ -365,12 +239,7 @@ export class Recorder {
       request.isSaved = false;
       return;
     }
-    if (this.#withheld.has(request)) {
-      if (request.isSaved) entries.push([id, request.id]);
-      request.isSaved = false;
-      return;
-    }
-    if (!this.#isRecorded(request) || state === "admitting") return;
+    if (!this.#isRecorded(request)) return;
     if (!session) {
       assert(!this.#recordsAll, "a cluster journals a session before its locks");
       const saved = { client, account, graceMs: 0, sinceMs: 0 };
@@ -384,25 +253,7 @@ export class Recorder {
     );
     if (!session.isSaved) entries.push(...openingEntries(id, session));
     session.isSaved = request.isSaved = true;
-    entries.push([id, request.id, savedRequest(request, this.#epochMs)]);
-  }
-
-  #isEmpty(): boolean {
-    for (const { graceMs, state } of this.#options.requests()) {
-      if (graceMs > 0 && state !== "admitting") return false;
-    }
-    return true;
-  }
-
-  /** Returns a snapshot of the current state. */
-  #snapshot(): JournalRecord[] {
-    const entries: JournalRecord[] = [];
-    for (const session of this.#sessions.values()) session.isSaved = false;
-    for (const request of this.#options.requests()) this.#serialize(request, entries);
-    for (const [table, rows] of this.#tables) {
-      for (const [key, value] of rows) entries.push({ table, key, value });
-    }
-    return entries;
+    entries.push([id, request.id, savedRequest(request, this.#options.epochMs)]);
   }
 }
 

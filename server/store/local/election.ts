@@ -12,7 +12,7 @@ import type { ActiveDaemon, Candidate, Election } from "../election.ts";
 import { decodeLines, encodeLine } from "../journal/codec.ts";
 import { ifExists, openFile, writeAt } from "./files.ts";
 import { LocalJournal, type LocalJournalOptions } from "./journal.ts";
-import { checkFormat, ownDirectory, OwnerFile, pathOf, privateDirectoryOf } from "./owner.ts";
+import { OwnerFile, pathOf, privateDirectoryOf } from "./owner.ts";
 
 /** The `active` file keeps this size, so that a daemon can take over on a full disk. */
 const ACTIVE_BYTES = 1_024;
@@ -40,11 +40,8 @@ export class LocalElection implements Election {
   poll(candidate: Candidate): Promise<LocalJournal | undefined> {
     return Promise.try(() => {
       const { directory } = this.#options;
-      if (!this.#owner) checkFormat(directory);
       const owner = this.#owner ??= new OwnerFile(directory);
       if (!candidate.isEligible || !owner.tryLock()) return void candidate.follow(this.#readActive());
-      // A daemon with lock files may have used the directory meanwhile.
-      checkFormat(directory);
       const socket = this.#publish(candidate.daemon);
       this.#owner = undefined;
       return new LocalJournal({ ...this.#options, owner, socket });
@@ -87,10 +84,4 @@ export class LocalElection implements Election {
     writeAt(file, 0, Buffer.concat([line], Math.max(line.length, ACTIVE_BYTES)));
     return `${folder}/${socket}`;
   }
-}
-
-/** Starts a term that no standby can join. Throws a SharingError if a daemon is active, or an OS error. */
-export function startExclusiveTerm(options: LocalElectionOptions): LocalJournal {
-  checkFormat(options.directory);
-  return new LocalJournal({ ...options, owner: ownDirectory(options.directory) });
 }

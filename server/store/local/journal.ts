@@ -154,12 +154,11 @@ export class LocalJournal implements Term, JournalSink {
   }
 
   #persistence(recovered: Replay, tokens: TokenCounter): Persistence {
-    const { directory, log } = this.#options;
+    const { directory } = this.#options;
     const outage = () => this.outage ?? this.#pauseText;
     const pauseMs = () => this.#status.pauseMs;
     return {
       guarantee: "local",
-      log,
       journal: this,
       recovered,
       damaged: (fault) => new JournalDamagedError(pathOf(directory, "journal"), fault),
@@ -368,10 +367,6 @@ export class LocalJournal implements Term, JournalSink {
 
   finishCompaction(): void {
     this.#compact(() => this.#file.finishCompaction());
-  }
-
-  replace(): void {
-    assert(false, "a local journal is only compacted");
   }
 
   /** Runs a step of a compaction. After a failure, the old file remains the journal. */

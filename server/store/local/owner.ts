@@ -13,25 +13,20 @@ export function privateDirectoryOf(directory: string): string {
   return `${directory}/${PRIVATE_DIRECTORY}`;
 }
 
-/** Returns the path of one of a directory's files. Only a directory with lock files has a ledger. */
+/** Returns the path of one of a directory's files. Only the old format has a ledger. */
 export function pathOf(
   directory: string,
-  file: "owner" | "active" | "tokens" | "journal" | "ledger",
+  file: "owner" | "active" | "tokens" | "journal" | "settings" | "terms" | "ledger",
 ): string {
   return `${privateDirectoryOf(directory)}/${file}`;
-}
-
-/** Whether a daemon without lock files has used the directory. */
-export function hasLocalJournal(directory: string): boolean {
-  return ifExists(() => Deno.statSync(pathOf(directory, "tokens"))) !== undefined;
 }
 
 /** Throws a SharingError if the directory has locks and values that its journal would not show. */
 export function checkFormat(directory: string): void {
   if (!ifExists(() => Deno.statSync(pathOf(directory, "ledger")))) return;
   throw new SharingError(
-    `Cannot use ${directory}: a server with lock files, or an earlier version, has written it in another ` +
-      'format. Nothing was changed. Run "distrilock backup" against that server, start this one on a new ' +
+    `Cannot use ${directory}: an earlier version has written it in another ` +
+      'format. Nothing was changed. Run "distrilock backup" against that version, start this one on a new ' +
       'directory, and run "distrilock restore".',
   );
 }
@@ -44,13 +39,12 @@ export class OwnerFile implements Disposable {
   /** Creates the file if it is missing. */
   constructor(directory: string) {
     this.#path = pathOf(directory, "owner");
-    // On NFS a read-only open would get a delegation, whose recall can block other hosts during a partition.
     this.file = openFile(this.#path);
   }
 
-  /** Returns false if another daemon has a conflicting lock. */
-  tryLock({ isShared = false } = {}): boolean {
-    return this.file.tryLockSync(!isShared);
+  /** Returns false if another daemon has the lock. */
+  tryLock(): boolean {
+    return this.file.tryLockSync(true);
   }
 
   /** Throws if the path no longer leads to this file, because another daemon could then lock it too. */

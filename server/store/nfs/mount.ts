@@ -10,8 +10,38 @@
  *
  * @module
  */
-import { type KernelTextCalls, readKernelText } from "../../../../ffi/libc.ts";
-import type { HostIdentity } from "./roster.ts";
+import { statfsSync } from "node:fs";
+import { type KernelTextCalls, readKernelText } from "../../../ffi/libc.ts";
+
+/** `NFS_SUPER_MAGIC` of statfs(2). */
+const NFS_TYPE = 0x6969;
+export const NFS_NEEDS_FFI = "NFS requires FFI. Use a local disk, or run with --allow-ffi";
+
+/** How the NFS server identifies a host, and what distinguishes two hosts with the same identity. */
+export interface HostIdentity {
+  readonly hostname: string;
+  /** The NFS client identifier, if an administrator has set one, or an empty string. */
+  readonly identifier: string;
+  /** Changes with every boot. */
+  readonly bootId: string;
+  /** The address of the host, as its kernel reported it to the server. */
+  readonly address: string;
+}
+
+/**
+ * Whether two different hosts have the same NFS client identity. The server treats them as one host that keeps
+ * rebooting, so each silently destroys the other's locks.
+ */
+export function identitiesCollide(one: HostIdentity, other: HostIdentity): boolean {
+  const sameName = one.hostname === other.hostname && one.identifier === other.identifier;
+  return sameName && (one.bootId !== other.bootId || one.address !== other.address);
+}
+
+/** Explains that the active daemon's host has this host's identity. */
+export function describeTwin({ address, hostname }: HostIdentity): string {
+  return `the active server at ${address} runs on another host that is also named ${hostname}: ` +
+    "the NFS server treats both as one client, so each destroys the other's locks";
+}
 
 /** An entry of `/proc/self/mountinfo`. */
 export interface Mount {
@@ -35,6 +65,23 @@ export interface NfsFacts {
   /** Whether the kernel silently reacquires lost locks (`recover_lost_locks`), or undefined if unknown. */
   readonly recoversLostLocks: boolean | undefined;
   readonly host: HostIdentity;
+}
+
+/** Whether a directory is known to be on NFS. */
+export function isOnNfs(directory: string, libc: KernelTextCalls | undefined): boolean {
+  if (libc) return detectNfs(libc, directory) !== undefined;
+  return Deno.build.os === "linux" && statfsSync(directory).type === NFS_TYPE;
+}
+
+/** Returns the properties of a directory's NFS mount, or undefined if it is not on NFS. */
+export function detectNfs(calls: KernelTextCalls, directory: string): NfsFacts | undefined {
+  const fd = calls.openForReading(`${directory}/.`);
+  if (fd < 0) return undefined;
+  try {
+    return nfsFacts(calls, fd);
+  } finally {
+    calls.close(fd);
+  }
 }
 
 /** Returns the properties of an open directory's NFS mount, or undefined if it is not on NFS. */

@@ -1,0 +1,161 @@
+/**
+ * Joins the daemons of a directory, which is local or on NFS.
+ *
+ * @module
+ */
+import { dirname } from "node:path";
+import { ERRNO } from "../../ffi/errno.ts";
+import { type Libc, readKernelText } from "../../ffi/libc.ts";
+import { type Config, peerAddressOf } from "../config/config.ts";
+import { CountedCalls } from "../observe/counters.ts";
+import type { Clock } from "../runtime/clock.ts";
+import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
+import { withErrorContext } from "../runtime/system_error.ts";
+import type { ServiceContext } from "../service.ts";
+import { checkDirectoryAtStartup } from "../store/doctor/directory.ts";
+import { SharingError } from "../store/format/ledger.ts";
+import { LocalElection } from "../store/local/election.ts";
+import type { Boot } from "../store/local/journal_time.ts";
+import { pathOf, privateDirectoryOf } from "../store/local/owner.ts";
+import { checkSettings } from "../store/local/settings.ts";
+import { LocalLockFiles } from "../store/lock_files/lock_files.ts";
+import { NfsElection } from "../store/nfs/election.ts";
+import { NfsLockFiles } from "../store/nfs/lock_files.ts";
+import { detectNfs, isOnNfs, NFS_NEEDS_FFI, type NfsFacts } from "../store/nfs/mount.ts";
+import { NfsThreads } from "../store/nfs/threads.ts";
+import { ClusterNode, stepDownMsOf } from "./node.ts";
+
+/** Where the standbys of a local directory connect if they cannot use its Unix socket. */
+const LOCAL_PEER = { host: "127.0.0.1", listenHost: "127.0.0.1", port: 0 };
+/** The Linux server's default, for a mount that does not report its NFS lease time. */
+const NFS_LEASE_MS_DEFAULT = 90_000;
+
+/** A directory that this daemon may use. Disposal frees what the node has used. */
+export class Directory implements AsyncDisposable {
+  /** The real path. It is resolved once, because that call can hang on NFS. */
+  readonly path: string;
+  readonly hasLockFiles: boolean;
+  readonly #libc: Libc | undefined;
+  readonly #nfs: NfsFacts | undefined;
+  readonly #resources = new AsyncDisposableStack();
+
+  /**
+   * Creates the directory if needed. Throws an UnsupportedDirectoryError, a SharingError or an OS error if it
+   * cannot be used.
+   */
+  constructor(config: Config, libc: Libc | undefined, log: Log, clock: Clock) {
+    const { directory, force, limits } = config;
+    const failure = makeDirectories(directory, libc);
+    const nfs = this.#nfs = libc && detectNfs(libc, directory);
+    this.hasLockFiles = libc !== undefined && !config.noLockFiles;
+    if (libc && (this.hasLockFiles || nfs)) {
+      checkDirectoryAtStartup({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
+    }
+    // The checks give better advice than this error.
+    if (failure) throw failure;
+    if (!libc && isOnNfs(directory, libc)) {
+      throw new SharingError(`Cannot use ${directory}: ${NFS_NEEDS_FFI}.`);
+    }
+    checkSettings(directory, { election: nfs ? "nfs" : "local", lockFiles: this.hasLockFiles });
+    if (nfs) libc!.makeDirectory(pathOf(directory, "terms"));
+    this.path = Deno.realPathSync(directory);
+    this.#libc = libc;
+  }
+
+  /** See `ClusterNode.start`. */
+  join(context: ServiceContext): Promise<ClusterNode> {
+    const log = throttledLog(context.log, this.#resources.use(new Throttle()));
+    return this.#nfs ? this.#joinNfs(context, this.#nfs, log) : this.#joinLocal(context, log);
+  }
+
+  #joinLocal(context: ServiceContext, log: Log): Promise<ClusterNode> {
+    const { config: { directory, keepFiles }, clock, limits } = context;
+    const libc = this.#libc;
+    const openLockFiles: ServiceContext["openLockFiles"] = (host, { operations }) => {
+      const calls = new CountedCalls(libc!, operations, clock.running);
+      return new LocalLockFiles(host, {
+        ...limits,
+        calls,
+        directory,
+        keepFiles,
+        entries: libc!.list(directory),
+        log,
+      });
+    };
+    const election = new LocalElection({ directory, clock, log, boot: bootOf(libc) });
+    return ClusterNode.start({ ...context, ...this.hasLockFiles && { openLockFiles } }, {
+      election,
+      peer: LOCAL_PEER,
+    });
+  }
+
+  async #joinNfs(context: ServiceContext, { host, nfsLeaseMs }: NfsFacts, log: Log): Promise<ClusterNode> {
+    const { config, clock, limits, onBroken } = context;
+    const { path: directory, hasLockFiles } = this;
+    const peer = peerAddressOf(config, host.address);
+    const threads = this.#resources.use(new NfsThreads({ libc: this.#libc!.path, hasLockFiles, onBroken }));
+    const tls = config.tlsCert === null
+      ? undefined
+      : (await import("../net/certificates.ts")).createPeerCertificate();
+    const openLockFiles: ServiceContext["openLockFiles"] = (
+      table,
+      { term: { predecessor }, operations, wake },
+    ) =>
+      new NfsLockFiles(table, {
+        ...limits,
+        directory,
+        threads: threads.locks,
+        trustMs: (nfsLeaseMs ?? NFS_LEASE_MS_DEFAULT) / 2,
+        record: (outcome, seconds) => operations.record({ operation: "lock", outcome, seconds }),
+        predecessor,
+        wake,
+        log,
+      });
+    await threads.settled();
+    const times = { validForMs: limits.clusterValidityMs, stepDownMs: stepDownMsOf(limits) };
+    const election = new NfsElection({ directory, threads, host, clock, log, ...times });
+    return await ClusterNode.start({ ...context, ...hasLockFiles && { openLockFiles } }, {
+      election,
+      peer,
+      tls,
+    });
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.#resources.disposeAsync();
+  }
+}
+
+/**
+ * Creates a lock directory, or throws. A new directory is private to its owner, because anyone who can open a
+ * lock file can lock it. Returns the error if only the private subdirectory cannot be created.
+ */
+export function makeDirectories(directory: string, libc: Libc | undefined): unknown {
+  // Through libc, a directory inherits its parent's owner even when root creates it.
+  const inherit = (path: string): number => {
+    const failure = libc!.makeDirectory(path);
+    const isParentMissing = failure === -ERRNO.ENOENT && dirname(path) !== path;
+    return isParentMissing && inherit(dirname(path)) === 0 ? libc!.makeDirectory(path) : failure;
+  };
+  const make = (path: string) => {
+    if (libc && inherit(path) === 0) return;
+    withErrorContext(
+      `Cannot create the directory ${JSON.stringify(path)}`,
+      () => Deno.mkdirSync(path, { recursive: true, mode: 0o700 }),
+    );
+  };
+  make(directory);
+  try {
+    return make(privateDirectoryOf(directory));
+  } catch (error) {
+    return error;
+  }
+}
+
+function bootOf(libc: Libc | undefined): Boot {
+  if (!libc) return { id: undefined, resolutionMs: 1_000, uptimeMs: () => Deno.osUptime() * 1_000 };
+  return {
+    id: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
+    uptimeMs: () => libc.bootMs(),
+  };
+}
