@@ -24,8 +24,9 @@ import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
 import { LegacyHandler } from "./api/compat/original.ts";
+import { ProxiedHandler } from "./api/compat/original_proxied.ts";
 import { NativeHandler, type NativeOptions } from "./api/native.ts";
-import type { Protocols } from "./api/protocol_handler.ts";
+import type { HandlerFactory, Protocols } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
 import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
@@ -67,7 +68,7 @@ import type { Gate } from "./session/access.ts";
 import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
-import { type Observer, observers, Sessions } from "./session/sessions.ts";
+import { type Daemons, type Observer, observers, Sessions } from "./session/sessions.ts";
 import { type ContentStore, memoryContents } from "./store/contents.ts";
 import type { Term } from "./store/election.ts";
 import { type JobStore, jobTables } from "./store/job_store.ts";
@@ -80,7 +81,7 @@ const TIMER_MS_MAX = 60_000;
 /** How long shutdown waits for peers to disconnect and for the store to finish pending work. */
 export const STOP_TIMEOUT_MS = 2_000;
 /** Long enough for random session ids to be unique across all daemons. */
-const SESSION_ID_BYTES = 12;
+export const SESSION_ID_BYTES = 12;
 /** Long enough for session secrets to be unguessable. */
 const SECRET_BYTES = 16;
 /** Likewise for event stream ids, and for the secret with which lease keys are hashed. */
@@ -152,8 +153,18 @@ export interface OpenedStore {
   /** Set on the active daemon. */
   readonly callStandbys?: CallStandbys;
   readonly cluster?: ClusterView;
+  readonly daemons?: Daemons;
+  /** On a standby, replaces the handler of the original distrilock's protocol. */
+  readonly createProxy?: Protocols["legacy"];
   /** Returns the number of connections that this daemon forwards. */
   readonly forwardedCount?: () => number;
+}
+
+/** Options of {@link Service.restore}. */
+interface RestoreOptions extends Pick<OpenedStore, "callStandbys" | "cluster"> {
+  readonly signal?: AbortSignal;
+  /** See `Standby.daemon`. */
+  readonly daemonId?: string;
 }
 
 /** A restored store, with the parts that it was opened with. */
@@ -207,6 +218,7 @@ export class Service {
       newSecret: () => randomString(SECRET_BYTES),
       limits,
       keepMsMax: config.limits.graceMsMax,
+      daemons: opened.daemons,
       audit: throttledAudit(context.audit, resources.use(new Throttle())),
       observer: observers(this.#locks, ...context.extraObservers ?? []),
     });
@@ -238,7 +250,8 @@ export class Service {
     const administration = this.#administration = this.#createAdministration();
     const history = this.#history = this.#startHistory();
     const backups = this.#createBackups();
-    this.#protocols = createProtocols(context, { sessions, administration, jobs, leases, history, backups });
+    const protocols = createProtocols(context, { sessions, administration, jobs, leases, history, backups });
+    this.#protocols = { ...protocols, legacy: opened.createProxy ?? protocols.legacy };
   }
 
   /**
@@ -287,7 +300,7 @@ export class Service {
   static restore(
     context: ServiceContext,
     term: Term,
-    { signal, ...standbys }: Pick<OpenedStore, "callStandbys" | "cluster"> & { signal?: AbortSignal } = {},
+    { signal, daemonId = "", ...standbys }: RestoreOptions = {},
   ): Promise<Service> {
     const { clock, limits } = context;
     return Service.open(context, async (parts) => {
@@ -300,6 +313,7 @@ export class Service {
         contents: memoryContents(store),
         keySecret: Buffer.from(secrets.get("lock-keys")!),
         replication: term,
+        daemons: { ownId: daemonId, isRunning: term.isRunning, validityMs: limits.clusterValidityMs },
         ...standbys,
       };
     }, signal);
@@ -369,14 +383,23 @@ export class Service {
     };
   }
 
-  /** Serves a client until its connection is closed. Never rejects. */
-  async serve(kind: "tcp" | "http", socket: Socket): Promise<void> {
+  /** Serves a client, or a standby's proxy, until its connection is closed. Never rejects. */
+  async serve(kind: "tcp" | "http" | "proxy", socket: Socket): Promise<void> {
     if (this.#isClosing || (kind === "http" && !this.#http)) return closeQuietly(socket);
     if (kind === "http") return await this.#http!.serve(socket);
     const httpPort = this.#context.addresses()?.http?.port;
-    await new TcpConnection(socket, { connections: this.connections, protocols: this.#protocols, httpPort })
-      .serve();
+    // A proxy sends lines of JSON, like a native client.
+    const protocols = kind === "proxy" ? { ...this.#protocols, native: this.#proxied } : this.#protocols;
+    await new TcpConnection(socket, { connections: this.connections, protocols, httpPort }).serve();
   }
+
+  /** Connects one of this daemon's own proxies, whose client is at `peer`. */
+  joinProxy(peer: string, events: TransportEvents): Transport {
+    // The client's own connection already yields to the event loop.
+    return connectInProcess(this.connections, this.#proxied, events, { peer, shouldYield: () => false });
+  }
+
+  readonly #proxied: HandlerFactory = (channel) => new ProxiedHandler(this.#sessions, channel);
 
   /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
   join(events: TransportEvents): Transport {
@@ -704,6 +727,6 @@ function createProtocols(
   return {
     native: (channel) => new NativeHandler(options, channel),
     text: (channel) => new TextHandler({ sessions, textSilenceMs }, channel),
-    legacy: (channel, access) => new LegacyHandler({ sessions, access }, channel),
+    legacy: (channel, upgrade) => new LegacyHandler({ sessions, access: upgrade?.access }, channel),
   };
 }

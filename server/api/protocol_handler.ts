@@ -60,6 +60,8 @@ export interface Channel {
    * is held for as long as the daemon stays active.
    */
   send(frame: string, delivery?: Delivery): void;
+  /** Exempts the connection from the output gate. Drops the frames that are held there. */
+  leaveGate?(): void;
   /** Runs work in a later batch, never within this call. Resolves when the work is done. */
   defer(work: () => void): Promise<void>;
   /** Flushes buffered output and closes the connection. The handler's `onClose` is always called. */
@@ -129,11 +131,17 @@ export interface ProtocolHandler {
 /** Creates the protocol handler for a new connection. */
 export type HandlerFactory = (channel: Channel) => ProtocolHandler;
 
+/** The credentials of a WebSocket upgrade request, which this daemon has accepted. */
+export interface Upgrade {
+  readonly access: Access;
+  readonly accessKey: string | undefined;
+}
+
 export interface Protocols {
   readonly native: HandlerFactory;
   readonly text: HandlerFactory;
-  /** The original distrilock protocol. `access` is set if the WebSocket upgrade authenticated the peer. */
-  readonly legacy: (channel: Channel, access?: Access) => ProtocolHandler;
+  /** The original distrilock protocol. `upgrade` is undefined on TCP. */
+  readonly legacy: (channel: Channel, upgrade?: Upgrade) => ProtocolHandler;
 }
 
 const jsonCache = new WeakMap<LockEvent, string>();

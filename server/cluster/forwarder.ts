@@ -1,12 +1,15 @@
 /**
  * A standby's side of forwarding, for one term: its link to the active daemon, and its clients' connections.
  * It copies bytes without parsing them, so every protocol, limit and permission works as on the active
- * daemon.
+ * daemon. Only the original distrilock's clients are handed back, to be served by a proxy (`proxy.ts`).
  *
  * @module
  */
 import { Buffer } from "node:buffer";
-import { LOCAL_PATHS } from "../net/http.ts";
+import { LineFrames } from "../../client/protocol/frames.ts";
+import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import { isGob } from "../api/compat/original.ts";
+import { LEGACY_PATH, LOCAL_PATHS } from "../net/http.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import {
   closeQuietly,
@@ -34,6 +37,7 @@ import {
   STATUS_INTERVAL_MS,
   writeJson,
   writeLongJson,
+  writeMessage,
 } from "./wire.ts";
 
 const LINK_ID_BYTES = 12;
@@ -44,8 +48,9 @@ const SILENT_MS = 1_500;
 
 export interface ForwarderOptions {
   readonly active: ActiveDaemon;
-  /** This daemon's name. */
+  /** This daemon's name and id. */
   readonly name: string;
+  readonly daemon: string;
   readonly clock: Clock;
   readonly log: Log;
   readonly methods: StandbyMethods;
@@ -66,6 +71,7 @@ export class Forwarder {
   readonly #tunnels = new Set<Tunnel>();
   /** The connections of the calls that are being served. */
   readonly #calls = new Set<Socket>();
+  readonly #proxySockets = new Set<Socket>();
   readonly #timer: ReturnType<typeof setInterval>;
   readonly #closed = new AbortController();
   /** Undefined while the link is down. */
@@ -89,7 +95,7 @@ export class Forwarder {
   }
 
   get connectionCount(): number {
-    return this.#tunnels.size;
+    return this.#tunnels.size + this.#proxySockets.size;
   }
 
   /** Resolves when the HTTP requests that are pending now have been responded to, or have failed. */
@@ -98,7 +104,7 @@ export class Forwarder {
   }
 
   /** Opens a connection to the active daemon for one client. Resolves to undefined on failure. */
-  async connect(kind: PortKind, peer: string, timeoutMs: number): Promise<Socket | undefined> {
+  async connect(kind: PortKind | "proxy", peer: string, timeoutMs: number): Promise<Socket | undefined> {
     try {
       return await this.#dial({ key: this.active.key, link: this.#id, kind, peer }, timeoutMs);
     } catch (error) {
@@ -122,6 +128,40 @@ export class Forwarder {
     }
   }
 
+  /** Opens a connection to the active daemon for a proxy. Any failure is reported as its end. */
+  connectProxy(peer: string, events: TransportEvents): Transport {
+    const connecting = this.connect("proxy", peer, CONNECT_TIMEOUT_MS);
+    void connecting.then((socket) => socket && this.#readLines(socket, events))
+      .then(() => events.onClose(undefined));
+    let writing = connecting;
+    const write = async (socket: Socket | undefined, text: string) => {
+      // The read loop notices a failed connection.
+      if (socket) await writeMessage(socket, Buffer.from(`${text}\n`)).catch(() => {});
+      return socket;
+    };
+    return {
+      send: (text) => void (writing = writing.then((socket) => write(socket, text))),
+      close: () => void connecting.then((socket) => socket && closeQuietly(socket)),
+    };
+  }
+
+  /** Passes on what the active daemon sends to a proxy, until the connection ends. Never rejects. */
+  async #readLines(socket: Socket, events: TransportEvents): Promise<void> {
+    const [buffer, lines] = [new Uint8Array(READ_BYTES), new LineFrames(Infinity)];
+    this.#proxySockets.add(socket);
+    try {
+      for (let count; !this.#closed.signal.aborted && (count = await socket.read(buffer)) !== null;) {
+        for (const line of lines.push(buffer.subarray(0, count))) events.onMessage(line);
+      }
+    } catch (error) {
+      if (!isDisconnect(error)) {
+        this.#options.log.warn("connection.failed", { peer: this.active.host, error });
+      }
+    }
+    this.#proxySockets.delete(socket);
+    closeQuietly(socket);
+  }
+
   /** Sends this daemon's status now. */
   report(): void {
     // The read loop notices a failed link.
@@ -139,7 +179,7 @@ export class Forwarder {
   #disconnect(): void {
     if (this.#link) closeQuietly(this.#link);
     for (const tunnel of this.#tunnels) tunnel.destroy();
-    for (const socket of this.#calls) closeQuietly(socket);
+    for (const socket of [...this.#calls, ...this.#proxySockets]) closeQuietly(socket);
   }
 
   #tick(): void {
@@ -154,10 +194,10 @@ export class Forwarder {
 
   /** Connects the link, and reads from it until it fails. */
   async #follow(): Promise<void> {
-    const { active: { key }, name, clock, onChange } = this.#options;
+    const { active: { key }, name, daemon, clock, onChange } = this.#options;
     try {
       const link = this.#link = await this.#dial(
-        { key, link: this.#id, kind: "link", name },
+        { key, link: this.#id, kind: "link", name, daemon },
         CONNECT_TIMEOUT_MS,
       );
       const reader = new MessageReader(link);
@@ -254,11 +294,11 @@ async function connectTcp({ host: hostname, port, tls }: ActiveDaemon, signal: A
   }
 }
 
-/** Whether these bytes start an HTTP request for this daemon's own health or metrics. */
+/** Whether these bytes start an HTTP request for this daemon's own health or metrics, or for a proxy. */
 export function isLocalRequest(bytes: Uint8Array): boolean {
   const start = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("latin1", 0, 16);
   const [, path = ""] = /^(?:GET|HEAD) (\/\w+)[ ?]/.exec(start) ?? [];
-  return LOCAL_PATHS.test(path);
+  return LOCAL_PATHS.test(path) || path === LEGACY_PATH;
 }
 
 /** Copies one client's bytes to the active daemon and back. */
@@ -269,7 +309,7 @@ class Tunnel {
   readonly #client: Socket;
   readonly #upstream: Socket;
   readonly #log: Log;
-  /** "detached" means that the client's socket has been handed to this daemon's own HTTP server. */
+  /** "detached" means that the client's socket has been handed to this daemon's own service. */
   #state: "open" | "detached" | "closed" = "open";
   #linger: ReturnType<typeof setTimeout> | undefined;
 
@@ -301,16 +341,21 @@ class Tunnel {
   async #copyRequests(): Promise<Socket | undefined> {
     const message = Buffer.allocUnsafeSlow(LENGTH_BYTES + READ_BYTES);
     const body = message.subarray(LENGTH_BYTES);
+    /** The bytes so far, until there are enough to identify the protocol of a TCP client. */
+    let start = this.#kind === "tcp" ? Buffer.alloc(0) : undefined;
     try {
       for (let count = -1; count !== 0;) {
         // A reset is a disconnect too, and must reach the active daemon as one.
         count = await this.#client.read(body).catch(() => null) ?? 0;
         if (this.#state === "closed") break;
         const isHttp = this.#kind === "http" && count > 0;
-        if (isHttp && !this.response && isLocalRequest(body.subarray(0, count))) {
+        const bytes = body.subarray(0, count);
+        start &&= Buffer.concat([start, bytes]);
+        if (start ? isGob(start[1]) : isHttp && !this.response && isLocalRequest(bytes)) {
           this.#state = "detached";
-          return new PrefixedSocket(body.subarray(0, count), this.#client);
+          return new PrefixedSocket(start ?? bytes, this.#client);
         }
+        if (start && start.length > 1) start = undefined;
         if (isHttp) this.response ??= Promise.withResolvers();
         message.writeUInt16BE(count);
         await writeAll(this.#upstream, message.subarray(0, LENGTH_BYTES + count));

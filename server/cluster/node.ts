@@ -12,12 +12,15 @@
  * - ACTIVE: runs a {@link Service}, which is discarded with the term.
  *
  * A second, idle service exists throughout. It serves health checks and metrics when this daemon is not
- * active, and reports "unavailable" in each client's own protocol when no daemon is.
+ * active, and reports "unavailable" in each client's own protocol when no daemon is. It also has the
+ * connections of the {@link Proxies}, which therefore survive a change of role.
  *
  * @module
  */
 import { createSecureContext } from "node:tls";
 import type { EtcdMemberHealth, Guarantee, ServerHealth } from "../../client/protocol/messages.ts";
+import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { isLoopback } from "../config/options.ts";
 import { Listener } from "../net/listener.ts";
 import {
@@ -32,7 +35,7 @@ import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts
 import { assert } from "../runtime/assert.ts";
 import type { Limits } from "../runtime/limits.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
-import { WAIT_SLACK_MS } from "../runtime/output_gate.ts";
+import { unavailable, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { within } from "../runtime/within.ts";
 import { Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";
@@ -48,18 +51,22 @@ import { jobTables } from "../store/job_store.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
 import { MemoryStore } from "../store/memory_store.ts";
 import { Forwarder, isLocalRequest } from "./forwarder.ts";
+import { Proxies } from "./proxy.ts";
 import { Standbys } from "./standbys.ts";
 import type { PortKind } from "./wire.ts";
 
 const PEER_KEY_BYTES = 24;
+const DAEMON_ID_BYTES = 9;
 /** How often a standby polls the store while the active daemon is serving. */
 const POLL_MS = 250;
 /** How long a daemon may take at startup to find its role, before it reports that it has started. */
 const SETTLE_MS = 3_000;
 /** Connections are closed this early, as a fraction of `validFor`, to allow for drift and delivery. */
 const STEP_DOWN_FRACTION = 0.9;
-/** How long a stopping standby waits for the responses to forwarded HTTP requests. */
+/** How long a stopping standby waits for the responses to forwarded HTTP requests, and to its proxies. */
 const RESPONSE_WAIT_MS = 1_000;
+
+const ACTIVE_SILENT = "the active server is not responding.";
 
 /** Returns how long a cluster's clients stay connected while their locks cannot be confirmed. */
 export function stepDownMsOf({ clusterValidityMs }: Limits): number {
@@ -98,6 +105,8 @@ export class ClusterNode {
   readonly #listener: Listener;
   /** What this daemon publishes when it takes over. */
   readonly #identity: Omit<ActiveDaemon, "term" | "key">;
+  readonly #id = randomString(DAEMON_ID_BYTES);
+  readonly #proxies: Proxies;
   #idle!: Service;
   #own: OwnTerm | undefined;
   #forwarder: Forwarder | undefined;
@@ -118,6 +127,17 @@ export class ClusterNode {
     const hasAccessKeys = config.accessKeys !== null;
     this.#identity = { name, host, port: this.#listener.addr.port, tls: published, hasAccessKeys };
     this.#log = throttledLog(log, this.#resources.use(new Throttle()));
+    this.#proxies = new Proxies({
+      daemon: this.#id,
+      hasAccessKeys,
+      clock: context.clock,
+      validForMs: this.#isLocal ? Infinity : stepDownMsOf(context.limits),
+      connect: (peer, events) => this.#connectProxy(peer, events),
+      unavailable: () =>
+        unavailable((this.#own?.service ? this.#own.term.outage : this.#outage) ?? ACTIVE_SILENT),
+      batch: (work) => this.#idle.connections.batch(work),
+      onEmpty: () => this.#notify(),
+    });
   }
 
   /**
@@ -229,6 +249,11 @@ export class ClusterNode {
     return upstream ? { client, forwarder, upstream } : { client };
   }
 
+  #connectProxy(peer: string, events: TransportEvents): Transport | undefined {
+    if (!this.#canServe || this.#options.election.announce?.(this.#id) === false) return undefined;
+    return this.#own?.service?.joinProxy(peer, events) ?? this.#forwarder?.connectProxy(peer, events);
+  }
+
   /**
    * Resolves once the clients that cannot move to another daemon have finished, or after the timeout.
    * `isFinal` means that this daemon will not be restarted.
@@ -236,20 +261,29 @@ export class ClusterNode {
   async drain(isFinal: boolean): Promise<void> {
     const { clock, limits: { drainTimeoutMs } } = this.#context;
     this.#drainEndsMs ??= clock.now() + drainTimeoutMs;
-    const [own, forwarder] = [this.#own, this.#forwarder];
-    if (own?.service) return await own.service.drain(isFinal && this.#isAlone);
+    this.#proxies.drain();
+    if (this.#own?.service) await this.#own.service.drain(isFinal && this.#isAlone);
+    else await this.#drainStandby(this.#drainEndsMs);
+    await this.#until(() => this.#isStopping || this.#proxies.isEmpty, this.#drainEndsMs - clock.now());
+  }
+
+  async #drainStandby(endsMs: number): Promise<void> {
+    const forwarder = this.#forwarder;
     await this.#idle.drain(false);
     forwarder?.report();
     const isDrained = () =>
       this.#isStopping || this.#forwarder !== forwarder || !forwarder?.connectionCount ||
       !!forwarder.status?.isDrained;
-    await this.#until(isDrained, this.#drainEndsMs - clock.now());
+    await this.#until(isDrained, endsMs - this.#context.clock.now());
   }
 
   /** Hands over if this daemon is active, and frees everything. `closePorts` stops the client listeners. */
   async stop(closePorts: () => void): Promise<void> {
     this.#isStopping = true;
     this.#notify();
+    this.#proxies.disconnect();
+    if (!this.#proxies.isEmpty) await this.#until(() => this.#proxies.isEmpty, RESPONSE_WAIT_MS);
+    this.#proxies.close();
     const { term, service } = this.#own ?? {};
     const finished = service?.finish();
     // No more output is confirmed after the handover, but a standby's clients must not wait for a slow
@@ -263,7 +297,10 @@ export class ClusterNode {
     closePorts();
     this.#listener.close();
     this.#options.election.close();
-    if (this.#forwarder) await within(this.#forwarder.responded(), RESPONSE_WAIT_MS);
+    await within(
+      Promise.all([this.#forwarder?.responded(), this.#idle.connections.flushed()]),
+      RESPONSE_WAIT_MS,
+    );
     await this.#forwarder?.close();
     await this.#idle.close();
     this.#idle.connections.limiter.evictIdle();
@@ -335,6 +372,7 @@ export class ClusterNode {
     this.#forwarder = new Forwarder({
       active,
       name,
+      daemon: this.#id,
       clock,
       log: this.#log,
       methods: { ...this.#context.standbyMethods, health: () => this.#describeStandby() },
@@ -344,6 +382,7 @@ export class ClusterNode {
         if (this.#forwarder?.status?.mustDrain && this.#drainEndsMs === undefined) {
           this.#context.requestDrain();
         }
+        this.#proxies.tick();
         this.#notify();
       },
     });
@@ -412,12 +451,13 @@ export class ClusterNode {
     const sinceMs = clock.now();
     try {
       const view = { callStandbys: standbys.call, cluster: this.#viewThrough(standbys) };
-      const service = await Service.restore(this.#context, term, { ...view, signal });
+      const service = await Service.restore(this.#context, term, { ...view, signal, daemonId: this.#id });
       if (this.#own !== own || this.#isStopping) return await service.close();
       assert(!own.service, "a term is restored once");
       term.serve(service);
       own.service = service;
       standbys.serve(service);
+      this.#proxies.tick();
       const restoreMs = Math.round(clock.now() - sinceMs);
       log.info("cluster.active", { term: id, locks: service.lockCount, restoreMs });
     } catch (error) {
@@ -464,6 +504,7 @@ export class ClusterNode {
       keySecret: new Uint8Array(),
       replication,
       cluster: { role: "standby", outage: () => this.#own?.service ? undefined : outage() },
+      createProxy: (channel, upgrade) => this.#proxies.create(channel, upgrade),
       forwardedCount: () => this.#forwarder?.connectionCount ?? 0,
     }));
     service.fence();
@@ -474,13 +515,11 @@ export class ClusterNode {
   get #outage(): string | undefined {
     if (this.#own) return this.#own.standbys.damage ?? "a failover is in progress.";
     const status = this.#forwarder?.status;
-    if (status && this.#isActiveUnprotected) {
-      return "the active server has no --access-keys, but this one has.";
-    }
+    if (status && this.#isActiveUnprotected) return ACTIVE_UNPROTECTED;
     if (status?.outage !== undefined) return status.outage;
     if (status) return status.isServing ? undefined : "a failover is in progress.";
     if (this.#pollFailure !== undefined) return this.#pollFailure;
-    return this.#forwarder ? "the active server is not responding." : "no server is active.";
+    return this.#forwarder ? ACTIVE_SILENT : "no server is active.";
   }
 
   /** Resolves when `isDone` holds after a change, or after `timeoutMs`. */

@@ -161,13 +161,13 @@ export class Standbys {
 
   /** Registers a standby's link, and reads its status messages. Rejects when the link fails. */
   async #follow(
-    { link: id, name }: Hello & { kind: "link" },
+    { link: id, name, daemon }: Hello & { kind: "link" },
     socket: Socket,
     reader: MessageReader,
   ): Promise<void> {
     const { log } = this.#options;
     // A standby that reconnects its link keeps its clients.
-    const link = this.#links.getOrInsertComputed(id, () => new StandbyLink(id, name, socket));
+    const link = this.#links.getOrInsertComputed(id, () => new StandbyLink(id, name, daemon, socket));
     if (link.socket !== socket) closeQuietly(link.socket);
     link.socket = socket;
     log.info("cluster.standby_joined", { name });
@@ -231,7 +231,7 @@ class StandbyLink implements Standby {
   silentChecks = 0;
   #writing = Promise.resolve(true);
 
-  constructor(readonly id: string, readonly name: string, public socket: Socket) {}
+  constructor(readonly id: string, readonly name: string, readonly daemon: string, public socket: Socket) {}
 
   /** Queues a message, and resolves to whether it was written. The read loop reports a failed link. */
   send(message: ActiveStatus | CallNotice): Promise<boolean> {

@@ -8,6 +8,7 @@
  * - On the link, both sides send their status as JSON messages, several times a second.
  * - For a client, the standby sends the client's bytes as messages, and an empty message when the client has
  *   disconnected. A connection that ends without one has failed on the way. Responses are sent unframed.
+ * - A proxy (`proxy.ts`) has such a connection too, on which it sends its own messages instead.
  * - To call a standby, the active daemon sends a {@link CallNotice} on the link. The standby then opens a
  *   connection for the request and its result, so that a large result cannot delay the link's heartbeats.
  *
@@ -24,11 +25,14 @@ export const STATUS_INTERVAL_MS = 250;
 /** The client port through which a connection has arrived. */
 export type PortKind = "tcp" | "http";
 
-/** The first message of a connection. `name` is the standby's name, and `peer` is its client's address. */
+/**
+ * The first message of a connection. `name` and `daemon` are the standby's name and id, and `peer` is its
+ * client's address.
+ */
 export type Hello =
-  | Credentials & { readonly kind: "link"; readonly name: string }
+  | Credentials & { readonly kind: "link"; readonly name: string; readonly daemon: string }
   | Credentials & { readonly kind: "call"; readonly call: number }
-  | Credentials & { readonly kind: PortKind; readonly peer: string };
+  | Credentials & { readonly kind: PortKind | "proxy"; readonly peer: string };
 
 interface Credentials {
   /** See `ActiveDaemon.key`. */
@@ -84,7 +88,7 @@ export async function writeLongJson(socket: Socket, value: unknown): Promise<voi
   await writeMessage(socket, Buffer.alloc(0));
 }
 
-function writeMessage(socket: Socket, body: Buffer): Promise<void> {
+export function writeMessage(socket: Socket, body: Buffer): Promise<void> {
   const bytes = Buffer.concat([Buffer.alloc(LENGTH_BYTES), body]);
   bytes.writeUInt16BE(body.length);
   return writeAll(socket, bytes);

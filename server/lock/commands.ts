@@ -34,6 +34,8 @@ export interface SessionParams {
    * protected for its TTL or the grace period, whichever is shorter.
    */
   readonly isConnectionless?: boolean | undefined;
+  /** For a proxied session, the id of the daemon that has the client's connection. */
+  readonly proxy?: string | undefined;
 }
 
 /** Requests a lock. */

@@ -69,6 +69,7 @@ export class Connections {
   /** The number of running batches, which can be nested. */
   #depth = 0;
   #shutdown: Deferred | undefined;
+  readonly #onRemoved = new Map<Connection, Deferred>();
 
   constructor(options: ConnectionsOptions) {
     this.#options = options;
@@ -130,6 +131,8 @@ export class Connections {
     this.beginClose(connection);
     this.#states.delete(connection);
     this.limiter.remove(connection);
+    this.#onRemoved.get(connection)?.resolve();
+    this.#onRemoved.delete(connection);
     if (this.#states.size === 0) this.#shutdown?.resolve();
   }
 
@@ -138,6 +141,16 @@ export class Connections {
     this.#shutdown ??= deferred();
     if (this.#states.size === 0) this.#shutdown.resolve();
     return this.#shutdown.promise;
+  }
+
+  /** Resolves when the connections that are closing now have sent their last frames. */
+  async flushed(): Promise<void> {
+    for (const [connection, state] of this.#states) {
+      if (state === "closing" && !this.#onRemoved.has(connection)) {
+        this.#onRemoved.set(connection, deferred());
+      }
+    }
+    await Promise.all([...this.#onRemoved.values()].map(({ promise }) => promise));
   }
 
   /** Fails all connections, because the daemon is no longer active. */

@@ -49,7 +49,7 @@ export abstract class FramedConnection implements Connection, Channel {
   #outbox: string[] = [];
   /** The size of the outbox, counting one byte per character. */
   #outboxBytes = 0;
-  /** Undefined on a directory with lock files, and after {@link abort}. */
+  /** Undefined on a directory with lock files, and after {@link leaveGate}. */
   #gate: OutputGate | undefined;
   /** The size of the frames at the gate. */
   #heldBytes = 0;
@@ -155,12 +155,11 @@ export abstract class FramedConnection implements Connection, Channel {
 
   abort(fault: Fault): void {
     if (!this.#gate) return;
-    this.#leaveGate();
+    this.leaveGate();
     if (this.isOpen) this.handler.fail(fault, CLOSE.policy);
   }
 
-  /** Drops the frames at the gate. */
-  #leaveGate(): void {
+  leaveGate(): void {
     this.#gate = undefined;
     this.#heldBytes = 0;
     this.#wakeFromGate();
@@ -208,7 +207,7 @@ export abstract class FramedConnection implements Connection, Channel {
     if (this.#state === "closed") return;
     this.#state = "closed";
     this.#outbox = [];
-    this.#leaveGate();
+    this.leaveGate();
     clearTimeout(this.#closeTimer);
     // An explicit reason avoids the cost of creating a DOMException.
     this.#destroyed.abort("closed");

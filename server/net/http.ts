@@ -26,7 +26,7 @@ import {
 } from "../api/rest/request.ts";
 import { type HttpResponse, ResponseStream } from "../api/rest/response.ts";
 import type { OutputGate } from "../runtime/output_gate.ts";
-import { accessOf, type Gate, isAccess } from "../session/access.ts";
+import { accessKeyOf, accessOf, type Gate, isAccess } from "../session/access.ts";
 import type { Standby } from "../session/session.ts";
 import type { Connections } from "./connections.ts";
 import { BACKLOG } from "./listener.ts";
@@ -39,9 +39,11 @@ const LOOPBACK = "127.0.0.1";
 /** See {@link hideH2cOffer}. It has the same length as "upgrade". */
 const HIDDEN_UPGRADE = "x-offer";
 const CHUNK_HEADERS_BYTES = 256;
+/** The endpoint of the original distrilock, whose clients a standby serves itself. */
+export const LEGACY_PATH = "/distrilock";
 const WEBSOCKET_PATHS: ReadonlyMap<string, "native" | "legacy"> = new Map([
   ["/v1/ws", "native"],
-  ["/distrilock", "legacy"],
+  [LEGACY_PATH, "legacy"],
 ]);
 /** Health checks and requests about held locks, which are served even at the connection limit [H-23]. */
 const EXEMPT_PATHS =
@@ -291,7 +293,8 @@ export class HttpServer {
     if (protocol === "legacy") {
       const access = accessOf(request, gate, relay.peer);
       if (!isAccess(access)) return problemResponse(access);
-      createHandler = (channel) => protocols.legacy(channel, access);
+      const accessKey = accessKeyOf(request.headers);
+      createHandler = (channel) => protocols.legacy(channel, { access, accessKey });
     }
     try {
       return upgrade(incoming, { connections, relay, createHandler, acceptsGob: protocol === "legacy" });
@@ -321,7 +324,7 @@ export class HttpServer {
 
 /** Whether a response says nothing about locks, and so is available during an outage. */
 function isUngated(path: string): boolean {
-  return LOCAL_PATHS.test(path) || WEB_UI_PATHS.test(path);
+  return LOCAL_PATHS.test(path) || WEB_UI_PATHS.test(path) || path === LEGACY_PATH;
 }
 
 /** Bounds the overestimate for a single line with many separators. */

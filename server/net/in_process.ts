@@ -32,15 +32,16 @@ const yieldToEventLoop = setImmediate;
 
 /**
  * Connects a client in this process; `events` receives the daemon's frames. `shouldYield` is called before
- * each batch of requests, with the time since the connection last yielded to the event loop.
+ * each batch of requests, with the time since the connection last yielded to the event loop. `peer` is the
+ * address that the connection limits apply to.
  */
 export function connectInProcess(
   connections: Connections,
   createHandler: HandlerFactory,
   events: TransportEvents,
-  shouldYield = (busyMs: number) => busyMs > BUSY_MS_MAX,
+  { shouldYield = (busyMs: number): boolean => busyMs > BUSY_MS_MAX, peer = "this process" } = {},
 ): Transport {
-  const connection = new InProcessConnection(connections, createHandler, events, shouldYield);
+  const connection = new InProcessConnection(connections, createHandler, events, shouldYield, peer);
   return { send: (text) => connection.enqueue(text), close: () => connection.disconnect() };
 }
 
@@ -48,7 +49,6 @@ class InProcessConnection implements Connection, Channel {
   readonly liveness = new Liveness(this);
   readonly handler: ProtocolHandler;
   readonly transport = "in-process";
-  readonly peer = "this process";
   readonly #connections: Connections;
   readonly #events: TransportEvents;
   readonly #shouldYield: (busyMs: number) => boolean;
@@ -62,6 +62,7 @@ class InProcessConnection implements Connection, Channel {
     createHandler: HandlerFactory,
     events: TransportEvents,
     shouldYield: (busyMs: number) => boolean,
+    readonly peer: string,
   ) {
     this.#connections = connections;
     this.#events = events;

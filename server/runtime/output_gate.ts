@@ -43,6 +43,11 @@ export interface OutputGateOptions {
   readonly outage: () => string | undefined;
 }
 
+/** Returns the error for a request that cannot be served. `outage` is a sentence that explains why. */
+export function unavailable(outage: string): Fault {
+  return { code: "STORE_UNAVAILABLE", message: `The service is unavailable: ${outage} Retry later.` };
+}
+
 export class OutputGate {
   readonly #options: OutputGateOptions;
   /** In order. An output that has left early leaves a hole, so that marks stay valid. */
@@ -68,8 +73,7 @@ export class OutputGate {
 
   /** The error that replaces an output. */
   get fault(): Fault {
-    const outage = this.#options.outage() ?? "etcd is not responding.";
-    return { code: "STORE_UNAVAILABLE", message: `The service is unavailable: ${outage} Retry later.` };
+    return unavailable(this.#options.outage() ?? "etcd is not responding.");
   }
 
   /** Delivers an output once it is confirmed. Call it in a batch. */

@@ -147,16 +147,19 @@ export function accessOf(
   gate: Gate,
   peer?: string,
 ): Access | Unauthenticated {
-  const header = request.headers.get("authorization");
-  if (header === null) return gate.authenticate(subprotocolAccessKey(request.headers), peer);
-  const [, accessKey = ""] = /^bearer +([^ ]+) *$/i.exec(header) ?? [];
-  if (isAccessKeyText(accessKey)) return gate.authenticate(accessKey, peer);
+  const accessKey = accessKeyOf(request.headers);
+  if (!request.headers.has("authorization") || isAccessKeyText(accessKey ?? "")) {
+    return gate.authenticate(accessKey, peer);
+  }
   // Other schemes and invalid access keys must not count as anonymous.
   const message = "Authentication failed: expected the header Authorization: Bearer ACCESS_KEY.";
   return { code: "UNAUTHENTICATED", message };
 }
 
-function subprotocolAccessKey(headers: Headers): string | undefined {
+/** Returns the access key that {@link accessOf} checks. */
+export function accessKeyOf(headers: Headers): string | undefined {
+  const header = headers.get("authorization");
+  if (header !== null) return /^bearer +([^ ]+) *$/i.exec(header)?.[1];
   const named = headers.get("sec-websocket-protocol")?.split(",").map((word) => word.trim()) ?? [];
   return named.find((word) => word.startsWith(BEARER_SUBPROTOCOL))?.slice(BEARER_SUBPROTOCOL.length);
 }

@@ -78,12 +78,12 @@ const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock
 export type LifecycleState = "open" | "detached" | "ended";
 
 /** The fields that are set when a session is created. */
-type SessionInit =
+export type SessionInit =
   & Pick<
     Session,
     "id" | "client" | "graceMs" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
   >
-  & { readonly lastReleaseAll?: number };
+  & { readonly lastReleaseAll?: number; readonly proxy?: string | undefined };
 
 /**
  * A client's session. Each call to {@link execute} produces one effect in response, possibly later (see
@@ -100,6 +100,8 @@ export class Session implements Timed {
   readonly sinceMs: number;
   /** The account for quotas. It does not change if the session is resumed from another address. */
   readonly account: string;
+  /** For a proxied session, the id of the daemon that has the client's connection. */
+  readonly proxy: string | undefined;
   /** Recent losses, replayed on resume in case the client missed them. Empty without a grace period. */
   readonly lost: LostLock[] = [];
   /** The ids of the requests whose responses a drain must wait for. */
@@ -136,6 +138,7 @@ export class Session implements Timed {
     this.client = known.client;
     this.graceMs = known.graceMs;
     this.secret = known.secret;
+    this.proxy = known.proxy;
     this.sinceMs = known.sinceMs;
     this.lastAttempt = known.lastAttempt;
     this.lastReleaseAll = known.lastReleaseAll ?? 0;
@@ -467,6 +470,8 @@ function digestOf(text: string): Buffer {
 
 /** A standby of the cluster, as the active daemon sees it. */
 export interface Standby {
+  /** A random id of the standby's process. */
+  readonly daemon: string;
   readonly name: string;
   /** When the standby's drain times out, or undefined if it is not draining. */
   readonly drainEndsMs: number | undefined;

@@ -21,6 +21,9 @@
  * - ENDED: the session, its locks and its waits are gone from this daemon. The listener receives nothing
  *   more, and the session cannot be resumed here.
  *
+ * A *proxied* session belongs to another daemon's client, which cannot reconnect [attachProxy]. On a local
+ * directory its grace period is extended for as long as that daemon runs.
+ *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
@@ -60,6 +63,7 @@ import {
   isDigestOf,
   Secret,
   Session,
+  type SessionInit,
   type SessionListener,
   type Standby,
 } from "./session.ts";
@@ -75,6 +79,9 @@ const KEY_EXPIRY_POLL_MS = 60_000;
 const BRIEF_FRACTION = 1 / 2;
 /** A connection is congested while more than this fraction of `outputBytesMax` is unsent. */
 const CONGESTED_FRACTION = 1 / 16;
+
+/** The grace period of a proxied session on a local directory, and so how often its daemon is checked. */
+const PROXY_POLL_MS = 100;
 
 /** Limits the average rate at which a drain scans sessions. */
 const SCANNED_PER_MS = 100;
@@ -131,6 +138,8 @@ export class Sessions {
   /** When the drain next scans for idle sessions. The no-op task wakes the daemon at that time. */
   #nextScanMs = -Infinity;
   readonly #nextScan: Task = { dueMs: Infinity, heapIndex: -1, run: () => {} };
+  /** Which daemons were running at one moment, so that thousands of sessions need only one check. */
+  #running = { atMs: -Infinity, daemons: new Map<string, boolean>() };
 
   constructor(options: SessionsOptions) {
     this.#options = options;
@@ -144,7 +153,7 @@ export class Sessions {
         CONGESTED_FRACTION * options.limits.outputBytesMax;
     this.#detached = new Deadlines(
       options.timers,
-      (session) => this.end(session, endingAfterGracePeriod(session)),
+      (session, now) => this.#onGracePeriodOver(session, now),
     );
     this.watches = new Watches({
       limits: options.limits,
@@ -207,6 +216,19 @@ export class Sessions {
     return this.#sessions.get(id as SessionId);
   }
 
+  /** Whether a holder's client is connected to another daemon than the client of `session`. */
+  isAtOtherDaemon(holder: string, session: Session): boolean {
+    const daemon = this.#daemonOf(this.find(holder));
+    return daemon !== undefined && daemon !== this.#daemonOf(session);
+  }
+
+  /** Returns the id of the daemon that has the connection of a session's client, if there is one. */
+  #daemonOf(session: Session | undefined): string | undefined {
+    if (session?.proxy !== undefined) return session.proxy;
+    if (session?.state !== "open" || session.isConnectionless) return undefined;
+    return session.forwarding?.standby.daemon ?? this.#options.daemons?.ownId;
+  }
+
   /** Caps a requested grace period at the configured maximum. */
   graceFor(requestedMs: number | undefined): number {
     return Math.min(requestedMs ?? 0, this.#options.limits.graceMsMax);
@@ -264,19 +286,32 @@ export class Sessions {
     if (this.refusal(listener, options)) return undefined;
     const { access, transport = "tcp", lease, isQueryOnly } = options;
     const graceMs = lease ? this.#graceForLease(lease.ttlMs) : this.graceFor(options.graceMs);
-    const { newId, newSecret } = this.#options;
-    const session = new Session({
-      id: (lease?.sessionId ?? newId()) as SessionId,
-      client,
-      access,
-      listener,
-      transport,
-      graceMs,
-      secret: graceMs > 0 ? new Secret(newSecret()) : undefined,
-      sinceMs: this.clock.now(),
-      lastAttempt: 0,
-    }, this);
+    const id = (lease?.sessionId ?? this.#options.newId()) as SessionId;
+    const session = this.#create({ id, client, access, listener, transport, graceMs, lastAttempt: 0 });
     if (this.drainsInMsFor(listener) !== undefined && isQueryOnly) this.#querySessions.add(session);
+    return session;
+  }
+
+  /**
+   * Resumes a proxied session, or opens it if it is unknown. Its grace period is not the client's choice, so
+   * neither `graceMsMax` nor the quota of detached sessions applies. Returns undefined for a stale attempt,
+   * and at shutdown.
+   */
+  attachProxy(listener: SessionListener, client: ClientProfile, options: ProxyOptions): Session | undefined {
+    const { daemon: proxy, attempt: lastAttempt, access, transport } = options;
+    const id = options.session as SessionId;
+    const session = this.#sessions.get(id);
+    if (this.#hasDisconnected || (session && lastAttempt <= session.lastAttempt)) return undefined;
+    if (session) return this.#attach(session, listener, options);
+    const { isRunning, validityMs } = this.#options.daemons!;
+    const graceMs = isRunning ? PROXY_POLL_MS : validityMs;
+    return this.#create({ id, client, access, listener, transport, graceMs, lastAttempt, proxy });
+  }
+
+  #create(fields: Omit<SessionInit, "secret" | "sinceMs">): Session {
+    const { client, access, transport, graceMs, proxy } = fields;
+    const secret = graceMs > 0 ? new Secret(this.#options.newSecret()) : undefined;
+    const session = new Session({ ...fields, secret, sinceMs: this.clock.now() }, this);
     this.counts.opened++;
     this.#sessions.set(session.id, session);
     const params = {
@@ -285,6 +320,7 @@ export class Sessions {
       subject: access.subject,
       account: access.account,
       isConnectionless: isConnectionless(transport),
+      proxy,
     };
     this.store.openSession(session.id, client, this.clock.now(), params);
     return session;
@@ -298,15 +334,22 @@ export class Sessions {
   resume(
     listener: SessionListener,
     resume: Resume,
-    { attempt, access, transport }: ResumeOptions,
+    options: ResumeOptions,
   ): Session | undefined | Fault {
+    const { attempt, access } = options;
     const session = this.#authenticate(resume, access);
     // The caller may adopt the session from another daemon next. Adoption ignores limits, so make room now.
     if (!session) return void this.#makeRoom(access.account);
     const { endReason: why } = session;
     if (why !== undefined) return { code: "SESSION_GONE", message: `Cannot resume the session: ${why}.` };
-    const refusal = refuseStaleResume(attempt, session.lastAttempt);
-    if (refusal) return refusal;
+    return refuseStaleResume(attempt, session.lastAttempt) ?? this.#attach(session, listener, options);
+  }
+
+  #attach(
+    session: Session,
+    listener: SessionListener,
+    { attempt, access, transport }: ResumeOptions,
+  ): Session {
     session.lastAttempt = attempt;
     const before = session.listener;
     this.counts.resumed++;
@@ -369,7 +412,8 @@ export class Sessions {
       if (!isConnectionless) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
     }
     // Only a client that can resume still expects its waits. This also grants the waiters that are free.
-    const canResume = (session?: Session) => session?.state === "detached" && session.graceMs > 0;
+    const canResume = (session?: Session) =>
+      session?.state === "detached" && session.graceMs > 0 && session.proxy === undefined;
     this.store.drain(now, (id) => canResume(this.#sessions.get(id)));
     for (const session of [...this.all()]) {
       if (!canResume(session) && this.usedBy(session) === 0) this.end(session);
@@ -434,6 +478,10 @@ export class Sessions {
   detach(session: Session, listener: SessionListener): void {
     if (session.listener !== listener) return;
     const now = this.clock.now();
+    // A proxy opens its session again if it has to, so a session without locks need not be kept.
+    const isAbandoned = session.proxy !== undefined &&
+      (this.usedBy(session) === 0 || this.#isProxyRunning(session, now) === false);
+    if (isAbandoned) return this.end(session, SERVER_STOPPED);
     if (session.graceMs > 0) return this.#startGracePeriod(session, now + session.graceMs);
     if (!listener.forwarding?.isBroken) return this.end(session, { outcome: "died", why: "disconnected" });
     // The client may still be relying on its locks, for as long as the last pong has promised.
@@ -451,6 +499,23 @@ export class Sessions {
     this.#quotas.forceAdd(session.account);
     this.#evictionOrder.add(session);
     this.store.updateSession(session.id, session);
+  }
+
+  #onGracePeriodOver(session: Session, now: number): void {
+    if (!this.#isProxyRunning(session, now)) return this.end(session, endingAfterGracePeriod(session));
+    // A frozen daemon cannot disconnect its clients, so they still rely on their locks.
+    session.dueMs = now + PROXY_POLL_MS;
+    this.#detached.add(session);
+  }
+
+  /** Returns undefined unless the session is proxied, and the store knows which daemons are running. */
+  #isProxyRunning({ proxy }: Session, now: number): boolean | undefined {
+    const isRunning = this.#options.daemons?.isRunning;
+    if (proxy === undefined || !isRunning) return undefined;
+    if (this.#running.atMs !== now) this.#running = { atMs: now, daemons: new Map() };
+    const { daemons } = this.#running;
+    if (!daemons.has(proxy)) daemons.set(proxy, isRunning(proxy));
+    return daemons.get(proxy);
   }
 
   /** See {@link Session.end}. */
@@ -532,6 +597,8 @@ export class Sessions {
    * requests, and deadlocks between the two sessions would go undetected.
    */
   survivesDrain(session: Session): boolean {
+    // A proxy drains its client itself, when its own daemon shuts down.
+    if (session.proxy !== undefined) return true;
     if (this.#hasSuccessor) {
       return session.graceMs > 0 || session.isConnectionless || session.state === "detached";
     }
@@ -666,7 +733,8 @@ export class Sessions {
    */
   #handOver(session: Session): void {
     const { listener, id } = session;
-    const isLeft = this.#hasSuccessor ? this.survivesDrain(session) : this.store.leaveSession(id);
+    const isRestored = this.#hasSuccessor || session.proxy !== undefined;
+    const isLeft = isRestored ? this.survivesDrain(session) : this.store.leaveSession(id);
     if (isLeft) this.#forget(session, true);
     else this.end(session, SERVER_STOPPED);
     listener?.disconnect();
@@ -747,10 +815,27 @@ export interface SessionsOptions {
    * Limits minimum holds, and how long a lease is protected after its daemon has died.
    */
   readonly keepMsMax?: number;
+  /** What proxied sessions need. Absent if there can be no other daemons. */
+  readonly daemons?: Daemons | undefined;
   /** Writes the actions of administrators to the audit log. */
   readonly audit: (event: string, fields: LogFields) => void;
   /** Observes the sessions, for metrics and traces. */
   readonly observer?: Observer | undefined;
+}
+
+/** What the active daemon knows about the daemons of its store. */
+export interface Daemons {
+  readonly ownId: string;
+  /** See `Term.isRunning`. */
+  readonly isRunning: ((daemon: string) => boolean) | undefined;
+  /** Without `isRunning`, the grace period of a proxied session. */
+  readonly validityMs: number;
+}
+
+export interface ProxyOptions extends ResumeOptions {
+  /** The ids of the session, and of the proxy's daemon. */
+  readonly session: string;
+  readonly daemon: string;
 }
 
 export interface OpenOptions {
@@ -774,9 +859,9 @@ export interface ResumeOptions {
   readonly transport: string;
 }
 
-/** A session without a grace period is detached only if its daemon has failed. */
-function endingAfterGracePeriod({ graceMs }: Session): Ending {
-  if (graceMs === 0) return SERVER_STOPPED;
+/** A proxied session, or one without a grace period, is detached only if a daemon has failed. */
+function endingAfterGracePeriod({ graceMs, proxy }: Session): Ending {
+  if (graceMs === 0 || proxy !== undefined) return SERVER_STOPPED;
   return { outcome: "died", why: `disconnected for ${graceMs / 1_000} s` };
 }
 

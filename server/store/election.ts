@@ -59,6 +59,11 @@ export interface Election {
    * whom to follow, or of an outage. Rejects if the store cannot be used without an operator.
    */
   poll(candidate: Candidate): Promise<Term | undefined>;
+  /**
+   * Makes {@link Term.isRunning} true for this daemon's id until {@link close}, and returns whether that has
+   * succeeded. Idempotent. Only a "local" election has it.
+   */
+  announce?(daemon: string): boolean;
   close(): void;
 }
 
@@ -93,6 +98,8 @@ export interface Term {
   readonly isConfirmed: boolean;
   /** Why nothing can be committed at the moment, if that is the case. */
   readonly outage: string | undefined;
+  /** Whether a daemon that has called {@link Election.announce} may still be running, even if frozen. */
+  readonly isRunning?: (daemon: string) => boolean;
   /** Reads the journal. Rejects with a JournalDamagedError, an OS error or the error of `pause`. */
   recover(options: RecoverOptions): Promise<Persistence>;
   /** Starts committing the changes of the restored table, and confirming its output. */

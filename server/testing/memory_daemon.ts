@@ -96,7 +96,7 @@ export class MemoryDaemon {
   join(events: TransportEvents): Transport {
     let batches = 0;
     const shouldYield = () => ++batches % BATCHES_PER_YIELD === 0;
-    return connectInProcess(this.#connections, this.#createHandler, events, shouldYield);
+    return connectInProcess(this.#connections, this.#createHandler, events, { shouldYield });
   }
 
   /** Drops every connection. The clients are notified in the next microtask. */

@@ -150,7 +150,7 @@ Deno.test("[L-7] a lock granted by another daemon is reported as held by a diffe
   });
 });
 
-Deno.test("[L-9] verify fails after the lock file is removed, and does not reacquire", async () => {
+Deno.test("[L-9] [L-10] verify fails after the lock file is removed, does not reacquire, and disconnects", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
   using peer = await connectTo(daemon);
@@ -158,6 +158,8 @@ Deno.test("[L-9] verify fails after the lock file is removed, and does not reacq
   Deno.removeSync(`${directory.path}/a.lck`);
   const lost = { Result: RESULT.failed, Reason: REASON.notFound, IsLocked: false };
   deepEqual(await send(peer, COMMAND.verify, "a"), lost);
-  deepEqual(await send(peer, COMMAND.verify, "a"), lost);
-  deepEqual(await send(peer, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: false });
+  deepEqual(await peer.receiveAll(), { messages: [], status: 1008 });
+  using next = await connectTo(daemon);
+  deepEqual(await send(next, COMMAND.verify, "a"), lost);
+  deepEqual(await send(next, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: false });
 });

@@ -103,6 +103,7 @@ export class Server {
   /** Sends SIGTERM. `onStopped` runs just before the process exits. */
   terminate(onStopped = () => {}): void {
     const { process } = this;
+    process.isTerminating = true;
     process.after(0, async () => {
       await this.#daemon?.drain();
       onStopped();

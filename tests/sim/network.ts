@@ -9,7 +9,7 @@ import type { Transport, TransportEvents } from "../../client/transport/transpor
 import { Channel, type Process, type World } from "./world.ts";
 
 const LOOPBACK = "127.0.0.1";
-const TCP_PORT = 13123;
+export const TCP_PORT = 13123;
 
 /** A queue with one asynchronous reader. */
 class Inbox<T> {
@@ -43,8 +43,11 @@ async function readFrom(input: Inbox<Uint8Array | null>, into: Uint8Array): Prom
 }
 
 /** One end of a byte stream between two processes, with the methods of `Deno.TcpConn` that are in use. */
-class Endpoint {
+export class Endpoint {
   other!: Endpoint;
+  /** Whether this end has finished writing, and whether the connection was reset. */
+  hasEnded = false;
+  isReset = false;
   readonly input = new Inbox<Uint8Array | null>();
   readonly #incoming: Channel;
   #state: "open" | "reset" | "closed" = "open";
@@ -90,6 +93,7 @@ class Endpoint {
   /** Drops the data in flight. Each side notices at its own time. */
   reset(): void {
     for (const end of [this, this.other]) {
+      end.isReset = true;
       if (end.#state === "open") end.#state = "reset";
       end.process.after(
         end.process.random.ms(1_000),
@@ -103,6 +107,7 @@ class Endpoint {
 
   #send(bytes: Uint8Array | null): void {
     const { other } = this;
+    this.hasEnded ||= bytes === null;
     if (this.#state === "open") {
       other.#incoming.send(() => other.#state === "open" && other.input.push(bytes));
     }

@@ -13,6 +13,7 @@ import { FEATURES, GRACE_MS, NAMES } from "../support/workload.ts";
 import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { FAULTS } from "./faults.ts";
+import { LegacyClients } from "./legacy_clients.ts";
 import { World } from "./world.ts";
 
 /** The total length of the rounds. */
@@ -79,6 +80,10 @@ class Simulation {
 
   async run(): Promise<void> {
     const { world } = this;
+    const legacy = this.#cluster.servesHttp && this.#random.oneIn(2)
+      ? new LegacyClients(this.#cluster)
+      : undefined;
+    legacy?.start();
     for (let leftMs = WORK_MS, roundMs; leftMs > 0; leftMs -= roundMs) {
       roundMs = this.#random.pick([700, 700, 1_500, 4_000]);
       while (this.#alive.length < APPLICATIONS) this.#addApplication();
@@ -91,6 +96,7 @@ class Simulation {
       await this.#awaitTasks("A client cannot list the locks", this.#alive);
       await this.#awaitNone("No response", () => this.#cluster.network.unanswered());
     }
+    if (legacy) await this.#finishLegacy(legacy);
     // The sessions are still open, so a lock that its client does not know about would block the probes.
     await world.sleep(10_000);
     for (const server of this.#cluster.servers) {
@@ -102,6 +108,13 @@ class Simulation {
     for (const application of this.#alive) application.close();
     await this.#awaitTasks("A client cannot close", this.#alive);
     await this.#checkLeaks();
+  }
+
+  async #finishLegacy(legacy: LegacyClients): Promise<void> {
+    legacy.stop();
+    await this.#awaitNone("[L-17] No response", () => [...legacy.running]);
+    legacy.probe();
+    await this.#awaitNone("[L-10] A name is not free although no client holds it", () => [...legacy.running]);
   }
 
   get #alive(): SimulatedApplication[] {

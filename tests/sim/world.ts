@@ -50,6 +50,8 @@ export class Process {
   readonly timers = new Set<unknown>();
   readonly exitHooks: (() => void)[] = [];
   isAlive = true;
+  /** Whether the process has been sent SIGTERM. */
+  isTerminating = false;
   pausedUntilMs = 0;
   /** The process crashes after this many more system calls. */
   callsLeft = Infinity;

@@ -32,6 +32,7 @@ export class RawWebSocket implements Disposable {
   static async connect(
     { httpPort }: Pick<DaemonAddress, "httpPort">,
     path = "/v1/ws",
+    accessKey?: string,
   ): Promise<RawWebSocket> {
     const socket = await Deno.connect({ port: httpPort });
     socket.setNoDelay(true);
@@ -40,6 +41,7 @@ export class RawWebSocket implements Disposable {
     await peer.write(
       new TextEncoder().encode(
         `GET ${path} HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n` +
+          (accessKey ? `Authorization: Bearer ${accessKey}\r\n` : "") +
           `Sec-WebSocket-Key: ${key}\r\nSec-WebSocket-Version: 13\r\n\r\n`,
       ),
     );

@@ -87,7 +87,10 @@ export const LAYERS: readonly Layer[] = [
       "client/cli/command.ts",
     ],
   },
-  { scope: "server/cluster/", mayImport: ["server/", "client/protocol/", "ffi/"] },
+  {
+    scope: "server/cluster/",
+    mayImport: ["server/", "client/protocol/", "client/transport/transport.ts", "ffi/"],
+  },
   { scope: "server/*", mayImport: ["server/", "client/", "ffi/"] },
   {
     scope: "server/testing/",

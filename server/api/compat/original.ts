@@ -1,13 +1,13 @@
 /**
  * The protocol of the original Go distrilock (`docs/internals/compatibility.md` section 2): four commands,
  * encoded as JSON or as gob, which is translated to JSON. Acquires never wait, and locks are released when
- * the connection closes.
+ * the connection closes. A client that loses a lock is disconnected, because it cannot be notified.
  *
  * @module
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { FrameFault } from "../../../client/protocol/frames.ts";
-import type { NameState } from "../../../client/protocol/messages.ts";
+import type { NameState, Party } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { parseObject } from "../../../client/protocol/codec.ts";
 import { type Access, isAccess } from "../../session/access.ts";
@@ -58,7 +58,7 @@ export interface LegacyOutcome {
 }
 
 /** The placeholder that is echoed for an unparsable request. */
-const NO_REQUEST: LegacyRequest = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
+export const NO_REQUEST: LegacyRequest = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
 
 const [MAJOR, MINOR] = [0, 1];
 const LOCK_NAME = /^[A-Za-z0-9.\-_]+$/;
@@ -119,10 +119,10 @@ export interface LegacyOptions {
 }
 
 /** How these clients appear in lists of holders and waiters. */
-const CLIENT = { name: "a distrilock 0.1 client" };
+export const LEGACY_CLIENT = { name: "a distrilock 0.1 client" };
 
 /** The possible outcomes of the four commands. */
-const OUTCOME = {
+export const OUTCOME = {
   done: outcome(RESULT.success, REASON.none, true),
   free: outcome(RESULT.success, REASON.none, false),
   noOp: outcome(RESULT.success, REASON.noOp, true),
@@ -135,14 +135,8 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
   readonly #sessions: Sessions;
   #access: Access | undefined;
   readonly #channel: Channel;
-  /** Requests awaiting a response, by id. */
-  readonly #pending = new Map<number, LegacyRequest>();
-  /** The request id of the acquire for each held name. */
-  readonly #held = new Map<string, number>();
-  /** Resolves when the pending request completes. Created only when the transport needs to wait. */
-  #completion: PromiseWithResolvers<void> | undefined;
   #session: Session | undefined;
-  #lastId = 0;
+  #commands: LegacyCommands | undefined;
 
   constructor({ sessions, access }: LegacyOptions, channel: Channel) {
     this.#sessions = sessions;
@@ -155,11 +149,8 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     return this.#access !== undefined;
   }
 
-  /** Requests run one at a time, because a release depends on the result of the preceding acquire. */
   get backlog(): Promise<void> | undefined {
-    return this.#pending.size === 0
-      ? undefined
-      : (this.#completion ??= Promise.withResolvers<void>()).promise;
+    return this.#commands?.backlog;
   }
 
   /**
@@ -176,21 +167,31 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     if (!isAccess(access)) {
       return this.#channel.closeLater(JSON.stringify({ ...request, ...internalError(access) }), CLOSE.policy);
     }
-    const session = this.#session ?? this.#open(access, request);
-    if (!session) return;
-    if (fault === undefined) this.#execute(session, request);
-    else this.#respond(request, outcome(RESULT.badRequest, fault, false));
+    const commands = this.#commands ?? this.#open(access, request);
+    if (!commands) return;
+    if (fault === undefined) commands.execute(request);
+    else this.#respond(request, badRequest(fault));
   }
 
   /** Opens the session. On failure, rejects `request` and closes the connection. */
-  #open(access: Access, request: LegacyRequest): Session | undefined {
-    const channel = this.#channel;
+  #open(access: Access, request: LegacyRequest): LegacyCommands | undefined {
+    const [sessions, channel] = [this.#sessions, this.#channel];
     const limitError = channel.admit(access.account);
     this.#access = access;
     this.#session = limitError
       ? undefined
-      : this.#sessions.open(this, clientProfile(channel, CLIENT), { access, transport: channel.transport });
-    if (this.#session) return this.#session;
+      : sessions.open(this, clientProfile(channel, LEGACY_CLIENT), { access, transport: channel.transport });
+    if (this.#session) {
+      return this.#commands = new LegacyCommands(sessions, this.#session, {
+        respond: (request, result, hasLocks) =>
+          this.#respond(
+            request,
+            result,
+            channel.isGated ? legacyDelivery({ sessions, hasLocks }) : undefined,
+          ),
+        onLost: (fault) => fault ? this.fail(fault, CLOSE.policy) : channel.close(CLOSE.policy),
+      });
+    }
     const message = "The server is shutting down. Retry, or use another server.";
     this.#respond(request, internalError(limitError ?? { code: "DRAINING", message }));
     channel.close(limitError ? CLOSE.policy : CLOSE.goingAway);
@@ -198,19 +199,13 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
   }
 
   fail(fault: Fault, close: CloseCode): void {
-    // A client that sends binary frames would not understand text.
-    if (close !== CLOSE.unsupportedData) {
-      this.#respond(
-        NO_REQUEST,
-        close === CLOSE.policy ? internalError(fault) : outcome(RESULT.badRequest, fault.message, false),
-      );
-    }
+    const response = failureResponse(fault, close);
+    if (response !== undefined) this.#channel.send(response);
     this.#channel.close(close);
   }
 
   onTimeout(afterMs: number): void {
-    const message = `Connection timed out: no request within ${afterMs} ms.`;
-    this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
+    this.fail(noRequestTimeout(afterMs), CLOSE.policy);
   }
 
   get forwarding(): Forwarding | undefined {
@@ -220,6 +215,63 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
   onClose(): void {
     this.#session?.detach(this);
     this.#session = undefined;
+    this.#commands?.close();
+  }
+
+  onEffect(effect: Effect): void {
+    this.#commands?.onEffect(effect);
+  }
+
+  disconnect(): void {
+    this.#channel.close(CLOSE.goingAway);
+  }
+
+  #respond(request: LegacyRequest, result: LegacyOutcome, delivery?: Delivery): void {
+    this.#channel.send(JSON.stringify({ ...request, ...result }), delivery);
+  }
+}
+
+/** Options of {@link LegacyCommands}. */
+export interface LegacyCommandsOptions {
+  /** For a resumed session: the lock id of each held name, and the highest request id so far. */
+  readonly held?: Map<string, number>;
+  readonly lastId?: number;
+  /** `hasLocks` says whether the client already relies on a lock. */
+  respond(request: LegacyRequest, result: LegacyOutcome, hasLocks: boolean): void;
+  /** Disconnects the client. There is no fault if the response to a verify has just reported the loss. */
+  onLost(fault: Fault | undefined): void;
+}
+
+/** Executes valid requests in a session, for a client of this daemon or for a standby's proxy. */
+export class LegacyCommands {
+  readonly #sessions: Sessions;
+  readonly #session: Session;
+  readonly #options: LegacyCommandsOptions;
+  /** Requests awaiting a response, by id. */
+  readonly #pending = new Map<number, LegacyRequest>();
+  /** The request id of the acquire for each held name. */
+  readonly #held: Map<string, number>;
+  /** Resolves when the pending request completes. Created only when the transport needs to wait. */
+  #completion: PromiseWithResolvers<void> | undefined;
+  #lastId: number;
+
+  constructor(sessions: Sessions, session: Session, options: LegacyCommandsOptions) {
+    this.#sessions = sessions;
+    this.#session = session;
+    this.#options = options;
+    this.#held = options.held ?? new Map();
+    this.#lastId = options.lastId ?? 0;
+  }
+
+  /** Requests run one at a time, because a release depends on the result of the preceding acquire. */
+  get backlog(): Promise<void> | undefined {
+    return this.#pending.size === 0
+      ? undefined
+      : (this.#completion ??= Promise.withResolvers<void>()).promise;
+  }
+
+  /** Drops the pending request. */
+  close(): void {
     this.#pending.clear();
     this.#completion?.resolve();
   }
@@ -234,29 +286,42 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
       case "verified":
         return this.#complete(effect.request, OUTCOME.done);
       case "refused":
-        return this.#complete(effect.request, refusalOutcome(effect));
+        return this.#complete(effect.request, refusalOutcome(effect, this.#isNearby));
       case "described": {
         const { request, state, external } = effect;
         const isPeek = this.#pending.get(request)?.Command === COMMAND.peek;
-        return this.#complete(request, isPeek ? peekOutcome(state, external) : notHeldOutcome(state));
+        return this.#complete(
+          request,
+          isPeek ? peekOutcome(state, external) : notHeldOutcome(state, this.#isNearby),
+        );
       }
       case "lost":
-        if (this.#held.get(effect.name) === effect.lock) this.#held.delete(effect.name);
-        return;
+        return this.#onLost(effect);
       default:
         // This protocol has no representation for the remaining effects.
     }
   }
 
-  disconnect(): void {
-    this.#channel.close(CLOSE.goingAway);
+  #onLost({ name, lock, why, reason }: Effect & { readonly type: "lost" }): void {
+    if (this.#held.get(name) !== lock) return;
+    for (const [id, { Command, LockName }] of this.#pending) {
+      if (Command !== COMMAND.verify || LockName !== name) continue;
+      this.#complete(id, OUTCOME.notFound);
+      return this.#options.onLost(undefined);
+    }
+    this.#options.onLost(lockLost(name, why ?? reason));
   }
 
-  #execute(session: Session, request: LegacyRequest): void {
+  /** Whether a holder counts as a session of the client's own daemon, rather than as a different process. */
+  readonly #isNearby = ({ session, daemon }: Party): boolean =>
+    daemon === undefined && !this.#sessions.isAtOtherDaemon(session, this.#session);
+
+  execute(request: LegacyRequest): void {
+    const session = this.#session;
     const { Command, LockName: name } = request;
     const held = this.#held.get(name);
     if (Command === COMMAND.acquire) {
-      if (held !== undefined) return this.#respond(request, OUTCOME.noOp);
+      if (held !== undefined) return this.#options.respond(request, OUTCOME.noOp, true);
       return session.execute({
         id: this.#register(request),
         op: "acquire",
@@ -289,16 +354,7 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     this.#completion = undefined;
     // The client does not know about a new grant yet.
     const isGrant = request.Command === COMMAND.acquire && result === OUTCOME.done;
-    const hasLocks = this.#held.size > Number(isGrant);
-    this.#respond(
-      request,
-      result,
-      this.#channel.isGated ? legacyDelivery({ sessions: this.#sessions, hasLocks }) : undefined,
-    );
-  }
-
-  #respond(request: LegacyRequest, result: LegacyOutcome, delivery?: Delivery): void {
-    this.#channel.send(JSON.stringify({ ...request, ...result }), delivery);
+    this.#options.respond(request, result, this.#held.size > Number(isGrant));
   }
 }
 
@@ -307,17 +363,38 @@ function outcome(Result: LegacyOutcome["Result"], Reason: string, IsLocked: bool
 }
 
 /** Reports an error that the original protocol has no result for as an internal error. */
-function internalError({ code, message }: Fault): LegacyOutcome {
+export function internalError({ code, message }: Fault): LegacyOutcome {
   return outcome(RESULT.internalError, `${code}: ${message}`, false);
 }
 
-function refusalOutcome(refused: Effect & { readonly type: "refused" }): LegacyOutcome {
+export function badRequest(reason: string): LegacyOutcome {
+  return outcome(RESULT.badRequest, reason, false);
+}
+
+/** Returns the last response of a connection that is closed with the code `close`, if there is one. */
+export function failureResponse(fault: Fault, close: CloseCode): string | undefined {
+  // A client that sends binary frames would not understand text.
+  if (close === CLOSE.unsupportedData) return undefined;
+  const result = close === CLOSE.policy ? internalError(fault) : badRequest(fault.message);
+  return JSON.stringify({ ...NO_REQUEST, ...result });
+}
+
+export function noRequestTimeout(afterMs: number): Fault {
+  return { code: "TIMEOUT", message: `Connection timed out: no request within ${afterMs} ms.` };
+}
+
+export function lockLost(name: string, why: string): Fault {
+  return { code: "NOT_HELD", message: `Lock "${name}" was lost: ${why}.` };
+}
+
+function refusalOutcome(
+  refused: Effect & { readonly type: "refused" },
+  isNearby: (holder: Party) => boolean,
+): LegacyOutcome {
   switch (refused.code) {
     case "BUSY":
-      // `blockedBy` also lists waiters (no token) and holders on other daemons. Look for a local holder.
-      return (refused.blockedBy ?? []).some(({ token, daemon }) =>
-          token !== undefined && daemon === undefined
-        )
+      // `blockedBy` also lists waiters, which have no token.
+      return refused.blockedBy?.some((party) => party.token !== undefined && isNearby(party))
         ? OUTCOME.otherSession
         : OUTCOME.otherProcess;
     // The name is in use as a semaphore, which this protocol does not support.
@@ -335,9 +412,8 @@ function peekOutcome(state: NameState, external: Mode | null): LegacyOutcome {
 }
 
 /** Returns the outcome of releasing or verifying a lock that this connection does not hold. */
-function notHeldOutcome(state: NameState): LegacyOutcome {
-  const localState = { ...state, held: state.held.filter(({ daemon }) => daemon === undefined) };
-  return isHeld(localState) ? OUTCOME.otherSession : OUTCOME.notFound;
+function notHeldOutcome(state: NameState, isNearby: (holder: Party) => boolean): LegacyOutcome {
+  return isHeld({ ...state, held: state.held.filter(isNearby) }) ? OUTCOME.otherSession : OUTCOME.notFound;
 }
 
 function isHeld({ held }: NameState): boolean {
@@ -467,7 +543,7 @@ export class GobEncoder {
 /** Encodes a standalone error response for a connection that is rejected before its request is read. */
 export function gobRefusal(message: string): Uint8Array {
   return new GobEncoder().encode(
-    JSON.stringify({ ...NO_REQUEST, ...outcome(RESULT.badRequest, message, false) }),
+    JSON.stringify({ ...NO_REQUEST, ...badRequest(message) }),
   );
 }
 

@@ -147,7 +147,7 @@ export class Recorder {
   /** Tracks a session that was opened at the monotonic time `now`, if it needs recording. */
   open(id: SessionId, client: ClientProfile | undefined, params: Partial<SessionParams>, now: number): void {
     const { isOfTerm, validForMs, epochMs } = this.#options;
-    const { graceMs = 0, digest, subject, account, isConnectionless } = params;
+    const { graceMs = 0, digest, subject, account, isConnectionless, proxy } = params;
     if (graceMs === 0 && !this.#recordsAll) return;
     const saved: SavedSession = {
       client,
@@ -156,6 +156,7 @@ export class Recorder {
       subject,
       account,
       isConnectionless,
+      proxy,
       sinceMs: Math.round(epochMs() + now),
       validForMs: graceMs === 0 ? validForMs : undefined,
     };

@@ -20,6 +20,7 @@ export interface SavedSession {
   readonly subject?: string | undefined;
   readonly account?: string | undefined;
   readonly isConnectionless?: boolean | undefined;
+  readonly proxy?: string | undefined;
   /**
    * On NFS, during a takeover: the runs that owned the session before, whose grace marks still protect its
    * locks.

@@ -13,6 +13,7 @@ import { decodeLines, encodeLine } from "../journal/codec.ts";
 import { ifExists, openFile, writeAt } from "./files.ts";
 import { LocalJournal, type LocalJournalOptions } from "./journal.ts";
 import { checkFormat, ownDirectory, OwnerFile, pathOf, privateDirectoryOf } from "./owner.ts";
+import { announce, sweepDaemons } from "./presence.ts";
 
 /** The `active` file keeps this size, so that a daemon can take over on a full disk. */
 const ACTIVE_BYTES = 1_024;
@@ -32,6 +33,7 @@ export class LocalElection implements Election {
    * instead of locking a new file beside it.
    */
   #owner: OwnerFile | undefined;
+  #presence: Disposable | undefined;
 
   constructor(options: LocalElectionOptions) {
     this.#options = options;
@@ -51,7 +53,22 @@ export class LocalElection implements Election {
     });
   }
 
+  announce(daemon: string): boolean {
+    const { directory, log } = this.#options;
+    if (this.#presence) return true;
+    try {
+      sweepDaemons(directory);
+      this.#presence = announce(directory, daemon);
+    } catch (error) {
+      if (!isSystemError(error)) throw error;
+      log.warn("directory.failed", { error });
+    }
+    return this.#presence !== undefined;
+  }
+
   close(): void {
+    this.#presence?.[Symbol.dispose]();
+    this.#presence = undefined;
     this.#owner?.[Symbol.dispose]();
     this.#owner = undefined;
   }
@@ -80,6 +97,7 @@ export class LocalElection implements Election {
     for (const { name } of [...Deno.readDirSync(folder)]) {
       if (name.startsWith(SOCKET_PREFIX)) ifExists(() => Deno.removeSync(`${folder}/${name}`));
     }
+    sweepDaemons(directory);
     // The name is new, because the previous daemon deletes its socket when it stops listening.
     const socket = SOCKET_PREFIX + randomString(SOCKET_ID_BYTES);
     const line = encodeLine([{ ...daemon, socket }]);

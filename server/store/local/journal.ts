@@ -31,6 +31,7 @@ import type { Persistence } from "../memory_store.ts";
 import { openFile, parseJson, readAt, RecordFile, writeAt } from "./files.ts";
 import { type Boot, downtimeSince, type LocalRecord, LocalReplay, type Timestamp } from "./journal_time.ts";
 import { type OwnerFile, pathOf } from "./owner.ts";
+import { isRunning } from "./presence.ts";
 import { readFloor, TokenCounter } from "./token_counter.ts";
 
 /** The longest grace period of a lock that is journaled without an fsync. */
@@ -106,6 +107,8 @@ export class LocalJournal implements Term, JournalSink {
     if (this.#state === "ended") return "this server is no longer active.";
     return typeof this.#state === "object" ? this.#state.failure : undefined;
   }
+
+  readonly isRunning = (daemon: string): boolean => isRunning(this.#options.directory, daemon);
 
   /** Also rejects with a LedgerError. */
   async recover({ timers, pause }: RecoverOptions): Promise<Persistence> {

@@ -209,16 +209,16 @@ Deno.test("[L-8] LegacyHandler starts a new acquire while a release is pending",
   equal(script.commands.at(-1)?.slice(0, 9), "acquire 3");
 });
 
-Deno.test("[L-9] LegacyHandler reports and forgets a lock that fails verification", () => {
+Deno.test("[L-9] LegacyHandler responds to a verify that discovers a loss, and then disconnects", () => {
   const { send, script } = connectLegacy();
   send(COMMAND.acquire, "a");
   script.grant(1, "a", 8);
   send(COMMAND.verify, "a");
   script.deliver({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
   script.deliver({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
-  deepEqual(summarize(script.takeFrames()).at(-1), [4, "a", 1, "lock not found", false]);
-  send(COMMAND.acquire, "a");
-  equal(script.commands.at(-1)?.slice(0, 9), "acquire 3");
+  const frames = script.takeFrames();
+  equal(frames.pop(), "close 1008");
+  deepEqual(summarize(frames), [[2, "a", 2, "", true], [4, "a", 1, "lock not found", false]]);
 });
 
 Deno.test("[L-11] LegacyHandler reports store errors", () => {

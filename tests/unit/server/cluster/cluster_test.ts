@@ -306,7 +306,7 @@ Deno.test("[I-10] the peer port serves only daemons that have read the term's ke
   const { port, key } = cluster.active;
   const isServed = async (key: string) => {
     using socket = await Deno.connect({ port });
-    await writeJson(socket, { key, link: "id", kind: "link", name: "intruder" });
+    await writeJson(socket, { key, link: "id", kind: "link", name: "intruder", daemon: "id" });
     return await socket.read(new Uint8Array(1)) !== null;
   };
   equal(await isServed(""), false);
@@ -329,7 +329,13 @@ Deno.test(
     await client.acquire("a");
     // A plaintext connection to the peer port is rejected, even with the right key.
     using socket = await Deno.connect({ port: cluster.active.port });
-    await writeJson(socket, { key: cluster.active.key, link: "id", kind: "link", name: "plain" });
+    await writeJson(socket, {
+      key: cluster.active.key,
+      link: "id",
+      kind: "link",
+      name: "plain",
+      daemon: "id",
+    });
     await cluster.logged("tcp.wrong_port");
     equal(cluster.log.some(({ name }) => name === "plain"), false);
   },
