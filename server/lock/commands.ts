@@ -34,6 +34,8 @@ export interface SessionParams {
    * detached.
    */
   readonly isConnectionless?: boolean | undefined;
+  /** For a proxied session, the id of the daemon that has the client's connection. */
+  readonly proxy?: string | undefined;
 }
 
 /** Requests a lock. */

@@ -19,6 +19,7 @@ export interface SavedSession {
   readonly subject?: string | undefined;
   readonly account?: string | undefined;
   readonly isConnectionless?: boolean | undefined;
+  readonly proxy?: string | undefined;
   readonly sinceMs: number;
   /** When the grace period ends, if the session is detached. */
   readonly detachedUntilMs?: number | undefined;
