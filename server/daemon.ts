@@ -37,9 +37,16 @@ import { openAccessKeyGate } from "./session/access_keys.ts";
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
 
 /** A daemon's injected dependencies. */
-export interface DaemonOptions
-  extends
-    Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs" | "healthIntervalMs"> {
+export interface DaemonOptions extends
+  Pick<
+    ServiceContext,
+    | "log"
+    | "extraObservers"
+    | "createApp"
+    | "jobWatchIntervalMs"
+    | "healthIntervalMs"
+    | "compactionBytesMin"
+  > {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   readonly clock?: Clock;

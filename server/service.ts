@@ -109,6 +109,8 @@ export interface ServiceContext {
   readonly jobWatchIntervalMs?: number | undefined;
   /** Lets tests check the health more often. */
   readonly healthIntervalMs?: number | undefined;
+  /** Lets tests compact the journal on NFS more often. */
+  readonly compactionBytesMin?: number | undefined;
   /** Opens a term's lock files. Absent if there are none. */
   readonly openLockFiles?: ((host: LockFilesHost, parts: TermParts) => LockFiles) | undefined;
   readonly gate: Gate;

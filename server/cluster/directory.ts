@@ -90,7 +90,7 @@ export class Directory implements AsyncDisposable {
   }
 
   async #joinNfs(context: ServiceContext, { host, nfsLeaseMs }: NfsFacts, log: Log): Promise<ClusterNode> {
-    const { config, clock, limits, onBroken } = context;
+    const { config, clock, limits, onBroken, compactionBytesMin } = context;
     const { path: directory, hasLockFiles } = this;
     const peer = peerAddressOf(config, host.address);
     const threads = this.#resources.use(new NfsThreads({ libc: this.#libc!.path, hasLockFiles, onBroken }));
@@ -113,7 +113,7 @@ export class Directory implements AsyncDisposable {
       });
     await threads.settled();
     const times = { validForMs: limits.clusterValidityMs, stepDownMs: stepDownMsOf(limits) };
-    const election = new NfsElection({ directory, threads, host, clock, log, ...times });
+    const election = new NfsElection({ directory, threads, host, clock, log, compactionBytesMin, ...times });
     return await ClusterNode.start({ ...context, ...hasLockFiles && { openLockFiles } }, {
       election,
       peer,

@@ -493,6 +493,11 @@ export class LockTable {
     this.retry(name, now);
   }
 
+  /** Revokes one lock, because the admission of its `entry` has lapsed. */
+  protected loseEntry(entry: QueueEntry, now: number): void {
+    this.#lose([entry], now, "store");
+  }
+
   /** Refuses the try-locks, and announces the other waits, that their lock files have not let through. */
   conclude(now: number): void {
     for (const waiter of this.#undecided) {

@@ -369,6 +369,10 @@ export class MemoryStore extends LockTable implements Store {
       names,
       (name, done) => this.#files!.verify(name, done),
       (found) => {
+        const lapsed = held?.entries.find(({ resource }) =>
+          this.#files?.hasLapsedSince(resource.name, held.sinceMs)
+        );
+        if (lapsed && held?.state === "held") this.loseEntry(lapsed, this.#options.clock.now());
         if (held?.state !== "held") {
           const message = `Cannot verify lock ${lock}: ${
             held ? "it was lost" : "this session does not hold it"

@@ -119,8 +119,6 @@ export class Load {
       servers: route.map(({ httpPort }) => ({ name: `${LOOPBACK}:${httpPort}` })),
       journal: "intact",
       hasDiskFailed: false,
-      servesHttp: store !== "directory",
-      hasOneQueue: store !== "directory",
       // A disconnect may be waiting in a socket, so a lock without a grace period is never certain.
       isHalfOpen: () => true,
       httpRequest: (server, line, options) => this.#httpRequest(server, line, options),

@@ -185,7 +185,7 @@ class Run {
       `${operations} operations`,
       `${grants} grants`,
       `${this.#faults} faults`,
-      ...store !== "directory" ? [`${Math.max(0, this.#cluster.terms - 1)} takeovers`] : [],
+      `${Math.max(0, this.#cluster.terms - 1)} takeovers`,
       `${lost} locks lost`,
       ...locks > 0 ? [`${this.#background.lost} background locks lost`] : [],
     ].join(" | ");

@@ -21,6 +21,7 @@ import { Network } from "./network.ts";
 import { replaceSystem } from "./system.ts";
 import { Channel, Host, Killed, Process, type World } from "./world.ts";
 
+/** "local" is a local directory without lock files. */
 export const STORES = ["directory", "nfs", "local", "etcd"] as const;
 export type StoreKind = typeof STORES[number];
 
@@ -44,6 +45,8 @@ export class Cluster implements Deployment {
   restoreMsMax = 1_500;
   /** The daemon that has last become active. */
   active: Server | undefined;
+  /** Its process, and when that has become active. */
+  term: { readonly process: Process; readonly sinceMs: number } | undefined;
   journal: Deployment["journal"] = "intact";
 
   constructor(readonly world: World, readonly store: StoreKind) {
@@ -61,7 +64,7 @@ export class Cluster implements Deployment {
       chunkBytesMax: pick([world.latencyMsMax > 20 ? 500 : 150, 1_000, 100_000]),
       snapshotWeightMin: pick([1, 8_000, 50_000, 2_000_000]),
     };
-    const shared = store === "directory" || store === "local" ? new Host(world, "host") : undefined;
+    const shared = this.isLocal ? new Host(world, "host") : undefined;
     const length = world.random.pick([1, 2, 2, 3]);
     this.servers = Array.from({ length }, (_, index) => {
       return new Server(this, `d${index}`, shared ?? new Host(world, `d${index}`));
@@ -81,12 +84,9 @@ export class Cluster implements Deployment {
     return this.disk.hasFailed;
   }
 
-  get servesHttp(): boolean {
-    return this.store === "etcd" || this.store === "local";
-  }
-
-  get hasOneQueue(): boolean {
-    return this.store === "etcd" || this.store === "local" || this.servers.length === 1;
+  /** Whether all daemons run on one kernel. */
+  get isLocal(): boolean {
+    return this.store === "directory" || this.store === "local";
   }
 }
 
@@ -130,17 +130,20 @@ export class Server {
   }
 
   async #start(): Promise<void> {
-    const { cluster, cluster: { world, store, etcd, sizes, servesHttp }, name } = this;
+    const { cluster, cluster: { world, store, etcd, sizes }, name } = this;
     const flags = [
       ...FLAGS[store],
-      ...store === "etcd" ? [`--peer-address=${name}`] : [],
-      `--http-address=${servesHttp ? `127.0.0.1:${HTTP_PORT}` : "off"}`,
+      ...cluster.isLocal ? [] : [`--peer-address=${name}`],
+      `--http-address=127.0.0.1:${HTTP_PORT}`,
       "--drain-timeout=2s",
       "--notify-url=http://webhook",
       `--server-name=${name}`,
     ];
     const write = (event: string, fields: LogFields = {}) => {
-      if (event === "cluster.active") cluster.active = this;
+      if (event === "cluster.active") {
+        cluster.active = this;
+        cluster.term = { process: this.process, sinceMs: world.nowMs };
+      }
       if (event === "store.journal_damaged") cluster.onDamageReported();
       world.log(
         `${event} ${JSON.stringify(fields, (_, value) => value instanceof Error ? value.message : value)}`,
@@ -148,7 +151,8 @@ export class Server {
     };
     this.#daemon = await Daemon.start(readConfig(flags, () => undefined, () => ""), {
       log: { debug: write, info: write, warn: write, error: write },
-      ...servesHttp && { createApp },
+      createApp,
+      compactionBytesMin: sizes.snapshotWeightMin,
       openHistory: () => discardingHistory(world),
       fetchWebhook: () => Promise.resolve(new Response()),
       jobWatchIntervalMs: 2_000,

@@ -30,6 +30,7 @@ export class Inode {
   synced = new Uint8Array();
   locks: RangeLock[] = [];
   links = 1;
+  isSticky = false;
 
   constructor(readonly ino: number, readonly isDirectory = false) {}
 
@@ -65,8 +66,9 @@ export class Disk implements FileCalls {
 
   open = (path: string, mode: OpenMode): number =>
     this.#call(`open ${path} ${mode}`, ERRNO.EMFILE, () => {
-      const isNew = mode === "create-new" || (mode === "open-or-create" && !this.paths.has(path));
-      const failure = isNew ? this.link(path, new Inode(++this.#lastIno)) : 0;
+      const isNew = mode === "open-or-create" ? !this.paths.has(path) : mode !== "existing";
+      const isSticky = mode === "create-sticky";
+      const failure = isNew ? this.link(path, Object.assign(new Inode(++this.#lastIno), { isSticky })) : 0;
       const inode = this.paths.get(path);
       return failure || (inode ? this.openInode(path, inode) : -ERRNO.ENOENT);
     });
@@ -94,9 +96,11 @@ export class Disk implements FileCalls {
       return 0;
     });
 
-  conflicting = (fd: number, type: LockType, start: number, length: number): number =>
+  conflicting = (fd: number, type: LockType, start: number, length: number, found = { length: 0 }): number =>
     this.#use(fd, "", 0, ({ inode }) => {
-      return conflictOf(inode, { fd, type, start, end: start + (length || Infinity) })?.type ?? LOCK_UNLOCK;
+      const lock = conflictOf(inode, { fd, type, start, end: start + (length || Infinity) });
+      if (lock) found.length = lock.end === Infinity ? 0 : lock.end - lock.start;
+      return lock?.type ?? LOCK_UNLOCK;
     });
 
   read = (fd: number, into: Uint8Array, offset: number): number =>
@@ -221,8 +225,8 @@ export class Disk implements FileCalls {
   }
 }
 
-function copyStatus({ links, isDirectory, bytes, ino }: Inode, into: FileStatus): number {
-  Object.assign(into, { links, regular: !isDirectory, size: bytes.length, inodeLow: ino });
+function copyStatus({ links, isDirectory, isSticky, bytes, ino }: Inode, into: FileStatus): number {
+  Object.assign(into, { links, regular: !isDirectory, isSticky, size: bytes.length, inodeLow: ino });
   return 0;
 }
 

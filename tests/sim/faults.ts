@@ -14,9 +14,9 @@ import { decodeLines } from "../../server/store/journal/codec.ts";
 import type { JournalRecord } from "../../server/store/journal/records.ts";
 import { Replay } from "../../server/store/journal/replay.ts";
 import { pathOf } from "../../server/store/local/owner.ts";
+import { latestTermOf } from "../../server/store/nfs/terms.ts";
 import type { Random } from "../support/environment.ts";
 import { HTTP_TTL_MS_MAX } from "../support/http_workload.ts";
-import { GRACE_MS } from "../support/workload.ts";
 import type { SimulatedApplication } from "./application.ts";
 import type { FakeEtcd } from "../support/fake_etcd.ts";
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
@@ -52,9 +52,8 @@ export const FAULTS: readonly Fault[] = [
     name: "daemon crash",
     weight: 5,
     isSurvivable: true,
-    async inject({ cluster: { world, network }, server, application, random, untilMs }) {
+    async inject({ cluster: { world, network }, server, random, untilMs }) {
       const crash = (process: Process, calls: number) => {
-        application.checker.crashesAtMs.push(world.nowMs);
         process.callsLeft = random.below(calls);
         world.root.after(300, () => process.kill());
       };
@@ -69,7 +68,6 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "two restarts",
     weight: 3,
-    stores: ["etcd"],
     isSevere: true,
     async inject({ cluster, cluster: { world }, server, random }) {
       // The second takeover reads whatever the first one has left in the journal.
@@ -111,8 +109,6 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "step of all clocks",
-    // The directory store journals wall-clock times, so a step back prolongs the locks of its dead daemons.
-    stores: ["local", "etcd"],
     weight: 2,
     isSevere: true,
     inject({ cluster: { world }, application, random }) {
@@ -125,12 +121,15 @@ export const FAULTS: readonly Fault[] = [
     weight: 4,
     isSurvivable: true,
     stores: ["nfs", "etcd"],
-    inject({ cluster: { world, disk, store }, server: { host }, untilMs }) {
-      host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);
-      if (store !== "nfs" || untilMs < world.nowMs + disk.nfsLeaseMs) return;
-      world.root.after(disk.nfsLeaseMs, () => disk.expireNfsLease(host));
-    },
+    inject: ({ cluster, server: { host }, untilMs }) => cutFromStore(cluster, host, untilMs),
   },
+  {
+    name: "NFS outage",
+    stores: ["nfs"],
+    inject: ({ cluster, untilMs }) =>
+      cluster.servers.forEach(({ host }) => cutFromStore(cluster, host, untilMs)),
+  },
+  { name: "overlapping terms", weight: 8, stores: ["nfs"], inject: overlapTerms },
   {
     name: "full disk",
     stores: FILE_STORES,
@@ -148,12 +147,8 @@ export const FAULTS: readonly Fault[] = [
     weight: 2,
     stores: ["directory", "local"],
     isSevere: true,
-    inject({ cluster: { world, servers, disk, store }, server, application }) {
-      for (const each of servers) {
-        // The directory store requires the operator to wait out the longest grace period.
-        if (store === "directory") each.downUntilMs = world.nowMs + GRACE_MS;
-        each.process.kill();
-      }
+    inject({ cluster: { world, servers, disk }, server, application }) {
+      for (const each of servers) each.process.kill();
       server.host.bootAtMs = world.nowMs;
       disk.losePower();
       application.checker.mayLoseValues = true;
@@ -179,13 +174,16 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "host partition",
     weight: 2,
-    stores: ["etcd"],
+    stores: ["nfs", "etcd"],
     isSurvivable: true,
-    inject: ({ server: { host }, untilMs }) => host.offlineUntilMs = host.storeOfflineUntilMs = untilMs,
+    inject({ cluster, server: { host }, untilMs }) {
+      host.offlineUntilMs = untilMs;
+      cutFromStore(cluster, host, untilMs);
+    },
   },
   {
     name: "wrong clock at a takeover",
-    stores: ["etcd"],
+    stores: ["nfs", "etcd"],
     inject({ cluster, server, random }) {
       for (const other of cluster.servers) {
         if (other !== server) other.host.wallOffsetMs = random.pick([-9e4, 9e4]);
@@ -193,7 +191,7 @@ export const FAULTS: readonly Fault[] = [
       server.process.kill();
     },
   },
-  { name: "journal damage", stores: ["etcd", "local"], isSevere: true, inject: damageJournal },
+  { name: "journal damage", isSevere: true, inject: damageJournal },
   {
     name: "full etcd",
     weight: 2,
@@ -203,13 +201,71 @@ export const FAULTS: readonly Fault[] = [
   },
 ];
 
+function cutFromStore({ world, disk, store }: Cluster, host: Host, untilMs: number): void {
+  host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);
+  if (store !== "nfs" || untilMs < world.nowMs + disk.nfsLeaseMs) return;
+  world.root.after(disk.nfsLeaseMs, () => disk.expireNfsLease(host));
+}
+
+/**
+ * Stalls the active daemon between two NFS calls, and lets it continue in the middle of the next daemon's
+ * takeover. That daemon may stall too, until a third one takes over. Random timing rarely gets there.
+ */
+async function overlapTerms({ cluster, application: { checker }, random }: Context): Promise<void> {
+  const { world, servers, active } = cluster;
+  if (!active || servers.length === 1 || servers.some(({ host }) => host.isStoreStalled)) return;
+  checker.faultsUntilMs = Math.max(checker.faultsUntilMs, world.nowMs + 9_000);
+  const stalled = [active.host];
+  await nfsCall(cluster, stalled, countdown(random.below(8)), 500);
+  active.host.isStoreStalled = true;
+  for (let takeovers = random.pick([1, 1, 2]); takeovers > 0; takeovers--) {
+    const terms = termCount(cluster.disk);
+    const others = servers.map(({ host }) => host).filter((host) => !stalled.includes(host));
+    const next = await nfsCall(cluster, others, () => termCount(cluster.disk) > terms, 4_000);
+    if (!next) break;
+    await nfsCall(cluster, [next], countdown(random.below(random.pick([4, 16]))), 500);
+    next.isStoreStalled = true;
+    stalled.push(next);
+  }
+  for (const host of random.oneIn(4) ? stalled.reverse() : stalled) {
+    host.isStoreStalled = false;
+    await world.sleep(random.below(300), world.root);
+  }
+}
+
+/** Resolves to the first host that makes an NFS call after which `isDone` holds, or to undefined in time. */
+function nfsCall(
+  { world }: Cluster,
+  hosts: readonly Host[],
+  isDone: () => boolean,
+  timeoutMs: number,
+): Promise<Host | undefined> {
+  return new Promise((resolve) => {
+    const finish = (found?: Host) => {
+      cancel();
+      for (const host of hosts) host.onNfsCall = undefined;
+      resolve(found);
+    };
+    const cancel = world.root.after(timeoutMs, finish);
+    for (const host of hosts) host.onNfsCall = () => isDone() && finish(host);
+  });
+}
+
+function countdown(count: number): () => boolean {
+  return () => count-- <= 0;
+}
+
+function termCount(disk: Disk): number {
+  return latestTermOf(disk.list(pathOf("/locks", "terms")));
+}
+
 /** Flips a bit in the journal, and crashes the daemon, so that the next one must read it. */
 function damageJournal({ cluster, application: { checker }, random }: Context): void {
   const { world, etcd, disk, store, servers } = cluster;
   const config = readConfig(["--directory=/locks"], () => undefined, () => "");
   const keys = new Keys(config.etcdPrefix);
   const key = random.pick([keys.head, ...etcd.state.keys(`${keys.prefix}log/`)]);
-  const stored = store === "etcd" ? etcd.state.get(key)?.value : journalFile(disk);
+  const stored = store === "etcd" ? etcd.state.get(key)?.value : journalFiles(disk).at(0);
   // Both documented kinds of data loss at once could leave no trace of a lock.
   if (!stored?.length || cluster.journal !== "intact" || etcd.state.space !== "free" || disk.hasFailed) {
     return;
@@ -225,7 +281,7 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
     while (cluster.journal !== "reported") await world.sleep(5_000);
     await world.sleep(1.1 * HTTP_TTL_MS_MAX);
     checker.mayLoseValues = true;
-    const journal = store === "etcd" ? chunksOf(etcd.state, keys) : journalFile(disk)!;
+    const journal = store === "etcd" ? chunksOf(etcd.state, keys) : Buffer.concat(journalFiles(disk));
     const jobs = intactJobs(journal);
     checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
     const repair = () =>
@@ -243,8 +299,11 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   });
 }
 
-function journalFile(disk: Disk): Uint8Array | undefined {
-  return disk.paths.get(pathOf("/locks", "journal"))?.bytes;
+/** Returns the local journal, or the segments on NFS, oldest first. */
+function journalFiles(disk: Disk): Uint8Array[] {
+  return [...disk.paths].filter(([path]) => /\/(journal|terms\/\d+\.\d+)$/.test(path)).map(([, { bytes }]) =>
+    bytes
+  );
 }
 
 function chunksOf(etcd: FakeEtcd, keys: Keys): Uint8Array {

@@ -85,14 +85,14 @@ export class LegacyClients {
 
   /** Sends a request and checks its response. Returns whether the connection is still open. */
   async #request(connection: Connection, command: LegacyCommand, name: string): Promise<boolean> {
-    const { world, store, disk, journal } = this.cluster;
+    const { world, isLocal, disk, journal } = this.cluster;
     const { peer, far, held } = connection;
     const sentAtMs = world.nowMs;
     if (command === "release") held.delete(name);
     const response = await peer.request(command, name);
     const text = `${world.current.name}: ${command} ${name}: ${response}`;
     world.log(text);
-    const mayBeLost = store !== "local" || disk.hasFailed || journal !== "intact";
+    const mayBeLost = !isLocal || disk.hasFailed || journal !== "intact";
     const isExpected = response === "success" || EXPECTED_ERROR.test(response) ||
       (command === "acquire" && response.startsWith("failed: resource acquired")) ||
       (mayBeLost && /NOT_HELD|lock not found/.test(response));
@@ -110,9 +110,9 @@ export class LegacyClients {
   }
 
   #isProtected({ far, held }: Connection, name: string): boolean {
-    const { store, journal } = this.cluster;
+    const { isLocal, journal } = this.cluster;
     if (!held.has(name) || far.hasEnded || far.isReset || journal !== "intact") return false;
     // Where daemons have timeouts, a paused daemon cannot disconnect its clients in time.
-    return store === "local" || far.process.pausedUntilMs < held.get(name)!;
+    return isLocal || far.process.pausedUntilMs < held.get(name)!;
   }
 }

@@ -12,6 +12,7 @@ import { Checker } from "../support/checker.ts";
 import { FEATURES, GRACE_MS, NAMES } from "../support/workload.ts";
 import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
+import { ExternalProgram } from "./external_program.ts";
 import { FAULTS } from "./faults.ts";
 import { LegacyClients } from "./legacy_clients.ts";
 import { World } from "./world.ts";
@@ -80,10 +81,12 @@ class Simulation {
 
   async run(): Promise<void> {
     const { world } = this;
-    const legacy = this.#cluster.servesHttp && this.#random.oneIn(2)
-      ? new LegacyClients(this.#cluster)
-      : undefined;
+    const legacy = this.#random.oneIn(2) ? new LegacyClients(this.#cluster) : undefined;
     legacy?.start();
+    const hasLockFiles = this.#cluster.store === "directory" || this.#cluster.store === "nfs";
+    const program = hasLockFiles && this.#random.oneIn(2)
+      ? new ExternalProgram(this.#cluster, this.#checker)
+      : undefined;
     for (let leftMs = WORK_MS, roundMs; leftMs > 0; leftMs -= roundMs) {
       roundMs = this.#random.pick([700, 700, 1_500, 4_000]);
       while (this.#alive.length < APPLICATIONS) this.#addApplication();
@@ -96,6 +99,7 @@ class Simulation {
       await this.#awaitTasks("A client cannot list the locks", this.#alive);
       await this.#awaitNone("No response", () => this.#cluster.network.unanswered());
     }
+    program?.stop();
     if (legacy) await this.#finishLegacy(legacy);
     // The sessions are still open, so a lock that its client does not know about would block the probes.
     await world.sleep(10_000);
@@ -151,14 +155,17 @@ class Simulation {
         random.pick(cluster.servers);
       const application = this.#alive.find(({ process }) => process === target?.client) ??
         random.pick(this.#applications);
-      const hasStandby = cluster.store === "etcd" && cluster.servers.length > 1;
+      const hasStandby = !cluster.isLocal && cluster.servers.length > 1;
       const msMax = isMild && isSurvivable && hasStandby ? 30_000 : this.#faultMsMax;
       const ms = random.below(random.pick([100, 1_500, msMax]));
       const untilMs = world.nowMs + ms;
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
       checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
       inject({ cluster, server, application, random, untilMs });
-      await world.sleep(isMild ? ms + 1_000 : random.below(random.pick([300, 1_500])), world.root);
+      await world.sleep(
+        isMild ? checker.faultsUntilMs - world.nowMs + 1_000 : random.below(random.pick([300, 1_500])),
+        world.root,
+      );
     }
   }
 

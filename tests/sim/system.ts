@@ -41,19 +41,22 @@ class InlineWorker {
   readonly #jobs: Channel;
   readonly #replies: Channel;
 
-  constructor({ current }: World) {
-    this.#jobs = new Channel(current, () => Math.max(current.host.storeOfflineUntilMs, this.#stalledUntilMs));
-    this.#replies = new Channel(current);
+  constructor({ current, current: { host, world } }: World) {
+    const blockedUntilMs = () =>
+      Math.max(host.storeOfflineUntilMs, this.#stalledUntilMs, host.isStoreStalled ? world.nowMs + 1 : 0);
+    this.#jobs = new Channel(current, blockedUntilMs);
+    this.#replies = new Channel(current, () => 0, 0.2);
   }
 
   postMessage(data: unknown): void {
     const { random, world } = this.#jobs.to;
-    if (random.oneIn(15)) this.#stalledUntilMs = world.nowMs + random.below(300);
+    if (random.oneIn(40)) this.#stalledUntilMs = world.nowMs + random.ms(300);
     this.#jobs.send(() => {
       const reply = (data: unknown) => this.#replies.send(() => this.onmessage({ data }));
       SCOPE.onmessage = this.#handler;
       REPLY.run(reply, this.#handler, { data });
       this.#handler = SCOPE.onmessage;
+      world.current.host.onNfsCall?.();
     });
   }
 
@@ -88,7 +91,6 @@ function libcOf(world: World, disk: Disk, isNfs: boolean): object {
       if (text === undefined) return disk.open(path.replace(/\/\.$/, ""), "existing");
       return disk.openInode(path, Object.assign(new Inode(0), { bytes: new TextEncoder().encode(text) }));
     },
-    hasProcessLock: () => false,
     changedMs: () => world.root.host.wallMs(),
     bootMs: () => world.current.host.uptimeMs(),
     monotonicMs: () => world.current.host.uptimeMs(),
@@ -172,6 +174,7 @@ function fileOf(disk: Disk, fd: number): object {
     syncDataSync: () => orThrow(disk.sync(fd)),
     statSync: () => infoOf(disk.descriptors.get(fd)?.inode),
     tryLockSync: (isExclusive: boolean) => disk.tryLock(fd, isExclusive ? LOCK_WRITE : LOCK_READ, 0, 0) === 0,
+    lockSync() {},
     unlockSync: () => disk.tryLock(fd, LOCK_UNLOCK, 0, 0),
     close: () => disk.close(fd),
     [Symbol.dispose]: () => disk.close(fd),

@@ -26,6 +26,10 @@ export class Host {
   offlineUntilMs = 0;
   /** The end of a partition between this host and etcd or the NFS server. */
   storeOfflineUntilMs = 0;
+  /** Holds back this host's NFS calls, until a fault decides otherwise. */
+  isStoreStalled = false;
+  /** Called after each call of this host's NFS workers. */
+  onNfsCall: (() => void) | undefined;
 
   constructor(readonly world: World, readonly name: string) {
     this.rate = 1 + world.random.pick([-0.004, 0, 0.004]);

@@ -78,7 +78,6 @@ export class Checker {
   readonly holds = new Set<Hold>();
   /** The tokens that an administrator has tried to break, and the sessions that one has tried to kick. */
   readonly revoked = new Set<number | string>();
-  readonly crashesAtMs: number[] = [];
   /** Set after a power failure or a repair, which can lose acknowledged values. */
   mayLoseValues = false;
   /** Set once a wall clock was stepped. A job may then be refused, but must still not repeat. */
@@ -97,6 +96,11 @@ export class Checker {
   readonly #writers = new Map<string, Hold>();
   /** By job and due time, the runs that have started. */
   readonly #runs = new Map<string, JobRun[]>();
+  /** By name, the mode that an external program holds. */
+  readonly #external = new Map<string, Mode>();
+  /** By name, until when a program has had the file during a failover, which revokes the holders. */
+  readonly #stolenUntilMs = new Map<string, number>();
+  readonly #sentAtMs = new WeakMap<ObservedLock, number>();
 
   constructor(readonly cluster: Deployment, readonly severity: Severity) {
     this.#world = cluster.world;
@@ -116,6 +120,7 @@ export class Checker {
     const { id, names, options } = request;
     const hold = { ...request, lock, modes: [options.mode], heldUntilMs: 0, changedAtMs: 0 };
     this.holds.add(hold);
+    this.#sentAtMs.set(lock, request.sentAtMs);
     this.#atLeastMsMax = Math.max(this.#atLeastMsMax, Number(options.atLeast ?? 0));
     lock.signal.addEventListener("abort", () => this.#lost(hold));
     const count = options.take ?? options.any ?? names.length;
@@ -156,12 +161,32 @@ export class Checker {
         `[I-1] ${id} holds ${hold.modes} while ${other.id} holds ${other.modes}`,
       );
     }
+    this.#checkExternal(hold);
     if (!isUpgrade) return;
     for (const [name, token] of tokensOf(lock)) {
       const grant = { hold, token, atMs: this.#world.nowMs };
       this.#checkToken(name, mode, grant);
       this.#grants.getOrInsert(name, []).push(grant);
       if (this.#values.has(name)) this.#checkValue(hold, name);
+    }
+  }
+
+  /** Records an external program's lock, and returns the function that records its end. */
+  lockedExternally(name: string, mode: Mode, isFailover: boolean): () => void {
+    this.#world.log(`a program holds ${name} in ${mode}${isFailover ? ", perhaps during a failover" : ""}`);
+    if (isFailover) this.#stolenUntilMs.set(name, Infinity);
+    this.#external.set(name, mode);
+    for (const hold of this.holds) if (this.#isProtected(hold)) this.#checkExternal(hold);
+    return () => {
+      if (isFailover) this.#stolenUntilMs.set(name, this.#world.nowMs);
+      this.#external.delete(name);
+    };
+  }
+
+  #checkExternal({ id, lock, modes }: Hold): void {
+    for (const [name, mode] of this.#external) {
+      const isCompatible = !tokensOf(lock).has(name) || modes.some((own) => !conflict(own, mode));
+      this.#world.check(isCompatible, `[I-1] ${id} holds ${modes} while a program holds ${name} in ${mode}`);
     }
   }
 
@@ -234,11 +259,7 @@ export class Checker {
     const [value, confirmed] = [lock.values.get(name), this.#values.get(name)!];
     if (this.mayLoseValues || (value?.valid === false && this.severity === "severe")) return;
     const writer = this.#writers.get(value?.text ?? "");
-    // With lock files, a daemon may crash after it has stored a value, and before it has journaled the
-    // writer.
-    const isTorn = this.cluster.store === "directory" && this.crashesAtMs.length > 0 &&
-      Number(value?.text) > confirmed;
-    if (writer && value?.valid === false && !isTorn) {
+    if (writer && value?.valid === false) {
       const mayHaveDied = !writer.process.isAlive || this.#mayExpire(writer) || !this.#mustSurvive(writer);
       this.#world.check(
         mayHaveDied,
@@ -252,10 +273,10 @@ export class Checker {
   #checkOrder(hold: Hold): void {
     if (this.severity === "severe") return;
     const { id, lock, options, queuedAtMs = Infinity } = hold;
-    const { world, hasOneQueue, store } = this.cluster;
+    const { world } = this.cluster;
     // A grant can expire before its disconnected client receives it. The client then queues again.
-    const survivesFaults = store === "etcd" && !this.#mayExpire(hold);
-    const keepsPosition = hasOneQueue && !this.revoked.has(hold.queuedIn ?? "") && this.#mustSurvive(hold) &&
+    const survivesFaults = !this.#mayExpire(hold);
+    const keepsPosition = !this.revoked.has(hold.queuedIn ?? "") && this.#mustSurvive(hold) &&
       (this.severity === "none" || survivesFaults);
     for (const { hold: other } of this.#grantsSince(lock.name, queuedAtMs)) {
       if (other === hold || !conflict(other.options.mode, options.mode)) continue;
@@ -270,8 +291,9 @@ export class Checker {
     for (const { hold: other } of this.#grantsSince(lock.name, world.nowMs - this.#atLeastMsMax)) {
       if (other.id === id || !conflict(other.options.mode, options.mode)) continue;
       const isEarly = world.nowMs < other.sentAtMs + 0.99 * Number(other.options.atLeast ?? 0);
-      // A cluster journals every lock, and has no exceptions for power loss or a full disk.
-      const isDurable = store === "etcd" && journal === "intact" && !this.isRevoked(other.lock);
+      // On NFS and etcd every lock is journaled, with no exception for power loss.
+      const isDurable = (store === "etcd" || store === "nfs") && journal === "intact" &&
+        !this.isRevoked(other.lock);
       const isPromised = isDurable || this.#mustSurvive(other);
       world.check(!isEarly || !isPromised, `[I-20] ${id} cut the minimum hold of ${other.id} short`);
     }
@@ -290,14 +312,7 @@ export class Checker {
     return maxHold !== undefined || renew === false || (this.severity !== "none" && Number(ttl) < 20_000);
   }
 
-  /** Whether a crash may have come before the lock was journaled. On NFS, the journal lags behind. */
-  mayBeUnsaved({ changedAtMs }: Hold): boolean {
-    return this.cluster.store === "nfs" &&
-      this.crashesAtMs.some((atMs) => Math.abs(atMs - changedAtMs) < 1_000);
-  }
-
   #mustSurvive(hold: Hold): boolean {
-    if (this.mayBeUnsaved(hold)) return false;
     return !this.isRevoked(hold.lock) &&
       (this.severity === "none" || (this.severity === "mild" && hold.hasGrace));
   }
@@ -310,7 +325,9 @@ export class Checker {
   }
 
   isRevoked(lock: ObservedLock): boolean {
-    return [lock.session, ...tokensOf(lock).values()].some((key) => this.revoked.has(key));
+    const sentAtMs = this.#sentAtMs.get(lock) ?? Infinity;
+    return [lock.session, ...tokensOf(lock).values()].some((key) => this.revoked.has(key)) ||
+      tokensOf(lock).keys().some((name) => sentAtMs < (this.#stolenUntilMs.get(name) ?? 0));
   }
 }
 

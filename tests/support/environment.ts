@@ -41,10 +41,6 @@ export interface Deployment {
   /** Whether a journal has been damaged, and whether a daemon has reported that. */
   readonly journal: "intact" | "damaged" | "reported";
   readonly hasDiskFailed: boolean;
-  /** Whether any daemon can renew any HTTP lock. */
-  readonly servesHttp: boolean;
-  /** Whether all requests share one queue, which FIFO order and deadlock detection require. */
-  readonly hasOneQueue: boolean;
   /** Whether a daemon may have closed a connection that `process` still considers open. */
   isHalfOpen(process: Process): boolean;
   /** Sends a request such as `POST /v1/locks`. Resolves to undefined if there is no response in time. */

@@ -29,7 +29,7 @@ export async function useLease(checker: Checker, client: Client, request: Reques
       else observed.lease = await client.restoreLease(lease.name, lease.key, { token: lease.token });
     } catch (error) {
       const isExcused = !(error instanceof LockLostError) || world.nowMs > promisedUntilMs ||
-        checker.mayHaveLostLocks || checker.mayBeUnsaved(hold) || checker.isRevoked(observed);
+        checker.mayHaveLostLocks || checker.isRevoked(observed);
       world.check(isExcused, `[I-20] [I-22] ${id} has ended early: ${error}`);
       throw error;
     }

@@ -62,7 +62,7 @@ export class Application<P extends Process = Process> {
     this.#spawn(async (task) => {
       while (!this.#isStopped && this.#world.nowMs < Math.max(untilMs, this.checker.faultsUntilMs - 1_500)) {
         await this.#attempt(task, "lock", () => this.#useLock(task, false));
-        if (this.checker.cluster.servesHttp && this.#uses("http", 4)) await this.#useHttpLock(task);
+        if (this.#uses("http", 4)) await this.#useHttpLock(task);
         if (this.#uses("lease", 3)) await this.#attempt(task, "use a lease", () => this.#useLease(task));
         if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
         if (this.#uses("job", 3)) await this.#attempt(task, "run a job", () => this.#runJob());
@@ -158,9 +158,9 @@ export class Application<P extends Process = Process> {
 
   /** `canDeadlock` forces a timeout unless the daemons are certain to detect the deadlock [I-9]. */
   #waitOptions(canDeadlock: boolean) {
-    const { severity, cluster } = this.checker;
+    const { severity } = this.checker;
     const hasChoices = this.options.features.some((feature) => feature === "any" || feature === "slots");
-    const needsTimeout = canDeadlock && (hasChoices || !cluster.hasOneQueue || severity !== "none");
+    const needsTimeout = canDeadlock && (hasChoices || severity !== "none");
     const wait = this.#random.pick([0, this.#random.ms(3_000), 3_000, needsTimeout ? 1_000 : undefined]);
     if (!this.#uses("abort", 4)) return { wait };
     const controller = new AbortController();
@@ -236,7 +236,6 @@ export class Application<P extends Process = Process> {
   async #useLease(task: string): Promise<void> {
     const { checker, process, options: { names, modes } } = this;
     const { pick } = this.#random;
-    // After a power failure, a directory protects locks only because its daemons stay down for GRACE_MS.
     const ttl = pick([2_000, 8_000, GRACE_MS]);
     await useLease(checker, this.#client, {
       id: `${task}#${++this.#lastId}`,

@@ -68,8 +68,10 @@ export class LockFile {
   needed: Strength = UNLOCKED;
   /** The weakest lock that has been refused since the last poll. */
   refusal: { readonly strength: Strength; readonly by: Rival | Fault } | undefined;
-  /** Whether the holders are about to be revoked. */
-  isLost = false;
+  /** When we last found that the file was deleted, or that the NFS server had dropped our lock. */
+  lapsedMs = -Infinity;
+  /** Whether a program has taken the file from its holders, who are about to be revoked. */
+  isTaken = false;
 
   constructor(readonly name: string) {}
 }
@@ -78,7 +80,7 @@ export class LockFile {
 export abstract class LockFiles {
   protected readonly host: LockFilesHost;
   protected readonly files = new ChurnMap<string, LockFile>();
-  /** The files that were refused, lost or restored, and must be tried again. The next one is first. */
+  /** The files that were refused, restored or found unlocked, and must be tried again. The next one is first. */
   protected readonly polled = new Set<LockFile>();
   protected readonly timer: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.onTimer(now) };
   readonly #log: Log;
@@ -125,11 +127,16 @@ export abstract class LockFiles {
     this.poll(file);
   }
 
+  /** Whether this term's kernel lock on a held name is known to have been missing at some time since then. */
+  hasLapsedSince(name: string, sinceMs: number): boolean {
+    return (this.files.get(name)?.lapsedMs ?? -Infinity) > sinceMs;
+  }
+
   /** Whether a worker is about to report on the name's file. */
   abstract isPending(name: string): boolean;
   /** Asks the kernel about a plain name's other holders. Calls `done` within a second. */
   abstract inspect(name: string, done: (mode: ExternalMode) => void): void;
-  /** Asks the kernel about our own lock, and revokes the holders if it is gone. Calls `done` likewise. */
+  /** Asks the kernel about our own lock, and so updates {@link hasLapsedSince}. Calls `done` likewise. */
   abstract verify(name: string, done: (fault?: Fault) => void): void;
   /** Releases all kernel locks. */
   abstract close(): void;
@@ -205,18 +212,20 @@ export abstract class LockFiles {
     if (typeof result === "object") this.#log.warn("directory.failed", { error: result.message });
     // A request that meets a fault is refused, so only holders need another try.
     if (typeof result === "object" && strength > file.needed) return;
-    if (result === "lost") file.locked = UNLOCKED;
-    else if (strength <= (file.refusal?.strength ?? EXCLUSIVE)) file.refusal = { strength, by: result };
-    // A program that blocks a restored lock has taken the file during the failover.
-    file.isLost ||= result === "lost" || (result === "program" && strength <= file.needed);
+    if (result === "lost") {
+      // Lock the file again, as after a failover. Revoking would not reach the holder of a lease.
+      file.locked = UNLOCKED;
+      file.lapsedMs = this.host.clock.now();
+    } else if (strength <= (file.refusal?.strength ?? EXCLUSIVE)) file.refusal = { strength, by: result };
+    file.isTaken ||= result === "program" && strength <= file.needed;
     this.poll(file);
   }
 
   /** Tells the table what a call in the background has changed. */
   protected report(file: LockFile, now: number): void {
     const { name, refusal } = file;
-    if (file.isLost) {
-      file.isLost = false;
+    if (file.isTaken) {
+      file.isTaken = false;
       file.needed = UNLOCKED;
       this.host.lose(name, now);
     } else if (refusal && file.locked >= refusal.strength) {
@@ -274,8 +283,7 @@ export class LocalLockFiles extends LockFiles {
   }
 
   protected raise(file: LockFile, strength: Strength): FileAdmission {
-    const result = file.isLost ? "lost" : this.#lock(file, strength);
-    // The poll that revokes the holders of a lost file also retries its waiters.
+    const result = file.isTaken ? "program" : this.#lock(file, strength);
     if (typeof result === "string") return result === "locked" || "external";
     this.lower(file);
     return result;
@@ -297,13 +305,13 @@ export class LocalLockFiles extends LockFiles {
   #lock(file: LockFile, strength: Strength): LockResult {
     const result = this.#kernel.lock(file.name, strength);
     this.record(file, strength, result);
-    return result;
+    return result === "lost" ? this.#lock(file, strength) : result;
   }
 
   #try(file: LockFile, strength: Strength, now: number): void {
     // Granting another name may have changed or replaced this file since it was listed.
     if (this.files.get(file.name) !== file) return;
-    if (!file.isLost) this.#lock(file, Math.max(strength, file.needed) as Strength);
+    if (!file.isTaken) this.#lock(file, Math.max(strength, file.needed) as Strength);
     this.report(file, now);
     if (this.files.get(file.name) === file) this.lower(file);
   }

@@ -127,7 +127,7 @@ export class NfsLockFiles extends LockFiles {
     if (fault) return fault;
     // Without waiters the file is not polled, so an earlier refusal may be outdated.
     const isRefusalCurrent = this.#faults !== undefined || this.host.isAwaited(file.name);
-    if (file.isLost || (isRefusalCurrent && file.refusal && strength >= file.refusal.strength)) {
+    if (file.isTaken || (isRefusalCurrent && file.refusal && strength >= file.refusal.strength)) {
       return "external";
     }
     if (!this.#want(file, strength)) return "external";
@@ -231,7 +231,7 @@ export class NfsLockFiles extends LockFiles {
     wake();
   }
 
-  /** Reports a round's results to the table. Returns whether a restored lock has got its file. */
+  /** Reports a round's results to the table. Returns whether more files of holders are worth trying at once. */
   #finishRound({ startMs, tries, queries, locks, inspected }: Round, now: number): boolean {
     const faults = this.#faults = new Map<LockFile, Fault>();
     const retried: string[] = [];
@@ -239,7 +239,7 @@ export class NfsLockFiles extends LockFiles {
     this.#round = undefined;
     for (const [file, strength] of tries) {
       const result = locks.get(file.name)!;
-      hasProgressed ||= result === "locked" && file.locked < file.needed;
+      hasProgressed ||= result === "lost" || (result === "locked" && file.locked < file.needed);
       this.record(file, strength, result);
       this.#options.record?.(outcomeOf(result), (now - startMs) / 1_000);
       if (typeof result === "object") faults.set(file, result);
