@@ -1,7 +1,6 @@
 /**
  * Two hosts and a file server inside the `guest.sh` guest. They share one clock, so events can be ordered.
- * Daemons run alongside the test and stay reachable during a partition; only a daemon's mount and host name
- * determine which host it belongs to.
+ * Each daemon has its host's network, name and mount. Clients run beside the file server.
  *
  * @module
  */
@@ -14,6 +13,9 @@ const MAIN = fileURLToPath(new URL("../../../../server/main.ts", import.meta.url
 
 /** One of the two NFS clients. */
 export type Host = "a" | "b";
+
+const ADDRESSES = { a: "10.9.1.2", b: "10.9.2.2", server: "10.9.0.1" };
+const [TCP_PORT, HTTP_PORT] = [7_001, 7_002];
 
 /** The NFS lease time of the server, in milliseconds. */
 export const NFS_LEASE_MS = Number(Deno.env.get("GUEST_NFS_LEASE") ?? 10) * 1_000;
@@ -29,15 +31,29 @@ export function exportedDirectory(): string {
   return path.slice(environment("NFS_SRV").length);
 }
 
-/** Starts a daemon with a host's mount and host name. */
+/** Returns the URL of a host's daemon. */
+export function urlOf(host: Host): string {
+  return `distrilock://${ADDRESSES[host]}:${TCP_PORT}`;
+}
+
+/** Returns the HTTP origin of a host's daemon. */
+export function originOf(host: Host): string {
+  return `http://${ADDRESSES[host]}:${HTTP_PORT}`;
+}
+
+/** Starts the daemon of a host, with no option but its addresses. */
 export function startOn(
   host: Host,
   directory: string,
-  flags: readonly string[] = [],
   environment: Readonly<Record<string, string>> = {},
 ): Promise<DaemonProcess> {
-  const through = ["nsenter", `--uts=/run/uts-${host}`];
-  return startDaemonProcess(mountOf(host) + directory, flags, environment, [], through);
+  const flags = [
+    `--address=${ADDRESSES[host]}:${TCP_PORT}`,
+    `--http-address=${ADDRESSES[host]}:${HTTP_PORT}`,
+    "--insecure",
+  ];
+  const network = [`--allow-net=${ADDRESSES.a},${ADDRESSES.b}`];
+  return startDaemonProcess(mountOf(host) + directory, flags, environment, network, [`on-${host}`]);
 }
 
 /** Runs a command in the guest. */
@@ -48,15 +64,32 @@ export async function run(...command: readonly string[]): Promise<void> {
   equal(code, 0, `${command.join(" ")}: ${new TextDecoder().decode(stderr)}`);
 }
 
-/** Partitions a host from the file server until disposed. */
-export async function partitionHost(host: Host): Promise<AsyncDisposable & { heal(): Promise<void> }> {
-  await run("nfs-cut", host);
-  let isPartitioned = true;
-  const heal = async () => {
-    if (isPartitioned) await run("nfs-heal", host);
-    isPartitioned = false;
-  };
+/** A fault, which lasts until it is healed or disposed. */
+export interface Fault extends AsyncDisposable {
+  heal(): Promise<void>;
+}
+
+async function inject(begin: readonly string[], end: readonly string[]): Promise<Fault> {
+  await run(...begin);
+  let healed: Promise<void> | undefined;
+  const heal = () => healed ??= run(...end);
   return { heal, [Symbol.asyncDispose]: heal };
+}
+
+/** Cuts a host off from the file server, the other host and the clients. */
+export function partitionHost(host: Host): Promise<Fault> {
+  return inject(["nfs-cut", host], ["nfs-heal", host]);
+}
+
+/** Cuts a host off from the file server only. */
+export function cutNfs(host: Host): Promise<Fault> {
+  const route = (verb: string) => ["ip", "-n", host, "route", verb, "blackhole", ADDRESSES.server];
+  return inject(route("add"), route("del"));
+}
+
+/** Stops the file server. */
+export function stopNfsServer(): Promise<Fault> {
+  return inject(["nfs-server", "stop"], ["nfs-server", "start"]);
 }
 
 /** A process's exit code and output. */
@@ -97,15 +130,13 @@ export function serve(name: string, directory: string): Promise<ProcessResult> {
   return program(name, "--directory", directory, "--address", "127.0.0.1:0", "--http-address", "off");
 }
 
-/** Fills the disk of the server until disposed, with files beside the directories of tests. */
-export async function fillDisk(): Promise<AsyncDisposable & { free(): Promise<void> }> {
+/** Fills the disk of the server, with files beside the directories of tests. */
+export function fillDisk(): Promise<Fault> {
   const path = `${environment("NFS_SRV")}/filler`;
   // Use decreasing file sizes to fill the disk to the last block.
   const script = 'mkdir "$0"; for size in 256M 64M 16M 4M 1M 256K 64K 16K 4K; do for n in 1 2 3 4 5 6; do ' +
     'fallocate -l $size "$0/$size-$n" 2>/dev/null || break; done; done; sync';
-  await run("sh", "-c", script, path);
-  const free = () => run("rm", "-rf", path);
-  return { free, [Symbol.asyncDispose]: free };
+  return inject(["sh", "-c", script, path], ["rm", "-rf", path]);
 }
 
 /** Sleeps for `ms` milliseconds. */

@@ -1,3 +1,0 @@
-import { testInGuest } from "./guests.ts";
-
-testInGuest("partitioned hosts", { programs: ["cuts.ts"] });

@@ -1,5 +1,0 @@
-import { testInGuest } from "./guests.ts";
-
-testInGuest("paused or killed daemons and clients, and a full disk", {
-  programs: ["stops.ts", "full_disk.ts"],
-});
