@@ -37,9 +37,10 @@ export const LOCK_TO_END = 0;
  *
  * - `existing`: it must exist (else ENOENT)
  * - `create-new`: it must not exist (else EEXIST)
+ * - `create-sticky`: likewise, and the new file has the sticky bit
  * - `open-or-create`: either way
  */
-export type OpenMode = "existing" | "create-new" | "open-or-create";
+export type OpenMode = "existing" | "create-new" | "create-sticky" | "open-or-create";
 
 /** The properties of a file, written by {@link FileCalls.status}. The caller owns and reuses the object. */
 export interface FileStatus {
@@ -47,6 +48,8 @@ export interface FileStatus {
   links: number;
   /** True for a regular file, false for directories, pipes, devices and the like. */
   regular: boolean;
+  /** Whether the file has the sticky bit. */
+  isSticky: boolean;
   /** Size in bytes. */
   size: number;
   /** Upper 32 bits of the inode number: two halves, because one number would lose bits above 2^53. */
@@ -85,9 +88,16 @@ export interface FileCalls {
 
   /**
    * Tests a lock without taking it (`F_OFD_GETLK`). Returns the type of a conflicting lock ({@link LOCK_READ}
-   * or {@link LOCK_WRITE}), {@link LOCK_UNLOCK} if there is none, or a negative errno.
+   * or {@link LOCK_WRITE}), {@link LOCK_UNLOCK} if there is none, or a negative errno. `found` receives the
+   * length of that lock.
    */
-  conflicting(fd: number, type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number): number;
+  conflicting(
+    fd: number,
+    type: typeof LOCK_READ | typeof LOCK_WRITE,
+    start: number,
+    length: number,
+    found?: { length: number },
+  ): number;
 
   /**
    * Reads at `offset` into the buffer. Returns the number of bytes, which is smaller than the buffer at the
@@ -125,7 +135,16 @@ export interface FileCalls {
 
 /** Returns an object for {@link FileCalls.status}. */
 export function emptyStatus(): FileStatus {
-  return { links: 0, regular: false, size: 0, inodeHigh: 0, inodeLow: 0, deviceMajor: 0, deviceMinor: 0 };
+  return {
+    links: 0,
+    regular: false,
+    isSticky: false,
+    size: 0,
+    inodeHigh: 0,
+    inodeLow: 0,
+    deviceMajor: 0,
+    deviceMinor: 0,
+  };
 }
 
 /**

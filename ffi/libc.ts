@@ -117,8 +117,8 @@ const NO_PATH = new Uint8Array(1);
 const STATX_WORDS = 64;
 const STATX_LINKS = 0x4;
 const STATX_INODE = 0x100;
-/** `STATX_TYPE`, `STATX_NLINK`, `STATX_INO` and `STATX_SIZE`. */
-const STATX_STATUS = 0x1 | STATX_LINKS | STATX_INODE | 0x200;
+/** `STATX_TYPE`, `STATX_MODE`, `STATX_NLINK`, `STATX_INO` and `STATX_SIZE`. */
+const STATX_STATUS = 0x1 | 0x2 | STATX_LINKS | STATX_INODE | 0x200;
 const STATX_CHANGED = 0x40;
 /** `STATX_MODE`, `STATX_UID` and `STATX_GID`. */
 const STATX_OWNER = 0x2 | 0x8 | 0x10;
@@ -216,12 +216,21 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return this.#retrying(() => this.#call.fcntl(fd, F_OFD_SETLK, this.#flock));
   }
 
-  conflicting(fd: number, type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number): number {
+  conflicting(
+    fd: number,
+    type: typeof LOCK_READ | typeof LOCK_WRITE,
+    start: number,
+    length: number,
+    found?: { length: number },
+  ): number {
     const failure = this.#retrying(() => {
       encodeFlock(this.#flock, type, start, length);
       return this.#call.fcntl(fd, F_OFD_GETLK, this.#flock);
     });
-    return failure < 0 ? failure : (this.#flock[0] as number) & 0xffff;
+    if (failure < 0) return failure;
+    const { 0: conflict = 0, 4: lengthLow = 0, 5: lengthHigh = 0 } = this.#flock;
+    if (found) found.length = (lengthLow >>> 0) + lengthHigh * TWO_32;
+    return conflict & 0xffff;
   }
 
   /**
@@ -264,6 +273,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     const words = this.#statx;
     into.links = words[4] as number;
     into.regular = ((words[7] as number) & S_IFMT) === S_IFREG;
+    into.isSticky = ((words[7] as number) & S_ISVTX) !== 0;
     into.inodeLow = words[8] as number;
     into.inodeHigh = words[9] as number;
     into.size = (words[10] as number) + (words[11] as number) * TWO_32;
@@ -501,23 +511,23 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return true;
   }
 
-  #open(path: string, flags: number): number {
+  #open(path: string, flags: number, fileMode = FILE_MODE): number {
     if (!this.#setPath(path)) return -ERRNO.ENAMETOOLONG;
     const allFlags = OPEN_ALWAYS | this.#platform.openNoFollow | flags;
     for (let isFirst = true;; isFirst = false) {
-      const fd = this.#resultOrErrno(this.#call.open(this.#path, allFlags, FILE_MODE));
+      const fd = this.#resultOrErrno(this.#call.open(this.#path, allFlags, fileMode));
       if (!shouldRetry(fd, isFirst, ERRNO.EAGAIN)) return fd;
     }
   }
 
   #openOrCreate(path: string, mode: OpenMode, flags: number): number {
+    if (mode === "create-new") return this.#create(path, flags | CREATE_NEW, FILE_MODE);
+    if (mode === "create-sticky") return this.#create(path, flags | CREATE_NEW, FILE_MODE | S_ISVTX);
     for (let tries = 0; tries < CREATE_TRIES; tries++) {
-      if (mode !== "create-new") {
-        const fd = this.#open(path, flags);
-        if (fd !== -ERRNO.ENOENT || mode === "existing") return fd;
-      }
-      const fd = this.#create(path, flags | CREATE_NEW);
-      if (fd !== -ERRNO.EEXIST || mode === "create-new") return fd;
+      const existing = this.#open(path, flags);
+      if (existing !== -ERRNO.ENOENT || mode === "existing") return existing;
+      const created = this.#create(path, flags | CREATE_NEW, FILE_MODE);
+      if (created !== -ERRNO.EEXIST) return created;
     }
     return -ERRNO.EEXIST;
   }
@@ -526,15 +536,15 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    * Creates a file with its directory's owner and group. If that needs a chown, the file is prepared under a
    * temporary name, so that other users never get EACCES in between.
    */
-  #create(path: string, flags: number): number {
+  #create(path: string, flags: number, fileMode: number): number {
     const directory = path.slice(0, path.lastIndexOf("/") + 1);
     const owner = this.#ownerOf(directory);
     const changesOwner = owner && (owner.isForGroup || owner.user !== (this.#user ??= this.#call.geteuid()));
-    if (!changesOwner) return this.#open(path, flags);
+    if (!changesOwner) return this.#open(path, flags, fileMode);
     const tempPath = `${directory}.new-${Math.random().toString(36).slice(2)}`;
-    const fd = this.#open(tempPath, flags);
+    const fd = this.#open(tempPath, flags, fileMode);
     if (fd < 0) return fd;
-    this.#setOwner(fd, owner, FILE_MODE);
+    this.#setOwner(fd, owner, fileMode);
     this.#setPath(tempPath);
     const failure = this.#setPath(path, this.#newPath)
       ? this.#resultOrErrno(this.#call.link(this.#path, this.#newPath))
@@ -543,7 +553,9 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     if (failure === 0) return fd;
     this.close(fd);
     // The file system has no hard links.
-    return failure === -ERRNO.EPERM || failure === -ERRNO.EOPNOTSUPP ? this.#open(path, flags) : failure;
+    return failure === -ERRNO.EPERM || failure === -ERRNO.EOPNOTSUPP
+      ? this.#open(path, flags, fileMode)
+      : failure;
   }
 
   #statPath(path: string, mask: number, flags = 0): number {
@@ -565,7 +577,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
       (isForGroup && this.#call.fchown(fd, SAME_USER, group) !== -1);
     if (!changesOwner || !isForGroup) return;
     const isDirectory = ownerMode === DIRECTORY_MODE;
-    this.#call.fchmod(fd, ownerMode | ownerMode >> 3 | (isDirectory ? setgidBit : 0));
+    this.#call.fchmod(fd, ownerMode | (ownerMode & 0o700) >> 3 | (isDirectory ? setgidBit : 0));
   }
 }
 

@@ -60,6 +60,8 @@ import { JobFiles } from "./store/job_files.ts";
 import type { JobStore } from "./store/job_store.ts";
 import { LocalElection, type LocalElectionOptions, startExclusiveTerm } from "./store/local/election.ts";
 import type { Boot } from "./store/local/journal_time.ts";
+import { checkSettings } from "./store/local/settings.ts";
+import { LocalLockFiles } from "./store/lock_files/lock_files.ts";
 import type { Store } from "./store/store.ts";
 
 /** The open file limit to assume without libc. Deno raises the limit at startup; macOS has `OPEN_MAX`. */
@@ -109,11 +111,12 @@ export class Daemon {
     const { log, audit = auditInLog(log), onBroken, fetchWebhook: fetch } = options;
     const { directory, etcd, accessKeys, tlsCert, notifyUrl } = config;
     const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
-    const isShared = libc !== undefined && !etcd && !config.noLockFiles;
-    if (isShared) prepareDirectory(config, libc, log, clock);
+    const hasLockFiles = libc !== undefined && !etcd && !config.noLockFiles;
+    if (hasLockFiles) prepareDirectory(config, libc, log, clock);
     else if (!etcd) prepareLocalDirectory(directory, libc);
     this.#libc = libc;
-    this.#nfs = isShared ? detectNfs(libc, directory) : undefined;
+    this.#nfs = hasLockFiles ? detectNfs(libc, directory) : undefined;
+    if (!etcd && !this.#nfs) checkSettings(directory, { election: "local", lockFiles: hasLockFiles });
     const { plan, limits: fitted } = fitLimits(config, libc);
     this.#plan = plan;
     const limits = { ...fitted, ...clientLimits(config.limits, this.#nfs?.nfsLeaseMs, log) };
@@ -133,6 +136,17 @@ export class Daemon {
       poll: new IoPoll(),
       audit,
       notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log, fetch }),
+      openLockFiles: hasLockFiles
+        ? (host, { operations }) =>
+          new LocalLockFiles(host, {
+            ...limits,
+            calls: new CountedCalls(libc, operations, clock.running),
+            directory,
+            keepFiles: config.keepFiles,
+            entries: libc.list(directory),
+            log: throttledLog(log, this.#resources.use(new Throttle())),
+          })
+        : undefined,
       gate: keys?.gate ?? OPEN_GATE,
       reloads: this.#reloads.counts,
       history,
@@ -171,7 +185,7 @@ export class Daemon {
     const context = this.#context;
     const { config, poll, log } = context;
     const libc = this.#libc;
-    if (libc && this.#hasLockFiles) {
+    if (libc && this.#nfs) {
       this.#localService = await Service.open(
         context,
         (parts) => openLockFiles(context, parts, libc, this.#nfs),
@@ -421,7 +435,7 @@ function prepareDirectory(config: Config, libc: Libc, log: Log, clock: Clock): v
       () => Deno.mkdirSync(own, { mode: 0o700 }),
     );
   }
-  libc.makeDirectory(`${own}/${TOMBSTONE_DIRECTORY}`);
+  if (detectNfs(libc, directory)) libc.makeDirectory(`${own}/${TOMBSTONE_DIRECTORY}`);
 }
 
 /** Logs directory failures, and strips the directory's path from the error that clients receive. */

@@ -71,6 +71,7 @@ import { type Observer, observers, Sessions } from "./session/sessions.ts";
 import { type ContentStore, memoryContents } from "./store/contents.ts";
 import type { Term } from "./store/election.ts";
 import { type JobStore, jobTables } from "./store/job_store.ts";
+import type { LockFiles, LockFilesHost } from "./store/lock_files/lock_files.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { RestoredSession } from "./store/store.ts";
 import type { TableStore } from "./store/table_store.ts";
@@ -106,6 +107,8 @@ export interface ServiceContext {
   readonly jobWatchIntervalMs?: number | undefined;
   /** Lets tests check the health more often. */
   readonly healthIntervalMs?: number | undefined;
+  /** Opens a term's lock files. Absent if there are none. */
+  readonly openLockFiles?: ((host: LockFilesHost, parts: TermParts) => LockFiles) | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
   /** What the active daemon of a cluster can call while this daemon is a standby. */
@@ -138,6 +141,9 @@ export interface StoreParts {
   /** Disposed when the service closes. */
   readonly resources: DisposableStack;
 }
+
+/** What the lock files of a term are opened with. */
+export type TermParts = Pick<StoreParts, "operations"> & { readonly term: Term };
 
 /** A store, and what it keeps besides locks. */
 export interface OpenedStore {
@@ -289,9 +295,12 @@ export class Service {
     term: Term,
     { signal, ...standbys }: Pick<OpenedStore, "callStandbys" | "cluster"> & { signal?: AbortSignal } = {},
   ): Promise<Service> {
-    const { clock, limits } = context;
+    const { clock, limits, openLockFiles: open } = context;
     return Service.open(context, async (parts) => {
-      const store = new MemoryStore({ ...parts, clock, limits, persistence: await term.recover(parts) });
+      const persistence = await term.recover(parts);
+      const openLockFiles = open && ((host: LockFilesHost) => open(host, { ...parts, term }));
+      const store = new MemoryStore({ ...parts, clock, limits, persistence, openLockFiles });
+      parts.resources.defer(() => store.closeLockFiles());
       const secrets = store.table<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       return {
@@ -432,6 +441,7 @@ export class Service {
   fence(): void {
     const { gate } = this;
     gate.close();
+    if (this.#opened.store instanceof MemoryStore) this.#opened.store.closeLockFiles();
     this.#stopHistory();
     this.#batch(() => this.connections.abortAll(gate.fault));
   }

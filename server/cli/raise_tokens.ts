@@ -17,6 +17,7 @@ import { raiseEtcdTokens } from "../store/etcd/repair.ts";
 import { ifExists, openFile, syncDirectory } from "../store/local/files.ts";
 import { checkFormat, hasLocalJournal, inUse, ownDirectory, pathOf } from "../store/local/owner.ts";
 import { readFloor, writeLimit } from "../store/local/token_counter.ts";
+import { isOnNfs } from "../store/doctor/local.ts";
 import { FLOOR_MAX } from "../store/token_floor.ts";
 
 /** Resolves to the text to print. Rejects with a UsageError, a LedgerError, an EtcdFault or an OS error. */
@@ -41,7 +42,7 @@ export async function runRaiseTokens(argv: readonly string[], env: ReadVariable)
   }
   using libc = Libc.openIfAvailable(libcPath);
   const own = `${directory}/${PRIVATE_DIRECTORY}`;
-  const hasLedger = libc !== undefined && !config.noLockFiles && !hasLocalJournal(directory);
+  const hasLedger = libc !== undefined && isOnNfs(directory, libc) && !hasLocalJournal(directory);
   if (!hasLedger) checkFormat(directory);
   const path = pathOf(directory, hasLedger ? "ledger" : "tokens");
   if (libc) {

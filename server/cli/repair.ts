@@ -93,14 +93,11 @@ function readDirect(libc: Libc, path: string): Uint8Array | undefined {
  * requests.
  */
 function salvage(path: string): number {
-  const { uid, gid } = Deno.statSync(path);
   using file = new RecordFile<LocalRecord>(path);
   const { state: replay, last } = new LocalReplay(file.recover(() => {}));
   replay.reconcile();
   file.beginCompaction([...last ? [last] : [], ...replay.records()]);
   file.finishCompaction();
   file.sync();
-  // The command may run as root, and the daemon must still be able to open the file.
-  if (uid !== null) Deno.chownSync(path, uid, gid);
   return [...replay.requests()].length;
 }

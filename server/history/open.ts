@@ -14,13 +14,11 @@ import { HistoryThread } from "./thread.ts";
 
 /** Starts the history, unless it is turned off. Problems are logged, and never prevent the daemon's start. */
 export function openHistory(config: Config, libc: Libc | undefined, log: Log): HistoryStorage | undefined {
-  const { historyAge: ageMsMax, historySize: bytesMax, address, httpAddress, etcd, noLockFiles } = config;
+  const { historyAge: ageMsMax, historySize: bytesMax, etcd } = config;
   if (bytesMax === 0) return undefined;
   const directory = localDirectory(config, libc, log);
-  const isShared = !etcd && (noLockFiles || !libc);
-  // The daemons of a directory with lock files find their own history again by their ports.
-  const name = etcd || isShared ? "history" : `history-${(address ?? httpAddress)?.port}`;
-  return new HistoryThread({ stem: directory && `${directory}/${name}`, isShared, ageMsMax, bytesMax }, log);
+  const isShared = !etcd && directory !== undefined;
+  return new HistoryThread({ stem: directory && `${directory}/history`, isShared, ageMsMax, bytesMax }, log);
 }
 
 function localDirectory(config: Config, libc: Libc | undefined, log: Log): string | undefined {

@@ -52,6 +52,9 @@ export interface Admitter {
    */
   settle(name: string, union: Mode, now: number, isBulk?: boolean): void;
 
+  /** Whether a name counts against `lockFilesMax`. Absent if every name does. */
+  hasLockFile?(name: string): boolean;
+
   /** Returns the value block read by the last successful {@link admit} of the name. */
   value(name: string): ValueBlock | undefined;
 
@@ -97,3 +100,7 @@ export interface Admitter {
 
 /** How long a try-lock (`wait: 0`) waits for an asynchronous admission. */
 export const TRY_ADMISSION_MS = 1_000;
+
+/** What to do if too many names have lock files. */
+export const LOCK_FILES_ADVICE =
+  'Use names with a "/", which need no lock file, or give the server a higher open file limit or --no-lock-files.';

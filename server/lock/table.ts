@@ -32,7 +32,13 @@ import {
   Responder,
   superseded,
 } from "./responses.ts";
-import { type Admission, type Admitter, type Candidate, TRY_ADMISSION_MS } from "./admission.ts";
+import {
+  type Admission,
+  type Admitter,
+  type Candidate,
+  LOCK_FILES_ADVICE,
+  TRY_ADMISSION_MS,
+} from "./admission.ts";
 import {
   type Acquire,
   type Break,
@@ -717,12 +723,14 @@ export class LockTable {
   #refuseNames({ account }: SessionLocks, names: readonly string[]): Fault | undefined {
     if (this.#fileQuotas.refusal(account, names.length) === undefined) return undefined;
     let newCount = 0;
-    for (const name of names) if (!this.resources.has(name)) newCount++;
+    for (const name of names) if (this.#hasLockFile(name) && !this.resources.has(name)) newCount++;
     const refusal = newCount > 0 ? this.#fileQuotas.refusal(account, newCount) : undefined;
     if (refusal === undefined) return undefined;
     return {
       code: "LIMIT",
-      message: `Cannot lock "${withoutSlot(names[0]!)}": too many open lock files; ${refusal}.`,
+      message: `Cannot lock "${
+        withoutSlot(names[0]!)
+      }": too many lock files; ${refusal}. ${LOCK_FILES_ADVICE}`,
     };
   }
 
@@ -732,7 +740,7 @@ export class LockTable {
 
   #createResource(name: string, account: string): Resource {
     // New requests were already checked, so only requests restored after a restart can exceed the quota.
-    this.#fileQuotas.forceAdd(account);
+    if (this.#hasLockFile(name)) this.#fileQuotas.forceAdd(account);
     return this.resources.create(name, account);
   }
 
@@ -744,7 +752,12 @@ export class LockTable {
   }
 
   #dropIfEmpty(resource: Resource): void {
-    if (this.resources.removeIfEmpty(resource)) this.#fileQuotas.add(resource.account, -1);
+    const isRemoved = this.resources.removeIfEmpty(resource);
+    if (isRemoved && this.#hasLockFile(resource.name)) this.#fileQuotas.add(resource.account, -1);
+  }
+
+  #hasLockFile(name: string): boolean {
+    return this.#admitter.hasLockFile?.(name) ?? true;
   }
 
   /**

@@ -7,14 +7,7 @@ import type { ErrorCode } from "../../client/protocol/codes.ts";
 import type { LossReason } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { ERRNO, lockRefused } from "../../ffi/errno.ts";
-import type {
-  FileCalls,
-  FileStatus,
-  LOCK_READ,
-  LOCK_WRITE,
-  LockType,
-  OpenMode,
-} from "../../ffi/file_calls.ts";
+import type { FileCalls, FileStatus, LockType, OpenMode } from "../../ffi/file_calls.ts";
 import { assert } from "../runtime/assert.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -439,8 +432,8 @@ export class CountedCalls implements FileCalls {
     return result;
   }
 
-  conflicting(fd: number, type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number): number {
-    return count(this.#counts.query, this.#calls.conflicting(fd, type, start, length));
+  conflicting(...args: Parameters<FileCalls["conflicting"]>): number {
+    return count(this.#counts.query, this.#calls.conflicting(...args));
   }
 
   read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {

@@ -14,6 +14,11 @@ const PLAIN_NAME = /^[A-Za-z0-9._-]+$/;
 /** Matches the file of a name that is stored only as a hash. */
 export const HASHED_NAME = /^=[0-9a-f]{64}\.lck$/;
 
+/** Whether a name has a lock file. These are the only names that the original distrilock accepts. */
+export function isPlainName(name: string): boolean {
+  return PLAIN_NAME.test(name) && name.length + SUFFIX.length <= FILE_NAME_BYTES_MAX;
+}
+
 /**
  * Returns the file name of a valid lock name: `<name>.lck`, with every UTF-8 byte outside `A-Z a-z 0-9 . _ -`
  * percent-encoded, so that a name can never leave the directory. If that exceeds the limit for file names, it
@@ -27,7 +32,7 @@ export const HASHED_NAME = /^=[0-9a-f]{64}\.lck$/;
  * ```
  */
 export function lockFileName(name: string): string {
-  if (PLAIN_NAME.test(name) && name.length + SUFFIX.length <= FILE_NAME_BYTES_MAX) return name + SUFFIX;
+  if (isPlainName(name)) return name + SUFFIX;
   const encoded = encodeURIComponent(name).replace(/[!'()*~]/g, (character) => {
     return "%" + character.charCodeAt(0).toString(16).toUpperCase();
   });

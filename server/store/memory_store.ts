@@ -7,10 +7,11 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Guarantee, ValueBlock } from "../../client/protocol/messages.ts";
-import { CONFLICTS } from "../../client/protocol/modes.ts";
-import type { Admission } from "../lock/admission.ts";
+import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
+import type { Admission, Candidate } from "../lock/admission.ts";
 import type { Break, SessionId, SetValue } from "../lock/commands.ts";
 import { isKeptSession } from "../lock/minimum_hold.ts";
+import { union } from "../lock/mode.ts";
 import type { LockRequest, QueueEntry } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -18,11 +19,14 @@ import type { Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
 import {
   type Arbiter,
+  type ExternalLocks,
   type ExternalLookup,
   NO_EXTERNAL_LOCKS,
   type OnBroken,
   type Verdict,
 } from "./arbiter.ts";
+import { isPlainName } from "./file_names.ts";
+import type { LockFiles, LockFilesHost } from "./lock_files/lock_files.ts";
 import { Recorder } from "./journal/recorder.ts";
 import { compareForRestore, type JournalSink, type SavedLock, VALUES_TABLE } from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
@@ -64,19 +68,22 @@ export interface MemoryStoreOptions
   extends Pick<TableStoreOptions, "effects" | "clock" | "timers" | "limits"> {
   /** Without it, nothing is saved and tokens start at 1. */
   readonly persistence?: Persistence;
+  readonly openLockFiles?: ((host: LockFilesHost) => LockFiles) | undefined;
+  readonly wake?: () => void;
 }
 
 /** A lock table that admits every grant itself, and optionally journals its state. */
 export class MemoryStore extends TableStore {
   readonly values: Values;
   readonly #persistence: Persistence | undefined;
+  readonly #files: LockFiles | undefined;
   readonly #clock: Clock;
   readonly #timers: Timers;
   /** The journal already has the request that is being restored, so its changes are not recorded. */
   #restoring: Pick<SavedLock, "id" | "lock"> | undefined;
 
   /** With `persistence`, call {@link restoreAll} before anything else. */
-  constructor({ persistence, ...options }: MemoryStoreOptions) {
+  constructor({ persistence, openLockFiles, wake = () => {}, ...options }: MemoryStoreOptions) {
     const { clock, timers, limits } = options;
     const recorder = persistence && new Recorder({
       ...persistence,
@@ -89,11 +96,22 @@ export class MemoryStore extends TableStore {
     });
     const rows = recorder?.table<StoredValue>(VALUES_TABLE) ?? new Map();
     const values = new Values(rows, limits.dataBytesMax, () => persistence?.journal.requestSync?.());
-    const arbiter = () => new MemoryArbiter(persistence, values, limits.locksMax ?? Infinity);
-    super({ ...options, limits: { ...limits, lockFilesMax: Infinity }, daemon: "", arbiter });
+    const files = openLockFiles?.({
+      clock,
+      timers,
+      wake,
+      isAwaited: (name) =>
+        !!(this.resources.get(name)?.waiting || this.resources.get(name)?.conversions.size),
+      retry: (name, now) => this.retry(name, now),
+      lose: (name, now) => this.lose(name, "store", now),
+      conclude() {},
+    });
+    const arbiter = () => new MemoryArbiter(persistence, files, values, limits.locksMax ?? Infinity);
+    super({ ...options, daemon: "", arbiter });
     this.recorder = recorder;
     this.values = values;
     this.#persistence = persistence;
+    this.#files = files;
     this.#clock = clock;
     this.#timers = timers;
   }
@@ -156,6 +174,11 @@ export class MemoryStore extends TableStore {
     assert(outcome === true, "every journaled request is restored");
   }
 
+  /** Releases the kernel locks, because the term is ending. Idempotent. */
+  closeLockFiles(): void {
+    this.#files?.close();
+  }
+
   /** See {@link Persistence.raiseTokens}. */
   raiseTokens(floor: number): number {
     assert(this.#persistence, "the store is persistent");
@@ -207,7 +230,12 @@ class MemoryArbiter implements Arbiter {
   readonly #writing = new Set<string>();
   #token = 0;
 
-  constructor(persistence: Persistence | undefined, values: Values, valuesMax: number) {
+  constructor(
+    persistence: Persistence | undefined,
+    readonly files: LockFiles | undefined,
+    values: Values,
+    valuesMax: number,
+  ) {
     this.guarantee = persistence?.guarantee ?? "local";
     this.#persistence = persistence;
     this.#values = values;
@@ -215,29 +243,39 @@ class MemoryArbiter implements Arbiter {
   }
 
   get available(): boolean {
-    return this.problem === undefined;
+    return this.outage === undefined;
   }
 
   get problem(): string | undefined {
-    return this.outage;
+    return this.outage ?? this.files?.problem;
   }
 
   get outage(): string | undefined {
     return this.#persistence?.outage;
   }
 
-  admit(): Admission {
-    if (!this.#persistence) return ++this.#token;
-    return this.#persistence.pauseMs ? "external" : this.#persistence.nextToken();
+  admit(candidate: Candidate, modes: Mode): Admission {
+    if (this.#persistence?.pauseMs) return "external";
+    const admission = this.files?.admit(candidate, modes) ?? true;
+    if (admission !== true) return admission === "pending" ? "external" : admission;
+    const token = this.#persistence?.nextToken() ?? ++this.#token;
+    if (typeof token !== "number") this.settle(candidate.resource.name, union(candidate.resource.heldModes));
+    return token;
   }
 
-  /** Always succeeds, because nothing was granted between the journal's last record and the restore. */
-  readmit({ resource, valueOpen }: QueueEntry): boolean {
+  readmit({ resource, valueOpen }: QueueEntry, _run: number, modes: Mode): boolean {
     if (valueOpen) this.#writing.add(resource.name);
+    this.files?.restore(resource.name, modes);
     return true;
   }
 
-  settle(): void {}
+  settle(name: string, modes: Mode): void {
+    this.files?.settle(name, modes);
+  }
+
+  hasLockFile(name: string): boolean {
+    return this.files !== undefined && isPlainName(name);
+  }
 
   /** Needs no polling, because all waiters are retried at the end of a recovery pause. */
   awaitExternal(): void {}
@@ -270,14 +308,28 @@ class MemoryArbiter implements Arbiter {
 
   externalHolder(): undefined {}
 
-  inspect(_names: readonly string[], _now: number, done: (external: ExternalLookup) => void): void {
+  inspect(names: readonly string[], _now: number, done: (external: ExternalLookup) => void): void {
     const message = this.#persistence?.pauseMs ? this.outage : undefined;
-    const fault = message === undefined ? undefined : { code: "STORE_UNAVAILABLE", message } as const;
-    done(() => fault ? { ...NO_EXTERNAL_LOCKS, fault } : NO_EXTERNAL_LOCKS);
+    if (message) return done(() => ({ ...NO_EXTERNAL_LOCKS, fault: { code: "STORE_UNAVAILABLE", message } }));
+    const found = new Map<string, ExternalLocks>();
+    for (const name of names.filter((name) => this.hasLockFile(name))) {
+      this.files!.inspect(
+        name,
+        (mode) =>
+          found.set(
+            name,
+            mode && typeof mode === "object"
+              ? { ...NO_EXTERNAL_LOCKS, fault: mode }
+              : { mode, holder: undefined },
+          ),
+      );
+    }
+    done((name) => found.get(name) ?? NO_EXTERNAL_LOCKS);
   }
 
-  verify(_name: string, _lock: QueueEntry, now: number, done: (verdict: Verdict, now: number) => void): void {
-    done(true, now);
+  verify(name: string, _lock: QueueEntry, now: number, done: (verdict: Verdict, now: number) => void): void {
+    if (this.files) this.files.verify(name, (fault) => done(fault ?? true, now));
+    else done(true, now);
   }
 
   break(_command: Break, now: number, done: OnBroken): void {
@@ -289,6 +341,7 @@ class MemoryArbiter implements Arbiter {
   }
 
   close(): Promise<void> {
+    this.files?.close();
     return Promise.resolve();
   }
 }

@@ -5,14 +5,7 @@
  * @module
  */
 import { assert } from "../../server/runtime/assert.ts";
-import type {
-  FileCalls,
-  FileStatus,
-  LOCK_READ,
-  LOCK_WRITE,
-  LockType,
-  OpenMode,
-} from "../../ffi/file_calls.ts";
+import type { FileCalls, FileStatus, LockType, OpenMode } from "../../ffi/file_calls.ts";
 
 /** The name of one of the {@link FileCalls}. */
 export type CallKind = keyof FileCalls;
@@ -104,8 +97,8 @@ export class FaultyFiles implements FileCalls {
     return this.#run("tryLock", () => this.#files.tryLock(fd, type, start, length));
   }
 
-  conflicting(fd: number, type: typeof LOCK_READ | typeof LOCK_WRITE, start: number, length: number): number {
-    return this.#run("conflicting", () => this.#files.conflicting(fd, type, start, length));
+  conflicting(...args: Parameters<FileCalls["conflicting"]>): number {
+    return this.#run("conflicting", () => this.#files.conflicting(...args));
   }
 
   read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {

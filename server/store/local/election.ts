@@ -40,11 +40,8 @@ export class LocalElection implements Election {
   poll(candidate: Candidate): Promise<LocalJournal | undefined> {
     return Promise.try(() => {
       const { directory } = this.#options;
-      if (!this.#owner) checkFormat(directory);
       const owner = this.#owner ??= new OwnerFile(directory);
       if (!candidate.isEligible || !owner.tryLock()) return void candidate.follow(this.#readActive());
-      // A daemon with lock files may have used the directory meanwhile.
-      checkFormat(directory);
       const socket = this.#publish(candidate.daemon);
       this.#owner = undefined;
       return new LocalJournal({ ...this.#options, owner, socket });

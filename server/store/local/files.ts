@@ -5,6 +5,7 @@
  */
 import { dirname } from "node:path";
 import { assert } from "../../runtime/assert.ts";
+import { isSystemError } from "../../runtime/system_error.ts";
 import { writeAllSync } from "../../runtime/write_all.ts";
 import { decodeLines, encodeLines, JournalDamagedError } from "../journal/codec.ts";
 
@@ -14,7 +15,34 @@ const COMPACTION_BYTES_MIN = 16 * 2 ** 20;
 
 /** Opens a private file for reading and writing, and creates it if it is missing. */
 export function openFile(path: string): Deno.FsFile {
-  return Deno.openSync(path, { read: true, write: true, create: true, mode: 0o600 });
+  const existing = ifExists(() => Deno.openSync(path, { read: true, write: true }));
+  if (existing) return existing;
+  const file = Deno.openSync(path, { read: true, write: true, create: true, mode: 0o600 });
+  inheritOwner(path);
+  return file;
+}
+
+/**
+ * Gives a new file its directory's owner and, if the group may write there, its group. The next daemon may
+ * run as that owner or as another member of the group.
+ */
+function inheritOwner(path: string): void {
+  const { uid, gid, mode } = Deno.statSync(dirname(path));
+  if (Deno.build.os === "windows") return;
+  const attempt = (change: () => void) => {
+    try {
+      change();
+      return true;
+    } catch (error) {
+      // Only root can give a file away, and not every file system has owners.
+      if (!isSystemError(error)) throw error;
+      return false;
+    }
+  };
+  const isForGroup = (mode! & 0o020) !== 0;
+  const hasGroup = attempt(() => Deno.chownSync(path, uid, gid)) ||
+    (isForGroup && attempt(() => Deno.chownSync(path, null, gid)));
+  if (hasGroup && isForGroup) attempt(() => Deno.chmodSync(path, 0o660));
 }
 
 /** Reads up to `length` bytes. */

@@ -16,7 +16,7 @@ export function privateDirectoryOf(directory: string): string {
 /** Returns the path of one of a directory's files. Only a directory with lock files has a ledger. */
 export function pathOf(
   directory: string,
-  file: "owner" | "active" | "tokens" | "journal" | "ledger",
+  file: "owner" | "active" | "tokens" | "journal" | "settings" | "ledger",
 ): string {
   return `${privateDirectoryOf(directory)}/${file}`;
 }
@@ -30,8 +30,8 @@ export function hasLocalJournal(directory: string): boolean {
 export function checkFormat(directory: string): void {
   if (!ifExists(() => Deno.statSync(pathOf(directory, "ledger")))) return;
   throw new SharingError(
-    `Cannot use ${directory}: a server with lock files, or an earlier version, has written it in another ` +
-      'format. Nothing was changed. Run "distrilock backup" against that server, start this one on a new ' +
+    `Cannot use ${directory}: an earlier version has written it in another ` +
+      'format. Nothing was changed. Run "distrilock backup" against that version, start this one on a new ' +
       'directory, and run "distrilock restore".',
   );
 }
