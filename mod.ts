@@ -1,6 +1,7 @@
 /**
  * The Deno entry point: the client library, plus `openDirectory`, which provides the same API on a lock
- * directory without a daemon. The npm package is built from `client/` and contains the same client.
+ * directory without setting up a server. The npm package is built from `client/` and contains the same
+ * client.
  *
  * ```ts ignore
  * import { openDirectory } from "./mod.ts";

@@ -85,6 +85,11 @@ export class Connection implements TransportEvents {
     return this.#transport?.renewer;
   }
 
+  /** See `Transport.isLocal`. */
+  get isLocal(): boolean {
+    return this.#transport?.isLocal === true;
+  }
+
   /** Sends a frame; returns false when the connection has ended. */
   send(frame: string): boolean {
     if (this.#isClosed) return false;

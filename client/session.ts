@@ -376,7 +376,7 @@ export class Session implements ConnectionListener, LockSession {
     this.#hello = hello;
     this.#syncServerTime(hello);
     const { session, secret, grace, heartbeatMs, validFor } = hello;
-    if (grace !== undefined) {
+    if (grace !== undefined && !connection.isLocal) {
       // Detect a dead connection early enough to resume within the grace period. Without a grace period, the
       // session timer handles this.
       const beatMs = Math.min(heartbeatMs || Infinity, grace / MISSED_BEATS_MAX ** 2, RESUMABLE_BEAT_MS_MAX);
@@ -401,6 +401,8 @@ export class Session implements ConnectionListener, LockSession {
       }
       this.#extendTimers(sentMs, validFor);
       this.locks.onResumed(hello);
+      // From this request on, the server releases the locks as soon as this process exits ([P-160]).
+      if (connection.isLocal) this.#sendHeartbeat();
     }
     if (this.#timer !== undefined) this.renewer?.keep("session", this.#timer.renewedLifeMs!);
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
@@ -415,7 +417,10 @@ export class Session implements ConnectionListener, LockSession {
         renews: true,
         renew: () => this.ping(),
         warn: () => this.locks.forEach((lock) => lock.warn()),
-        confirmedMs: () => this.renewer?.confirmedMs(id) ?? -Infinity,
+        confirmedMs: () =>
+          id === "session" && this.#connection?.isLocal
+            ? this.clock.now()
+            : this.renewer?.confirmedMs(id) ?? -Infinity,
         lose: (_reason, details) => lose(details),
       });
     const lifeMs = grace ?? (heartbeatMs ? MISSED_BEATS_MAX * heartbeatMs : undefined);

@@ -1,6 +1,6 @@
 /**
- * Uses a lock directory directly, without a daemon: `without_daemon.ts DIRECTORY`. The lock excludes other
- * processes and daemons that use the same directory.
+ * Locks without setting up a server: `without_daemon.ts DIRECTORY`. The lock excludes all other clients of
+ * the directory. If no daemon serves it, `openDirectory` starts one, which exits when it is idle.
  *
  * @module
  */

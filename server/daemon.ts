@@ -10,10 +10,9 @@ import type { Fault } from "../client/protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "../client/protocol/limits.ts";
 import type { Guarantee } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
-import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { ERRNO } from "../ffi/errno.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
-import { ClusterNode } from "./cluster/node.ts";
+import { ClusterNode, type NodeOptions } from "./cluster/node.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
 import type { HistoryStorage, Query } from "./history/entries.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
@@ -58,7 +57,7 @@ import { checkDirectoryAtStartup } from "./store/doctor/directory.ts";
 import { isOnNfs } from "./store/doctor/local.ts";
 import { JobFiles } from "./store/job_files.ts";
 import type { JobStore } from "./store/job_store.ts";
-import { LocalElection, type LocalElectionOptions, startExclusiveTerm } from "./store/local/election.ts";
+import { LocalElection, type LocalElectionOptions } from "./store/local/election.ts";
 import type { Boot } from "./store/local/journal_time.ts";
 import { checkSettings } from "./store/local/settings.ts";
 import { LocalLockFiles } from "./store/lock_files/lock_files.ts";
@@ -73,7 +72,8 @@ const LOCAL_PEER = { host: "127.0.0.1", listenHost: "127.0.0.1", port: 0 };
 /** A daemon's injected dependencies. */
 export interface DaemonOptions
   extends
-    Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs" | "healthIntervalMs"> {
+    Pick<ServiceContext, "log" | "extraObservers" | "createApp" | "jobWatchIntervalMs" | "healthIntervalMs">,
+    Pick<NodeOptions, "handOver"> {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   readonly clock?: Clock;
@@ -85,10 +85,10 @@ export interface DaemonOptions
    */
   readonly onBroken: (error: unknown) => void;
   /**
-   * Joins the etcd cluster. Injected, like `createApp`, so that an embedded daemon does not load the code.
+   * Joins the etcd cluster. Injected, like `createApp`, so that a helper daemon does not load the code.
    */
   readonly joinCluster?: (context: ServiceContext, libc: Libc | undefined) => Promise<ClusterNode>;
-  /** Starts the lock history. An embedded daemon has none. */
+  /** Starts the lock history. A helper daemon has none. */
   readonly openHistory?: (config: Config, libc: Libc | undefined, log: Log) => HistoryStorage | undefined;
 }
 
@@ -181,7 +181,7 @@ export class Daemon {
     return daemon;
   }
 
-  async #start({ joinCluster }: DaemonOptions): Promise<void> {
+  async #start({ joinCluster, handOver }: DaemonOptions): Promise<void> {
     const context = this.#context;
     const { config, poll, log } = context;
     const libc = this.#libc;
@@ -190,33 +190,21 @@ export class Daemon {
         context,
         (parts) => openLockFiles(context, parts, libc, this.#nfs),
       );
-    } else if (!config.address && !config.httpAddress) await this.#startEmbedded();
+    }
     // Bind the ports before joining a cluster, so that a daemon that cannot start causes no failover.
     const ports = this.#ports = new Ports(config, log);
     for (const port of ports.numbers) context.tunePort(port);
-    if (ports.numbers.length > 0) {
-      await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
-    }
+    await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
     if (config.etcd) {
       assert(joinCluster, "joinCluster is provided when etcd is configured");
       this.#cluster = await joinCluster(context, libc);
     } else if (!this.#localService) {
       const election = new LocalElection(this.#electionOptions());
-      this.#cluster = await ClusterNode.start(context, { election, peer: LOCAL_PEER });
+      this.#cluster = await ClusterNode.start(context, { election, peer: LOCAL_PEER, handOver });
     }
     const handler: Pick<Service, "serve"> = this.#cluster ?? this.#service;
     const { connections } = this.#cluster?.idle ?? this.#service;
     ports.serve(connections, (kind, socket: Socket) => handler.serve(kind, socket));
-  }
-
-  /**
-   * An embedded daemon has no standbys, because the host program's blocked thread would stall their clients.
-   */
-  async #startEmbedded(): Promise<void> {
-    const term = startExclusiveTerm(this.#electionOptions());
-    this.#resources.defer(() => term.close());
-    this.#localService = await Service.restore(this.#context, term);
-    term.serve(this.#localService);
   }
 
   #electionOptions(): LocalElectionOptions {
@@ -245,9 +233,14 @@ export class Daemon {
     return this.#ports!.addresses;
   }
 
-  /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
-  join(events: TransportEvents): Transport {
-    return this.#service.join(events);
+  /** Whether this daemon has the lock table, as opposed to being a standby or having stopped. */
+  get isActive(): boolean {
+    return this.#cluster?.isActive === true;
+  }
+
+  /** See `Service.hasClients`. */
+  get hasClients(): boolean {
+    return this.#service.hasClients;
   }
 
   /** The reload function of each component, by name. On failure it throws and keeps the previous state. */

@@ -1,29 +1,32 @@
 /**
- * Embedded mode: locks on a directory without a separate server. Runs a daemon without ports in this process
- * and connects one client to it in memory. The locks exclude all other processes and daemons that use the
- * same directory.
+ * `openDirectory`: locks on a directory without setting up a server. The client connects to the directory's
+ * active daemon, and starts a helper daemon if there is none.
  *
  * @module
  */
 import { isAbsolute } from "node:path";
 import type { Client } from "../client/client.ts";
-import { type ConnectOptions, connectWith } from "../client/connect.ts";
-import type { OpenTransport } from "../client/transport/transport.ts";
-import { SYSTEM_CLOCK } from "./runtime/clock.ts";
-import { createLog, SILENT_LOG } from "./runtime/log.ts";
+import { type ConnectOptions, connectWith, GRACE_MS_DEFAULT } from "../client/connect.ts";
+import { ConnectionError } from "../client/errors.ts";
 import { checkDenoVersion } from "./runtime/system_error.ts";
-import { readConfig } from "./config/config.ts";
-import type { Daemon } from "./daemon.ts";
 
-/** A placeholder address for the embedded daemon. */
-const ADDRESS = "distrilock://in-process";
+/** A placeholder, because the real address changes with the active daemon. */
+const ADDRESS = "distrilock://lock-directory";
 
-/** Options for {@link openDirectory}, including how this process appears to other clients. */
-export interface DirectoryOptions
-  extends Pick<ConnectOptions, "name" | "host" | "prefix" | "reason" | "labels"> {
+/** Options for {@link openDirectory}. The last four apply only if the call has to start a daemon. */
+export interface DirectoryOptions extends
+  Pick<
+    ConnectOptions,
+    "name" | "host" | "prefix" | "reason" | "labels" | "accessKey" | "connectTimeoutMs"
+  > {
+  /**
+   * How long this process has to reconnect when the directory's daemon is replaced. That needs the event
+   * loop, so set it above your longest blocking operation. Default: 10 s.
+   */
+  readonly grace?: ConnectOptions["grace"];
   /** Path of the C library; found automatically by default. */
   readonly libc?: string | undefined;
-  /** Create no lock files, which is faster but refuses other processes. Default: only without FFI. */
+  /** Create no lock files, which only external programs need. Default: only without FFI. */
   readonly noLockFiles?: boolean | undefined;
   /** Keep unused lock files instead of deleting them. Default: false. */
   readonly keepFiles?: boolean | undefined;
@@ -32,21 +35,19 @@ export interface DirectoryOptions
    * support. Default: false.
    */
   readonly force?: boolean | undefined;
-  /** Receives each log line as JSON, including warnings about the directory. Default: no logging. */
-  readonly log?: ((line: string) => void) | undefined;
 }
 
 /**
- * Opens a lock directory, creating it if needed, and returns a regular client that needs no server. The locks
- * are kernel locks, so they are released whenever this process exits. Closing the client closes all files. A
- * relative path is resolved against the current working directory.
+ * Opens a lock directory, creating it if needed, and returns a regular client. If no daemon serves the
+ * directory, this starts one in the background, which exits a few seconds after its last client. A relative
+ * path is resolved against the current working directory.
  *
- * Requires `--allow-read` and `--allow-write` for the directory. Sharing it between processes requires Linux
- * and `--allow-ffi` for the C library. Otherwise it has no lock files, and needs `--allow-sys`.
+ * Locks are released as soon as this process exits, and are kept while its event loop is blocked. Like a
+ * client with `unref`, it keeps the process alive only while a request is pending.
  *
- * Like a client with `unref`, it keeps the process alive only while a request is pending, not while it holds
- * a lock or waits for a `watch` or `leader` event. On NFS, worker threads (loaded from separate files) renew
- * the locks with the file server and keep the process alive until you close the client.
+ * Requires `--allow-read` and `--allow-write` for the directory, `--allow-net=127.0.0.1`, and `--allow-run`
+ * to start the daemon. A program built with `deno compile` cannot start one, so run `distrilock serve` for
+ * it.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -62,61 +63,32 @@ export interface DirectoryOptions
  * Deno.removeSync(directory, { recursive: true });
  * ```
  *
- * @throws {Error} if the directory is unusable or in exclusive use, or Deno is older than 2.9.
+ * @throws {ConnectionError} if the directory is unusable, or no daemon can be started or reached.
+ * @throws {AccessDeniedError} if the directory's daemon rejects the access key.
  * @throws {LockError} with the code `BAD_REQUEST` for an invalid name.
+ * @throws {Error} if Deno is older than 2.9.
  */
 export async function openDirectory(directory: string, options: DirectoryOptions = {}): Promise<Client> {
   if (checkDenoVersion() && !Deno.build.standalone) {
     throw new Error(`Cannot open ${directory}: ${checkDenoVersion()}`);
   }
-  const { name, host, prefix, reason, labels } = options;
-  const { promise: broken, reject: onBroken } = Promise.withResolvers<never>();
+  const { libc, noLockFiles, keepFiles, force, grace = GRACE_MS_DEFAULT, ...clientOptions } = options;
+  const flags = libc === undefined ? [] : [`--libc=${libc}`];
+  if (noLockFiles) flags.push("--no-lock-files");
+  if (keepFiles) flags.push("--keep-files");
+  if (force) flags.push("--force");
   // Make the path absolute now, because the working directory may change. `resolve` is unsuitable because it
   // would change the meaning of `symlink/..`.
   const path = directory !== "" && !isAbsolute(directory) ? `${Deno.cwd()}/${directory}` : directory;
-  const daemon = await startPortless(path, options, onBroken);
-  const dial = () => Promise.resolve(transportFactory(daemon, broken));
-  // The daemon stops when its only client disconnects, so there is nothing to reconnect to.
-  const connectOptions = { name, host, prefix, reason, labels, reconnect: false, unref: true };
+  // Imported lazily, so that programs that only use the network client do not load it.
+  const { directoryDialer } = await import("./directory_dialer.ts");
+  const dial = directoryDialer(path, flags);
   try {
-    return await connectWith(ADDRESS, connectOptions, { dial });
+    return await connectWith(ADDRESS, { ...clientOptions, grace, unref: true }, { dial });
   } catch (error) {
-    await daemon.stop();
+    if (error instanceof ConnectionError) {
+      error.message = error.message.replace(/^Cannot connect to \S+/, () => `Cannot open ${directory}:`);
+    }
     throw error;
   }
-}
-
-/** Returns a factory for the in-process transport. Closing the transport stops the daemon. */
-function transportFactory(daemon: Daemon, broken: Promise<never>): OpenTransport {
-  return (events) => {
-    let isClosed = false;
-    const end = (cause: Error | undefined) => {
-      if (!isClosed) events.onClose(cause);
-      isClosed = true;
-    };
-    // After an internal error the daemon's state cannot be trusted, so only disconnect the client. The kernel
-    // keeps the locks until the process exits, which preserves mutual exclusion.
-    broken.catch((cause) => end(new Error(`the lock table has failed (${cause})`, { cause })));
-    const onClose = () => void daemon.stop().then(() => end(undefined), end);
-    return Promise.resolve(daemon.join({ onMessage: (text) => isClosed || events.onMessage(text), onClose }));
-  };
-}
-
-async function startPortless(
-  directory: string,
-  options: DirectoryOptions,
-  onBroken: (error: unknown) => void,
-): Promise<Daemon> {
-  // Imported lazily, so that programs that only use the network client do not load the server.
-  const { Daemon } = await import("./daemon.ts");
-  const { libc, keepFiles = false, force = false, log: write } = options;
-  // An in-process connection needs no heartbeats.
-  const flags = ["--heartbeat=0s", `--directory=${directory}`];
-  if (libc !== undefined) flags.push(`--libc=${libc}`);
-  if (keepFiles) flags.push("--keep-files");
-  if (options.noLockFiles) flags.push("--no-lock-files");
-  if (force) flags.push("--force");
-  const config = { ...readConfig(flags, () => undefined, () => ""), address: null, httpAddress: null };
-  const log = write ? createLog({ level: "info", write, clock: SYSTEM_CLOCK }) : SILENT_LOG;
-  return await Daemon.start(config, { log, onBroken });
 }

@@ -21,7 +21,6 @@ import { Buffer } from "node:buffer";
 import process from "node:process";
 import type { ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
-import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
 import { LegacyHandler } from "./api/compat/original.ts";
 import { NativeHandler, type NativeOptions } from "./api/native.ts";
@@ -40,7 +39,6 @@ import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
 import { Connections } from "./net/connections.ts";
 import { HttpServer } from "./net/http.ts";
-import { connectInProcess } from "./net/in_process.ts";
 import type { DaemonAddresses } from "./net/ports.ts";
 import { closeQuietly, type Socket } from "./net/socket.ts";
 import { TcpConnection } from "./net/tcp.ts";
@@ -340,6 +338,11 @@ export class Service {
     return this.#sessions.size;
   }
 
+  /** Whether a client is connected or may still resume. A lease needs no daemon until it is used again. */
+  get hasClients(): boolean {
+    return Iterator.from(this.#sessions.all()).some(({ transport }) => transport !== "lease");
+  }
+
   /** See `JournalHost`. */
   get gate(): OutputGate {
     assert(this.#outputGate, "the service belongs to a term");
@@ -385,11 +388,6 @@ export class Service {
     const httpPort = this.#context.addresses()?.http?.port;
     await new TcpConnection(socket, { connections: this.connections, protocols: this.#protocols, httpPort })
       .serve();
-  }
-
-  /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
-  join(events: TransportEvents): Transport {
-    return connectInProcess(this.connections, this.#protocols.native, events);
   }
 
   /** Applies reloaded access keys to the open sessions. */
@@ -478,7 +476,7 @@ export class Service {
 
   /** Completes a finished drain, and arms the single timer for the next deadline. */
   #afterBatch(): void {
-    const { config: { address, httpAddress }, clock } = this.#context;
+    const { clock } = this.#context;
     if (this.#drained && this.#sessions.isDrained()) this.#drained.resolve();
     if (this.#finished || this.#isClosing || this.#isAwaitingPoll) return;
     const dueMs = Math.min(this.#timers.nextMs(), this.#opened.store.nextDueMs);
@@ -487,9 +485,6 @@ export class Service {
     this.#timerDueMs = dueMs;
     const delayMs = Math.min(Math.max(0, dueMs - clock.now()), TIMER_MS_MAX);
     this.#timer = setTimeout(() => this.#onTimer(), delayMs);
-    // An embedded daemon must not keep the host process alive. Its client does that while a request is
-    // pending.
-    if (!address && !httpAddress) Deno.unrefTimer(this.#timer);
   }
 
   /**

@@ -22,6 +22,10 @@ export interface Transport {
   close(): void;
   /** The renewal worker. Defined only with `liveness: "process"`. */
   readonly renewer?: Renewer;
+  /**
+   * Set by `openDirectory`. The session needs no heartbeats, and lasts as long as the transport ([P-160]).
+   */
+  readonly isLocal?: boolean;
 }
 
 /** The target of a renewal: a lock id, the session, or the validity of its locks. See `session.ts`. */

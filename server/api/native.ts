@@ -83,9 +83,14 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
    */
   readonly #unreported = new Set<number>();
   #isHelloSent = false;
+  /**
+   * Whether a disconnect ends the session despite its grace period [P-160]. Not before the first request
+   * after the hello, because a client abandons a slow resume in order to try again.
+   */
+  #endsWithConnection = false;
 
   constructor(options: NativeOptions, channel: Channel) {
-    this.heartbeatMs = this.pingIntervalMs = options.heartbeatMs;
+    this.heartbeatMs = this.pingIntervalMs = channel.isLocal ? 0 : options.heartbeatMs;
     this.#options = options;
     this.#channel = channel;
   }
@@ -111,6 +116,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   fail({ code, message }: Fault, close: CloseCode): void {
+    this.#endsWithConnection = false;
     this.#refuse(null, code, message);
     this.#channel.close(close);
   }
@@ -133,7 +139,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     this.#isClosed = true;
     this.#endResuming();
     this.#leases?.close();
-    this.#session?.detach(this);
+    if (this.#endsWithConnection && this.#session) {
+      this.#options.sessions.end(this.#session, { outcome: "died", why: "disconnected" });
+    } else this.#session?.detach(this);
     this.#session = undefined;
   }
 
@@ -288,7 +296,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     session: Session,
     more: Pick<HelloResponse, "secret" | "resumed" | "locks" | "waiting" | "lost">,
   ): void {
-    const { sessions, server, limits, heartbeatMs } = this.#options;
+    const { sessions, server, limits } = this.#options;
+    const { heartbeatMs } = this;
     const { graceMs, validForMs } = session;
     // Clients ping every third of the grace period or validity period, but their timers can be throttled, as
     // in a background browser tab. Ping from this side at the halfway point as a fallback.
@@ -317,6 +326,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   /** Handles connection-level and administrative requests, and forwards the rest to the session. */
   #execute(session: Session, request: Exclude<CheckedRequest, Checked<"hello">>): void {
     const { id } = request;
+    this.#endsWithConnection = this.#channel.isLocal === true;
     if (this.#unreported.size > 0 && "lock" in request) this.#unreported.delete(request.lock);
     switch (request.op) {
       case "ping":

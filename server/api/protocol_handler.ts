@@ -49,6 +49,11 @@ export interface Channel {
   readonly peer: string;
   /** Set if a standby forwards the connection. */
   readonly forwarding?: Forwarding | undefined;
+  /**
+   * Set for a client of `openDirectory` on this host. No network lies between, so silence is harmless, and a
+   * disconnect proves that the client has exited [P-160].
+   */
+  readonly isLocal?: boolean | undefined;
   /** Whether frames are held back until etcd has confirmed them. */
   readonly isGated?: boolean;
   /** The approximate size of the buffered output, excluding a write in progress. */

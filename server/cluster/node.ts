@@ -75,6 +75,8 @@ export interface NodeOptions {
   readonly tls?: NonNullable<ActiveDaemon["tls"]> & { readonly key: string } | undefined;
   /** Checks etcd's members for the health report. */
   readonly etcdMembers?: () => Promise<readonly EtcdMemberHealth[]>;
+  /** If set, this daemon serves no standby. This is called when one joins, and must stop the daemon. */
+  readonly handOver?: (() => void) | undefined;
 }
 
 /** This daemon's own term, and what runs in it. */
@@ -179,6 +181,10 @@ export class ClusterNode {
    */
   get #isActiveUnprotected(): boolean {
     return this.#identity.hasAccessKeys === true && !this.#forwarder?.active.hasAccessKeys;
+  }
+
+  get isActive(): boolean {
+    return this.#own !== undefined;
   }
 
   /** The service that currently serves this daemon's own health checks. */
@@ -364,7 +370,8 @@ export class ClusterNode {
     this.#pollFailure = undefined;
     // A local standby that is frozen still has its clients, who have been promised no time limit.
     const silenceMsMax = this.#isLocal ? Infinity : limits.clusterValidityMs;
-    const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax });
+    const { handOver } = this.#options;
+    const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax, handOver });
     const own: OwnTerm = this.#own = { term, id, standbys };
     const listener = this.#listenAt(term.socket);
     const ending = new AbortController();

@@ -12,10 +12,12 @@ import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import type { CallStandbys } from "../runtime/standby_calls.ts";
 import { within } from "../runtime/within.ts";
+import { writeAll } from "../runtime/write_all.ts";
 import type { Service } from "../service.ts";
 import type { Forwarding, Standby } from "../session/session.ts";
 import type { Term } from "../store/election.ts";
 import {
+  ACCEPTED,
   type ActiveStatus,
   type CallNotice,
   type CallRequest,
@@ -43,6 +45,8 @@ export interface StandbysOptions {
    * its link counts.
    */
   readonly silenceMsMax: number;
+  /** See `NodeOptions.handOver`. */
+  readonly handOver?: (() => void) | undefined;
 }
 
 /** A call that is waiting for its result. */
@@ -104,6 +108,11 @@ export class Standbys {
       if (hello.kind === "link") return await this.#follow(hello, socket, reader);
       if (hello.kind === "call") {
         await this.#exchange(hello.call, socket, reader);
+      } else if (hello.kind === "client") {
+        if (this.#service) {
+          await writeAll(socket, ACCEPTED);
+          return await this.#service.serve("tcp", Object.assign(socket, { isLocal: true }));
+        }
       } else {
         const link = this.#links.get(hello.link);
         if (link && this.#service) {
@@ -171,6 +180,7 @@ export class Standbys {
     if (link.socket !== socket) closeQuietly(link.socket);
     link.socket = socket;
     log.info("cluster.standby_joined", { name });
+    this.#options.handOver?.();
     this.#report(link);
     try {
       await this.#readStatus(link, reader);
@@ -211,13 +221,15 @@ export class Standbys {
   }
 
   #report(link: StandbyLink): void {
-    const { term: { isConfirmed, outage } } = this.#options;
+    const { term: { isConfirmed, outage }, handOver } = this.#options;
     const { isDrained, mustDrain } = link;
     // The result goes into the next report, so that it cannot overtake the clients' last responses.
     if (link.drainEndsMs !== undefined) {
       void this.#service?.isStandbyDrained(link).then((result) => link.isDrained = result);
     }
-    const status = { isServing: !!this.#service, isConfirmed, outage: this.damage ?? outage, isDrained };
+    // Forwarded clients without a grace period would lose their locks in the handover.
+    const isServing = !!this.#service && !handOver;
+    const status = { isServing, isConfirmed, outage: this.damage ?? outage, isDrained };
     void link.send({ ...status, mustDrain });
   }
 }

@@ -11,6 +11,9 @@
  * - To call a standby, the active daemon sends a {@link CallNotice} on the link. The standby then opens a
  *   connection for the request and its result, so that a large result cannot delay the link's heartbeats.
  *
+ * A client of `openDirectory` connects here too. The active daemon accepts its hello with {@link ACCEPTED},
+ * and the connection then carries the native protocol, unframed.
+ *
  * @module
  */
 import { Buffer } from "node:buffer";
@@ -21,6 +24,9 @@ export const LENGTH_BYTES = 2;
 /** How often each side of a link sends its status. */
 export const STATUS_INTERVAL_MS = 250;
 
+/** The response to the hello of a client. */
+export const ACCEPTED: Uint8Array = Uint8Array.of(0);
+
 /** The client port through which a connection has arrived. */
 export type PortKind = "tcp" | "http";
 
@@ -28,7 +34,8 @@ export type PortKind = "tcp" | "http";
 export type Hello =
   | Credentials & { readonly kind: "link"; readonly name: string }
   | Credentials & { readonly kind: "call"; readonly call: number }
-  | Credentials & { readonly kind: PortKind; readonly peer: string };
+  | Credentials & { readonly kind: PortKind; readonly peer: string }
+  | Pick<Credentials, "key"> & { readonly kind: "client" };
 
 interface Credentials {
   /** See `ActiveDaemon.key`. */
@@ -72,7 +79,11 @@ export function writeJson(
   socket: Socket,
   message: Hello | StandbyStatus | ActiveStatus | CallNotice,
 ): Promise<void> {
-  return writeMessage(socket, Buffer.from(JSON.stringify(message)));
+  return writeAll(socket, encodeJson(message));
+}
+
+export function encodeJson(message: Hello | StandbyStatus | ActiveStatus | CallNotice): Buffer {
+  return encodeMessage(Buffer.from(JSON.stringify(message)));
 }
 
 /** Writes JSON of any length as a series of messages, followed by an empty one. */
@@ -85,9 +96,13 @@ export async function writeLongJson(socket: Socket, value: unknown): Promise<voi
 }
 
 function writeMessage(socket: Socket, body: Buffer): Promise<void> {
+  return writeAll(socket, encodeMessage(body));
+}
+
+function encodeMessage(body: Buffer): Buffer {
   const bytes = Buffer.concat([Buffer.alloc(LENGTH_BYTES), body]);
   bytes.writeUInt16BE(body.length);
-  return writeAll(socket, bytes);
+  return bytes;
 }
 
 /** Splits a socket's input into messages. */

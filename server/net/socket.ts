@@ -12,6 +12,8 @@ export interface Socket {
   readonly remoteAddr: Deno.NetAddr;
   /** Set if a standby forwards the stream. `remoteAddr` is then the real client's address. */
   readonly forwarding?: Forwarding;
+  /** See `Channel.isLocal`. */
+  readonly isLocal?: boolean;
   read(buffer: Uint8Array): Promise<number | null>;
   write(bytes: Uint8Array): Promise<number>;
   closeWrite(): Promise<void>;

@@ -44,6 +44,10 @@ export class TcpConnection extends FramedConnection {
     this.handler = options.protocols.native(this);
   }
 
+  get isLocal(): boolean | undefined {
+    return this.#socket.isLocal;
+  }
+
   protected read(): Promise<readonly string[] | undefined> {
     return this.#socket.read(this.#buffer).then(this.#decode);
   }

@@ -68,7 +68,7 @@ export interface Gate {
   knows(subject: string): boolean;
 }
 
-/** Grants every permission. Used in embedded mode and when no access keys file is configured. */
+/** Grants every permission. Used when no access keys file is configured. */
 export const OPEN_ACCESS: Access = Object.freeze({
   subject: "anybody",
   account: "anybody",

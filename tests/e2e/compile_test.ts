@@ -46,6 +46,16 @@ async function checkClaims(host: BareHost, program: string, directory: string): 
   match(await hook({ session_id: "b", tool_name: "Bash", tool_input: { command: "rm a.ts" } }), /"deny"/);
 }
 
+async function checkExample(host: BareHost, program: string): Promise<void> {
+  const [example, directory] = [`${program}-example`, `${program}-locks`];
+  await compileProgram(example, "examples/without_daemon.ts");
+  const { errors } = await host.run(example, [directory]);
+  match(errors, /a compiled program cannot start one\. Run "distrilock serve"/);
+  await using _daemon = await host.serve(program, ["--directory", directory]);
+  const served = await host.run(example, [directory]);
+  match(served.output, /^holding nightly/, served.errors);
+}
+
 Deno.test("the compile task includes every Deno worker script", () => {
   const task = compileArgs();
   const included = task.filter((_, index) => task[index - 1] === "--include");
@@ -119,6 +129,8 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
       equal(code, 7, errors);
     },
   });
+
+  await test.step("a compiled program can use a daemon but not start one", () => checkExample(host, program));
 
   await test.step("a program compiled with the same options includes all workers", async () => {
     const workers = `${directory.path}/workers`;

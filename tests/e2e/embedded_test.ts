@@ -1,17 +1,23 @@
-// In-process locking with `openDirectory`, alongside daemons and other processes on the same directory.
+// `openDirectory` and its helper daemon, alongside regular daemons and other processes on the same directory.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { mock } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
-import { connect, LockBusyError, LockError, LockLostError, openDirectory } from "../../mod.ts";
 import {
-  daemonPermissions,
-  failDisk,
-  startDaemon,
-  startDaemonProcess,
-  temporaryDirectory,
-} from "../support/daemon.ts";
+  AccessDeniedError,
+  connect,
+  LockBusyError,
+  LockError,
+  LockLostError,
+  openDirectory,
+} from "../../mod.ts";
+import { encodeJson } from "../../server/cluster/wire.ts";
+import { readActive } from "../../server/store/local/active.ts";
+import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
+import { startDaemon, startDaemonProcess } from "../support/daemon.ts";
 import { openFilesBelow } from "../support/descriptors.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { helperDirectory, helpersOf, killHelpers } from "../support/helper_daemons.ts";
 import { startHolderProcess } from "../support/holder_process.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
 import { DIE_WITH_PARENT } from "../support/tools.ts";
@@ -19,7 +25,7 @@ import { DIE_WITH_PARENT } from "../support/tools.ts";
 const EXAMPLE = fileURLToPath(new URL("../../examples/without_daemon.ts", import.meta.url));
 
 Deno.test("openDirectory supports locks, waits, conversions and watches", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   await using locks = await openDirectory(directory.path, { name: "embedded", reason: "test" });
   await using watch = locks.watch("a");
   await watch.ready;
@@ -50,7 +56,7 @@ Deno.test("openDirectory supports locks, waits, conversions and watches", async 
 });
 
 Deno.test("openDirectory renews a lock with a TTL and reports an expired lock", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   await using locks = await openDirectory(directory.path);
   const kept = await locks.acquire("kept", { ttl: 2_000 });
   const first = kept.expires!;
@@ -62,7 +68,7 @@ Deno.test("openDirectory renews a lock with a TTL and reports an expired lock", 
 });
 
 Deno.test("[smoke:embedded] [I-1] openDirectory and a daemon on the same directory exclude each other", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url, { name: "at the daemon" });
   await using locks = await openDirectory(directory.path, { name: "embedded" });
@@ -73,46 +79,135 @@ Deno.test("[smoke:embedded] [I-1] openDirectory and a daemon on the same directo
   const theirs = await within("the daemon grants the lock", waiting);
   ok(theirs.token > mine.token);
   equal(await locks.tryAcquire("a"), null);
-  const holder = async () => (await locks.who("a")).externalHolder?.client?.name;
-  await eventually("the external holder is reported", async () => await holder() === "at the daemon");
+  equal((await locks.who("a")).held[0]?.client?.name, "at the daemon");
+  deepEqual(helpersOf(directory.path), []);
   await theirs.release();
   await (await locks.acquire("a", { wait: 5_000 })).release();
 });
 
-Deno.test("[P-26] a refusal does not name another process's lock on a sibling path", async () => {
-  using directory = temporaryDirectory();
-  await using one = await openDirectory(directory.path);
-  await using other = await openDirectory(directory.path);
-  for (const path of ["repo/README.md", "repo/src"]) {
-    await one.acquire(path, { tree: true });
-    await eventually(
-      "the external holder is reported",
-      async () => (await other.who(path)).externalHolder !== undefined,
-    );
-  }
-  await rejects(other.acquire("repo/src/a.ts", { tree: true, wait: 0 }), ({ blockedBy }: LockError) => {
-    deepEqual(blockedBy.map(({ path }) => path), ["repo/src"]);
-    return true;
-  });
-});
-
-Deno.test("[I-14] openDirectory's locks are released when its process exits", async () => {
-  using directory = temporaryDirectory();
+Deno.test("[I-14] [P-160] openDirectory's locks are released when its process exits", async () => {
+  await using directory = helperDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
   await using holder = await startHolderProcess(directory.path, { name: "a" });
   equal(await client.tryAcquire("a"), null);
   const waiting = client.acquire("a");
   holder.kill();
-  const lock = await within("the lock is granted", waiting);
+  const lock = await within("the lock is granted well within the grace period", waiting, 3_000);
   ok(lock.token > holder.token);
 });
 
+Deno.test("[P-160] a holder keeps its lock when the daemon is killed, and still loses it at once on exit", async () => {
+  await using directory = helperDirectory();
+  await using holder = await startHolderProcess(directory.path, { name: "a" });
+  await killHelpers(directory.path);
+  await using locks = await openDirectory(directory.path);
+  equal(await locks.tryAcquire("a"), null);
+  await eventually("the holder has resumed", async () => {
+    return (await Array.fromAsync(locks.administrator.sessions())).every(({ state }) => state !== "detached");
+  });
+  await sleep(200);
+  holder.kill();
+  await locks.acquire("a", { wait: 3_000 });
+});
+
+Deno.test("[P-160] a blocked thread keeps its locks beyond the grace period and the heartbeat timeout", async () => {
+  await using directory = helperDirectory();
+  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat=200ms"]);
+  await using locks = await openDirectory(directory.path, { grace: 1_000 });
+  const lock = await locks.acquire("a");
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_500);
+  ok(lock.held);
+  daemon.kill("SIGSTOP");
+  await sleep(1_500);
+  daemon.kill("SIGCONT");
+  ok(await lock.verify());
+});
+
+Deno.test("a helper hands over to a regular daemon and back, and the holder keeps its lock", async () => {
+  await using directory = helperDirectory();
+  await using locks = await openDirectory(directory.path);
+  const lock = await locks.acquire("a");
+  await using daemon = await startDaemonProcess(directory.path);
+  ok(daemon.log.some(({ event }) => event === "cluster.active"), "the daemon is active once it is ready");
+  await eventually("the helper has exited", () => helpersOf(directory.path).length === 0);
+  ok(await lock.verify());
+  daemon.kill("SIGTERM");
+  await daemon.status;
+  ok(await lock.verify());
+  equal(helpersOf(directory.path).length, 1);
+});
+
+Deno.test("clients that open a new directory at once start one helper", async () => {
+  await using directory = helperDirectory();
+  await using clients = new AsyncDisposableStack();
+  const seen = new Set<number>();
+  const watching = setInterval(() => helpersOf(directory.path).forEach((pid) => seen.add(pid)), 20);
+  clients.defer(() => clearInterval(watching));
+  const granted = await Promise.all(Array.from({ length: 20 }, async () => {
+    return await clients.use(await openDirectory(`${directory.path}/new`)).tryAcquire("a");
+  }));
+  equal(granted.filter(Boolean).length, 1);
+  equal(seen.size, 1);
+});
+
+Deno.test("a helper outlasts an idle client, then exits, and its leases survive", async () => {
+  await using directory = helperDirectory();
+  await using first = await openDirectory(directory.path);
+  await first.lease("a", { ttl: "1h" });
+  const helpers = helpersOf(directory.path);
+  await sleep(4_000);
+  deepEqual(helpersOf(directory.path), helpers);
+  await first.close();
+  await eventually("the helper has exited", () => helpersOf(directory.path).length === 0);
+  const lines = Deno.readTextFileSync(`${directory.path}/.distrilock/helper.log`).trimEnd().split("\n");
+  const records = lines.map((line) => JSON.parse(line));
+  const { tcp, http } = records.find(({ event }) => event === "daemon.ready");
+  deepEqual([tcp, http, records.at(-1).event], [null, null, "daemon.stopped"]);
+  await using second = await openDirectory(directory.path);
+  equal(await second.tryAcquire("a"), null);
+});
+
+Deno.test("a helper exits when its directory is deleted", async () => {
+  await using parent = helperDirectory();
+  const path = `${parent.path}/locks`;
+  await (await openDirectory(path)).close();
+  Deno.removeSync(path, { recursive: true });
+  await eventually("the helper has exited", () => helpersOf(path).length === 0, 2_000);
+  deepEqual([...Deno.readDirSync(parent.path)], []);
+});
+
+Deno.test("[I-10] openDirectory needs an access key if the daemon does, and never replaces that daemon", async () => {
+  await using directory = helperDirectory();
+  const [path, keys] = [`${directory.path}/locks`, `${directory.path}/keys`];
+  writeAccessKeys(keys, { ana: "read,acquire:*" });
+  const start = () => startDaemonProcess(path, ["--access-keys", keys], {}, ["-A"]);
+  await using first = await start();
+  await rejects(openDirectory(path), AccessDeniedError);
+  await using locks = await openDirectory(path, { accessKey: testAccessKey("ana") });
+  const lock = await locks.acquire("a");
+  await first[Symbol.asyncDispose]();
+  await rejects(openDirectory(path, { connectTimeoutMs: 1_000 }), /requires access keys, and is not running/);
+  await using _second = await start();
+  ok(await lock.verify());
+});
+
+Deno.test("the peer port refuses a client without the key from the directory", async () => {
+  await using directory = helperDirectory();
+  await using _locks = await openDirectory(directory.path);
+  const { port, key } = readActive(directory.path)!;
+  for (const [presented, responseBytes] of [[key, 1], ["guessed", null]] as const) {
+    using connection = await Deno.connect({ hostname: "127.0.0.1", port });
+    await connection.write(encodeJson({ kind: "client", key: presented }));
+    equal(await connection.read(new Uint8Array(8)), responseBytes);
+  }
+});
+
 Deno.test("[I-19] closing a directory leaks no lock or file descriptor", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   const locks = await openDirectory(directory.path);
   const lock = await locks.acquire(["a", "b"]);
-  ok(openFilesBelow(directory.path, Deno.pid).length >= 2);
+  deepEqual(lockedFiles(directory.path), ["a.lck", "b.lck"]);
   const waiting = rejects(locks.acquire("a"), LockError);
   await locks.close();
   await waiting;
@@ -123,43 +218,38 @@ Deno.test("[I-19] closing a directory leaks no lock or file descriptor", async (
   await rejects(locks.acquire("a"), { code: "SESSION_GONE" });
 });
 
-Deno.test("draining an embedded directory closes its client", async () => {
-  using directory = temporaryDirectory();
-  const locks = await openDirectory(directory.path);
-  await locks.administrator.drain();
-  equal((await within("the client closes", locks.closed))?.code, "SESSION_GONE");
-  await locks.close();
-});
-
 Deno.test("openDirectory rejects unusable input and leaks nothing", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   await rejects(openDirectory(directory.path, { name: "two\nlines" }), { code: "BAD_REQUEST" });
+  await killHelpers(directory.path);
   await rejects(openDirectory(directory.path, { libc: "/no/libc.so" }), /no\/libc\.so/);
-  await rejects(openDirectory("/proc/version/locks"));
+  await rejects(openDirectory(directory.path, { noLockFiles: true }), /its servers have lock files/);
+  await rejects(openDirectory("/proc/version/locks"), { message: /^Cannot open \/proc\/version\/locks: / });
   deepEqual(openFilesBelow(directory.path, Deno.pid), []);
 });
 
-Deno.test("openDirectory logs its lifecycle", async () => {
-  using directory = temporaryDirectory();
-  const lines: string[] = [];
-  await openDirectory(directory.path, { log: (line) => void lines.push(line) }).then((locks) =>
-    locks.close()
-  );
-  const events = lines.map((line) => JSON.parse(line).event);
-  deepEqual([events.includes("daemon.ready"), events.at(-1)], [true, "daemon.stopped"]);
-  match(lines[0] ?? "", /\n$/);
+async function runExample(directory: string, ...permissions: string[]) {
+  const files = [`--allow-read=${directory}`, `--allow-write=${directory}`];
+  const args = ["run", "--no-prompt", "--quiet", ...files, ...permissions, EXAMPLE, directory];
+  const command = new Deno.Command(Deno.execPath(), { args, stdin: "null" });
+  const { stdout, stderr } = await within("the process exits", command.output());
+  return new TextDecoder().decode(stdout) + new TextDecoder().decode(stderr);
+}
+
+Deno.test("openDirectory works with the documented permissions, and names a missing one", async () => {
+  await using directory = helperDirectory();
+  const net = "--allow-net=127.0.0.1";
+  match(await runExample(directory.path, net), /--allow-run.*Run "distrilock serve"/);
+  match(await runExample(directory.path, "--allow-run"), /requires --allow-net=127\.0\.0\.1/);
+  await killHelpers(directory.path);
+  const output = await runExample(directory.path, net, "--allow-run");
+  match(output, /^holding nightly with token \d+\na second try gets null\n$/);
 });
 
-Deno.test("openDirectory needs a daemon's permissions except network access, and lets its process exit", async () => {
-  using directory = temporaryDirectory();
-  const permissions = daemonPermissions(directory.path).filter((flag) => !flag.startsWith("--allow-net"));
-  const command = new Deno.Command(Deno.execPath(), {
-    args: ["run", "--no-prompt", "--quiet", ...permissions, EXAMPLE, directory.path],
-    stdin: "null",
-  });
-  const { code, stdout, stderr } = await within("the process exits", command.output());
-  equal(code, 0, new TextDecoder().decode(stderr));
-  match(new TextDecoder().decode(stdout), /^holding nightly with token \d+\na second try gets null\n$/);
+Deno.test("without FFI, openDirectory starts a helper without lock files", async () => {
+  await using directory = helperDirectory();
+  match(await runExample(directory.path, "--allow-net", "--allow-run", "--deny-ffi"), /^holding nightly/);
+  match(Deno.readTextFileSync(`${directory.path}/.distrilock/helper.log`), /"lockFiles":false/);
 });
 
 /** Starts a script in `cwd` with `openDirectory` imported. */
@@ -179,7 +269,7 @@ function startProgram(cwd: string, text: string): Deno.ChildProcess {
 }
 
 Deno.test("[I-1] openDirectory is unaffected by a change of working directory", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   Deno.mkdirSync(`${directory.path}/other/locks`, { recursive: true });
   await using locks = await openDirectory(`${directory.path}/locks`);
   await locks.acquire("a");
@@ -193,7 +283,7 @@ Deno.test("[I-1] openDirectory is unaffected by a change of working directory", 
 });
 
 Deno.test("an unclosed directory keeps its process alive only while a request waits", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   await using locks = await openDirectory(directory.path);
   const lock = await locks.acquire("a");
   await using program = startProgram(
@@ -211,44 +301,19 @@ Deno.test("an unclosed directory keeps its process alive only while a request wa
 });
 
 Deno.test("an embedded minimum hold survives a kill right after the grant", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   const script = `import { openDirectory } from "${new URL("../../mod.ts", import.meta.url)}";
     await (await openDirectory(Deno.args[0])).acquire("x", { atLeast: 60_000 });
     Deno.kill(Deno.pid, "SIGKILL");`;
   const killed = await new Deno.Command(Deno.execPath(), { args: ["eval", script, directory.path] }).output();
   equal(killed.signal, "SIGKILL");
+  await killHelpers(directory.path);
   await using locks = await openDirectory(directory.path);
   equal((await locks.tryAcquire("x"))?.token, undefined);
 });
 
-Deno.test("[I-1] after a disk failure, openDirectory grants nothing unjournaled and notifies holders", async () => {
-  using directory = temporaryDirectory();
-  await using program = startProgram(
-    directory.path,
-    `Deno.addSignalListener("SIGXFSZ", () => {});
-    const failed = new Promise((resolve) => Deno.addSignalListener("SIGUSR2", resolve));
-    const alive = setInterval(() => {}, 60_000);
-    const locks = await openDirectory(".");
-    const acquire = () => locks.acquire("x", { mode: "PR", atLeast: 60_000 });
-    const first = await acquire();
-    console.log("ready");
-    await failed;
-    clearInterval(alive);
-    // A second reader needs no write to the lock file.
-    const second = await acquire().then(() => "granted", ({ code, message }) => code + " " + message);
-    console.log("held:", String(first.held), second);`,
-  );
-  const output = program.stdout.pipeThrough(new TextDecoderStream()).values();
-  equal((await within("the first lock is granted", output.next())).value, "ready\n");
-  using _failed = failDisk(program, directory.path);
-  program.kill("SIGUSR2");
-  const reported = (await within("the process exits", Array.fromAsync(output))).join("");
-  match(reported, /^held: false SESSION_GONE .*neither written nor deleted/);
-  equal((await program.status).code, 0);
-});
-
 Deno.test("openDirectory lets timers run during a loop that awaits nothing but locks", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   await using locks = await openDirectory(directory.path);
   const lock = await locks.acquire("a");
   setTimeout(() => void lock.release(), 0);
@@ -258,7 +323,7 @@ Deno.test("openDirectory lets timers run during a loop that awaits nothing but l
 });
 
 Deno.test("openDirectory keeps working with fake timers", async () => {
-  using directory = temporaryDirectory();
+  await using directory = helperDirectory();
   await using locks = await openDirectory(directory.path);
   const pause = () => new Promise((resolve) => setTimeout(resolve, 50));
   await pause();

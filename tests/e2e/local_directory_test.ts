@@ -1,8 +1,7 @@
 // Daemon processes that share a local directory without lock files, and `raise-tokens`.
-import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../client/mod.ts";
-import { openDirectory } from "../../server/embedded.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
 import { runCommand } from "../support/command.ts";
 import {
@@ -158,25 +157,17 @@ Deno.test("[I-6] [I-20] a server that cannot write refuses new locks, and keeps 
 });
 
 Deno.test("[I-23] a directory of the other kind is refused and left intact", async () => {
-  using withFiles = temporaryDirectory();
-  using withoutFiles = temporaryDirectory();
-  await (await openDirectory(withFiles.path)).close();
-  await (await openDirectory(withoutFiles.path, { noLockFiles: true })).close();
-  const ledger = Deno.readFileSync(`${withFiles.path}/.distrilock/ledger`);
-
-  const flags = [
-    "--directory",
-    withFiles.path,
-    "--address=127.0.0.1:0",
-    "--http-address=off",
-    ...NO_LOCK_FILES,
-  ];
-  const { errors } = await runCommand("", ["serve", ...flags]);
-  match(errors, /another format. Nothing was changed. Run "distrilock backup"/);
-  await rejects(openDirectory(withoutFiles.path), /Pass --no-lock-files/);
-  deepEqual(Deno.readFileSync(`${withFiles.path}/.distrilock/ledger`), ledger);
-  await (await openDirectory(withFiles.path)).close();
-  await (await openDirectory(withoutFiles.path, { noLockFiles: true })).close();
+  for (const hasLockFiles of [true, false]) {
+    using directory = temporaryDirectory();
+    const [own, other] = hasLockFiles ? [[], NO_LOCK_FILES] : [NO_LOCK_FILES, []];
+    await (await startDaemonProcess(directory.path, own))[Symbol.asyncDispose]();
+    const journal = Deno.readFileSync(`${directory.path}/.distrilock/journal`);
+    const flags = ["--directory", directory.path, "--address=127.0.0.1:0", "--http-address=off", ...other];
+    const { errors } = await runCommand("", ["serve", ...flags]);
+    match(errors, hasLockFiles ? /its servers have lock files/ : /Pass --no-lock-files/);
+    deepEqual(Deno.readFileSync(`${directory.path}/.distrilock/journal`), journal);
+    await (await startDaemonProcess(directory.path, own))[Symbol.asyncDispose]();
+  }
 });
 
 Deno.test("100,000 names leave four files, apart from the history", async () => {
@@ -208,7 +199,8 @@ for (const noLockFiles of [false, true]) {
     const raise = (token: number) => runCommand("", ["raise-tokens", `${token}`, ...flags]);
     equal((await raise(1.5)).code, 64);
     for (const token of [1e15, 1]) equal((await raise(token)).code, 0);
-    await using client = await openDirectory(directory.path, { noLockFiles });
+    await using daemon = await startDaemonProcess(directory.path, noLockFiles ? NO_LOCK_FILES : []);
+    await using client = await connect(daemon.url);
     ok((await client.acquire("a", { mode: "CR" })).token > 1e15);
     match((await raise(3e15)).errors, /another server is using it/);
   });

@@ -9,7 +9,8 @@ import { Buffer } from "node:buffer";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { randomString } from "../../runtime/random_string.ts";
 import type { ActiveDaemon, Candidate, Election } from "../election.ts";
-import { decodeLines, encodeLine } from "../journal/codec.ts";
+import { encodeLine } from "../journal/codec.ts";
+import { readActive } from "./active.ts";
 import { ifExists, openFile, writeAt } from "./files.ts";
 import { LocalJournal, type LocalJournalOptions } from "./journal.ts";
 import { checkFormat, ownDirectory, OwnerFile, pathOf, privateDirectoryOf } from "./owner.ts";
@@ -57,12 +58,7 @@ export class LocalElection implements Election {
   #readActive(): ActiveDaemon | undefined {
     const { directory, log } = this.#options;
     try {
-      const [line] = decodeLines(
-        ifExists(() => Deno.readFileSync(pathOf(directory, "active"))) ?? Buffer.of(),
-      );
-      const active = line?.records?.[0] as ActiveDaemon | undefined;
-      // Containers can mount the directory at different paths.
-      return active && { ...active, socket: `${privateDirectoryOf(directory)}/${active.socket}` };
+      return readActive(directory);
     } catch (error) {
       if (!isSystemError(error)) throw error;
       log.warn("directory.failed", { error });

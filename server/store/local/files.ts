@@ -18,15 +18,23 @@ export function openFile(path: string): Deno.FsFile {
   const existing = ifExists(() => Deno.openSync(path, { read: true, write: true }));
   if (existing) return existing;
   const file = Deno.openSync(path, { read: true, write: true, create: true, mode: 0o600 });
-  inheritOwner(path);
+  inheritOwner(path, 0o660);
   return file;
+}
+
+/** Creates a private directory if it is missing. Its parent must exist. */
+export function makeSubdirectory(path: string): void {
+  if (ifExists(() => Deno.statSync(path))) return;
+  // `recursive` accepts a directory that another process has just created.
+  Deno.mkdirSync(path, { recursive: true, mode: 0o700 });
+  inheritOwner(path, 0o2770);
 }
 
 /**
  * Gives a new file its directory's owner and, if the group may write there, its group. The next daemon may
  * run as that owner or as another member of the group.
  */
-function inheritOwner(path: string): void {
+function inheritOwner(path: string, groupMode: number): void {
   const { uid, gid, mode } = Deno.statSync(dirname(path));
   if (Deno.build.os === "windows") return;
   const attempt = (change: () => void) => {
@@ -42,7 +50,7 @@ function inheritOwner(path: string): void {
   const isForGroup = (mode! & 0o020) !== 0;
   const hasGroup = attempt(() => Deno.chownSync(path, uid, gid)) ||
     (isForGroup && attempt(() => Deno.chownSync(path, null, gid)));
-  if (hasGroup && isForGroup) attempt(() => Deno.chmodSync(path, 0o660));
+  if (hasGroup && isForGroup) attempt(() => Deno.chmodSync(path, groupMode));
 }
 
 /** Reads up to `length` bytes. */

@@ -16,7 +16,7 @@ export function privateDirectoryOf(directory: string): string {
 /** Returns the path of one of a directory's files. Only a directory with lock files has a ledger. */
 export function pathOf(
   directory: string,
-  file: "owner" | "active" | "tokens" | "journal" | "settings" | "ledger",
+  file: "owner" | "active" | "tokens" | "journal" | "settings" | "ledger" | "starter" | "helper.log",
 ): string {
   return `${privateDirectoryOf(directory)}/${file}`;
 }

@@ -8,8 +8,8 @@ import { once } from "node:events";
 import type { AddressInfo } from "node:net";
 import { createServer } from "node:tls";
 import { fileURLToPath } from "node:url";
-import { type ConnectOptions, connectWith } from "../../../client/connect.ts";
-import type { TransportEvents } from "../../../client/transport/transport.ts";
+import { connectWith } from "../../../client/connect.ts";
+import { type ConnectedClient, type ConnectOptions, openDirectory } from "../../../mod.ts";
 import {
   forgeCertificates,
   hasOpenssl,
@@ -18,6 +18,7 @@ import {
 } from "../../support/certificates.ts";
 import { startDaemon, temporaryDirectory } from "../../support/daemon.ts";
 import { eventually, within } from "../../support/eventually.ts";
+import { helperDirectory } from "../../support/helper_daemons.ts";
 import { suiteForProcesses } from "./bundles.ts";
 import { type Host, openHost } from "./host.ts";
 import { checkOutcomes } from "./outcomes.ts";
@@ -80,12 +81,10 @@ for (const transport of ["tcp", "websocket"] as const) {
   });
 }
 
-Deno.test("client: the suite passes with an embedded daemon", async () => {
-  using directory = temporaryDirectory();
-  await using running = await startDaemon(directory.path);
-  const dial = () =>
-    Promise.resolve((events: TransportEvents) => Promise.resolve(running.daemon.join(events)));
-  const open = (options: ConnectOptions) => connectWith("distrilock://in-process", options, { dial });
+Deno.test("client: the suite passes with openDirectory", async () => {
+  await using directory = helperDirectory();
+  const open = async (options: ConnectOptions) =>
+    await openDirectory(directory.path, { grace: 0, ...options }) as ConnectedClient;
   checkOutcomes(await runEmbeddedCases(open, "suite"), EMBEDDED_CASE_NAMES);
 });
 
