@@ -8,6 +8,7 @@ import { type Command, commandArgv, runCommand, startCommand } from "../support/
 import {
   acquiresAfterSessions,
   type DaemonProcess,
+  scrape,
   startDaemonProcess,
   temporaryDirectory,
 } from "../support/daemon.ts";
@@ -550,7 +551,7 @@ testWithFixture("ls and who list holders and waiters", async ({ a, b, client, lo
     deepEqual(await lines(a.webSocketUrl, ...args), ["NAME STATE MODE", "job held EX", "job waiting PR"]);
   }
   deepEqual(await lines(a.url, "ls", "other"), []);
-  deepEqual((await lines(b.url, "who", "job")).slice(1), ["job held EX"]);
+  deepEqual((await lines(b.url, "who", "job")).slice(1), ["job held EX", "job waiting PR"]);
   await held.release();
   equal(await exitCodeOf(waiting), 0);
 });
@@ -647,7 +648,15 @@ testWithFixture(
     for (const command of commands) {
       await eventually("the CLI prints a warning", () => command.errors.endsWith("\n"));
     }
-    equal(await acquiresAfterSessions(b, commands.length), 0);
+    // Each command has its own session, and has checked both a and b. The fixture's client has one more.
+    await eventually("the checks of the shared store are over", async () => {
+      const scraped = await Promise.all([a, b].map(({ httpPort }) => scrape(httpPort)));
+      const total = (name: string) => scraped.reduce((sum, samples) => sum + (samples.get(name) ?? 0), 0);
+      return total("distrilock_sessions_opened_total") === 3 * commands.length + 1 &&
+        total('distrilock_sessions{transport="tcp",state="connected"}') === commands.length + 1;
+    });
+    await client.close();
+    equal(await acquiresAfterSessions(unrelated, commands.length + 1), 1, "the checks take no lock");
     for (const command of commands) {
       await command.feed("");
       equal(await exitCodeOf(command), 0);

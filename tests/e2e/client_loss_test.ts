@@ -87,8 +87,9 @@ Deno.test("when its daemon is killed, a client loses its lock and its wait is gr
 
 Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock until release", async () => {
   using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path, ["--drain-timeout", "30s"]);
+  // The draining daemon is the standby, because no daemon opens a session while the active one drains.
   await using second = await startDaemonProcess(directory.path);
+  await using first = await startDaemonProcess(directory.path, ["--drain-timeout", "30s"]);
   await using client = await connect([first.url, second.url], { grace: 0 });
   await using other = await connect(second.url);
   const lock = await client.acquire("a");

@@ -112,6 +112,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
   });
 
   await test.step("runs the claims daemon and the hooks", () => checkClaims(host, program, directory.path));
+  await test.step("serves a compiled program that uses openDirectory", () => checkExample(host, program));
 
   await test.step("runs doctor, which spawns the binary again", async () => {
     const { code, output, errors } = await host.run(program, ["doctor", ...locks]);
@@ -129,8 +130,6 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
       equal(code, 7, errors);
     },
   });
-
-  await test.step("a compiled program can use a daemon but not start one", () => checkExample(host, program));
 
   await test.step("a program compiled with the same options includes all workers", async () => {
     const workers = `${directory.path}/workers`;

@@ -149,6 +149,8 @@ Deno.test("leader reports each term once, even across a server clock step", asyn
   // End the term right after the next `who` call.
   const who = client.who.bind(client);
   client.who = (name) => who(name).finally(() => lock.release());
+  // Any grant on the name makes the observer call `who`.
+  await client.acquire("scheduler", { mode: "NL" });
   equal((await within("the observer reports the end of the term", stream.next())).value, null);
   await stream.return();
 });

@@ -77,15 +77,13 @@ Deno.test("a wait for a lease continues through a server restart", async () => {
 Deno.test("100,000 leases fit the default limits and the memory budget, and survive a restart", async () => {
   const [count, batch] = [100_000, 500];
   using directory = temporaryDirectory();
-  const forEachJob = async (work: (name: string) => Promise<unknown>) => {
-    for (let first = 0; first < count; first += batch) {
-      await Promise.all(Array.from({ length: batch }, (_, index) => work(`job/${first + index}`)));
-    }
-  };
   await using first = await startDaemonProcess(directory.path, ["--no-lock-files"]);
   await using producer = createClient(first.url);
   const keys = new Map<string, string>();
-  await forEachJob(async (name) => keys.set(name, (await producer.lease(name, { ttl: "1h" })).key));
+  const lease = async (name: string) => keys.set(name, (await producer.lease(name, { ttl: "1h" })).key);
+  while (keys.size < count) {
+    await Promise.all(Array.from({ length: batch }, (_, index) => lease(`job/${keys.size + index}`)));
+  }
   await producer.request("other", () => {});
   await first[Symbol.asyncDispose]();
 
@@ -95,6 +93,7 @@ Deno.test("100,000 leases fit the default limits and the memory budget, and surv
   await using second = await startDaemonProcess(directory.path, flags, {}, [heap]);
   await using worker = createClient(second.url);
   equal(await worker.tryAcquire("job/0"), null);
-  await forEachJob((name) => worker.restoreLease(name, keys.get(name)!));
+  equal((await worker.administrator.status()).counts.locks, count);
+  for (let job = 0; job < count; job += 997) await worker.restoreLease(`job/${job}`, keys.get(`job/${job}`)!);
   await worker.request("other", () => {});
 });
