@@ -7,10 +7,9 @@ import { getHeapStatistics } from "node:v8";
 import { MISSED_BEATS_MAX } from "../client/protocol/limits.ts";
 import type { Guarantee } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
-import type { Transport, TransportEvents } from "../client/transport/transport.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { Directory } from "./cluster/directory.ts";
-import type { ClusterNode } from "./cluster/node.ts";
+import type { ClusterNode, NodeOptions } from "./cluster/node.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
 import type { HistoryStorage, Query } from "./history/entries.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
@@ -46,7 +45,8 @@ export interface DaemonOptions extends
     | "jobWatchIntervalMs"
     | "healthIntervalMs"
     | "compactionBytesMin"
-  > {
+  >,
+  Pick<NodeOptions, "handOver"> {
   /** By default, audit records go to the main log. */
   readonly audit?: Audit & { reopen?(): void };
   readonly clock?: Clock;
@@ -58,10 +58,10 @@ export interface DaemonOptions extends
    */
   readonly onBroken: (error: unknown) => void;
   /**
-   * Joins the etcd cluster. Injected, like `createApp`, so that an embedded daemon does not load the code.
+   * Joins the etcd cluster. Injected, like `createApp`, so that a helper daemon does not load the code.
    */
   readonly joinCluster?: (context: ServiceContext, libc: Libc | undefined) => Promise<ClusterNode>;
-  /** Starts the lock history. An embedded daemon has none. */
+  /** Starts the lock history. A helper daemon has none. */
   readonly openHistory?: (config: Config, libc: Libc | undefined, log: Log) => HistoryStorage | undefined;
 }
 
@@ -137,16 +137,14 @@ export class Daemon {
     return daemon;
   }
 
-  async #start({ joinCluster }: DaemonOptions): Promise<void> {
+  async #start({ joinCluster, handOver }: DaemonOptions): Promise<void> {
     const context = this.#context;
     const { config, poll, log } = context;
     // Bind the ports before joining a cluster, so that a daemon that cannot start causes no failover.
     const ports = this.#ports = new Ports(config, log);
     for (const port of ports.numbers) context.tunePort(port);
-    if (ports.numbers.length > 0) {
-      await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
-    }
-    const joining = this.#directory?.join(context) ?? joinCluster?.(context, this.#libc);
+    await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
+    const joining = this.#directory?.join(context, handOver) ?? joinCluster?.(context, this.#libc);
     assert(joining, "joinCluster is provided when etcd is configured");
     const cluster = this.#cluster = await joining;
     ports.serve(cluster.idle.connections, (kind, socket: Socket) => cluster.serve(kind, socket));
@@ -166,9 +164,19 @@ export class Daemon {
     return this.#ports!.addresses;
   }
 
-  /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
-  join(events: TransportEvents): Transport {
-    return this.#service.join(events);
+  /** Whether this daemon has the lock table, as opposed to being a standby or having stopped. */
+  get isActive(): boolean {
+    return this.#cluster?.isActive === true;
+  }
+
+  /** See `ClusterNode.canServe`. */
+  get canServe(): boolean {
+    return this.#cluster?.canServe === true;
+  }
+
+  /** See `Service.hasClients`. */
+  get hasClients(): boolean {
+    return this.#service.hasClients;
   }
 
   /** The reload function of each component, by name. On failure it throws and keeps the previous state. */

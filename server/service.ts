@@ -355,6 +355,11 @@ export class Service {
     return this.#sessions.size;
   }
 
+  /** Whether a client is connected or may still resume. A lease needs no daemon until it is used again. */
+  get hasClients(): boolean {
+    return Iterator.from(this.#sessions.all()).some(({ transport }) => transport !== "lease");
+  }
+
   /** See `JournalHost`. */
   disconnect(): void {
     this.#batch(() => this.connections.abortAll(this.gate.fault));
@@ -409,11 +414,6 @@ export class Service {
   }
 
   readonly #proxied: HandlerFactory = (channel) => new ProxiedHandler(this.#sessions, channel);
-
-  /** Connects an in-process client over the native protocol. `events` receives the daemon's messages. */
-  join(events: TransportEvents): Transport {
-    return connectInProcess(this.connections, this.#protocols.native, events);
-  }
 
   /** Applies reloaded access keys to the open sessions. */
   onAccessKeysReloaded(haveRulesChanged: boolean): void {
@@ -499,7 +499,7 @@ export class Service {
 
   /** Completes a finished drain, and arms the single timer for the next deadline. */
   #afterBatch(): void {
-    const { config: { address, httpAddress }, clock } = this.#context;
+    const { clock } = this.#context;
     if (this.#drained && this.#sessions.isDrained()) this.#drained.resolve();
     if (this.#finished || this.#isClosing || this.#isAwaitingPoll) return;
     const dueMs = this.#timers.nextMs();
@@ -508,9 +508,6 @@ export class Service {
     this.#timerDueMs = dueMs;
     const delayMs = Math.min(Math.max(0, dueMs - clock.now()), TIMER_MS_MAX);
     this.#timer = setTimeout(() => this.#onTimer(), delayMs);
-    // An embedded daemon must not keep the host process alive. Its client does that while a request is
-    // pending.
-    if (!address && !httpAddress) Deno.unrefTimer(this.#timer);
   }
 
   /**

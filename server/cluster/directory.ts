@@ -23,12 +23,15 @@ import { NfsElection } from "../store/nfs/election.ts";
 import { NfsLockFiles } from "../store/nfs/lock_files.ts";
 import { detectNfs, isOnNfs, NFS_NEEDS_FFI, type NfsFacts } from "../store/nfs/mount.ts";
 import { NfsThreads } from "../store/nfs/threads.ts";
-import { ClusterNode, stepDownMsOf } from "./node.ts";
+import { ClusterNode, type NodeOptions, stepDownMsOf } from "./node.ts";
 
 /** Where the standbys of a local directory connect if they cannot use its Unix socket. */
 const LOCAL_PEER = { host: "127.0.0.1", listenHost: "127.0.0.1", port: 0 };
 /** The Linux server's default, for a mount that does not report its NFS lease time. */
 const NFS_LEASE_MS_DEFAULT = 90_000;
+
+/** What differs between the kinds of directory. */
+type Parts = NodeOptions & Required<Pick<ServiceContext, "openLockFiles">>;
 
 /** A directory that this daemon may use. Disposal frees what the node has used. */
 export class Directory implements AsyncDisposable {
@@ -63,12 +66,16 @@ export class Directory implements AsyncDisposable {
   }
 
   /** See `ClusterNode.start`. */
-  join(context: ServiceContext): Promise<ClusterNode> {
+  async join(context: ServiceContext, handOver: NodeOptions["handOver"]): Promise<ClusterNode> {
     const log = throttledLog(context.log, this.#resources.use(new Throttle()));
-    return this.#nfs ? this.#joinNfs(context, this.#nfs, log) : this.#joinLocal(context, log);
+    const { openLockFiles, ...options } = this.#nfs
+      ? await this.#openNfs(context, this.#nfs, log)
+      : this.#openLocal(context, log);
+    const withLockFiles = this.hasLockFiles ? { ...context, openLockFiles } : context;
+    return await ClusterNode.start(withLockFiles, { ...options, handOver });
   }
 
-  #joinLocal(context: ServiceContext, log: Log): Promise<ClusterNode> {
+  #openLocal(context: ServiceContext, log: Log): Parts {
     const { config: { directory, keepFiles }, clock, limits } = context;
     const libc = this.#libc;
     const openLockFiles: ServiceContext["openLockFiles"] = (host, { operations }) => {
@@ -83,13 +90,10 @@ export class Directory implements AsyncDisposable {
       });
     };
     const election = new LocalElection({ directory, clock, log, boot: bootOf(libc) });
-    return ClusterNode.start({ ...context, ...this.hasLockFiles && { openLockFiles } }, {
-      election,
-      peer: LOCAL_PEER,
-    });
+    return { election, peer: LOCAL_PEER, openLockFiles };
   }
 
-  async #joinNfs(context: ServiceContext, { host, nfsLeaseMs }: NfsFacts, log: Log): Promise<ClusterNode> {
+  async #openNfs(context: ServiceContext, { host, nfsLeaseMs }: NfsFacts, log: Log): Promise<Parts> {
     const { config, clock, limits, onBroken, compactionBytesMin } = context;
     const { path: directory, hasLockFiles } = this;
     const peer = peerAddressOf(config, host.address);
@@ -114,11 +118,7 @@ export class Directory implements AsyncDisposable {
     await threads.settled();
     const times = { validForMs: limits.clusterValidityMs, stepDownMs: stepDownMsOf(limits) };
     const election = new NfsElection({ directory, threads, host, clock, log, compactionBytesMin, ...times });
-    return await ClusterNode.start({ ...context, ...hasLockFiles && { openLockFiles } }, {
-      election,
-      peer,
-      tls,
-    });
+    return { election, peer, tls, openLockFiles };
   }
 
   [Symbol.asyncDispose](): Promise<void> {

@@ -82,6 +82,8 @@ export interface NodeOptions {
   readonly tls?: NonNullable<ActiveDaemon["tls"]> & { readonly key: string } | undefined;
   /** Checks etcd's members for the health report. */
   readonly etcdMembers?: () => Promise<readonly EtcdMemberHealth[]>;
+  /** If set, this daemon serves no standby. This is called when one joins, and must stop the daemon. */
+  readonly handOver?: (() => void) | undefined;
 }
 
 /** This daemon's own term, and what runs in it. */
@@ -186,11 +188,12 @@ export class ClusterNode {
 
   /** Whether startup is over: this daemon can serve clients, or knows why it cannot. */
   get #isSettled(): boolean {
-    return this.#isStopping || this.#canServe || this.#pollFailure !== undefined ||
+    return this.#isStopping || this.canServe || this.#pollFailure !== undefined ||
       !!this.#own?.standbys.damage;
   }
 
-  get #canServe(): boolean {
+  /** Whether this daemon has restored the lock table, or can forward to a daemon that has. */
+  get canServe(): boolean {
     return this.#own?.service !== undefined || this.#forwarder?.status?.isServing === true;
   }
 
@@ -199,6 +202,10 @@ export class ClusterNode {
    */
   get #isActiveUnprotected(): boolean {
     return this.#identity.hasAccessKeys === true && !this.#forwarder?.active.hasAccessKeys;
+  }
+
+  get isActive(): boolean {
+    return this.#own !== undefined;
   }
 
   /** The service that currently serves this daemon's own health checks. */
@@ -241,7 +248,7 @@ export class ClusterNode {
       if (first.length === 0 || isLocalRequest(first)) return { client };
     }
     const endMs = clock.now() + WAIT_SLACK_MS;
-    await this.#until(() => this.#canServe || this.#isStopping, WAIT_SLACK_MS);
+    await this.#until(() => this.canServe || this.#isStopping, WAIT_SLACK_MS);
     const forwarder = this.#forwarder;
     if (!forwarder?.status?.isServing || this.#isStopping || this.#isActiveUnprotected) return { client };
     const timeoutMs = Math.max(endMs - clock.now(), POLL_MS);
@@ -250,7 +257,7 @@ export class ClusterNode {
   }
 
   #connectProxy(peer: string, events: TransportEvents): Transport | undefined {
-    if (!this.#canServe || this.#options.election.announce?.(this.#id) === false) return undefined;
+    if (!this.canServe || this.#options.election.announce?.(this.#id) === false) return undefined;
     return this.#own?.service?.joinProxy(peer, events) ?? this.#forwarder?.connectProxy(peer, events);
   }
 
@@ -339,9 +346,9 @@ export class ClusterNode {
     while (!this.#isStopping) {
       const term = await election.poll(candidate);
       if (term) return term;
-      const wasServing = this.#canServe;
+      const wasServing = this.canServe;
       await this.#until(
-        () => this.#isStopping || (wasServing && !this.#canServe),
+        () => this.#isStopping || (wasServing && !this.canServe),
         wasServing ? POLL_MS : election.eagerPollMs,
       );
     }
@@ -403,7 +410,8 @@ export class ClusterNode {
     this.#pollFailure = undefined;
     // A local standby that is frozen still has its clients, who have been promised no time limit.
     const silenceMsMax = this.#isLocal ? Infinity : limits.clusterValidityMs;
-    const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax });
+    const { handOver } = this.#options;
+    const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax, handOver });
     const own: OwnTerm = this.#own = { term, id, standbys };
     const listener = this.#listenAt(term.socket);
     const ending = new AbortController();

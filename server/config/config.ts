@@ -312,6 +312,10 @@ export function peerAddressOf(
   nfsAddress?: string,
 ): { host: string; listenHost: string; port: number } {
   const { address, httpAddress, peerAddress } = config;
+  // A helper daemon has no client ports. The clients of `openDirectory` on every host use its peer port.
+  if (nfsAddress !== undefined && !address && !httpAddress) {
+    return { host: nfsAddress, listenHost: nfsAddress, port: 0 };
+  }
   const exposed = [address, httpAddress].find((listen) => listen !== null && !isLoopback(listen));
   const nfsHost = exposed && isWildcard(exposed) ? nfsAddress : exposed?.host;
   const self = nfsAddress !== undefined && nfsHost

@@ -46,6 +46,16 @@ async function checkClaims(host: BareHost, program: string, directory: string): 
   match(await hook({ session_id: "b", tool_name: "Bash", tool_input: { command: "rm a.ts" } }), /"deny"/);
 }
 
+async function checkExample(host: BareHost, program: string): Promise<void> {
+  const [example, directory] = [`${program}-example`, `${program}-locks`];
+  await compileProgram(example, "examples/without_daemon.ts");
+  const { errors } = await host.run(example, [directory]);
+  match(errors, /a compiled program cannot start one\. Run "distrilock serve"/);
+  await using _daemon = await host.serve(program, ["--directory", directory]);
+  const served = await host.run(example, [directory]);
+  match(served.output, /^holding nightly/, served.errors);
+}
+
 Deno.test("the compile task includes every Deno worker script", () => {
   const task = compileArgs();
   const included = task.filter((_, index) => task[index - 1] === "--include");
@@ -102,6 +112,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
   });
 
   await test.step("runs the claims daemon and the hooks", () => checkClaims(host, program, directory.path));
+  await test.step("serves a compiled program that uses openDirectory", () => checkExample(host, program));
 
   await test.step("runs doctor, which spawns the binary again", async () => {
     const { code, output, errors } = await host.run(program, ["doctor", ...locks]);

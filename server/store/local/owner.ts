@@ -16,7 +16,7 @@ export function privateDirectoryOf(directory: string): string {
 /** Returns the path of one of a directory's files. Only the old format has a ledger. */
 export function pathOf(
   directory: string,
-  file: "owner" | "active" | "tokens" | "journal" | "settings" | "terms" | "ledger",
+  file: "owner" | "active" | "tokens" | "journal" | "settings" | "terms" | "ledger" | "starter" | "helper.log",
 ): string {
   return `${privateDirectoryOf(directory)}/${file}`;
 }
@@ -42,9 +42,9 @@ export class OwnerFile implements Disposable {
     this.file = openFile(this.#path);
   }
 
-  /** Returns false if another daemon has the lock. */
-  tryLock(): boolean {
-    return this.file.tryLockSync(true);
+  /** Returns false if another daemon has a conflicting lock. */
+  tryLock({ isShared = false } = {}): boolean {
+    return this.file.tryLockSync(!isShared);
   }
 
   /** Throws if the path no longer leads to this file, because another daemon could then lock it too. */
