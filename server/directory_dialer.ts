@@ -16,10 +16,10 @@ import { unsupported } from "../client/transport/transport.ts";
 import { encodeJson } from "./cluster/wire.ts";
 import { mayUseUnixSocket } from "./net/socket.ts";
 import type { ActiveDaemon } from "./store/election.ts";
-import { readActive } from "./store/local/active.ts";
-import { ifExists, makeSubdirectory, openFile } from "./store/local/files.ts";
-import { checkFormat, OwnerFile, pathOf, privateDirectoryOf } from "./store/local/owner.ts";
-import { latestTermOf, parseTermFile } from "./store/nfs/terms.ts";
+import { readActive } from "./store/directory/local/active.ts";
+import { ifExists, makeSubdirectory, openFile } from "./store/directory/local/files.ts";
+import { checkFormat, OwnerFile, pathOf, privateDirectoryOf } from "./store/directory/local/owner.ts";
+import { latestTermOf, parseTermFile } from "./store/directory/nfs/terms.ts";
 
 const POLL_MS = 20;
 /** How long to wait for a daemon on another host, which may be dead. */

@@ -72,7 +72,7 @@ import { type Daemons, type Observer, observers, Sessions } from "./session/sess
 import { type ContentStore, memoryContents } from "./store/contents.ts";
 import type { Term } from "./store/election.ts";
 import { type JobStore, jobTables } from "./store/job_store.ts";
-import type { LockFiles, LockFilesHost } from "./store/lock_files/lock_files.ts";
+import type { LockFiles, LockFilesHost } from "./store/directory/lock_files/lock_files.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { RestoredSession } from "./store/store.ts";
 

@@ -66,7 +66,7 @@ const DENO_ENTRY_POINTS = [
   "server/agents/init.ts",
   "server/agents/mcp.ts",
   SHELL_CHECK,
-  "server/store/nfs/nfs_worker.ts",
+  "server/store/directory/nfs/nfs_worker.ts",
   "server/history/history_worker.ts",
   "tools/npm/supervised.ts",
   RENEWAL_WORKER,

@@ -21,8 +21,8 @@ import { checkContents, checkLocalDirectory } from "../store/doctor/local.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
 import { Keys } from "../store/etcd/keys.ts";
 import { isEtcdDamaged } from "../store/etcd/repair.ts";
-import { SharingError } from "../store/format/ledger.ts";
-import { detectNfs } from "../store/nfs/mount.ts";
+import { SharingError } from "../store/directory/errors.ts";
+import { detectNfs } from "../store/directory/nfs/mount.ts";
 import { isDirectoryDamaged } from "./repair.ts";
 
 /**

@@ -11,8 +11,8 @@ import { Daemon } from "../daemon.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { createLog, type Log } from "../runtime/log.ts";
 import { isSystemError } from "../runtime/system_error.ts";
-import { ifExists, openFile } from "../store/local/files.ts";
-import { pathOf } from "../store/local/owner.ts";
+import { ifExists, openFile } from "../store/directory/local/files.ts";
+import { pathOf } from "../store/directory/local/owner.ts";
 
 /** Long enough for a series of short programs to share one daemon. */
 const IDLE_MS = 3_000;

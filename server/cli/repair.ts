@@ -7,14 +7,14 @@ import { Libc } from "../../ffi/libc.ts";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
-import { LedgerError, SharingError } from "../store/format/ledger.ts";
+import { LedgerError, SharingError } from "../store/directory/errors.ts";
 import { decodeLines } from "../store/journal/codec.ts";
-import { ifExists, RecordFile } from "../store/local/files.ts";
-import { type LocalRecord, LocalReplay } from "../store/local/journal_time.ts";
-import { checkFormat, ownDirectory, pathOf, privateDirectoryOf } from "../store/local/owner.ts";
-import { isOnNfs, NFS_NEEDS_FFI } from "../store/nfs/mount.ts";
-import { isNfsDamaged, repairNfs } from "../store/nfs/repair.ts";
-import { NfsThreads } from "../store/nfs/threads.ts";
+import { ifExists, RecordFile } from "../store/directory/local/files.ts";
+import { type LocalRecord, LocalReplay } from "../store/directory/local/journal_time.ts";
+import { checkFormat, ownDirectory, pathOf, privateDirectoryOf } from "../store/directory/local/owner.ts";
+import { isOnNfs, NFS_NEEDS_FFI } from "../store/directory/nfs/mount.ts";
+import { isNfsDamaged, repairNfs } from "../store/directory/nfs/repair.ts";
+import { NfsThreads } from "../store/directory/nfs/threads.ts";
 
 const INTACT = "The journal is not damaged. Nothing was changed.\n";
 

@@ -13,16 +13,16 @@ import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { withErrorContext } from "../runtime/system_error.ts";
 import type { ServiceContext } from "../service.ts";
 import { checkDirectoryAtStartup } from "../store/doctor/directory.ts";
-import { SharingError } from "../store/format/ledger.ts";
-import { LocalElection } from "../store/local/election.ts";
-import type { Boot } from "../store/local/journal_time.ts";
-import { pathOf, privateDirectoryOf } from "../store/local/owner.ts";
-import { checkSettings } from "../store/local/settings.ts";
-import { LocalLockFiles } from "../store/lock_files/lock_files.ts";
-import { NfsElection } from "../store/nfs/election.ts";
-import { NfsLockFiles } from "../store/nfs/lock_files.ts";
-import { detectNfs, isOnNfs, NFS_NEEDS_FFI, type NfsFacts } from "../store/nfs/mount.ts";
-import { NfsThreads } from "../store/nfs/threads.ts";
+import { SharingError } from "../store/directory/errors.ts";
+import { LocalElection } from "../store/directory/local/election.ts";
+import type { Boot } from "../store/directory/local/journal_time.ts";
+import { pathOf, privateDirectoryOf } from "../store/directory/local/owner.ts";
+import { checkSettings } from "../store/directory/local/settings.ts";
+import { LocalLockFiles } from "../store/directory/lock_files/lock_files.ts";
+import { NfsElection } from "../store/directory/nfs/election.ts";
+import { NfsLockFiles } from "../store/directory/nfs/lock_files.ts";
+import { detectNfs, isOnNfs, NFS_NEEDS_FFI, type NfsFacts } from "../store/directory/nfs/mount.ts";
+import { NfsThreads } from "../store/directory/nfs/threads.ts";
 import { ClusterNode, type NodeOptions, stepDownMsOf } from "./node.ts";
 
 /** Where the standbys of a local directory connect if they cannot use its Unix socket. */

@@ -7,8 +7,8 @@ import type { Libc } from "../../ffi/libc.ts";
 import { type Config, managedCluster } from "../config/config.ts";
 import type { Log } from "../runtime/log.ts";
 import { isSystemError } from "../runtime/system_error.ts";
-import { PRIVATE_DIRECTORY } from "../store/format/private_directory.ts";
-import { isOnNfs } from "../store/nfs/mount.ts";
+import { PRIVATE_DIRECTORY } from "../store/directory/private_directory.ts";
+import { isOnNfs } from "../store/directory/nfs/mount.ts";
 import type { HistoryStorage } from "./entries.ts";
 import { HistoryThread } from "./thread.ts";
 

@@ -10,8 +10,8 @@ import type { Admission, Admitter, Candidate } from "../lock/admission.ts";
 import type { SetValue } from "../lock/commands.ts";
 import { union } from "../lock/mode.ts";
 import type { QueueEntry } from "../lock/request.ts";
-import { isPlainName } from "./file_names.ts";
-import type { LockFiles } from "./lock_files/lock_files.ts";
+import { isPlainName } from "./directory/file_names.ts";
+import type { LockFiles } from "./directory/lock_files/lock_files.ts";
 import type { Values } from "./values.ts";
 
 /** The source of a term's fencing tokens. */

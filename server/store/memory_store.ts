@@ -32,7 +32,7 @@ import { StoreAdmitter, type TokenSource } from "./admitter.ts";
 import { Recorder } from "./journal/recorder.ts";
 import { compareForRestore, type JournalSink, type SavedLock, VALUES_TABLE } from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
-import type { ExternalMode, LockFiles, LockFilesHost } from "./lock_files/lock_files.ts";
+import type { ExternalMode, LockFiles, LockFilesHost } from "./directory/lock_files/lock_files.ts";
 import {
   type Holdings,
   type LeaseVersioning,

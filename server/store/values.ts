@@ -6,7 +6,7 @@
 import { Buffer } from "node:buffer";
 import type { Fault } from "../../client/protocol/codes.ts";
 import { Quotas } from "../runtime/quotas.ts";
-import { lockFileName, lockNameOf } from "./file_names.ts";
+import { lockFileName, lockNameOf } from "./directory/file_names.ts";
 
 /**
  * A value's key is its lock name. A value imported from a lock file whose name is a hash has no known lock

@@ -6,7 +6,7 @@ import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import type { Finding } from "../../server/store/doctor/finding.ts";
 import { connect } from "../../client/mod.ts";
-import { lockFileName } from "../../server/store/file_names.ts";
+import { lockFileName } from "../../server/store/directory/file_names.ts";
 import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 

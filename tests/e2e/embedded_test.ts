@@ -12,7 +12,7 @@ import {
   openDirectory,
 } from "../../mod.ts";
 import { encodeJson } from "../../server/cluster/wire.ts";
-import { readActive } from "../../server/store/local/active.ts";
+import { readActive } from "../../server/store/directory/local/active.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { startDaemon, startDaemonProcess } from "../support/daemon.ts";
 import { openFilesBelow } from "../support/descriptors.ts";

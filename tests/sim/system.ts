@@ -8,7 +8,7 @@ import { dirname } from "node:path";
 import { ERRNO, errnoName } from "../../ffi/errno.ts";
 import { LOCK_READ, LOCK_UNLOCK, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
-import "../../server/store/nfs/nfs_worker.ts";
+import "../../server/store/directory/nfs/nfs_worker.ts";
 import { type Disk, Inode } from "./disk.ts";
 import { Channel, type Host, type World } from "./world.ts";
 

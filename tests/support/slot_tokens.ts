@@ -6,7 +6,7 @@
  */
 import { slotNames } from "../../server/lock/slot_names.ts";
 import { LINE_BYTES, writeLine } from "../../server/store/format/record.ts";
-import { lockFileName } from "../../server/store/file_names.ts";
+import { lockFileName } from "../../server/store/directory/file_names.ts";
 
 /**
  * Creates the lock files of an unused semaphore so that the first grant of every slot gets the same token.

@@ -28,8 +28,8 @@ import {
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { CLOCK_START_MS } from "../token_floor.ts";
-import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
-import { type Mount, mountOf, nfsFacts } from "../nfs/mount.ts";
+import { PRIVATE_DIRECTORY } from "../directory/private_directory.ts";
+import { type Mount, mountOf, nfsFacts } from "../directory/nfs/mount.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
 import { assessNfs, type NfsProbeCalls, probeNfs } from "./nfs.ts";
 

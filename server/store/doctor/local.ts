@@ -5,12 +5,12 @@
  */
 import type { Libc } from "../../../ffi/libc.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { LedgerError } from "../format/ledger.ts";
-import { ifExists, openFile, writeAt } from "../local/files.ts";
-import { pathOf } from "../local/owner.ts";
-import { compareSettings, type Settings } from "../local/settings.ts";
-import { isOnNfs, NFS_NEEDS_FFI } from "../nfs/mount.ts";
-import { readFloor } from "../local/token_counter.ts";
+import { LedgerError } from "../directory/errors.ts";
+import { ifExists, openFile, writeAt } from "../directory/local/files.ts";
+import { pathOf } from "../directory/local/owner.ts";
+import { compareSettings, type Settings } from "../directory/local/settings.ts";
+import { isOnNfs, NFS_NEEDS_FFI } from "../directory/nfs/mount.ts";
+import { readFloor } from "../directory/local/token_counter.ts";
 import { assessClock } from "./directory.ts";
 import { type Finding, findings } from "./finding.ts";
 

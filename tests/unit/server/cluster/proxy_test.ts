@@ -11,7 +11,7 @@ import { SILENT_LOG } from "../../../../server/runtime/log.ts";
 import { unavailable } from "../../../../server/runtime/output_gate.ts";
 import type { ActiveDaemon } from "../../../../server/store/election.ts";
 import { decodeLines } from "../../../../server/store/journal/codec.ts";
-import { announce } from "../../../../server/store/local/presence.ts";
+import { announce } from "../../../../server/store/directory/local/presence.ts";
 import { startDaemon, temporaryDirectory } from "../../../support/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { withLimit } from "../../../support/limits.ts";

@@ -2,12 +2,16 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { compatible, MODES } from "../../../../client/protocol/modes.ts";
-import { LIMIT_STEP } from "../../../../server/store/format/ledger.ts";
-import { openFile } from "../../../../server/store/local/files.ts";
-import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/local/journal.ts";
+import { LIMIT_STEP } from "../../../../server/store/directory/errors.ts";
+import { openFile } from "../../../../server/store/directory/local/files.ts";
+import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/directory/local/journal.ts";
 import { jobTables } from "../../../../server/store/job_store.ts";
-import { pathOf } from "../../../../server/store/local/owner.ts";
-import { readFloor, TokenCounter, writeLimit } from "../../../../server/store/local/token_counter.ts";
+import { pathOf } from "../../../../server/store/directory/local/owner.ts";
+import {
+  readFloor,
+  TokenCounter,
+  writeLimit,
+} from "../../../../server/store/directory/local/token_counter.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { type FixtureDaemon, StoreFixture } from "../../../support/store_fixture.ts";
 

@@ -10,7 +10,7 @@ import { ERRNO, type ErrnoName } from "../../../../../ffi/errno.ts";
 import { LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
 import { covers, type Mode, MODE_BIT, MODES } from "../../../../../client/protocol/modes.ts";
 import { FIELD, lockRange } from "../../../../../server/store/directory/lock_files.ts";
-import { lockFileName } from "../../../../../server/store/file_names.ts";
+import { lockFileName } from "../../../../../server/store/directory/file_names.ts";
 import {
   CLEANUP_INTERVAL_MS,
   IDLE_FILE_MS,
@@ -19,7 +19,7 @@ import {
 } from "../../../../../server/store/directory/local_arbiter.ts";
 import { HEAD_BYTES, MARK_CELLS } from "../../../../../server/store/format/record.ts";
 import { graceOf, type Mark, readMark } from "../../../../../server/store/directory/grace_marks.ts";
-import { LedgerError } from "../../../../../server/store/format/ledger.ts";
+import { LedgerError } from "../../../../../server/store/directory/errors.ts";
 import { type Fault, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";

@@ -5,7 +5,7 @@ import {
   CLEANUP_INTERVAL_MS,
   YIELD_BACKOFF_MS,
 } from "../../../../../server/store/directory/local_arbiter.ts";
-import { PRIVATE_DIRECTORY } from "../../../../../server/store/format/private_directory.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/private_directory.ts";
 import { StoreFixture } from "../../../../support/store_fixture.ts";
 
 Deno.test("[I-2] a daemon whose ledger was moved issues no token below those of the replacement ledger", () => {

@@ -14,7 +14,7 @@ import {
   IDLE_FILE_MS,
   SWEEP_INTERVAL_MS,
 } from "../../../../../server/store/directory/local_arbiter.ts";
-import { PRIVATE_DIRECTORY } from "../../../../../server/store/format/private_directory.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/private_directory.ts";
 import {
   type ByteRange,
   FIELD,
@@ -22,7 +22,11 @@ import {
   FIELD_LENGTH,
   lockRange,
 } from "../../../../../server/store/directory/lock_files.ts";
-import { FILE_NAME_BYTES_MAX, lockFileName, lockNameOf } from "../../../../../server/store/file_names.ts";
+import {
+  FILE_NAME_BYTES_MAX,
+  lockFileName,
+  lockNameOf,
+} from "../../../../../server/store/directory/file_names.ts";
 import { NOTE_TEXT_AT } from "../../../../../server/store/directory/notes.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { FaultyFiles } from "../../../../support/faulty_files.ts";

@@ -15,7 +15,7 @@ import {
   STALE_MARKS_INTERVAL_MS,
 } from "../../../../../server/store/directory/local_arbiter.ts";
 import { MARK_RETRY_MS } from "../../../../../server/store/directory/grace_marks.ts";
-import { PRIVATE_DIRECTORY } from "../../../../../server/store/format/private_directory.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../server/store/directory/private_directory.ts";
 import { SEARCHES_MAX } from "../../../../../server/store/directory/nfs/nfs_arbiter.ts";
 import { secretOf } from "../../../../../server/store/directory/secret.ts";
 import { cellAt, MARK_CELLS } from "../../../../../server/store/format/record.ts";

@@ -9,7 +9,7 @@ import { type Mode, MODE_BIT, MODES } from "../../../../../client/protocol/modes
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
 import { AssertionError } from "../../../../../server/runtime/assert.ts";
-import { LedgerError, LIMIT_STEP } from "../../../../../server/store/format/ledger.ts";
+import { LedgerError, LIMIT_STEP } from "../../../../../server/store/directory/errors.ts";
 import { TOKENS_RESERVED } from "../../../../../server/store/directory/ledger.ts";
 import {
   LINE_BYTES,

@@ -19,7 +19,7 @@ import {
   UnsupportedDirectoryError,
 } from "../../../../../server/store/doctor/directory.ts";
 import type { Finding } from "../../../../../server/store/doctor/finding.ts";
-import { LIMIT_STEP } from "../../../../../server/store/format/ledger.ts";
+import { LIMIT_STEP } from "../../../../../server/store/directory/errors.ts";
 import { Ledger } from "../../../../../server/store/directory/ledger.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 

@@ -2,7 +2,7 @@
 import { deepEqual, equal, notEqual, ok, throws } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
-import { LedgerError } from "../../../../../../server/store/format/ledger.ts";
+import { LedgerError } from "../../../../../../server/store/directory/errors.ts";
 import { LedgerBusyError } from "../../../../../../server/store/directory/ledger.ts";
 import { NFS_LEASE_MS_MIN } from "../../../../../../server/store/directory/nfs/nfs_lease.ts";
 import { ReopeningLedger } from "../../../../../../server/store/directory/nfs/worker_host.ts";

@@ -3,7 +3,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
 import { covers, type Mode, MODES } from "../../../../../../client/protocol/modes.ts";
-import { PRIVATE_DIRECTORY } from "../../../../../../server/store/format/private_directory.ts";
+import { PRIVATE_DIRECTORY } from "../../../../../../server/store/directory/private_directory.ts";
 import { WorkerHost } from "../../../../../../server/store/directory/nfs/worker_host.ts";
 import type { OperationResult } from "../../../../../../server/store/directory/nfs/worker_pool.ts";
 import { temporaryDirectory } from "../../../../../support/daemon.ts";

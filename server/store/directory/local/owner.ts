@@ -4,8 +4,8 @@
  *
  * @module
  */
-import { SharingError } from "../format/ledger.ts";
-import { PRIVATE_DIRECTORY } from "../format/private_directory.ts";
+import { SharingError } from "../errors.ts";
+import { PRIVATE_DIRECTORY } from "../private_directory.ts";
 import { ifExists, openFile } from "./files.ts";
 
 /** Returns the subdirectory for everything other than lock files. */
@@ -16,7 +16,16 @@ export function privateDirectoryOf(directory: string): string {
 /** Returns the path of one of a directory's files. Only the old format has a ledger. */
 export function pathOf(
   directory: string,
-  file: "owner" | "active" | "tokens" | "journal" | "settings" | "terms" | "ledger" | "starter" | "helper.log",
+  file:
+    | "owner"
+    | "active"
+    | "tokens"
+    | "journal"
+    | "settings"
+    | "terms"
+    | "ledger"
+    | "starter"
+    | "helper.log",
 ): string {
   return `${privateDirectoryOf(directory)}/${file}`;
 }

@@ -9,11 +9,11 @@
  * @module
  */
 import { dirname } from "node:path";
-import type { Fault } from "../../../client/protocol/codes.ts";
-import { ERRNO } from "../../../ffi/errno.ts";
-import type { FileCalls, OpenMode } from "../../../ffi/file_calls.ts";
-import type { Libc } from "../../../ffi/libc.ts";
-import { isSystemError } from "../../runtime/system_error.ts";
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import { ERRNO } from "../../../../ffi/errno.ts";
+import type { FileCalls, OpenMode } from "../../../../ffi/file_calls.ts";
+import type { Libc } from "../../../../ffi/libc.ts";
+import { isSystemError } from "../../../runtime/system_error.ts";
 import {
   KernelLocks,
   type KernelLocksOptions,

@@ -5,8 +5,8 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import type { ActiveDaemon } from "../election.ts";
-import { decodeLines } from "../journal/codec.ts";
+import type { ActiveDaemon } from "../../election.ts";
+import { decodeLines } from "../../journal/codec.ts";
 import { ifExists } from "./files.ts";
 import { pathOf, privateDirectoryOf } from "./owner.ts";
 

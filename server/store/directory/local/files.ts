@@ -4,10 +4,10 @@
  * @module
  */
 import { dirname } from "node:path";
-import { assert } from "../../runtime/assert.ts";
-import { isSystemError } from "../../runtime/system_error.ts";
-import { writeAllSync } from "../../runtime/write_all.ts";
-import { decodeLines, encodeLines, JournalDamagedError } from "../journal/codec.ts";
+import { assert } from "../../../runtime/assert.ts";
+import { isSystemError } from "../../../runtime/system_error.ts";
+import { writeAllSync } from "../../../runtime/write_all.ts";
+import { decodeLines, encodeLines, JournalDamagedError } from "../../journal/codec.ts";
 
 const CHUNK_BYTES = 2 ** 20;
 /** A file is compacted once it exceeds this size and has doubled since the last compaction. */

@@ -5,9 +5,9 @@
  * @module
  */
 import { crc32 } from "node:zlib";
-import type { Fault } from "../../../client/protocol/codes.ts";
-import { type Candidate, TRY_ADMISSION_MS } from "../../lock/admission.ts";
-import type { Log } from "../../runtime/log.ts";
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import { type Candidate, TRY_ADMISSION_MS } from "../../../lock/admission.ts";
+import type { Log } from "../../../runtime/log.ts";
 import { isPlainName } from "../file_names.ts";
 import { type LockResult, type RivalLock, type Strength, UNLOCKED } from "../lock_files/kernel_locks.ts";
 import {

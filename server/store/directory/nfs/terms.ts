@@ -9,12 +9,12 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { ERRNO } from "../../../ffi/errno.ts";
-import { assert } from "../../runtime/assert.ts";
-import type { ActiveDaemon } from "../election.ts";
-import { decodeLines, encodeLine, JournalDamagedError } from "../journal/codec.ts";
-import type { JournalRecord } from "../journal/records.ts";
-import { Replay } from "../journal/replay.ts";
+import { ERRNO } from "../../../../ffi/errno.ts";
+import { assert } from "../../../runtime/assert.ts";
+import type { ActiveDaemon } from "../../election.ts";
+import { decodeLines, encodeLine, JournalDamagedError } from "../../journal/codec.ts";
+import type { JournalRecord } from "../../journal/records.ts";
+import { Replay } from "../../journal/replay.ts";
 import { pathOf } from "../local/owner.ts";
 import { NfsError, type NfsFile, type NfsFiles } from "./files.ts";
 import type { HostIdentity } from "./mount.ts";

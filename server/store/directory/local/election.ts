@@ -6,10 +6,10 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { isSystemError } from "../../runtime/system_error.ts";
-import { randomString } from "../../runtime/random_string.ts";
-import type { ActiveDaemon, Candidate, Election } from "../election.ts";
-import { encodeLine } from "../journal/codec.ts";
+import { isSystemError } from "../../../runtime/system_error.ts";
+import { randomString } from "../../../runtime/random_string.ts";
+import type { ActiveDaemon, Candidate, Election } from "../../election.ts";
+import { encodeLine } from "../../journal/codec.ts";
 import { readActive } from "./active.ts";
 import { ifExists, openFile, writeAt } from "./files.ts";
 import { LocalJournal, type LocalJournalOptions } from "./journal.ts";

@@ -4,10 +4,10 @@
  *
  * @module
  */
-import { within } from "../../runtime/within.ts";
-import type { ActiveState, Candidate, Election } from "../election.ts";
-import { SharingError } from "../format/ledger.ts";
-import { JournalDamagedError } from "../journal/codec.ts";
+import { within } from "../../../runtime/within.ts";
+import type { ActiveState, Candidate, Election } from "../../election.ts";
+import { SharingError } from "../errors.ts";
+import { JournalDamagedError } from "../../journal/codec.ts";
 import { ClosedError, NfsError, type NfsFile, NfsFiles } from "./files.ts";
 import { NfsJournal, type NfsJournalOptions } from "./journal.ts";
 import { describeTwin, type HostIdentity, identitiesCollide } from "./mount.ts";

@@ -5,7 +5,7 @@
  *
  * @module
  */
-import { isSystemError } from "../../runtime/system_error.ts";
+import { isSystemError } from "../../../runtime/system_error.ts";
 import { ifExists, openFile } from "./files.ts";
 import { privateDirectoryOf } from "./owner.ts";
 

@@ -9,16 +9,16 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import type { Fault } from "../../../client/protocol/codes.ts";
-import { errnoClass } from "../../../ffi/errno.ts";
-import { assert } from "../../runtime/assert.ts";
-import type { Clock } from "../../runtime/clock.ts";
-import type { Log } from "../../runtime/log.ts";
-import type { JournalHost, RecoverOptions, Term, TermEnd } from "../election.ts";
-import { encodeLine, encodeLines, JournalDamagedError } from "../journal/codec.ts";
-import type { JournalRecord, JournalSink } from "../journal/records.ts";
-import type { Persistence } from "../memory_store.ts";
-import { tokenFloorAt } from "../token_floor.ts";
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import { errnoClass } from "../../../../ffi/errno.ts";
+import { assert } from "../../../runtime/assert.ts";
+import type { Clock } from "../../../runtime/clock.ts";
+import type { Log } from "../../../runtime/log.ts";
+import type { JournalHost, RecoverOptions, Term, TermEnd } from "../../election.ts";
+import { encodeLine, encodeLines, JournalDamagedError } from "../../journal/codec.ts";
+import type { JournalRecord, JournalSink } from "../../journal/records.ts";
+import type { Persistence } from "../../memory_store.ts";
+import { tokenFloorAt } from "../../token_floor.ts";
 import { ClosedError, NfsError, type NfsFile } from "./files.ts";
 import { CHUNK_BYTES, type Inheritance, type Stamp, type Status, type Terms } from "./terms.ts";
 

@@ -15,8 +15,8 @@
  *
  * @module
  */
-import type { Fault } from "../../../client/protocol/codes.ts";
-import { ERRNO, errnoClass, errnoText, lockRefused } from "../../../ffi/errno.ts";
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import { ERRNO, errnoClass, errnoText, lockRefused } from "../../../../ffi/errno.ts";
 import {
   emptyStatus,
   type FileCalls,
@@ -26,9 +26,9 @@ import {
   LOCK_WRITE,
   type OpenMode,
   sameFile,
-} from "../../../ffi/file_calls.ts";
-import { LOCK_FILES_ADVICE } from "../../lock/admission.ts";
-import { ChurnMap } from "../../runtime/churn_map.ts";
+} from "../../../../ffi/file_calls.ts";
+import { LOCK_FILES_ADVICE } from "../../../lock/admission.ts";
+import { ChurnMap } from "../../../runtime/churn_map.ts";
 import { SUFFIX } from "../file_names.ts";
 
 /** The strengths of a kernel lock, in ascending order. */

@@ -17,17 +17,17 @@
  *
  * @module
  */
-import type { Fault } from "../../../client/protocol/codes.ts";
-import { graceMsOf } from "../../lock/request.ts";
-import { assert, AssertionError } from "../../runtime/assert.ts";
-import { type Clock, epochMsOf } from "../../runtime/clock.ts";
-import type { Task, Timers } from "../../runtime/deadlines.ts";
-import type { Log } from "../../runtime/log.ts";
-import type { JournalHost, RecoverOptions, Term, TermEnd } from "../election.ts";
-import { encodeLine, JournalDamagedError } from "../journal/codec.ts";
-import type { JournalRecord, JournalSink, SavedLock } from "../journal/records.ts";
-import type { Replay } from "../journal/replay.ts";
-import type { Persistence } from "../memory_store.ts";
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import { graceMsOf } from "../../../lock/request.ts";
+import { assert, AssertionError } from "../../../runtime/assert.ts";
+import { type Clock, epochMsOf } from "../../../runtime/clock.ts";
+import type { Task, Timers } from "../../../runtime/deadlines.ts";
+import type { Log } from "../../../runtime/log.ts";
+import type { JournalHost, RecoverOptions, Term, TermEnd } from "../../election.ts";
+import { encodeLine, JournalDamagedError } from "../../journal/codec.ts";
+import type { JournalRecord, JournalSink, SavedLock } from "../../journal/records.ts";
+import type { Replay } from "../../journal/replay.ts";
+import type { Persistence } from "../../memory_store.ts";
 import { openFile, parseJson, readAt, RecordFile, writeAt } from "./files.ts";
 import { type Boot, downtimeSince, type LocalRecord, LocalReplay, type Timestamp } from "./journal_time.ts";
 import { type OwnerFile, pathOf } from "./owner.ts";

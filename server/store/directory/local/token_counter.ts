@@ -6,9 +6,9 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { assert } from "../../runtime/assert.ts";
-import { floorOf, LedgerError, LIMIT_STEP, TOKEN_MAX } from "../format/ledger.ts";
-import { decodeLines, encodeLine } from "../journal/codec.ts";
+import { assert } from "../../../runtime/assert.ts";
+import { floorOf, LedgerError, LIMIT_STEP, TOKEN_MAX } from "../errors.ts";
+import { decodeLines, encodeLine } from "../../journal/codec.ts";
 import { readAt, writeAt } from "./files.ts";
 
 const COPY_BYTES = 4_096;

@@ -11,7 +11,7 @@
  * @module
  */
 import { statfsSync } from "node:fs";
-import { type KernelTextCalls, readKernelText } from "../../../ffi/libc.ts";
+import { type KernelTextCalls, readKernelText } from "../../../../ffi/libc.ts";
 
 /** `NFS_SUPER_MAGIC` of statfs(2). */
 const NFS_TYPE = 0x6969;

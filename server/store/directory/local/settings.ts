@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { SharingError } from "../format/ledger.ts";
+import { SharingError } from "../errors.ts";
 import { ifExists, openFile, parseJson, writeAt } from "./files.ts";
 import { checkFormat, pathOf } from "./owner.ts";
 

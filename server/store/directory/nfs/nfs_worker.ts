@@ -4,7 +4,7 @@
  * @module
  */
 /// <reference lib="deno.worker" />
-import { Libc } from "../../../ffi/libc.ts";
+import { Libc } from "../../../../ffi/libc.ts";
 import { NfsCalls } from "./calls.ts";
 
 self.onmessage = ({ data: path }: MessageEvent<string>) => {

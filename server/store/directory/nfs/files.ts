@@ -3,8 +3,8 @@
  *
  * @module
  */
-import { errnoName, errnoText } from "../../../ffi/errno.ts";
-import type { OpenMode } from "../../../ffi/file_calls.ts";
+import { errnoName, errnoText } from "../../../../ffi/errno.ts";
+import type { OpenMode } from "../../../../ffi/file_calls.ts";
 import type { JournalThreads, NfsThread } from "./threads.ts";
 
 /** A system call has failed. A write may have taken effect nevertheless. */

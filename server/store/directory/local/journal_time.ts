@@ -5,9 +5,9 @@
  *
  * @module
  */
-import type { Clock } from "../../runtime/clock.ts";
-import type { JournalRecord } from "../journal/records.ts";
-import { Replay } from "../journal/replay.ts";
+import type { Clock } from "../../../runtime/clock.ts";
+import type { JournalRecord } from "../../journal/records.ts";
+import { Replay } from "../../journal/replay.ts";
 
 /** Boot times this close belong to the same boot. Without libc, the uptime is in whole seconds. */
 const BOOT_TOLERANCE_MS = 3_000;

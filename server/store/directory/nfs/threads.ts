@@ -4,7 +4,7 @@
  * @module
  */
 import { fileURLToPath } from "node:url";
-import { within } from "../../runtime/within.ts";
+import { within } from "../../../runtime/within.ts";
 import type { NfsCalls } from "./calls.ts";
 
 const WORKER = new URL("./nfs_worker.ts", import.meta.url);
@@ -99,7 +99,7 @@ class WorkerThread implements NfsThread {
 function checkWorkersAllowed(): void {
   if (Deno.build.standalone) return;
   if (Deno.permissions.querySync({ name: "read", path: fileURLToPath(WORKER) }).state === "granted") return;
-  const program = fileURLToPath(new URL("../../../", import.meta.url));
+  const program = fileURLToPath(new URL("../../../../", import.meta.url));
   throw new Deno.errors.NotCapable(
     `Cannot serve a directory on NFS: the workers need permission to read their source files. Add ${program} to --allow-read.`,
   );

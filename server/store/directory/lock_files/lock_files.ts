@@ -5,13 +5,13 @@
  *
  * @module
  */
-import type { Fault } from "../../../client/protocol/codes.ts";
-import type { Mode } from "../../../client/protocol/modes.ts";
-import type { Candidate } from "../../lock/admission.ts";
-import { ChurnMap } from "../../runtime/churn_map.ts";
-import type { Clock } from "../../runtime/clock.ts";
-import type { Task, Timers } from "../../runtime/deadlines.ts";
-import type { Log } from "../../runtime/log.ts";
+import type { Fault } from "../../../../client/protocol/codes.ts";
+import type { Mode } from "../../../../client/protocol/modes.ts";
+import type { Candidate } from "../../../lock/admission.ts";
+import { ChurnMap } from "../../../runtime/churn_map.ts";
+import type { Clock } from "../../../runtime/clock.ts";
+import type { Task, Timers } from "../../../runtime/deadlines.ts";
+import type { Log } from "../../../runtime/log.ts";
 import { isPlainName } from "../file_names.ts";
 import {
   EXCLUSIVE,

@@ -4,12 +4,12 @@
  *
  * @module
  */
-import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
-import { SILENT_LOG } from "../../runtime/log.ts";
-import { randomString } from "../../runtime/random_string.ts";
-import { TERM_BYTES } from "../election.ts";
-import { LedgerError, LIMIT_STEP } from "../format/ledger.ts";
-import { JournalDamagedError } from "../journal/codec.ts";
+import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
+import { SILENT_LOG } from "../../../runtime/log.ts";
+import { randomString } from "../../../runtime/random_string.ts";
+import { TERM_BYTES } from "../../election.ts";
+import { LedgerError, LIMIT_STEP } from "../errors.ts";
+import { JournalDamagedError } from "../../journal/codec.ts";
 import { ClosedError, type NfsFile, NfsFiles } from "./files.ts";
 import { NfsJournal } from "./journal.ts";
 import { type Inheritance, Terms } from "./terms.ts";
