@@ -315,8 +315,7 @@ async function fetchLeader(client: ElectionClient, name: string): Promise<Leader
     if (error instanceof LockError && error.code === "UNAUTHENTICATED") return undefined;
     throw error;
   }
-  const { held, externalHolder } = report;
-  const party = [...held, externalHolder].find((one) => one?.mode === "EX");
+  const party = report.held.find(({ mode }) => mode === "EX");
   if (!party) return null;
   const { client: profile = {}, since, token, reason: value } = party;
   return { client: profile, since, token, value };

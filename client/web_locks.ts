@@ -54,10 +54,7 @@ export interface WebLocksOptions {
    * in a browser. Default: `""`.
    */
   readonly prefix?: string | undefined;
-  /**
-   * Timeout for `steal`, needed because locks held through another daemon may not be
-   * breakable. Default: {@link STEAL_MS}.
-   */
+  /** Timeout for `steal`, which cannot break an external program's lock. Default: {@link STEAL_MS}. */
   readonly stealMs?: Duration | undefined;
 }
 
@@ -387,10 +384,8 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Ext
 /** Repeatedly breaks all other holders of `lock.name` until `signal` aborts. */
 async function breakOthers(client: Client, lock: Lock, signal: AbortSignal): Promise<void> {
   for (let pollMs = POLL_MS_MIN; !signal.aborted; pollMs = Math.min(2 * pollMs, POLL_MS_MAX)) {
-    const { held, externalHolder } = await client.who(lock.name);
+    const { held } = await client.who(lock.name);
     const others = held.filter(({ session, request }) => session !== lock.session || request !== lock.id);
-    // A holder whose daemon has exited, and which has not resumed its session, can be broken from here.
-    if (externalHolder?.keptUntil !== undefined) others.push(externalHolder);
     // NL holders need no filtering, because a break skips them.
     for (const token of new Set(others.map(({ token }) => token))) {
       if (token !== undefined && !signal.aborted) await breakToken(client, lock.name, token);

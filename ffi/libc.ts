@@ -124,7 +124,6 @@ const STATX_CHANGED = 0x40;
 const STATX_OWNER = 0x2 | 0x8 | 0x10;
 
 /** System-wide clocks since boot, excluding and including suspend. */
-const CLOCK_MONOTONIC = 1;
 const CLOCK_BOOTTIME = 7;
 const POLLOUT = 4;
 const TWO_32 = 2 ** 32;
@@ -153,7 +152,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   readonly #errnoAt: Deno.PointerValue;
   readonly #errno = new Int32Array(1);
   readonly #time = new Uint32Array(4);
-  #clockOffsets: ReturnType<typeof readClockOffsets> | undefined;
+  #bootOffsetMs: number | undefined;
   #user: number | undefined;
   readonly #flock = new Int32Array(FLOCK_WORDS);
   readonly #unlockAll = new Int32Array(FLOCK_WORDS);
@@ -382,17 +381,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
    */
   bootMs(): number {
     assert(this.#call.clock_gettime(CLOCK_BOOTTIME, this.#time) === 0, "the kernel has that clock");
-    return milliseconds(this.#time) - this.#clockOffsetsMs.boottime;
-  }
-
-  /** Like {@link bootMs}, but excludes suspend, as `performance.now()` does. */
-  monotonicMs(): number {
-    assert(this.#call.clock_gettime(CLOCK_MONOTONIC, this.#time) === 0, "the kernel has that clock");
-    return milliseconds(this.#time) - this.#clockOffsetsMs.monotonic;
-  }
-
-  get #clockOffsetsMs(): ReturnType<typeof readClockOffsets> {
-    return this.#clockOffsets ??= readClockOffsets(this);
+    return milliseconds(this.#time) - (this.#bootOffsetMs ??= readBootOffsetMs(this));
   }
 
   isWritable(fd: number, waitMs: number): boolean {
@@ -686,14 +675,11 @@ export function libcCandidates(arch: string): readonly string[] {
 /** The calls needed to read files in `/proc` and `/sys`. */
 export type KernelTextCalls = Pick<Libc, "openForReading" | "read" | "close">;
 
-/** Returns this process's clock offsets from the host, in milliseconds. See time_namespaces(7). */
-function readClockOffsets(libc: KernelTextCalls): { readonly boottime: number; readonly monotonic: number } {
+/** Returns how far this process's boot clock is ahead of the host's. See time_namespaces(7). */
+function readBootOffsetMs(libc: KernelTextCalls): number {
   const text = readKernelText(libc, "/proc/self/timens_offsets") ?? "";
-  const aheadMs = (clock: string) => {
-    const [, seconds = 0, nanoseconds = 0] = new RegExp(`^${clock} +(-?\\d+) +(\\d+)$`, "m").exec(text) ?? [];
-    return Number(seconds) * 1_000 + Number(nanoseconds) / 1_000_000;
-  };
-  return { boottime: aheadMs("boottime"), monotonic: aheadMs("monotonic") };
+  const [, seconds = 0, nanoseconds = 0] = /^boottime +(-?\d+) +(\d+)$/m.exec(text) ?? [];
+  return Number(seconds) * 1_000 + Number(nanoseconds) / 1_000_000;
 }
 
 const CHUNK_BYTES = 16_384;

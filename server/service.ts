@@ -69,9 +69,7 @@ import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Daemons, type Observer, observers, Sessions } from "./session/sessions.ts";
-import { type ContentStore, memoryContents } from "./store/contents.ts";
 import type { Term } from "./store/election.ts";
-import { type JobStore, jobTables } from "./store/job_store.ts";
 import type { LockFiles, LockFilesHost } from "./store/directory/lock_files/lock_files.ts";
 import { MemoryStore } from "./store/memory_store.ts";
 import type { RestoredSession } from "./store/store.ts";
@@ -152,9 +150,6 @@ export type TermParts = Pick<StoreParts, "operations" | "wake"> & { readonly ter
 /** A store, and what it keeps besides locks. */
 export interface OpenedStore {
   readonly store: MemoryStore;
-  readonly jobRecords: JobStore;
-  /** Absent on a standby. */
-  readonly contents?: ContentStore;
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** The journal that confirms all output. */
@@ -319,8 +314,6 @@ export class Service {
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       return {
         store,
-        jobRecords: jobTables(store),
-        contents: memoryContents(store),
         keySecret: Buffer.from(secrets.get("lock-keys")!),
         replication: term,
         daemons: { ownId: daemonId, isRunning: term.isRunning, validityMs: limits.clusterValidityMs },
@@ -332,7 +325,7 @@ export class Service {
   #start(restored: readonly RestoredSession[]): void {
     this.#batch(() => this.#sessions.restore(restored));
     this.#leases.restore();
-    this.#jobs.scheduleWatch();
+    this.#jobs.start();
     this.#health.schedule();
     this.#startHttp();
     void this.#recorder?.flush();
@@ -472,12 +465,13 @@ export class Service {
   finish(): Promise<void> {
     if (this.#finished) return this.#finished;
     this.#health.stop();
+    this.#jobs.stop();
     this.#drained?.resolve();
     const empty = this.connections.close();
     this.#batch(() => this.#sessions.disconnect("connected"));
     // Nothing is confirmed after the handover, which may follow at once.
     void this.#recorder?.flush();
-    const settled = Promise.all([empty, this.#http?.settled(), this.#jobs.stop()]);
+    const settled = Promise.all([empty, this.#http?.settled()]);
     return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
   }
 
@@ -640,16 +634,15 @@ export class Service {
         renderMetrics({
           ...sources,
           health: await this.#health.forMetrics(),
-          jobs: await this.#jobs.forMetrics(scraper),
+          jobs: this.#jobs.forMetrics(scraper),
         }),
     };
   }
 
   #createJobs(): Jobs {
     const { log, limits, notifier, jobWatchIntervalMs } = this.#context;
-    const isThrottled = (event: string) => event === "job.store_failed" || event === "job.internal_error";
+    const isThrottled = (event: string) => event === "job.internal_error";
     return new Jobs({
-      records: this.#opened.jobRecords,
       sessions: this.#sessions,
       timers: this.#timers,
       limits,
@@ -674,9 +667,10 @@ export class Service {
 
   #createBackups(): Backups | undefined {
     const { serverName, log } = this.#context;
-    const { contents, jobRecords: records } = this.#opened;
-    if (!contents) return undefined;
-    return new Backups({ sessions: this.#sessions, batch: this.#batch, contents, records, serverName, log });
+    const { store, cluster } = this.#opened;
+    if (cluster?.role === "standby") return undefined;
+    const { records } = this.#jobs;
+    return new Backups({ sessions: this.#sessions, batch: this.#batch, store, records, serverName, log });
   }
 
   #createAdministration(): Administration {

@@ -294,7 +294,7 @@ CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_A
     operands: "[NAME]",
     summary: "Show the status and recent runs of scheduled jobs",
     description:
-      'Lists the jobs that "once" has run as ok, running, failed, overdue, paused, postdated or damaged. With NAME, also shows the last ten runs and the cause of the latest failure, or exits with 1 if there is no such job.',
+      'Lists the jobs that "once" has run as ok, running, failed, overdue, paused or postdated. With NAME, also shows the last ten runs and the cause of the latest failure, or exits with 1 if there is no such job.',
     options: [
       { name: "check", help: "Show only the jobs that need attention, and exit with 1 if there are any" },
       { name: "pause", help: "Skip the job NAME on every host, without alerts" },

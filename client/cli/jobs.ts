@@ -12,7 +12,7 @@ import { withClient } from "./session.ts";
 /** The options that change a job, with their client methods. */
 const ACTIONS = { pause: "pauseJob", resume: "resumeJob", remove: "removeJob" } as const;
 const JOB_HEADINGS = ["NAME", "STATUS", "LAST SUCCESS", "NEXT DUE", "SCHEDULE"] as const;
-const UNHEALTHY: readonly Job["status"][] = ["failed", "overdue", "postdated", "damaged"];
+const UNHEALTHY: readonly Job["status"][] = ["failed", "overdue", "postdated"];
 
 /** Lists or changes jobs, and resolves to the exit code. */
 export async function jobs(args: ParsedArgs): Promise<number> {
@@ -57,7 +57,6 @@ function jobTable(found: readonly Job[], options: TableOptions): string {
 
 function jobRow(job: Job, { nowMs }: TableOptions): Partial<Record<typeof JOB_HEADINGS[number], string>> {
   const { name, status, lastSuccess, nextDue } = job;
-  if (status === "damaged") return { NAME: name, STATUS: status };
   const relative = (time: number) => time > nowMs ? `in ${age(time - nowMs)}` : `${age(nowMs - time)} ago`;
   return {
     NAME: name,
@@ -70,7 +69,6 @@ function jobRow(job: Job, { nowMs }: TableOptions): Partial<Record<typeof JOB_HE
 
 /** Explains a job's status in one line. */
 function detailsOf({ status, pausedAt = 0, pausedBy, runs: [latest] }: Job, { nowMs }: TableOptions): string {
-  if (status === "damaged") return "cannot be read; restore its file, or use --remove";
   if (status === "postdated") return "dated in the future; correct the server's clock, or use --remove";
   if (status === "paused") return `paused ${age(nowMs - pausedAt)} ago by ${pausedBy}`;
   if (status !== "failed" || !latest) return "";

@@ -63,8 +63,8 @@ async function isStillHeld(
   isRequired: boolean,
 ): Promise<boolean> {
   try {
-    const { held, externalHolder } = await client.who(names[0]!);
-    const party = [...held, externalHolder].find((party) => party?.session === session);
+    const { held } = await client.who(names[0]!);
+    const party = held.find((party) => party.session === session);
     // A lock in its minimum hold is listed even after its command has exited.
     return !!party && (party.keptUntil === undefined || isRunning(pid));
   } catch (error) {

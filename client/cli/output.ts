@@ -140,7 +140,6 @@ const PARTY_HEADINGS = [
   "ENDS",
   "KEPT",
   "CLIENT",
-  "DAEMON",
   "OWNER",
   "LABELS",
   "REASON",
@@ -164,7 +163,6 @@ export function partyTable(states: readonly (NameState | NameReport)[], options:
     ENDS: isWide || party.detachedUntil !== undefined ? endText(party, nowMs) : "",
     KEPT: isKept(party, nowMs) ? `for ${age(party.keptUntil - nowMs)}` : "",
     CLIENT: clientText(party.client, party.session),
-    DAEMON: party.daemon,
     REASON: party.reason,
     ...(isWide && {
       OWNER: party.owner,
@@ -173,12 +171,8 @@ export function partyTable(states: readonly (NameState | NameReport)[], options:
   });
   const moreRow = (NAME: string, STATE: string, count: number): PartyRow[] =>
     count > 0 ? [{ NAME, STATE, CLIENT: `and ${count} more` }] : [];
-  const externalRows = ({ name, external, externalHolder }: NameReport): PartyRow[] => {
-    if (externalHolder !== undefined) return [partyRow(name, "held", externalHolder)];
-    return external === null
-      ? []
-      : [{ NAME: name, STATE: "held", MODE: external, CLIENT: "another process" }];
-  };
+  const externalRows = ({ name, external }: NameReport): PartyRow[] =>
+    external === null ? [] : [{ NAME: name, STATE: "held", MODE: external, CLIENT: "another process" }];
   const rows = states.flatMap((state) => {
     const { name, held, waiting, heldCount, waitingCount } = state;
     const { paths = [] } = "external" in state ? state : {};
@@ -254,9 +248,8 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
     const blockers = refs.map((ref) => clients.get(keyOf(ref)) ?? `session ${ref.session}`);
     return refs.length === 0 ? "" : ` ← ${[...new Set(blockers)].join(", ")}`;
   };
-  const paths = names.flatMap(({ held, externalHolder }) => [...held, externalHolder])
-    .flatMap((holder) => holder?.path ?? []);
-  return names.map(({ name, subtree, held, waiting, heldCount, waitingCount, external, externalHolder }) => {
+  const paths = names.flatMap(({ held }) => held).flatMap(({ path }) => path ?? []);
+  return names.map(({ name, subtree, held, waiting, heldCount, waitingCount, external }) => {
     // A path lock is also listed under its ancestors, so show which path it is on.
     const modeText = ({ mode, path = name }: Party) =>
       path === name && !subtree ? mode : `${mode} on ${path}`;
@@ -268,18 +261,13 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
         joined(holdText(party, nowMs), ...more, party.reason),
       ];
     };
-    const externalRows = () => {
-      if (external === null) return [];
-      if (!externalHolder) return [["held", external, "another process"]];
-      return [heldRow(externalHolder, externalHolder.daemon && `at ${externalHolder.daemon}`)];
-    };
     const rows = [
       ...held.map((party) => {
         const conversion = party.convertingTo && `wants ${party.convertingTo}${refsText(party.blockedBy)}`;
         return heldRow(party, conversion);
       }),
       ...moreRow(heldCount - held.length),
-      ...externalRows(),
+      ...(external === null ? [] : [["held", external, "another process"]]),
       ...waiting.map((party) => {
         const isExternal = party.blockedBy.length === 0 && external !== null;
         const wait = `for ${age(nowMs - party.since)}`;
@@ -337,8 +325,8 @@ function ordinal(position: number): string {
  * (rebill)`. Falls back to the first waiter if there is no holder. `nowMs` is the daemon's current Unix time.
  */
 export function holderText(report: NameReport, nowMs: number = Date.now()): string {
-  const { held, heldCount, waiting, external, externalHolder, paths } = report;
-  const [holder = externalHolder ?? paths?.[0]] = held;
+  const { held, heldCount, waiting, external, paths } = report;
+  const [holder = paths?.[0]] = held;
   if (holder === undefined && external !== null) return "held by another process";
   const party = holder ?? waiting[0];
   if (party === undefined) return "free";

@@ -146,13 +146,8 @@ export interface Party {
   readonly atMaxHold?: boolean;
   /** End of the minimum hold. The name stays locked until then, even if the holder releases it or dies. */
   readonly keptUntil?: number;
-  /**
-   * End of the grace period, if the client is disconnected. Reported only in responses from the session's own
-   * daemon, and not in events.
-   */
+  /** End of the grace period, if the client is disconnected. Not reported in events. */
   readonly detachedUntil?: number;
-  /** The daemon that owns the session, if different from the responding daemon. */
-  readonly daemon?: string;
   /** The target mode of a pending conversion. */
   readonly convertingTo?: Mode;
   /** For a tree lock: the locked path, to which `mode` and `token` refer. */
@@ -199,8 +194,6 @@ export interface NameReport extends NameState {
    * readers are still allowed. This comes from the kernel, which reports neither the holder nor the time.
    */
   readonly external: Mode | null;
-  /** A holder on another daemon, once that daemon has published it. Never set for third-party programs. */
-  readonly externalHolder?: Party;
   /** Holders of tree locks on ancestors or descendants of the name, if any. */
   readonly paths?: readonly Party[];
 }
@@ -280,15 +273,15 @@ export interface JobRun {
   readonly host?: string | undefined;
 }
 
-/** A scheduled job with its recent runs. A damaged job has neither a schedule nor runs. */
-export interface Job extends Partial<JobSchedule> {
+/** A scheduled job with its recent runs. */
+export interface Job extends JobSchedule {
   readonly name: string;
   /**
-   * `failed` if the latest run ended without success, `overdue` if the next has not started in time,
-   * `postdated` if the job's record is dated in the future, and `damaged` if the job's record cannot be read.
+   * `failed` if the latest run ended without success, `overdue` if the next has not started in time, and
+   * `postdated` if the job's record is dated in the future.
    */
-  readonly status: "ok" | "running" | "failed" | "overdue" | "paused" | "postdated" | "damaged";
-  /** The scheduled time that follows the latest run, in Unix milliseconds. Absent if paused or damaged. */
+  readonly status: "ok" | "running" | "failed" | "overdue" | "paused" | "postdated";
+  /** The scheduled time that follows the latest run, in Unix milliseconds. Absent if paused. */
   readonly nextDue?: number;
   /** When the job was paused, in Unix milliseconds, and by whom. */
   readonly pausedAt?: number;

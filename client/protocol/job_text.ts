@@ -12,7 +12,7 @@ export const SCHEDULE_SEPARATOR = ";";
 const SUMMARY_LENGTH_MAX = 200;
 
 /** Returns text such as `0 3 * * * (Europe/Berlin)` or `every 12h (UTC)`. */
-export function scheduleText({ schedule, every = 0, tz }: Partial<JobSchedule>): string {
+export function scheduleText({ schedule, every = 0, tz }: JobSchedule): string {
   const [unit, ms] = Object.entries(MS_BY_UNIT).findLast(([, ms]) => every % ms === 0)!;
   return `${schedule ?? `every ${every / ms}${unit}`} (${tz})`;
 }

@@ -44,7 +44,6 @@ const NAME_STATE = {
 const NAME_REPORT = {
   ...NAME_STATE,
   external: "mode|null",
-  externalHolder: "party?",
   paths: "party[]?",
 } as const satisfies FieldSchema;
 
@@ -570,7 +569,6 @@ const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
   atMaxHold: "flag?",
   keptUntil: "time?",
   detachedUntil: "time?",
-  daemon: "text?",
   convertingTo: "mode?",
   path: "text?",
   slot: "count?",

@@ -105,7 +105,7 @@ groups:
         annotations: { summary: "{{ $labels.instance }} disconnected slow readers" }
 
       - alert: DistrilockJobFailed
-        expr: max by (name) (distrilock_job_status{status=~"failed|postdated|damaged"}) == 1
+        expr: max by (name) (distrilock_job_status{status=~"failed|postdated"}) == 1
         labels: { severity: ticket }
         annotations: { summary: "Job {{ $labels.name }} failed" }
 

@@ -331,7 +331,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       case "pauseJob":
       case "resumeJob":
       case "removeJob":
-        return this.#respondLater(session, id, this.#options.jobs.execute(session, request));
+        return this.#respond(id, this.#options.jobs.execute(session, request));
       case "history":
       case "top":
         return this.#respondLater(session, id, this.#options.history.execute(session.access, request));
@@ -370,11 +370,14 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     void pending.then((result) => {
       this.#channel.defer(() => {
         session.pendingResponses.delete(id);
-        if (this.#isClosed) return;
-        if ("code" in result) this.#refuse(id, result.code, result.message);
-        else this.#send({ id, ok: true, ...result });
+        if (!this.#isClosed) this.#respond(id, result);
       });
     });
+  }
+
+  #respond(id: number, result: Fault | object): void {
+    if ("code" in result) this.#refuse(id, result.code, result.message);
+    else this.#send({ id, ok: true, ...result });
   }
 
   #pong(id: number, { validForMs: validFor }: Session): void {

@@ -12,8 +12,8 @@ import { OPEN_ACCESS } from "../session/access.ts";
 import type { AdminCaller } from "../session/administration.ts";
 import { executeOnce, type SessionContext } from "../session/async_session.ts";
 import { Refusal } from "../session/refusal.ts";
-import type { ContentStore } from "../store/contents.ts";
-import type { JobStore, StoredJob } from "../store/job_store.ts";
+import type { JobStore } from "../store/job_store.ts";
+import type { MemoryStore } from "../store/memory_store.ts";
 import { type Backup, BACKUP_BYTES_MAX, decodeBackup, encodeBackup, floorAfter } from "./format.ts";
 
 /** How many held locks a response names. */
@@ -22,7 +22,7 @@ const HELD_NAMES_MAX = 100;
 type Response<O extends "backup" | "restore"> = Omit<ResponseByOperation[O], "id" | "ok">;
 
 export interface BackupsOptions extends SessionContext {
-  readonly contents: ContentStore;
+  readonly store: MemoryStore;
   readonly records: JobStore;
   readonly serverName: string;
   readonly log: Log;
@@ -94,22 +94,11 @@ export class Backups {
   }
 
   async #read(): Promise<Backup> {
-    const { sessions: { store, clock }, records, contents, serverName: server } = this.#options;
+    const { sessions: { clock }, store, records, serverName: server } = this.#options;
     if (!store.available) refuse("STORE_UNAVAILABLE", "The store is unavailable. Retry later.");
-    const jobs: StoredJob[] = [];
-    for (const job of await records.list()) {
-      if (!("record" in job)) {
-        refuse(
-          "INTERNAL",
-          `Job "${job.name}" is damaged. Delete it with "distrilock jobs NAME --remove".`,
-        );
-      }
-      jobs.push(job);
-    }
-    const listed = await this.#heldNames();
-    const { token, values, held } = await contents.read();
-    const allHeld = [...new Set([...listed, ...held])].sort();
-    return { server, created: Math.round(clock.wallMs()), token, held: allHeld, values, jobs };
+    const held = await this.#heldNames();
+    const [token, values, jobs] = [store.raiseTokens(0), [...store.values.export()], records.list()];
+    return { server, created: Math.round(clock.wallMs()), token, held, values, jobs };
   }
 
   async #heldNames(): Promise<string[]> {
@@ -125,7 +114,7 @@ export class Backups {
   }
 
   async #restore(backup: Backup, isForced: boolean): Promise<void> {
-    const { sessions: { clock }, contents, records } = this.#options;
+    const { sessions: { clock }, store, records } = this.#options;
     const target = await this.#read();
     checkTarget(target, backup);
     if (backup.held.length > 0 && !isForced) {
@@ -136,16 +125,15 @@ export class Backups {
           "Make sure that their holders have stopped, then add --force.",
       );
     }
-    if (!await contents.write(floorAfter(backup, clock.wallMs()), backup.values)) {
-      refuse(
-        "BUSY",
-        "The restore is incomplete because a client took a lock. Stop all clients and repeat it.",
-      );
+    if (store.lockCount > 0) {
+      refuse("BUSY", "Cannot restore: a client has taken a lock. Stop all clients, and repeat the command.");
     }
+    store.raiseTokens(floorAfter(backup, clock.wallMs()));
+    for (const [fileName, value] of backup.values) store.values.import(fileName, value);
     for (const { name, record, pause, alert } of backup.jobs) {
       // A job exists once it has a record, so an interrupted restore leaves no job without its pause.
-      await records.writeNotes(name, { pause, alert });
-      await records.write(record);
+      records.writeNotes(name, { pause, alert });
+      records.write(record);
     }
   }
 

@@ -9,10 +9,10 @@ import { gunzip, gzip } from "node:zlib";
 import { isFields, parseObject } from "../../client/protocol/codec.ts";
 import { VALUE_BYTES_MAX } from "../../client/protocol/limits.ts";
 import { Refusal } from "../session/refusal.ts";
-import type { Contents } from "../store/contents.ts";
 import { isLockFileName } from "../store/directory/file_names.ts";
 import type { StoredJob } from "../store/job_store.ts";
 import { FLOOR_MAX, tokenFloorAt, TOKENS_PER_SECOND } from "../store/token_floor.ts";
+import type { ExportedValue } from "../store/values.ts";
 
 const FORMAT = "distrilock-backup-1";
 /** The largest backup, before and after compression. Half of what a JavaScript string can hold. */
@@ -20,11 +20,16 @@ export const BACKUP_BYTES_MAX = 256 * 2 ** 20;
 /** Allows for clocks that disagree, and for the tokens that each restart of the old server has skipped. */
 const MARGIN_SECONDS = 3_600;
 
-export interface Backup extends Contents {
+export interface Backup {
   /** The name of the server that took the backup. */
   readonly server: string;
   /** Unix milliseconds. */
   readonly created: number;
+  /** No fencing token has exceeded this. */
+  readonly token: number;
+  /** The names that were locked. */
+  readonly held: readonly string[];
+  readonly values: readonly ExportedValue[];
   readonly jobs: readonly StoredJob[];
 }
 

@@ -8,7 +8,7 @@ import { Libc } from "../../ffi/libc.ts";
 import { configOf, type ReadVariable } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
-import { LedgerError } from "../store/directory/errors.ts";
+import { DirectoryError } from "../store/directory/errors.ts";
 import { makeDirectories } from "../cluster/directory.ts";
 import { withEtcd } from "../cluster/etcd_client.ts";
 import { raiseEtcdTokens } from "../store/etcd/repair.ts";
@@ -21,7 +21,7 @@ import { raiseNfsTokens } from "../store/directory/nfs/repair.ts";
 import { FLOOR_MAX } from "../store/token_floor.ts";
 import { startThreads } from "./repair.ts";
 
-/** Resolves to the text to print. Rejects with a UsageError, a LedgerError, an EtcdFault or an OS error. */
+/** Resolves to the text to print. Rejects with a UsageError, a DirectoryError, an EtcdFault or an OS error. */
 export async function runRaiseTokens(argv: readonly string[], env: ReadVariable): Promise<string> {
   const args = new ParsedArgs(argv, { name: "raise-tokens", operands: "TOKEN", options: configOptions() });
   const text = args.operands.join(" ");
@@ -37,7 +37,7 @@ export async function runRaiseTokens(argv: readonly string[], env: ReadVariable)
     return `Fencing tokens will start above ${floor} once you have restarted the active server.\n`;
   }
   if (!ifExists(() => Deno.statSync(directory))) {
-    throw new LedgerError(
+    throw new DirectoryError(
       `Cannot raise tokens: ${directory} does not exist. Check --directory, or create it.`,
     );
   }

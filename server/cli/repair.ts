@@ -7,7 +7,7 @@ import { Libc } from "../../ffi/libc.ts";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
-import { LedgerError, SharingError } from "../store/directory/errors.ts";
+import { DirectoryError, SharingError } from "../store/directory/errors.ts";
 import { decodeLines } from "../store/journal/codec.ts";
 import { ifExists, RecordFile } from "../store/directory/local/files.ts";
 import { type LocalRecord, LocalReplay } from "../store/directory/local/journal_time.ts";
@@ -23,7 +23,7 @@ function describeSalvage(what: string, kept: number): string {
     "in its damaged parts are lost, so such a lock can be granted again. Fencing tokens keep rising.";
 }
 
-/** Resolves to the text to print. Rejects with a LedgerError, an EtcdFault or an OS error. */
+/** Resolves to the text to print. Rejects with a DirectoryError, an EtcdFault or an OS error. */
 export async function runRepair(config: Config): Promise<string> {
   if (config.etcd) {
     // Loading gRPC takes longer than a whole directory check by `doctor`.
@@ -33,7 +33,7 @@ export async function runRepair(config: Config): Promise<string> {
   }
   const { directory } = config;
   if (!ifExists(() => Deno.statSync(privateDirectoryOf(directory)))) {
-    throw new LedgerError(`Cannot repair ${directory}: it is not a lock directory. Check --directory.`);
+    throw new DirectoryError(`Cannot repair ${directory}: it is not a lock directory. Check --directory.`);
   }
   checkFormat(directory);
   if (hasTerms(directory)) {

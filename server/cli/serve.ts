@@ -39,7 +39,7 @@ import { AccessKeysFileError } from "../session/access_keys.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
 import { KeyLayoutError } from "../store/etcd/terms.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
-import { LedgerError } from "../store/directory/errors.ts";
+import { DirectoryError } from "../store/directory/errors.ts";
 
 /** Exit code after an internal error. */
 const EXIT_INTERNAL_ERROR = 70;
@@ -197,7 +197,7 @@ function isStartError(error: unknown): error is Error {
   const kinds = [
     LibcUnavailableError,
     UnsupportedPlatformError,
-    LedgerError,
+    DirectoryError,
     JournalDamagedError,
     KeyLayoutError,
     EtcdFault,

@@ -47,7 +47,6 @@ import {
   type Term,
   TERM_BYTES,
 } from "../store/election.ts";
-import { jobTables } from "../store/job_store.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
 import { MemoryStore } from "../store/memory_store.ts";
 import { Forwarder, isLocalRequest } from "./forwarder.ts";
@@ -508,7 +507,6 @@ export class ClusterNode {
     };
     const service = await Service.open({ ...this.#context, history: undefined }, (parts) => ({
       store: new StandbyStore({ ...parts, clock, limits }, this.#options.election.guarantee, outage),
-      jobRecords: jobTables(),
       keySecret: new Uint8Array(),
       replication,
       cluster: { role: "standby", outage: () => this.#own?.service ? undefined : outage() },

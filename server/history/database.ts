@@ -51,7 +51,7 @@ const SCHEMA = `
   CREATE TABLE IF NOT EXISTS entries (
     id INTEGER PRIMARY KEY, unfinished_key INTEGER, importance INTEGER, name TEXT, name_group TEXT,
     token INTEGER, requested INTEGER, granted INTEGER, restored INTEGER, ended INTEGER, kept INTEGER,
-    tree INTEGER, is_extra_slot INTEGER, grace INTEGER, expires INTEGER, outcome TEXT, details TEXT
+    tree INTEGER, is_extra_slot INTEGER, outcome TEXT, details TEXT
   );
   CREATE INDEX IF NOT EXISTS by_name ON entries (name, requested, ended, importance, token);
   CREATE INDEX IF NOT EXISTS by_time ON entries (requested, ended, importance, token);
@@ -116,12 +116,12 @@ export class HistoryDatabase {
     });
   }
 
-  /** Ends the running period, if any, and its unfinished entries after their reservations. */
+  /** Ends the running period, if any, and its unfinished entries. */
   endPeriod(state: "stopped" | "crashed"): void {
     this.#transaction(() => {
       this.#run(`
         UPDATE entries SET unfinished_key = NULL, outcome = 'server-stopped',
-          ended = min(coalesce(expires, ended), grace + (SELECT max("to") FROM periods WHERE state = 'running'))
+          ended = (SELECT max("to") FROM periods WHERE state = 'running')
         WHERE unfinished_key IS NOT NULL`);
       this.#run("UPDATE periods SET state = :state WHERE state = 'running'", { state });
     });
@@ -181,19 +181,10 @@ export class HistoryDatabase {
     this.#database.close();
   }
 
-  #insert({ entries, importance, key, reservation }: RequestRecord, index: number): void {
+  #insert({ entries, importance, key }: RequestRecord, index: number): void {
     const { name, token = null, requested, granted, restored, ended, kept, tree, outcome, ...details } =
       entries[index]!;
-    if (restored !== undefined) {
-      // The reservation of the request's previous entry is over.
-      const previous =
-        `${IS_FRAGMENT} AND name = :name AND token = :token AND details ->> 'session' = :session`;
-      this.#run(
-        `UPDATE entries INDEXED BY fragments SET ended = min(ended, :restored) WHERE ${previous} AND outcome = 'server-stopped'`,
-        { name, token, restored, session: details.session },
-      );
-    }
-    this.#prepare("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)").run(
+    this.#prepare("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)").run(
       ended === undefined ? key! : null,
       importance,
       name,
@@ -206,8 +197,6 @@ export class HistoryDatabase {
       kept ? 1 : 0,
       tree ? 1 : 0,
       entries[index - 1]?.name === name ? 1 : 0,
-      reservation?.graceMs ?? 0,
-      reservation?.expires ?? null,
       outcome,
       JSON.stringify(details),
     );

@@ -36,8 +36,6 @@ export interface RequestRecord {
   readonly importance: Importance;
   /** Identifies a request that is written while unfinished. Each record replaces the one with its key. */
   readonly key: number | undefined;
-  /** How long a directory keeps an unfinished lock for its client after this daemon, and when it expires. */
-  readonly reservation?: { readonly graceMs: number; readonly expires: number | undefined } | undefined;
 }
 
 /** What a recorder writes at once. */

@@ -205,7 +205,7 @@ function joinRestored(entries: RecordedEntry[]): RecordedEntry[] {
 
 function withDurations(entry: RecordedEntry, now: number): HistoryEntry {
   const { requested, granted } = entry;
-  // A reservation can end in the future.
+  // Another server's clock may be ahead.
   const ended = Math.min(entry.ended ?? now, now);
   const held = granted === undefined ? undefined : Math.max(0, ended - granted);
   return { ...entry, waited: Math.max(0, (granted ?? ended) - requested), held };

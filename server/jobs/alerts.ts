@@ -13,7 +13,7 @@ import type { JobAlert } from "../store/job_store.ts";
 export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | undefined {
   const { status } = job;
   const lastSuccessStart = job.lastSuccess?.start;
-  if (status === "failed" || status === "overdue" || status === "postdated" || status === "damaged") {
+  if (status === "failed" || status === "overdue" || status === "postdated") {
     const isKnown = status === previous?.state && !previous.isCleared;
     return isKnown ? undefined : { state: status, lastSuccessStart };
   }
@@ -52,8 +52,6 @@ function changeText({ nextDue = 0, runs: [run] }: Job, state: JobAlert["state"])
     case "recovered":
       assert(run, "a recovered job has a run");
       return `has recovered: it succeeded on ${hostOf(run)}.`;
-    case "damaged":
-      return "cannot run, because its record is damaged. See the server log.";
   }
 }
 

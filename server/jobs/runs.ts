@@ -18,7 +18,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
-import type { DamagedJob, ExpectedStart, JobProgress, JobRecord, StoredJob } from "../store/job_store.ts";
+import type { ExpectedStart, JobProgress, JobRecord, StoredJob } from "../store/job_store.ts";
 import { postdatedText } from "./alerts.ts";
 import { JobError } from "./errors.ts";
 import { type Period, periodAt, readSchedule } from "./schedule.ts";
@@ -282,8 +282,7 @@ export function withDeadHolder(record: JobRecord): JobRecord {
 }
 
 /** Returns a job's public description [P-108]. */
-export function describeJob(stored: StoredJob | DamagedJob, wallMs: number): Job {
-  if ("damage" in stored) return { name: stored.name, status: "damaged", runs: [] };
+export function describeJob(stored: StoredJob, wallMs: number): Job {
   const { record, pause } = stored;
   const { name, schedule, lastSuccess, runs } = record;
   if (pause?.state === "paused") {

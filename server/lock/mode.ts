@@ -21,11 +21,6 @@ export function union(set: number): Mode {
   return MODES[31 - Math.clz32(set | MODE_BIT.NL)]!;
 }
 
-/** Whether `mode` covers a mode of the set. */
-export function coversAny(mode: Mode, set: number): boolean {
-  return MODES.some((other) => (set & MODE_BIT[other]) !== 0 && covers(mode, other));
-}
-
 /** Whether every mode in `modes` conflicts with at least one mode in `others`. */
 export function allConflict(modes: number, others: number): boolean {
   return MODES.every((mode) => (modes & MODE_BIT[mode]) === 0 || (CONFLICTS[mode] & others) !== 0);

@@ -20,11 +20,6 @@ export function publicName(
   return slots === undefined ? { name } : { name: withoutSlot(name), slot: slotOf(name) };
 }
 
-/** Whether a request has more than one name or slot to acquire, or to choose from. */
-export function isCompound({ names, slots = names.length }: Pick<Acquire, "names" | "slots">): boolean {
-  return slots > 1;
-}
-
 /** Returns the largest size that a semaphore's users requested, or undefined for an ordinary lock. */
 export function slotsOf(resources: readonly Resource[]): number | undefined {
   let slots = 0;

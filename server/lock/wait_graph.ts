@@ -38,8 +38,6 @@ export type Cycle = readonly CycleStep[] | "too long";
 
 /** Bounds a search so that it cannot stall the daemon. A lock costs one step, and a wait costs three. */
 export const SEARCH_STEPS_MAX = 20_000;
-/** The lower limit for a restored wait that can only be in a cycle because of its queue position. */
-const RESTORED_SEARCH_STEPS_MAX = 1_000;
 
 type Actor = LockRequest | string;
 

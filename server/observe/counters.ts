@@ -86,7 +86,7 @@ export interface Cell {
  *                  └───────────────▶ removed      [refused, converted or session closed]
  * ```
  *
- * The requests of a session adopted from another daemon start in the state they had there.
+ * The requests of a session that was restored from the journal start in the state that they had before.
  */
 export class LockCounters implements Observer {
   /** Time from request to grant, per cell. */

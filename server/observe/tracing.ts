@@ -121,7 +121,7 @@ export class Tracing implements Observer {
 
   onConvert(): void {}
 
-  /** Adopted requests are not traced: their spans belonged to the previous daemon. */
+  /** Restored requests are not traced: their spans belonged to the previous daemon. */
   onRestore(): void {}
 
   onEffect(effect: Effect): void {

@@ -104,7 +104,6 @@ export class Sessions {
     resumed: 0,
     refused: 0,
     watchesRefused: 0,
-    leasesRefused: 0,
     streamsRefused: 0,
   };
   readonly watches: Watches;

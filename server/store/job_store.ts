@@ -1,9 +1,8 @@
 /**
- * The interface for storing job records, and its implementation on a map.
+ * Job records, and the tables of the journal that keep them.
  *
  * @module
  */
-import { createHash } from "node:crypto";
 import type { JobRun, JobSchedule } from "../../client/protocol/messages.ts";
 
 /** What a job has done in its latest periods. Times are Unix milliseconds, by the callers' clocks. */
@@ -48,16 +47,13 @@ export type JobPause =
 
 /** The latest change of a job that was sent to `--notify-url`. */
 export interface JobAlert {
-  readonly state: "failed" | "overdue" | "postdated" | "damaged" | "recovered";
+  readonly state: "failed" | "overdue" | "postdated" | "recovered";
   readonly lastSuccessStart?: number | undefined;
   /** Set when the job is resumed. That clears its status, so the same state is then news again. */
   readonly isCleared?: true;
 }
 
-/**
- * The parts of a job that are written without its lock. Each is stored separately, because another daemon may
- * be rewriting the record at the same time.
- */
+/** The parts of a job that are written without its lock. */
 export interface JobNotes {
   readonly pause?: JobPause | undefined;
   readonly alert?: JobAlert | undefined;
@@ -69,61 +65,40 @@ export interface StoredJob extends JobNotes {
   readonly record: JobRecord;
 }
 
-/** A job with a file that cannot be parsed [P-127]. */
-export interface DamagedJob {
-  /** A placeholder from {@link damagedJobName} if the real name is lost. */
-  readonly name: string;
-  /** The path of the file. */
-  readonly damage: string;
-}
+/** The jobs of a store. Every response waits until the journal has their changes. */
+export class JobStore {
+  readonly #records: Map<string, JobRecord>;
+  readonly #notes: Map<string, JobNotes>;
 
-/** Reads see every completed write of every daemon. Methods reject if the store fails. */
-export interface JobStore {
-  read(name: string): Promise<StoredJob | DamagedJob | undefined>;
-  list(): Promise<readonly (StoredJob | DamagedJob)[]>;
-  /**
-   * Resolves once the record is durable. A write can outlast its lock, so it never replaces a record with a
-   * higher token.
-   */
-  write(record: JobRecord): Promise<void>;
-  /** Replaces the given notes, and resolves once they are durable. */
-  writeNotes(name: string, notes: JobNotes): Promise<void>;
-  remove(name: string): Promise<void>;
-}
+  constructor(store: { table<T>(name: string): Map<string, T> }) {
+    this.#records = store.table("jobs");
+    this.#notes = store.table("job-notes");
+  }
 
-/** Returns an identifier that is safe as a file name. */
-export function jobKey(name: string): string {
-  return createHash("sha256").update(name).digest("hex");
-}
+  get size(): number {
+    return this.#records.size;
+  }
 
-/** Returns the name under which a job is listed if only its {@link jobKey} is known. */
-export function damagedJobName(key: string): string {
-  return `damaged-${key.slice(0, 12)}`;
-}
+  read(name: string): StoredJob | undefined {
+    const record = this.#records.get(name);
+    return record && { name, record, ...this.#notes.get(name) };
+  }
 
-/** Keeps the jobs in tables of the store. With a journal, every response waits until they are durable. */
-export function jobTables(store?: { table<T>(name: string): Map<string, T> }): JobStore {
-  const records = store?.table<JobRecord>("jobs") ?? new Map<string, JobRecord>();
-  const notes = store?.table<JobNotes>("job-notes") ?? new Map<string, JobNotes>();
-  const storedJob = (record: JobRecord) => ({ name: record.name, record, ...notes.get(record.name) });
-  return {
-    read(name) {
-      const record = records.get(name);
-      return Promise.resolve(record && storedJob(record));
-    },
-    list: () => Promise.resolve([...records.values()].map(storedJob)),
-    write(record) {
-      if (record.token >= (records.get(record.name)?.token ?? 0)) records.set(record.name, record);
-      return Promise.resolve();
-    },
-    writeNotes(name, changed) {
-      notes.set(name, { ...notes.get(name), ...changed });
-      return Promise.resolve();
-    },
-    remove(name) {
-      records.delete(name);
-      notes.delete(name);
-      return Promise.resolve();
-    },
-  };
+  list(): StoredJob[] {
+    return [...this.#records.keys()].map((name) => this.read(name)!);
+  }
+
+  write(record: JobRecord): void {
+    this.#records.set(record.name, record);
+  }
+
+  /** Replaces the given notes, and keeps the others. */
+  writeNotes(name: string, notes: JobNotes): void {
+    this.#notes.set(name, { ...this.#notes.get(name), ...notes });
+  }
+
+  remove(name: string): void {
+    this.#records.delete(name);
+    this.#notes.delete(name);
+  }
 }

@@ -23,7 +23,6 @@ import { OPEN_GATE } from "../session/access.ts";
 import { Administration } from "../session/administration.ts";
 import { Leases } from "../session/leases.ts";
 import { Sessions } from "../session/sessions.ts";
-import { jobTables } from "../store/job_store.ts";
 import { MemoryStore } from "../store/memory_store.ts";
 
 export const SERVER_NAME = "test-server";
@@ -77,8 +76,7 @@ export class MemoryDaemon {
     });
     const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, heartbeatMs } = limits;
     const batch = (work: () => void) => this.#connections.batch(work);
-    const records = jobTables(store);
-    this.#jobs = new Jobs({ ...parts, records, sessions: this.#sessions, log: SILENT_LOG, batch });
+    this.#jobs = new Jobs({ ...parts, sessions: this.#sessions, log: SILENT_LOG, batch });
     const options = {
       sessions: this.#sessions,
       administration: this.#administration(),

@@ -20,7 +20,6 @@
  * @property {number} waitingCount
  * @property {number | undefined} [slots] The number of slots, if the name is a semaphore.
  * @property {NameReport["external"]} [external] See {@link NameReport}. Not included in list responses.
- * @property {Party | undefined} [externalHolder]
  * @property {NameReport["paths"]} [paths]
  */
 /**
@@ -108,19 +107,15 @@ export class Board {
    *
    * @param {NameState & Partial<NameReport>} state
    */
-  put({ name, held, waiting, heldCount, waitingCount, slots, external, externalHolder, paths }) {
+  put({ name, held, waiting, heldCount, waitingCount, slots, external, paths }) {
     const entry = this.#entry(name);
     this.#count(entry, -1);
-    // Count a lock left by an exited daemon as a holder, for consistency with list responses.
-    const abandoned = externalHolder?.keptUntil === undefined
-      ? []
-      : [{ ...externalHolder, detachedUntil: externalHolder.keptUntil }];
-    entry.held = [...held, ...abandoned];
+    entry.held = [...held];
     entry.waiting = [...waiting];
-    entry.heldCount = heldCount + abandoned.length;
+    entry.heldCount = heldCount;
     entry.waitingCount = waitingCount;
     entry.slots = slots;
-    if (external !== undefined) Object.assign(entry, { external, externalHolder, paths });
+    if (external !== undefined) Object.assign(entry, { external, paths });
     this.#count(entry, 1);
     this.#stale.delete(name);
     this.#settle(entry);
@@ -501,14 +496,14 @@ function namesOccupied(name, { path }, mode) {
 }
 
 /**
- * Returns the holder on another daemon or in another process that blocks a waiter, if known.
+ * Returns the external program or the tree lock that blocks a waiter, if known.
  *
  * @param {Readonly<Entry>} entry
  * @param {Party} waiter
  */
-function externalHolders({ name, external, externalHolder, paths = [] }, { mode, convertingTo, path }) {
+function externalHolders({ name, external, paths = [] }, { mode, convertingTo, path }) {
   const { conflicts } = RULES[convertingTo ?? mode];
-  if (external && conflicts.includes(external)) return [{ name, party: externalHolder }];
+  if (external && conflicts.includes(external)) return [{ name, party: undefined }];
   const party = path && paths.find((holder) => conflicts.includes(holder.mode));
   return party ? [{ name: party.path ?? name, party }] : [];
 }

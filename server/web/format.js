@@ -98,11 +98,11 @@ export function nameAndHostOf(party) {
 /**
  * Returns where a client runs: `app3, pid 4711`; empty if unknown.
  *
- * @param {Pick<HistoryEntry, "client"> & Pick<Party, "daemon">} party
+ * @param {Pick<HistoryEntry, "client">} party
  */
-export function locationOf({ client, daemon }) {
+export function locationOf({ client }) {
   const pid = client?.pid === undefined ? undefined : `pid ${client.pid}`;
-  return [client?.host, pid, daemon && `at daemon ${daemon}`].filter(Boolean).join(", ");
+  return [client?.host, pid].filter(Boolean).join(", ");
 }
 
 /**

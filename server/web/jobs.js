@@ -10,7 +10,7 @@ import { byId, element, replaceAll, setText } from "./element.js";
 import { linkTo } from "./route.js";
 import { duration, formatCount, plural, shortDuration } from "./format.js";
 
-const STATUS_ORDER = ["failed", "damaged", "postdated", "overdue", "running", "paused", "ok"];
+const STATUS_ORDER = ["failed", "postdated", "overdue", "running", "paused", "ok"];
 /**
  * The statuses that need attention, with their text in the headline.
  *
@@ -18,11 +18,9 @@ const STATUS_ORDER = ["failed", "damaged", "postdated", "overdue", "running", "p
  */
 const ALERT_TEXTS = {
   failed: "failed",
-  damaged: "is damaged",
   postdated: "is postdated",
   overdue: "is overdue",
 };
-const DAMAGE_TEXT = "The record cannot be read. Restore its file, or remove the job.";
 const POSTDATED_TEXT = "The record is dated in the future. Correct the server's clock, or remove the job.";
 const HEADLINE_JOBS_MAX = 3;
 /** Outcomes differ in shape as well as in color. */
@@ -106,7 +104,7 @@ export class JobPanel {
   #rows(job) {
     const { name, status, nextDue, lastSuccess, runs } = job;
     const when = scheduleText(job);
-    const description = status === "damaged" ? DAMAGE_TEXT : `${when} (${job.tz})`;
+    const description = `${when} (${job.tz})`;
     const history = element(
       "td",
       { colspan: 6 },
@@ -132,14 +130,13 @@ export class JobPanel {
     const strip = runs.toReversed().map((run) =>
       element("span", { role: "img", "data-outcome": run.outcome, title: runText(run) }, SYMBOLS[run.outcome])
     );
-    const noSuccess = status === "damaged" ? "–" : "never";
     const row = element(
       "tr",
       {},
       element("th", { scope: "row" }, button),
       element("td", { class: "status" }, element("span", { class: "tag", "data-status": status }, status)),
       element("td", { class: "runs" }, ...strip),
-      element("td", { class: "last" }, lastSuccess ? timeOf(lastSuccess.start) : noSuccess),
+      element("td", { class: "last" }, lastSuccess ? timeOf(lastSuccess.start) : "never"),
       element("td", { class: "next" }, nextDue === undefined ? "–" : timeOf(nextDue, true)),
       element("td", { class: "schedule mono hint", title: description }, when),
     );
@@ -169,7 +166,6 @@ function headlineOf(jobs) {
 
 /** @param {Job} job */
 function alertOf({ status, nextDue = 0, runs: [run] }) {
-  if (status === "damaged") return [`: ${DAMAGE_TEXT}`];
   if (status === "postdated") return [`: ${POSTDATED_TEXT}`];
   if (status === "failed" && run) {
     const cause = run.error === undefined ? [] : [element("bdi", { class: "cause mono" }, causeLine(run))];

@@ -130,28 +130,20 @@ export class NamePanel {
   }
 
   /** @param {NameReport} state */
-  #sections({ name, held, waiting, heldCount, waitingCount, slots, external, externalHolder, paths = [] }) {
+  #sections({ name, held, waiting, heldCount, waitingCount, slots, external, paths = [] }) {
     const groups = [...Map.groupBy(held, ({ slot, token }) => slot ?? token).values()];
     const cards = groups.map((holders) => this.#heldCard({ name, token: holders[0]?.token ?? 0, holders }));
-    const externalName = externalHolder
-      ? [nameOf(externalHolder), locationOf(externalHolder)].filter(Boolean).join(", ")
-      : "another process";
     const holders = heldCount === 0 && external === null
       ? [element("p", { class: "empty" }, "No holders.")]
       : cards;
-    if (externalHolder?.keptUntil !== undefined && externalHolder.token !== undefined) {
-      // The holder's daemon has exited, so this daemon can break the lock.
-      holders.push(this.#heldCard({ name, token: externalHolder.token, holders: [externalHolder] }));
-    } else if (external !== null) {
+    if (external !== null) {
       holders.push(
         element(
           "p",
           { class: "note" },
           "Held outside this server in ",
           element("b", {}, external),
-          " by ",
-          element("bdi", {}, externalName),
-          ".",
+          " by another process.",
         ),
       );
     }

@@ -192,8 +192,8 @@ class BaseClient(Generic[LockT]):
 
     def _leader(self, name: str) -> Steps[Optional[Message]]:
         report = yield from self._request("who", {"name": name})
-        for party in (*report["held"], report.get("externalHolder")):
-            if party and party["mode"] == "EX":
+        for party in report["held"]:
+            if party["mode"] == "EX":
                 leader = {key: party.get(key) for key in ("token", "since", "client")}
                 return {**leader, "value": party.get("reason")}
         return None

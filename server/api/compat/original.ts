@@ -313,8 +313,8 @@ export class LegacyCommands {
   }
 
   /** Whether a holder counts as a session of the client's own daemon, rather than as a different process. */
-  readonly #isNearby = ({ session, daemon }: Party): boolean =>
-    daemon === undefined && !this.#sessions.isAtOtherDaemon(session, this.#session);
+  readonly #isNearby = ({ session }: Party): boolean =>
+    !this.#sessions.isAtOtherDaemon(session, this.#session);
 
   execute(request: LegacyRequest): void {
     const session = this.#session;

@@ -513,7 +513,7 @@ const RESPONSE_TYPES: Schemas = {
   healthState: { enum: ["healthy", "degraded"] },
   serverRole: { enum: ["active", "standby", "down"] },
   etcdRole: { enum: ["leader", "follower", "voter", "learner", "down"] },
-  jobStatus: { enum: ["ok", "running", "failed", "overdue", "paused", "postdated", "damaged"] },
+  jobStatus: { enum: ["ok", "running", "failed", "overdue", "paused", "postdated"] },
   skipReason: { enum: ["succeeded", "exhausted", "missed", "deferred", "paused", "postdated"] },
   historyOutcome: { enum: Object.keys(HISTORY_OUTCOMES) },
   periodState: { enum: ["running", "stopped", "crashed", "unknown"] },

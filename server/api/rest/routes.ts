@@ -212,32 +212,28 @@ function historyRoutes({ history }: HttpContext): Routes {
 
 /** Routes for scheduled jobs [H-47] [H-60] [H-61]. */
 function jobRoutes({ jobs, leases }: HttpContext): Routes {
-  const execute = async ({ client }: HttpRequest, command: JobRequest, lock?: Lease) => {
+  const execute = ({ client }: HttpRequest, command: JobRequest, lock?: Lease) => {
     const caller = { access: client.access, client: client.profile, ...lock && { id: lock.sessionId } };
-    const result = await jobs.execute(caller, command);
+    const result = jobs.execute(caller, command);
     if ("code" in result) throw new Refusal(result);
     return result;
   };
   return {
-    "POST /v1/locks/:lock/start": async (request) => {
+    "POST /v1/locks/:lock/start": (request) => {
       const lock = findById(request, leases);
       const command = readRest("startJob", request.bodyFields(), { lock: lock.request });
-      return json(await execute(request, command, lock));
+      return json(execute(request, command, lock));
     },
-    "POST /v1/locks/:lock/finish": async (request) => {
+    "POST /v1/locks/:lock/finish": (request) => {
       const lock = findById(request, leases);
-      await execute(request, readRest("finishJob", request.bodyFields(), { lock: lock.request }), lock);
+      execute(request, readRest("finishJob", request.bodyFields(), { lock: lock.request }), lock);
       return json({ lock: lock.id });
     },
-    "GET /v1/jobs": async (request) => json(await execute(request, readRest("jobs", request.queryFields()))),
-    "POST /v1/jobs/period": async (request) =>
-      json(await execute(request, readRest("jobPeriod", request.bodyFields()))),
-    "POST /v1/jobs/pause": async (request) =>
-      json(await execute(request, readRest("pauseJob", request.queryFields()))),
-    "POST /v1/jobs/resume": async (request) =>
-      json(await execute(request, readRest("resumeJob", request.queryFields()))),
-    "DELETE /v1/jobs": async (request) =>
-      json(await execute(request, readRest("removeJob", request.queryFields()))),
+    "GET /v1/jobs": (request) => json(execute(request, readRest("jobs", request.queryFields()))),
+    "POST /v1/jobs/period": (request) => json(execute(request, readRest("jobPeriod", request.bodyFields()))),
+    "POST /v1/jobs/pause": (request) => json(execute(request, readRest("pauseJob", request.queryFields()))),
+    "POST /v1/jobs/resume": (request) => json(execute(request, readRest("resumeJob", request.queryFields()))),
+    "DELETE /v1/jobs": (request) => json(execute(request, readRest("removeJob", request.queryFields()))),
   };
 }
 

@@ -5,7 +5,7 @@
  */
 import type { Libc } from "../../../ffi/libc.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { LedgerError } from "../directory/errors.ts";
+import { DirectoryError } from "../directory/errors.ts";
 import { ifExists, openFile, writeAt } from "../directory/local/files.ts";
 import { pathOf } from "../directory/local/owner.ts";
 import { compareSettings, type Settings } from "../directory/local/settings.ts";
@@ -61,7 +61,7 @@ function attempt(check: string, run: (verdicts: ReturnType<typeof findings>) => 
   try {
     return run(findings(check));
   } catch (error) {
-    if (!isSystemError(error) && !(error instanceof LedgerError)) throw error;
+    if (!isSystemError(error) && !(error instanceof DirectoryError)) throw error;
     return findings(check).fail(error.message);
   }
 }

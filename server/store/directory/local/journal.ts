@@ -110,7 +110,7 @@ export class LocalJournal implements Term, JournalSink {
 
   readonly isRunning = (daemon: string): boolean => isRunning(this.#options.directory, daemon);
 
-  /** Also rejects with a LedgerError. */
+  /** Also rejects with a DirectoryError. */
   async recover({ timers, pause }: RecoverOptions): Promise<Persistence> {
     const { directory, owner, clock } = this.#options;
     assert(this.#state === "recovering", "a journal is recovered once");

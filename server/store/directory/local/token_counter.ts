@@ -7,20 +7,31 @@
  */
 import { Buffer } from "node:buffer";
 import { assert } from "../../../runtime/assert.ts";
-import { floorOf, LedgerError, LIMIT_STEP, TOKEN_MAX } from "../errors.ts";
+import { tokenFloorAt } from "../../token_floor.ts";
+import { DirectoryError } from "../errors.ts";
 import { decodeLines, encodeLine } from "../../journal/codec.ts";
 import { readAt, writeAt } from "./files.ts";
 
+/** How many tokens one sync reserves. */
+export const LIMIT_STEP = 2 ** 24;
+/** Far above any real token, with headroom below 2^53. */
+export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
 const COPY_BYTES = 4_096;
 const COPY_OFFSETS = [0, COPY_BYTES];
 
-/** Returns a number that no token of the directory has exceeded. Throws a LedgerError if that is unknown. */
+/** Returns a number that no token of the directory has exceeded. Throws a DirectoryError if that is unknown. */
 export function readFloor(file: Deno.FsFile, path: string, wallMs: number): number {
-  return floorOf(path, {
-    highest: Math.max(...readLimits(file)),
-    isEmpty: file.statSync().size === 0,
-    wallMs,
-  });
+  const highest = Math.max(...readLimits(file));
+  if (highest < 0 && file.statSync().size > 0) {
+    throw new DirectoryError(
+      `Cannot use ${path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
+    );
+  }
+  const floor = Math.max(highest, tokenFloorAt(wallMs), 0);
+  if (floor > TOKEN_MAX) {
+    throw new DirectoryError(`Cannot use ${path}: fencing tokens are exhausted at ${floor}.`);
+  }
+  return floor;
 }
 
 /** Syncs a new limit to disk, in place of the lower copy. */
@@ -70,7 +81,7 @@ export class TokenCounter {
 
   #reserve(): void {
     assert(this.#token >= this.#limit, "a block is reserved only when the previous one is used up");
-    if (this.#token > TOKEN_MAX) throw new LedgerError(`Fencing tokens are exhausted at ${this.#token}.`);
+    if (this.#token > TOKEN_MAX) throw new DirectoryError(`Fencing tokens are exhausted at ${this.#token}.`);
     writeLimit(this.#file, this.#token + LIMIT_STEP);
     this.#limit = this.#token + LIMIT_STEP;
   }

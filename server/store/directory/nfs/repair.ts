@@ -8,7 +8,8 @@ import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
 import { SILENT_LOG } from "../../../runtime/log.ts";
 import { randomString } from "../../../runtime/random_string.ts";
 import { TERM_BYTES } from "../../election.ts";
-import { LedgerError, LIMIT_STEP } from "../errors.ts";
+import { DirectoryError } from "../errors.ts";
+import { LIMIT_STEP } from "../local/token_counter.ts";
 import { JournalDamagedError } from "../../journal/codec.ts";
 import { ClosedError, type NfsFile, NfsFiles } from "./files.ts";
 import { NfsJournal } from "./journal.ts";
@@ -87,7 +88,7 @@ async function rewrite(
     return floor;
   } catch (error) {
     if (!(error instanceof ClosedError)) throw error;
-    throw new LedgerError("A server has taken over before the command finished. Run it again.");
+    throw new DirectoryError("A server has taken over before the command finished. Run it again.");
   } finally {
     journal.close();
   }

@@ -19,7 +19,7 @@ import {
 } from "../../../../../server/store/directory/local_arbiter.ts";
 import { HEAD_BYTES, MARK_CELLS } from "../../../../../server/store/format/record.ts";
 import { graceOf, type Mark, readMark } from "../../../../../server/store/directory/grace_marks.ts";
-import { LedgerError } from "../../../../../server/store/directory/errors.ts";
+import { DirectoryError } from "../../../../../server/store/directory/errors.ts";
 import { type Fault, FaultyFiles } from "../../../../support/faulty_files.ts";
 import { areCompatible } from "../../../../support/lock_model_state.ts";
 import { type FixtureDaemon, StoreFixture } from "../../../../support/store_fixture.ts";
@@ -51,7 +51,7 @@ class FaultScenario implements Disposable {
     try {
       this.faulty = this.fixture.daemon({ wrap: () => this.calls, idleFilesMax: 1 });
     } catch (error) {
-      ok(error instanceof LedgerError);
+      ok(error instanceof DirectoryError);
       return false;
     }
     const { fixture, healthy, faulty } = this;

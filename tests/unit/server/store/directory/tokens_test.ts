@@ -9,7 +9,7 @@ import { type Mode, MODE_BIT, MODES } from "../../../../../client/protocol/modes
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import type { FileCalls } from "../../../../../ffi/file_calls.ts";
 import { AssertionError } from "../../../../../server/runtime/assert.ts";
-import { LedgerError, LIMIT_STEP } from "../../../../../server/store/directory/errors.ts";
+import { DirectoryError, LIMIT_STEP } from "../../../../../server/store/directory/errors.ts";
 import { TOKENS_RESERVED } from "../../../../../server/store/directory/ledger.ts";
 import {
   LINE_BYTES,
@@ -265,7 +265,7 @@ Deno.test("[P-24] startup fails if the ledger is unreadable or tokens are exhaus
     using fixture = new StoreFixture();
     Deno.writeTextFileSync(fixture.path(LEDGER), content);
     throws(() => fixture.daemon(), (error) => {
-      return error instanceof LedgerError && /the file is corrupt/.test(error.message);
+      return error instanceof DirectoryError && /the file is corrupt/.test(error.message);
     });
   }
   // A ledger whose limit is the largest safe integer has no tokens left.
@@ -273,7 +273,7 @@ Deno.test("[P-24] startup fails if the ledger is unreadable or tokens are exhaus
   const line = new Uint8Array(LINE_BYTES);
   writeLine(line, 0, { letter: "L", number: Number.MAX_SAFE_INTEGER, mode: "NL", origin: "d" });
   Deno.writeFileSync(fixture.path(LEDGER), line);
-  throws(() => fixture.daemon(), LedgerError);
+  throws(() => fixture.daemon(), DirectoryError);
 });
 
 Deno.test("[P-24] tokens survive one corrupt ledger line", () => {

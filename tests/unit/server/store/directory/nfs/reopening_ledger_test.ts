@@ -2,7 +2,7 @@
 import { deepEqual, equal, notEqual, ok, throws } from "node:assert/strict";
 import { ERRNO } from "../../../../../../ffi/errno.ts";
 import { Libc } from "../../../../../../ffi/libc.ts";
-import { LedgerError } from "../../../../../../server/store/directory/errors.ts";
+import { DirectoryError } from "../../../../../../server/store/directory/errors.ts";
 import { LedgerBusyError } from "../../../../../../server/store/directory/ledger.ts";
 import { NFS_LEASE_MS_MIN } from "../../../../../../server/store/directory/nfs/nfs_lease.ts";
 import { ReopeningLedger } from "../../../../../../server/store/directory/nfs/worker_host.ts";
@@ -62,7 +62,7 @@ Deno.test("ReopeningLedger reports a persistent failure once, leaks no descripto
       throws(() => {
         // Reserve tokens until the ledger needs the failing call.
         for (let count = 0; count < 1_000_000; count++) base(ledger);
-      }, LedgerError);
+      }, DirectoryError);
     } finally {
       files.heal();
     }
