@@ -109,17 +109,17 @@ Deno.test("break, kick and drain report their result in every output format", as
   equal((await daemon.status).code, 0);
 });
 
-Deno.test("break and kick find their target at any of the listed daemons", async () => {
+Deno.test("break and kick work at any daemon, and skip one that is down", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemon(directory.path);
   await using home = await startDaemon(directory.path);
   await using client = await connect(home.url, { grace: 0, reconnect: false });
   const lock = await client.acquire("job");
   const run = (...args: string[]) =>
-    runCommand(`${first.url},${home.url},distrilock://127.0.0.1:1`, [...args, "--reason=why"]);
+    runCommand(`distrilock://127.0.0.1:1,${first.url}`, [...args, "--reason=why"]);
   const missed = await run("break", "job", `--token=${lock.token + 1}`);
   equal(missed.code, 76);
-  match(missed.errors, /Cannot connect to distrilock:\/\/127.0.0.1:1\b.*\n.*Cannot break "job"/);
+  match(missed.errors, /^distrilock: Cannot break "job" with token \d+: it is held with token \d+\.\n$/);
   equal((await run("break", "job", `--token=${lock.token}`)).code, 0);
   await eventually("the holder loses its lock", () => !lock.held);
   equal((await run("kick", client.session)).code, 0);
