@@ -4,23 +4,19 @@
  * @module
  */
 import { deepEqual, equal } from "node:assert/strict";
-import { connect } from "../../../../client/mod.ts";
-import { exportedDirectory, startOn } from "./fixture.ts";
+import { TwoHosts } from "./two_hosts.ts";
 
 const COUNTS_EACH = 1_000;
 const CLIENTS_EACH = 4;
 
 Deno.test("[I-1] [I-2] two hosts increment a counter 1,000 times each without a lost update or a repeated token", async () => {
-  const directory = exportedDirectory();
-  await using daemons = new AsyncDisposableStack();
-  const hosts = await Promise.all((["a", "b"] as const).map((host) => startOn(host, directory)));
-  for (const daemon of hosts) daemons.use(daemon);
+  await using hosts = await TwoHosts.start();
   let [counter, holders] = [0, 0];
   const tokens: number[] = [];
   const startMs = performance.now();
-  await Promise.all(hosts.flatMap(({ url }) =>
+  await Promise.all((["a", "b"] as const).flatMap((host) =>
     Array.from({ length: CLIENTS_EACH }, async () => {
-      await using client = await connect(url, { grace: 0 });
+      const client = await hosts.connect(host, { grace: 0 });
       for (let count = 0; count < COUNTS_EACH / CLIENTS_EACH; count++) {
         const lock = await client.acquire("counter");
         equal(++holders, 1, "the lock has only one holder");

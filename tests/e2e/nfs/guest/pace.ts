@@ -4,9 +4,10 @@
  *
  * @module
  */
-import { type Client, connect } from "../../../../client/mod.ts";
+import type { Client } from "../../../../client/mod.ts";
 import { markdownTable } from "../../../bench/report.ts";
-import { exportedDirectory, mountOf, startOn } from "./fixture.ts";
+import { mountOf } from "./fixture.ts";
+import { TwoHosts } from "./two_hosts.ts";
 
 const PAIRS = 300;
 const NAMES = 16;
@@ -41,17 +42,13 @@ async function handOvers(clients: readonly Client[], count: number): Promise<voi
   await Promise.all(clients.map((client) => pairs(client, "crossed", count / clients.length)));
 }
 
-const directory = exportedDirectory();
-await using one = await startOn("a", directory);
-await using other = await startOn("b", directory);
-await using a = await connect(one.url, { grace: 0 });
-await using graced = await connect(one.url, { grace: 5_000 });
-await using b = await connect(other.url, { grace: 0 });
+await using hosts = await TwoHosts.start();
+const [a, b] = [await hosts.connect("a"), await hosts.connect("b")];
 await Promise.all(Array.from({ length: NAMES }, (_, index) => pairs(a, `warm-${index}`, 3)));
 await pairs(a, "alone", 3);
 console.log(markdownTable(["load", "pairs/s", "ms per pair", "calls of host A per pair"], [
   await counted("one client, one name", PAIRS, () => pairs(a, "alone", PAIRS)),
-  await counted("the same with a grace period", PAIRS, () => pairs(graced, "alone", PAIRS)),
+  await counted("the same without a lock file", PAIRS, () => pairs(a, "path/alone", PAIRS)),
   await counted(`one client, ${NAMES} names at a time`, 2 * PAIRS, async () => {
     const each = 2 * PAIRS / NAMES;
     await Promise.all(Array.from({ length: NAMES }, (_, index) => pairs(a, `warm-${index}`, each)));
@@ -60,8 +57,7 @@ console.log(markdownTable(["load", "pairs/s", "ms per pair", "calls of host A pe
     await Promise.all([1, 2, 3, 4].map(() => pairs(a, "shared", PAIRS / 4)));
   }),
   await counted("2 hosts, one name", 60, () => handOvers([a, b], 60)),
-  await counted("new names", 50, async () => {
+  await counted("new plain names", 50, async () => {
     for (let index = 0; index < 50; index++) await pairs(a, `new-${index}`, 1);
   }),
 ]));
-Deno.exit(0);

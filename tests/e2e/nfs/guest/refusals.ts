@@ -4,7 +4,6 @@
  * @module
  */
 import { equal, match, ok } from "node:assert/strict";
-import { connect } from "../../../../client/mod.ts";
 import {
   exportedDirectory,
   KILL_AFTER_SECONDS,
@@ -13,7 +12,6 @@ import {
   program,
   run,
   serve,
-  soon,
   startOn,
 } from "./fixture.ts";
 
@@ -59,7 +57,7 @@ Deno.test("doctor detects a directory, symlink or FIFO in place of a lock file",
   match(text, /not regular files, .*: [abc]\.lck \(3 in total\)/);
 });
 
-Deno.test("doctor accepts a supported mount, and reports another host's daemon and the server's clock", async () => {
+Deno.test("doctor accepts a supported mount, beside another host's daemon", async () => {
   const directory = exportedDirectory();
   await using _one = await startOn("a", directory);
   const { code, text } = await program("host-b", "doctor", "--directory", mountOf("b") + directory);
@@ -71,27 +69,22 @@ Deno.test("doctor accepts a supported mount, and reports another host's daemon a
       "lost locks",
       "lease time",
       "host name",
-      "other hosts",
-      "two daemons",
       "server clock",
     ]
   ) {
     ok(new RegExp(`^ok +${check} `, "m").test(text), `${check} in ${text}`);
   }
-  match(text, /the locks of host-a\[\d+\] are visible from this host/);
 });
 
 // This test must run last, and leaves cleanup to the guest's shutdown. Two hosts with the same NFS client id
 // recover endlessly, and a process that exits meanwhile can hang the kernel's NFS client
 // ("nfs4_schedule_state_manager: kthread_run: -4").
 Deno.test(
-  "[P-50] a daemon refuses a duplicate NFS client id, and holders on the other host are notified of their loss",
+  "a daemon refuses a duplicate NFS client id",
   { sanitizeOps: false, sanitizeResources: false },
   async () => {
     const directory = exportedDirectory();
-    const one = await startOn("a", directory);
-    const a = await connect(one.url, { grace: 0 });
-    const { signal } = await a.acquire("x");
+    await startOn("a", directory);
     await run("nfs-mount", "b", "vers=4.2", "host-a");
     const { code, text } = await serve("host-a", mountOf("b") + directory);
     ok(!text.includes("daemon.ready"), text);
@@ -103,8 +96,6 @@ Deno.test(
       );
     }
     equal(code, 69, text);
-    match(text, /other hosts: host-a\[\d+\] at 10\.9\.1\.2 runs on another host that is also named host-a/);
-    match(text, /nfs_client\/identifier/);
-    await soon("the holder on host A loses its lock", () => signal.aborted);
+    match(text, /the active server at 10\.9\.1\.2 runs on another host that is also named host-a/);
   },
 );

@@ -48,6 +48,10 @@ export class TwoHosts implements AsyncDisposable {
     return this.#resources.use(await connect(urls, { name: host, grace: GRACE_MS, ...options }));
   }
 
+  hasLogged(host: Host, event: string): boolean {
+    return this.daemon(host).log.some((record) => record.event === event);
+  }
+
   /** How many terms there have been. */
   get terms(): number {
     const files = Deno.readDirSync(`${Deno.env.get("NFS_SRV")}${this.directory}/.distrilock/terms`);
