@@ -40,7 +40,7 @@ Deno.test("[I-1] status names a dead host that blocks lock files, and the next d
   await using hosts = await TwoHosts.start();
   const client = await hosts.connect("b");
   const lock = await client.acquire("job");
-  const problems = async () => (await client.administrator.status()).problems.join("\n");
+  const problems = async () => (await client.administrator.health()).problems.join("\n");
   await using _fault = await cutNfs("a");
 
   await soon("host B takes over", () => hosts.terms === 2);
