@@ -96,7 +96,7 @@ export class Directory implements AsyncDisposable {
   async #openNfs(context: ServiceContext, { host, nfsLeaseMs }: NfsFacts, log: Log): Promise<Parts> {
     const { config, clock, limits, onBroken, compactionBytesMin } = context;
     const { path: directory, hasLockFiles } = this;
-    const peer = peerAddressOf(config, host.address);
+    const peer = peerAddressOf(config, ownAddress(host.address));
     const threads = this.#resources.use(new NfsThreads({ libc: this.#libc!.path, hasLockFiles, onBroken }));
     const tls = config.tlsCert === null
       ? undefined
@@ -150,6 +150,16 @@ export function makeDirectories(directory: string, libc: Libc | undefined): unkn
   } catch (error) {
     return error;
   }
+}
+
+/** Returns this host's address. In a container, the address that the NFS server knows is the outer host's. */
+function ownAddress(nfsAddress: string): string {
+  if (Deno.permissions.querySync({ name: "sys", kind: "networkInterfaces" }).state !== "granted") {
+    return nfsAddress;
+  }
+  const interfaces = Deno.networkInterfaces();
+  if (interfaces.some(({ address }) => address === nfsAddress)) return nfsAddress;
+  return interfaces.find(({ name, family }) => name !== "lo" && family === "IPv4")?.address ?? nfsAddress;
 }
 
 function bootOf(libc: Libc | undefined): Boot {

@@ -303,7 +303,7 @@ export function listeningWarnings(config: Config): string[] {
 
 /**
  * Returns where the daemons on other hosts reach this one, and the address to bind for that. On NFS,
- * `nfsAddress` is the address at which the NFS server knows this host.
+ * `nfsAddress` is the address at which other hosts know this one.
  *
  * @throws {UsageError} if `--peer-address` is required.
  */

@@ -194,7 +194,8 @@ export class Terms {
     for (let earlier = term - 1; earlier > 0; earlier--) {
       const { pointer, status } = await this.#sealAndRead(earlier, false).catch(ignoreDamage) ?? {};
       found.advance(status ?? {});
-      if (typeof pointer === "object") break;
+      // A term's first heartbeats have no token.
+      if (typeof pointer === "object" && status?.token !== undefined) break;
     }
     for (const { name } of await this.#segments()) {
       await this.#load(name, 0, found, () => Promise.resolve()).catch(ignoreDamage);
