@@ -31,7 +31,7 @@ Deno.test("[I-17] health checks and timeouts work while NFS calls hang", async (
   await rejects(client.acquire("new", { wait: 1_000 }), { code: "STORE_UNAVAILABLE" });
   ok(performance.now() - startMs < 3_000);
   await soon("the daemon is not ready", async () => await statusOf("/readyz") === 503);
-  equal(await statusOf("/healthz"), 200);
+  equal(await statusOf("/livez"), 200);
 
   await outage.heal();
   await soon("the daemon is ready", async () => await statusOf("/readyz") === 200);

@@ -71,7 +71,7 @@ Deno.test("compactions and takeovers leave one segment, and every term file", as
   for (const number of [1, 2]) {
     using term = new FakeTerm(nfs, number);
     await term.takeOver();
-    await term.write(...BATCHES.map((key) => number + key));
+    await term.write(...BATCHES.map((key) => number + key.repeat(number ** 2)));
     await setImmediate();
   }
   // The next segment may have been created already.
