@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { readdir, readFile } from "node:fs/promises";
+import { constants, open, readdir } from "node:fs/promises";
 import { connect, type NetConnectOpts, type Socket } from "node:net";
 import { dirname } from "node:path";
 import { onAbort } from "../client/abort.ts";
@@ -17,9 +17,9 @@ import { encodeJson } from "./cluster/wire.ts";
 import { mayUseUnixSocket } from "./net/socket.ts";
 import type { ActiveDaemon } from "./store/election.ts";
 import { readActive } from "./store/directory/local/active.ts";
-import { ifExists, makeSubdirectory, openFile } from "./store/directory/local/files.ts";
+import { makeSubdirectory, openFile } from "./store/directory/local/files.ts";
 import { checkFormat, OwnerFile, pathOf, privateDirectoryOf } from "./store/directory/local/owner.ts";
-import { latestTermOf, parseTermFile } from "./store/directory/nfs/terms.ts";
+import { latestTermOf, parseTermFile, TERM_FILE_BYTES } from "./store/directory/nfs/terms.ts";
 
 const POLL_MS = 20;
 /** How long to wait for a daemon on another host, which may be dead. */
@@ -52,12 +52,14 @@ interface Lookup {
 
 async function lookUp(directory: string): Promise<Lookup> {
   try {
+    // This comes first and is asynchronous, so that a hanging NFS server does not block the application.
+    const terms = await readdir(pathOf(directory, "terms")).catch((error) => {
+      if (error.code !== "ENOENT" && error.code !== "ENOTDIR") throw error;
+    });
+    if (terms) return { active: await readDaemon(directory, terms), isRunning: undefined, isLocal: false };
     checkFormat(directory);
     Deno.mkdirSync(directory, { recursive: true, mode: 0o700 });
     makeSubdirectory(privateDirectoryOf(directory));
-    if (ifExists(() => Deno.statSync(pathOf(directory, "terms")))) {
-      return { active: await readLatestDaemon(directory), isRunning: undefined, isLocal: false };
-    }
     using owner = new OwnerFile(directory);
     return { isRunning: !owner.tryLock({ isShared: true }), active: readActive(directory), isLocal: true };
   } catch (cause) {
@@ -65,13 +67,17 @@ async function lookUp(directory: string): Promise<Lookup> {
   }
 }
 
-/** Returns the daemon of the latest term on NFS. Opening a file or directory revalidates its cache. */
-async function readLatestDaemon(directory: string): Promise<ActiveDaemon | undefined> {
-  const folder = pathOf(directory, "terms");
-  const term = latestTermOf(await readdir(folder));
-  // Read-only access would earn this host a delegation, which blocks the daemon if this host dies.
-  const bytes = term === 0 ? undefined : await readFile(`${folder}/${term}`, { flag: "r+" });
-  return bytes && parseTermFile(bytes).status?.daemon;
+/** Returns the daemon of the latest term on NFS. */
+async function readDaemon(directory: string, terms: readonly string[]): Promise<ActiveDaemon | undefined> {
+  const term = latestTermOf(terms);
+  if (term === 0) return undefined;
+  // Opened as by a daemon. Otherwise this host gets a delegation, which blocks a takeover if it dies.
+  await using file = await open(
+    `${pathOf(directory, "terms")}/${term}`,
+    constants.O_RDWR | constants.O_DIRECT,
+  );
+  const { buffer } = await file.read(new Uint8Array(TERM_FILE_BYTES));
+  return parseTermFile(buffer).status?.daemon;
 }
 
 async function connectOrStart(

@@ -14,7 +14,7 @@ import { openEtcdLock, openZooKeeper, type Section } from "./lock_services.ts";
 
 export interface Workload {
   readonly tasks: number;
-  readonly names: "own" | "new" | "hot";
+  readonly names: keyof typeof NAMES;
   /** The tasks take turns on this many connections, which take turns on the servers. Default: 1. */
   readonly connections?: number;
   /** The index of the first of those connections. Default: 0. */
@@ -84,7 +84,13 @@ function concurrently<T>(count: number, task: (index: number) => Promise<T>): Pr
 }
 
 let serial = 0;
-const NAMES = { own: (task: number) => `task/${task}`, new: () => `order/${serial++}`, hot: () => "hot" };
+const NAMES = {
+  own: (task: number) => `task/${task}`,
+  new: () => `order/${serial++}`,
+  hot: () => "hot",
+  ownPlain: (task: number) => `task-${task}`,
+  newPlain: () => `order-${serial++}`,
+};
 const sections: Section[] = [];
 /** The locks that `hold` acquired, by client. */
 const held: Lock[][] = [];

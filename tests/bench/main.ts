@@ -25,7 +25,11 @@ const WORKLOADS: readonly (Workload & { readonly title: string })[] = [
   ONE_TASK,
   { title: "16 tasks, one hot name", tasks: 16, names: "hot" },
 ];
-const STORES = { directory: [], local: ["--no-lock-files"] };
+/** These names have lock files. */
+const PLAIN_WORKLOADS: typeof WORKLOADS = [
+  { title: "64 tasks, one plain name each", tasks: 64, names: "ownPlain" },
+  { title: "64 tasks, a new plain name every time", tasks: 64, names: "newPlain" },
+];
 const ROUNDS = 5;
 /** Differences of a few percent show only if the systems alternate faster than the machine's speed varies. */
 const FINE_SLICES = 5;
@@ -85,25 +89,24 @@ async function startWithDaemon(bed: Testbed, flags: string[], build = current): 
 
 async function measureApplication(bed: Testbed): Promise<string> {
   const redis = await bed.redis();
+  const main = { distrilock: await startWithDaemon(bed, []), redlock: start(bed, "redlock", redis) };
   const rows = await measure({
-    "distrilock, directory": await startWithDaemon(bed, STORES.directory),
-    "distrilock, no lock files": await startWithDaemon(bed, STORES.local),
-    redlock: start(bed, "redlock", redis),
+    ...main,
     "redlock, pipelined": start(bed, "pipelined-redlock", redis),
     "redis-semaphore": start(bed, "redis-semaphore", redis),
     PostgreSQL: start(bed, "pg", await bed.postgres()),
   });
   if (options.write) await saveChart(rows);
-  return comparisonTable(rows, "redlock");
+  return comparisonTable([...rows, ...await measure(main, PLAIN_WORKLOADS)], "redlock");
 }
 
 async function measureGo(bed: Testbed): Promise<string> {
   const path = await bed.buildGoApplication();
   const startGo = (library: string, server: Server) =>
     bed.program(path, [library, String(server.port)], library, server);
-  const daemon = await bed.daemon(current, [...STORES.local, "--directory", bed.directory()]);
+  const daemon = await bed.daemon(current, ["--directory", bed.directory()]);
   const rows = await measure({
-    "distrilock, no lock files": startGo("distrilock", daemon),
+    distrilock: startGo("distrilock", daemon),
     redsync: startGo("redsync", await bed.redis()),
   });
   return comparisonTable(rows, "redsync");
@@ -158,6 +161,17 @@ async function survive(bed: Testbed, server: Server, count: number, fault: () =>
   return [count.toLocaleString("en"), `${(worstMs / 1_000).toFixed(1)} s`, lost.toLocaleString("en")];
 }
 
+async function surviveOnDirectory(count: number, hasStandby: boolean): Promise<string[]> {
+  await using bed = new Testbed();
+  const flags = ["--directory", bed.directory()];
+  const daemon = await bed.daemon(current, flags);
+  const otherPorts = hasStandby ? [(await bed.daemon(current, flags)).port] : [];
+  return await survive(bed, { ...daemon, otherPorts }, count, async () => {
+    await daemon[Symbol.asyncDispose]();
+    if (!hasStandby) await bed.daemon(current, flags, daemon.port);
+  });
+}
+
 async function measureFailover(): Promise<string> {
   const rows: string[][] = [];
   const cases = [["Handover (SIGTERM)", 2_000], ["Host crash", 2_000], ["Host freeze", 2_000], [
@@ -174,17 +188,14 @@ async function measureFailover(): Promise<string> {
     const server = { port: host.tcpPort, otherPorts, pids: [] };
     rows.push([title, ...await survive(bed, server, count, () => HOST_FAULTS[title](host))]);
   }
-  await using bed = new Testbed();
-  const flags = [...STORES.local, "--directory", bed.directory()];
-  const daemon = await bed.daemon(current, flags);
-  const restart = () => daemon[Symbol.asyncDispose]().then(() => bed.daemon(current, flags, daemon.port));
-  rows.push(["No lock files: SIGKILL and restart", ...await survive(bed, daemon, 100_000, restart)]);
+  rows.push(["Directory: SIGKILL, with a standby", ...await surviveOnDirectory(2_000, true)]);
+  rows.push(["Directory: SIGKILL and restart", ...await surviveOnDirectory(100_000, false)]);
   return markdownTable(["Fault", "Locks held", "Pause", "Locks lost"], rows);
 }
 
 async function measureHistory(bed: Testbed): Promise<string> {
   const startDaemon = (size: string) =>
-    bed.daemon(current, [...STORES.local, "--directory", bed.directory(), "--history-size", size]);
+    bed.daemon(current, ["--directory", bed.directory(), "--history-size", size]);
   const [on, off] = [await startDaemon("256MB"), await startDaemon("off")];
   // One process drives both daemons, because two Node processes can differ by more than the history costs.
   const application = start(bed, "distrilock", { ...on, otherPorts: [off.port] });
@@ -196,7 +207,7 @@ async function measureHistory(bed: Testbed): Promise<string> {
 }
 
 async function measureScale(bed: Testbed): Promise<string> {
-  const flags = [...STORES.local, "--locks-max", String(2 * lockCount + 1_000)];
+  const flags = ["--locks-max", String(2 * lockCount + 1_000)];
   const fullFlags = [...flags, "--directory", bed.directory()];
   const daemon = await bed.daemon(current, fullFlags);
   const holder = start(bed, "distrilock", daemon);
@@ -226,19 +237,14 @@ async function measureScale(bed: Testbed): Promise<string> {
 /** Compares the working copy's client and daemon with those of `commit`. */
 async function compareWith(commit: string): Promise<void> {
   const old = await workspace.build(commit);
-  for (const [store, flags] of Object.entries(STORES)) {
-    await using bed = new Testbed();
-    const rows = await measure(
-      {
-        "working copy": await startWithDaemon(bed, flags),
-        "working copy, history off": await startWithDaemon(bed, [...flags, "--history-size=off"]),
-        [commit]: await startWithDaemon(bed, flags, old),
-      },
-      WORKLOADS,
-      FINE_SLICES,
-    );
-    console.log(`\n${store}\n\n${comparisonTable(rows, commit)}\n`);
-  }
+  await using bed = new Testbed();
+  const systems = {
+    "working copy": await startWithDaemon(bed, []),
+    "working copy, history off": await startWithDaemon(bed, ["--history-size=off"]),
+    [commit]: await startWithDaemon(bed, [], old),
+  };
+  const rows = await measure(systems, [...WORKLOADS, ...PLAIN_WORKLOADS], FINE_SLICES);
+  console.log(`\n${comparisonTable(rows, commit)}\n`);
 }
 
 function fail(message: string): never {

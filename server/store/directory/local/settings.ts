@@ -18,8 +18,8 @@ export interface Settings {
 export function compareSettings(directory: string, own: Settings): "new" | "same" {
   checkFormat(directory);
   const path = pathOf(directory, "settings");
-  // Read-write, because a reader would get an NFS delegation, which a dead host keeps for a whole NFS lease.
-  using file = ifExists(() => Deno.openSync(path, { read: true, write: true }));
+  // Read-only, because a writer would wait for the NFS delegation of a dead host.
+  using file = ifExists(() => Deno.openSync(path));
   const bytes = new Uint8Array(file?.statSync().size ?? 0);
   if (bytes.length === 0) {
     // Without the file, the other kind of journal would be read as an empty store.

@@ -7,7 +7,7 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { openDirectory } from "../../../../mod.ts";
 import { checkRestored, fillServer, nextToken } from "../../../support/backup.ts";
 import { helpersOf, killHelpers } from "../../../support/helper_daemons.ts";
-import { exportedDirectory, mountOf, program, soon } from "./fixture.ts";
+import { cutNfs, exportedDirectory, mountOf, program, soon } from "./fixture.ts";
 import { TwoHosts } from "./two_hosts.ts";
 
 Deno.test("[P-140] [P-141] a backup restores into another directory, through a standby", async () => {
@@ -64,6 +64,18 @@ Deno.test("[I-1] openDirectory connects to the daemon on another host", async ()
   await hosts.stop("a", "SIGKILL");
   equal(await lock.verify(), true);
   equal(await (await hosts.connect("b")).tryAcquire("job"), null);
+});
+
+Deno.test("[I-12] a client of openDirectory reports its loss while its own mount hangs", async () => {
+  await using hosts = await TwoHosts.start();
+  const client = await openDirectory(mountOf("a") + hosts.directory);
+  const { signal } = await client.acquire("job/nightly");
+  const rival = await hosts.connect("b");
+
+  await using _fault = await cutNfs("a");
+  await rival.acquire("job/nightly", { wait: 60_000 });
+  ok(signal.aborted);
+  await client.close();
 });
 
 Deno.test("[I-1] openDirectory on two hosts shares one helper, and replaces it when it dies", async () => {

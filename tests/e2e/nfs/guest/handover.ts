@@ -4,7 +4,8 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { mountOf, program, run } from "./fixture.ts";
+import { openDirectory } from "../../../../mod.ts";
+import { cutNfs, mountOf, NFS_LEASE_MS, program, run } from "./fixture.ts";
 import { TwoHosts } from "./two_hosts.ts";
 
 const WEEK_MS = 7 * 86_400_000;
@@ -18,22 +19,25 @@ function delegatedFiles(): string[] {
   return [...states.join("").matchAll(/type: deleg.*filename: ".*\/(.*)"/g)].map(([, file]) => file!);
 }
 
-Deno.test("a daemon leaves no NFS delegation whose recall would block other hosts during a partition", async () => {
-  await using hosts = await TwoHosts.start();
+Deno.test("a dead host leaves no NFS delegation that delays the start of a daemon", async () => {
+  await using hosts = new TwoHosts();
   const { directory } = hosts;
-  const exported = `${Deno.env.get("NFS_SRV")}${directory}`;
-  await run("touch", `${exported}/job.lck`, `${exported}/other`);
-  // Kept open, or the host would return its delegation after a while.
-  using _other = await Deno.open(`${mountOf("a")}${directory}/other`);
-  deepEqual(delegatedFiles(), ["other"], "only the test's own file is delegated");
-
-  const client = await hosts.connect("b");
-  const lock = await client.acquire("job");
-  await hosts.stop("a", "SIGTERM");
-  ok(await lock.verify());
-  const { code, text } = await program("host-b", "doctor", "--directory", mountOf("b") + directory);
+  await run("touch", `${Deno.env.get("NFS_SRV")}${directory}/job.lck`);
+  await hosts.start("a");
+  const client = await openDirectory(mountOf("a") + directory);
+  const lease = await client.lease("job", { ttl: WEEK_MS });
+  await client.close();
+  const { code, text } = await program("host-a", "doctor", "--directory", mountOf("a") + directory);
   equal(code, 0, text);
-  deepEqual(delegatedFiles(), ["other"]);
+  // Daemons only read this file, so they never recall its delegation.
+  deepEqual(delegatedFiles().filter((file) => file !== "settings"), []);
+
+  await using _fault = await cutNfs("a");
+  const startMs = performance.now();
+  await hosts.start("b");
+  const other = await hosts.connect("b", { connectTimeoutMs: 30_000 });
+  equal((await other.who("job")).held[0]?.token, lease.token);
+  ok(performance.now() - startMs < NFS_LEASE_MS / 2);
 });
 
 Deno.test("[I-20] a lease of a week keeps its time on a host whose clock is an hour ahead", async () => {
