@@ -7,7 +7,6 @@ import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/protocol_fixture.ts";
-import { alignSlotTokens } from "../support/slot_tokens.ts";
 
 rule("[P-100] a minimum hold keeps the name locked, and others see its deadline", async ({ connect }) => {
   const [holder, other] = [await connect(), await connect()];
@@ -274,26 +273,6 @@ testTwoPeers("[P-44] [P-104] breaking a slot does not affect the holders of othe
   equal((await breakIn(1_024)).error.code, "BAD_REQUEST");
   deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
 });
-
-rule(
-  "[P-44] [P-104] a break without a slot is refused if two slots have its token",
-  async ({ connect, directory }) => {
-    const peer = await connect();
-    let id = 2;
-    const take = () => peer.request({ id: id++, op: "acquire", name: "api", slots: 2 });
-    const other = await peer.request({ id: id++, op: "acquire", name: "other" });
-    alignSlotTokens(directory, "api", 2, other.token);
-    const { token } = await take();
-    equal((await take()).token, token);
-    const { error } = await peer.request({ id: id++, op: "break", name: "api", token, reason: "test" });
-    equal(
-      error?.message,
-      `Cannot break "api" with token ${token}: the token matches slots 0, 1. Specify the slot.`,
-    );
-    equal((await peer.request({ id: id++, op: "who", name: "api" })).heldCount, 2);
-  },
-  [ON_DIRECTORY],
-);
 
 testTwoPeers("[P-104] status counts a semaphore wait or a conversion once", async (one) => {
   await one.request({ id: 2, op: "acquire", name: "api", slots: 3, take: 3 });

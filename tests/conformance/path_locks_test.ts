@@ -136,7 +136,7 @@ for (const [kind, openHarness] of Object.entries(STORE_HARNESSES)) {
     await using harness = await openHarness();
     acquire(harness, "a", 1, { path: "src", mode: "EX", tree: true }, 0);
     await harness.settle();
-    harness.storeOf("b").explain("b" as SessionId, 1, "src/db", harness.nowMs);
+    harness.storeOf("b").explain("b" as SessionId, 1, "src/db");
     await harness.settle();
     const names = harness.effects.flatMap((effect) => effect.type === "explained" ? effect.names : []);
     const modes = names.map(({ name, held, external }) => [name, held[0]?.mode ?? external]);

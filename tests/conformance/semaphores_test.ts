@@ -81,9 +81,7 @@ for (const [title, open] of Object.entries(STORE_HARNESSES)) {
     ok(next.fenced[0].token > one.fenced[0].token, "the slot's token increases");
   });
 
-  // Daemons sharing a directory have separate queues, and each sees only its own sessions' requests.
-  const oneQueue = title.startsWith("two daemons") ? () => {} : test;
-  oneQueue(
+  test(
     "[P-104] a request for several slots gets all or none, and is not overtaken",
     async (requesters) => {
       const spec = { names: ["api"], mode: "EX", slots: 3 } as const;
@@ -115,7 +113,7 @@ for (const [title, open] of Object.entries(STORE_HARNESSES)) {
     deepEqual(await release(low), [[small, 1]]);
   });
 
-  oneQueue(
+  test(
     "[P-104] a larger semaphore size does not overtake a waiter for the lower slots",
     async (requesters) => {
       const spec = { names: ["api"], mode: "EX" } as const;
@@ -125,7 +123,7 @@ for (const [title, open] of Object.entries(STORE_HARNESSES)) {
     },
   );
 
-  oneQueue("[P-104] a name cannot be both a semaphore and an ordinary lock", async (requesters) => {
+  test("[P-104] a name cannot be both a semaphore and an ordinary lock", async (requesters) => {
     const [plain, semaphore] = [{}, { slots: 3, take: 1 }];
     for (
       const [first, second, kind] of [[plain, semaphore, "an ordinary lock"], [
@@ -180,7 +178,7 @@ for (const [title, open] of Object.entries(STORE_HARNESSES)) {
     const listed: string[] = [];
     for (let after: string | null = ""; after !== null;) {
       const query = { prefix: "", after, limit: 2, isVisible: () => true };
-      requesters.harness.storeOf("a").list("a" as SessionId, 999, query, requesters.harness.nowMs);
+      requesters.harness.storeOf("a").list("a" as SessionId, 999, query);
       await requesters.harness.settle();
       const [page] = requesters.effects();
       ok(page?.type === "listed");

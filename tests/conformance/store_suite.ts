@@ -311,7 +311,7 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     b set 1 two -> =b1 set
     c 1 EX     ->
     b off 1    -> =b1, +c1 "two"`,
-  "[P-58] verifies a lock with the arbiter": `
+  "[P-58] verifies a lock with the store": `
     a 1 EX     -> +a1
     a verify 1 as 8 -> ok a1
     a off 1    -> =a1

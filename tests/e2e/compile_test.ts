@@ -135,7 +135,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
     const workers = `${directory.path}/workers`;
     await compileProgram(workers, "tests/support/workers_program.ts");
     await using daemon = await host.serve(program, locks);
-    const { code, output, errors } = await host.run(workers, [daemon.server, directory.path]);
+    const { code, output, errors } = await host.run(workers, [daemon.server]);
     deepEqual([code, output], [0, "renewed\ndone\n"], errors);
   });
 });

@@ -198,7 +198,7 @@ Deno.test("the peer port refuses a client without the key from the directory", a
   const { port, key } = readActive(directory.path)!;
   for (const [presented, responseBytes] of [[key, 1], ["guessed", null]] as const) {
     using connection = await Deno.connect({ hostname: "127.0.0.1", port });
-    await connection.write(encodeJson({ kind: "client", key: presented }));
+    await connection.write(encodeJson({ kind: "client", key: presented, isLocal: true }));
     equal(await connection.read(new Uint8Array(8)), responseBytes);
   }
 });

@@ -1,7 +1,7 @@
 // Peers that do not read use bounded memory and do not affect other clients.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { DirectoryStore } from "../../server/store/directory/directory_store.ts";
+import { MemoryStore } from "../../server/store/memory_store.ts";
 import {
   type DaemonProcess,
   startDaemon,
@@ -18,7 +18,7 @@ import { RestPeer } from "../support/rest_peer.ts";
 import { hasTool, runTool } from "../support/tools.ts";
 import { withLimit } from "../support/limits.ts";
 
-const { who: WHO, renew: RENEW } = DirectoryStore.prototype;
+const { who: WHO, backlogOf: BACKLOG_OF } = MemoryStore.prototype;
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}';
 const RESUME = {
@@ -399,8 +399,8 @@ for (const transport of TRANSPORTS) {
     const backlogCleared = Promise.withResolvers<void>();
     const whoCallers: string[] = [];
     let isThrottled = true;
-    const overrides: Partial<DirectoryStore> = {
-      who(this: DirectoryStore, ...args) {
+    const overrides: Partial<MemoryStore> = {
+      who(this: MemoryStore, ...args) {
         whoCallers.push(args[0]);
         WHO.apply(this, args);
       },
@@ -427,8 +427,8 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`[P-17] a paused client loses its lock even while under backpressure (${transport})`, async () => {
     const whoCallers: string[] = [];
     const delayed: (() => void)[] = [];
-    const overrides: Partial<DirectoryStore> = {
-      who(this: DirectoryStore, ...args) {
+    const overrides: Partial<MemoryStore> = {
+      who(this: MemoryStore, ...args) {
         whoCallers.push(args[0]);
         // The store responds only after all requests have been read.
         delayed.push(() => WHO.apply(this, args));
@@ -451,32 +451,6 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   });
 }
 
-Deno.test("[I-11] [H-23] renewals from disconnected clients neither accumulate nor block other locks", async () => {
-  const begun: (() => void)[] = [];
-  let isSlow = true;
-  const overrides: Partial<DirectoryStore> = {
-    renew(this: DirectoryStore, ...args) {
-      if (isSlow) begun.push(() => RENEW.apply(this, args));
-      else RENEW.apply(this, args);
-    },
-    backlogOf(): Promise<void> | undefined {
-      return begun.length >= 300 ? Promise.resolve() : undefined;
-    },
-  };
-  await using daemon = await startWithSlowStore(overrides);
-  const peer = new RestPeer(daemon);
-  const [a, b] = [await peer.acquire({ name: "a" }), await peer.acquire({ name: "b" })];
-  const renew = async ({ lock, key }: typeof a) =>
-    (await peer.request(`POST /v1/locks/${lock}/renew`, { headers: { "distrilock-key": key } })).status;
-  while (begun.length < 300) {
-    await sendAndDisconnect(daemon, `POST /v1/locks/${a.lock}/renew`, `Distrilock-Key: ${a.key}`);
-  }
-  isSlow = false;
-  deepEqual([await renew(a), await renew(b)], [429, 200]);
-  for (const resume of begun) resume();
-  await eventually("a renewal succeeds again", async () => await renew(a) === 200);
-});
-
 for (const transport of TRANSPORTS) {
   Deno.test(`[P-86] all requests pipelined after a resume wait for its response (${transport})`, async () => {
     await using daemon = await startOnEtcd();
@@ -486,21 +460,6 @@ for (const transport of TRANSPORTS) {
       .map((request) => peer.send(request)));
     equal((await peer.receive())?.error?.code, "SESSION_GONE");
     for (const id of [2, ...ids]) equal((await peer.receive())?.id, id);
-  });
-
-  Deno.test(`[P-15] a disconnect during a pending resume is detected (${transport})`, async () => {
-    const adoption = Promise.withResolvers<Parameters<DirectoryStore["adoptSession"]>[1]>();
-    const overrides: Partial<DirectoryStore> = {
-      adoptSession(...[, client]): void {
-        adoption.resolve(client);
-      },
-    };
-    await using daemon = await startWithSlowStore(overrides, [withLimit("helloTimeoutMs", 3_600_000)]);
-    await using peer = await connectRaw(daemon, transport, { hello: false });
-    await peer.send(RESUME);
-    const { isConnected } = await adoption.promise;
-    peer.end();
-    await eventually("the store sees the disconnect", () => isConnected?.() === false);
   });
 }
 
@@ -585,16 +544,12 @@ Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", {
 
 /** Starts a daemon whose store has some methods replaced, to imitate an NFS server that responds slowly. */
 async function startWithSlowStore(
-  overrides: Partial<DirectoryStore>,
+  overrides: Partial<MemoryStore>,
   flags: readonly string[] = [],
 ): Promise<StartedDaemon> {
   const stack = new AsyncDisposableStack();
-  const { local } = DirectoryStore;
-  DirectoryStore.local = (options) => Object.assign(local(options), overrides);
-  try {
-    const daemon = stack.use(await startDaemon(stack.use(temporaryDirectory()).path, flags));
-    return { ...daemon, [Symbol.asyncDispose]: () => stack.disposeAsync() };
-  } finally {
-    DirectoryStore.local = local;
-  }
+  stack.defer(() => void Object.assign(MemoryStore.prototype, { who: WHO, backlogOf: BACKLOG_OF }));
+  Object.assign(MemoryStore.prototype, overrides);
+  const daemon = stack.use(await startDaemon(stack.use(temporaryDirectory()).path, flags));
+  return { ...daemon, [Symbol.asyncDispose]: () => stack.disposeAsync() };
 }

@@ -6,47 +6,48 @@
 import { Timers } from "../../server/runtime/deadlines.ts";
 import { equal, ok } from "node:assert/strict";
 import type { ErrorCode } from "../../client/protocol/codes.ts";
-import type { CancelledState, Party, ValueBlock } from "../../client/protocol/messages.ts";
+import type { CancelledState, ValueBlock } from "../../client/protocol/messages.ts";
 import { covers, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
 import type { Admission, Admitter, Candidate } from "../../server/lock/admission.ts";
 import type { Acquire, Convert, Effect, LockEvent, SessionId } from "../../server/lock/commands.ts";
-import { Conversion } from "../../server/lock/request.ts";
 import { union } from "../../server/lock/mode.ts";
 import type { LockTableLimits } from "../../server/lock/responses.ts";
 import { LockTable } from "../../server/lock/table.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
 
-/** The scripted result of an admission. */
-export type ScriptedResult = "yes" | "external" | "later" | ErrorCode;
+/** The scripted result of an admission. "pending" is "external" while an NFS worker has not reported. */
+export type ScriptedResult = "yes" | "external" | "pending" | ErrorCode;
 
 /** A fake `Admitter` that returns scripted results and validates its calls. */
 export class ScriptedAdmitter implements Admitter {
-  available = true;
+  readonly outage = undefined;
   /** Chooses the result of each admission. */
   resultFor: (candidate: Candidate) => ScriptedResult = () => "yes";
   /** The admitted mode per name, excluding NL. */
   readonly admitted = new Map<string, Mode>();
-  /** Candidates with a deferred (`later`) result. */
-  readonly pending: Candidate[] = [];
-  /** Names awaiting a retry. */
-  readonly awaited = new Set<string>();
+  /** Names awaiting a retry, and why. */
+  readonly awaited = new Map<string, "external" | "pending">();
   /** How often each method was called. */
-  readonly count = { admit: 0, settle: 0, awaitExternal: 0 };
-  readonly #requestedModes = new WeakMap<Candidate, Mode>();
+  readonly count = { admit: 0, settle: 0 };
   #token = 0;
 
   admit(candidate: Candidate, mode: Mode): Admission {
     this.count.admit++;
-    const modes = candidate.resource.heldModes | MODE_BIT[candidate.mode];
-    for (const held of MODES.filter((one) => modes & MODE_BIT[one])) {
+    const { name, heldModes } = candidate.resource;
+    for (const held of MODES.filter((one) => (heldModes | MODE_BIT[candidate.mode]) & MODE_BIT[one])) {
       ok(covers(mode, held), "the requested admission covers the candidate and all holders");
     }
-    this.#requestedModes.set(candidate, mode);
     const result = this.resultFor(candidate);
-    if (result !== "later") return this.toAdmission(candidate, result);
-    this.pending.push(candidate);
-    return "later";
+    if (result === "external" || result === "pending") {
+      this.awaited.set(name, result);
+      return "external";
+    }
+    if (result !== "yes") return { code: result, message: "Cannot admit: scripted failure" };
+    if (!covers(this.admitted.get(name) ?? "NL", mode)) this.admitted.set(name, mode);
+    return ++this.#token;
   }
+
+  readmit(): void {}
 
   settle(name: string, mode: Mode): void {
     this.count.settle++;
@@ -54,8 +55,12 @@ export class ScriptedAdmitter implements Admitter {
     else this.admitted.set(name, mode);
   }
 
-  isBlockedExternally(): boolean {
-    return false;
+  hasLockFile(): boolean {
+    return true;
+  }
+
+  isPending(name: string): boolean {
+    return this.awaited.get(name) === "pending";
   }
 
   value(): ValueBlock | undefined {
@@ -65,25 +70,6 @@ export class ScriptedAdmitter implements Admitter {
   setValue(): undefined {}
 
   closeValue(): void {}
-
-  externalHolder(): Party | undefined {
-    return undefined;
-  }
-
-  awaitExternal(name: string): void {
-    this.count.awaitExternal++;
-    this.awaited.add(name);
-  }
-
-  /** Converts a scripted result to an admission. `yes` raises the admission to the requested mode. */
-  toAdmission(candidate: Candidate, result: Exclude<ScriptedResult, "later">): Exclude<Admission, "later"> {
-    if (result === "external") return result;
-    if (result !== "yes") return { code: result, message: "Cannot admit: scripted failure" };
-    const { name } = candidate.resource;
-    const mode = this.#requestedModes.get(candidate) ?? "NL";
-    if (!covers(this.admitted.get(name) ?? "NL", mode)) this.admitted.set(name, mode);
-    return ++this.#token;
-  }
 }
 
 /** Limits that no test reaches by accident. */
@@ -178,36 +164,19 @@ export class LockFixture {
     this.table.convert(command, this.now);
   }
 
-  /** Delivers a deferred admission result. */
-  admitted(candidate: Candidate, result: Exclude<ScriptedResult, "later">): void {
-    const { pending } = this.admitter;
-    pending.splice(pending.indexOf(candidate), 1);
-    this.table.admitted(candidate, this.admitter.toAdmission(candidate, result), this.now);
-  }
-
-  /** Finds the first pending candidate of a request or conversion, optionally for one name. */
-  pendingOf(session: string, id: number, name?: string): Candidate | undefined {
-    return this.admitter.pending.find((one) => {
-      const request = one instanceof Conversion ? one : one.request;
-      return request.id === id && one.request.session.id === session &&
-        (name === undefined || one.resource.name === name);
-    });
+  /** Tells the table that the state of a name's lock file may have changed. */
+  retry(name: string): void {
+    this.admitter.awaited.delete(name);
+    this.table.retry(name, this.now);
+    this.table.conclude(this.now);
   }
 
   /** Checks the table's invariants, and that each admission has the required mode. */
   check(): void {
-    const { awaited, admitted, pending } = this.admitter;
+    const { awaited, admitted } = this.admitter;
     checkInvariants(this.table, (name) => awaited.has(name));
     for (const [name, resource] of this.table.resources) {
-      const admission = admitted.get(name) ?? "NL";
-      for (const { mode, token } of resource.held) {
-        ok(
-          token === 0 || covers(admission, mode),
-          `${name} is held in ${mode}, which its admission ${admission} covers`,
-        );
-      }
-      if (pending.some((candidate) => candidate.resource.name === name)) continue;
-      equal(admission, union(resource.admittedModes), `the admission on ${name}`);
+      equal(admitted.get(name) ?? "NL", union(resource.heldModes), `the admission on ${name}`);
     }
     for (const name of admitted.keys()) {
       ok(this.table.resources.has(name), `${name} has an admission, but no holder or waiter`);

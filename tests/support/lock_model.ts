@@ -8,20 +8,8 @@
  * @module
  */
 import type { Mode } from "../../client/protocol/modes.ts";
-import {
-  type AdmissionResult,
-  type ModelLimits,
-  ModelTransitions,
-  until,
-  type World,
-} from "./lock_model_transitions.ts";
-import {
-  isNoStronger,
-  type ModelAcquire,
-  type ModelConversion,
-  ModelRequest,
-  type Orphan,
-} from "./lock_model_state.ts";
+import { type ModelLimits, ModelTransitions, until, type World } from "./lock_model_transitions.ts";
+import { isNoStronger, type ModelAcquire, type ModelConversion, ModelRequest } from "./lock_model_state.ts";
 
 /** The model's commands and timers. */
 export class LockModel extends ModelTransitions {
@@ -29,8 +17,8 @@ export class LockModel extends ModelTransitions {
   readonly #limits: ModelLimits;
   #arrivals = 0;
 
-  constructor(world: World, limits: ModelLimits, tryMs: number) {
-    super(world, tryMs);
+  constructor(world: World, limits: ModelLimits) {
+    super(world);
     this.#limits = limits;
   }
 
@@ -82,9 +70,8 @@ export class LockModel extends ModelTransitions {
     }
     const request = new ModelRequest(command, ++this.#arrivals, this.now);
     const result = this.requestBlockers(request).length > 0 ? undefined : this.admitAll(request);
-    if (typeof result === "object" && result.result === "broken") return refuse("STORE_UNAVAILABLE");
-    if (result === "later") this.admitting(request);
-    else if (result === "yes") {
+    if (result === "broken") return refuse("STORE_UNAVAILABLE");
+    if (result === "yes") {
       this.grant(request);
       for (const name of request.names) if (this.queue(name).length > 0) this.settle(name);
     } else if (wait === 0) return refuse(`BUSY ${this.by(request)}`);
@@ -181,35 +168,8 @@ export class LockModel extends ModelTransitions {
     this.settle(name);
   }
 
-  /** Delivers a deferred admission result for one name of a request. */
-  completeAdmission(request: ModelRequest, name: string, result: AdmissionResult): void {
-    request.pendingNames = request.pendingNames.filter((one) => one !== name);
-    if (result !== "yes") return this.requeueOrFail(request, name, result);
-    request.admittedNames.push(name);
-    if (request.pendingNames.length === 0) this.grant(request);
-    this.settle(name);
-  }
-
-  /** Delivers a deferred admission result for a conversion. */
-  completeConversion(conversion: ModelConversion, result: AdmissionResult): void {
-    conversion.state = "waiting";
-    this.decideConversion(conversion, result);
-    const waits = result === "external" && conversion.wait > 0;
-    this.settle(conversion.request.names[0] ?? "", { modes: waits ? [conversion.mode] : [] });
-  }
-
-  /** Delivers a deferred admission result whose request no longer exists. */
-  completeOrphan({ key, name, mode }: Orphan): void {
-    const index = this.orphans.findIndex((one) => one.key === key && one.name === name && one.mode === mode);
-    if (index >= 0) this.orphans.splice(index, 1);
-    this.settle(name);
-  }
-
   lose(name: string): void {
-    const admittedNames = this.requests.filter((one) => one.admittedNames.includes(name));
-    const admitting = admittedNames.filter((one) => one.state === "admitting");
-    this.loseAll(admittedNames.filter((one) => one.state === "held"), "");
-    for (const one of admitting) this.requeueOrFail(one, name, "external");
+    this.loseAll(this.requests.filter((one) => one.holds(name)), "");
     this.settle(name);
   }
 
@@ -235,9 +195,7 @@ export class LockModel extends ModelTransitions {
   /** How many names a session waits for. */
   #waits(session: string): number {
     const waiting = this.requests.filter((one) => one.state === "waiting" && one.command.session === session);
-    const converting = this.conversions.filter((one) =>
-      one.state === "waiting" && one.request.command.session === session
-    );
+    const converting = this.conversions.filter((one) => one.request.command.session === session);
     return waiting.flatMap(({ names }) => names).length + converting.length;
   }
 
@@ -245,7 +203,7 @@ export class LockModel extends ModelTransitions {
     const [name = ""] = held.names;
     const due = this.now + wait;
     const arrival = ++this.#arrivals;
-    const conversion: ModelConversion = { request: held, id, mode, wait, due, arrival, state: "waiting" };
+    const conversion: ModelConversion = { request: held, id, mode, wait, due, arrival };
     const blocked = this.conversionBlockers(conversion).length > 0;
     const full = this.#waits(held.command.session) >= this.#limits.waitersPerSessionMax;
     if (blocked && wait === 0) return this.emitRefusal(held, id, `BUSY ${this.by(conversion)}`);
@@ -271,12 +229,12 @@ export class LockModel extends ModelTransitions {
 
   #expireOne(due: ModelRequest | ModelConversion): void {
     if (!(due instanceof ModelRequest)) {
-      this.endConversion(due, `${due.wait === 0 ? "BUSY" : "TIMEOUT"} ${this.by(due)}`);
+      this.endConversion(due, `TIMEOUT ${this.by(due)}`);
       return this.settle(due.request.names[0] ?? "");
     }
-    const { session, id, wait, maxHold = Infinity } = due.command;
+    const { session, id, maxHold = Infinity } = due.command;
     if (due.state !== "held") {
-      this.emitRefusal(due, id, `${wait === 0 ? "BUSY" : "TIMEOUT"} ${this.by(due)}`);
+      this.emitRefusal(due, id, `TIMEOUT ${this.by(due)}`);
       return this.finish(due);
     }
     if (due.warn < due.ends) {

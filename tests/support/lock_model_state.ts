@@ -33,13 +33,8 @@ export interface ModelAcquire {
 export class ModelRequest {
   readonly names: readonly string[];
   mode: Mode;
-  state: "waiting" | "admitting" | "held" = "waiting";
-  /** Names with a pending admission. */
-  pendingNames: string[] = [];
-  /** Names with a granted admission. */
-  admittedNames: string[] = [];
+  state: "waiting" | "held" = "waiting";
   conversion: ModelConversion | undefined = undefined;
-  hasWaited = false;
   due: number;
   ttl: number;
   since = 0;
@@ -59,8 +54,8 @@ export class ModelRequest {
     return owner === undefined ? `${session}#${id}` : `${session} ${owner}`;
   }
 
-  reserves(name: string): boolean {
-    return this.pendingNames.includes(name) || this.admittedNames.includes(name);
+  holds(name: string): boolean {
+    return this.state === "held" && this.names.includes(name);
   }
 
   /** Starts or restarts the TTL. */
@@ -78,25 +73,16 @@ export interface ModelConversion {
   readonly mode: Mode;
   readonly wait: number;
   readonly arrival: number;
-  due: number;
-  state: "waiting" | "admitting";
-}
-
-/** A pending admission whose request has ended. It blocks others until it completes. */
-export interface Orphan {
-  readonly key: string;
-  readonly name: string;
-  readonly mode: Mode;
+  readonly due: number;
 }
 
 /** Active requests in arrival order, and their blocking relationships. */
 export class ModelState {
   requests: ModelRequest[] = [];
   conversions: ModelConversion[] = [];
-  orphans: Orphan[] = [];
 
-  /** Returns a request's blockers: holders, conversions, earlier waiters and orphaned admissions. */
-  requestBlockers(request: ModelRequest): (ModelRequest | Orphan)[] {
+  /** Returns a request's blockers: holders, conversions and earlier waiters. */
+  requestBlockers(request: ModelRequest): ModelRequest[] {
     const { names, mode, arrival } = request;
     return names.flatMap((name) => [
       ...this.#holders(name, mode).filter((one) => one !== request),
@@ -109,7 +95,7 @@ export class ModelState {
   }
 
   /** Returns a conversion's blockers: other holders and earlier conversions. */
-  conversionBlockers({ request, mode, arrival }: ModelConversion): (ModelRequest | Orphan)[] {
+  conversionBlockers({ request, mode, arrival }: ModelConversion): ModelRequest[] {
     const [name = ""] = request.names;
     const holders = this.#holders(name, mode).filter((one) => one !== request);
     return [...holders, ...this.#converting(name, mode, arrival)];
@@ -118,15 +104,13 @@ export class ModelState {
   /** Builds the wait-for graph between actors. */
   graph(): Map<string, Set<string>> {
     const graph = new Map<string, Set<string>>();
-    const add = (from: string, to: (ModelRequest | Orphan)[]) => {
+    const add = (from: string, to: ModelRequest[]) => {
       const known = graph.get(from) ?? new Set();
-      for (const one of to) if (one instanceof ModelRequest) known.add(one.actor);
+      for (const one of to) known.add(one.actor);
       graph.set(from, known);
     };
     for (const one of this.requests) if (one.state === "waiting") add(one.actor, this.requestBlockers(one));
-    for (const one of this.conversions) {
-      if (one.state === "waiting") add(one.request.actor, this.conversionBlockers(one));
-    }
+    for (const one of this.conversions) add(one.request.actor, this.conversionBlockers(one));
     return graph;
   }
 
@@ -148,10 +132,8 @@ export class ModelState {
     return [...graph.keys()].filter((actor) => this.isInCycle(actor, graph));
   }
 
-  #holders(name: string, mode: Mode): (ModelRequest | Orphan)[] {
-    const orphans = this.orphans.filter((one) => one.name === name && !areCompatible(one.mode, mode));
-    const holders = this.requests.filter((one) => one.reserves(name) && !areCompatible(one.mode, mode));
-    return [...holders, ...orphans];
+  #holders(name: string, mode: Mode): ModelRequest[] {
+    return this.requests.filter((one) => one.holds(name) && !areCompatible(one.mode, mode));
   }
 
   #converting(name: string, mode: Mode, before: number): ModelRequest[] {

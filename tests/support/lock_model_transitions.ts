@@ -1,5 +1,5 @@
 /**
- * State transitions of the reference model: granting, requeueing, rejecting and removing requests.
+ * State transitions of the reference model: granting, queueing, rejecting and removing requests.
  *
  * @module
  */
@@ -10,8 +10,6 @@ import { areCompatible, type ModelConversion, ModelRequest, ModelState } from ".
 export interface World {
   /** The mode that other processes hold on each name. NL or absent means none. */
   readonly external: Map<string, Mode>;
-  /** Names whose admissions are deferred. */
-  readonly delayed: Set<string>;
   /** Names whose admissions fail. */
   readonly broken: Set<string>;
 }
@@ -26,25 +24,16 @@ export interface ModelLimits {
 /** The result of an admission. */
 export type AdmissionResult = "yes" | "external" | "broken";
 
-/** Admissions refused during the current step. */
-interface Refused {
-  readonly modes: Mode[];
-  readonly request?: ModelRequest;
-}
-
 export class ModelTransitions extends ModelState {
   protected effects: string[] = [];
   protected now = 0;
   /** The wait-for graph at each DEADLOCK, keyed by victim. */
   readonly graphs = new Map<string, Map<string, Set<string>>>();
   readonly #world: World;
-  readonly #tryMs: number;
 
-  /** `tryMs` limits how long a `wait: 0` request waits for a deferred admission. */
-  constructor(world: World, tryMs: number) {
+  constructor(world: World) {
     super();
     this.#world = world;
-    this.#tryMs = tryMs;
   }
 
   protected emitRefusal(request: ModelRequest, id: number, what: string): void {
@@ -67,30 +56,12 @@ export class ModelTransitions extends ModelState {
     const blockers = waiter instanceof ModelRequest
       ? this.requestBlockers(waiter)
       : this.conversionBlockers(waiter);
-    const named = blockers.filter((one) => one instanceof ModelRequest);
-    return formatBlockers(named.map(({ command }) => `${command.session}${command.id}`));
+    return formatBlockers(blockers.map(({ command }) => `${command.session}${command.id}`));
   }
 
-  /** Requests admission for all names or none. On an immediate refusal, returns the refused name. */
-  protected admitAll(
-    request: ModelRequest,
-  ): "yes" | "later" | { name: string; result: "external" | "broken" } {
-    for (const name of request.names) {
-      const result = this.#admit(name, request.mode);
-      if (result === "later") request.pendingNames.push(name);
-      else if (result === "yes") request.admittedNames.push(name);
-      else {
-        this.#releaseAdmissions(request);
-        return { name, result };
-      }
-    }
-    return request.pendingNames.length > 0 ? "later" : "yes";
-  }
-
-  protected admitting(request: ModelRequest): void {
-    this.#live(request);
-    request.state = "admitting";
-    if (request.command.wait === 0) request.due = this.now + this.#tryMs;
+  /** Requests admission for all names, and returns the first refusal. */
+  protected admitAll({ names, mode }: ModelRequest): AdmissionResult {
+    return names.map((name) => this.#admit(name, mode)).find((result) => result !== "yes") ?? "yes";
   }
 
   protected grant(request: ModelRequest): void {
@@ -106,7 +77,7 @@ export class ModelTransitions extends ModelState {
     const { command } = holder;
     for (const name of command.yields ? holder.names : []) {
       const waiters = [
-        ...this.conversions,
+        ...this.conversions.map((conversion) => ({ ...conversion, state: "waiting" })),
         ...this.requests.map((request) => ({ request, mode: request.mode, state: request.state })),
       ];
       const first = waiters.find(({ request, mode, state }) =>
@@ -121,9 +92,6 @@ export class ModelTransitions extends ModelState {
 
   protected wait(request: ModelRequest): void {
     this.#live(request);
-    request.state = "waiting";
-    if (request.hasWaited) return;
-    request.hasWaited = true;
     for (const name of request.names) this.notify(request, name, request.mode);
   }
 
@@ -141,9 +109,7 @@ export class ModelTransitions extends ModelState {
     }
   }
 
-  /** Removes a request. Its pending admissions keep blocking others until they complete. */
   protected remove(request: ModelRequest): void {
-    this.#releaseAdmissions(request);
     if (request.conversion) this.#dropConversion(request.conversion);
     this.requests = this.requests.filter((one) => one !== request);
   }
@@ -167,44 +133,21 @@ export class ModelTransitions extends ModelState {
     for (const name of new Set(lost.flatMap(({ names }) => names))) this.settle(name);
   }
 
-  /** Requeues or fails a request after one of its admissions was refused. */
-  protected requeueOrFail(request: ModelRequest, refusing: string, result: "external" | "broken"): void {
-    const { id, wait } = request.command;
-    const waits = result === "external" && wait > 0;
-    this.#releaseAdmissions(request);
-    request.state = "waiting";
-    if (waits) {
-      this.wait(request);
-      for (const name of request.names) {
-        for (const one of this.conversions.filter((one) => one.request.names[0] === name)) {
-          if (!areCompatible(one.mode, request.mode)) this.refuseCycle(one);
-        }
-      }
-    } else {
-      this.emitRefusal(request, id, result === "broken" ? "STORE_UNAVAILABLE" : `BUSY ${this.by(request)}`);
-      this.remove(request);
-    }
-    for (const name of request.names) {
-      this.settle(name, { modes: waits && name === refusing ? [request.mode] : [], request });
-    }
-  }
-
   /**
    * Grants every waiter on the name that is not blocked by a holder, an earlier waiter or another process.
    */
-  protected settle(name: string, refused: Refused = { modes: [] }): void {
-    this.#convertAll(name, [...refused.modes]);
-    const modes = [...refused.modes];
-    const tried = [refused.request];
+  protected settle(name: string): void {
+    this.#convertAll(name);
+    const modes: Mode[] = [];
+    const tried: ModelRequest[] = [];
     for (;;) {
       const next = this.queue(name).find((one) =>
         !modes.includes(one.mode) && !tried.includes(one) && this.requestBlockers(one).length === 0
       );
       if (!next) return;
       const result = this.admitAll(next);
-      if (result === "later") this.admitting(next);
-      else if (result === "yes") this.grant(next);
-      else if (result.result === "external") {
+      if (result === "yes") this.grant(next);
+      else if (result === "external") {
         tried.push(next);
         if (next.names.length === 1) modes.push(next.mode);
       } else {
@@ -215,17 +158,14 @@ export class ModelTransitions extends ModelState {
     }
   }
 
-  /** Requests admission for the mode for a conversion that has no local blockers. */
-  protected admitConversion({ request, mode }: ModelConversion): AdmissionResult | "later" {
+  /** Requests admission for a conversion that has no local blockers. */
+  protected admitConversion({ request, mode }: ModelConversion): AdmissionResult {
     return this.#admit(request.names[0] ?? "", mode);
   }
 
-  protected decideConversion(conversion: ModelConversion, result: AdmissionResult | "later"): void {
+  protected decideConversion(conversion: ModelConversion, result: AdmissionResult): void {
     const { request, id, mode, wait } = conversion;
-    if (result === "later") {
-      conversion.state = "admitting";
-      if (wait === 0) conversion.due = this.now + this.#tryMs;
-    } else if (result === "yes") {
+    if (result === "yes") {
       this.#dropConversion(conversion);
       this.emitConverted(request, id, mode);
       this.#notifyOfFirstWaiter(request);
@@ -251,10 +191,11 @@ export class ModelTransitions extends ModelState {
     return true;
   }
 
-  #convertAll(name: string, modes: Mode[]): void {
+  #convertAll(name: string): void {
+    const modes: Mode[] = [];
     for (;;) {
       const next = this.conversions.find((one) =>
-        one.request.names[0] === name && one.state === "waiting" && !modes.includes(one.mode) &&
+        one.request.names[0] === name && !modes.includes(one.mode) &&
         this.conversionBlockers(one).length === 0
       );
       if (!next) return;
@@ -264,21 +205,13 @@ export class ModelTransitions extends ModelState {
     }
   }
 
-  #admit(name: string, mode: Mode): AdmissionResult | "later" {
-    if (this.#world.delayed.has(name)) return "later";
+  #admit(name: string, mode: Mode): AdmissionResult {
     if (this.#world.broken.has(name)) return "broken";
     return areCompatible(this.#world.external.get(name) ?? "NL", mode) ? "yes" : "external";
   }
 
   #live(request: ModelRequest): void {
     if (!this.requests.includes(request)) this.requests.push(request);
-  }
-
-  #releaseAdmissions(request: ModelRequest): void {
-    const { command: { session, id }, mode } = request;
-    for (const name of request.pendingNames) this.orphans.push({ key: `${session}${id}`, name, mode });
-    request.pendingNames = [];
-    request.admittedNames = [];
   }
 
   #dropConversion(conversion: ModelConversion): void {

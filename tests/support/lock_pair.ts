@@ -7,26 +7,19 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Party } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import { Conversion } from "../../server/lock/request.ts";
 import { nameState } from "../../server/lock/responses.ts";
 import type { Effect } from "../../server/lock/commands.ts";
-import { TRY_ADMISSION_MS } from "../../server/lock/admission.ts";
 import { LockFixture } from "./lock_fixture.ts";
 import { LockModel } from "./lock_model.ts";
 import { formatBlockers, type ModelLimits, type World } from "./lock_model_transitions.ts";
-import {
-  areCompatible,
-  type ModelAcquire,
-  type ModelConversion,
-  type ModelRequest,
-} from "./lock_model_state.ts";
+import { areCompatible, type ModelAcquire, type ModelRequest } from "./lock_model_state.ts";
 import { formatEffect } from "./lock_scenario.ts";
 
 const BLOCKERS_MAX = 8;
 
 /** The table and the model, with checks on tokens and responses. */
 export class LockPair {
-  readonly world: World = { external: new Map(), delayed: new Set(), broken: new Set() };
+  readonly world: World = { external: new Map(), broken: new Set() };
   readonly fixture: LockFixture;
   readonly model: LockModel;
   /** Counts of request and conversion outcomes. */
@@ -42,10 +35,9 @@ export class LockPair {
 
   constructor(limits: ModelLimits) {
     this.fixture = new LockFixture(limits);
-    this.model = new LockModel(this.world, limits, TRY_ADMISSION_MS);
-    const { delayed, broken, external } = this.world;
+    this.model = new LockModel(this.world, limits);
+    const { broken, external } = this.world;
     this.fixture.admitter.resultFor = ({ resource: { name }, mode }) => {
-      if (delayed.has(name)) return "later";
       if (broken.has(name)) return "STORE_UNAVAILABLE";
       return areCompatible(external.get(name) ?? "NL", mode) ? "yes" : "external";
     };
@@ -113,31 +105,6 @@ export class LockPair {
   /** The token of a lock on one of its names. */
   tokenOf({ command: { session, id } }: ModelRequest, name: string): number {
     return this.#tokens.get(`${session}${id} ${name}`) ?? 0;
-  }
-
-  /** Delivers a candidate's deferred admission result. */
-  completeAdmission(index: number, result: "yes" | "external" | "broken"): void {
-    const candidate = this.fixture.admitter.pending[index];
-    if (!candidate) return;
-    const { resource: { name }, request: { session } } = candidate;
-    const { id } = candidate instanceof Conversion ? candidate : candidate.request;
-    const isAwaited = candidate instanceof Conversion ? candidate.state !== "ended" : !candidate.orphan;
-    const key = `${session.id}${id}`;
-    this.step(`late ${key} ${name} ${result}${isAwaited ? "" : ", unwanted"}`, (fixture, model) => {
-      fixture.admitted(candidate, result === "broken" ? "STORE_UNAVAILABLE" : result);
-      if (!isAwaited) {
-        return model.completeOrphan({
-          key: candidate instanceof Conversion ? "" : key,
-          name,
-          mode: candidate.mode,
-        });
-      }
-      if (!(candidate instanceof Conversion)) {
-        return model.completeAdmission(found(model.find(session.id, id)), name, result);
-      }
-      const same = (one: ModelConversion) => one.id === id && one.request.command.session === session.id;
-      model.completeConversion(found(model.conversions.find(same)), result);
-    });
   }
 
   #step(act: (fixture: LockFixture, model: LockModel) => void): void {
@@ -245,11 +212,6 @@ export class LockPair {
 
 function byKey(one: Party, other: Party): number {
   return `${one.session}${one.request}` < `${other.session}${other.request}` ? -1 : 1;
-}
-
-function found<T>(one: T | undefined): T {
-  ok(one, "the model has the same pending admission");
-  return one;
 }
 
 /** Formats an effect in the model's notation. */

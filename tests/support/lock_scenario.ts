@@ -13,8 +13,7 @@
  * c break x 1 why    -> broke a1, !a1 broken why   the lock of x with token 1
  * a end              ->                %b1 x a2: lock b1 should yield x to a2
  * at 100             -> -b1 TIMEOUT    sets the clock and processes deadlines
- * world external     ->                admission: yes, external, later or a code; world y external: y only
- * late a 1 yes       -> +a1            delivers a deferred admission result; late a 1 yes y: for name y
+ * world external     ->                admission: yes, external, pending or a code; world y external: y only
  * retry | lose | drain                 calls that table method for x, or for another name: lose y
  * ```
  *
@@ -23,7 +22,7 @@
  *
  * @module
  */
-import { deepEqual, ok } from "node:assert/strict";
+import { deepEqual } from "node:assert/strict";
 import type { CycleParty } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Effect, LockEvent, SessionId } from "../../server/lock/commands.ts";
@@ -71,20 +70,14 @@ export function formatCycle(cycle: readonly CycleParty[]): string {
 }
 
 function run(fixture: LockFixture, [who = "", verb = "", ...rest]: string[]): string[] {
-  const { table, admitter } = fixture;
+  const { table } = fixture;
   if (who === "at") fixture.timers.run(fixture.now = Number(verb));
   else if (who === "world") {
     scriptResult(fixture, rest.length > 0 ? verb : undefined, (rest[0] ?? verb) as ScriptedResult);
-  } else if (who === "retry") {
-    admitter.awaited.delete(verb || "x");
-    table.retry(verb || "x", fixture.now);
-  } else if (who === "lose") table.lose(verb || "x", "store", fixture.now);
+  } else if (who === "retry") fixture.retry(verb || "x");
+  else if (who === "lose") table.lose(verb || "x", "store", fixture.now);
   else if (who === "drain") table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, fixture.now);
-  else if (who === "late") {
-    const candidate = fixture.pendingOf(verb, Number(rest[0]), rest[2]);
-    ok(candidate, "the request has a pending admission");
-    fixture.admitted(candidate, rest[1] as Exclude<ScriptedResult, "later">);
-  } else return runFor(fixture, who as SessionId, [verb, ...rest]);
+  else return runFor(fixture, who as SessionId, [verb, ...rest]);
   return [];
 }
 

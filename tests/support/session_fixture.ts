@@ -1,5 +1,5 @@
 /**
- * The session layer without networking: a store on real files, a manual clock and recording listeners.
+ * The session layer without networking: an in-memory store, a manual clock and recording listeners.
  *
  * @module
  */
@@ -10,10 +10,10 @@ import { type Observer, observers, Sessions, type SessionsOptions } from "../../
 import type { Session, SessionListener } from "../../server/session/session.ts";
 import { LockCounters } from "../../server/observe/counters.ts";
 import { NameClasses } from "../../server/observe/name_classes.ts";
-import type { TableStore } from "../../server/store/table_store.ts";
+import { MemoryStore } from "../../server/store/memory_store.ts";
 import type { Effect } from "../../server/lock/commands.ts";
 import { checkInvariants } from "../../server/lock/table_check.ts";
-import { FIXTURE_START_MS, StoreFixture } from "./store_fixture.ts";
+import { FIXTURE_START_MS } from "./store_fixture.ts";
 
 /** Limits that no test reaches by accident. */
 const HIGH_LIMITS = {
@@ -30,7 +30,7 @@ export class SessionFixture implements Disposable {
   readonly timers = new Timers(() => this.runningMs());
   readonly #storeTimers = new Timers();
   readonly sessions: Sessions;
-  readonly store: TableStore;
+  readonly store: MemoryStore;
   /** What was written to the audit log. */
   readonly audited: (readonly [event: string, fields: object])[] = [];
   /** Collects lock metrics. */
@@ -38,7 +38,6 @@ export class SessionFixture implements Disposable {
   nowMs = 1_000;
   /** The wall clock when `nowMs` is 0. */
   epochMs = FIXTURE_START_MS;
-  readonly #directory = new StoreFixture();
   #ids = 0;
 
   constructor(
@@ -47,21 +46,17 @@ export class SessionFixture implements Disposable {
     extraObservers: readonly Observer[] = [],
   ) {
     const clock = { now: () => this.nowMs, wallMs: () => this.epochMs + this.nowMs };
-    const wiring = {
-      effects: (effect: Effect) => this.sessions.deliver(effect),
+    this.store = new MemoryStore({
+      effects: (effect) => this.sessions.deliver(effect),
       clock,
       timers: this.#storeTimers,
       limits: {
         locksPerSessionMax: 100,
         waitersPerSessionMax: 100,
         queueLengthMax: 100,
-        lockFilesMax: 100,
-        idleFilesMax: 10,
         ...locksMax && { locksMax },
       },
-      daemon: "bench",
-    };
-    this.store = this.#directory.daemon({ wiring }).store;
+    });
     this.sessions = new Sessions({
       store: this.store,
       clock,
@@ -114,7 +109,6 @@ export class SessionFixture implements Disposable {
 
   [Symbol.dispose](): void {
     this.store.close();
-    this.#directory[Symbol.dispose]();
   }
 }
 

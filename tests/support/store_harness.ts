@@ -1,6 +1,5 @@
 /**
- * Fixtures for running the same scenarios against every kind of store. Sessions are distributed over a
- * fixture's stores, so a scenario also tests several daemons working together.
+ * Fixtures for running the same scenarios against every kind of store.
  *
  * @module
  */
@@ -10,53 +9,53 @@ import type { EtcdCalls } from "../../server/store/etcd/calls.ts";
 import { Terms } from "../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../server/store/etcd/journal.ts";
 import { Keys } from "../../server/store/etcd/keys.ts";
-import type { TableStore } from "../../server/store/table_store.ts";
+import { LocalLockFiles } from "../../server/store/directory/lock_files/lock_files.ts";
 import { MemoryStore } from "../../server/store/memory_store.ts";
 import type { Effect, SessionId } from "../../server/lock/commands.ts";
 import type { Store } from "../../server/store/store.ts";
 import { FakeEtcd } from "./fake_etcd.ts";
-import { FIXTURE_START_MS, StoreFixture } from "./store_fixture.ts";
+import { FIXTURE_START_MS, LIBC, StoreFixture } from "./store_fixture.ts";
 
 const LIMITS = {
   locksPerSessionMax: 1_000,
   waitersPerSessionMax: 1_000,
   queueLengthMax: 1_000,
   locksMax: 2_000,
+  lockFilesMax: 100,
+  idleFilesMax: 10,
 };
 
-/** Stores with a manual clock and recorded effects. */
+/** A store with a manual clock and recorded effects. */
 export abstract class StoreHarness implements AsyncDisposable {
-  abstract readonly stores: readonly Store[];
+  abstract readonly store: Store;
   nowMs = 0;
   effects: Effect[] = [];
   readonly clock = { now: () => this.nowMs, wallMs: () => FIXTURE_START_MS + this.nowMs };
   readonly timers = new Timers();
   protected readonly sessionParams = { graceMs: 0 };
-  /** The index of each session's store. */
-  readonly #storeIndexes = new Map<string, number>();
+  readonly #sessions = new Set<string>();
 
-  /** Resolves when no operation is in flight. */
+  /** Resolves when all changes have been committed. */
   abstract settle(): Promise<void>;
   abstract [Symbol.asyncDispose](): Promise<void>;
 
-  /** Returns a session's store, opening the session on first use. */
+  /** Returns the store, opening the session on first use. */
   storeOf(session: string): Store {
-    const isNew = !this.#storeIndexes.has(session);
-    const store = this
-      .stores[this.#storeIndexes.getOrInsert(session, this.#storeIndexes.size % this.stores.length)]!;
-    if (isNew) store.openSession(session as SessionId, { name: session }, this.nowMs, this.sessionParams);
-    return store;
+    if (!this.#sessions.has(session)) {
+      this.store.openSession(session as SessionId, { name: session }, this.nowMs, this.sessionParams);
+    }
+    this.#sessions.add(session);
+    return this.store;
   }
 
   /** Records that a session has closed. */
   forget(session: string): void {
-    this.#storeIndexes.delete(session);
+    this.#sessions.delete(session);
   }
 
   /** Runs due timers. */
   tick(): void {
     this.timers.run(this.nowMs);
-    for (const store of this.stores) store.tick(this.nowMs);
   }
 
   /** Sets the clock and runs due timers. */
@@ -67,78 +66,40 @@ export abstract class StoreHarness implements AsyncDisposable {
   }
 }
 
-export interface DirectoryHarnessOptions {
+export interface MemoryHarnessOptions {
   readonly limits?: Partial<typeof LIMITS>;
-  /** The NFS mount point. Absent for a local directory. */
-  readonly mount?: string;
-  /** The kind of directory. Default: local. NFS jobs run on the calling thread. */
-  readonly over?: "local" | "nfs";
-  /** The number of daemons. Default: 1. Local only. */
-  readonly daemons?: number;
-  /** Also receives every effect. */
-  readonly deliver?: (effect: Effect) => void;
+  /** Whether plain names are locked in a temporary directory. */
+  readonly hasLockFiles?: boolean;
 }
 
-/** Maximum time for daemons to notice each other's releases. */
-const HAND_OVER_MS = 500;
-/** Maximum polling interval while waiting for another daemon. */
-const POLL_INTERVAL_MS = 25;
-
-/** One store on a directory, or several. */
-export class DirectoryHarness extends StoreHarness {
-  readonly stores: readonly [TableStore, ...TableStore[]];
-  readonly #fixture: StoreFixture;
-
-  constructor({ mount, over = "local", daemons = 1, limits, deliver }: DirectoryHarnessOptions = {}) {
-    super();
-    this.#fixture = new StoreFixture(mount ? [mount] : undefined);
-    const wiring = {
-      effects: (effect: Effect) => {
-        this.effects.push(effect);
-        deliver?.(effect);
-      },
-      clock: this.clock,
-      timers: this.timers,
-      limits: { ...LIMITS, lockFilesMax: 100, idleFilesMax: 10, ...limits },
-      daemon: "daemon-0",
-    };
-    const open = () => this.#fixture.daemon({ over, wiring }).store;
-    this.stores = [open(), ...Array.from({ length: daemons - 1 }, open)];
-  }
-
-  settle(): Promise<void> {
-    while (this.#fixture.daemons.some(({ pool }) => pool?.work())) this.tick();
-    const endMs = this.nowMs + (this.stores.length > 1 ? HAND_OVER_MS : 0);
-    while (this.nowMs < endMs) {
-      this.nowMs += POLL_INTERVAL_MS;
-      this.tick();
-    }
-    return Promise.resolve();
-  }
-
-  async [Symbol.asyncDispose](): Promise<void> {
-    for (const store of this.stores) await store.close();
-    this.#fixture[Symbol.dispose]();
-  }
-}
-
-/** A store without persistence. */
+/** A store without a journal. */
 export class MemoryHarness extends StoreHarness {
-  readonly stores = [
-    new MemoryStore({
+  readonly store: MemoryStore;
+  readonly #resources = new DisposableStack();
+
+  constructor({ limits: overrides, hasLockFiles }: MemoryHarnessOptions = {}) {
+    super();
+    const limits = { ...LIMITS, ...overrides };
+    const directory = hasLockFiles ? this.#resources.use(new StoreFixture()).directory : undefined;
+    this.store = new MemoryStore({
       effects: (effect) => this.effects.push(effect),
       clock: this.clock,
       timers: this.timers,
-      limits: LIMITS,
-    }),
-  ] as const;
+      limits,
+      openLockFiles: directory === undefined
+        ? undefined
+        : (host) =>
+          new LocalLockFiles(host, { ...limits, calls: LIBC, directory, keepFiles: false, log: SILENT_LOG }),
+    });
+    this.#resources.defer(() => this.store.close());
+  }
 
   settle(): Promise<void> {
     return Promise.resolve();
   }
 
   [Symbol.asyncDispose](): Promise<void> {
-    return this.stores[0].close();
+    return Promise.resolve(this.#resources.dispose());
   }
 }
 
@@ -153,7 +114,7 @@ export interface EtcdHarnessOptions {
 
 /** The store of a cluster's active daemon, on a real or fake etcd. */
 export class EtcdHarness extends StoreHarness {
-  stores: readonly MemoryStore[] = [];
+  store!: MemoryStore;
   protected override readonly sessionParams = { graceMs: 10_000 };
   readonly #calls: EtcdCalls;
   readonly #keys: Keys;
@@ -194,11 +155,11 @@ export class EtcdHarness extends StoreHarness {
       raiseTokens: (floor: number) => journal.raiseTokens(floor),
     } as const;
     // The effects of a restore, and of a store whose term has ended, reach no client.
-    const effects = (effect: Effect) => void (this.stores.includes(store) && this.effects.push(effect));
+    const effects = (effect: Effect) => void (this.store === store && this.effects.push(effect));
     const limits = { ...LIMITS, ...this.#options.limits };
     const store: MemoryStore = new MemoryStore({ effects, clock, timers, limits, persistence });
     await store.restoreAll(() => Promise.resolve());
-    this.stores = [store];
+    this.store = store;
     const pending = () => this.#onCommitted;
     const gate = {
       get mark() {
@@ -222,7 +183,7 @@ export class EtcdHarness extends StoreHarness {
       this.#journal.wake();
     });
     // Clients resend pending conversions and cancels, and tolerate repeated notices, so none are journaled.
-    const hasUnsavedState = this.stores[0]!.resources.values().some(({ convertingModes, held }) =>
+    const hasUnsavedState = this.store.resources.values().some(({ convertingModes, held }) =>
       convertingModes !== 0 ||
       [...held].some(({ request, valueOpen }) => request.command.yieldNotice || valueOpen)
     );
@@ -234,7 +195,7 @@ export class EtcdHarness extends StoreHarness {
 
   async #handOver(): Promise<void> {
     await this.#journal.release();
-    await this.stores[0]!.close();
+    this.store.close();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -245,9 +206,7 @@ export class EtcdHarness extends StoreHarness {
 
 /** A fixture factory for each kind of store, keyed by the name used in test titles. */
 export const STORE_HARNESSES: Readonly<Record<string, () => StoreHarness | Promise<StoreHarness>>> = {
-  "a directory": () => new DirectoryHarness(),
-  "two daemons of a directory": () => new DirectoryHarness({ daemons: 2 }),
-  "a directory on NFS": () => new DirectoryHarness({ over: "nfs" }),
+  "a store with lock files": () => new MemoryHarness({ hasLockFiles: true }),
   "an in-memory store": () => new MemoryHarness(),
   "etcd with a failover after every step": () => EtcdHarness.open({ failsOver: true }),
 };

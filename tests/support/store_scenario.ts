@@ -1,6 +1,6 @@
 /**
- * Runs `lock_scenario.ts` scenarios against stores. Each command's effects are sorted before comparison,
- * because the order across daemons is unspecified. Additional syntax:
+ * Runs `lock_scenario.ts` scenarios against stores. Each command's effects are sorted before comparison.
+ * Additional syntax:
  *
  * ```text
  * c break x of a1 why  -> broke a1, !a1 broken why   the lock of x that a1 holds
@@ -60,9 +60,9 @@ async function execute(harness: StoreHarness, args: string[], tokens: Map<string
     case "renew":
       return store.renew({ session, request, lock: number, ttlMs: Number(optionValue(rest, "ttl")) }, now);
     case "set":
-      return store.setValue({ session, request, lock: number, value: rest[1] ?? "" }, now);
+      return store.setValue({ session, request, lock: number, value: rest[1] ?? "" });
     case "verify":
-      return store.verify({ session, request, lock: number }, now);
+      return store.verify({ session, request, lock: number });
     case "break": {
       const [name = "", , holder = "", reason = ""] = rest;
       const token = tokens.get(holder);

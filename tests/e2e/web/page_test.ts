@@ -12,7 +12,6 @@ import { eventually } from "../../support/eventually.ts";
 import { openResumable } from "../../support/resumable_sessions.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
-import { alignSlotTokens } from "../../support/slot_tokens.ts";
 import { chromium, Visit, type VisitOptions } from "./visit.ts";
 
 /** An XSS payload in client metadata, which must be rendered as text. */
@@ -426,20 +425,6 @@ test("a break does not affect a later holder", async ({ client, visit }) => {
   await tab.shows("#break-error", "The lock was not broken: it has a new holder.");
   ok(!second.signal.aborted);
   ok(await second.verify());
-});
-
-test("[P-104] a break does not affect another slot with the same token", async ({ client, directory, visit }) => {
-  alignSlotTokens(directory, "api", 2, await client.request("other", ({ token }) => token));
-  const first = await client.acquire("api", { slots: 2 });
-  const second = await client.acquire("api", { slots: 2 });
-  equal(first.token, second.token);
-  const tab = await visit({ hash: "#lock=api" });
-  await tab.page.locator("#name-body button").first().click();
-  await tab.page.fill("#break-name", "api");
-  await tab.page.fill("#break-reason", "stuck");
-  await tab.page.click("#break-submit");
-  await tab.shows("#name-outcome", "Broke 1 lock on api");
-  deepEqual([await first.verify(), await second.verify()], [false, true]);
 });
 
 test("breaks a lock whose daemon has exited", async ({ client, directory, visit }) => {

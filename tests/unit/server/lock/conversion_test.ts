@@ -176,86 +176,41 @@ Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", 
   );
 });
 
-Deno.test("[P-38] async admission: a conversion waits if externally blocked, and fails on an error", () => {
+Deno.test("[P-38] a conversion waits for an external program, and fails on an error", () => {
+  runScenario(`
+    a 1 PR         -> +a1
+    world external ->
+    a conv 1 EX as 7 ->
+    b 1 PR wait 0  -> -b1 BUSY
+    world LIMIT    ->
+    retry          -> -a7 LIMIT
+    world yes      ->
+    b 2 PR         -> +b2`);
+});
+
+Deno.test("[P-38] a try-convert waits for a pending lock file, and its refusal unblocks the waiters", () => {
   const fixture = runScenario(`
     a 1 PR         -> +a1
-    world later    ->
-    a conv 1 EX as 7 ->
-    late a 7 external ->
-    b 1 PR wait 0  -> -b1 BUSY`);
-  deepEqual(fixture.admitter.pending, [], "an externally blocked conversion is not retried immediately");
-  runScenarioOn(
-    fixture,
-    `
-    retry          ->
-    late a 7 LIMIT -> -a7 LIMIT
-    a conv 1 EX as 8 wait 0 ->
-    late a 8 external -> -a8 BUSY
-    world yes      ->
-    b 2 PR         -> +b2`,
-  );
-});
-
-Deno.test("[P-38] async admission: conversions behind an externally blocked try-convert are attempted", () => {
-  runScenario(`
-    a 1 NL         -> +a1
-    world later    ->
+    world pending  ->
     a conv 1 PW as 7 wait 0 ->
-    b 1 PW         ->
-    late a 7 external -> -a7 BUSY
-    late b 1 yes   -> +b1`);
+    world yes      ->
+    retry          -> ~a7 PW
+    world pending  ->
+    a conv 1 EX as 8 wait 0 ->
+    b 1 CR         ->`);
+  fixture.admitter.resultFor = ({ mode }) => mode === "EX" ? "external" : "yes";
+  runScenarioOn(fixture, "retry -> -a8 BUSY, +b1");
 });
 
-Deno.test("[P-23] [P-38] async admission: a stalled try-convert is refused after TRY_ADMISSION_MS", () => {
+Deno.test("[P-23] [P-38] a try-convert whose lock file stays pending is refused after TRY_ADMISSION_MS", () => {
   runScenario(`
     a 1 PR         -> +a1
-    world later    ->
+    world pending  ->
     a conv 1 EX as 7 wait 0 ->
     at ${TRY_ADMISSION_MS - 1} ->
     at ${TRY_ADMISSION_MS} -> -a7 STORE_UNAVAILABLE
-    late a 7 yes   ->
     world yes      ->
     b 1 PR         -> +b1`);
-});
-
-Deno.test("[P-38] async admission: a late result for an ended lock does not affect the next holder", () => {
-  for (const result of ["yes", "external", "LIMIT"]) {
-    const fixture = runScenario(`
-      a 1 PR         -> +a1
-      world later    ->
-      a conv 1 EX as 7 ->
-      a off 1        -> -a7 NOT_HELD, =a1
-      world yes      ->
-      b 1 PR         -> +b1
-      late a 7 ${result} ->
-      c 1 EX wait 0  -> -c1 BUSY
-      b off 1        -> =b1`);
-    equal(fixture.admitter.admitted.size, 0);
-    const withoutSuccessor = runScenario(`
-      a 1 PR         -> +a1
-      world later    ->
-      a conv 1 EX as 7 ->
-      a end          ->
-      late a 7 ${result} ->`);
-    equal(withoutSuccessor.admitter.admitted.size, 0);
-    equal(withoutSuccessor.table.resources.size, 0);
-  }
-});
-
-Deno.test("[P-38] async admission: converting from PR to CW requires both modes", () => {
-  const fixture = runScenario(`
-    a 1 PR         -> +a1
-    b 1 NL         -> +b1
-    world later    ->
-    a conv 1 CW as 7 ->
-    world yes      ->
-    b off 1        -> =b1`);
-  const { resources } = fixture.table;
-  equal(fixture.admitter.admitted.get("x"), "PW", "a pending conversion keeps both modes admitted");
-  // 8 is the bit for PR: the lock still has its old mode.
-  equal(resources.get("x")?.heldModes, 8);
-  runScenarioOn(fixture, "late a 7 yes -> ~a7 CW");
-  equal(fixture.admitter.admitted.get("x"), "CW");
 });
 
 /**

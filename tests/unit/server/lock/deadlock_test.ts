@@ -73,24 +73,6 @@ Deno.test("[P-33] [P-39] detects a cycle created by a conversion that is not blo
     w off 1        -> =w1, +a2`);
 });
 
-Deno.test("[P-33] [P-39] detects a cycle created by requeuing a request after its admission fails", () => {
-  // c waits for w, and w waits for n on name u. The conversion of b waits for c and n, and moves ahead of n
-  // once n is requeued.
-  runScenario(`
-    b 1 NL x       -> +b1
-    c 1 CR x owner r -> +c1
-    w 1 EX y owner q -> +w1
-    c 2 EX y owner r ->
-    world later    ->
-    n 1 PR u,x     ->
-    w 2 EX u owner q ->
-    b conv 1 EX as 7 ->
-    late n 1 external x -> -b7 DEADLOCK: b1 x c2 y w2 u n1 x
-    world yes      ->
-    late n 1 yes u -> +n1
-    n off 1        -> =n1, +w2`);
-});
-
 /** Builds a cycle of `length` owners and returns the error that the last owner gets. */
 function closeCycle(length: number): Extract<Effect, { type: "refused" }> {
   const fixture = new LockFixture();
@@ -180,23 +162,17 @@ Deno.test("[P-33] the search visits the waiters of each name and mode only once"
   ok(refused?.type === "refused" && refused.code === "DEADLOCK");
 });
 
-/** A lock that another process holds. */
-interface External {
-  readonly mode: Mode;
-  readonly holder?: Party;
-}
-
 /** Runs `explain` on a fixture's table. */
 function explained(
   fixture: LockFixture,
   name: string,
-  external: ReadonlyMap<string, External> = new Map(),
+  external: ReadonlyMap<string, Mode> = new Map(),
 ): ExplainedName[] {
   return explain(name, {
     resources: fixture.table.resources,
     epochMs: 1_000,
     namesMax: EXPLAIN_NAMES_MAX,
-    external: (each) => ({ mode: external.get(each)?.mode ?? null, holder: external.get(each)?.holder }),
+    external: (each) => external.get(each) ?? null,
   });
 }
 
@@ -309,18 +285,11 @@ Deno.test("[P-57] explain lists a conversion's blockers", () => {
   equal(name!.held[0]!.convertingTo, "EX");
 });
 
-Deno.test("[P-57] explain reports external locks, and their holders if known", () => {
+Deno.test("[P-57] explain reports external locks", () => {
   const fixture = new LockFixture();
-  const holder: Party = { session: "s", request: 1, mode: "EX", since: 1, daemon: "app4[7]" };
-  const external = new Map<string, External>([["x", { mode: "PR" }], ["y", { mode: "EX", holder }]]);
+  const external = new Map<string, Mode>([["x", "PR"]]);
   const free = { held: [], waiting: [], heldCount: 0, waitingCount: 0 };
   deepEqual(explained(fixture, "x", external), [{ name: "x", ...free, external: "PR" }]);
-  deepEqual(explained(fixture, "y", external), [{
-    name: "y",
-    ...free,
-    external: "EX",
-    externalHolder: holder,
-  }]);
   deepEqual(explained(fixture, "z", external), [{ name: "z", ...free, external: null }]);
 });
 
@@ -371,18 +340,4 @@ Deno.test("[P-33] earlier compatible conversions do not count toward the search 
   fixture.effects = [];
   fixture.convert("c", 1, "PR", { request: 2 });
   deepEqual(fixture.effects, []);
-});
-
-Deno.test("[P-86] a failed async admission starts no search from conversions that it did not block", () => {
-  const fixture = new LockFixture();
-  fixture.open("ana", "eve");
-  fixture.acquire("ana", 1, "PW");
-  for (let id = 1; id <= 300; id++) fixture.acquire("eve", id, "NL");
-  // These 300 conversions wait for ana's PW lock, and are compatible with the CR request that fails.
-  for (let id = 1; id <= 300; id++) fixture.convert("eve", id, "PW", { request: 300 + id });
-  fixture.admitter.resultFor = () => "later";
-  fixture.acquire("eve", 601, "CR");
-  fixture.acquire("eve", 602, "EX");
-  const accesses = fixture.countAccesses(() => fixture.admitted(fixture.pendingOf("eve", 601)!, "external"));
-  ok(accesses < 300, `${accesses} accesses`);
 });

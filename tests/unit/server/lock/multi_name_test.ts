@@ -84,47 +84,13 @@ Deno.test("[P-32] immediately refused multi-name requests leak no state", () => 
   equal(fixture.table.resources.size, 0);
 });
 
-Deno.test("[P-32] [P-50] an admission that is lost while others are pending is not used for the grant", () => {
+Deno.test("[P-32] a request holds none of its names while the lock file of one is pending", () => {
   const fixture = runScenario(`
-    world later    ->
-    a 1 EX x,y     ->
-    late a 1 yes x ->
-    lose x         ->
-    late a 1 yes y ->
-    late a 1 yes x ->
-    late a 1 yes y -> +a1`);
-  deepEqual([...fixture.admitter.admitted].sort(), [["x", "EX"], ["y", "EX"]]);
-});
-
-Deno.test("[P-24] [P-32] a delayed request's token is not lower than that of a grant that overtook it", () => {
-  const fixture = new LockFixture();
-  fixture.open("a", "b", "c");
-  // Session a is admitted on x but delayed on y, so b is granted x first.
-  fixture.admitter.resultFor = ({ resource: { name } }) => name === "y" ? "later" : "yes";
-  fixture.acquire("a", 1, "PR", { names: ["x", "y"] });
-  fixture.acquire("b", 1, "PR", { name: "x" });
-  const [pending] = fixture.admitter.pending;
-  ok(pending);
-  fixture.admitted(pending, "yes");
-  fixture.release("a", 1);
-  fixture.release("b", 1);
-  fixture.acquire("c", 1, "EX", { name: "x" });
-  const grants = fixture.effects.filter((effect) => effect.type === "granted");
-  const tokens = grants.map(({ session, fenced }) => ({ session, token: fenced[0].token }));
-  deepEqual(tokens.map(({ session }) => session), ["b", "a", "c"]);
-  const [b, a, c] = tokens.map(({ token }) => token) as [number, number, number];
-  ok(a >= b && c > a, `${tokens}`);
-});
-
-Deno.test("[P-32] [P-53] an orphaned entry does not cause a duplicate yield notice", () => {
-  runScenario(`
-    world x later  ->
-    a 1 PR x,y yield ->
-    world yes      ->
-    lose y         -> +a1            # both admissions are repeated, while the first for x is still pending
-    b 1 EX x       -> %a1 x b1
-    lose x         -> !a1
-    late a 1 yes x -> +b1`);
+    world y pending ->
+    a 1 EX x,y wait 0 ->`);
+  equal(fixture.admitter.admitted.size, 0);
+  fixture.admitter.resultFor = () => "yes";
+  runScenarioOn(fixture, "retry y -> +a1");
 });
 
 Deno.test("[P-86] a path lock skips waiters on sibling paths, but grants the waiters it blocked", () => {

@@ -122,27 +122,24 @@ function alter(
 
 Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
   const resource = new Resource("x");
-  const addRequest = (mode: Mode, arrival: number, state: RequestState, orphan = false) => {
+  const addRequest = (mode: Mode, arrival: number, state: RequestState) => {
     const added = entry(mode, arrival, { resource });
     added.request.state = state;
-    added.orphan = orphan;
     if (state === "waiting") resource.enqueue(added);
     else resource.hold(added);
     return added.request;
   };
-  const admitting = addRequest("CW", 1, "admitting");
+  const holder = addRequest("CW", 1, "held");
   addRequest("CR", 2, "held");
   addRequest("CW", 3, "held");
-  addRequest("CW", 4, "ended", true);
   addRequest("PR", 5, "waiting");
   const waiter = addRequest("PR", 6, "waiting");
   addRequest("EX", 7, "waiting");
-  deepEqual(ids(blockersOf(waiter)), [3, 1], "compatible modes and the orphaned entry 4 do not block");
+  deepEqual(ids(blockersOf(waiter)), [1, 3], "compatible modes do not block");
   // This request arrives between waiters 6 and 7.
   const late = entry("EX", 6.5, { resource }).request;
-  deepEqual(ids(blockersOf(late)), [2, 3, 1, 5, 6]);
-  deepEqual(ids(blockersOf(admitting)), [], "a request does not block itself");
-  deepEqual(ids(resource.pendingEntries()), [1, 5, 6, 7]);
+  deepEqual(ids(blockersOf(late)), [1, 2, 3, 5, 6]);
+  deepEqual(ids(blockersOf(holder)), [], "a request does not block itself");
 });
 
 const WAITERS = 10_000;
@@ -224,23 +221,6 @@ Deno.test(`[P-31] cancelling one of ${WAITERS} waiters requests no admission for
   ok(fixture.admitter.count.settle <= WAITERS + 1);
   equal(fixture.table.deadlineCount, 0);
   fixture.check();
-});
-
-Deno.test("requeuing after a failed async admission does not scan the whole queue", () => {
-  using walks = new WalkCounter();
-  const fixture = new LockFixture();
-  fixture.open("s");
-  fixture.admitter.resultFor = () => "later";
-  for (let id = 1; id <= WAITERS; id++) fixture.acquire("s", id, "EX");
-  // The first waiter fails its admission and is requeued, a hundred times.
-  for (let round = 0; round < 100; round++) {
-    const [pending] = fixture.admitter.pending;
-    ok(pending === fixture.pendingOf("s", 1), "request 1 stays at the head of the queue");
-    ok(pending);
-    fixture.admitted(pending, "external");
-    fixture.table.retry("x", 0);
-  }
-  ok(walks.steps <= 100, `${walks.steps} steps`);
 });
 
 /** Kinds of waits that can all be granted at once. Session `h` holds the lock that blocks them. */

@@ -21,7 +21,6 @@ const VERBS = [
   ...Array(24).fill("acquire"),
   ...Array(10).fill("convert"),
   ...Array(6).fill("release"),
-  ...Array(6).fill("answer"),
   ...Array(3).fill("world"),
   ...["cancel", "cancel", "cancelAny", "expire", "expire", "again", "again", "renew", "break"],
   ...["retry", "end", "lose", "drain"],
@@ -77,8 +76,6 @@ class Run {
         return this.#end(session);
       case "world":
         return this.#changeWorld(name, mode, pick);
-      case "answer":
-        return this.#completeAdmission(pick);
       case "retry":
         return this.#retry(name);
       case "lose":
@@ -107,9 +104,8 @@ class Run {
 
   /** Ends the run and checks that no state has leaked. */
   finish(): void {
-    const { pair: { fixture }, pair } = this;
+    const { fixture } = this.pair;
     for (const session of SESSIONS) this.#end(session);
-    while (fixture.admitter.pending[0]) pair.completeAdmission(0, "yes");
     for (const session of SESSIONS) fixture.table.endSession(session as SessionId, fixture.now);
     equal(fixture.table.resources.size, 0);
     equal(fixture.table.deadlineCount, 0);
@@ -179,35 +175,18 @@ class Run {
    * a retry.
    */
   #changeWorld(name: string, mode: Command["mode"], pick: number): void {
-    const { world: { external, delayed, broken }, model } = this.pair;
-    const flip = (set: Set<string>) => void (set.has(name) ? set.delete(name) : set.add(name));
-    const reserved = [
-      ...model.requests.filter((one) => one.reserves(name)),
-      ...model.orphans,
-      ...model.conversions,
-    ];
-    if (pick % 3 === 0) flip(delayed);
-    else if (pick % 10 === 1) flip(broken);
-    else if (reserved.every((one) => areCompatible(one.mode, mode))) external.set(name, mode);
+    const { world: { external, broken }, model } = this.pair;
+    const holders = model.requests.filter((one) => one.holds(name));
+    if (pick % 10 === 1) void (broken.delete(name) || broken.add(name));
+    else if (holders.every((one) => areCompatible(one.mode, mode))) external.set(name, mode);
     this.#retry(name);
   }
 
   #retry(name: string): void {
     this.pair.step(`retry ${name}`, (fixture, model) => {
-      fixture.admitter.awaited.delete(name);
-      fixture.table.retry(name, fixture.now);
+      fixture.retry(name);
       model.retry(name);
     });
-  }
-
-  #completeAdmission(pick: number): void {
-    const { fixture: { admitter: { pending } }, world } = this.pair;
-    const index = pick % Math.max(pending.length, 1);
-    const candidate = pending[index];
-    if (!candidate) return;
-    const isCompatible = areCompatible(world.external.get(candidate.resource.name) ?? "NL", candidate.mode);
-    const result = isCompatible && pick % 5 > 0 ? "yes" : "external";
-    this.pair.completeAdmission(index, pick % 7 === 0 ? "broken" : result);
   }
 
   #break(name: string, pick: number): void {
@@ -254,47 +233,4 @@ Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] 
   for (const outcome of [...effectTypes, ...codes, "STALE_TOKEN", "STORE_UNAVAILABLE", "DRAINING"]) {
     ok((totals[outcome] ?? 0) > RUNS / 20, `${outcome} occurred only ${totals[outcome]} times`);
   }
-});
-
-Deno.test("losing a name retries each waiter once, not once per lost lock", () => {
-  const { pair } = new Run();
-  const defaults = {
-    session: "a",
-    mode: "NL",
-    wait: 0,
-    owner: undefined,
-    ttl: undefined,
-    maxHold: undefined,
-    yields: false,
-  } as const;
-  for (const id of [1, 2]) pair.acquire({ ...defaults, id, names: ["y"] });
-  // Request 3 is blocked externally on z, and each retry leaves an admission pending on y.
-  pair.world.external.set("z", "EX");
-  pair.world.delayed.add("y");
-  pair.acquire({ ...defaults, id: 3, names: ["y", "z"], mode: "CW", wait: Infinity });
-  pair.step("lose y", (fixture, model) => {
-    fixture.table.lose("y", "store", fixture.now);
-    model.lose("y");
-  });
-  equal(pair.fixture.admitter.pending.length, pair.model.orphans.length);
-});
-
-Deno.test("losing a name requeues admitting requests in arrival order", () => {
-  const { pair } = new Run();
-  const defaults = { session: "a", owner: undefined, ttl: undefined, maxHold: undefined, yields: false };
-  const names = ["x", "y", "z"];
-  pair.acquire({ ...defaults, id: 1, names: ["x"], mode: "PR", wait: 0 });
-  // Request 4 starts its admission before request 2. Both are still pending when y is lost.
-  pair.world.delayed.add("x");
-  pair.acquire({ ...defaults, id: 2, names, mode: "CW", wait: 200 });
-  pair.acquire({ ...defaults, id: 3, names: ["z"], mode: "NL", wait: 0, owner: "o" });
-  pair.acquire({ ...defaults, id: 4, names, mode: "CR", wait: 0 });
-  pair.release("a", 1, 5);
-  pair.acquire({ ...defaults, id: 6, names: ["x"], mode: "PR", wait: Infinity, owner: "o" });
-  pair.convert("a", { id: 7, lock: 3, mode: "EX", wait: Infinity });
-  pair.step("lose y", (fixture, model) => {
-    fixture.table.lose("y", "store", fixture.now);
-    model.lose("y");
-  });
-  equal(pair.outcomes.DEADLOCK, 1);
 });

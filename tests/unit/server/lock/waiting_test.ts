@@ -61,37 +61,35 @@ Deno.test("waiters are granted when a new request finds the external holder gone
     c 1 PR         -> +c1, +a1, +b1`);
 });
 
-Deno.test("async admission: an error refuses the request and tries the next waiter", () => {
-  runScenario(`
-    world later    ->
-    a 1 EX         ->
-    b 1 EX         ->
-    late a 1 STORE_UNAVAILABLE -> -a1 STORE_UNAVAILABLE
-    late b 1 LIMIT -> -b1 LIMIT
-    a 1 EX         -> -a1 NOT_HELD`);
+Deno.test("[P-23] a try-lock waits for a pending lock file, and the report decides it", () => {
+  for (const [report, effect] of [["yes", "+a1"], ["external", "-a1 BUSY"], ["LIMIT", "-a1 LIMIT"]]) {
+    runScenario(`
+      world pending  ->
+      a 1 EX wait 0  ->
+      retry          ->
+      world ${report} ->
+      retry          -> ${effect}`);
+  }
 });
 
-Deno.test("[P-23] [P-27] async admission: a stalled try-lock fails after TRY_ADMISSION_MS and is never granted", () => {
+Deno.test("[P-23] [P-27] a try-lock whose lock file stays pending fails after TRY_ADMISSION_MS and is never granted", () => {
   runScenario(`
-    world later    ->
+    world pending  ->
     a 1 EX wait 0  ->
     at ${TRY_ADMISSION_MS - 1} ->
     at ${TRY_ADMISSION_MS} -> -a1 STORE_UNAVAILABLE
-    b 1 EX         ->                # waits for the admission of a
-    late a 1 yes   ->                # the admission of b starts next
-    late b 1 yes   -> +b1
+    world yes      ->
+    retry          ->
     a off 1        -> -a1 NOT_HELD`);
 });
 
-Deno.test("[P-29] a request whose admission is pending counts toward the session's limit", () => {
+Deno.test("[P-29] a request whose lock file is pending counts toward the session's limit", () => {
   runScenario(
     `
-    world later    ->
+    world pending  ->
     a 1 EX         ->
     a 2 EX y       ->
-    a 3 EX z       -> -a3 LIMIT
-    late a 1 yes   -> +a1
-    late a 2 yes   -> +a2`,
+    a 3 EX z       -> -a3 LIMIT`,
     { locksPerSessionMax: 2 },
   );
 });
@@ -100,7 +98,7 @@ Deno.test("[P-26] a stalled request's blockers include neither itself nor withdr
   const fixture = new LockFixture();
   fixture.open("a", "b", "c");
   // The store never responds, so a and b time out and the try of c is refused.
-  fixture.admitter.resultFor = () => "later";
+  fixture.admitter.resultFor = () => "pending";
   fixture.acquire("a", 1, "EX", { waitMs: 50 });
   fixture.acquire("b", 1, "EX", { waitMs: 60 });
   fixture.timers.run(fixture.now = 70);
@@ -114,23 +112,12 @@ Deno.test("[P-26] a stalled request's blockers include neither itself nor withdr
   deepEqual(third.blockedBy, []);
 });
 
-Deno.test("[P-40] nameState lists admitting requests as waiters, in arrival order", () => {
-  const fixture = new LockFixture();
-  fixture.open("a");
-  fixture.acquire("a", 1, "CR");
-  fixture.admitter.resultFor = () => "later";
-  // Request 2 is being admitted, 3 is queued behind it, and 4 is cancelled.
-  fixture.acquire("a", 2, "PR");
-  fixture.acquire("a", 3, "EX");
-  fixture.acquire("a", 4, "EX");
-  fixture.cancel("a", 4);
-  const { held, waiting, heldCount, waitingCount } = nameState(fixture.table.resources, "x", 8, 0);
-  deepEqual([held, waiting].map((list) => list.map((party) => party.request)), [[1], [2, 3]]);
-  deepEqual([heldCount, waitingCount], [1, 2]);
-  fixture.admitted(fixture.admitter.pending[0] as never, "yes");
-  // The holder with the highest token is always included.
-  deepEqual(nameState(fixture.table.resources, "x", 1, 0).held.map((party) => party.request), [2]);
-  deepEqual(nameState(fixture.table.resources, "x", 1, 0).heldCount, 2);
+Deno.test("[P-40] a truncated nameState includes the holder with the highest token", () => {
+  const { table } = runScenario(`
+    a 1 CR         -> +a1
+    a 2 PR         -> +a2`);
+  const { held, heldCount } = nameState(table.resources, "x", 1, 0);
+  deepEqual([held.map((party) => party.request), heldCount], [[2], 2]);
 });
 
 Deno.test("[P-52] a holder is warned when a third of ttl or maxHold remains, whichever is shorter", () => {
@@ -260,18 +247,15 @@ Deno.test("[P-53] of two equivalent locks, the converting lock gets no yield not
 Deno.test("[P-53] a waiter that is repeatedly blocked externally causes one yield notice", () => {
   const fixture = runScenario(`
     a 1 CR yield   -> +a1
-    world later    ->
-    b 1 PR         ->
-    late b 1 external ->`);
+    world external ->
+    b 1 PR         ->`);
   fixture.watch();
   runScenarioOn(
     fixture,
     `
     c 1 EX         -> %a1 x c1
     retry          ->
-    late b 1 external ->
     retry          ->
-    late b 1 external ->
     world yes      ->
     a off 1        -> =a1, +b1`,
   );
@@ -322,16 +306,18 @@ Deno.test("a refused request produces an event only if it had waited", () => {
     world LIMIT    ->
     a off 1        -> =a1, -b1 LIMIT, -c1 LIMIT
     d 1 EX         -> -d1 LIMIT
-    world later    ->
+    world pending  ->
     d 2 EX         ->
     d cancel 2     -> -d2 CANCELLED, was waiting
-    late d 2 yes   ->
     d 3 EX         ->
-    late d 3 LIMIT -> -d3 LIMIT
+    world LIMIT    ->
+    retry          -> -d3 LIMIT
+    world pending  ->
     d 4 EX         ->
-    late d 4 external ->
+    world external ->
     retry          ->
-    late d 4 LIMIT -> -d4 LIMIT`,
+    world LIMIT    ->
+    retry          -> -d4 LIMIT`,
   );
   deepEqual(takeLockEvents(fixture), [
     ...["granted a1 x", "waiting b1 x", "waiting c1 x", "waiting c1 y", "released a1 x"],

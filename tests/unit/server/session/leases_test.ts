@@ -1,6 +1,6 @@
 // Lease races that cannot be triggered reliably over a socket, keys and idempotent retries. The clock is
 // manual, and abort signals simulate disconnects.
-import { deepEqual, equal, match, notEqual, rejects } from "node:assert/strict";
+import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
@@ -89,49 +89,6 @@ Deno.test("[H-7] acquire takes no lock for a client that has already disconnecte
   await fixture.checkEmpty();
 });
 
-/** Stalls the store's journal searches, as during a file server outage. */
-function stallSearches({ store }: LeaseFixture) {
-  const searches: { readonly isConnected: (() => boolean) | undefined; findNothing(): void }[] = [];
-  Object.defineProperty(store, "savesSessions", { value: true });
-  store.adoptSession = (_id, { isConnected }, done) => {
-    searches.push({ isConnected, findNothing: () => done(undefined) });
-  };
-  return searches;
-}
-
-Deno.test("[I-17] [I-11] a request stops waiting for a journal search on timeout or disconnect", async () => {
-  using fixture = new LeaseFixture();
-  const searches = stallSearches(fixture);
-  // Two requests share one stalled search, which is needed until both have given up.
-  const leaving = fixture.request();
-  const trying = fixture.request({ wait: 0 }).lock;
-  await rejects(within("the try is refused", trying), refusedAs("STORE_UNAVAILABLE"));
-  deepEqual(searches.map(({ isConnected }) => isConnected?.()), [true]);
-  leaving.disconnect();
-  await rejects(within("the disconnected request ends", leaving.lock), refusedAs("STORE_UNAVAILABLE"));
-  equal(searches[0]?.isConnected?.(), false);
-  // A skipped search has no result, so the next request starts a new one.
-  searches[0]?.findNothing();
-  const next = fixture.leases.lookUp(HOLDER, "x");
-  equal(searches.length, 2);
-  searches[1]?.findNothing();
-  equal(await next, undefined);
-  await fixture.checkEmpty();
-});
-
-Deno.test("[I-17] a journal search counts against the wait time", async () => {
-  using fixture = new LeaseFixture();
-  fixture.acquire(fixture.open(new RecordingListener()), 1);
-  const searches = stallSearches(fixture);
-  const { lock } = fixture.request({ wait: 5_000 });
-  // The search uses 4 s of the 5 s wait.
-  fixture.pass(4_000);
-  searches[0]?.findNothing();
-  await eventually("the request is queued", () => fixture.store.waiterCount === 1);
-  fixture.pass(1_000);
-  await rejects(within("the wait times out", lock), refusedAs("TIMEOUT"));
-});
-
 Deno.test("[H-7] an undelivered grant is released", async () => {
   using fixture = new LeaseFixture();
   fixture.leases.withdraw(await fixture.request().lock);
@@ -188,20 +145,6 @@ Deno.test("[P-112] of several calls that share a key, only the first and its ret
   for (const idempotencyKey of ["left", "first", "second", undefined]) {
     equal(await fixture.request({ idempotencyKey }).isNew, idempotencyKey === "first", idempotencyKey);
   }
-});
-
-Deno.test("[H-9] a retry does not get a lock whose release is pending", async () => {
-  using fixture = new LeaseFixture();
-  const lock = await fixture.request({ idempotencyKey: "k" }).lock;
-  const release = fixture.store.release.bind(fixture.store);
-  let finishRelease = () => {};
-  // Hold back the store's release until `finishRelease` is called.
-  fixture.store.release = (...command) => void (finishRelease = () => release(...command));
-  const released = fixture.leases.release(lock);
-  await rejects(fixture.request({ idempotencyKey: "k" }).lock, refusedAs("NOT_HELD"));
-  finishRelease();
-  await released;
-  await fixture.checkEmpty();
 });
 
 Deno.test("[H-9] a wait continues while any of its retries is connected", async () => {
@@ -270,14 +213,11 @@ Deno.test("[H-9] an idempotency key is remembered for the retention period after
 Deno.test("[H-6] an expired lock closes its session", async () => {
   using fixture = new LeaseFixture();
   const lock = await fixture.request({ ttl: 1_000 }).lock;
-  equal(await fixture.leases.findById(HOLDER, lock.id), lock);
+  equal(fixture.leases.findById(HOLDER, lock.id), lock);
   fixture.pass(999);
-  equal(await fixture.leases.findById(HOLDER, lock.id), lock);
+  equal(fixture.leases.findById(HOLDER, lock.id), lock);
   fixture.pass(1);
-  await rejects(
-    () => fixture.leases.findById(HOLDER, lock.id),
-    refusedAs("NOT_HELD"),
-  );
+  throws(() => fixture.leases.findById(HOLDER, lock.id), refusedAs("NOT_HELD"));
   await fixture.checkEmpty();
 });
 
@@ -292,18 +232,18 @@ Deno.test("[H-6] a request fails with NOT_HELD if its lock is released first", a
 Deno.test("[H-8] findById distinguishes a wrong key from an unknown lock", async () => {
   using fixture = new LeaseFixture();
   const lock = await fixture.request().lock;
-  await rejects(fixture.leases.findById({ ...HOLDER, key: "wrong" }, lock.id), refusedAs("DENIED"));
-  await rejects(fixture.leases.findById(HOLDER, "other.1"), refusedAs("NOT_HELD"));
-  await rejects(fixture.leases.findById(HOLDER, `${lock.sessionId}.2`), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.findById({ ...HOLDER, key: "wrong" }, lock.id), refusedAs("DENIED"));
+  throws(() => fixture.leases.findById(HOLDER, "other.1"), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.findById(HOLDER, `${lock.sessionId}.2`), refusedAs("NOT_HELD"));
 });
 
 Deno.test("[H-8] a lease that is still awaited cannot be found", async () => {
   using fixture = new LeaseFixture();
   fixture.acquire(fixture.open(new RecordingListener()), 1);
   const { lock, disconnect } = fixture.request();
-  const awaited = await fixture.leases.lookUp(HOLDER, "x");
-  await rejects(fixture.leases.findById(HOLDER, awaited!.id), refusedAs("NOT_HELD"));
-  await rejects(fixture.leases.find(HOLDER, { name: "x" }), refusedAs("NOT_HELD"));
+  const awaited = fixture.leases.lookUp(HOLDER, "x");
+  throws(() => fixture.leases.findById(HOLDER, awaited!.id), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.find(HOLDER, { name: "x" }), refusedAs("NOT_HELD"));
   disconnect();
   await rejects(lock, Refusal);
 });
@@ -327,7 +267,7 @@ Deno.test("[H-15] a persistent lock can be released during a drain, and is not g
   await eventually("the request is queued", () => fixture.store.waiterCount === 1);
   fixture.sessions.disconnect("connected");
   await rejects(wait, refusedAs("DRAINING"));
-  await fixture.leases.release(await fixture.leases.findById(HOLDER, lock.id));
+  await fixture.leases.release(fixture.leases.findById(HOLDER, lock.id));
   await fixture.checkEmpty();
 });
 
@@ -356,7 +296,7 @@ Deno.test("[H-8] derived keys depend on the secret and on every part, and do not
 Deno.test("[I-22] a lease that a request has found by its id is not withdrawn", async () => {
   using fixture = new LeaseFixture();
   const lease = await fixture.request().lock;
-  await fixture.leases.findById(HOLDER, lease.id);
+  fixture.leases.findById(HOLDER, lease.id);
 
   fixture.leases.withdraw(lease);
 

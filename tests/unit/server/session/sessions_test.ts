@@ -9,7 +9,6 @@ import { Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
-import { DirectoryHarness } from "../../../support/store_harness.ts";
 
 const GRACE_MS = 10_000;
 
@@ -661,109 +660,29 @@ Deno.test("[P-90] [P-100] kept locks count against their account's quota, and do
   equal(last(greedy), "granted");
 });
 
-const HANDOVER_GRACE_MS = 10_000;
-const LIMITS = {
-  graceMsMax: 60_000,
-  detachedSessionsMax: 100,
-  lossesPerSessionMax: 3,
-  watchesPerSessionMax: 10,
-  outputBytesMax: 1_048_576,
-};
-
-/** A session layer on an NFS store, which responds asynchronously. */
-class NfsFixture extends DirectoryHarness {
-  #ids = 0;
-  readonly sessions: Sessions = new Sessions({
-    store: this.stores[0],
-    timers: this.timers,
-    clock: this.clock,
-    gate: OPEN_GATE,
-    newId: () => `session-${++this.#ids}`,
-    newSecret: () => `secret-${this.#ids}`,
-    limits: LIMITS,
-    audit: () => {},
-  });
-
-  constructor() {
-    super({ over: "nfs", deliver: (effect) => this.sessions.deliver(effect) });
-  }
+/** Delays the store's responses to `who`, as an NFS worker does. Returns a function that emits them. */
+function delayQueries({ store }: SessionFixture): () => void {
+  const who = store.who.bind(store);
+  const delayed: Parameters<typeof who>[] = [];
+  store.who = (...query) => void delayed.push(query);
+  return () => delayed.splice(0).forEach((query) => who(...query));
 }
 
-async function openHolder(
-  fixture: NfsFixture,
-  listener: RecordingListener,
-): Promise<{ id: string; secret: string }> {
-  const session = fixture.sessions.open(listener, { name: "a" }, {
-    access: OPEN_ACCESS,
-    graceMs: HANDOVER_GRACE_MS,
-  });
-  ok(session);
-  session.execute({ id: 1, op: "acquire", names: ["x"], mode: "EX", wait: 0 });
-  await fixture.settle();
-  return { id: session.id, secret: session.secret?.reveal() ?? "" };
-}
-
-for (const isEarly of [true, false]) {
-  const when = isEarly ? "before" : "after";
-  Deno.test(`[I-5] [P-45] on NFS, a releaseAll retried ${when} its response releases nothing more`, async () => {
-    await using fixture = new NfsFixture();
-    const listener = new RecordingListener();
-    const session = fixture.sessions.find((await openHolder(fixture, listener)).id)!;
-    // Request 2 waits for the session's own lock 1, and is granted by the first releaseAll.
-    acquire(session, 2);
-    await fixture.settle();
-    session.execute({ id: 3, op: "releaseAll" });
-    if (!isEarly) await fixture.settle();
-    session.execute({ id: 3, op: "releaseAll" });
-    await fixture.settle();
-    session.execute({ id: 4, op: "verify", lock: 2 });
-    await fixture.settle();
-    deepEqual(listener.effectTypes.slice(0, 2), ["granted", "released-all"]);
-    deepEqual(listener.effectTypes.slice(2).sort(), ["granted", "released-all", "verified"]);
-  });
-}
-
-Deno.test("[P-100] the minimum hold applies even if the holder gives up before the store grants the lock", async () => {
-  await using fixture = new NfsFixture();
-  const listeners = [new RecordingListener(), new RecordingListener()];
-  const [session, other] = listeners.map((listener) =>
-    fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!
-  );
-  acquire(session!, 1, { atLeast: 500 });
-  // Both commands arrive before the grant and are refused. Only the later release counts.
-  session?.execute({ id: 2, op: "convert", lock: 1, mode: "NL" });
-  session?.execute({ id: 3, op: "release", lock: 1 });
-  await fixture.settle();
-  session?.execute({ id: 4, op: "release", lock: 1 });
-  await fixture.settle();
-  deepEqual(listeners[0]?.effectTypes, ["refused", "refused", "granted", "released"]);
-  acquire(other!, 1);
-  await fixture.at(fixture.nowMs + 499);
-  deepEqual(listeners[1]?.effectTypes, []);
-  await fixture.at(fixture.nowMs + 1);
-  deepEqual(listeners[1]?.effectTypes, ["granted"]);
-});
-
-Deno.test(`[P-30] [I-17] commands sent before the grant of a lock with atLeast do not block other commands`, async () => {
-  await using fixture = new NfsFixture();
+Deno.test("[I-5] [P-45] a retried releaseAll does not release the wait that it has unblocked", () => {
+  using fixture = new SessionFixture();
   const listener = new RecordingListener();
-  const session = fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
-  acquire(session, 1, { atLeast: 5_000 });
-  session.execute({ id: 2, op: "verify", lock: 1 });
-  session.execute({ id: 3, op: "renew", lock: 1, ttl: 100 });
-  session.execute({ id: 4, op: "set", lock: 1, value: "v" });
-  session.execute({ id: 5, op: "convert", lock: 1, mode: "NL" });
-  session.execute({ id: 6, op: "release", lock: 1 });
-  equal(session.backlog, undefined);
-  deepEqual(listener.effects.map((effect) => "code" in effect && effect.code), Array(5).fill("NOT_HELD"));
-  await fixture.settle();
-  equal(last(listener), "granted");
+  const session = fixture.open(listener, GRACE_MS);
+  for (const id of [1, 2]) acquire(session, id);
+  session.execute({ id: 3, op: "releaseAll" });
+  session.execute({ id: 3, op: "releaseAll" });
+  session.execute({ id: 4, op: "verify", lock: 2 });
+  deepEqual(listener.effectTypes, ["granted", "released-all", "granted", "released-all", "verified"]);
 });
 
 for (const isQueryOnly of [false, true]) {
-  Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, async () => {
-    await using fixture = new NfsFixture();
-    const sessions = fixture.sessions;
+  Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, () => {
+    using fixture = new SessionFixture();
+    const [{ sessions }, respond] = [fixture, delayQueries(fixture)];
     if (isQueryOnly) sessions.drain(30_000);
     const session = sessions.open(new RecordingListener(), undefined, {
       access: OPEN_ACCESS,
@@ -773,7 +692,7 @@ for (const isQueryOnly of [false, true]) {
     session.execute({ id: 1, op: "who", name: "x" });
     sessions.drain(30_000);
     equal(sessions.isDrained(), false);
-    await fixture.settle();
+    respond();
     session.execute({ id: 2, op: "who", name: "x" });
     equal(sessions.isDrained(), true);
   });
@@ -800,22 +719,22 @@ const FINAL_RESPONSES = {
   "cancels its acquire": "cancelled",
 };
 for (const [how, response] of Object.entries(FINAL_RESPONSES)) {
-  Deno.test(`[P-51] a drain responds to the last holder when it ${how}`, async () => {
+  Deno.test(`[P-51] a drain responds to the last holder when it ${how}`, () => {
     for (const params of [{}, { atLeast: 5_000 }]) {
-      await using fixture = new NfsFixture();
+      using fixture = new SessionFixture();
       const [listener, sessions] = [new RecordingListener(), fixture.sessions];
+      const respond = delayQueries(fixture);
       const session = sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
       acquire(session, 1, params);
       // A cancelled watch must not count as a pending response.
       session.execute({ id: 8, op: "watch", prefix: "y" });
-      await fixture.settle();
       session.execute({ id: 9, op: "cancel", request: 8 });
       sessions.drain(30_000);
       const before = listener.effects.length;
       ENDS[how]!(session, listener);
       session.execute({ id: 4, op: "who", name: "x" });
       equal(sessions.isDrained(), false);
-      await fixture.settle();
+      respond();
       equal(sessions.isDrained(), true);
       deepEqual(
         new Set(listener.effects.slice(before).map(({ type }) => type)),
@@ -825,8 +744,8 @@ for (const [how, response] of Object.entries(FINAL_RESPONSES)) {
   });
 }
 
-Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer released before exiting", async () => {
-  await using fixture = new NfsFixture();
+Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer released before exiting", () => {
+  using fixture = new SessionFixture();
   const sessions = fixture.sessions;
   const [writer, listener] = [
     sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS }),
@@ -835,28 +754,14 @@ Deno.test("[P-59] [P-100] a value is valid after the minimum hold if its writer 
   // The writer sets a value on two locks, but releases only the first before it exits.
   for (const [index, name] of ["released", "not released"].entries()) {
     writer?.execute({ id: 3 * index + 1, op: "acquire", names: [name], mode: "EX", atLeast: 500 });
-    await fixture.settle();
     writer?.execute({ id: 3 * index + 2, op: "set", lock: 3 * index + 1, value: name });
   }
   writer?.execute({ id: 9, op: "release", lock: 1 });
-  await fixture.settle();
   writer?.end();
-  await fixture.at(fixture.nowMs + 500);
+  fixture.pass(500);
   const successor = sessions.open(listener, undefined, { access: OPEN_ACCESS });
   successor?.execute({ id: 1, op: "acquire", names: ["released"], mode: "EX" });
   successor?.execute({ id: 2, op: "acquire", names: ["not released"], mode: "EX" });
-  await fixture.settle();
   const values = listener.effects.map((effect) => effect.type === "granted" && effect.fenced[0].value);
   deepEqual(values, [{ text: "released", valid: true }, { text: "not released", valid: false }]);
-});
-
-Deno.test("[P-45] on NFS, a wait unblocked by releaseAll is granted after the response", async () => {
-  await using fixture = new NfsFixture();
-  const listener = new RecordingListener();
-  const session = fixture.sessions.open(listener, undefined, { access: OPEN_ACCESS })!;
-  for (const id of [1, 2]) acquire(session, id);
-  await fixture.settle();
-  session.execute({ id: 3, op: "releaseAll" });
-  await fixture.settle();
-  deepEqual(listener.effectTypes, ["granted", "released-all", "granted"]);
 });

@@ -1,11 +1,10 @@
 import { deepEqual, equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { type FixtureDaemon, StoreFixture } from "../../../support/store_fixture.ts";
-import { DirectoryHarness, EtcdHarness, type StoreHarness } from "../../../support/store_harness.ts";
+import { EtcdHarness, MemoryHarness, type StoreHarness } from "../../../support/store_harness.ts";
 
 const STORE_HARNESSES = {
-  "a directory": (options = {}) => new DirectoryHarness(options),
+  "a directory": (options = {}) => new MemoryHarness({ ...options, hasLockFiles: true }),
   "etcd": (options = {}) => EtcdHarness.open(options),
 };
 
@@ -13,26 +12,26 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
   Deno.test(`[P-92] the lock quota leaves memory for other clients on ${what}`, async () => {
     // The fixture allows 2,000 locks.
     await using harness = await open();
-    const [store] = harness.stores;
+    const { store } = harness;
     const [ana, ...eves] = ["ana", "eve1", "eve2", "eve3"] as SessionId[];
-    for (const id of eves) store?.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
-    store?.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
+    for (const id of eves) store.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
+    store.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
     const lock = (session: SessionId, request: number) => {
-      store?.acquire({ session, request, names: ["x"], mode: "PR", waitMs: 0 }, harness.nowMs);
+      store.acquire({ session, request, names: ["x"], mode: "PR", waitMs: 0 }, harness.nowMs);
     };
     for (const id of eves) for (let request = 1; request <= 600; request++) lock(id, request);
     await harness.settle();
-    equal(store?.lockCount, 1_501);
+    equal(store.lockCount, 1_501);
     const refused = harness.effects.filter((effect) => effect.type === "refused");
     match(refused[0]?.message ?? "", /eve has reached its quota \(1501 of 2000, limit: locksMax/);
     lock(ana!, 1);
     await harness.settle();
-    deepEqual(store?.countsOf(ana!), { locks: 1, waits: 0 });
-    void store?.endSession(eves[0]!, harness.nowMs);
+    deepEqual(store.countsOf(ana!), { locks: 1, waits: 0 });
+    store.endSession(eves[0]!, harness.nowMs);
     await harness.settle();
     lock(eves[2]!, 601);
     await harness.settle();
-    equal(store?.countsOf(eves[2]!).locks, 302);
+    equal(store.countsOf(eves[2]!).locks, 302);
   });
 }
 
@@ -41,13 +40,13 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
     Deno.test(`[P-93] the queue quota of a ${kind} leaves room for other clients on ${what}`, async () => {
       // The fixture allows 1,000 waiters per queue.
       await using harness = await open({ limits: { locksMax: 10_000 } });
-      const [store] = harness.stores;
+      const { store } = harness;
       const [ana, ...others] = ["ana", "eve1", "eve2", "eve3", "eve4"] as SessionId[];
-      for (const id of others) store?.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
-      store?.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
+      for (const id of others) store.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
+      store.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
       const lock = (session: SessionId, request: number, name: string) => {
         const params = kind === "name" ? { names: [name] } : { names: namesOfPaths([name]), paths: [name] };
-        store?.acquire({ session, request, ...params, mode: "EX", waitMs: Infinity }, harness.nowMs);
+        store.acquire({ session, request, ...params, mode: "EX", waitMs: Infinity }, harness.nowMs);
       };
       lock(ana!, 1, anas);
       for (let request = 1; request <= 260; request++) {
@@ -56,7 +55,7 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
       }
       lock(ana!, 2, anas);
       await harness.settle();
-      deepEqual(store?.countsOf(ana!), { locks: 1, waits: 1 });
+      deepEqual(store.countsOf(ana!), { locks: 1, waits: 1 });
       const refused = harness.effects.find((effect) => effect.type === "refused");
       equal(refused?.code, "QUEUE_FULL");
       match(refused.message, /eve has reached its quota \(75\d of 1000, limit: --queue-length-max/);
@@ -64,9 +63,7 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
   }
 }
 
-const ON_NFS = (options = {}) => new DirectoryHarness({ over: "nfs", ...options });
-
-for (const [what, open] of Object.entries({ ...STORE_HARNESSES, "NFS": ON_NFS })) {
+for (const [what, open] of Object.entries(STORE_HARNESSES)) {
   Deno.test(`[P-92] refused requests do not consume quota on ${what}`, async () => {
     await using harness = await open({ limits: { locksMax: 8, lockFilesMax: 8, waitersPerSessionMax: 1 } });
     const [store, session] = [harness.storeOf("a"), "a" as SessionId];
@@ -137,42 +134,4 @@ Deno.test("[P-53] path lock holders get no yield notices for other paths", async
     }
   }
   equal(countYields(harness), 100);
-});
-
-const YIELDING = { params: { yieldNotice: true } };
-
-function yieldedLocks({ effects }: FixtureDaemon): number[] {
-  return effects.flatMap((effect) => effect.type === "yield" ? [effect.lock] : []);
-}
-
-Deno.test("[P-53] a holder gets another yield notice when a remote wait becomes stronger", () => {
-  using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(), fixture.daemon()];
-  one.grant(1, "PW", YIELDING);
-  one.grant(2, "CR", YIELDING);
-  other.wait(1, "PR");
-  other.wait(2, "EX");
-  fixture.until(() => yieldedLocks(one).length > 0, 1_000);
-  // This request blocks nobody, so no notice is repeated.
-  one.grant(3, "NL", YIELDING);
-  fixture.pass(1_000);
-  one.release(1);
-  fixture.until(() => other.holds(1), 1_000);
-  other.release(1);
-  fixture.pass(3_000);
-  deepEqual(yieldedLocks(one), [1, 2]);
-});
-
-Deno.test("[P-53] a new holder gets a yield notice for a remote wait, even if the previous holder got one", () => {
-  using fixture = new StoreFixture();
-  const [one, other] = [fixture.daemon(), fixture.daemon()];
-  for (const lock of [1, 2]) {
-    one.acquire(lock, "EX", { ...YIELDING, waitMs: Infinity });
-    fixture.until(() => one.holds(lock), 1_000);
-    other.wait(lock, "EX");
-    fixture.until(() => yieldedLocks(one).includes(lock), 1_000);
-    one.release(lock);
-    fixture.until(() => other.holds(lock), 1_000);
-    other.release(lock);
-  }
 });

@@ -19,8 +19,7 @@ const GRACE_MS = 2_000;
 const WITH_GRACE = { session: "g", graceMs: GRACE_MS };
 
 function restart(fixture: StoreFixture, disk?: FaultyDisk): Promise<FixtureDaemon> {
-  fixture.daemons.at(-1)?.kill();
-  return fixture.withoutLockFiles(disk && { openRecordFile: (path) => disk.open(path) });
+  return fixture.restart(disk && { openRecordFile: (path) => disk.open(path) });
 }
 
 /** Returns how long an EX request has to wait. */
@@ -186,7 +185,7 @@ Deno.test("[I-12] the pause after a power failure covers a lease that the last d
   const session = "lease" as SessionId;
   first.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
   first.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
-  first.work();
+  first.store.commit();
   (await restart(fixture)).grant(1, "EX", { name: "short", session: "short", graceMs: GRACE_MS / 2 });
   fixture.boot = "second";
   equal(waitedMs(fixture, await restart(fixture)), GRACE_MS);
@@ -220,7 +219,7 @@ Deno.test("a job's record survives a power failure", async () => {
   const disk = new FaultyDisk();
   const first = await restart(fixture, disk);
   await jobTables(first.store).writeNotes("nightly", { pause: { state: "paused", at: 1, by: "ops" } });
-  first.work();
+  first.store.commit();
   disk.losePower(fixture);
   ok((await restart(fixture)).store.table("job-notes").has("nightly"));
 });
@@ -343,7 +342,7 @@ Deno.test("[I-2] a torn write of the token limit leaves the previous limit", () 
 
 Deno.test("[I-11] the number of values is limited", async () => {
   using fixture = new StoreFixture();
-  const daemon = await fixture.withoutLockFiles({ locksMax: 4 });
+  const daemon = await fixture.restart({ locksMax: 4 });
   for (let id = 1; id <= 5; id++) {
     daemon.grant(id, "EX", { name: `${id}` });
     daemon.store.setValue({ session: "s" as SessionId, request: 100 + id, lock: id, value: "v" });

@@ -124,14 +124,10 @@ Deno.test("assessSpace warns when disk space or inodes run low", () => {
   deepEqual(assessSpace(20 * 1024 * MIB, Infinity), { check: "free space", verdict: "ok", text: "20 GiB" });
 });
 
-Deno.test("assessClock compares the clock with the ledger and the earliest plausible date", () => {
+Deno.test("assessClock compares the clock with the earliest plausible date", () => {
   const now = CLOCK_START_MS + 300 * DAY_MS;
-  equal(assessClock(now, undefined).verdict, "ok");
-  equal(assessClock(now, now - DAY_MS).verdict, "ok");
-  equal(assessClock(now, now + DAY_MS).verdict, "ok");
-  const behind = assessClock(now, now + 30 * DAY_MS);
-  deepEqual([behind.verdict, behind.text.slice(0, 9)], ["warn", "720 hours"]);
-  const unset = assessClock(0, undefined);
+  equal(assessClock(now).verdict, "ok");
+  const unset = assessClock(0);
   equal(unset.verdict, "warn");
   match(unset.text, /1970-01-01/);
 });

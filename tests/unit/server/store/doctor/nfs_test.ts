@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, match } from "node:assert/strict";
 import { type NfsFacts, nfsLeaseMsOf } from "../../../../../server/store/directory/nfs/mount.ts";
-import { assessDuplicateHost, assessNfs, assessServerClock } from "../../../../../server/store/doctor/nfs.ts";
+import { assessNfs, assessServerClock } from "../../../../../server/store/doctor/nfs.ts";
 
 const HOST = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
 
@@ -49,15 +49,6 @@ Deno.test("assessNfs accepts only NFS 4.1 and 4.2 with server-side locks", () =>
     ],
   ];
   for (const [what, found, expected] of cases) deepEqual(faults(found), expected, what);
-});
-
-Deno.test("assessDuplicateHost fails if another host has the same client identity", () => {
-  equal(assessDuplicateHost(HOST, undefined).verdict, "ok");
-  const twin = { ...HOST, address: "10.0.0.4", daemon: "app3[7]", since: 1, written: 2 };
-  const { verdict, text, advice } = assessDuplicateHost(HOST, twin);
-  equal(verdict, "fail");
-  match(text, /app3\[7\] at 10\.0\.0\.4/);
-  match(advice ?? "", /nfs_client\/identifier/);
 });
 
 Deno.test("assessServerClock warns about seconds of skew in either direction", () => {
