@@ -4,8 +4,8 @@
  * - By default, runs every test except the NFS tests (`deno task nfs`).
  * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out `tests/e2e/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
- * - `--store` replaces the directory store of in-process daemons: by a lone daemon without lock files
- *   (`local`), by a standby of such a daemon (`local-standby`), or by a standby of a cluster (`standby`).
+ * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`) or on
+ *   etcd (`etcd-standby`).
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
  * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The
@@ -20,7 +20,7 @@ import { fileURLToPath } from "node:url";
 import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 
 const ROOT = new URL("../", import.meta.url);
-const STORES = ["directory", "local", "local-standby", "standby"];
+const STORES = ["lone", "directory-standby", "etcd-standby"];
 /** Fails a test that hangs, and cancels the rest of its module. Deno has no limit for all tests of a run. */
 const DEADLINE = `
 let timer;
@@ -31,7 +31,7 @@ Deno.test.afterEach(() => clearTimeout(timer));
 
 const isShort = Deno.args.includes("--short");
 const isSmoke = Deno.args.includes("--smoke");
-const store = Deno.args.find((arg) => arg.startsWith("--store="))?.slice("--store=".length) ?? "directory";
+const store = Deno.args.find((arg) => arg.startsWith("--store="))?.slice("--store=".length) ?? "lone";
 const args = Deno.args.filter((arg) => !/^--(short$|smoke$|store=)/.test(arg));
 const isPath = (arg: string, index: number) => !arg.startsWith("-") && args[index - 1] !== "--filter";
 const paths = args.filter(isPath);
@@ -64,7 +64,7 @@ function selectFiles(): string[] {
 /** Whether a file builds every kind of store itself, so that `--store` would only repeat its tests. */
 const usesStoreHarness = (file: string) => sourceOf(file).includes("support/store_harness.ts");
 
-const files = selectFiles().filter((file) => store === "directory" || !usesStoreHarness(file));
+const files = selectFiles().filter((file) => store === "lone" || !usesStoreHarness(file));
 if (files.length === 0) {
   console.error(`None of these tests depends on --store=${store}.`);
   Deno.exit(1);

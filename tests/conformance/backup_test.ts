@@ -4,10 +4,10 @@ import { gunzipSync, gzipSync } from "node:zlib";
 import { connect } from "../../client/mod.ts";
 import { TOKENS_PER_SECOND } from "../../server/store/token_floor.ts";
 import { checkRestored, fillServer, nextToken } from "../support/backup.ts";
-import { ON_DIRECTORY, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 
-const STORES = ["directory", "local", "cluster"] as const;
+const STORES = ["directory", "cluster"] as const;
 
 /** Starts a store with two clients. On a directory, each has its own daemon. */
 async function openStore(kind: typeof STORES[number]) {
@@ -15,7 +15,7 @@ async function openStore(kind: typeof STORES[number]) {
   const etcd = new FakeEtcd();
   const startServer = () => {
     if (kind === "cluster") return startBehindStandby({ etcd });
-    return startDaemon(directory.path, [kind === "directory" ? ON_DIRECTORY : "--no-lock-files"]);
+    return startDaemon(directory.path, [ONE_SERVER]);
   };
   let running: AsyncDisposableStack | undefined;
   async function restart() {

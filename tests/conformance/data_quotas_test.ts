@@ -1,12 +1,10 @@
 // The quotas that bound the journal.
 import { equal, match, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { scrape, startDaemon, temporaryDirectory, TEST_STORE } from "../support/daemon.ts";
+import { scrape, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 
 /** One account can use three quarters: six values, or six locks, of about 1 KB. */
 const LIMIT = ["--data-bytes-max", "9000"];
-/** The directory store keeps its values in lock files, outside its journal. */
-const JOURNALED = TEST_STORE === "directory" ? ["--no-lock-files", ...LIMIT] : LIMIT;
 const LONG = "x".repeat(1_000);
 
 function setValue(client: Client, name: string, value: string): Promise<void> {
@@ -19,7 +17,7 @@ async function fillValues(client: Client): Promise<void> {
 
 Deno.test("[P-146] [I-11] values have a quota, which a deletion frees", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, JOURNALED);
+  await using daemon = await startDaemon(directory.path, LIMIT);
   await using client = await connect(daemon.url);
   await fillValues(client);
 
@@ -42,11 +40,11 @@ Deno.test("[P-146] a refused value is counted in the metrics", async () => {
 Deno.test("[P-146] [I-23] values still count against their account after a restart", async () => {
   using directory = temporaryDirectory();
   {
-    await using before = await startDaemon(directory.path, JOURNALED);
+    await using before = await startDaemon(directory.path, LIMIT);
     await using client = await connect(before.url);
     await fillValues(client);
   }
-  await using after = await startDaemon(directory.path, JOURNALED);
+  await using after = await startDaemon(directory.path, LIMIT);
   await using client = await connect(after.url);
 
   await rejects(setValue(client, "more", LONG), {

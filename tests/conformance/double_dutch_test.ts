@@ -1,12 +1,6 @@
 // The rules of docs/internals/compatibility.md section 3, over real sockets against real daemons.
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
-import {
-  ON_DIRECTORY,
-  startDaemon,
-  startDaemonProcess,
-  steppingClock,
-  temporaryDirectory,
-} from "../support/daemon.ts";
+import { startDaemon, startDaemonProcess, steppingClock, temporaryDirectory } from "../support/daemon.ts";
 import { withLimit } from "../support/limits.ts";
 import { eventually } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
@@ -118,12 +112,12 @@ testDutch("[D-8] a draining daemon refuses acquires but accepts releases", async
   deepEqual([old.status, old.body, old.headers.get("retry-after")], [503, "false", "1"]);
   equal((await peer.request(`GET /releaseLock/a/${key}`)).body, "released");
   await daemon.daemon.drain();
-}, [ON_DIRECTORY]);
+});
 
 Deno.test("[D-8] daemons sharing a directory replace each other after a kill, and keep the lock", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemonProcess(directory.path);
-  await using two = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using two = await startDaemon(directory.path);
   const [first, second] = [new RestPeer(one), new RestPeer(two)];
   const { body: key } = await first.request("GET /getLock/a/1209600");
   match(key, /^.{32}$/);

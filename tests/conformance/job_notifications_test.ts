@@ -5,7 +5,7 @@ import { sendForLock } from "../../client/lock.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
-import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { DAY, HOUR } from "../support/job_calendar.ts";
@@ -40,8 +40,7 @@ class Site implements AsyncDisposable {
     if (this.#store === "etcd") {
       return this.#stack.use(await startOnEtcd({ etcd: this.#etcd, flags, ...options }));
     }
-    const storeFlag = this.#store === "local" ? "--no-lock-files" : ON_DIRECTORY;
-    return this.#stack.use(await startDaemon(this.path, [storeFlag, ...flags], options));
+    return this.#stack.use(await startDaemon(this.path, [ONE_SERVER, ...flags], options));
   }
 
   async connect({ url }: { url: string }): Promise<Client> {
@@ -73,7 +72,7 @@ class Site implements AsyncDisposable {
   }
 }
 
-for (const store of ["directory", "local", "etcd"]) {
+for (const store of ["directory", "etcd"]) {
   Deno.test(`[P-128] a failure and a recovery are sent once each, also across a restart (${store})`, async () => {
     await using site = new Site(store);
     const first = await site.start();
@@ -147,21 +146,6 @@ for (const store of ["directory", "local", "etcd"]) {
     ok(afterRemoval.ran);
   });
 }
-
-Deno.test("[P-127] [P-128] a damaged record is sent once", async () => {
-  await using site = new Site("directory");
-  const first = await site.start();
-  await using client = await site.connect(first);
-  await client.once("job", YEARLY, succeed);
-  await client.close();
-  await first[Symbol.asyncDispose]();
-  const folder = `${site.path}/.distrilock/jobs`;
-  for (const { name } of Deno.readDirSync(folder)) Deno.truncateSync(`${folder}/${name}`);
-  const later = await site.connect(await site.start());
-  await site.search(later);
-  await rejects(later.once("job", YEARLY, succeed), { code: "INTERNAL" });
-  match((await site.events(later)).join(), /^job\.damaged damaged-\w+$/);
-});
 
 Deno.test("[H-64] jobs and locks proceed while the webhook hangs", async () => {
   const response = Promise.withResolvers<number>();

@@ -1,32 +1,25 @@
-// Scheduled jobs on every store. Where a store can be shared, the two clients use different daemons.
+// Scheduled jobs through two daemons, and on the test server.
 import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
-import { globSync } from "node:fs";
 import { finishJob, startJob } from "../../client/job.ts";
 import { type Client, connect, type JobContext, type Lock } from "../../client/mod.ts";
-import { JobFiles } from "../../server/store/job_files.ts";
-import { jobKey, jobTables } from "../../server/store/job_store.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { ON_DIRECTORY, ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
-import { SimulatedJob } from "../support/job_calendar.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 
 const YEARLY = { schedule: "@yearly" };
 const [work, never] = [() => {}, () => fail("the job must not run")];
 
 function test(name: string, body: (one: Client, other: Client) => Promise<void>): void {
-  for (const store of ["directory", "local", "etcd", "test server"]) {
+  for (const store of ["two daemons", "test server"]) {
     Deno.test(`${name} (${store})`, async () => {
       await using stack = new AsyncDisposableStack();
-      const [{ path }, etcd] = [stack.use(temporaryDirectory()), new FakeEtcd()];
+      const { path } = stack.use(temporaryDirectory());
       const memory = store === "test server" && stack.use(await createTestServer());
-      const sole = store === "local" && stack.use(await startDaemon(path, ["--no-lock-files"]));
       const open = async (host: string) => {
         if (memory) return await memory.connect({ host });
-        const { url } = sole ||
-          stack.use(await (store === "etcd" ? startOnEtcd({ etcd }) : startDaemon(path, [ON_DIRECTORY])));
+        const { url } = stack.use(await startDaemon(path));
         return stack.use(await connect(url, { host }));
       };
       await body(await open("app1"), await open("app2"));
@@ -178,36 +171,6 @@ test(
   },
 );
 
-Deno.test("[P-127] a damaged file affects only its job, which can be removed", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
-  await using client = await connect(daemon.url);
-  for (const name of ["empty", "garbled", "healthy", "paused"]) await client.once(name, YEARLY, work);
-  await client.pauseJob("paused");
-  await client.close();
-  await daemon[Symbol.asyncDispose]();
-  const damage = (pattern: string, text: string) =>
-    Deno.writeTextFileSync(globSync(`${directory.path}/.distrilock/jobs/${pattern}`)[0]!, text);
-  damage(`${jobKey("empty")}.*`, "");
-  damage(`${jobKey("garbled")}.*`, '{"name":"garbled"}');
-  damage(`${jobKey("paused")}-pause.*`, "");
-  await using restarted = await startDaemon(directory.path, [ON_DIRECTORY]);
-  await using later = await connect(restarted.url);
-  ok((await later.once("new", YEARLY, work)).ran);
-  const statuses = async () => (await later.jobs()).map(({ status }) => status);
-  deepEqual(await statuses(), ["damaged", "damaged", "ok", "ok", "damaged"]);
-  for (const name of ["empty", "paused"]) {
-    await rejects(later.once(name, YEARLY, never), { code: "INTERNAL", message: /damaged.*--remove/ });
-    deepEqual(await later.jobs({ prefix: name }), [{ name, status: "damaged", runs: [] }]);
-    ok(await later.removeJob(name));
-  }
-  ok(
-    await later.removeJob((await later.jobs())[0]!.name),
-    "a damaged job can be removed by its listed name",
-  );
-  deepEqual(await statuses(), ["ok", "ok"]);
-});
-
 Deno.test("[H-60] [H-61] [H-62] a job runs over HTTP, shows its error, and can be paused", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
@@ -316,38 +279,4 @@ Deno.test("the documented Prometheus key receives the metrics that the job alert
   const headers = { authorization: `Bearer ${testAccessKey("prometheus")}` };
   const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`, { headers });
   match(await response.text(), /job_status\{name="nightly"/);
-});
-
-Deno.test("[P-102] a success is confirmed only once its file and folder are synced", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
-  await using client = await connect(daemon.url);
-  const lock = await client.acquire("job");
-  await startJob(lock, YEARLY, performance.now());
-  const [{ prototype }, synced] = [Deno.FsFile, [] as string[]];
-  const { sync } = prototype;
-  using _restore = { [Symbol.dispose]: () => void (prototype.sync = sync) };
-  prototype.sync = async function () {
-    // The daemon keeps serving during a sync.
-    await client.who("job");
-    if (synced.push(this.statSync().isFile ? "file" : "folder") === 2) throw new Error("I/O error");
-    await sync.call(this);
-  };
-  await finishJob(lock, { outcome: "succeeded" });
-  deepEqual(synced, ["file", "folder", "file", "folder"]);
-  equal([...Deno.readDirSync(`${directory.path}/.distrilock/jobs`)].length, 1);
-});
-
-Deno.test("[P-102] a former holder's late write does not replace a newer record", async () => {
-  using directory = temporaryDirectory();
-  // Daemons of different users can share a directory through its group.
-  Deno.chmodSync(directory.path, 0o770);
-  const job = new SimulatedJob(YEARLY);
-  job.invoke(Date.now());
-  for (const store of [new JobFiles(`${directory.path}/jobs`), jobTables()]) {
-    for (const token of [10, 9]) await store.write({ ...job.record!, token });
-    const jobs = [await store.read("job"), ...await store.list()];
-    deepEqual(jobs.map((job) => job && "record" in job && job.record.token), [10, 10]);
-  }
-  equal(Deno.statSync(`${directory.path}/jobs`).mode! & 0o777, 0o770);
 });

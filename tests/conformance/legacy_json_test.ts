@@ -1,7 +1,7 @@
 // The rules of docs/internals/compatibility.md section 2, over real WebSockets against a real daemon.
 import { deepEqual, equal } from "node:assert/strict";
 import { COMMAND, REASON, RESULT } from "../../server/api/compat/original.ts";
-import { type DaemonAddress, ON_DIRECTORY, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { type DaemonAddress, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
 import { connectRaw } from "../support/raw_peer.ts";
@@ -94,7 +94,7 @@ Deno.test("a silent native WebSocket peer keeps its lock as long as --heartbeat 
 
 Deno.test("[L-5] locks are stored in <name>.lck, including the names . and ..", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using daemon = await startDaemon(directory.path, [WITH_LOCK_FILES]);
   using peer = await connectTo(daemon);
   for (const name of ["nightly", "A-b_c.9", ".", ".."]) {
     equal((await send(peer, COMMAND.acquire, name)).Result, RESULT.success);
@@ -128,8 +128,8 @@ Deno.test("[L-6] a stale lock file is not a lock, whatever it contains", async (
 
 Deno.test("[L-7] a lock granted by another daemon is reported as held by a different process", async () => {
   using directory = temporaryDirectory();
-  await using one = await startDaemon(directory.path, [ON_DIRECTORY]);
-  await using two = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using one = await startDaemon(directory.path, [WITH_LOCK_FILES]);
+  await using two = await startDaemon(directory.path, [WITH_LOCK_FILES]);
   using holder = await connectTo(one);
   using peer = await connectTo(two);
   equal((await send(holder, COMMAND.acquire, "a")).Result, RESULT.success);
@@ -152,7 +152,7 @@ Deno.test("[L-7] a lock granted by another daemon is reported as held by a diffe
 
 Deno.test("[L-9] [L-10] verify fails after the lock file is removed, does not reacquire, and disconnects", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using daemon = await startDaemon(directory.path, [WITH_LOCK_FILES]);
   using peer = await connectTo(daemon);
   equal((await send(peer, COMMAND.acquire, "a")).Result, RESULT.success);
   Deno.removeSync(`${directory.path}/a.lck`);

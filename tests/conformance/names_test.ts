@@ -3,13 +3,7 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import fc from "fast-check";
 import { type Client, connect } from "../../client/mod.ts";
 import { ANY_NAME, AWKWARD_NAMES } from "../support/any_text.ts";
-import {
-  ON_DIRECTORY,
-  startDaemon,
-  type StartedDaemon,
-  startOnEtcd,
-  temporaryDirectory,
-} from "../support/daemon.ts";
+import { startDaemon, type StartedDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 
@@ -69,8 +63,8 @@ for (const [store, start] of Object.entries(STORES)) {
 
 Deno.test("[P-20] daemons on one directory agree on names, and show the holder of a long path", async () => {
   using directory = temporaryDirectory();
-  await using first = await startDaemon(directory.path, [ON_DIRECTORY]);
-  await using second = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using first = await startDaemon(directory.path);
+  await using second = await startDaemon(directory.path);
   await using one = await connect(first.url);
   await using other = await connect(second.url);
   for (const name of AWKWARD_NAMES) {
@@ -79,7 +73,7 @@ Deno.test("[P-20] daemons on one directory agree on names, and show the holder o
   }
   const path = "\\".repeat(1_024);
   await one.acquire(path, { tree: true });
-  await eventually("the holder note", async () => (await other.who(path)).externalHolder?.path === path);
+  equal((await other.who(path)).held[0]?.path, path);
 });
 
 Deno.test("a client's prefix is added to the names it sends and removed from those it receives", async () => {

@@ -3,7 +3,7 @@ import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert
 import { eventually } from "../support/eventually.ts";
 import { openResumable, resumeSession, untilDetached } from "../support/resumable_sessions.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
-import { ON_DIRECTORY, ONE_SERVER } from "../support/daemon.ts";
+import { ONE_SERVER } from "../support/daemon.ts";
 import { rule } from "../support/protocol_fixture.ts";
 
 rule("[P-45] releaseAll releases every lock and leaves waits pending", async ({ connect }) => {
@@ -130,7 +130,7 @@ rule("[P-48] status reports the daemon's state", async ({ connect, directory }) 
     draining: false,
     counts: { connections: 2, sessions: 2, detached: 0, locks: 1, waiters: 1 },
   });
-}, [ON_DIRECTORY]);
+});
 
 rule(
   "[P-49] [P-51] drain shuts the daemon down but lets a disconnected holder resume",

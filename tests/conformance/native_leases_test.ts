@@ -2,7 +2,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { GUARANTEE, ON_DIRECTORY, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { GUARANTEE, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw, type RawPeer } from "../support/raw_peer.ts";
 import { rule } from "../support/protocol_fixture.ts";
@@ -115,12 +115,12 @@ rule("[P-112] a key is neither listed nor stored", async ({ connect, directory }
 });
 
 rule("[P-112] another daemon on the directory serves the lease", async (fixture) => {
-  await using other = await startDaemon(fixture.directory, [ON_DIRECTORY, "--no-lock-files"]);
+  await using other = await startDaemon(fixture.directory);
   await using elsewhere = await connectRaw(other, "tcp");
   const { token } = await (await fixture.connect()).request({ id: 2, ...LEASE });
   equal((await elsewhere.request({ id: 2, op: "releaseLease", key: KEY, token })).ok, true);
   equal((await elsewhere.request({ id: 3, op: "getLease", key: KEY })).error.code, "NOT_HELD");
-}, [ON_DIRECTORY, "--no-lock-files"]);
+});
 
 Deno.test("[P-81] [P-111] [P-112] permissions and subjects apply to leases and to supersede", async () => {
   using directory = temporaryDirectory();

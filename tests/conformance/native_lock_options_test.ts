@@ -2,7 +2,7 @@
 // run against real daemons, over both transports or with one and two daemons.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { LOCK_NAME_BYTES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";

@@ -4,7 +4,6 @@ import { type ErrorCode, isErrorCode } from "../../client/protocol/codes.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { within } from "../support/eventually.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
-import { ON_DIRECTORY } from "../support/daemon.ts";
 import { rule } from "../support/protocol_fixture.ts";
 
 /** Summarizes a response as its id and outcome. */
@@ -170,7 +169,6 @@ rule(
     ok((await other.request({ id: 3, op: "acquire", name: "a" })).token > token);
     equal((await other.request({ id: 4, op: "who", name: "b" })).heldCount, 1);
   },
-  [ON_DIRECTORY],
 );
 
 rule("[P-70] every error has a documented code and a readable message", async ({ connect }) => {

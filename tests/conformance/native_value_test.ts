@@ -1,6 +1,6 @@
 // Value blocks, verify, and holders at other daemons, over both transports, against real daemons.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { rule } from "../support/protocol_fixture.ts";
@@ -15,12 +15,11 @@ rule(
     const value = { text: "\ufeffpage 7 – done", valid: true };
     deepEqual((await reader.request({ id: 2, op: "acquire", name: "a", mode: "CR" })).value, value);
     await reader.request({ id: 3, op: "release", lock: 2 });
-    await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
+    await using other = await startDaemon(fixture.directory);
     await using peer = await connectRaw(other, fixture.transport);
     const grant = await peer.request({ id: 2, op: "acquire", names: ["b", "a"], mode: "PR" });
     deepEqual([grant.value, grant.all[1]?.value], [value, undefined]);
   },
-  [ON_DIRECTORY],
 );
 
 rule("[P-59] a dead writer's value is invalid until it is set again", async ({ connect }) => {
@@ -71,7 +70,6 @@ rule(
     equal((await peer.request({ id: 5, op: "verify", lock: 2 })).error.code, "NOT_HELD");
     equal((await peer.request({ id: 6, op: "who", name: "a" })).heldCount, 0);
   },
-  [ON_DIRECTORY],
 );
 
 rule(
@@ -91,7 +89,7 @@ rule(
 
 rule("[P-40] who and BUSY name a holder at another daemon once its note is written", async (fixture) => {
   const peer = await fixture.connect();
-  await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
+  await using other = await startDaemon(fixture.directory);
   await using holder = await connectRaw(other, fixture.transport, { name: "elsewhere" });
   const { token } = await holder.request({ id: 2, op: "acquire", name: "a", reason: "rebill" });
   let id = 1;
@@ -115,13 +113,13 @@ rule("[P-40] who and BUSY name a holder at another daemon once its note is writt
   equal(error.blockedBy[0].token, token);
   await holder.request({ id: 3, op: "release", lock: 2 });
   equal((await peer.request({ id: ++id, op: "who", name: "a" })).externalHolder, undefined);
-}, [ON_DIRECTORY]);
+});
 
 rule(
   "[P-40] a former holder is not reported: a daemon ignores its own note and notes that the kernel contradicts",
   async (fixture) => {
     const peer = await fixture.connect();
-    await using other = await startDaemon(fixture.directory, [ON_DIRECTORY]);
+    await using other = await startDaemon(fixture.directory);
     await using holder = await connectRaw(other, fixture.transport, { name: "holder" });
     await peer.request({ id: 2, op: "acquire", name: "a", reason: "gone" });
     await eventually("the other daemon reads the holder note", async () => {
@@ -142,7 +140,6 @@ rule(
     equal(error.code, "BUSY");
     equal(JSON.stringify(error).includes("gone"), false, error.message);
   },
-  [ON_DIRECTORY],
 );
 
 /** Requests pipelined with a bye, and the state that the next client should find. */

@@ -3,7 +3,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";
 import { json } from "node:stream/consumers";
-import { ON_DIRECTORY, ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -218,15 +218,13 @@ testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
 });
 
 testRest("[H-12] a name held at another daemon on the directory is not free", async (peer) => {
-  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, [
-    ON_DIRECTORY,
-  ]);
+  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, []);
   const grant = await new RestPeer(other).acquire({ name: "a" });
   const { body } = await peer.request("GET /v1/names/a");
   deepEqual([body.free, body.external, body.heldCount], [false, "EX", 0]);
   await new RestPeer(other).release(grant);
   equal((await peer.request("GET /v1/names/a")).body.free, true);
-}, [ON_DIRECTORY]);
+});
 
 testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
   for (const name of ["x/1", "x/2", "x/3", "y"]) await peer.acquire({ name });
@@ -416,10 +414,10 @@ Deno.test("[H-30] locks recovered after a restart count toward their own caller'
   const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
   const fillQuota = (peer: RestPeer, prefix: string) =>
     Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));
-  await using first = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
+  await using first = await startDaemon(directory.path, [...flags]);
   const old = await fillQuota(new RestPeer(first), "old");
   await first.daemon.stop();
-  await using next = await startDaemon(directory.path, [ON_DIRECTORY, ...flags]);
+  await using next = await startDaemon(directory.path, [...flags]);
   const peer = new RestPeer(next);
   deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "new" }, ...as("eve") })), [
     429,

@@ -20,7 +20,7 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { GUARANTEE, ON_DIRECTORY, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { GUARANTEE, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
@@ -81,7 +81,7 @@ async function runScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
   if (accessKeys) writeAccessKeys(accessKeysFile, accessKeys);
   await using daemon = await startDaemon(directory.path, [
     ...flags,
-    ...(hasPrograms(vector) ? [ON_DIRECTORY] : []),
+    ...(hasPrograms(vector) ? [WITH_LOCK_FILES] : []),
     withLimits(limits),
     ...(accessKeys ? ["--access-keys", accessKeysFile, withLimit("refusalPauseMs", 1)] : []),
   ]);

@@ -1,7 +1,7 @@
 // The rules of docs/internals/compatibility.md section 1, over real sockets against a real daemon.
 import { deepEqual, match } from "node:assert/strict";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { ON_DIRECTORY, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { sendOverTcp, testHostileInput } from "../support/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
@@ -13,8 +13,8 @@ testScenarios("text_lines.json");
 
 Deno.test("[T-11] IS returns the fence of another daemon's lock once it is known", async () => {
   using directory = temporaryDirectory();
-  await using one = await startDaemon(directory.path, [ON_DIRECTORY]);
-  await using two = await startDaemon(directory.path, [ON_DIRECTORY]);
+  await using one = await startDaemon(directory.path);
+  await using two = await startDaemon(directory.path);
   using holder = new LinePeer(await Deno.connect({ port: one.tcpPort }));
   using other = new LinePeer(await Deno.connect({ port: two.tcpPort }));
   await holder.send(holder.encode("TRY a 60000 n"), "whole");

@@ -3,7 +3,6 @@ import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { userInfo } from "node:os";
 import { allProcesses, processTreeOf, send } from "../../client/cli/child.ts";
 import { type Client, connect } from "../../client/mod.ts";
-import { LINE_BYTES, writeLine } from "../../server/store/format/record.ts";
 import { type Command, commandArgv, runCommand, startCommand } from "../support/command.ts";
 import {
   acquiresAfterSessions,
@@ -630,14 +629,10 @@ testWithFixture(
 
 testWithFixture(
   "lock warns only about daemons that do not share its lock's store",
-  async ({ a, b, path }) => {
+  async ({ a, b }) => {
     using directory = temporaryDirectory();
     await using unrelated = await startDaemonProcess(directory.path);
     await using client = await connect(unrelated.url);
-    // Daemons started in the same second can issue the same token. Force that collision.
-    const record = new Uint8Array(LINE_BYTES);
-    writeLine(record, 0, { letter: "T", number: 2 ** 50, mode: "NL", origin: "f" });
-    for (const each of [path, directory.path]) Deno.writeFileSync(`${each}/taken.lck`, record);
     await using _taken = await client.acquire("taken");
     const down = "distrilock://127.0.0.1:1";
     const servers = [a, b, unrelated].map(({ url }) => url).concat(down).join();

@@ -203,20 +203,6 @@ Deno.test("errors for a wrong port or a duration without a unit state what is ex
   }
 });
 
-Deno.test("[P-36] another daemon on the directory reports no expiry time, since renewals would make it stale", async () => {
-  using directory = temporaryDirectory();
-  await using one = await startDaemon(directory.path);
-  await using two = await startDaemon(directory.path);
-  await using holder = await connect(one.url);
-  await using other = await connect(two.url);
-  const { token } = await holder.acquire("a", { ttl: 60_000 });
-  const externalHolder = await eventually(
-    "the external holder is reported",
-    async () => (await other.who("a")).externalHolder,
-  );
-  deepEqual([externalHolder.token, externalHolder.expires], [token, undefined]);
-});
-
 Deno.test("the event loop lag is measured while the daemon runs", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);

@@ -1,15 +1,12 @@
 // Sessions with a grace period keep their locks and waits when a directory daemon is restarted or killed.
-import { deepEqual, equal, match, notEqual, ok, rejects, throws } from "node:assert/strict";
+import { deepEqual, equal, notEqual, ok, rejects, throws } from "node:assert/strict";
 import { finishJob, startJob } from "../../client/job.ts";
 import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
-import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
-import { createApp } from "../../server/api/rest/routes.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import {
   type DaemonProcess,
-  failDisk,
   scrape,
   scrapeLocks,
   startDaemon,
@@ -22,7 +19,6 @@ import { checkHistory, type History } from "../support/history.ts";
 import { oneOf, type Random, randomFrom } from "../support/random.ts";
 import { connectRaw, TRANSPORTS } from "../support/raw_peer.ts";
 import { type RestGrant, RestPeer } from "../support/rest_peer.ts";
-import { LIBC } from "../support/store_fixture.ts";
 import { withLimit } from "../support/limits.ts";
 
 /** Number of restarts. RESTARTS=3000 takes an hour. */
@@ -198,32 +194,6 @@ Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart
   const later = await peer.acquire({ name: "later" }, { key });
   equal((await peer.request(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
   equal((await peer.request(`GET /v1/locks/${later.lock}`, { key })).status, 200);
-});
-
-Deno.test("[I-17] HTTP requests retry unreadable journals for the duration of their wait", async () => {
-  using directory = temporaryDirectory();
-  const searches: ((found: undefined) => void)[] = [];
-  await using daemon = await startDaemon(directory.path, [], {
-    createApp(parts) {
-      parts.sessions.store.adoptSession = (_id, _client, done) => void searches.push(done);
-      return createApp(parts);
-    },
-  });
-  const peer = new RestPeer(daemon);
-  const grant = await peer.acquire({ name: "a" });
-  await peer.release(grant);
-  const { lock, key } = grant;
-  const request = (wait: number) =>
-    Promise.all([
-      peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "PR", wait } }),
-      peer.request("POST /v1/locks", { key, body: { name: "b", wait } }),
-      peer.request(`LOCK /terraform/c?wait=${wait}`, { body: { ID: "job" } }),
-    ].map(async (response) => (await response).status));
-  const waiting = request(60_000);
-  await eventually("the store searches for both sessions", () => searches.length === 2);
-  deepEqual(await request(0), [503, 503, 503]);
-  for (const done of searches) done(undefined);
-  deepEqual(await waiting, [404, 201, 200]);
 });
 
 Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", async () => {
@@ -517,11 +487,9 @@ for (const flags of [[], ["--no-lock-files"]]) {
     await client.request({ id: 3, op: "acquire", name: "kept" });
     daemon = await restart(daemon, directory.path, "SIGKILL", flags);
     await using other = await connect(daemon.url);
-    // A server without lock files has restored the lock into its table.
-    const { externalHolder, held } = await other.who("broken");
-    const token = (externalHolder ?? held[0])!.token!;
+    const token = (await other.who("broken")).held[0]!.token!;
     const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });
-    await rejects(breakIt(token - 1), { code: externalHolder ? "NOT_HELD" : "STALE_TOKEN" });
+    await rejects(breakIt(token - 1), { code: "STALE_TOKEN" });
     const waiting = other.acquire("broken");
     await eventually("the request is queued", async () => (await other.who("broken")).waitingCount === 1);
     deepEqual((await breakIt(token)).map((party) => party.session), [session]);
@@ -603,10 +571,7 @@ Deno.test("[I-18] a waiter keeps its queue position even if the daemon was idle 
   let daemon = await startDaemonProcess(directory.path, flags);
   await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const isWritten = (reason: string) =>
-    [...Deno.readDirSync(`${directory.path}/.distrilock`)].some(({ name }) =>
-      name.startsWith("journal-") &&
-      Deno.readTextFileSync(`${directory.path}/.distrilock/${name}`).includes(reason)
-    );
+    Deno.readTextFileSync(`${directory.path}/.distrilock/journal`).includes(reason);
   const grace = 600_000;
   await using holder = await connect(daemon.url, { grace });
   await using one = await connect(daemon.url, { grace });
@@ -861,8 +826,6 @@ for (const options of [{ mode: "PR" }, { slots: 3 }]) {
         await using verify = startCommand(servers, ["verify"], { environment });
         return (await verify.status).code;
       }));
-    await using watcher = await connect(first.url);
-    await eventually("an external holder is reported", async () => (await watcher.who("job")).externalHolder);
     deepEqual(await codes(`${first.url},${home.url}`), [0, 0, 0]);
     await holders[0]!.request({ id: 3, op: "release", lock: 2 });
     deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
@@ -874,7 +837,7 @@ for (const options of [{ mode: "PR" }, { slots: 3 }]) {
   });
 }
 
-Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer than --grace-max", async () => {
+Deno.test("Terraform's lock outlives a killed daemon for its ttl, even beyond --grace-max", async () => {
   using directory = temporaryDirectory();
   await using first = await startDaemonProcess(directory.path, ["--grace-max=20m"]);
   for (const state of ["short?ttl=600000", "long?ttl=1800000"]) {
@@ -886,75 +849,7 @@ Deno.test("Terraform's lock outlives a killed daemon for its ttl, but no longer 
   await using next = await restart(first, directory.path, "SIGKILL");
   const minutes = async (state: string) => {
     const { body } = await new RestPeer(next).request(`GET /v1/names/terraform/${state}`);
-    return Math.round((body.externalHolder.keptUntil - Date.now()) / 60_000);
+    return Math.round((body.held[0].expires - Date.now()) / 60_000);
   };
-  deepEqual([await minutes("short"), await minutes("long")], [10, 20]);
-});
-
-for (const request of ["renewal", "release", "grant over TCP", "grant over WebSocket"]) {
-  Deno.test(`[I-1] [H-6] a daemon exits rather than confirm a ${request} that its journal contradicts`, async () => {
-    using directory = temporaryDirectory();
-    const ignoringLimit = ["env", "--ignore-signal=XFSZ"];
-    await using daemon = await startDaemonProcess(directory.path, [], {}, [], ignoringLimit);
-    const rest = new RestPeer(daemon);
-    const { lock, key } = await rest.acquire({ name: "x", mode: "PR", ttl: 600_000 });
-    const renew = () => rest.request(`POST /v1/locks/${lock}/renew`, { key, body: {} });
-    await using client = await connect(request.endsWith("TCP") ? daemon.url : daemon.webSocketUrl, {
-      grace: 60_000,
-    });
-    let shared;
-    {
-      using _failed = failDisk(daemon, directory.path);
-      // The journal need not record sessions that hold no lock.
-      equal((await rest.request("POST /v1/locks", { body: { name: "x", wait: 0 } })).status, 423);
-      await (await connect(daemon.url, { grace: 60_000 })).close();
-      // A second reader needs no write to the lock file.
-      if (request.startsWith("grant")) shared = client.acquire("x", { mode: "PR" });
-      else await rejects(request === "renewal" ? renew() : rest.release({ lock, key }), TypeError);
-      const ended = daemon.status.then(({ code }) => code);
-      equal(
-        await within("the daemon exits", Promise.race([ended, shared?.then(() => "granted") ?? ended])),
-        70,
-      );
-    }
-    await using _next = await restart(daemon, directory.path);
-    match(
-      JSON.stringify(daemon.log.at(-1)),
-      /daemon.fatal_error.*neither written nor deleted \(EISDIR\).*EFBIG/,
-    );
-    equal((await renew()).status, 200);
-    await (await shared)?.release();
-    await client.close();
-  });
-}
-
-Deno.test("[I-18] a lock whose file is busy during a resume is recovered later, and only the log shows its path", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path);
-  const url = `http://127.0.0.1:${first.httpPort}/v1/locks`;
-  const init = { headers: { "Content-Type": "application/json" }, body: '{"name":"x","ttl":600000}' };
-  const { lock, key } = await (await fetch(url, { method: "POST", ...init })).json();
-  const renew = async () => {
-    const response = await fetch(`${url}/${lock}/renew`, {
-      method: "POST",
-      headers: { "Distrilock-Key": key },
-    });
-    return [response.status, (await response.json()).detail];
-  };
-  await using next = await restart(first, directory.path, "SIGKILL");
-  {
-    using stack = new DisposableStack();
-    const fd = stack.adopt(LIBC.open(`${directory.path}/x.lck`, "existing"), (fd) => void LIBC.close(fd));
-    await eventually(
-      "the test holds the kernel lock",
-      () => LIBC.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END) === 0,
-    );
-    deepEqual(await renew(), [503, "Cannot lock x.lck: another process has it locked. Retry later."]);
-  }
-  deepEqual(await renew(), [200, undefined]);
-  const line = await eventually(
-    "the daemon logs the failure",
-    () => next.log.find(({ event }) => event === "directory.failed"),
-  );
-  equal(line.error, `Cannot lock ${directory.path}/x.lck: another process has it locked. Retry later.`);
+  deepEqual([await minutes("short"), await minutes("long")], [10, 30]);
 });

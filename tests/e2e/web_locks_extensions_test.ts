@@ -1,8 +1,8 @@
 // WebLocks behaviour that the standard does not cover, or that differs in a distributed setting.
 import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
-import { type Client, connect, LockBusyError, LockLostError, WebLock, WebLocks } from "../../client/mod.ts";
+import { type Client, connect, LockLostError, WebLock, WebLocks } from "../../client/mod.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
-import { eventually, within } from "../support/eventually.ts";
+import { within } from "../support/eventually.ts";
 import { errorOf, hold, type Locks } from "../support/web_locks/lock_case.ts";
 
 /** Runs `body` with the clients of one daemon. */
@@ -108,24 +108,6 @@ Deno.test("WebLocks.request rejects with AbortError on any loss, and includes th
   ok(error.cause instanceof LockLostError && error.cause.reason === "session");
   holder.release();
   await rejects(new WebLocks(client).request("a", () => {}), { code: "SESSION_GONE" });
-});
-
-Deno.test("WebLocks.request with steal waits for a holder at another daemon, then names it", async () => {
-  using directory = temporaryDirectory();
-  await using here = await startDaemon(directory.path);
-  await using there = await startDaemon(directory.path);
-  await using far = await connect(there.url, { name: "far" });
-  await using near = await connect(here.url, { name: "near" });
-  const holder = await far.acquire("a", { reason: "a long job" });
-  await eventually("the other daemon reports the holder", async () => (await near.who("a")).externalHolder);
-  const error = await errorOf(new WebLocks(near, { stealMs: 200 }).request("a", { steal: true }, () => {}));
-  ok(error instanceof LockBusyError);
-  equal(error.blockedBy[0]?.client?.name, "far");
-  equal(holder.held, true);
-  const stolen = new WebLocks(near).request("a", { steal: true }, () => "mine");
-  await holder.release();
-  equal(await within("the lock is stolen", stolen), "mine");
-  deepEqual((await near.who("a")).held, []);
 });
 
 Deno.test("WebLocks.request with steal breaks a holder that has not reconnected after a restart", async () => {

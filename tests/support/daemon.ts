@@ -4,8 +4,6 @@
  *
  * @module
  */
-import { ok } from "node:assert/strict";
-import { globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { type Clock, SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
@@ -26,20 +24,17 @@ const PROGRAM = fileURLToPath(new URL("../../", import.meta.url));
 const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
 
 /** The default store of {@link startDaemon}. `tests/run.ts --store=NAME` sets it. */
-export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "directory") as
-  | "directory"
-  | "local"
-  | "local-standby"
-  | "standby";
+export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "lone") as
+  | "lone"
+  | "directory-standby"
+  | "etcd-standby";
 
-/**
- * A flag for {@link startDaemon}, in tests of the directory store itself. It overrides {@link TEST_STORE}.
- */
-export const ON_DIRECTORY = "directory store";
-/** A flag for {@link startDaemon}, in tests that need a single server. It rules out the cluster. */
+/** A flag for {@link startDaemon}, in tests of lock files. It rules out etcd. */
+export const WITH_LOCK_FILES = "with lock files";
+/** A flag for {@link startDaemon}, in tests that need a lone daemon on a directory. */
 export const ONE_SERVER = "one server";
 /** The `guarantee` that a daemon reports on {@link TEST_STORE}. */
-export const GUARANTEE = TEST_STORE === "standby" ? "quorum" : "local";
+export const GUARANTEE = TEST_STORE === "etcd-standby" ? "quorum" : "local";
 /** Daemons that would share a directory share an etcd instead. */
 const ETCD_BY_DIRECTORY = new Map<string, FakeEtcd>();
 
@@ -81,14 +76,12 @@ export function startDaemon(
   flags: readonly string[] = [],
   options: Partial<DaemonOptions> = {},
 ): Promise<StartedDaemon> {
-  const isOneServer = flags.includes(ONE_SERVER);
-  const hasStore = flags.some((flag) => /^--(etcd|no-lock-files)/.test(flag) || flag === ON_DIRECTORY) ||
-    (TEST_STORE === "standby" && isOneServer);
-  flags = flags.filter((flag) => flag !== ON_DIRECTORY && flag !== ONE_SERVER);
-  if (hasStore || TEST_STORE === "directory") return startOne(directory, flags, options);
-  const startLocal = () => startOne(directory, ["--no-lock-files", ...flags], options);
-  if (TEST_STORE === "local" || isOneServer) return startLocal();
-  if (TEST_STORE === "local-standby") return startPair(startLocal);
+  const isAlone = TEST_STORE === "lone" ||
+    flags.some((flag) => flag === ONE_SERVER || flag.startsWith("--etcd"));
+  const isOnDirectory = TEST_STORE === "directory-standby" || flags.includes(WITH_LOCK_FILES);
+  flags = flags.filter((flag) => flag !== WITH_LOCK_FILES && flag !== ONE_SERVER);
+  if (isAlone) return startOne(directory, flags, options);
+  if (isOnDirectory) return startPair(() => startOne(directory, flags, options));
   return startBehindStandby({
     ...options,
     flags,
@@ -309,18 +302,4 @@ export async function scrapeLocks(httpPort: number): Promise<Readonly<Record<str
     value > 0 && /^distrilock_(locks_held|waiters|losses_total)/.test(sample)
   );
   return Object.fromEntries(samples);
-}
-
-/** Simulates a read-only disk until disposed: the daemon cannot write files or delete its journal. */
-export function failDisk({ pid }: { readonly pid: number }, directory: string): Disposable {
-  const [journal = ""] = globSync(`${directory}/.distrilock/journal-*`);
-  ok(new Deno.Command("prlimit", { args: [`--pid=${pid}`, "--fsize=0"] }).outputSync().success);
-  Deno.renameSync(journal, `${journal}.aside`);
-  Deno.mkdirSync(journal);
-  return {
-    [Symbol.dispose]() {
-      Deno.removeSync(journal);
-      Deno.renameSync(`${journal}.aside`, journal);
-    },
-  };
 }

@@ -13,7 +13,7 @@ import { within } from "./eventually.ts";
 /** Registers a test that sends input while another client holds the lock `mine`. */
 export function testHostileInput(name: string, send: (daemon: DaemonProcess) => Promise<void>): void {
   // `--store` does not apply to a daemon subprocess.
-  if (TEST_STORE !== "directory") return;
+  if (TEST_STORE !== "lone") return;
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using daemon = await startDaemonProcess(directory.path);

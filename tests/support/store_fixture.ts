@@ -142,7 +142,13 @@ export class FixtureDaemon {
     });
     const log = { ...SILENT_LOG, warn: (event: string) => void this.reports.push(event) };
     const boot = { id: fixture.boot, uptimeMs: () => fixture.nowMs };
-    const limits = { ...DEFAULT_LIMITS, locksMax, idleFilesMax, dataBytesMax: Infinity };
+    const limits = {
+      ...DEFAULT_LIMITS,
+      locksMax,
+      lockFilesMax: 10_000,
+      idleFilesMax,
+      dataBytesMax: Infinity,
+    };
     const pause = () => Promise.resolve();
     this.#journal = new LocalJournal({
       ...options,

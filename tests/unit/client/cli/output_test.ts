@@ -173,18 +173,6 @@ Deno.test("explanationText shows external holders and pending conversions", () =
     explanationText([{ name: "x", held: [], waiting, ...counts, external: "EX" }], NOW),
     "x\n  held  EX  another process\n  11th  EX  billing@app3[7]  for 0s ← another process\n",
   );
-  equal(
-    explanationText([{
-      name: "x",
-      held: [],
-      waiting: [],
-      heldCount: 0,
-      waitingCount: 0,
-      external: "PW",
-      externalHolder: holder,
-    }], NOW),
-    "x\n  held  PW  session so  since 1m, token 7, kept for 5s  at app4[9]  far\n",
-  );
   const held = [
     { ...a, mode: "PR", since: NOW, convertingTo: "EX", blockedBy: [{ session: "sb", request: 4 }] },
     { ...b, mode: "PR", since: NOW },

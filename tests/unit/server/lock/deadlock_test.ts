@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { EXPLAIN_NAMES_MAX, EXPLAIN_PARTIES_MAX } from "../../../../client/protocol/limits.ts";
-import type { ExplainedName, Party } from "../../../../client/protocol/messages.ts";
+import type { ExplainedName } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { explain, pathHolders } from "../../../../server/lock/responses.ts";
 import type { Effect, SessionId } from "../../../../server/lock/commands.ts";

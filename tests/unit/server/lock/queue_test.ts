@@ -144,32 +144,7 @@ Deno.test("[P-26] blockersOf names holders first, then earlier waiters", () => {
 
 const WAITERS = 10_000;
 
-/**
- * Counts list traversals until disposed. The tests below check that long queues are served in linear time by
- * counting traversals and admission calls, rather than by measuring time.
- */
-class WalkCounter implements Disposable {
-  steps = 0;
-  readonly #original = EntryList.prototype.insert;
-
-  constructor() {
-    const count = () => this.steps++;
-    const original = this.#original;
-    EntryList.prototype.insert = function (entry): void {
-      const { arrival } = entry.request;
-      const isRequeued = this.last && this.last.request.arrival > arrival;
-      for (let at = isRequeued ? this.first : undefined; at; at = at.next) {
-        if (at.request.arrival > arrival) break;
-        count();
-      }
-      original.call(this, entry);
-    };
-  }
-
-  [Symbol.dispose](): void {
-    EntryList.prototype.insert = this.#original;
-  }
-}
+// The tests below check that long queues are served in linear time by counting calls, not by measuring time.
 
 function queued(mode: "EX" | "PR"): LockFixture {
   const fixture = new LockFixture();

@@ -3,9 +3,8 @@
 import { isKeptSession } from "../../../../server/lock/minimum_hold.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
-import { OPEN_ACCESS, OPEN_GATE } from "../../../../server/session/access.ts";
+import { OPEN_ACCESS } from "../../../../server/session/access.ts";
 import { type Command, type Session } from "../../../../server/session/session.ts";
-import { Sessions } from "../../../../server/session/sessions.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";

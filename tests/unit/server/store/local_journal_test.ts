@@ -2,12 +2,12 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { compatible, MODES } from "../../../../client/protocol/modes.ts";
-import { LIMIT_STEP } from "../../../../server/store/directory/errors.ts";
 import { openFile } from "../../../../server/store/directory/local/files.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/directory/local/journal.ts";
-import { jobTables } from "../../../../server/store/job_store.ts";
+import { JobStore } from "../../../../server/store/job_store.ts";
 import { pathOf } from "../../../../server/store/directory/local/owner.ts";
 import {
+  LIMIT_STEP,
   readFloor,
   TokenCounter,
   writeLimit,
@@ -218,7 +218,7 @@ Deno.test("a job's record survives a power failure", async () => {
   using fixture = new StoreFixture();
   const disk = new FaultyDisk();
   const first = await restart(fixture, disk);
-  await jobTables(first.store).writeNotes("nightly", { pause: { state: "paused", at: 1, by: "ops" } });
+  new JobStore(first.store).writeNotes("nightly", { pause: { state: "paused", at: 1, by: "ops" } });
   first.store.commit();
   disk.losePower(fixture);
   ok((await restart(fixture)).store.table("job-notes").has("nightly"));

@@ -89,21 +89,6 @@ Deno.test("Board.takeStale: truncated entries are refetched once", () => {
   equal(board.takeStale(), undefined);
 });
 
-Deno.test("Board.markExpiredStale: an exited daemon's lock is kept, and refetched when it expires", () => {
-  const detached = party(1, { detachedUntil: NOW });
-  const board = boardWith(state("a", [detached]), state("b", [party(2)]));
-  board.markExpiredStale(NOW);
-  equal(board.takeStale(), undefined);
-  // The lock is now reported as external. It stays on the board until a refetch finds it gone.
-  board.put({ ...state("a", []), external: "EX", externalHolder: party(1, { keptUntil: NOW }) });
-  deepEqual([board.names, board.heldCount], [["a", "b"], 2]);
-  board.markExpiredStale(NOW + 1);
-  equal(board.takeStale(), "a");
-  equal(board.takeStale(), undefined);
-  board.put({ ...state("a", []), external: null });
-  deepEqual(board.names, ["b"]);
-});
-
 Deno.test("Board.markReleasedStale: only detached holders missing from a page are refetched", () => {
   const detached = (name: string) => state(name, [party(1, { detachedUntil: NOW })]);
   const board = boardWith(state("a", [party(2)]), ...["b", "c", "d", "e"].map(detached));

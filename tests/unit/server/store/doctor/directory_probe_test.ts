@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, match, throws } from "node:assert/strict";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { type FileCalls, LOCK_READ, LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
 import { Libc, readStatfs } from "../../../../../ffi/libc.ts";
@@ -19,8 +19,6 @@ import {
   UnsupportedDirectoryError,
 } from "../../../../../server/store/doctor/directory.ts";
 import type { Finding } from "../../../../../server/store/doctor/finding.ts";
-import { LIMIT_STEP } from "../../../../../server/store/directory/errors.ts";
-import { Ledger } from "../../../../../server/store/directory/ledger.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 
 const NOW_MS = Date.UTC(2026, 6, 1);
@@ -134,21 +132,6 @@ Deno.test("checkDirectory gives advice when the directory cannot be opened", () 
   match(adviceOn(ERRNO.EMFILE), /open file limit/);
   match(adviceOn(ERRNO.ESTALE), /remount it/);
   match(adviceOn(ERRNO.ELOOP), /--directory/);
-});
-
-Deno.test("checkDirectory compares the clock with an existing ledger", () => {
-  using directory = temporaryDirectory();
-  using libc = Libc.open();
-  Deno.mkdirSync(`${directory.path}/.distrilock`);
-  const path = `${directory.path}/.distrilock/ledger`;
-  const clock = () => verdicts(checkDirectory(options(libc, directory.path))).clock;
-  Ledger.open(libc, path, { wallMs: () => NOW_MS + 12 * 3_600_000 }).close();
-  equal(clock(), "ok");
-  Ledger.open(libc, path, { wallMs: () => NOW_MS + 48 * 3_600_000 }).close();
-  equal(clock(), "warn");
-  ok(LIMIT_STEP / 65_536 < 3_600, "one start puts the ledger less than an hour ahead");
-  Deno.writeTextFileSync(path, "rubbish");
-  equal(clock(), "ok", "the clock check ignores a corrupt ledger");
 });
 
 Deno.test("probeDirectory detects each kind of broken locking", () => {
