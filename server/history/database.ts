@@ -244,19 +244,18 @@ export class HistoryDatabase {
   /** Returns the latest entries that match. `source` is a table with the start of a WHERE clause. */
   #select(query: Query, source: string): RecordedEntry[] {
     const { where, parameters } = filterOf(query);
-    const rows = this.#all<{ details: string; kept: number; tree: number; grace: number }>(
+    const rows = this.#all<{ details: string; kept: number; tree: number }>(
       `SELECT name, token, requested, granted, restored, nullif(ended, ${NOT_ENDED}) AS ended, outcome,
-        kept, tree, grace, details
+        kept, tree, details
       FROM entries WHERE id IN (SELECT id FROM ${source} AND ${where} ORDER BY requested DESC, id DESC LIMIT :limit)
       ORDER BY requested DESC, id DESC`,
       { ...parameters, limit: query.limit },
     );
-    return rows.map(({ details, kept, tree, grace, ...columns }) => {
+    return rows.map(({ details, kept, tree, ...columns }) => {
       const present = Object.entries(columns).filter(([, value]) => value !== null);
       const entry = { ...Object.fromEntries(present), ...JSON.parse(details) };
       if (kept) entry.kept = true;
       if (tree) entry.tree = true;
-      if (grace > 0 && entry.outcome === "server-stopped") entry.why = "then reserved for its client";
       if (entry.behind && !this.#mayRead(entry.behind.name)) delete entry.behind;
       return entry;
     });
