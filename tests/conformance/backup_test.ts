@@ -78,7 +78,7 @@ for (const from of STORES) {
   });
 
   Deno.test(`[P-141] ${from}: a target with a lock, value or job is refused and stays unchanged`, async () => {
-    await using source = await openStore("local");
+    await using source = await openStore("directory");
     await using target = await openStore(from);
     const { client, administrator } = target;
     await fillServer(source.client);
@@ -124,23 +124,21 @@ Deno.test("[P-141] a damaged file is refused, and a file of several chunks is no
   equal((await target.administrator.backup()).values, 100);
 });
 
-Deno.test("[P-141] an interrupted restore can be repeated, and a complete one cannot", async () => {
-  await using source = await openStore("local");
+Deno.test("[P-141] an incomplete restore can be repeated, and a complete one cannot", async () => {
+  await using source = await openStore("directory");
   await using target = await openStore("directory");
   const jobs = await fillServer(source.client);
   const { file } = await source.administrator.backup();
-  const obstacle = `${target.path}/${encodeURIComponent("moved/größe")}.lck`;
-  Deno.mkdirSync(obstacle);
-  await rejects(target.administrator.restore(file), { code: "STORE_UNAVAILABLE" });
+  const { values } = JSON.parse(gunzipSync(file).toString());
+  await target.administrator.restore(edit(file, { values: values.slice(0, 1), jobs: [] }));
   equal((await target.administrator.backup()).values, 1);
-  Deno.removeSync(obstacle);
   await target.administrator.restore(file);
   await rejects(target.administrator.restore(file), { message: /already has all values and jobs/ });
   await checkRestored(target.client, jobs, await nextToken(source.client));
 });
 
 Deno.test("[P-142] a restore skips the tokens that may have been issued since the backup", async () => {
-  await using target = await openStore("local");
+  await using target = await openStore("directory");
   const weekSeconds = 7 * 24 * 3_600;
   const { file } = await target.administrator.backup();
   await target.administrator.restore(

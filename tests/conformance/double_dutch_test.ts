@@ -1,6 +1,6 @@
 // The rules of docs/internals/compatibility.md section 3, over real sockets against real daemons.
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
-import { startDaemon, startDaemonProcess, steppingClock, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, startDaemonProcess, steppingClock, temporaryDirectory } from "../support/daemon.ts";
 import { withLimit } from "../support/limits.ts";
 import { eventually } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";
@@ -117,17 +117,17 @@ testDutch("[D-8] a draining daemon refuses acquires but accepts releases", async
 Deno.test("[D-8] daemons sharing a directory replace each other after a kill, and keep the lock", async () => {
   using directory = temporaryDirectory();
   await using one = await startDaemonProcess(directory.path);
-  await using two = await startDaemon(directory.path);
+  await using two = await startDaemon(directory.path, [ONE_SERVER]);
   const [first, second] = [new RestPeer(one), new RestPeer(two)];
   const { body: key } = await first.request("GET /getLock/a/1209600");
   match(key, /^.{32}$/);
   equal((await second.request("GET /getLock/a")).body, "false");
-  equal((await second.request(`GET /releaseLock/a/${key}`)).body, "false");
-  const waiting = second.request("GET /getlock?lockname=a&timeout=30");
-  await second.untilWaiting("a", 1);
   one.kill("SIGKILL");
   await one.status;
+  await eventually("the standby is active", async () => (await second.request("GET /readyz")).status === 200);
   equal((await second.request("GET /getLock/a")).body, "false");
+  const waiting = second.request("GET /getlock?lockname=a&timeout=30");
+  await second.untilWaiting("a", 1);
   equal((await second.request(`GET /releaseLock/a/${key}`)).body, "released");
   equal((await waiting).body.lockacquired, true);
 });

@@ -126,21 +126,14 @@ Deno.test("[L-6] a stale lock file is not a lock, whatever it contains", async (
   }
 });
 
-Deno.test("[L-7] a lock granted by another daemon is reported as held by a different process", async () => {
+Deno.test("[L-7] a lock held at another daemon is reported as held by a different process", async () => {
   using directory = temporaryDirectory();
-  await using one = await startDaemon(directory.path, [WITH_LOCK_FILES]);
-  await using two = await startDaemon(directory.path, [WITH_LOCK_FILES]);
+  await using one = await startDaemon(directory.path);
+  await using two = await startDaemon(directory.path);
   using holder = await connectTo(one);
   using peer = await connectTo(two);
   equal((await send(holder, COMMAND.acquire, "a")).Result, RESULT.success);
   const refused = { Result: RESULT.failed, Reason: REASON.otherProcess, IsLocked: true };
-  deepEqual(await send(peer, COMMAND.acquire, "a"), refused);
-  // The result stays the same once the holder note identifies the holder.
-  await using watcher = await connectRaw(two, "tcp");
-  await eventually("the holder is known", async () => {
-    const response = await watcher.request({ id: 2, op: "who", name: "a" });
-    return response.externalHolder;
-  });
   deepEqual(await send(peer, COMMAND.acquire, "a"), refused);
   deepEqual(await send(peer, COMMAND.peek, "a"), { Result: RESULT.success, Reason: "", IsLocked: true });
   deepEqual(await send(peer, COMMAND.release, "a"), {

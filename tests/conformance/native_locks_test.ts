@@ -4,6 +4,9 @@ import { type ErrorCode, isErrorCode } from "../../client/protocol/codes.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { within } from "../support/eventually.ts";
 import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
+import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
+import { WITH_LOCK_FILES } from "../support/daemon.ts";
+import { LIBC } from "../support/store_fixture.ts";
 import { rule } from "../support/protocol_fixture.ts";
 
 /** Summarizes a response as its id and outcome. */
@@ -162,13 +165,18 @@ rule(
     const [holder, other] = [await connect(), await connect()];
     const { token } = await holder.request({ id: 2, op: "acquire", name: "a" });
     await other.request({ id: 2, op: "acquire", name: "b" });
+    // Another program replaces the file, and locks the new one.
     Deno.removeSync(`${directory}/a.lck`);
+    const fd = LIBC.open(`${directory}/a.lck`, "create-new");
+    equal(LIBC.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END), 0);
     const lost = await within("the push", holder.receive());
+    LIBC.close(fd);
     deepEqual(lost, { push: "lost", lock: 2, name: "a", token, reason: "store" });
     equal((await holder.request({ id: 3, op: "release", lock: 2 })).error.code, "NOT_HELD");
     ok((await other.request({ id: 3, op: "acquire", name: "a" })).token > token);
     equal((await other.request({ id: 4, op: "who", name: "b" })).heldCount, 1);
   },
+  [WITH_LOCK_FILES],
 );
 
 rule("[P-70] every error has a documented code and a readable message", async ({ connect }) => {

@@ -1,7 +1,6 @@
 // Value blocks, verify, and holders at other daemons, over both transports, against real daemons.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
-import { eventually } from "../support/eventually.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { rule } from "../support/protocol_fixture.ts";
 
@@ -70,6 +69,7 @@ rule(
     equal((await peer.request({ id: 5, op: "verify", lock: 2 })).error.code, "NOT_HELD");
     equal((await peer.request({ id: 6, op: "who", name: "a" })).heldCount, 0);
   },
+  [WITH_LOCK_FILES],
 );
 
 rule(
@@ -87,60 +87,17 @@ rule(
   },
 );
 
-rule("[P-40] who and BUSY name a holder at another daemon once its note is written", async (fixture) => {
+rule("[P-40] who and BUSY name a holder at another daemon", async (fixture) => {
   const peer = await fixture.connect();
   await using other = await startDaemon(fixture.directory);
   await using holder = await connectRaw(other, fixture.transport, { name: "elsewhere" });
   const { token } = await holder.request({ id: 2, op: "acquire", name: "a", reason: "rebill" });
-  let id = 1;
-  const { external, externalHolder } = await eventually(
-    "the other daemon reads the holder note",
-    async () => {
-      const response = await peer.request({ id: ++id, op: "who", name: "a" });
-      return response.externalHolder ? response : undefined;
-    },
-  );
-  const { client, reason, token: reportedToken, daemon } = externalHolder;
-  deepEqual([external, client, reason, reportedToken], [
-    "EX",
-    { host: "127.0.0.1", name: "elsewhere" },
-    "rebill",
-    token,
-  ]);
-  match(daemon, /\[\d+\]$/);
-  const { error } = await peer.request({ id: ++id, op: "acquire", name: "a", wait: 0 });
+  const { external, held: [party] } = await peer.request({ id: 2, op: "who", name: "a" });
+  deepEqual([external, party.client.name, party.reason, party.token], [null, "elsewhere", "rebill", token]);
+  const { error } = await peer.request({ id: 3, op: "acquire", name: "a", wait: 0 });
   match(error.message, /held in EX by elsewhere/);
   equal(error.blockedBy[0].token, token);
-  await holder.request({ id: 3, op: "release", lock: 2 });
-  equal((await peer.request({ id: ++id, op: "who", name: "a" })).externalHolder, undefined);
 });
-
-rule(
-  "[P-40] a former holder is not reported: a daemon ignores its own note and notes that the kernel contradicts",
-  async (fixture) => {
-    const peer = await fixture.connect();
-    await using other = await startDaemon(fixture.directory);
-    await using holder = await connectRaw(other, fixture.transport, { name: "holder" });
-    await peer.request({ id: 2, op: "acquire", name: "a", reason: "gone" });
-    await eventually("the other daemon reads the holder note", async () => {
-      return (await holder.request({ id: 2, op: "who", name: "a" })).externalHolder;
-    });
-    await peer.request({ id: 3, op: "release", lock: 2 });
-    await holder.request({ id: 3, op: "acquire", name: "a", mode: "PR", reason: "here" });
-    // A lock file holds one note, and the last writer wins.
-    await eventually("the note of the second lock", async () => {
-      return (await peer.request({ id: 4, op: "who", name: "a" })).externalHolder;
-    });
-    await peer.request({ id: 5, op: "acquire", name: "a", mode: "PR", reason: "gone" });
-    await eventually("the note of the third lock", async () => {
-      return (await holder.request({ id: 4, op: "who", name: "a" })).externalHolder;
-    });
-    await peer.request({ id: 6, op: "release", lock: 5 });
-    const { error } = await peer.request({ id: 7, op: "acquire", name: "a", wait: 0 });
-    equal(error.code, "BUSY");
-    equal(JSON.stringify(error).includes("gone"), false, error.message);
-  },
-);
 
 /** Requests pipelined with a bye, and the state that the next client should find. */
 const FINAL_REQUESTS = {

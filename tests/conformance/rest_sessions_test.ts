@@ -217,11 +217,11 @@ testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
   equal((await peer.request("GET /v1/names/a")).body.free, false);
 });
 
-testRest("[H-12] a name held at another daemon on the directory is not free", async (peer) => {
+testRest("[H-12] a name held at another daemon is not free", async (peer) => {
   await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, []);
   const grant = await new RestPeer(other).acquire({ name: "a" });
   const { body } = await peer.request("GET /v1/names/a");
-  deepEqual([body.free, body.external, body.heldCount], [false, "EX", 0]);
+  deepEqual([body.free, body.external, body.heldCount], [false, null, 1]);
   await new RestPeer(other).release(grant);
   equal((await peer.request("GET /v1/names/a")).body.free, true);
 });

@@ -52,23 +52,23 @@ Deno.test("partyTable truncates to the terminal width unless the format is wide"
     expires: NOW + 30_000,
     reason: "a very long reason",
   }] as const;
-  const waiting = [{ session: "s2", request: 3, mode: "EX", since: NOW, daemon: "app4" }] as const;
+  const waiting = [{ session: "s2", request: 3, mode: "EX", since: NOW }] as const;
   const state = { name: "a", held, waiting, heldCount: 1, waitingCount: 1 };
   equal(
     partyTable([state], { ...TABLE_OPTIONS, isWide: true }),
     [
-      "NAME  STATE    MODE   FOR  TOKEN  ENDS    CLIENT  DAEMON  OWNER  LABELS           REASON",
-      "a     held     PR→EX  0s   7      in 30s  s1              job    team=billing,x=  a very long reason",
-      "a     waiting  EX     0s                  s2      app4",
+      "NAME  STATE    MODE   FOR  TOKEN  ENDS    CLIENT  OWNER  LABELS           REASON",
+      "a     held     PR→EX  0s   7      in 30s  s1      job    team=billing,x=  a very long reason",
+      "a     waiting  EX     0s                  s2",
       "",
     ].join("\n"),
   );
   equal(
-    partyTable([state], { ...TABLE_OPTIONS, width: 60 }),
+    partyTable([state], { ...TABLE_OPTIONS, width: 52 }),
     [
-      "NAME  STATE    MODE   FOR  TOKEN  CLIENT  DAEMON  REASON",
-      "a     held     PR→EX  0s   7      s1              a very lo…",
-      "a     waiting  EX     0s          s2      app4",
+      "NAME  STATE    MODE   FOR  TOKEN  CLIENT  REASON",
+      "a     held     PR→EX  0s   7      s1      a very lo…",
+      "a     waiting  EX     0s          s2",
       "",
     ].join("\n"),
   );
@@ -159,16 +159,6 @@ free
 Deno.test("explanationText shows external holders and pending conversions", () => {
   const waiting = [{ ...a, mode: "EX", since: NOW, position: 11, blockedBy: [] }] as const;
   const counts = { heldCount: 0, waitingCount: 1 };
-  const holder = {
-    session: "so",
-    request: 1,
-    mode: "PW",
-    since: NOW - 60_000,
-    token: 7,
-    keptUntil: NOW + 5_000,
-    daemon: "app4[9]",
-    reason: "far",
-  } as const;
   equal(
     explanationText([{ name: "x", held: [], waiting, ...counts, external: "EX" }], NOW),
     "x\n  held  EX  another process\n  11th  EX  billing@app3[7]  for 0s ← another process\n",

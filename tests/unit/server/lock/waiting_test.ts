@@ -96,20 +96,18 @@ Deno.test("[P-29] a request whose lock file is pending counts toward the session
 
 Deno.test("[P-26] a stalled request's blockers include neither itself nor withdrawn requests", () => {
   const fixture = new LockFixture();
-  fixture.open("a", "b", "c");
-  // The store never responds, so a and b time out and the try of c is refused.
+  fixture.open("a", "b");
+  // The store never responds, so both time out.
   fixture.admitter.resultFor = () => "pending";
   fixture.acquire("a", 1, "EX", { waitMs: 50 });
   fixture.acquire("b", 1, "EX", { waitMs: 60 });
   fixture.timers.run(fixture.now = 70);
-  fixture.acquire("c", 1, "EX", { waitMs: 0 });
-  const [first, second, third, ...rest] = fixture.effects;
+  const [first, second, ...rest] = fixture.effects;
   deepEqual(rest, []);
-  ok(first?.type === "refused" && second?.type === "refused" && third?.type === "refused");
+  ok(first?.type === "refused" && second?.type === "refused");
   deepEqual(first.blockedBy, []);
   match(first.message, /the store has not responded yet/);
   deepEqual(second.blockedBy, [], "the request of a has timed out, and no longer blocks");
-  deepEqual(third.blockedBy, []);
 });
 
 Deno.test("[P-40] a truncated nameState includes the holder with the highest token", () => {

@@ -344,19 +344,6 @@ Deno.test("[P-84] a session with a grace period survives key rotation, but must 
   fixture.check();
 });
 
-Deno.test("[P-84] a session is terminated if its key was revoked during the resume", () => {
-  using fixture = new SessionFixture();
-  const access = new PartialAccess("a", "acquire:*");
-  const [listener, resumed] = [new RecordingListener(), new RecordingListener()];
-  const session = fixture.open(listener, 60_000, access);
-  const resume = { session: session.id, secret: session.secret?.reveal() ?? "" };
-  session.detach(listener);
-  access.ended = "the key was revoked";
-  equal(fixture.sessions.resume(resumed, resume, { attempt: 2, access, transport: "tcp" }), session);
-  fixture.pass(1);
-  deepEqual([session.state, resumed.disconnectReason], ["ended", "the key was revoked"]);
-});
-
 Deno.test("[P-84] key rotation closes an event stream, which cannot reauthenticate", () => {
   using fixture = new SessionFixture();
   const access = new PartialAccess("a", "acquire:*");

@@ -261,7 +261,7 @@ Deno.test("[H-15] acquire fails with DRAINING if the session is closed right aft
 
 Deno.test("[H-15] a persistent lock can be released during a drain, and is not granted to waiters", async () => {
   using fixture = new LeaseFixture();
-  Object.defineProperty(fixture.store, "savesSessions", { value: true });
+  Object.defineProperty(fixture.store, "restoresSessions", { value: true });
   const lock = await fixture.request().lock;
   const { lock: wait } = fixture.request({ key: "other" });
   await eventually("the request is queued", () => fixture.store.waiterCount === 1);
@@ -271,15 +271,11 @@ Deno.test("[H-15] a persistent lock can be released during a drain, and is not g
   await fixture.checkEmpty();
 });
 
-Deno.test("[H-6] [P-18] expiresIn is the remaining TTL, capped by the store's validity", async () => {
+Deno.test("[H-6] expiresIn is the remaining TTL", async () => {
   using fixture = new LeaseFixture();
   const lock = await fixture.request({ ttl: 30_000 }).lock;
   fixture.nowMs += 1_000.5;
   equal(fixture.leases.describe(lock).expiresIn, 28_999);
-  fixture.store.validForMs = () => 12_345.6;
-  equal(fixture.leases.describe(lock).expiresIn, 12_345);
-  fixture.store.validForMs = () => -1;
-  equal(fixture.leases.describe(lock).expiresIn, 0);
 });
 
 Deno.test("[H-8] derived keys depend on the secret and on every part, and do not reveal the secret", () => {

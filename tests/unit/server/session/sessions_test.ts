@@ -187,28 +187,6 @@ Deno.test("[P-90] sessions that detach beyond their quota do not starve other cl
   equal(fixture.refusal(GRACE_MS, "eve"), undefined);
 });
 
-Deno.test("[P-91] the lock file quota spans a subject's sessions and leaves room for others", () => {
-  // The fixture allows 100 lock files.
-  using fixture = new SessionFixture();
-  const [eve, ana] = [new PartialAccess("eve", "acquire:*"), new PartialAccess("ana", "acquire:*")];
-  const [listener, other] = [new RecordingListener(), new RecordingListener()];
-  const sessions = [fixture.open(listener, 0, eve), fixture.open(listener, 0, eve)];
-  for (let id = 1; id <= 50; id++) {
-    for (const session of sessions) fixture.acquire(session, id, { name: `${session.id}/${id}` });
-  }
-  equal(fixture.store.lockCount, 76);
-  match(inspect(listener), /eve has reached its quota \(76 of 100, limit: lockFilesMax/);
-  // A name that is already in use needs no additional file.
-  const [first, second] = sessions;
-  fixture.acquire(second!, 51, { name: `${first!.id}/1`, waitMs: Infinity });
-  equal(fixture.store.waiterCount, 1);
-  fixture.acquire(fixture.open(other, 0, ana), 1, { name: "ana/1" });
-  equal(fixture.store.lockCount, 77);
-  first!.end();
-  fixture.acquire(second!, 52, { name: "another" });
-  equal(fixture.store.holdingsOf(second!.id).locks.some(({ lock }) => lock === 52), true);
-});
-
 Deno.test("[P-15] the grace period is capped at graceMsMax", () => {
   using fixture = new SessionFixture({ graceMsMax: 5_000 });
   equal(fixture.open(new RecordingListener(), GRACE_MS).graceMs, 5_000);

@@ -85,6 +85,26 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
   });
 }
 
+Deno.test("[P-91] the lock file quota spans an account's sessions and leaves room for others", async () => {
+  // The fixture allows 100 lock files.
+  await using harness = STORE_HARNESSES["a directory"]();
+  const { store, effects } = harness;
+  const [ana, first, second] = ["ana", "eve1", "eve2"] as [SessionId, SessionId, SessionId];
+  for (const id of [ana, first, second]) store.openSession(id, undefined, 0, { account: id.slice(0, 3) });
+  let request = 0;
+  const lock = (session: SessionId, name: string) => {
+    store.acquire({ session, request: ++request, names: [name], mode: "PR", waitMs: 0 }, 0);
+    return effects.at(-1)?.type;
+  };
+  for (let index = 0; index < 50; index++) for (const id of [first, second]) lock(id, `${id}-${index}`);
+  equal(store.lockCount, 76);
+  match(JSON.stringify(effects.at(-1)), /eve has reached its quota \(76 of 100, limit: lockFilesMax/);
+  equal(lock(second, "eve1-0"), "granted", "a name that is in use needs no additional file");
+  equal(lock(ana, "ana-0"), "granted");
+  store.endSession(first, 0);
+  equal(lock(second, "another"), "granted");
+});
+
 /** Gives 32 names ten holders each, with yield notices. Returns a function that waits for all the names. */
 async function withYieldingHolders(harness: StoreHarness): Promise<(request: number) => void> {
   const names = Array.from({ length: 32 }, (_, index) => `y${index}`);
