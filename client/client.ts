@@ -136,7 +136,7 @@ export type OnceResult<T> =
 export interface BreakOptions {
   /** The fencing token of the locks to break. */
   readonly token: number;
-  /** The semaphore slot to break, needed when several slots have the same token. Default: any slot. */
+  /** Break the lock only if it holds this semaphore slot. Default: any slot. */
   readonly slot?: number | undefined;
   /** Explanation that is sent to the holders and written to the audit log. */
   readonly reason: string;
@@ -805,7 +805,7 @@ export class Client extends Requester implements AsyncDisposable {
 
   /**
    * Returns the wait chain for a name: first the name itself, then the names that its holders are waiting
-   * for, and so on, up to 20 names. Like {@link who}, it covers only one daemon's sessions.
+   * for, and so on, up to 20 names.
    *
    * @throws the same errors as {@link who}.
    */

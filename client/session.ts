@@ -161,7 +161,7 @@ export class Session implements ConnectionListener, LockSession {
     return this.#handshaking !== undefined;
   }
 
-  /** Whether there are no locks and no pending requests, which a cluster might already have granted. */
+  /** Whether there are no locks and no pending requests, which the server might already have granted. */
   get isIdle(): boolean {
     return this.locks.size === 0 && !this.requests.isWaiting;
   }

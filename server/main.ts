@@ -115,7 +115,7 @@ The server runs the same checks at startup, except for the test with a second pr
       operands: "TOKEN",
       summary: "Make all future fencing tokens exceed TOKEN",
       description:
-        `Raises the fencing tokens of a store above TOKEN, and never lowers them. If a store was lost without a backup, pass the highest token that your resources have seen. Stop a directory's servers first. With etcd, restart the active server afterwards.`,
+        `Raises the fencing tokens of a store above TOKEN, and never lowers them. If a store was lost without a backup, pass the highest token that your resources have seen. Stop the servers of a local directory first. With etcd, restart the active server afterwards.`,
       options: showingOnly(/^(directory|etcd|config)$/),
       examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After losing a store"]],
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
@@ -128,7 +128,7 @@ The server runs the same checks at startup, except for the test with a second pr
       description:
         `A server grants no locks while its journal is damaged, because the damaged part may record locks that are still held. This command discards that part. First stop the clients that may hold locks, or wait until their locks have expired.
 
-Pass the options of "serve" that select the store. With etcd, leave the servers running.`,
+Pass the options of "serve" that select the store. With NFS or etcd, leave the servers running.`,
       options: showingOnly(/^(directory|etcd|config)$/),
       examples: [["distrilock repair --directory /srv/locks", "After the server has reported damage"]],
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).repair(args),

@@ -73,7 +73,7 @@ const TOKEN_OPTION: OptionSpec = { name: "token", value: "N", help: "The lock's 
 const SLOT_OPTION: OptionSpec = {
   name: "slot",
   value: "N",
-  help: "Match only this semaphore slot; different slots can have the same token",
+  help: "Match only this semaphore slot",
 };
 const AUDIT_REASON_OPTION: OptionSpec = {
   name: "reason",
@@ -411,7 +411,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
     operands: "[NAME]",
     summary: "Release a lock taken with acquire",
     description:
-      "Releases the lock and deletes the key file. Exits with 76 if the lock was already lost, which means that some work may have run unprotected. The file is then kept, because the lock may be on another server. Does nothing if the file is missing or empty.",
+      "Releases the lock and deletes the key file. Exits with 76 if the lock was already lost, which means that some work may have run unprotected. The file is then kept, in case --server named the wrong servers. Does nothing if the file is missing or empty.",
     options: [...KEY_OPTIONS, ...SERVER_OPTIONS],
     examples: [["distrilock release --key-file deploy.key", "Last step of a CI job, even if the job failed"]],
     run: release,
@@ -566,7 +566,7 @@ The lock can be lost right after the check. For full protection, have the resour
     operands: "",
     summary: "Show server status and cluster health",
     description:
-      "Shows the server's version, uptime, guarantee level, usage counts and certificate expiry. In a cluster, also shows each server and etcd member, and how many more failures the cluster tolerates. Add -o wide to include the limits.",
+      "Shows the server's version, uptime, guarantee level, usage counts and certificate expiry. With several servers, also shows each of them. With etcd, also shows its members and how many more failures the cluster tolerates. Add -o wide to include the limits.",
     options: [{ name: "check", help: "Exit with 1 if the server or cluster is degraded" }, ...QUERY_OPTIONS],
     examples: [["distrilock status --check", "Check a cluster before restarting a server"], [
       "distrilock status -o json | jq .counts.waiters",
@@ -580,7 +580,7 @@ The lock can be lost right after the check. For full protection, have the resour
     operands: "NAME --token N --reason TEXT",
     summary: "Force-release another client's lock",
     description:
-      'Force-releases the locks on NAME that have this fencing token and notifies their holders. Use it when a holder is dead or stuck. Get the token from "distrilock who". If the lock has changed hands since, nothing is released and the exit code is 76. With -o json, prints the former holders.',
+      'Force-releases the lock on NAME that has this fencing token and notifies its holder. Use it when a holder is dead or stuck. Get the token from "distrilock who". If the lock has changed hands since, nothing is released and the exit code is 76. With -o json, prints the former holder.',
     options: [TOKEN_OPTION, SLOT_OPTION, AUDIT_REASON_OPTION, ...QUERY_OPTIONS],
     examples: [["distrilock break deploy --token 1805 --reason 'app3 crashed'", "Free a dead host's lock"]],
     run: breakLock,
@@ -602,7 +602,7 @@ The lock can be lost right after the check. For full protection, have the resour
     operands: "",
     summary: "Shut the server down gracefully",
     description:
-      "The server stops accepting sessions and granting locks, then exits once all locks are released or its --drain-timeout expires. This command returns immediately. With -o json, prints the remaining milliseconds as closesIn.",
+      "The server stops accepting sessions and granting locks, then exits once all locks are released or its --drain-timeout expires. Leases and locks with a grace period pass to the other servers instead, if there are any. This command returns immediately. With -o json, prints the remaining milliseconds as closesIn.",
     options: QUERY_OPTIONS,
     examples: [["distrilock drain --server distrilock://app3", "Drain app3 before powering it off"]],
     run: drain,
@@ -613,7 +613,7 @@ The lock can be lost right after the check. For full protection, have the resour
     operands: "SERVER",
     summary: "Stop reporting a retired server as down",
     description:
-      "A cluster remembers its servers, and is degraded while one of them is down. Run this after removing a server without replacing it. etcd's membership does not change. Exits with 1 if no server of that name is down.",
+      "A store remembers its servers, and is degraded while one of them is down. Run this after removing a server without replacing it. etcd's membership does not change. Exits with 1 if no server of that name is down.",
     options: SERVER_OPTIONS,
     examples: [["distrilock forget lock4", "After shrinking a cluster"]],
     run: forget,

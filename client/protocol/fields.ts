@@ -187,11 +187,11 @@ export interface NameState {
   readonly slots?: number;
 }
 
-/** The holders and waiters of a name, here and in other processes. */
+/** The holders and waiters of a name, including external programs. */
 export interface NameReport extends NameState {
   /**
-   * The strongest mode that other processes appear to hold, or null: `EX` if they block everyone, `PR` if
-   * readers are still allowed. This comes from the kernel, which reports neither the holder nor the time.
+   * The mode of another program's lock on the name's lock file, or null: `EX` for a write lock, and `PR` for
+   * a read lock. This comes from the kernel, which reports neither the holder nor the time.
    */
   readonly external: Mode | null;
   /** Holders of tree locks on ancestors or descendants of the name, if any. */
@@ -463,7 +463,7 @@ export interface SessionState {
 /** The status of a daemon. */
 export interface DaemonStatus {
   readonly version: string;
-  /** The name of the daemon. In a cluster, that is the active one. */
+  /** The name of the active daemon. */
   readonly server: string;
   /** The name of the standby that has forwarded the request, if any. */
   readonly via?: string | undefined;
@@ -532,7 +532,7 @@ export interface Health {
   readonly problems: readonly string[];
   /** What needs attention before it fails, as sentences. */
   readonly warnings: readonly string[];
-  /** How many more hosts can fail without stopping the service. Present only in a cluster. */
+  /** How many more hosts can fail without stopping the service. Present only with etcd. */
   readonly failuresTolerated?: number | undefined;
   readonly servers: readonly ServerHealth[];
   readonly etcdMembers: readonly EtcdMemberHealth[];

@@ -28,7 +28,7 @@ export const SCENARIOS: readonly Scenario[] = [
     },
   },
   {
-    title: "A daemon is killed with SIGKILL: its holders are notified and its locks are released",
+    title: "The active daemon is killed: a holder without a grace period is notified, and its lock passes on",
     async run(fixture) {
       const [here, there] = [await fixture.daemon(), await fixture.daemon()];
       const held = await (await fixture.client(here, { name: "holder" })).acquire("invoice/42");
@@ -72,36 +72,28 @@ export const SCENARIOS: readonly Scenario[] = [
     },
   },
   {
-    title: "A daemon drains: waiters move to another daemon while holders finish",
+    title: "The active daemon stops: a standby takes over, and a holder with a grace period keeps its lock",
     async run(fixture) {
-      const [here, there] = [await fixture.daemon(), await fixture.daemon()];
-      const holder = await fixture.client(here, { name: "holder" });
+      const [active, standby] = [await fixture.daemon(), await fixture.daemon()];
+      const holder = await fixture.client(standby, { name: "holder", grace: "10s" });
       const lock = await holder.acquire("invoice/42");
-      const waiting = (await fixture.client(here, { name: "waiter" })).acquire("invoice/42").catch((
-        error: unknown,
-      ) => error);
+      const waiting = (await fixture.client(standby, { name: "waiter", grace: "10s" })).acquire("invoice/42");
       while ((await holder.who("invoice/42")).waitingCount === 0);
-      here.kill("SIGTERM");
-      const refusal = await waiting;
-      fixture.expect(
-        refusal instanceof LockError && refusal.code === "DRAINING",
-        "the waiter received DRAINING",
-      );
-      fixture.log(`the waiter received ${(refusal as LockError).code}; the lock is still held: ${lock.held}`);
-      const elsewhere = (await fixture.client(there, { name: "waiter" })).acquire("invoice/42");
+      active.kill("SIGTERM");
+      fixture.expect((await active.ended).code === 0, "the daemon exited with status 0");
+      fixture.expect(await lock.verify(), "the lock was kept");
+      fixture.log(`the standby has taken over; the lock is still held with token ${lock.token}`);
       await lock.release();
-      fixture.log(`released; the other daemon granted the lock with token ${(await elsewhere).token}`);
-      fixture.expect((await here.ended).code === 0, "the daemon exited with status 0");
+      fixture.log(`released; the waiter was granted the lock with token ${(await waiting).token}`);
     },
   },
   {
-    title: "The file of a held lock is deleted: the holder is notified",
+    title: "The file of a held lock is deleted: verifying the lock reports its loss",
     async run(fixture) {
       const daemon = await fixture.daemon();
       const lock = await (await fixture.client(daemon, { name: "holder" })).acquire("nightly");
-      const lost = new Promise((resolve) => lock.signal.addEventListener("abort", resolve));
       Deno.removeSync(`${fixture.directory}/nightly.lck`);
-      await lost;
+      fixture.expect(!await lock.verify(), "the lock was lost");
       fixture.log(`lost: ${(lock.signal.reason as Error).message}`);
     },
   },

@@ -6,8 +6,7 @@
  * wait of B ahead of it. Only a request that waits or passes other waiters can create a cycle, so each such
  * request is checked first, and refused if it would deadlock.
  *
- * Detection is limited to one lock table. It misses cycles that span two daemons on a shared directory, and
- * cycles through an any-of request.
+ * Cycles through an any-of request are not detected.
  *
  * Source: R. C. Holt, "Some Deadlock Properties of Computer Systems", ACM Computing Surveys 4 (3), 1972.
  *

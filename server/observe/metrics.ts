@@ -159,7 +159,7 @@ export const METRICS: readonly Metric[] = [
   ),
   gauge(
     "active",
-    "0 on a cluster's standby, whose lock metrics are then empty. Otherwise 1.",
+    "0 on a standby, whose lock metrics are then empty. Otherwise 1.",
     ({ isActive }) => Number(isActive()),
   ),
   gauge(

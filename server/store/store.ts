@@ -1,7 +1,7 @@
 /**
  * The interface between sessions and the store that enforces mutual exclusion. Commands are method calls, and
  * all results are emitted as effects. Only queries of lock files on NFS respond asynchronously.
- * `docs/internals/design/0001-store-interface.md` has the rationale.
+ * `docs/internals/design/0025-code-organisation.md` has the rationale.
  *
  * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
  *   for the acquire, then `cancelled`.
