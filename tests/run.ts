@@ -4,8 +4,8 @@
  * - By default, runs every test except the NFS tests (`deno task nfs`).
  * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out `tests/e2e/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
- * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`) or on
- *   etcd (`etcd-standby`).
+ * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`) or
+ *   on etcd (`etcd-standby`).
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
  * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The

@@ -21,7 +21,9 @@ import { raiseNfsTokens } from "../store/directory/nfs/repair.ts";
 import { FLOOR_MAX } from "../store/token_floor.ts";
 import { startThreads } from "./repair.ts";
 
-/** Resolves to the text to print. Rejects with a UsageError, a DirectoryError, an EtcdFault or an OS error. */
+/**
+ * Resolves to the text to print. Rejects with a UsageError, a DirectoryError, an EtcdFault or an OS error.
+ */
 export async function runRaiseTokens(argv: readonly string[], env: ReadVariable): Promise<string> {
   const args = new ParsedArgs(argv, { name: "raise-tokens", operands: "TOKEN", options: configOptions() });
   const text = args.operands.join(" ");

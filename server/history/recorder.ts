@@ -6,7 +6,7 @@
  *
  * @module
  */
-import type { HistoryBlocker, HistoryGap, Party } from "../../client/protocol/messages.ts";
+import type { HistoryBlocker, HistoryGap } from "../../client/protocol/messages.ts";
 import type { Ending } from "../lock/commands.ts";
 import { publicSessionId } from "../lock/minimum_hold.ts";
 import type { TableObserver } from "../lock/observer.ts";

@@ -23,8 +23,8 @@ export type Admission = number | "external" | Fault;
 /** Decides whether a grant that the table allows can be made. */
 export interface Admitter {
   /**
-   * Admits `candidate`. `union` combines all modes that would then be held on its name. Nothing changes unless
-   * the result is a token, which exceeds all earlier ones.
+   * Admits `candidate`. `union` combines all modes that would then be held on its name. Nothing changes
+   * unless the result is a token, which exceeds all earlier ones.
    */
   admit(candidate: Candidate, union: Mode): Admission;
 
@@ -38,8 +38,8 @@ export interface Admitter {
   hasLockFile(name: string): boolean;
 
   /**
-   * Whether a name is `"external"` only because an NFS worker has not reported on its file yet. The store calls
-   * `LockTable.conclude` after each report.
+   * Whether a name is `"external"` only because an NFS worker has not reported on its file yet. The store
+   * calls `LockTable.conclude` after each report.
    */
   isPending(name: string): boolean;
 
@@ -53,8 +53,8 @@ export interface Admitter {
   closeValue(name: string, how: "released" | "died"): void;
 
   /**
-   * Why nothing can be granted at the moment, if that is the case. A request without a holder ahead of it then
-   * fails with STORE_UNAVAILABLE instead of being reported as blocked.
+   * Why nothing can be granted at the moment, if that is the case. A request without a holder ahead of it
+   * then fails with STORE_UNAVAILABLE instead of being reported as blocked.
    */
   readonly outage: string | undefined;
 }

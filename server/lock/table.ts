@@ -160,7 +160,7 @@ export class LockTable {
     this.#limits = limits;
     this.#epochMs = epochMs;
     this.#fileQuotas = new Quotas("lockFilesMax", limits.lockFilesMax ?? Infinity);
-    this.#lockQuotas = new Quotas("locksMax", limits.locksMax ?? Infinity);
+    this.#lockQuotas = new Quotas("--locks-max", limits.locksMax ?? Infinity);
     this.#metadataQuotas = new Quotas("--data-bytes-max", limits.dataBytesMax ?? Infinity);
   }
 
@@ -682,8 +682,8 @@ export class LockTable {
   }
 
   /**
-   * The any-of variant of `#reserve`. Requests admission for the required number of names, and drops the other
-   * entries from the request.
+   * The any-of variant of `#reserve`. Requests admission for the required number of names, and drops the
+   * other entries from the request.
    */
   #reserveSome(request: LockRequest): ReserveOutcome {
     const { entries, requiredCount } = request;
@@ -703,8 +703,8 @@ export class LockTable {
   }
 
   /**
-   * The semaphore variant of `#reserve`. Requests admission for the lowest free slots, beginning at `from`, and
-   * makes them the request's entries.
+   * The semaphore variant of `#reserve`. Requests admission for the lowest free slots, beginning at `from`,
+   * and makes them the request's entries.
    */
   #reserveSlots(request: LockRequest, from: number): ReserveOutcome | "blocked" {
     const { session, command, requiredCount } = request;

@@ -89,8 +89,8 @@ export class AsyncSession implements SessionListener {
     const { store, clock } = context.sessions;
     restored.#session = session;
     session.listener = restored;
-    // Avoid reusing the previous daemon's request ids. Only those of acquires are journaled, but all are below
-    // the current Unix time in milliseconds.
+    // Avoid reusing the previous daemon's request ids. Only those of acquires are journaled, but all are
+    // below the current Unix time in milliseconds.
     restored.lastRequest = Math.max(Math.ceil(clock.wallMs()), store.highestIdOf(session.id));
     return restored;
   }

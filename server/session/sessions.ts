@@ -268,7 +268,8 @@ export class Sessions {
   ): Session | undefined {
     if (this.refusal(listener, options)) return undefined;
     const { access, transport = "tcp", lease, isQueryOnly } = options;
-    // A lease session is never detached. Its grace period makes the store protect each lease for its whole TTL.
+    // A lease session is never detached. Its grace period makes the store protect each lease for its whole
+    // TTL.
     const leaseGraceMs = this.store.restoresSessions ? LIFE_MS_MAX : 0;
     const graceMs = lease ? leaseGraceMs : this.graceFor(options.graceMs);
     const id = (lease?.sessionId ?? this.#options.newId()) as SessionId;

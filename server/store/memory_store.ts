@@ -1,7 +1,7 @@
 /**
  * The store of the active daemon: a lock table, one token counter and a map of values. A free name without a
- * value takes no space. The daemon's term adds {@link Persistence} and, on a directory, lock files. This module
- * does no I/O, and also runs on Node.
+ * value takes no space. The daemon's term adds {@link Persistence} and, on a directory, lock files. This
+ * module does no I/O, and also runs on Node.
  *
  * @module
  */

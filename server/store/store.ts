@@ -70,8 +70,8 @@ export interface Holdings {
 /**
  * Stores locks and sessions. Times are monotonic milliseconds.
  *
- * `MemoryStore` is the only implementation. This interface hides what that class inherits from the lock table,
- * such as its mutable queues and the callbacks of its lock files, from the session layer.
+ * `MemoryStore` is the only implementation. This interface hides what that class inherits from the lock
+ * table, such as its mutable queues and the callbacks of its lock files, from the session layer.
  */
 export interface Store {
   /** The mechanism that enforces mutual exclusion. */

@@ -180,7 +180,7 @@ class Run {
 
   #counts(): string {
     const { operations = 0, grants = 0, lost = 0 } = this.#load ?? {};
-    const { store, locks } = this.#options;
+    const { locks } = this.#options;
     return [
       `${operations} operations`,
       `${grants} grants`,
@@ -206,7 +206,7 @@ class Run {
 const options = readOptions();
 if (options.store === "etcd" && !hasTool("etcd")) {
   console.error(
-    "Cannot run --store etcd: etcd is not on the PATH. Install etcd 3.5, or pass --store local.",
+    "Cannot run --store etcd: etcd is not on the PATH. Install etcd 3.5, or pass --store directory.",
   );
   Deno.exit(69);
 }

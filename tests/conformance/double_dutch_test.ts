@@ -1,6 +1,12 @@
 // The rules of docs/internals/compatibility.md section 3, over real sockets against real daemons.
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
-import { ONE_SERVER, startDaemon, startDaemonProcess, steppingClock, temporaryDirectory } from "../support/daemon.ts";
+import {
+  ONE_SERVER,
+  startDaemon,
+  startDaemonProcess,
+  steppingClock,
+  temporaryDirectory,
+} from "../support/daemon.ts";
 import { withLimit } from "../support/limits.ts";
 import { eventually } from "../support/eventually.ts";
 import { readToEnd } from "../support/hostile_input.ts";

@@ -323,7 +323,7 @@ testRest(
     const two = await peer.acquire({ name: "b" });
     const refused = await peer.request("POST /v1/locks", { body: { name: "c" } });
     deepEqual(codeOf(refused), [429, "LIMIT"]);
-    match(refused.body.detail, /locksMax/);
+    match(refused.body.detail, /--locks-max/);
     await peer.release(one);
     await peer.acquire({ name: "c" });
     equal((await peer.request(`GET /v1/locks/${two.lock}`, { key: two.key })).status, 200);
@@ -375,7 +375,7 @@ Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", asyn
     streams.defer(() => response.body?.cancel());
     return "ok";
   };
-  for (const [send, limit] of [[lock, "locksMax"], [listen, "eventStreamsMax"]] as const) {
+  for (const [send, limit] of [[lock, "--locks-max"], [listen, "eventStreamsMax"]] as const) {
     const responses = [];
     for (let count = 0; count < 8; count++) responses.push(await send("eve"));
     deepEqual(responses.slice(0, 7), Array(7).fill("ok"));
@@ -400,7 +400,7 @@ testRest(
       return detail;
     };
     for (let count = 0; count < 7; count++) equal(await lock("127.0.0.2"), "ok");
-    match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: locksMax/);
+    match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: --locks-max/);
     equal(await lock("127.0.0.3"), "ok");
   },
   ["--locks-max", "8"],

@@ -101,7 +101,7 @@ Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its contai
   const hoard = async () => {
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
-  await rejects(hoard, { code: "LIMIT", message: /reached its quota \(\d+ of 1024, limit: locksMax/ });
+  await rejects(hoard, { code: "LIMIT", message: /reached its quota \(\d+ of 1024, limit: --locks-max/ });
   await using configured = await start("--connections-max=200");
   const limitsOf = async (server: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(server).request("GET /v1/status");

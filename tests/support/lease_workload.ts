@@ -17,7 +17,7 @@ export async function useLease(checker: Checker, client: Client, request: Reques
   const lease = await acquire(checker, client, request);
   const observed = observe(lease);
   if (!observed.held) return;
-  const hold = checker.granted(request, observed);
+  checker.granted(request, observed);
   for (let steps = random.below(4); steps > 0 && observed.held; steps--) {
     await world.sleep(random.ms(ttl));
     const renewal = random.oneIn(2) && observed.lease.renew(random.pick([undefined, ttl, ttl / 2]));

@@ -282,7 +282,9 @@ export class FixtureDaemon {
     this.#journal.close();
   }
 
-  /** Simulates SIGKILL. The descriptors are private, so this closes the journal and undoes what that wrote. */
+  /**
+   * Simulates SIGKILL. The descriptors are private, so this closes the journal and undoes what that wrote.
+   */
   kill(): void {
     if (!this.#isAlive) return;
     const paths = (["owner", "journal"] as const).map((name) => pathOf(this.#fixture.directory, name));

@@ -130,8 +130,12 @@ export function checkDirectory(options: CheckOptions): Finding[] {
     const isInaccessible = probeFindings.some(({ check, verdict }) =>
       check === "writing" && verdict === "fail"
     );
-    // On NFS, a plain open would give this host a delegation on a file that other hosts need.
-    const open = (path: string) => facts ? calls.openDirect(path, "existing") : calls.open(path, "existing");
+    // On NFS, a plain open would give this host a delegation on a file that other hosts need. Opening the
+    // settings for writing would wait for the delegation of a dead host.
+    const open = (path: string) => {
+      if (path.endsWith(`/${PRIVATE_DIRECTORY}/settings`)) return calls.openForReading(path);
+      return facts ? calls.openDirect(path, "existing") : calls.open(path, "existing");
+    };
     return [
       ...checkFileSystem(calls, fd),
       ...nfsFindings,

@@ -10,7 +10,9 @@ import { checkFormat, pathOf } from "./owner.ts";
 export interface Settings {
   /** With two kinds of election, two daemons would be active. */
   readonly election: "local" | "nfs";
-  /** Otherwise a failover would stop excluding external programs. Absent for a command that grants nothing. */
+  /**
+   * Otherwise a failover would stop excluding external programs. Absent for a command that grants nothing.
+   */
   readonly lockFiles?: boolean;
 }
 

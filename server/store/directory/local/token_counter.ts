@@ -19,7 +19,9 @@ export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
 const COPY_BYTES = 4_096;
 const COPY_OFFSETS = [0, COPY_BYTES];
 
-/** Returns a number that no token of the directory has exceeded. Throws a DirectoryError if that is unknown. */
+/**
+ * Returns a number that no token of the directory has exceeded. Throws a DirectoryError if that is unknown.
+ */
 export function readFloor(file: Deno.FsFile, path: string, wallMs: number): number {
   const highest = Math.max(...readLimits(file));
   if (highest < 0 && file.statSync().size > 0) {

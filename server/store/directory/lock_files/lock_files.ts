@@ -80,7 +80,9 @@ export class LockFile {
 export abstract class LockFiles {
   protected readonly host: LockFilesHost;
   protected readonly files = new ChurnMap<string, LockFile>();
-  /** The files that were refused, restored or found unlocked, and must be tried again. The next one is first. */
+  /**
+   * The files that were refused, restored or found unlocked, and must be tried again. The next one is first.
+   */
   protected readonly polled = new Set<LockFile>();
   protected readonly timer: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.onTimer(now) };
   readonly #log: Log;

@@ -318,7 +318,8 @@ export class NfsJournal implements Term, JournalSink {
   async #switchTo(segment: Segment): Promise<void> {
     const { terms, term, file } = this.#options;
     await this.#retry(() => terms.writePointer(file, { segment: segment.number, bytes: segment.bytes }));
-    // A later term that has read the old pointer has sealed this term before, and still needs the old segment.
+    // A later term that has read the old pointer has sealed this term before, and still needs the old
+    // segment.
     await this.#retry(() => this.#confirm());
     const closed = this.#segment ? terms.files.close(this.#segment.file) : Promise.resolve();
     this.#segment = segment;

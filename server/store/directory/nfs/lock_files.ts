@@ -231,7 +231,9 @@ export class NfsLockFiles extends LockFiles {
     wake();
   }
 
-  /** Reports a round's results to the table. Returns whether more files of holders are worth trying at once. */
+  /**
+   * Reports a round's results to the table. Returns whether more files of holders are worth trying at once.
+   */
   #finishRound({ startMs, tries, queries, locks, inspected }: Round, now: number): boolean {
     const faults = this.#faults = new Map<LockFile, Fault>();
     const retried: string[] = [];

@@ -29,8 +29,8 @@ export interface HostIdentity {
 }
 
 /**
- * Whether two different hosts have the same NFS client identity. The server treats them as one host that keeps
- * rebooting, so each silently destroys the other's locks.
+ * Whether two different hosts have the same NFS client identity. The server treats them as one host that
+ * keeps rebooting, so each silently destroys the other's locks.
  */
 export function identitiesCollide(one: HostIdentity, other: HostIdentity): boolean {
   const sameName = one.hostname === other.hostname && one.identifier === other.identifier;

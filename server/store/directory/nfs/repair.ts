@@ -1,6 +1,6 @@
 /**
- * Inspects and changes the journal on NFS from outside the daemons. A change takes a term of its own, so it is
- * safe while daemons are running, and costs them one failover.
+ * Inspects and changes the journal on NFS from outside the daemons. A change takes a term of its own, so it
+ * is safe while daemons are running, and costs them one failover.
  *
  * @module
  */

@@ -2,8 +2,8 @@
  * The files of the terms on NFS, and the steps that read or change them. `docs/internals/design/0016-nfs.md`
  * has the protocol and its safety argument.
  *
- * - `terms/T` is the *term file* of term T. It has three blocks: the *seal*, which only later terms write, the
- *   *pointer* to the current segment, and the daemon's *status*. It is never deleted or renamed.
+ * - `terms/T` is the *term file* of term T. It has three blocks: the *seal*, which only later terms write,
+ *   the *pointer* to the current segment, and the daemon's *status*. It is never deleted or renamed.
  * - `terms/T.K` is a *segment*: a snapshot, followed by one line for each batch.
  *
  * @module
@@ -234,9 +234,10 @@ export class Terms {
     let start = 0;
     let rest: Uint8Array = new Uint8Array();
     try {
-      for (let chunk; !chunk || chunk.length === CHUNK_BYTES;) {
+      for (let isAtEnd = false; !isAtEnd;) {
         await pause();
-        chunk = await this.files.read(file, start + rest.length, CHUNK_BYTES);
+        const chunk = await this.files.read(file, start + rest.length, CHUNK_BYTES);
+        isAtEnd = chunk.length < CHUNK_BYTES;
         const [bytes, offset] = [rest = Buffer.concat([rest, chunk]), start];
         for (const { records, end } of decodeLines(bytes)) {
           for (const record of records ?? []) into.apply(record as JournalRecord | Stamp);

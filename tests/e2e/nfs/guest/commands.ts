@@ -66,18 +66,6 @@ Deno.test("[I-1] openDirectory connects to the daemon on another host", async ()
   equal(await (await hosts.connect("b")).tryAcquire("job"), null);
 });
 
-Deno.test("[I-12] a client of openDirectory reports its loss while its own mount hangs", async () => {
-  await using hosts = await TwoHosts.start();
-  const client = await openDirectory(mountOf("a") + hosts.directory);
-  const { signal } = await client.acquire("job/nightly");
-  const rival = await hosts.connect("b");
-
-  await using _fault = await cutNfs("a");
-  await rival.acquire("job/nightly", { wait: 60_000 });
-  ok(signal.aborted);
-  await client.close();
-});
-
 Deno.test("[I-1] openDirectory on two hosts shares one helper, and replaces it when it dies", async () => {
   const directory = exportedDirectory();
   const [onA, onB] = [mountOf("a") + directory, mountOf("b") + directory];
@@ -94,4 +82,17 @@ Deno.test("[I-1] openDirectory on two hosts shares one helper, and replaces it w
   await killHelpers(onA);
   ok(await lock.verify());
   equal(await other.tryAcquire("job"), null);
+});
+
+// This test comes last, because the mount takes a while to recover.
+Deno.test("[I-12] a client of openDirectory reports its loss while its own mount hangs", async () => {
+  await using hosts = await TwoHosts.start();
+  const client = await openDirectory(mountOf("a") + hosts.directory);
+  const { signal } = await client.acquire("job/nightly");
+  const rival = await hosts.connect("b");
+
+  await using _fault = await cutNfs("a");
+  await rival.acquire("job/nightly", { wait: 60_000 });
+  ok(signal.aborted);
+  await client.close();
 });

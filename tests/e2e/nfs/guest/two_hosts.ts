@@ -64,7 +64,9 @@ export class TwoHosts implements AsyncDisposable {
   }
 }
 
-/** On each host, a client holds locks, and others contend for a plain name and for one without a lock file. */
+/**
+ * On each host, a client holds locks, and others contend for a plain name and for one without a lock file.
+ */
 export class Workload implements AsyncDisposable {
   readonly #held: Lock[] = [];
   readonly #holds: Hold[] = [];

@@ -23,7 +23,7 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
     await harness.settle();
     equal(store.lockCount, 1_501);
     const refused = harness.effects.filter((effect) => effect.type === "refused");
-    match(refused[0]?.message ?? "", /eve has reached its quota \(1501 of 2000, limit: locksMax/);
+    match(refused[0]?.message ?? "", /eve has reached its quota \(1501 of 2000, limit: --locks-max/);
     lock(ana!, 1);
     await harness.settle();
     deepEqual(store.countsOf(ana!), { locks: 1, waits: 0 });

@@ -79,7 +79,9 @@ Deno.test("compactions and takeovers leave one segment, and every term file", as
   match(written.join(" "), /^1 2 2\.[2-9]$/);
 });
 
-/** Returns a directory whose only segment has a snapshot with "old", and then the batches "one" and `last`. */
+/**
+ * Returns a directory whose only segment has a snapshot with "old", and then the batches "one" and `last`.
+ */
 async function writeJournal(last: string): Promise<{ nfs: FakeNfs; segment: { bytes: Uint8Array } }> {
   const nfs = new FakeNfs();
   using first = new FakeTerm(nfs, 1);
