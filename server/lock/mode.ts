@@ -6,7 +6,7 @@
  *
  * @module
  */
-import { CONFLICTS, covers, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
+import { CONFLICTS, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
 
 const { CW, PR, PW, EX } = MODE_BIT;
 

@@ -22,7 +22,7 @@ import { assert } from "../runtime/assert.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { Quotas } from "../runtime/quotas.ts";
-import { find, getOrCreate } from "../runtime/portable.ts";
+import { getOrCreate } from "../runtime/portable.ts";
 import type { Acquire, SessionId, SessionParams } from "./commands.ts";
 import { isKeptSession } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
