@@ -6,9 +6,7 @@ import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import type { Finding } from "../../server/store/doctor/finding.ts";
 import { connect } from "../../client/mod.ts";
-import { lockFileName } from "../../server/store/directory/file_names.ts";
 import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
-import { eventually } from "../support/eventually.ts";
 
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const SHARED_MEMORY = "/dev/shm";
@@ -149,36 +147,25 @@ Deno.test("doctor suggests group membership or chown for inaccessible files", {
 });
 
 Deno.test(
-  "a daemon that cannot open a lock file suggests chown at startup and in /readyz, and serves other names",
+  "a daemon that cannot open a lock file suggests chown at startup, and serves other names",
   {
     ignore: !IS_ROOT,
   },
   async () => {
     using directory = temporaryDirectory();
-    for (const name of ["job", `${"a/".repeat(99)}a`]) {
-      const path = `${directory.path}/${lockFileName(name)}`;
-      Deno.writeTextFileSync(path, "", { mode: 0o600 });
-      Deno.chownSync(path, NOBODY, NOBODY);
-    }
+    Deno.writeTextFileSync(`${directory.path}/job.lck`, "", { mode: 0o600 });
+    Deno.chownSync(`${directory.path}/job.lck`, NOBODY, NOBODY);
     await using daemon = await startDaemonProcess(directory.path, [], {}, [], [
       "setpriv",
       "--bounding-set=-all",
     ]);
     match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
-    const ready = () => fetch(`http://127.0.0.1:${daemon.httpPort}/readyz?verbose`);
-    await eventually(
-      "/readyz reports both files before any request",
-      async () => /denied for 2 lock file/.test(await (await ready()).text()),
-    );
     await using client = await connect(daemon.url);
     await rejects(client.acquire("job"), {
       code: "STORE_UNAVAILABLE",
-      message: /doctor" on the server to see what to chown/,
+      message: /Run "distrilock doctor" on the server/,
     });
     await client.acquire("other");
-    const response = await ready();
-    match(await response.text(), /store ok, but .*chown/);
-    equal(response.status, 200);
   },
 );
 
@@ -240,7 +227,7 @@ Deno.test("root creates files for the directory's owner and detects files that t
     await using daemon = await startDaemonProcess(path);
     await using client = await connect(daemon.url);
     await client.acquire("job");
-    for (const file of ["..", "", "job.lck", ".distrilock", ".distrilock/ledger", ".distrilock/ended"]) {
+    for (const file of ["..", "", "job.lck", ".distrilock", ".distrilock/journal", ".distrilock/tokens"]) {
       const { uid, gid, mode } = Deno.statSync(`${path}/${file}`);
       deepEqual([uid, gid, (mode ?? 0) & 0o077], [NOBODY, NOBODY, 0], file);
     }
@@ -258,9 +245,7 @@ Deno.test("root creates files for the directory's owner and detects files that t
   );
   deepEqual([verdict, text.includes("old.lck")], ["warn", true]);
   equal(Deno.statSync(`${path}/old.lck`).uid, NOBODY);
-  Deno.writeTextFileSync(`${path}/.distrilock/journal-0-1-x`, "", { mode: 0o600 });
-  equal((await diagnoseAndFix(path, "owners")).verdict, "warn");
-  for (const file of [".distrilock", ".distrilock/secret"]) {
+  for (const file of [".distrilock", ".distrilock/journal"]) {
     Deno.chownSync(`${path}/${file}`, 0, 0);
     equal((await diagnoseAndFix(path, "owners")).verdict, "fail", file);
   }
@@ -289,7 +274,7 @@ Deno.test("root detects entries that chmod made inaccessible to the directory's 
     [".", 0o660],
     [".distrilock", 0o660],
     [".distrilock", 0o550],
-    [".distrilock/ledger", 0o440],
+    [".distrilock/tokens", 0o440],
   ] as const;
   for (const [uid, open] of [[NOBODY, 0o700], [0, 0o2770]] as const) {
     using directory = temporaryDirectory();
@@ -313,22 +298,7 @@ Deno.test("doctor detects a directory, symlink or FIFO in place of a lock file",
   match(stdout, /not regular files, .*: [abc]\.lck \(3 in total\)/);
 });
 
-Deno.test("doctor detects a root-owned directory for ended runs", {
-  ignore: !IS_ROOT,
-}, async () => {
-  using directory = temporaryDirectory();
-  const { path } = directory;
-  Deno.chownSync(path, NOBODY, NOBODY);
-  await (await startDaemon(path))[Symbol.asyncDispose]();
-  Deno.chownSync(`${path}/.distrilock/ended`, 0, 0);
-  match(
-    (await diagnoseAndFix(path, "owners")).text,
-    /^the daemon's user or group cannot open some files, such as \.distrilock\/ended \(1 in total\)/,
-  );
-  deepEqual(await findingsAsNobody(path), []);
-});
-
-for (const folder of [".distrilock", ".distrilock/ended"]) {
+for (const folder of [".distrilock", ".distrilock/terms"]) {
   Deno.test(`a daemon refuses a directory whose ${folder} is a link, and leaves its target alone`, async () => {
     using directory = temporaryDirectory();
     using target = temporaryDirectory();
@@ -343,31 +313,28 @@ for (const folder of [".distrilock", ".distrilock/ended"]) {
 }
 
 for (
-  const [damage, errorWhenUnused, errorWhenInUse] of [
-    ["true", undefined, undefined],
-    ["rm ledger", undefined, undefined],
-    ["truncate -s 0 ledger", undefined, /token floor is corrupt/],
-    ["truncate -s 100 ledger", undefined, /token floor is corrupt/],
-    ["truncate -s 10 ledger", /the file is corrupt/, /token floor is corrupt/],
-    ["seq 1000 > ledger", /the file is corrupt/, /token floor is corrupt/],
-    ["mv ledger other && ln -s other ledger", /ELOOP/, /ELOOP/],
-    ["rm ledger && mkdir ledger", /EISDIR/, /EISDIR/],
-    ["cd .. && mv .distrilock other && touch .distrilock", /ENOTDIR/, /ENOTDIR/],
+  const [damage, reason] of [
+    ["true", undefined],
+    ["rm tokens", undefined],
+    ["truncate -s 0 tokens", undefined],
+    ["truncate -s 10 tokens", /the file is corrupt/],
+    ["seq 1000 > tokens", /the file is corrupt/],
+    ["rm tokens && mkdir tokens", /Is a directory/],
+    ["rm journal && mkdir journal", /Is a directory/],
+    ["echo > settings", /settings is damaged/],
+    ["cd .. && mv .distrilock other && touch .distrilock", /Not a directory/],
   ] as const
 ) {
   Deno.test(`doctor fails if and only if a daemon does not start, after: ${damage}`, async () => {
-    for (const [isUsed, reason] of [[false, errorWhenUnused], [true, errorWhenInUse]] as const) {
-      using directory = temporaryDirectory();
-      const { path } = directory;
-      const serve = async () => await (await startDaemon(path))[Symbol.asyncDispose]();
-      await serve();
-      await using _other = isUsed ? await startDaemonProcess(path) : undefined;
-      ok(new Deno.Command("sh", { args: ["-c", damage], cwd: `${path}/.distrilock` }).outputSync().success);
-      const { code, stdout } = await run(["-A"], ["doctor", "--directory", path]);
-      equal(code, reason ? 1 : 0, stdout);
-      if (reason) match(stdout, reason);
-      await (reason ? rejects(serve) : serve());
-    }
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    const serve = async () => await (await startDaemon(path))[Symbol.asyncDispose]();
+    await serve();
+    ok(new Deno.Command("sh", { args: ["-c", damage], cwd: `${path}/.distrilock` }).outputSync().success);
+    const { code, stdout } = await run(["-A"], ["doctor", "--directory", path]);
+    equal(code, reason ? 1 : 0, stdout);
+    if (reason) match(stdout, reason);
+    await (reason ? rejects(serve) : serve());
   });
 }
 

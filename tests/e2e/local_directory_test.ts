@@ -7,6 +7,7 @@ import { runCommand } from "../support/command.ts";
 import {
   type DaemonProcess,
   startDaemonProcess,
+  startFillableDaemon,
   temporaryDirectory,
   WITHOUT_FFI,
 } from "../support/daemon.ts";
@@ -23,10 +24,6 @@ function start(directory: string, permissions: readonly string[] = []): Promise<
 
 function isActive({ log }: DaemonProcess): boolean {
   return log.some(({ event }) => event === "cluster.active");
-}
-
-function limitFileSize({ pid }: DaemonProcess, bytes: number | "unlimited"): void {
-  ok(new Deno.Command("prlimit", { args: [`--pid=${pid}`, `--fsize=${bytes}:`] }).outputSync().success);
 }
 
 Deno.test("[smoke:local] [I-2] [I-20] a standby takes over locks, leases, values and the history after kill -9", async () => {
@@ -137,20 +134,19 @@ Deno.test("[I-10] a standby with access keys does not forward to an active daemo
 
 Deno.test("[I-6] [I-20] a server that cannot write refuses new locks, and keeps connected holders", async () => {
   using directory = temporaryDirectory();
-  const ignoringLimit = ["env", "--ignore-signal=XFSZ"];
-  await using daemon = await startDaemonProcess(directory.path, NO_LOCK_FILES, {}, [], ignoringLimit);
+  await using daemon = await startFillableDaemon(directory.path, NO_LOCK_FILES);
   await using client = await connect(daemon.url, { grace: 2_000 });
   const lock = await client.acquire("held");
   const rest = new RestPeer(daemon);
 
-  limitFileSize(daemon, 0);
+  daemon.setDiskFull(true);
   const refused = await rest.request("POST /v1/locks", { body: { name: "refused" } });
   equal(refused.status, 503);
   match(refused.body.detail, /cannot write its journal/);
   await sleep(4_000);
   equal(lock.signal.aborted, false);
 
-  limitFileSize(daemon, "unlimited");
+  daemon.setDiskFull(false);
   await eventually("the server is ready", async () => (await rest.request("GET /readyz")).status === 200);
   await client.acquire("later");
   equal((await rest.request("POST /v1/locks", { body: { name: "held" } })).status, 423);

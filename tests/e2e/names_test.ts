@@ -29,7 +29,7 @@ const NAMES = [
   "a\u0000",
   "a\nb",
   "~root/../x",
-  ".distrilock/ledger",
+  ".distrilock/owner",
   ".distrilock",
   "a//..//x",
   "x".repeat(1_024),
@@ -54,10 +54,10 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
   const directory = `${root.path}/a/b/locks`;
   Deno.mkdirSync(directory, { recursive: true });
   await using daemon = await startDaemon(directory);
-  const ledger = () => Deno.statSync(`${directory}/.distrilock/ledger`).ino;
+  const owner = () => Deno.statSync(`${directory}/.distrilock/owner`).ino;
   const before = {
     paths: below(root.path).filter((path) => !path.startsWith(directory)),
-    ledger: ledger(),
+    owner: owner(),
   };
   await using peer = await connectRaw(daemon, "tcp");
   using legacy = await RawWebSocket.connect(daemon, "/distrilock");
@@ -86,7 +86,7 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
     }
   }
   deepEqual(below(root.path).filter((path) => !path.startsWith(directory)), before.paths);
-  equal(ledger(), before.ledger);
+  equal(owner(), before.owner);
   deepEqual(
     [...Deno.readDirSync(directory)].filter(({ name, isFile }) =>
       isFile && !/^[A-Za-z0-9._%=-]+\.lck$/.test(name)

@@ -3,10 +3,17 @@ import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/
 import { connect } from "../../mod.ts";
 import { metricName, METRICS } from "../../server/observe/metrics.ts";
 import { runCommand } from "../support/command.ts";
-import { scrape, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import {
+  scrape,
+  startDaemon,
+  startDaemonProcess,
+  startFillableDaemon,
+  temporaryDirectory,
+} from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/raw_peer.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
 import { withLimit } from "../support/limits.ts";
 
@@ -164,29 +171,29 @@ Deno.test("/readyz fails as soon as the daemon drains, while /livez still passes
   await drained;
 });
 
-Deno.test("/readyz fails when the directory's ledger is deleted", async () => {
+Deno.test("/readyz fails when the journal cannot be written", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  Deno.removeSync(`${directory.path}/.distrilock/ledger`);
+  await using daemon = await startFillableDaemon(directory.path);
+  daemon.setDiskFull(true);
+  await new RestPeer(daemon).request("POST /v1/locks", { body: { name: "refused" } });
   const { status, text } = await get(daemon.httpPort, "/readyz");
   equal(status, 503);
   match(text, /^\[-\]store failed: the store is unavailable$/m);
   equal((await scrape(daemon.httpPort)).get("distrilock_store_available"), 0);
 });
 
-Deno.test("a directory failure is logged with its path, which is hidden from clients", async () => {
-  using parent = temporaryDirectory();
-  const directory = `${parent.path}/locks`;
-  await using daemon = await startDaemonProcess(directory);
+Deno.test("a lock file that cannot be opened is logged, and the client does not learn its directory", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess(directory.path);
   await using client = await connect(daemon.url);
-  Deno.removeSync(directory, { recursive: true });
-  const why = "ENOENT. If the lock directory was removed, restart the server.";
-  await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message: `Cannot open a.lck: ${why}` });
+  Deno.mkdirSync(`${directory.path}/a.lck`);
+  const message = "Cannot open a.lck: EISDIR.";
+  await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message });
   const line = await eventually(
     "the daemon logs the failure",
     () => daemon.log.find(({ event }) => event === "directory.failed"),
   );
-  equal(line.error, `Cannot open ${directory}/a.lck: ${why}`);
+  equal(line.error, message);
 });
 
 Deno.test("errors for a wrong port or a duration without a unit state what is expected", async () => {

@@ -6,7 +6,12 @@ import { sendForLock } from "../../client/lock.ts";
 import { connect, InvalidRequestError } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { commandArgv, runCommand, startCommand } from "../support/command.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import {
+  startDaemon,
+  startDaemonProcess,
+  startFillableDaemon,
+  temporaryDirectory,
+} from "../support/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../support/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { DAY } from "../support/job_calendar.ts";
@@ -79,10 +84,9 @@ Deno.test("[P-101] a job is due at its command's start time, even if no daemon w
 
 Deno.test("[P-101] a job retries an unavailable store for the configured time", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  const ledger = `${directory.path}/.distrilock/ledger`;
+  await using daemon = await startFillableDaemon(directory.path);
   await runCommand(daemon.url, ["lock", "known", "--", "true"]);
-  Deno.renameSync(ledger, `${ledger}.away`);
+  daemon.setDiskFull(true);
   let count = 0;
   const once = (...options: readonly string[]) =>
     startCommand(daemon.url, ["once", `job${++count}`, "--schedule", "@yearly", ...options, "--", "true"]);
@@ -95,7 +99,7 @@ Deno.test("[P-101] a job retries an unavailable store for the configured time", 
     30_000,
   );
   await using patient = once();
-  Deno.renameSync(`${ledger}.away`, ledger);
+  daemon.setDiskFull(false);
   equal((await within("the command exits", patient.status, 30_000)).code, 0);
 });
 

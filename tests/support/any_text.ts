@@ -33,7 +33,7 @@ export const AWKWARD_NAMES: string[] = [
     "a+b?c&d",
   ],
   ...[
-    ".distrilock/ledger",
+    ".distrilock/owner",
     "__proto__",
     '"\\',
     "$(id) `id` 'x'",

@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
 import { type Clock, SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
@@ -245,6 +246,25 @@ export async function startDaemonProcess(
       await reading;
     },
   };
+}
+
+/** A daemon subprocess whose disk can appear to be full. */
+export interface FillableDaemon extends DaemonProcess {
+  /** Makes all writes to files fail, or succeed again. */
+  setDiskFull(isFull: boolean): void;
+}
+
+/** Starts a daemon subprocess whose writes fail when they exceed its file size limit. */
+export async function startFillableDaemon(
+  directory: string,
+  flags: readonly string[] = [],
+): Promise<FillableDaemon> {
+  const daemon = await startDaemonProcess(directory, flags, {}, [], ["env", "--ignore-signal=XFSZ"]);
+  const setDiskFull = (isFull: boolean) => {
+    const args = [`--pid=${daemon.pid}`, `--fsize=${isFull ? 0 : "unlimited"}:`];
+    ok(new Deno.Command("prlimit", { args }).outputSync().success);
+  };
+  return { ...daemon, setDiskFull };
 }
 
 async function readLog(

@@ -2,7 +2,7 @@
 import { equal } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
 import { openBrowser } from "../runtimes/browser.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";
+import { startDaemonProcess, startFillableDaemon, temporaryDirectory } from "../../support/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { RestPeer } from "../../support/rest_peer.ts";
 import { chromium, Visit } from "./visit.ts";
@@ -85,5 +85,29 @@ Deno.test({
     await eventually("the page's session closes", () => hasSessions(1));
     await tab.page.evaluate("history.back()");
     await eventually("the page opens a new session", () => hasSessions(2));
+  },
+});
+
+Deno.test({
+  name: "web UI: does not show a healthy status while the store is unavailable",
+  ignore: chromium === undefined,
+  async fn() {
+    using directory = temporaryDirectory();
+    await using daemon = await startFillableDaemon(directory.path);
+    await using browser = await openBrowser(chromium!);
+    await using client = await connect(daemon.url);
+    await client.acquire("job");
+    const tab = await Visit.open(browser, daemon.httpPort);
+    await tab.shows("#summary", "No stuck requests");
+
+    daemon.setDiskFull(true);
+    await tab.shows("#state", "Store down");
+    await tab.shows("body", "The store is unavailable");
+    equal(await tab.page.isVisible("#well"), false);
+
+    daemon.setDiskFull(false);
+    await tab.live();
+    equal(await tab.page.isVisible("#well"), true);
+    equal(await tab.page.isVisible("#stale"), false);
   },
 });

@@ -2,16 +2,10 @@
 import { deepEqual, equal, fail, ok } from "node:assert/strict";
 import { type Client, connect } from "../../../mod.ts";
 import { shareBrowser, type SharedBrowser } from "../runtimes/browser.ts";
-import {
-  startDaemon,
-  startDaemonProcess,
-  type StartedDaemon,
-  temporaryDirectory,
-} from "../../support/daemon.ts";
+import { startDaemon, type StartedDaemon, temporaryDirectory } from "../../support/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { openResumable } from "../../support/resumable_sessions.ts";
 import { connectRaw } from "../../support/raw_peer.ts";
-import { RestPeer } from "../../support/rest_peer.ts";
 import { chromium, Visit, type VisitOptions } from "./visit.ts";
 
 /** An XSS payload in client metadata, which must be rendered as text. */
@@ -236,16 +230,6 @@ test("a wait for any of several names is not a deadlock while one holder can pro
   await tab.shows("#summary-list h2", /^billing-1 at app3 blocks 2 requests$/);
 });
 
-test("names a holder at another daemon", async ({ client, directory, visit }) => {
-  await using other = await startDaemon(directory);
-  await using far = await connect(other.url, { name: "far-away", host: "db2" });
-  await far.acquire("a", { reason: "elsewhere" });
-  client.acquire(["a", "free"]).catch(ignoreOutcome);
-  const tab = await visit();
-  await tab.shows("#summary-list", /^far-away at db2 blocks 1 request .*elsewhere/);
-  await eventually("only one blocker is shown", async () => await tab.count("#summary-list h2") === 1);
-});
-
 test("columns sort by mouse and keyboard", async ({ daemon, client, visit }) => {
   await using other = await connect(daemon.url, { name: "a-client" });
   await client.acquire("a");
@@ -425,53 +409,6 @@ test("a break does not affect a later holder", async ({ client, visit }) => {
   await tab.shows("#break-error", "The lock was not broken: it has a new holder.");
   ok(!second.signal.aborted);
   ok(await second.verify());
-});
-
-test("breaks a lock whose daemon has exited", async ({ client, directory, visit }) => {
-  const gone = await startDaemonProcess(directory);
-  const holder = await connect(gone.url, { name: "billing-2", grace: 60_000, reconnect: false });
-  await holder.acquire("invoice/42");
-  gone.kill("SIGKILL");
-  await gone[Symbol.asyncDispose]();
-  await holder.close();
-  const tab = await visit({ hash: "#lock=invoice/42" });
-  await tab.shows("#name-dialog", "billing-2");
-  await tab.page.click("#name-body button");
-  await tab.page.fill("#break-name", "invoice/42");
-  await tab.page.fill("#break-reason", "burnt down");
-  await tab.page.click("#break-submit");
-  await tab.shows("#name-outcome", "Broke 1 lock on invoice/42, held by billing-2");
-  ok(await client.tryAcquire("invoice/42"));
-});
-
-test("a lock whose daemon has exited disappears when released at a third daemon", async ({ directory, visit }) => {
-  await using third = await startDaemonProcess(directory);
-  await using gone = await startDaemonProcess(directory);
-  const take = (name: string) => new RestPeer(gone).acquire({ name, ttl: 600_000 });
-  const { lock, key } = await take("job");
-  await take("kept");
-  gone.kill("SIGKILL");
-  await gone.status;
-  const tab = await visit();
-  await tab.shows("#locks-count", /^2$/);
-  equal((await new RestPeer(third).request(`DELETE /v1/locks/${lock}`, { key })).status, 200);
-  await tab.shows("#locks-count", /^1$/);
-  await tab.shows(ROWS, /^kept/);
-});
-
-test("does not show a healthy status while the store is unavailable", async ({ client, directory, visit }) => {
-  await client.acquire("job");
-  const tab = await visit();
-  await tab.shows("#summary", "No stuck requests");
-  const ledger = `${directory}/.distrilock/ledger`;
-  Deno.renameSync(ledger, `${ledger}-away`);
-  await tab.shows("#state", "Store down");
-  await tab.shows("body", "The store is unavailable");
-  equal(await tab.page.isVisible("#well"), false);
-  Deno.renameSync(`${ledger}-away`, ledger);
-  await tab.live();
-  deepEqual([await tab.page.isVisible("#well"), await tab.page.isVisible("#stale")], [true, false]);
-  await tab.check();
 });
 
 test("renders client input as text", async ({ daemon, visit }) => {
