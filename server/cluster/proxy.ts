@@ -326,7 +326,7 @@ class Proxy implements ProtocolHandler {
         upstream.pingedMs = message.sentMs;
         return this.#confirm(message.sentMs);
       case "disconnect":
-        return message.fault ? this.#reject(message.fault) : this.disconnect();
+        return message.fault ? this.#reject(message.fault) : this.disconnect(CLOSE.policy);
       default:
         return assertNever(message, "message of the active daemon");
     }

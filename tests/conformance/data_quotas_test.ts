@@ -1,7 +1,7 @@
 // The quotas that bound the journal.
 import { equal, match, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { scrape, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, scrape, startDaemon, temporaryDirectory } from "../support/daemon.ts";
 
 /** One account can use three quarters: six values, or six locks, of about 1 KB. */
 const LIMIT = ["--data-bytes-max", "9000"];
@@ -29,7 +29,7 @@ Deno.test("[P-146] [I-11] values have a quota, which a deletion frees", async ()
 
 Deno.test("[P-146] a refused value is counted in the metrics", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--no-lock-files", "--data-bytes-max", "0"]);
+  await using daemon = await startDaemon(directory.path, [ONE_SERVER, "--data-bytes-max", "0"]);
   await using client = await connect(daemon.url);
 
   await rejects(setValue(client, "doc", LONG), { code: "LIMIT" });

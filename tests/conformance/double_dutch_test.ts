@@ -118,7 +118,7 @@ testDutch("[D-8] a draining daemon refuses acquires but accepts releases", async
   deepEqual([old.status, old.body, old.headers.get("retry-after")], [503, "false", "1"]);
   equal((await peer.request(`GET /releaseLock/a/${key}`)).body, "released");
   await daemon.daemon.drain();
-});
+}, [ONE_SERVER]);
 
 Deno.test("[D-8] daemons sharing a directory replace each other after a kill, and keep the lock", async () => {
   using directory = temporaryDirectory();

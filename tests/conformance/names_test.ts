@@ -9,7 +9,6 @@ import { RestPeer } from "../support/rest_peer.ts";
 
 const STORES: Record<string, (directory: string) => Promise<StartedDaemon>> = {
   directory: (directory) => startDaemon(directory),
-  local: (directory) => startDaemon(directory, ["--no-lock-files"]),
   etcd: () => startOnEtcd(),
 };
 

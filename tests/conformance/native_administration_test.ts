@@ -130,7 +130,7 @@ rule("[P-48] status reports the daemon's state", async ({ connect, directory }) 
     draining: false,
     counts: { connections: 2, sessions: 2, detached: 0, locks: 1, waiters: 1 },
   });
-});
+}, [ONE_SERVER]);
 
 rule(
   "[P-49] [P-51] drain shuts the daemon down but lets a disconnected holder resume",

@@ -3,7 +3,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";
 import { json } from "node:stream/consumers";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
 import { connectRaw } from "../support/raw_peer.ts";
 import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
@@ -218,13 +218,13 @@ testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
 });
 
 testRest("[H-12] a name held at another daemon is not free", async (peer) => {
-  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, []);
+  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, [ONE_SERVER]);
   const grant = await new RestPeer(other).acquire({ name: "a" });
   const { body } = await peer.request("GET /v1/names/a");
   deepEqual([body.free, body.external, body.heldCount], [false, null, 1]);
   await new RestPeer(other).release(grant);
   equal((await peer.request("GET /v1/names/a")).body.free, true);
-});
+}, [WITH_LOCK_FILES]);
 
 testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
   for (const name of ["x/1", "x/2", "x/3", "y"]) await peer.acquire({ name });

@@ -222,8 +222,8 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     this.#commands?.onEffect(effect);
   }
 
-  disconnect(): void {
-    this.#channel.close(CLOSE.goingAway);
+  disconnect(reason?: string): void {
+    this.#channel.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
   #respond(request: LegacyRequest, result: LegacyOutcome, delivery?: Delivery): void {
