@@ -1,16 +1,21 @@
 // Daemon processes that share a local directory without lock files, and `raise-tokens`.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
+import { readdirSync } from "node:fs";
+import { dirname } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
-import { connect } from "../../client/mod.ts";
+import { connect, openDirectory } from "../../mod.ts";
+import type { LocalRecord } from "../../server/store/directory/local/journal_time.ts";
+import { decodeLines, encodeLine } from "../../server/store/journal/codec.ts";
 import { writeAccessKeys } from "../support/access_keys.ts";
-import { runCommand } from "../support/command.ts";
+import { runCommand, startCommand } from "../support/command.ts";
 import {
   type DaemonProcess,
   startDaemonProcess,
   temporaryDirectory,
   WITHOUT_FFI,
 } from "../support/daemon.ts";
-import { eventually } from "../support/eventually.ts";
+import { eventually, within } from "../support/eventually.ts";
+import { helperDirectory } from "../support/helper_daemons.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 
 const NO_LOCK_FILES = ["--no-lock-files"];
@@ -72,6 +77,91 @@ Deno.test("[I-16] waiters at two daemons are served in order", async () => {
   await Promise.all(waits);
   deepEqual(served, [0, 1, 2, 3, 4, 5]);
 });
+
+Deno.test("[I-20] a week's lease and a held slot are unchanged after a restart", async () => {
+  using directory = temporaryDirectory();
+  await using first = await start(directory.path);
+  await using holder = await connect(first.url, { grace: 30_000 });
+  const granted = await holder.lease("week", { ttl: WEEK_MS });
+  const slot = await holder.acquire("pool", { slots: 2 });
+
+  first.kill("SIGKILL");
+  await first.status;
+  await using second = await startDaemonProcess(directory.path, [
+    ...NO_LOCK_FILES,
+    `--address=127.0.0.1:${first.tcpPort}`,
+  ]);
+
+  await using contender = await connect(second.url);
+  const { counts } = await contender.administrator.status();
+  equal(counts.locks, 2);
+  const restored = await contender.restoreLease("week", granted.key);
+  const differenceMs = Math.abs(restored.remaining() - granted.remaining());
+  ok(differenceMs < 10_000, `the remaining time has changed by ${differenceMs} ms`);
+  await rejects(contender.acquire("pool", { wait: 0 }), { code: "CONFLICT" });
+  const otherSlot = await contender.acquire("pool", { slots: 2, wait: 0 });
+  notEqual(otherSlot.slot, slot.slot);
+  equal(await contender.tryAcquire("pool", { slots: 2 }), null);
+  ok(await slot.verify());
+});
+
+// The shipped systemd unit runs a daemon with these default options.
+Deno.test("[I-12] with default options, a lease that a power failure has erased is not granted again early", async () => {
+  const ttlMs = 3_000;
+  using directory = temporaryDirectory();
+  const journal = `${directory.path}/.distrilock/journal`;
+  await using first = await startDaemonProcess(directory.path);
+  const linesBeforeLease = [...decodeLines(Deno.readFileSync(journal))];
+  await using holder = await connect(first.url);
+  const lease = await holder.lease("a", { ttl: ttlMs });
+
+  first.kill("SIGKILL");
+  await first.status;
+  const records = linesBeforeLease.flatMap((line) => line.records as LocalRecord[]);
+  const ofEarlierBoot = records.map((record) =>
+    "bootId" in record ? { ...record, bootId: "earlier" } : record
+  );
+  Deno.writeFileSync(journal, encodeLine(ofEarlierBoot));
+  await using second = await startDaemonProcess(directory.path);
+
+  await using contender = await connect(second.url);
+  const next = await contender.acquire("a", { wait: 3 * ttlMs });
+  equal(lease.remaining(), 0);
+  ok(next.token > lease.token);
+});
+
+for (const [here, there] of [["active", "standby"], ["standby", "active"]] as const) {
+  Deno.test(`the ${here} daemon sees the ${there} daemon's locks in deadlocks, ls, break, history and leases`, async () => {
+    using directory = temporaryDirectory();
+    await using active = await start(directory.path);
+    await using standby = await start(directory.path);
+    const daemons = { active, standby };
+    await using local = await connect(daemons[here].url);
+    await using remote = await connect(daemons[there].url);
+    const [localOwner, remoteOwner] = [local.owner("local"), remote.owner("remote")];
+    const localLock = await localOwner.acquire("a");
+    const remoteLock = await remoteOwner.acquire("b");
+
+    const waiting = remoteOwner.acquire("a");
+    await remote.who("a");
+    await rejects(localOwner.acquire("b", { wait: 5_000 }), { code: "DEADLOCK" });
+    const { held, pending } = await local.query();
+    deepEqual(held.map(({ name }) => name), ["a", "b"]);
+    deepEqual(pending.map(({ name }) => name), ["a"]);
+    await localLock.release();
+    await waiting;
+
+    await local.break("b", { token: remoteLock.token, reason: "stuck" });
+    await eventually("the holder is notified", () => remoteLock.signal.aborted);
+    const { entries } = await local.history({ name: "b" });
+    ok(entries.some(({ token }) => token === remoteLock.token));
+
+    const { key } = await remote.lease("c", { ttl: WEEK_MS });
+    const lease = await local.restoreLease("c", key);
+    await lease.release();
+    ok(await remote.tryAcquire("c"));
+  });
+}
 
 Deno.test("[I-1] daemons that share no loopback interface connect through the directory", async () => {
   using directory = temporaryDirectory();
@@ -154,6 +244,29 @@ Deno.test("[I-6] [I-20] a server that cannot write refuses new locks, and keeps 
   await eventually("the server is ready", async () => (await rest.request("GET /readyz")).status === 200);
   await client.acquire("later");
   equal((await rest.request("POST /v1/locks", { body: { name: "held" } })).status, 423);
+});
+
+Deno.test("a directory in the old format is refused with instructions, and left intact", async () => {
+  await using directory = helperDirectory();
+  const ledger = `${directory.path}/.distrilock/ledger`;
+  Deno.mkdirSync(dirname(ledger));
+  Deno.writeTextFileSync(ledger, "old tokens");
+  Deno.writeTextFileSync(`${directory.path}/a.lck`, "old value");
+  const instructions = /an earlier version .* "distrilock backup" .* "distrilock restore"/;
+  const serve = ["serve", "--address=127.0.0.1:0", "--http-address=off"];
+
+  for (const args of [serve, [...serve, ...NO_LOCK_FILES], ["repair"], ["raise-tokens", "5"]]) {
+    await using command = startCommand("", [...args, "--directory", directory.path]);
+    const { success } = await within(`${args.join(" ")} exits`, command.status);
+    equal(success, false);
+    match(command.errors, instructions);
+  }
+  await rejects(openDirectory(directory.path), instructions);
+
+  const files = readdirSync(directory.path, { recursive: true });
+  deepEqual(files.sort(), [".distrilock", ".distrilock/ledger", "a.lck"]);
+  equal(Deno.readTextFileSync(ledger), "old tokens");
+  equal(Deno.readTextFileSync(`${directory.path}/a.lck`), "old value");
 });
 
 Deno.test("[I-23] a directory of the other kind is refused and left intact", async () => {
