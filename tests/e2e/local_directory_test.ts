@@ -1,4 +1,4 @@
-// Daemon processes that share a local directory without lock files, and `raise-tokens`.
+// Daemon processes that share a local directory, and `raise-tokens`. For lock files, see lock_files_test.ts.
 import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { dirname } from "node:path";
@@ -98,7 +98,7 @@ Deno.test("[I-20] a week's lease and a held slot are unchanged after a restart",
   const restored = await contender.restoreLease("week", granted.key);
   const differenceMs = Math.abs(restored.remaining() - granted.remaining());
   ok(differenceMs < 10_000, `the remaining time has changed by ${differenceMs} ms`);
-  await rejects(contender.acquire("pool", { wait: 0 }), { code: "CONFLICT" });
+  await rejects(contender.acquire("pool", { wait: 0 }), { code: "BAD_REQUEST", message: /slots/ });
   const otherSlot = await contender.acquire("pool", { slots: 2, wait: 0 });
   notEqual(otherSlot.slot, slot.slot);
   equal(await contender.tryAcquire("pool", { slots: 2 }), null);
@@ -267,6 +267,24 @@ Deno.test("a directory in the old format is refused with instructions, and left 
   deepEqual(files.sort(), [".distrilock", ".distrilock/ledger", "a.lck"]);
   equal(Deno.readTextFileSync(ledger), "old tokens");
   equal(Deno.readTextFileSync(`${directory.path}/a.lck`), "old value");
+});
+
+Deno.test("[I-1] a directory that other daemons use over NFS is refused as a local directory", async () => {
+  using directory = temporaryDirectory();
+  Deno.mkdirSync(`${directory.path}/.distrilock`);
+  const settings = JSON.stringify({ election: "nfs", lockFiles: true });
+  Deno.writeTextFileSync(`${directory.path}/.distrilock/settings`, settings);
+  const flags = ["--directory", directory.path, "--address=127.0.0.1:0", "--http-address=off"];
+  await using command = startCommand("", ["serve", ...flags]);
+  await within("the daemon exits", command.status);
+  match(command.errors, /its servers use it over NFS/);
+});
+
+Deno.test("openDirectory creates a directory that only its owner can enter", async () => {
+  await using parent = helperDirectory();
+  const path = `${parent.path}/new`;
+  await using _locks = await openDirectory(path);
+  equal(Deno.statSync(path).mode! & 0o777, 0o700);
 });
 
 Deno.test("[I-23] a directory of the other kind is refused and left intact", async () => {

@@ -2,10 +2,15 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { type Client, connect, type Lock, LockLostError } from "../../client/mod.ts";
+import { LOCK_WRITE } from "../../ffi/file_calls.ts";
+import { Libc } from "../../ffi/libc.ts";
+import { DAEMON_LOCK_BYTES, IDLE_TIDIES } from "../../server/store/directory/lock_files/kernel_locks.ts";
+import { TIDY_MS } from "../../server/store/directory/lock_files/lock_files.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
+import { RestPeer } from "../support/rest_peer.ts";
 
 const GRACE_MS = 30_000;
 const NOBODY = 65_534;
@@ -236,6 +241,41 @@ test("a program that takes a file between two daemons revokes only the holders t
   await ofWritten.lock("none");
   const next = await within("the name is granted again", client.acquire("written"));
   ok(next.token > writer.token);
+});
+
+test("[I-6] a previous daemon's kernel lock revokes no holder, and is replaced once it ends", async (fixture) => {
+  const daemon = await fixture.start();
+  const client = await fixture.connect(daemon);
+  const lock = await client.acquire("a");
+  await stop(daemon, "SIGKILL");
+  // The kernel can release a dying daemon's owner file before its lock files.
+  using libc = Libc.open();
+  const fd = libc.open(fixture.pathOf("a"), "existing");
+  equal(libc.tryLock(fd, LOCK_WRITE, 0, DAEMON_LOCK_BYTES), 0);
+
+  await fixture.restart(daemon);
+  ok(await lock.verify());
+  libc.close(fd);
+  await eventually("the file is locked again", () => lockedFiles(fixture.directory).includes("a.lck"));
+  ok(await lock.verify());
+});
+
+test("a request that is refused because the journal cannot be written leaves no kernel lock", async (fixture) => {
+  const daemon = await fixture.start([], ["env", "--ignore-signal=XFSZ"]);
+  const rest = new RestPeer(daemon);
+  ok(new Deno.Command("prlimit", { args: [`--pid=${daemon.pid}`, "--fsize=0:"] }).outputSync().success);
+  // Only the first request's own write reveals the failure.
+  await rest.request("POST /v1/locks", { body: { name: "first/request" } });
+  const { status } = await rest.request("POST /v1/locks", { body: { name: "a" } });
+  equal(status, 503);
+  deepEqual(lockedFiles(fixture.directory), []);
+});
+
+test("a running daemon deletes the file of a name that is no longer used", async (fixture) => {
+  const client = await fixture.connect(await fixture.start());
+  await client.request("a", () => {});
+  deepEqual(fixture.files(), ["a.lck"]);
+  await eventually("the file is deleted", () => fixture.files().length === 0, 3 * IDLE_TIDIES * TIDY_MS);
 });
 
 test("[I-1] a held name's deleted file is created and locked again", async (fixture) => {
