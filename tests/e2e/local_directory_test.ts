@@ -143,6 +143,8 @@ for (const [here, there] of [["active", "standby"], ["standby", "active"]] as co
     const remoteLock = await remoteOwner.acquire("b");
 
     const waiting = remoteOwner.acquire("a");
+    // If an assertion fails first, an unhandled rejection would cancel the other tests.
+    waiting.catch(() => {});
     await remote.who("a");
     await rejects(localOwner.acquire("b", { wait: 5_000 }), { code: "DEADLOCK" });
     const { held, pending } = await local.query();
@@ -301,7 +303,7 @@ Deno.test("[I-23] a directory of the other kind is refused and left intact", asy
   }
 });
 
-Deno.test("100,000 names leave four files, apart from the history", async () => {
+Deno.test("100,000 names leave five files, apart from the history", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(
     directory.path,
@@ -320,7 +322,7 @@ Deno.test("100,000 names leave four files, apart from the history", async () => 
   equal((await daemon.status).code, 0);
   const namesIn = (path: string) => [...Deno.readDirSync(path)].map(({ name }) => name).sort();
   deepEqual(namesIn(directory.path), [".distrilock"]);
-  deepEqual(namesIn(`${directory.path}/.distrilock`), ["active", "journal", "owner", "tokens"]);
+  deepEqual(namesIn(`${directory.path}/.distrilock`), ["active", "journal", "owner", "settings", "tokens"]);
 });
 
 for (const noLockFiles of [false, true]) {

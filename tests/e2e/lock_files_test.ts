@@ -1,7 +1,7 @@
 // The lock files of a local directory, as an external program that uses `fcntl` sees them.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { existsSync } from "node:fs";
-import { type Client, connect, type Lock, LockLostError } from "../../client/mod.ts";
+import { type Client, connect, type Lease, type Lock, LockLostError } from "../../client/mod.ts";
 import { LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
 import { DAEMON_LOCK_BYTES, IDLE_TIDIES } from "../../server/store/directory/lock_files/kernel_locks.ts";
@@ -335,7 +335,7 @@ test("[P-91] [I-23] plain names beyond the descriptor limit get LIMIT, and starv
   const withOpenFiles = (count: number) => ["prlimit", `--nofile=${count}`];
   const first = await fixture.start([], withOpenFiles(2_048));
   const producer = await fixture.connect(first);
-  const leases = [];
+  const leases: Lease[] = [];
   await rejects(async () => {
     while (leases.length < 2_048) leases.push(await producer.lease(`job-${leases.length}`, { ttl: "1h" }));
   }, { code: "LIMIT", message: /--no-lock-files/ });
