@@ -316,7 +316,7 @@ export class Service {
         store,
         keySecret: Buffer.from(secrets.get("lock-keys")!),
         replication: term,
-        daemons: { ownId: daemonId, isRunning: term.isRunning, validityMs: limits.clusterValidityMs },
+        daemons: { ownId: daemonId, isRunning: term.isRunning },
         ...standbys,
       };
     }, signal);
@@ -589,7 +589,8 @@ export class Service {
     const originGuard = new OriginGuard({
       origins,
       host: httpAddress?.host ?? "",
-      isLoopback: !!httpAddress && isLoopback(httpAddress),
+      // Without a port of its own, this daemon serves only standbys, whose ports may be on loopback.
+      isLoopback: !httpAddress || isLoopback(httpAddress),
       allowsAnonymous: () => gate.allowsAnonymous,
     });
     const handleRequest = app?.handle ?? NOT_FOUND;

@@ -19,8 +19,9 @@ import { NfsThreads } from "../store/directory/nfs/threads.ts";
 const INTACT = "The journal is not damaged. Nothing was changed.\n";
 
 function describeSalvage(what: string, kept: number): string {
-  return `Rewrote ${what}, which now has ${kept} locks and waiters. Locks and values that were recorded only ` +
-    "in its damaged parts are lost, so such a lock can be granted again. Fencing tokens keep rising.";
+  return `Rewrote ${what}, which now has ${kept} locks and waiters. Locks, values and sessions that were recorded ` +
+    "in its damaged parts are lost, as are all locks of those sessions, and can be granted again. The keys of " +
+    "the remaining leases may no longer work. Fencing tokens keep rising.";
 }
 
 /** Resolves to the text to print. Rejects with a DirectoryError, an EtcdFault or an OS error. */

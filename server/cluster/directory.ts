@@ -116,7 +116,10 @@ export class Directory implements AsyncDisposable {
         log,
       });
     await threads.settled();
-    const times = { validForMs: limits.clusterValidityMs, stepDownMs: stepDownMsOf(limits) };
+    const times = {
+      validForMs: limits.clusterValidityMs,
+      stepDownMs: stepDownMsOf(limits.clusterValidityMs),
+    };
     const election = new NfsElection({ directory, threads, host, clock, log, compactionBytesMin, ...times });
     return { election, peer, tls, openLockFiles };
   }

@@ -36,7 +36,7 @@ export async function joinThrough(
   const { config, clock, limits, log } = context;
   const tls = usesTls(config) ? (await import("../net/certificates.ts")).createPeerCertificate() : undefined;
   const keys = new Keys(config.etcdPrefix);
-  const stepDownMs = stepDownMsOf(limits);
+  const stepDownMs = stepDownMsOf(limits.clusterValidityMs);
   const election = new EtcdElection({ ...connection, keys, clock, limits, log, stepDownMs });
   election.resources.defer(() => probe?.close());
   const certificateExpires = () =>

@@ -33,7 +33,6 @@ import {
 } from "../net/socket.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import { assert } from "../runtime/assert.ts";
-import type { Limits } from "../runtime/limits.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { unavailable, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
@@ -68,8 +67,8 @@ const RESPONSE_WAIT_MS = 1_000;
 const ACTIVE_SILENT = "the active server is not responding.";
 
 /** Returns how long a cluster's clients stay connected while their locks cannot be confirmed. */
-export function stepDownMsOf({ clusterValidityMs }: Limits): number {
-  return STEP_DOWN_FRACTION * clusterValidityMs;
+export function stepDownMsOf(validityMs: number): number {
+  return STEP_DOWN_FRACTION * validityMs;
 }
 
 /** Options of {@link ClusterNode}. */
@@ -126,13 +125,16 @@ export class ClusterNode {
     context.tunePort(this.#listener.addr.port);
     const published = tls && { certificate: tls.certificate, hostname: tls.hostname };
     const hasAccessKeys = config.accessKeys !== null;
-    this.#identity = { name, host, port: this.#listener.addr.port, tls: published, hasAccessKeys };
+    const validityMs = context.limits.clusterValidityMs;
+    const settings = { hasAccessKeys, hasApiKey: config.apiKey !== null, validityMs };
+    this.#identity = { name, host, port: this.#listener.addr.port, tls: published, ...settings };
     this.#log = throttledLog(log, this.#resources.use(new Throttle()));
     this.#proxies = new Proxies({
       daemon: this.#id,
       hasAccessKeys,
       clock: context.clock,
-      validForMs: this.#isLocal ? Infinity : stepDownMsOf(context.limits),
+      validForMs: this.#isLocal ? Infinity : stepDownMsOf(validityMs),
+      validityMs,
       connect: (peer, events) => this.#connectProxy(peer, events),
       unavailable: () =>
         unavailable((this.#own?.service ? this.#own.term.outage : this.#outage) ?? ACTIVE_SILENT),
@@ -197,10 +199,13 @@ export class ClusterNode {
   }
 
   /**
-   * Whether forwarding would let in clients that this daemon would refuse. The active daemon authenticates.
+   * Set if forwarding would let in clients that this daemon would refuse. The active daemon authenticates.
    */
-  get #isActiveUnprotected(): boolean {
-    return this.#identity.hasAccessKeys === true && !this.#forwarder?.active.hasAccessKeys;
+  get #missingProtection(): string | undefined {
+    const [own, active] = [this.#identity, this.#forwarder?.active];
+    if (own.hasAccessKeys && !active?.hasAccessKeys) return ACTIVE_UNPROTECTED;
+    if (own.hasApiKey && !active?.hasApiKey) return "the active server has no --api-key, but this one has.";
+    return undefined;
   }
 
   get isActive(): boolean {
@@ -249,7 +254,7 @@ export class ClusterNode {
     const endMs = clock.now() + WAIT_SLACK_MS;
     await this.#until(() => this.canServe || this.#isStopping, WAIT_SLACK_MS);
     const forwarder = this.#forwarder;
-    if (!forwarder?.status?.isServing || this.#isStopping || this.#isActiveUnprotected) return { client };
+    if (!forwarder?.status?.isServing || this.#isStopping || this.#missingProtection) return { client };
     const timeoutMs = Math.max(endMs - clock.now(), POLL_MS);
     const upstream = await forwarder.connect(kind, client.remoteAddr.hostname, timeoutMs);
     return upstream ? { client, forwarder, upstream } : { client };
@@ -382,7 +387,7 @@ export class ClusterNode {
       clock,
       log: this.#log,
       methods: { ...this.#context.standbyMethods, health: () => this.#describeStandby() },
-      silenceMsMax: this.#isLocal ? Infinity : stepDownMsOf(limits),
+      silenceMsMax: this.#isLocal ? Infinity : stepDownMsOf(active.validityMs ?? limits.clusterValidityMs),
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       onChange: () => {
         if (this.#forwarder?.status?.mustDrain && this.#drainEndsMs === undefined) {
@@ -521,7 +526,7 @@ export class ClusterNode {
   get #outage(): string | undefined {
     if (this.#own) return this.#own.standbys.damage ?? "a failover is in progress.";
     const status = this.#forwarder?.status;
-    if (status && this.#isActiveUnprotected) return ACTIVE_UNPROTECTED;
+    if (status && this.#missingProtection) return this.#missingProtection;
     if (status?.outage !== undefined) return status.outage;
     if (status) return status.isServing ? undefined : "a failover is in progress.";
     if (this.#pollFailure !== undefined) return this.#pollFailure;

@@ -60,6 +60,8 @@ export interface ProxiesOptions {
   readonly clock: Clock;
   /** How long a client may rely on its locks after a confirmed message was sent, or Infinity. */
   readonly validForMs: number;
+  /** See `ProxyHello.validityMs`. */
+  readonly validityMs: number;
   /** Connects to the active daemon for the client at `peer`. Returns undefined if no daemon is serving. */
   readonly connect: (peer: string, events: TransportEvents) => Transport | undefined;
   /** Returns the error for a request that the active daemon has not responded to. */
@@ -280,7 +282,7 @@ class Proxy implements ProtocolHandler {
   }
 
   #connect(): void {
-    const { connect, batch, clock, daemon, hasAccessKeys } = this.#options;
+    const { connect, batch, clock, daemon, hasAccessKeys, validityMs } = this.#options;
     const isCurrent = () => this.#upstream?.transport === transport;
     const transport: Transport | undefined = connect(this.#channel.peer, {
       onMessage: (text) => batch(() => isCurrent() && this.#onMessage(JSON.parse(text), this.#upstream!)),
@@ -301,6 +303,7 @@ class Proxy implements ProtocolHandler {
       // An overlong key stays invalid, but must not overflow the message.
       accessKey: this.#upgrade?.accessKey?.slice(0, ACCESS_KEY_BYTES_MAX + 1),
       hasAccessKeys,
+      validityMs,
     });
   }
 

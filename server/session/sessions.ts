@@ -289,8 +289,7 @@ export class Sessions {
     const session = this.#sessions.get(id);
     if (this.#hasDisconnected || (session && lastAttempt <= session.lastAttempt)) return undefined;
     if (session) return this.#attach(session, listener, options);
-    const { isRunning, validityMs } = this.#options.daemons!;
-    const graceMs = isRunning ? PROXY_POLL_MS : validityMs;
+    const graceMs = this.#options.daemons?.isRunning ? PROXY_POLL_MS : options.validityMs;
     return this.#create({ id, client, access, listener, transport, graceMs, lastAttempt, proxy });
   }
 
@@ -782,14 +781,14 @@ export interface Daemons {
   readonly ownId: string;
   /** See `Term.isRunning`. */
   readonly isRunning: ((daemon: string) => boolean) | undefined;
-  /** Without `isRunning`, the grace period of a proxied session. */
-  readonly validityMs: number;
 }
 
 export interface ProxyOptions extends ResumeOptions {
   /** The ids of the session, and of the proxy's daemon. */
   readonly session: string;
   readonly daemon: string;
+  /** The session's grace period, unless the store knows which daemons are running. */
+  readonly validityMs: number;
 }
 
 export interface OpenOptions {

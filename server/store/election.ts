@@ -24,6 +24,9 @@ export interface ActiveDaemon {
   readonly key: string;
   /** Whether the daemon authenticates its clients. */
   readonly hasAccessKeys?: boolean;
+  readonly hasApiKey?: boolean;
+  /** The daemon's `--cluster-validity`, after which it may give away the locks of a silent standby. */
+  readonly validityMs?: number;
   /** The certificate (PEM) to trust for the connection, and its host name. Absent without TLS. */
   readonly tls?: { readonly certificate: string; readonly hostname: string } | undefined;
 }

@@ -9,7 +9,15 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { EXPLAIN_NAMES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import type { ClientProfile, Guarantee, HeldLock } from "../../client/protocol/messages.ts";
 import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
-import type { Effect, EffectSink, Ending, LockCommand, SessionId, SessionParams } from "../lock/commands.ts";
+import type {
+  Break,
+  Effect,
+  EffectSink,
+  Ending,
+  LockCommand,
+  SessionId,
+  SessionParams,
+} from "../lock/commands.ts";
 import { isKeptSession } from "../lock/minimum_hold.ts";
 import { publicGrants } from "../lock/paths.ts";
 import type { LockRequest, QueueEntry, RestoredRequest, SessionLocks } from "../lock/request.ts";
@@ -263,6 +271,15 @@ export class MemoryStore extends LockTable implements Store {
   close(): void {
     if (!this.#isClosed) this.#files?.close();
     this.#isClosed = true;
+  }
+
+  /** While nothing can be journaled, the holder could not be notified, but its lock file would be free. */
+  override break(command: Break, now: number): void {
+    const { outage, pauseMs } = this.#options.persistence ?? {};
+    if (outage === undefined || pauseMs) return super.break(command, now);
+    const { session, request, name } = command;
+    const message = `Cannot break "${name}": ${outage}`;
+    this.#options.effects({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
   }
 
   // Queries of the table

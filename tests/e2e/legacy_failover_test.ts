@@ -356,3 +356,13 @@ Deno.test("[L-17] [I-12] on etcd, a holder is disconnected in time if nothing ca
   options.etcd.isDown = false;
   await eventually("the lock is free", async () => await idle.request("acquire", "a") === "success");
 });
+
+Deno.test("[L-17] [I-12] a proxied session's grace period is its own daemon's validity period", async () => {
+  const etcd = new FakeEtcd();
+  await using active = await startOnEtcd({ etcd, flags: [withLimits({ clusterValidityMs: 3_000 })] });
+  await using standby = await startOnEtcd({ etcd, flags: [withLimits({ clusterValidityMs: 60_000 })] });
+  using _holder = await holding(connectGob(standby), "a");
+
+  const { body } = await new RestPeer(active).request("GET /v1/sessions");
+  equal(body.sessions[0].grace, 60_000);
+});

@@ -10,6 +10,7 @@ import { writeAccessKeys } from "../support/access_keys.ts";
 import { runCommand, startCommand } from "../support/command.ts";
 import {
   type DaemonProcess,
+  startDaemon,
   startDaemonProcess,
   startFillableDaemon,
   temporaryDirectory,
@@ -17,6 +18,7 @@ import {
 } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { helperDirectory } from "../support/helper_daemons.ts";
+import { rawHttp } from "../support/raw_http.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 
 const NO_LOCK_FILES = ["--no-lock-files"];
@@ -222,6 +224,26 @@ Deno.test("[I-10] a standby with access keys does not forward to an active daemo
   const { status, body } = await new RestPeer(standby).request("POST /v1/locks", { body: { name: "a" } });
   equal(status, 503);
   match(body.detail, /the active server has no --access-keys/);
+});
+
+Deno.test("[I-10] a standby with an API key does not forward to an active daemon without one", async () => {
+  using directory = temporaryDirectory();
+  await using _active = await start(directory.path);
+  await using standby = await startDaemonProcess(directory.path, [...NO_LOCK_FILES, "--api-key=secret"]);
+
+  const { status } = await new RestPeer(standby).request("GET /getlock?lockname=a");
+  ok(status >= 400);
+  const ready = await new RestPeer(standby).request("GET /readyz");
+  equal(ready.status, 503);
+});
+
+Deno.test("a standby's Host check applies although the active daemon has no HTTP port", async () => {
+  using directory = temporaryDirectory();
+  await using _active = await startDaemon(directory.path, ["--http-address=off"]);
+  await using standby = await startDaemon(directory.path);
+
+  const { status } = await rawHttp(standby.httpPort, ["GET /v1/names HTTP/1.1", "Host: evil.example"]);
+  equal(status, 403);
 });
 
 Deno.test("[I-6] [I-20] a server that cannot write refuses new locks, and keeps connected holders", async () => {

@@ -6,7 +6,12 @@ import { LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
 import { DAEMON_LOCK_BYTES, IDLE_TIDIES } from "../../server/store/directory/lock_files/kernel_locks.ts";
 import { TIDY_MS } from "../../server/store/directory/lock_files/lock_files.ts";
-import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
+import {
+  type DaemonProcess,
+  startDaemonProcess,
+  startFillableDaemon,
+  temporaryDirectory,
+} from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
 import { lockedFiles } from "../support/kernel_locks.ts";
@@ -114,6 +119,21 @@ test("[I-1] [P-40] a program's lock excludes the conflicting modes, and who repo
     deepEqual(granted, allowed);
     const report = await client.who("a");
     equal(report.external, external);
+  }
+});
+
+test("a name that passes from a writer to a reader admits a program's read lock at once", async (fixture) => {
+  const daemon = await fixture.start();
+  const writer = await fixture.connect(daemon);
+  const reader = await fixture.connect(daemon);
+  const program = await fixture.program("a");
+  for (let round = 0; round < 3; round++) {
+    const writing = await writer.acquire("a");
+    const reading = reader.acquire("a", { mode: "PR" });
+    await untilWaiting(writer, "a");
+    await writing.release();
+    await using _lock = await reading;
+    equal(await availableTo(program), "shared");
   }
 });
 
@@ -260,15 +280,20 @@ test("[I-6] a previous daemon's kernel lock revokes no holder, and is replaced o
   ok(await lock.verify());
 });
 
-test("a request that is refused because the journal cannot be written leaves no kernel lock", async (fixture) => {
-  const daemon = await fixture.start([], ["env", "--ignore-signal=XFSZ"]);
+test("while the journal cannot be written, neither a request nor a break changes a kernel lock", async (fixture) => {
+  await using daemon = await startFillableDaemon(fixture.directory);
   const rest = new RestPeer(daemon);
-  ok(new Deno.Command("prlimit", { args: [`--pid=${daemon.pid}`, "--fsize=0:"] }).outputSync().success);
+  const { token } = await rest.acquire({ name: "held" });
+  const before = lockedFiles(fixture.directory);
+  daemon.setDiskFull(true);
   // Only the first request's own write reveals the failure.
   await rest.request("POST /v1/locks", { body: { name: "first/request" } });
-  const { status } = await rest.request("POST /v1/locks", { body: { name: "a" } });
-  equal(status, 503);
-  deepEqual(lockedFiles(fixture.directory), []);
+
+  const refused = await rest.request("POST /v1/locks", { body: { name: "a" } });
+  equal(refused.status, 503);
+  const broken = await rest.request("POST /v1/break", { body: { name: "held", token, reason: "test" } });
+  equal(broken.status, 503);
+  deepEqual(lockedFiles(fixture.directory), before);
 });
 
 test("a running daemon deletes the file of a name that is no longer used", async (fixture) => {

@@ -1,4 +1,4 @@
-// Two daemon processes share a directory and coordinate only through the kernel.
+// Two daemon processes share a directory. `b` is active, and `a` is its standby.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Client, connect, LockLostError } from "../../client/mod.ts";
 import { SAME_SIGNAL_MS } from "../../server/cli/serve.ts";
@@ -27,7 +27,8 @@ function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>
     await using stack = new AsyncDisposableStack();
     const start = async (flags: readonly string[] = []) =>
       stack.use(await startDaemonProcess(directory.path, flags));
-    const [a, b] = await Promise.all([start(), start()]);
+    const b = await start();
+    const a = await start();
     const open = async (url: string) => stack.use(await connect(url, { grace: 0, reconnect: false }));
     const [clientOfA, clientOfB] = [await open(a.url), await open(b.webSocketUrl)];
     await body({ directory: directory.path, a, b, clientOfA, clientOfB, start, connect: open });
@@ -43,7 +44,7 @@ async function waiting(client: Client, name: string, count = 1): Promise<void> {
 }
 
 testWithFixture(
-  "[P-22] two daemons agree on all pairs of modes, through the kernel",
+  "[P-22] two daemons agree on all pairs of modes",
   async ({ clientOfA, clientOfB }) => {
     for (const held of MODES) {
       for (const requested of MODES) {
@@ -53,19 +54,6 @@ testWithFixture(
         equal(second !== null, COMPATIBLE_MODES[held].includes(requested), `${requested} beside ${held}`);
         if (second) ok(second.token >= first.token);
       }
-    }
-  },
-);
-
-testWithFixture(
-  "[P-40] who reports other processes as external holders",
-  async ({ clientOfA, clientOfB }) => {
-    for (const mode of MODES) {
-      await using _lock = await clientOfA.acquire(`external/${mode}`, { mode });
-      const { held, external } = await clientOfB.who(`external/${mode}`);
-      deepEqual(held, []);
-      equal(external, mode === "NL" ? null : mode);
-      equal((await clientOfA.who(`external/${mode}`)).external, null);
     }
   },
 );

@@ -180,6 +180,12 @@ export class FixtureDaemon {
     store.commit();
   }
 
+  /** Lets the journal see the table, so that it records the time while locks are held. */
+  serve(): void {
+    const gate = { mark: 0, release() {}, releasePongs() {} };
+    this.#journal.serve({ commit() {}, hasChanges: false, lockCount: 1, gate });
+  }
+
   /** Resumes a session that the daemon has restored, and returns whether it still exists. */
   resume(session = "s"): boolean {
     const options = { attempt: ++lastAttempt, access: OPEN_ACCESS, transport: "tcp" };

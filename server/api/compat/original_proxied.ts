@@ -33,6 +33,8 @@ export interface ProxyHello {
   readonly accessKey: string | undefined;
   /** Whether the proxy's daemon authenticates its clients. */
   readonly hasAccessKeys: boolean;
+  /** That daemon's `--cluster-validity`, within which it disconnects a client that it cannot confirm. */
+  readonly validityMs: number;
 }
 
 /** What a proxy sends. A connection starts with a hello or a bye, and has one request at a time. */

@@ -82,6 +82,9 @@ export class LocalJournal implements Term, JournalSink {
   #isWakeScheduled = false;
   #unwritten: Uint8Array[] = [];
   #unwrittenBytes = 0;
+  /** Whether the next changes must be synced. A timestamp may be written before they are appended. */
+  #isSyncRequested = false;
+  /** Whether the unwritten lines must be synced. */
   #needsSync = false;
   /** The journal's time at monotonic zero. */
   #epochMs = 0;
@@ -263,12 +266,15 @@ export class LocalJournal implements Term, JournalSink {
   }
 
   requestSync(): void {
-    this.#needsSync = true;
+    this.#isSyncRequested = true;
   }
 
   append(records: readonly JournalRecord[]): void {
     assert(this.#state !== "recovering", "a journal is recovered before it is written");
-    if (this.#state !== "ended" && records.length > 0) this.#appendLine(records);
+    if (this.#state === "ended" || records.length === 0) return;
+    this.#needsSync ||= this.#isSyncRequested;
+    this.#isSyncRequested = false;
+    this.#appendLine(records);
   }
 
   #appendLine(records: readonly JournalRecord[]): void {

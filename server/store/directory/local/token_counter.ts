@@ -36,14 +36,17 @@ export function readFloor(file: Deno.FsFile, path: string, wallMs: number): numb
   return floor;
 }
 
-/** Syncs a new limit to disk, in place of the lower copy. */
+/**
+ * Syncs a new limit to both copies, the lower one first. A torn write then leaves the previous limit, and
+ * later damage to either copy leaves the new one.
+ */
 export function writeLimit(file: Deno.FsFile, limit: number): void {
   const [first = -1, second = -1] = readLimits(file);
   const copy = Buffer.concat([encodeLine([{ limit }])], COPY_BYTES);
-  // A new file gets both copies, so that later writes need no free space.
-  if (Math.max(first, second) < 0) writeAt(file, 0, Buffer.concat([copy, copy]));
-  else writeAt(file, first <= second ? 0 : COPY_BYTES, copy);
-  file.syncDataSync();
+  for (const offset of first <= second ? COPY_OFFSETS : COPY_OFFSETS.toReversed()) {
+    writeAt(file, offset, copy);
+    file.syncDataSync();
+  }
 }
 
 /** Returns the limit in each copy, or -1 if the copy is damaged or missing. */

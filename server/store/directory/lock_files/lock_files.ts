@@ -109,7 +109,8 @@ export abstract class LockFiles {
     const file = this.fileOf(name);
     const strength = STRENGTH[union];
     const admission = file.locked >= strength || this.raise(file, strength, candidate);
-    if (admission === true) file.needed = strength;
+    // If the name is passing to a weaker holder, `settle` follows and lowers the kernel lock.
+    if (admission === true && strength > file.needed) file.needed = strength;
     return admission;
   }
 

@@ -46,7 +46,15 @@ async function startActive(flags: readonly string[] = []) {
     });
     const send = (message: ProxyMessage) => transport.send(JSON.stringify(message));
     const flags = { isResume: false, shouldReset: false, hasAccessKeys: false, accessKey: undefined };
-    send({ op: "hello", session, daemon: "standby", attempt, transport: "tcp", ...flags });
+    send({
+      op: "hello",
+      session,
+      daemon: "standby",
+      attempt,
+      transport: "tcp",
+      validityMs: 10_000,
+      ...flags,
+    });
     const next = () => eventually("a message", () => inbox.shift());
     const acquire = async (name: string) => {
       send({ op: "request", request: request("acquire", name) });
@@ -106,7 +114,13 @@ function startProxy() {
   const script = new ScriptedSessions();
   let upstream: TransportEvents;
   const proxies = new Proxies({
-    ...{ daemon: "standby", hasAccessKeys: false, validForMs: VALID_FOR_MS, onEmpty() {} },
+    ...{
+      daemon: "standby",
+      hasAccessKeys: false,
+      validForMs: VALID_FOR_MS,
+      validityMs: 10_000,
+      onEmpty() {},
+    },
     clock: { now: () => time.nowMs, wallMs: () => 0 },
     connect: (_peer, events) => (upstream = events, { send() {}, close() {} }),
     unavailable: () => unavailable("test."),

@@ -168,6 +168,22 @@ Deno.test("[I-12] only locks that could outlast the recovery pause are synced", 
   equal(disk.syncs, 1);
 });
 
+Deno.test("[I-20] a long lock is synced although a timestamp is written between its grant and its record", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const daemon = await restart(fixture, disk);
+  const session = "long" as SessionId;
+  daemon.serve();
+  daemon.store.openSession(session, undefined, fixture.nowMs, { graceMs: 3_600_000, digest: "00" });
+  daemon.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
+  fixture.nowMs += 1_000;
+  daemon.tick();
+  disk.losePower(fixture);
+
+  const next = await restart(fixture);
+  ok(next.store.holdingOf(session, 1));
+});
+
 Deno.test("[I-12] a lock that a power failure may have ended stays dropped after the next restart", async () => {
   using fixture = new StoreFixture();
   (await restart(fixture)).grant(1, "EX", WITH_GRACE);
@@ -335,9 +351,22 @@ Deno.test("[I-2] a torn write of the token limit leaves the previous limit", () 
   using fixture = new StoreFixture();
   const path = pathOf(fixture.directory, "tokens");
   using file = openFile(path);
-  for (const limit of [100, 200, 300]) writeLimit(file, limit);
+  writeLimit(file, 200);
+  file.syncDataSync = () => {
+    throw systemError("EIO");
+  };
+  throws(() => writeLimit(file, 300));
   Deno.writeTextFileSync(path, Deno.readTextFileSync(path).replace(":300", ":3xx"));
   equal(readFloor(file, path, 0), 200);
+});
+
+Deno.test("[I-2] damage to one copy of the token limit does not lower it", () => {
+  using fixture = new StoreFixture();
+  const path = pathOf(fixture.directory, "tokens");
+  using file = openFile(path);
+  for (const limit of [100, 200, 300]) writeLimit(file, limit);
+  Deno.writeTextFileSync(path, Deno.readTextFileSync(path).replace(":300", ":3xx"));
+  equal(readFloor(file, path, 0), 300);
 });
 
 Deno.test("[I-11] the number of values is limited", async () => {
