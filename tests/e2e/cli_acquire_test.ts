@@ -82,7 +82,7 @@ for (const store of ["directory", "etcd"]) {
   });
 
   Deno.test({
-    name: `release keeps a key unknown to the daemon and suggests where the lock may be, ${store}`,
+    name: `release keeps a key that the daemon does not know, ${store}`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
@@ -92,7 +92,7 @@ for (const store of ["directory", "etcd"]) {
           for (const verb of ["renew", "release"]) {
             match(
               (await run(url, `${verb} --key-file ${keyFile}`, 76)).errors,
-              /it is held on another server/,
+              /is not held with this key/,
             );
           }
         }, cluster ? ["--etcd", cluster.urls] : []);

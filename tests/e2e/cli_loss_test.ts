@@ -22,6 +22,8 @@ interface LossFixture {
   readonly successor: Client;
   /** Kills the daemon, and starts another one in its place. */
   readonly restart: () => Promise<void>;
+  /** Starts a second daemon, and connects another successor to it once it serves. */
+  readonly startAnother: () => Promise<Client>;
 }
 
 /**
@@ -85,7 +87,11 @@ function testLoss(
       await daemon[Symbol.asyncDispose]();
       stack.use(await start("--address", `127.0.0.1:${daemon.tcpPort}`));
     };
-    const nextGrantMs = await body({ daemon, relay, command, tree, successor, restart });
+    const startAnother = async () => {
+      const { url } = stack.use(await start());
+      return stack.use(await connect(url, { name: "successor", connectTimeoutMs: LOSS_MS }));
+    };
+    const nextGrantMs = await body({ daemon, relay, command, tree, successor, restart, startAnother });
     const { lastBeatMs } = tree;
     if (nextGrantMs !== undefined) {
       ok(
@@ -247,7 +253,6 @@ const LEADER = {
   verb: "lead",
   options: ["--kill-after", "3s"],
   flags: ["--drain-timeout", "4s"],
-  isElsewhere: true,
 };
 testLoss(
   "[I-13] lead keeps leadership until the process tree exits, even if signalled while terminating it",
@@ -256,7 +261,7 @@ testLoss(
     await drain(fixture.daemon);
     await untilOrphaned(fixture);
     fixture.command.kill("SIGTERM");
-    const nextGrantMs = await waitForNextGrant(fixture);
+    const nextGrantMs = await waitForNextGrant({ ...fixture, successor: await fixture.startAnother() });
     equal(await exitCodeOf(fixture), 143);
     return nextGrantMs;
   },
@@ -418,10 +423,10 @@ async function drain({ url }: DaemonProcess): Promise<void> {
 testLoss("[I-13] during a drain, the process tree exits before the next grant", {
   options: ["--grace", "3s", "--kill-after", "1s"],
   flags: ["--drain-timeout", "4s"],
-  isElsewhere: true,
 }, async (fixture) => {
   await drain(fixture.daemon);
-  const nextGrantMs = await waitForNextGrant(fixture);
+  await eventually("the CLI reports the shutdown", () => fixture.command.errors.includes("is shutting down"));
+  const nextGrantMs = await waitForNextGrant({ ...fixture, successor: await fixture.startAnother() });
   equal(await exitCodeOf(fixture), 76);
   match(
     fixture.command.errors,
@@ -433,12 +438,11 @@ testLoss("[I-13] during a drain, the process tree exits before the next grant", 
 testLoss("[I-13] after a disconnect during a drain, the process tree exits before the next grant", {
   options: ["--grace", "20s", "--kill-after", "1s"],
   flags: ["--drain-timeout", "6s"],
-  isElsewhere: true,
 }, async (fixture) => {
   await drain(fixture.daemon);
   await eventually("the CLI reports the shutdown", () => fixture.command.errors.includes("is shutting down"));
   fixture.relay.cut();
-  const nextGrantMs = await waitForNextGrant(fixture);
+  const nextGrantMs = await waitForNextGrant({ ...fixture, successor: await fixture.startAnother() });
   equal(await exitCodeOf(fixture), 76);
   match(fixture.command.errors, /Reconnected[^]*the server is shutting down\. Terminating the command\./);
   return nextGrantMs;

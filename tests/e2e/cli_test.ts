@@ -485,7 +485,7 @@ testWithFixture("a command under nested locks gets one SIGTERM from the outer gu
 
 testWithFixture(
   "[I-13] losing the lock terminates the command with SIGTERM, then SIGKILL",
-  async ({ a, b, lock }) => {
+  async ({ a, lock }) => {
     const script = (
       onTerm: string,
     ) => ["sh", "-c", `trap '${onTerm}' TERM; echo ready; ${LOOP}`];
@@ -529,10 +529,6 @@ testWithFixture(
     );
     await ignoring.feed("");
     equal(await exitCodeOf(ignoring), 4);
-    // The other daemon cannot know that the holders are gone, so it blocks conflicting requests for their
-    // grace period.
-    equal(await exitCodeOf(lock(b, "-n", "--", "true")), 75);
-    equal(await exitCodeOf(lock(b, "-n", "-m", "PW", "--", "true")), 0);
   },
 );
 

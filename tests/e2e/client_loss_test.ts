@@ -301,12 +301,14 @@ Deno.test("[P-61] a client keeps its lock at the connection limit while its dead
 
 Deno.test("[P-61] a client reports that the connection limit prevented its resume", async () => {
   using directory = temporaryDirectory();
+  using otherDirectory = temporaryDirectory();
   await using home = await startDaemonProcess(directory.path);
-  await using full = await startDaemonProcess(directory.path, ["--connections-per-address-max", "1"]);
+  // A daemon that knows the session would exempt the resume from the limit.
+  await using full = await startDaemonProcess(otherDirectory.path, ["--connections-per-address-max", "1"]);
   await using _other = await connect(full.url);
   await using client = await connect([home.url, full.url], { grace: 4_000 });
   const lock = await client.acquire("a");
-  home.kill("SIGKILL");
+  await home[Symbol.asyncDispose]();
   await eventually("the lock is lost", () => !lock.held);
   throws(() => lock.assertHeld(), /--connections-per-address-max/);
 });

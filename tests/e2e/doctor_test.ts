@@ -343,7 +343,7 @@ Deno.test("doctor leaves the token limit unchanged and passes while a daemon wit
   await using _daemon = await startDaemonProcess(directory.path, ["--no-lock-files"]);
   const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/tokens`);
   const before = read();
-  equal((await run(["-A"], ["doctor", "--directory", directory.path])).code, 0);
+  equal((await run(["-A"], ["doctor", "--directory", directory.path, "--no-lock-files"])).code, 0);
   equal(read(), before);
 });
 

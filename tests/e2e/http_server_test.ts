@@ -214,7 +214,10 @@ Deno.test("[I-10] the inner listener refuses direct connections, even from the s
   const sockets = async (...args: string[]) =>
     (await runTool("ss", ["-Htnp", ...args]))!.text.split("\n")
       .filter((line) => line.includes(`pid=${daemon.pid},`)).map((line) => Number(/:(\d+)/.exec(line)![1]));
-  const port = (await sockets("-l")).find((port) => port !== daemon.tcpPort && port !== daemon.httpPort)!;
+  const relayed = (await runTool("ss", ["-Htnp"]))!.text;
+  const port = (await sockets("-l")).find((port) =>
+    port !== daemon.tcpPort && port !== daemon.httpPort && relayed.includes(`:${port} `)
+  )!;
   equal((await rawHttp(port, ["GET /v1/status HTTP/1.1", "Host: localhost"])).status, 403);
   equal((await rawHttp(port, ["GET /v1/ws HTTP/1.1", "Host: localhost", ...UPGRADE])).status, 403);
   const [localPort] = await sockets(`dport = :${port}`);

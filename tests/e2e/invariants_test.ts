@@ -70,8 +70,8 @@ Deno.test("[I-19] no lock, wait, session, socket or kernel lock remains after al
         all.push(clients.use(await connect(index % 2 === 0 ? daemon.url : daemon.webSocketUrl)));
       }
       for (const [index, client] of all.entries()) {
-        await client.acquire(`own/${index}`, { ttl: 60_000 });
-        await client.acquire([`both/${index}`, "shared"], { mode: "PR" });
+        await client.acquire(`own-${index}`, { ttl: 60_000 });
+        await client.acquire([`both-${index}`, "shared"], { mode: "PR" });
       }
       for (const client of all) {
         client.acquire("shared", { wait: 60_000 }).catch(() => {});

@@ -74,6 +74,7 @@ Deno.test("/metrics reports locks, waits, sessions and connections, but no lock 
   await using daemon = await startDaemon(directory.path, ["--metric-classes", "job/=jobs"]);
   await using client = await connect(daemon.url);
   await using socket = await connectRaw(daemon, "websocket");
+  await client.request("plain", () => {});
   await using lock = await client.acquire("job/secret");
   await socket.send({ id: 2, op: "acquire", name: "job/secret", mode: "PR" });
   await socket.send({ id: 3, op: "acquire", name: "job/secret", mode: "PR", wait: 0 });
@@ -178,7 +179,7 @@ Deno.test("/readyz fails when the journal cannot be written", async () => {
   await new RestPeer(daemon).request("POST /v1/locks", { body: { name: "refused" } });
   const { status, text } = await get(daemon.httpPort, "/readyz");
   equal(status, 503);
-  match(text, /^\[-\]store failed: the store is unavailable$/m);
+  match(text, /^\[-\]store failed: the store is unavailable; the server cannot write its journal\.$/m);
   equal((await scrape(daemon.httpPort)).get("distrilock_store_available"), 0);
 });
 

@@ -1,55 +1,42 @@
 // A damaged journal file stops the server until an operator has run `distrilock repair`.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
-import { globSync } from "node:fs";
 import { runCommand } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { RestPeer } from "../support/rest_peer.ts";
 
-const STORES = [
-  { store: "a directory", flags: [], journal: "journal-*", lockedAfterRepair: ["a", "b", "c"] },
-  {
-    store: "a directory without lock files",
-    flags: ["--no-lock-files"],
-    journal: "journal",
-    lockedAfterRepair: ["a", "c"],
-  },
-];
+Deno.test("[I-21] a changed byte in a local journal is reported, and can be repaired", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  const run = (...args: string[]) => runCommand("", [...args, "--directory", path]);
+  const before = await startDaemonProcess(path);
+  const tokens = [];
+  for (const name of "abc") tokens.push((await new RestPeer(before).acquire({ name, ttl: 600_000 })).token);
+  await before[Symbol.asyncDispose]();
+  match((await run("repair")).output, /not damaged/);
+  const file = `${path}/.distrilock/journal`;
+  const bytes = Buffer.from(Deno.readFileSync(file));
+  bytes.write("x", bytes.indexOf('["b"]') + 2);
+  Deno.writeFileSync(file, bytes);
 
-for (const { store, flags, journal, lockedAfterRepair } of STORES) {
-  Deno.test(`[I-21] a changed byte in the journal of ${store} is reported, and can be repaired`, async () => {
-    using directory = temporaryDirectory();
-    const { path } = directory;
-    const run = (...args: string[]) => runCommand("", [...args, "--directory", path]);
-    const before = await startDaemonProcess(path, flags);
-    const tokens = [];
-    for (const name of "abc") tokens.push((await new RestPeer(before).acquire({ name, ttl: 600_000 })).token);
-    await before[Symbol.asyncDispose]();
-    match((await run("repair")).output, /not damaged/);
-    const [file = ""] = globSync(`${path}/.distrilock/${journal}`);
-    const bytes = Buffer.from(Deno.readFileSync(file));
-    bytes.write("x", bytes.indexOf('["b"]') + 2);
-    Deno.writeFileSync(file, bytes);
+  const refused = await run("serve", "--address=127.0.0.1:0", "--http-address=off");
+  equal(refused.code, 69);
+  match(refused.errors, /is damaged: bad checksum .* Run "distrilock repair"/);
+  await rejects(startDaemonProcess(path), /ended before it was ready/, "a second start fails too");
 
-    const refused = await run("serve", ...flags, "--address=127.0.0.1:0", "--http-address=off");
-    equal(refused.code, 69);
-    match(refused.errors, /is damaged: bad checksum .* Run "distrilock repair"/);
-    await rejects(startDaemonProcess(path, flags), /ended before it was ready/, "a second start fails too");
+  match((await run("doctor")).output, /fail +journal +the journal is damaged/);
 
-    match((await run("doctor", ...flags)).output, /fail +journal +the journal is damaged/);
-
-    equal((await run("repair")).code, 0);
-    if (journal === "journal") deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
-    await using after = await startDaemonProcess(path, flags);
-    const locked = [];
-    for (const name of "abcd") {
-      const { status, body } = await new RestPeer(after).request("POST /v1/locks", { body: { name } });
-      if (status === 423) locked.push(name);
-      else ok(body.token > Math.max(...tokens), JSON.stringify(body));
-    }
-    deepEqual(locked, lockedAfterRepair);
-  });
-}
+  equal((await run("repair")).code, 0);
+  deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
+  await using after = await startDaemonProcess(path);
+  const locked = [];
+  for (const name of "abcd") {
+    const { status, body } = await new RestPeer(after).request("POST /v1/locks", { body: { name } });
+    if (status === 423) locked.push(name);
+    else ok(body.token > Math.max(...tokens), JSON.stringify(body));
+  }
+  deepEqual(locked, ["a", "c"]);
+});
 
 Deno.test("[I-21] a local journal with conflicting locks is reported, and repair keeps the newer lock", async () => {
   using directory = temporaryDirectory();

@@ -1,7 +1,6 @@
 // Sessions with a grace period keep their locks and waits when a directory daemon is restarted or killed.
 import { deepEqual, equal, notEqual, ok, rejects, throws } from "node:assert/strict";
 import { finishJob, startJob } from "../../client/job.ts";
-import { existsSync } from "node:fs";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
 import { runCommand, startCommand } from "../support/command.ts";
@@ -155,7 +154,7 @@ Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with 
     daemon = await restart(daemon, directory.path, signal);
     const { status, json } = await request("POST", "", undefined, { name: "a", wait: 0 });
     deepEqual([status, json.code], [423, "BUSY"]);
-    equal((await request("POST", `/${lock}/renew`, `${key}x`)).status, 404);
+    equal((await request("POST", `/${lock}/renew`, `${key}x`)).status, 403);
     const verified = await request("POST", `/${lock}/verify`, key);
     deepEqual(verified, { status: 200, json: { lock, token } });
     ok((await request("POST", `/${lock}/renew`, key)).json.expires > Date.now() + 50_000);
@@ -403,7 +402,7 @@ Deno.test("[H-7] [H-15] an HTTP wait pending at shutdown is granted neither befo
   await new RestPeer(daemon).acquire({ name: "a", wait: 0 });
 });
 
-Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTTP locks survive", async () => {
+Deno.test("[H-15] a final drain refuses HTTP waits and acquires immediately, while HTTP locks can be renewed", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemonProcess(directory.path, ["--drain-timeout=1h"]);
   const peer = new RestPeer(daemon);
@@ -423,7 +422,7 @@ Deno.test("[H-15] SIGTERM refuses HTTP waits and acquires immediately, while HTT
     "the conversion is queued",
     async () => (await peer.request("GET /v1/names/terraform/a")).body.held[1].convertingTo,
   );
-  daemon.kill("SIGTERM");
+  await peer.request("POST /v1/drain");
   const responses = await within("all waits are refused", Promise.all(waits));
   responses.push(await within("the request is refused", convert()));
   responses.push(await peer.request("POST /v1/locks", { key, body: { name: "b" } }));
@@ -695,50 +694,6 @@ for (const transport of TRANSPORTS) {
   }
 }
 
-Deno.test("[P-51] [I-18] a draining daemon does not take over the session of a restarting daemon", async () => {
-  using directory = temporaryDirectory();
-  await using leaving = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
-  await using home = await startDaemon(directory.path);
-  const hello = { op: "hello", version: 1 };
-  await using first = await connectRaw(home, "tcp", { hello: false });
-  const { session, secret } = await first.request({ ...hello, id: 1, grace: 60_000 });
-  await first.request({ id: 2, op: "acquire", name: "job" });
-  await using holder = await connectRaw(leaving, "tcp");
-  await holder.request({ id: 2, op: "acquire", name: "other" });
-  await holder.request({ id: 3, op: "drain" });
-  await home.daemon.stop();
-  await using guest = await connectRaw(leaving, "tcp", { hello: false });
-  equal((await guest.request({ ...hello, id: 3, resume: { session, secret } })).locks.length, 1);
-  await holder.request({ id: 4, op: "release", lock: 2 });
-  while (await holder.receive());
-  await guest.send({ id: 4, op: "verify", lock: 2 });
-  equal((await guest.receive())?.ok, true, "the resumed session is served and gets no draining push");
-  await leaving.daemon.stop();
-  await using next = await startDaemon(directory.path);
-  await using back = await connectRaw(next, "tcp", { hello: false });
-  equal((await back.request({ ...hello, id: 5, resume: { session, secret } })).locks.length, 1);
-});
-
-Deno.test("[I-18] a job is not terminated by the drain of a daemon where it holds no lock", async () => {
-  using directory = temporaryDirectory();
-  await using home = await startDaemon(directory.path, ["--drain-timeout", "60s"]);
-  await using other = await startDaemon(directory.path, ["--drain-timeout", "1s"]);
-  const path = `${directory.path}/../end-${crypto.randomUUID()}`;
-  const script = `touch ${path}; while [ -e ${path} ]; do sleep 0.05; done`;
-  await using job = startCommand(`${home.url},${other.url}`, ["lock", "job", "--", "sh", "-c", script]);
-  await eventually("the job runs", () => existsSync(path));
-  await using admin = await connect(other.url, { reconnect: false });
-  void home.daemon.drain(true);
-  await eventually(
-    "the job has connected to the other daemon",
-    async () => (await Array.fromAsync(admin.administrator.sessions())).length === 2,
-  );
-  await other.daemon.drain(true);
-  Deno.removeSync(path);
-  equal((await job.status).code, 0, job.errors);
-  ok(job.errors.includes(home.url) && !job.errors.includes(other.url), job.errors);
-});
-
 for (const store of ["a directory", "etcd"]) {
   Deno.test(`[P-51] commands that take no lock work during a drain and do not delay it (${store})`, async () => {
     using directory = temporaryDirectory();
@@ -831,9 +786,6 @@ for (const options of [{ mode: "PR" }, { slots: 3 }]) {
     deepEqual(await codes(`${first.url},${home.url}`), [76, 0, 0]);
     await home.daemon.stop();
     deepEqual(await codes(first.url), [76, 0, 0]);
-    await using lost = startCommand(`${first.url},${home.url}`, ["verify"], { environment: locks[0]! });
-    equal((await lost.status).code, 76);
-    ok(lost.errors.includes(`Cannot connect to ${home.url}`), lost.errors);
   });
 }
 

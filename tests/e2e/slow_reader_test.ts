@@ -94,15 +94,15 @@ Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its contai
   ignore: !canFakeCgroup,
 }, async () => {
   using directory = temporaryDirectory();
-  const start = (...flags: string[]) =>
-    startDaemonProcess(directory.path, flags, {}, [], ["unshare", ...SMALL_CONTAINER]);
-  await using daemon = await start();
+  const start = (name: string, ...flags: string[]) =>
+    startDaemonProcess(`${directory.path}/${name}`, flags, {}, [], ["unshare", ...SMALL_CONTAINER]);
+  await using daemon = await start("default");
   await using client = await connect(daemon.url);
   const hoard = async () => {
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
   await rejects(hoard, { code: "LIMIT", message: /reached its quota \(\d+ of 1024, limit: --locks-max/ });
-  await using configured = await start("--connections-max=200");
+  await using configured = await start("configured", "--connections-max=200");
   const limitsOf = async (server: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(server).request("GET /v1/status");
     return [limits.connectionsMax, limits.connectionsPerAddressMax];

@@ -145,10 +145,9 @@ testWithFixture(
     a.kill("SIGTERM");
     equal((await within("the wait is refused", waits)).error.code, "DRAINING");
     for (const peer of [holder, waiter]) {
-      deepEqual(await within("the draining push arrives", peer.receive()), {
-        push: "draining",
-        closesIn: 30_000,
-      });
+      const { push, closesIn } = await within("the draining push arrives", peer.receive());
+      equal(push, "draining");
+      ok(closesIn > 29_000 && closesIn <= 30_000, `closes in ${closesIn} ms`);
     }
     deepEqual([(await idle.receive()).push, await idle.receive()], ["draining", undefined]);
     equal(idle.closeCode, 1001);

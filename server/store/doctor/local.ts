@@ -27,6 +27,7 @@ export function checkContents(
     election = isOnNfs(directory, libc) ? "nfs" : "local";
     if (election === "nfs" && !libc) return fail(NFS_NEEDS_FFI);
     compareSettings(directory, { election, lockFiles });
+    ifExists(() => Deno.openSync(pathOf(directory, "journal"), { write: true }))?.close();
     const where = election === "nfs" ? "a directory on NFS" : "a local directory";
     return ok(`${where} ${lockFiles ? "with" : "without"} lock files`);
   });

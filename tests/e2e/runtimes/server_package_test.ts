@@ -144,11 +144,11 @@ Deno.test("the server package's NFS worker runs a job", async () => {
   using stack = new DisposableStack();
   const script = pathToFileURL(`${app}/node_modules/distrilock/lib/nfs_worker.js`);
   const worker = stack.adopt(new Worker(script, { type: "module" }), (worker) => worker.terminate());
-  const limits = { lockFilesMax: 10, idleFilesMax: 10 };
-  worker.postMessage({ directory: directory.path, libc: libc.path, run: 1, limits, workerIndex: 0 });
-  worker.postMessage({ id: 1, operation: { op: "drop", name: "x" } });
+  Deno.writeTextFileSync(`${directory.path}/file`, "");
+  worker.postMessage(libc.path);
+  worker.postMessage(["list", directory.path]);
   const { data } = await new Promise<MessageEvent>((resolve) => worker.onmessage = resolve);
-  equal(data.result.type, "done");
+  deepEqual(data, ["file"]);
 });
 
 Deno.test("the server package runs the MCP server, lists its claims and checks shell commands", async () => {

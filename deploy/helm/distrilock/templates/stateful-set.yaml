@@ -68,7 +68,10 @@ spec:
             - { name: DISTRILOCK_ACCESS_KEYS, value: /run/secrets/access-keys/access-keys }
             - { name: DISTRILOCK_TLS_CERT, value: /run/secrets/tls/tls.crt }
             - { name: DISTRILOCK_TLS_KEY, value: /run/secrets/tls/tls.key }
-            {{- if eq $store "managed-etcd" }}
+            {{- if eq $store "directory" }}
+            # The root of a volume is usually readable by everyone.
+            - { name: DISTRILOCK_DIRECTORY, value: /var/lib/distrilock/locks }
+            {{- else if eq $store "managed-etcd" }}
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: DISTRILOCK_ETCD_MANAGED, value: {{ include "distrilock.podHosts" . | quote }} }
             - { name: DISTRILOCK_ETCD_SELF, value: "$(POD_NAME).{{ include "distrilock.podDomain" . }}" }

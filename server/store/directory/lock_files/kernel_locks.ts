@@ -29,6 +29,7 @@ import {
 } from "../../../../ffi/file_calls.ts";
 import { LOCK_FILES_ADVICE } from "../../../lock/admission.ts";
 import { ChurnMap } from "../../../runtime/churn_map.ts";
+import { take } from "../../../runtime/portable.ts";
 import { SUFFIX } from "../file_names.ts";
 
 /** The strengths of a kernel lock, in ascending order. */
@@ -252,7 +253,7 @@ export class KernelLocks {
 
   /** Closes the least recently used idle files. Returns false if there are none. */
   #evict(): boolean {
-    const files = [...this.#idle.values().take(EVICTION_BATCH_SIZE)];
+    const files = take(this.#idle, EVICTION_BATCH_SIZE);
     for (const file of files) this.#discard(file);
     return files.length > 0;
   }

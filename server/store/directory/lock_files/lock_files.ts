@@ -12,6 +12,7 @@ import { ChurnMap } from "../../../runtime/churn_map.ts";
 import type { Clock } from "../../../runtime/clock.ts";
 import type { Task, Timers } from "../../../runtime/deadlines.ts";
 import type { Log } from "../../../runtime/log.ts";
+import { take } from "../../../runtime/portable.ts";
 import { isPlainName } from "../file_names.ts";
 import {
   EXCLUSIVE,
@@ -188,7 +189,7 @@ export abstract class LockFiles {
   protected takePolled(count: number, now: number): Map<LockFile, Strength> {
     this.#pollMs = now + this.#pollIntervalMs;
     const tries = new Map<LockFile, Strength>();
-    for (const file of [...this.polled.values().take(count)]) {
+    for (const file of take(this.polled, count)) {
       this.polled.delete(file);
       const isAwaited = file.refusal !== undefined && this.host.isAwaited(file.name);
       if (!isAwaited && file.locked >= file.needed) file.refusal = undefined;
