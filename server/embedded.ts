@@ -42,8 +42,9 @@ export interface DirectoryOptions extends
  * directory, this starts one in the background, which exits a few seconds after its last client. A relative
  * path is resolved against the current working directory.
  *
- * Locks are released as soon as this process exits, and are kept while its event loop is blocked. Like a
- * client with `unref`, it keeps the process alive only while a request is pending.
+ * Locks are released as soon as this process exits, and are kept while its event loop is blocked, unless
+ * the daemon is replaced meanwhile and `grace` runs out. Like a client with `unref`, it keeps the process
+ * alive only while a request is pending.
  *
  * Requires `--allow-read` and `--allow-write` for the directory, `--allow-net=127.0.0.1`, and `--allow-run`
  * to start the daemon. A program built with `deno compile` cannot start one, so run `distrilock serve` for

@@ -7,6 +7,7 @@
 import { rmSync, statfsSync } from "node:fs";
 import { dirname } from "node:path";
 import type { HistoryGap } from "../../client/protocol/messages.ts";
+import { openFile } from "../store/directory/local/files.ts";
 import { HistoryDatabase } from "./database.ts";
 import type { Batch, Query, QueryResult, RequestRecord } from "./entries.ts";
 
@@ -168,7 +169,7 @@ interface LockedFile {
 
 /** Locks `STEM.db`, once the previous active daemon has closed it. */
 function awaitFile(stem: string): LockedFile {
-  const lock = openPrivate(`${stem}.db.lock`);
+  const lock = openFile(`${stem}.db.lock`);
   lock.lockSync(true);
   return { path: `${stem}.db`, lock };
 }
@@ -177,7 +178,7 @@ function awaitFile(stem: string): LockedFile {
 function lockFile(stem: string): LockedFile {
   for (let number = 1;; number++) {
     const path = number === 1 ? `${stem}.db` : `${stem}.${number}.db`;
-    const lock = openPrivate(`${path}.lock`);
+    const lock = openFile(`${path}.lock`);
     if (lock.tryLockSync(true)) return { path, lock };
     lock.close();
   }
@@ -185,12 +186,8 @@ function lockFile(stem: string): LockedFile {
 
 function openDatabase(file: LockedFile | undefined): HistoryDatabase {
   // SQLite would create the file readable by everyone.
-  if (file) openPrivate(file.path).close();
+  if (file) openFile(file.path).close();
   return new HistoryDatabase(file?.path ?? ":memory:");
-}
-
-function openPrivate(path: string): Deno.FsFile {
-  return Deno.openSync(path, { read: true, write: true, create: true, mode: 0o600 });
 }
 
 /** Detects SQLITE_CORRUPT and SQLITE_NOTADB by their fixed texts, because Deno may omit `errcode`. */

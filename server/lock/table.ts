@@ -893,7 +893,7 @@ export class LockTable {
     cause?: Omit<Ending, "outcome">,
   ): void {
     const ending: Ending = reason === "store" || reason === "session"
-      ? { outcome: "failed", why: "the store lost the lock" }
+      ? { outcome: "failed", why: "its lock file was deleted, or locked by another program" }
       : { outcome: reason, ...cause };
     for (const entry of entries) {
       this.#end(entry.request, ending);

@@ -394,9 +394,9 @@ test("the files in a directory that is shared with a group belong to that group"
   Deno.chmodSync(fixture.directory, 0o770);
   const client = await fixture.connect(await fixture.start());
   await client.acquire("a");
-  const privateFiles = ["active", "journal", "owner", "settings", "tokens"].map((name) =>
-    `.distrilock/${name}`
-  );
+  await client.history("a");
+  const privateFiles = ["active", "history.db", "history.db.lock", "journal", "owner", "settings", "tokens"]
+    .map((name) => `.distrilock/${name}`);
   for (const file of ["a.lck", ".distrilock", ...privateFiles]) {
     const { gid, mode } = Deno.statSync(`${fixture.directory}/${file}`);
     equal(gid, NOBODY, file);

@@ -35,8 +35,8 @@ export function checkFormat(directory: string): void {
   if (!ifExists(() => Deno.statSync(pathOf(directory, "ledger")))) return;
   throw new SharingError(
     `Cannot use ${directory}: an earlier version has written it in another ` +
-      'format. Nothing was changed. Run "distrilock backup" against that version, start this one on a new ' +
-      'directory, and run "distrilock restore".',
+      'format. Nothing was changed. Run "distrilock backup FILE" against that version, start this one on a ' +
+      'new directory, and run "distrilock restore FILE". That moves values, jobs and token order, but no locks.',
   );
 }
 
