@@ -394,7 +394,7 @@ test("the files in a directory that is shared with a group belong to that group"
   Deno.chmodSync(fixture.directory, 0o770);
   const client = await fixture.connect(await fixture.start());
   await client.acquire("a");
-  await client.history("a");
+  await client.history({ name: "a" });
   const privateFiles = ["active", "history.db", "history.db.lock", "journal", "owner", "settings", "tokens"]
     .map((name) => `.distrilock/${name}`);
   for (const file of ["a.lck", ".distrilock", ...privateFiles]) {
