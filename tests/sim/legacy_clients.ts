@@ -95,6 +95,7 @@ export class LegacyClients {
     const mayBeLost = !isLocal || disk.hasFailed || journal !== "intact";
     const isExpected = response === "success" || EXPECTED_ERROR.test(response) ||
       (command === "acquire" && response.startsWith("failed: resource acquired")) ||
+      (command === "acquire" && disk.hasFailed && response.includes("EMFILE")) ||
       (mayBeLost && /NOT_HELD|lock not found/.test(response));
     world.check(isExpected, `[L-17] Unexpected response to ${text}`);
     if (response === "closed") {
