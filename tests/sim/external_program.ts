@@ -4,6 +4,7 @@
  * @module
  */
 import { LOCK_READ, LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
+import { UNSYNCED_GRACE_MS_MAX } from "../../server/store/directory/local/journal.ts";
 import type { Checker } from "../support/checker.ts";
 import { NAMES } from "../support/workload.ts";
 import type { Cluster } from "./cluster.ts";
@@ -46,6 +47,8 @@ export class ExternalProgram {
   get #areFilesLocked(): boolean {
     const { world, disk, isLocal, term } = this.cluster;
     if (!term?.process.isAlive || term.process.isTerminating || disk.hasFailed) return false;
+    // The recovery pause protects the holders of lost locks only from other clients.
+    if (world.nowMs < this.checker.powerLostAtMs + UNSYNCED_GRACE_MS_MAX) return false;
     if (isLocal) return world.nowMs > term.sinceMs + RELOCK_MS.local;
     return world.nowMs > Math.max(term.sinceMs, this.checker.faultsUntilMs) + RELOCK_MS.nfs;
   }

@@ -151,6 +151,7 @@ export const FAULTS: readonly Fault[] = [
       for (const each of servers) each.process.kill();
       server.host.bootAtMs = world.nowMs;
       disk.losePower();
+      application.checker.powerLostAtMs = world.nowMs;
       application.checker.mayLoseValues = true;
     },
   },

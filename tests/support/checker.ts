@@ -78,6 +78,7 @@ export class Checker {
   readonly holds = new Set<Hold>();
   /** The tokens that an administrator has tried to break, and the sessions that one has tried to kick. */
   readonly revoked = new Set<number | string>();
+  powerLostAtMs = -Infinity;
   /** Set after a power failure or a repair, which can lose acknowledged values. */
   mayLoseValues = false;
   /** Set once a wall clock was stepped. A job may then be refused, but must still not repeat. */
