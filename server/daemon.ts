@@ -27,10 +27,10 @@ import {
   planLocks,
 } from "./runtime/limits.ts";
 import type { Log } from "./runtime/log.ts";
-import { Notifier, type NotifierOptions } from "./runtime/notifier.ts";
+import { Notifier, type NotifierOptions } from "./observe/notifier.ts";
 import type { Service, ServiceContext } from "./service.ts";
-import { OPEN_GATE } from "./session/access.ts";
-import { openAccessKeyGate } from "./session/access_keys.ts";
+import { OPEN_GATE } from "./auth/access.ts";
+import { openAccessKeyGate } from "./auth/access_keys.ts";
 
 /** The open file limit to assume without libc. Deno raises the limit at startup; macOS has `OPEN_MAX`. */
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;

@@ -12,7 +12,7 @@ import type { ListedClaim, Request } from "./messages.ts";
 import { locate, type LocatedTarget, withoutGlob } from "./repository.ts";
 import { isSandboxed } from "./sandbox.ts";
 import { SETTINGS_OPTIONS, usesServer } from "./settings.ts";
-import { overlaps } from "./table.ts";
+import { overlaps } from "./claims.ts";
 import { agentName, asLine, claimsText, groupBy } from "./text.ts";
 
 /** The exit code of `guard` for a conflict. */

@@ -6,7 +6,7 @@
  */
 import { entriesOf, git } from "./git.ts";
 import type { Claim, Target } from "./messages.ts";
-import { covers, overlaps } from "./table.ts";
+import { covers, overlaps } from "./claims.ts";
 import { groupBy, namesText } from "./text.ts";
 
 const ENTRIES_MAX = 2_000;

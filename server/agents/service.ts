@@ -23,7 +23,7 @@ import {
 import { Remote } from "./remote.ts";
 import { readOptional, stateFile } from "./repository.ts";
 import { parseSettings } from "./settings.ts";
-import { ClaimTable, covers, listed, overlaps, type SavedTable, waitNotice } from "./table.ts";
+import { ClaimTable, covers, listed, overlaps, type SavedTable, waitNotice } from "./claims.ts";
 import { agentName, asLine, groupBy } from "./text.ts";
 
 const CLAIMS_MAX = 10_000;

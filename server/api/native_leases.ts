@@ -6,7 +6,7 @@
  */
 import { encodeMessage } from "../../client/protocol/codec.ts";
 import type { Checked, CheckedRequest, ErrorBody } from "../../client/protocol/messages.ts";
-import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
+import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../net/output_gate.ts";
 import type { KeyHolder, Lease, Leases } from "../session/leases.ts";
 import { Refusal } from "../session/refusal.ts";
 import type { Session } from "../session/session.ts";

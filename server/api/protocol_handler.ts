@@ -5,8 +5,8 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../client/protocol/messages.ts";
-import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
-import type { Access } from "../session/access.ts";
+import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../net/output_gate.ts";
+import type { Access } from "../auth/access.ts";
 import type { Forwarding } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
 import type { LockEvent } from "../lock/commands.ts";

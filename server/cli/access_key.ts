@@ -14,7 +14,7 @@ import {
   AccessKeysFileError,
   newAccessKey,
   parseAccessKeys,
-} from "../session/access_keys.ts";
+} from "../auth/access_keys.ts";
 
 /** Runs the `new`, `hash` or `check` subcommand. */
 export async function accessKey([verb = "", ...args]: readonly string[]): Promise<void> {

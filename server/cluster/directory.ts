@@ -12,7 +12,7 @@ import type { Clock } from "../runtime/clock.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { withErrorContext } from "../runtime/system_error.ts";
 import type { ServiceContext } from "../service.ts";
-import { checkDirectoryAtStartup } from "../store/doctor/directory.ts";
+import { checkDirectoryAtStartup } from "../observe/checks/directory.ts";
 import { SharingError } from "../store/directory/errors.ts";
 import { LocalElection } from "../store/directory/local/election.ts";
 import type { Boot } from "../store/directory/local/journal_time.ts";

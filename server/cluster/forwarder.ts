@@ -24,7 +24,7 @@ import {
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
-import type { StandbyMethods } from "../runtime/standby_calls.ts";
+import type { StandbyMethods } from "./standby_calls.ts";
 import type { ActiveDaemon } from "../store/election.ts";
 import {
   type ActiveStatus,

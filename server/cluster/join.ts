@@ -7,10 +7,10 @@ import type { Libc } from "../../ffi/libc.ts";
 import { type Config, peerAddressOf } from "../config/config.ts";
 import { PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { ServiceContext } from "../service.ts";
-import { watchCluster } from "../store/doctor/etcd.ts";
+import { watchCluster } from "../observe/checks/etcd.ts";
 import { EtcdElection, type EtcdElectionOptions } from "../store/etcd/election.ts";
 import { Keys } from "../store/etcd/keys.ts";
-import { MemberProbe } from "../store/etcd/member_probe.ts";
+import { MemberProbe } from "../observe/etcd_probe.ts";
 import { openCluster } from "./etcd_client.ts";
 import { ClusterNode, stepDownMsOf } from "./node.ts";
 

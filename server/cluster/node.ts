@@ -34,7 +34,7 @@ import {
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
-import { unavailable, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
+import { unavailable, WAIT_SLACK_MS } from "../net/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { within } from "../runtime/within.ts";
 import { Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";

@@ -40,7 +40,7 @@ import {
 } from "../api/protocol_handler.ts";
 import { assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
-import { RESPONSE_TIMEOUT_MS } from "../runtime/output_gate.ts";
+import { RESPONSE_TIMEOUT_MS } from "../net/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { SESSION_ID_BYTES } from "../service.ts";
 

@@ -10,7 +10,7 @@ import type { Connections } from "../net/connections.ts";
 import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
-import type { CallStandbys } from "../runtime/standby_calls.ts";
+import type { CallStandbys } from "./standby_calls.ts";
 import { within } from "../runtime/within.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import type { Service } from "../service.ts";

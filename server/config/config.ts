@@ -14,13 +14,7 @@ import {
   type Limits,
   LimitsError,
 } from "../runtime/limits.ts";
-import {
-  clientUrl,
-  hostName,
-  listenHost,
-  type ManagedCluster,
-  otherHosts,
-} from "../store/etcd/managed/managed_cluster.ts";
+import { clientUrl, hostName, listenHost, type ManagedCluster, otherHosts } from "./managed_cluster.ts";
 import {
   configOptions,
   flagOf,

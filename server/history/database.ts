@@ -9,7 +9,7 @@ import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import { LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
 import type { HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
 import { ancestors } from "../lock/paths.ts";
-import { allows } from "../session/access_keys.ts";
+import { allows } from "../auth/access_keys.ts";
 import {
   type Batch,
   DROPPED_ENTRIES,

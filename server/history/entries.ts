@@ -5,7 +5,7 @@
  */
 import type { HistoryOutcome } from "../../client/protocol/history.ts";
 import type { HistoryEntry, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
-import type { Rule } from "../session/access.ts";
+import type { Rule } from "../auth/access.ts";
 
 /** Under load, and when the history is full, the less important entries are dropped first. */
 export const IMPORTANCE = { routine: 0, contended: 1, notable: 2 } as const;

@@ -16,9 +16,9 @@ import type {
   TopPage,
 } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
-import type { CallStandbys } from "../runtime/standby_calls.ts";
+import type { CallStandbys } from "../cluster/standby_calls.ts";
 import { within } from "../runtime/within.ts";
-import { type Access, OPEN_ACCESS } from "../session/access.ts";
+import { type Access, OPEN_ACCESS } from "../auth/access.ts";
 import type { HistoryStorage, Query, QueryResult, RecordedEntry } from "./entries.ts";
 import { Ranking } from "./ranking.ts";
 import { HEARTBEAT_MS, type HistoryRecorder } from "./recorder.ts";

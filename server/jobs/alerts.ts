@@ -6,8 +6,8 @@
 import { errorSummary, outcomeText } from "../../client/protocol/job_text.ts";
 import type { Job, JobRun } from "../../client/protocol/messages.ts";
 import { assert } from "../runtime/assert.ts";
-import type { Notification } from "../runtime/notifier.ts";
-import type { JobAlert } from "../store/job_store.ts";
+import type { Notification } from "../observe/notifier.ts";
+import type { JobAlert } from "./records.ts";
 
 /** Returns the alert to announce, or undefined if nothing has changed since the `previous` one. */
 export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | undefined {

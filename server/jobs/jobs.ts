@@ -20,12 +20,12 @@ import type { Effect, SessionId } from "../lock/commands.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
-import type { Notifier } from "../runtime/notifier.ts";
-import { type Access, checkPermission } from "../session/access.ts";
+import type { Notifier } from "../observe/notifier.ts";
+import { type Access, checkPermission } from "../auth/access.ts";
 import type { AdminCaller } from "../session/administration.ts";
 import type { JobOperation } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
-import { JobStore, type StoredJob } from "../store/job_store.ts";
+import { JobStore, type StoredJob } from "./records.ts";
 import { nextAlert, notificationOf } from "./alerts.ts";
 import { JobError } from "./errors.ts";
 import {

@@ -18,7 +18,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
-import type { ExpectedStart, JobProgress, JobRecord, StoredJob } from "../store/job_store.ts";
+import type { ExpectedStart, JobProgress, JobRecord, StoredJob } from "./records.ts";
 import { postdatedText } from "./alerts.ts";
 import { JobError } from "./errors.ts";
 import { type Period, periodAt, readSchedule } from "./schedule.ts";

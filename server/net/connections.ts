@@ -13,7 +13,7 @@ import type { Clock } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import type { Limits } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
-import type { OutputGate } from "../runtime/output_gate.ts";
+import type { OutputGate } from "./output_gate.ts";
 import type { Scheduler } from "../runtime/scheduler.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
 import { ConnectionLimiter, type Evictable } from "./limiter.ts";

@@ -24,7 +24,7 @@ import {
   type ProtocolHandler,
 } from "../api/protocol_handler.ts";
 import { assert } from "../runtime/assert.ts";
-import { type OutputGate, WAIT_SLACK_MS } from "../runtime/output_gate.ts";
+import { type OutputGate, WAIT_SLACK_MS } from "./output_gate.ts";
 import type { Forwarding } from "../session/session.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";

@@ -25,8 +25,8 @@ import {
   type RequestHandler,
 } from "../api/rest/request.ts";
 import { type HttpResponse, ResponseStream } from "../api/rest/response.ts";
-import type { OutputGate } from "../runtime/output_gate.ts";
-import { accessKeyOf, accessOf, type Gate, isAccess } from "../session/access.ts";
+import type { OutputGate } from "./output_gate.ts";
+import { accessKeyOf, accessOf, type Gate, isAccess } from "../auth/access.ts";
 import type { Standby } from "../session/session.ts";
 import type { Connections } from "./connections.ts";
 import { BACKLOG } from "./listener.ts";

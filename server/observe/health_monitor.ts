@@ -8,7 +8,7 @@ import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protoc
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
-import type { Notifier } from "../runtime/notifier.ts";
+import type { Notifier } from "./notifier.ts";
 import { assessHealth, lastingFindings, missingServers, WINDOW_CHECKS } from "./health_report.ts";
 
 /** A daemon or etcd member that takes longer to respond counts as down. */

@@ -8,7 +8,7 @@
 import type { ClientProfile, DaemonStatus, Health, SessionState } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { LogFields } from "../runtime/log.ts";
-import { type Access, callerText, checkPermission, type Denial, WHOLE_DAEMON } from "./access.ts";
+import { type Access, callerText, checkPermission, type Denial, WHOLE_DAEMON } from "../auth/access.ts";
 import type { Forwarding, Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 

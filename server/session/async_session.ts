@@ -8,7 +8,7 @@ import { assert } from "../runtime/assert.ts";
 import { deferred } from "../runtime/portable.ts";
 import type { Effect } from "../lock/commands.ts";
 import type { LeaseVersioning } from "../store/store.ts";
-import type { Access } from "./access.ts";
+import type { Access } from "../auth/access.ts";
 import { Refusal } from "./refusal.ts";
 import type { Command, Session, SessionListener } from "./session.ts";
 import type { OpenOptions, Sessions } from "./sessions.ts";

@@ -32,7 +32,7 @@ import { withoutLeadingDash } from "../runtime/random_string.ts";
 import { within } from "../runtime/within.ts";
 import type { SessionId } from "../lock/commands.ts";
 import type { LeaseVersioning } from "../store/store.ts";
-import { type Access, checkPermission } from "./access.ts";
+import { type Access, checkPermission } from "../auth/access.ts";
 import { AsyncSession, type Caller, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
 import { Refusal } from "./refusal.ts";

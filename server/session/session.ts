@@ -23,7 +23,7 @@ import {
 } from "../lock/commands.ts";
 import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
 import type { Store } from "../store/store.ts";
-import { type Access, callerText, checkPermission, type Denial, OPEN_ACCESS } from "./access.ts";
+import { type Access, callerText, checkPermission, type Denial, OPEN_ACCESS } from "../auth/access.ts";
 import type { WatchEffect, Watches } from "./watches.ts";
 
 /** The operations that `server/jobs/` executes. */

@@ -56,7 +56,7 @@ import { CLOSED, SERVER_STOPPED } from "../lock/observer.ts";
 import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
 import type { RestoredRequest } from "../lock/request.ts";
 import { refuseStaleResume, type RestoredSession, type Store } from "../store/store.ts";
-import { type Access, accessOfRestored, type Gate, OPEN_ACCESS } from "./access.ts";
+import { type Access, accessOfRestored, type Gate, OPEN_ACCESS } from "../auth/access.ts";
 import {
   cancelWaits,
   isConnectionless,

@@ -26,7 +26,7 @@ import { getOrCreate } from "../runtime/portable.ts";
 import type { LockEvent, Refused, SessionId, YieldNotice } from "../lock/commands.ts";
 import { addTo, removeFrom } from "../lock/request.ts";
 import type { Store } from "../store/store.ts";
-import type { Access } from "./access.ts";
+import type { Access } from "../auth/access.ts";
 
 export interface WatchEvent {
   readonly type: "event";

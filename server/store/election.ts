@@ -6,7 +6,7 @@
  */
 import type { Guarantee } from "../../client/protocol/messages.ts";
 import type { Timers } from "../runtime/deadlines.ts";
-import type { OutputGate } from "../runtime/output_gate.ts";
+import type { OutputGate } from "../net/output_gate.ts";
 import type { Persistence } from "./memory_store.ts";
 
 /** The random bytes in a term id. */

@@ -19,7 +19,7 @@ import { Timers } from "../runtime/deadlines.ts";
 import { DEFAULT_LIMITS as limits } from "../runtime/limits.ts";
 import { SILENT_LOG } from "../runtime/log.ts";
 import { Scheduler } from "../runtime/scheduler.ts";
-import { OPEN_GATE } from "../session/access.ts";
+import { OPEN_GATE } from "../auth/access.ts";
 import { Administration } from "../session/administration.ts";
 import { Leases } from "../session/leases.ts";
 import { Sessions } from "../session/sessions.ts";

@@ -4,7 +4,7 @@ import { existsSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../ffi/libc.ts";
-import type { Finding } from "../../server/store/doctor/finding.ts";
+import type { Finding } from "../../server/observe/checks/finding.ts";
 import { connect } from "../../client/mod.ts";
 import { daemonPermissions, startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 
@@ -174,7 +174,7 @@ Deno.test(
  */
 const AS_NOBODY = `
   import { Libc } from "${new URL("../../ffi/libc.ts", import.meta.url)}";
-  import { checkDirectory } from "${new URL("../../server/store/doctor/directory.ts", import.meta.url)}";
+  import { checkDirectory } from "${new URL("../../server/observe/checks/directory.ts", import.meta.url)}";
   const calls = Libc.open();
   process.setgid(${NOBODY});
   process.setuid(${NOBODY});

@@ -2,7 +2,7 @@
 import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { type Config, readConfig } from "../../server/config/config.ts";
-import { parseAccessKeys } from "../../server/session/access_keys.ts";
+import { parseAccessKeys } from "../../server/auth/access_keys.ts";
 import { temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { commandsOf } from "../support/guides.ts";

@@ -4,7 +4,7 @@ import { X509Certificate } from "node:crypto";
 import { existsSync, globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
-import { accessKeyDigest, allows, parseAccessKeys } from "../../server/session/access_keys.ts";
+import { accessKeyDigest, allows, parseAccessKeys } from "../../server/auth/access_keys.ts";
 import { commandArgv, runCommand, startProcess } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually } from "../support/eventually.ts";

@@ -9,7 +9,7 @@ import { readConfig } from "../../server/config/config.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { decodeChunk, Keys } from "../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../server/store/etcd/repair.ts";
-import type { JobRecord } from "../../server/store/job_store.ts";
+import type { JobRecord } from "../../server/jobs/records.ts";
 import { decodeLines } from "../../server/store/journal/codec.ts";
 import type { JournalRecord } from "../../server/store/journal/records.ts";
 import { Replay } from "../../server/store/journal/replay.ts";

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { accessKeyDigest } from "../../server/session/access_keys.ts";
+import { accessKeyDigest } from "../../server/auth/access_keys.ts";
 
 const ACCESS_KEY_LENGTH = 32;
 

@@ -5,7 +5,7 @@
  */
 import type { JobOutcome, JobStart } from "../../client/protocol/messages.ts";
 import { describeJob, expectedStart, finishRun, type Holder, startRun } from "../../server/jobs/runs.ts";
-import type { JobPause, JobRecord } from "../../server/store/job_store.ts";
+import type { JobPause, JobRecord } from "../../server/jobs/records.ts";
 
 export const [MINUTE, HOUR, DAY] = [60_000, 3_600_000, 86_400_000];
 

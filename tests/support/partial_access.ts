@@ -3,8 +3,8 @@
  *
  * @module
  */
-import { allows, allowsUnderPrefix, parseRule } from "../../server/session/access_keys.ts";
-import type { Access, Rule } from "../../server/session/access.ts";
+import { allows, allowsUnderPrefix, parseRule } from "../../server/auth/access_keys.ts";
+import type { Access, Rule } from "../../server/auth/access.ts";
 
 /** Takes rules in the syntax of the access key file. */
 export class PartialAccess implements Access {

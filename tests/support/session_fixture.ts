@@ -5,7 +5,7 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { Timers } from "../../server/runtime/deadlines.ts";
-import { type Access, type Gate, OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
+import { type Access, type Gate, OPEN_ACCESS, OPEN_GATE } from "../../server/auth/access.ts";
 import { type Observer, observers, Sessions, type SessionsOptions } from "../../server/session/sessions.ts";
 import type { Session, SessionListener } from "../../server/session/session.ts";
 import { LockCounters } from "../../server/observe/counters.ts";

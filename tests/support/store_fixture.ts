@@ -13,7 +13,7 @@ import { BatchClock } from "../../server/runtime/clock.ts";
 import { Timers } from "../../server/runtime/deadlines.ts";
 import { DEFAULT_LIMITS } from "../../server/runtime/limits.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
-import { OPEN_ACCESS, OPEN_GATE } from "../../server/session/access.ts";
+import { OPEN_ACCESS, OPEN_GATE } from "../../server/auth/access.ts";
 import { Secret } from "../../server/session/session.ts";
 import { Sessions } from "../../server/session/sessions.ts";
 import { LocalJournal } from "../../server/store/directory/local/journal.ts";

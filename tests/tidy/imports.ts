@@ -80,7 +80,7 @@ export const LAYERS: readonly Layer[] = [
     scope: "server/config/",
     mayImport: [
       "server/config/",
-      "server/store/etcd/managed/",
+      "server/cluster/managed/",
       "server/observe/",
       "server/runtime/",
       "client/protocol/",

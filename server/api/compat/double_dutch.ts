@@ -11,7 +11,7 @@ import { formatValue } from "../../../client/protocol/codec.ts";
 import { epochMsOf } from "../../runtime/clock.ts";
 import { constantTimeEqual } from "../../runtime/constant_time.ts";
 import { randomString } from "../../runtime/random_string.ts";
-import type { Access } from "../../session/access.ts";
+import type { Access } from "../../auth/access.ts";
 import type { Lease } from "../../session/leases.ts";
 import { Refusal } from "../../session/refusal.ts";
 import { grantTimeoutMs } from "../protocol_handler.ts";

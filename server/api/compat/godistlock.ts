@@ -26,7 +26,7 @@ import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { ChurnMap } from "../../runtime/churn_map.ts";
-import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../session/access.ts";
+import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../auth/access.ts";
 import type { Command, Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../lock/commands.ts";

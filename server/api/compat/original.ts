@@ -10,7 +10,7 @@ import type { FrameFault } from "../../../client/protocol/frames.ts";
 import type { NameState, Party } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { parseObject } from "../../../client/protocol/codec.ts";
-import { type Access, isAccess } from "../../session/access.ts";
+import { type Access, isAccess } from "../../auth/access.ts";
 import type { Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../lock/commands.ts";

@@ -9,7 +9,7 @@
  * @module
  */
 import type { Party } from "../../../client/protocol/messages.ts";
-import type { Access } from "../../session/access.ts";
+import type { Access } from "../../auth/access.ts";
 import { executeOnce } from "../../session/async_session.ts";
 import { Refusal } from "../../session/refusal.ts";
 import { acquireOverHttp } from "../rest/leases.ts";

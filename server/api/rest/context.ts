@@ -9,7 +9,7 @@ import type { Check } from "../../observe/health.ts";
 import type { Statistics } from "../../observe/statistics.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
-import type { Access } from "../../session/access.ts";
+import type { Access } from "../../auth/access.ts";
 import type { Administration } from "../../session/administration.ts";
 import type { SessionContext } from "../../session/async_session.ts";
 import type { Leases } from "../../session/leases.ts";

@@ -8,7 +8,7 @@
 import { MISSED_BEATS_MAX } from "../../../client/protocol/limits.ts";
 import { Quotas } from "../../runtime/quotas.ts";
 import { lockEventJson } from "../protocol_handler.ts";
-import type { Access } from "../../session/access.ts";
+import type { Access } from "../../auth/access.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
 import type { Effect } from "../../lock/commands.ts";

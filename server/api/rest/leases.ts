@@ -5,7 +5,7 @@
  */
 import { type Fields, formatValue, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
 import { covers } from "../../../client/protocol/modes.ts";
-import { WAIT_SLACK_MS } from "../../runtime/output_gate.ts";
+import { WAIT_SLACK_MS } from "../../net/output_gate.ts";
 import { randomString } from "../../runtime/random_string.ts";
 import {
   type KeyHolder,

@@ -13,7 +13,7 @@ import unit from "../../../deploy/systemd/distrilock.service" with { type: "text
 import { createCa, createPrivateKey, createServerCertificate } from "../../net/certificates.ts";
 import { assert } from "../../runtime/assert.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { newAccessKey, parseAccessKeys, SUBJECT } from "../../session/access_keys.ts";
+import { newAccessKey, parseAccessKeys, SUBJECT } from "../../auth/access_keys.ts";
 import { accessKeyLine } from "../access_key.ts";
 import { Directory } from "./directory.ts";
 import installer from "./install.sh" with { type: "text" };

@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal, notEqual, ok } from "node:assert/strict";
 import { type Client, connect, type Lock } from "../../../client/mod.ts";
-import { mayBootstrap, Peers } from "../../../server/store/etcd/managed/member.ts";
+import { mayBootstrap, Peers } from "../../../server/cluster/managed/member.ts";
 import { hasOpenssl, makeCertificates } from "../../support/certificates.ts";
 import { temporaryDirectory } from "../../support/daemon.ts";
 import { NO_ETCD } from "../../support/etcd_cluster.ts";

@@ -7,7 +7,7 @@ import type { Channel } from "../../../../server/api/protocol_handler.ts";
 import { COMMAND, LegacyHandler } from "../../../../server/api/compat/original.ts";
 import { NativeHandler, type NativeOptions } from "../../../../server/api/native.ts";
 import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/compat/godistlock.ts";
-import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { startOnEtcd } from "../../../support/daemon.ts";
 import { connectRaw, TRANSPORTS } from "../../../support/raw_peer.ts";
 import { SessionFixture } from "../../../support/session_fixture.ts";

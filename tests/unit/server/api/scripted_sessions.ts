@@ -4,7 +4,7 @@
  * @module
  */
 import type { Channel, CloseCode } from "../../../../server/api/protocol_handler.ts";
-import { type Gate, OPEN_GATE } from "../../../../server/session/access.ts";
+import { type Gate, OPEN_GATE } from "../../../../server/auth/access.ts";
 import type { Command, Session, SessionListener } from "../../../../server/session/session.ts";
 import type { Sessions } from "../../../../server/session/sessions.ts";
 import type { Effect } from "../../../../server/lock/commands.ts";

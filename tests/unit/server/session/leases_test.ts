@@ -2,7 +2,7 @@
 // manual, and abort signals simulate disconnects.
 import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
-import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
 import { type Lease, type LeaseCommand, Leases, type Requester } from "../../../../server/session/leases.ts";
 import { Refusal } from "../../../../server/session/refusal.ts";

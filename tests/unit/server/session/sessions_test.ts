@@ -3,7 +3,7 @@
 import { isKeptSession } from "../../../../server/lock/minimum_hold.ts";
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { inspect } from "node:util";
-import { OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { type Command, type Session } from "../../../../server/session/session.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import { PartialAccess } from "../../../support/partial_access.ts";

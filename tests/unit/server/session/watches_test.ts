@@ -6,7 +6,7 @@
 import { Timers } from "../../../../server/runtime/deadlines.ts";
 import fc from "fast-check";
 import { deepEqual, equal } from "node:assert/strict";
-import { type Access, OPEN_ACCESS } from "../../../../server/session/access.ts";
+import { type Access, OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
 import type { LockEvent, SessionId } from "../../../../server/lock/commands.ts";
 import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";

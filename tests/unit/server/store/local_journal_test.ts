@@ -4,7 +4,7 @@ import { existsSync } from "node:fs";
 import { compatible, MODES } from "../../../../client/protocol/modes.ts";
 import { openFile } from "../../../../server/store/directory/local/files.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/directory/local/journal.ts";
-import { JobStore } from "../../../../server/store/job_store.ts";
+import { JobStore } from "../../../../server/jobs/records.ts";
 import { pathOf } from "../../../../server/store/directory/local/owner.ts";
 import {
   LIMIT_STEP,

@@ -1,8 +1,8 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
-import { AccessKeysFileError, openAccessKeyGate } from "../../../../server/session/access_keys.ts";
+import { AccessKeysFileError, openAccessKeyGate } from "../../../../server/auth/access_keys.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { createLog } from "../../../../server/runtime/log.ts";
-import { isAccess } from "../../../../server/session/access.ts";
+import { isAccess } from "../../../../server/auth/access.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/access_keys.ts";
 

@@ -4,7 +4,7 @@ import {
   type ManagedCluster,
   memberArguments,
   otherHosts,
-} from "../../../../../../server/store/etcd/managed/managed_cluster.ts";
+} from "../../../../../server/config/managed_cluster.ts";
 
 const HOSTS = [{ host: "10.0.0.1", port: 2379 }, { host: "::1", port: 7000 }, { host: "db3", port: 2379 }];
 

@@ -7,11 +7,16 @@
  * @module
  */
 import type { Libc } from "../../../ffi/libc.ts";
-import { pathOf } from "../directory/local/owner.ts";
-import { type DirectCalls, openUncached } from "../directory/nfs/calls.ts";
-import { HEARTBEAT_MS } from "../directory/nfs/journal.ts";
-import { describeTwin, identitiesCollide, type NfsFacts, optionOf } from "../directory/nfs/mount.ts";
-import { latestTermOf, parseTermFile, type Status, TERM_FILE_BYTES } from "../directory/nfs/terms.ts";
+import { pathOf } from "../../store/directory/local/owner.ts";
+import { type DirectCalls, openUncached } from "../../store/directory/nfs/calls.ts";
+import { HEARTBEAT_MS } from "../../store/directory/nfs/journal.ts";
+import { describeTwin, identitiesCollide, type NfsFacts, optionOf } from "../../store/directory/nfs/mount.ts";
+import {
+  latestTermOf,
+  parseTermFile,
+  type Status,
+  TERM_FILE_BYTES,
+} from "../../store/directory/nfs/terms.ts";
 import { type Finding, findings } from "./finding.ts";
 
 /** With a shorter NFS lease, a busy host could lose its kernel locks. */

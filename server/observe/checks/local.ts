@@ -5,12 +5,12 @@
  */
 import type { Libc } from "../../../ffi/libc.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { DirectoryError } from "../directory/errors.ts";
-import { ifExists, openFile, writeAt } from "../directory/local/files.ts";
-import { pathOf } from "../directory/local/owner.ts";
-import { compareSettings, type Settings } from "../directory/local/settings.ts";
-import { isOnNfs, NFS_NEEDS_FFI } from "../directory/nfs/mount.ts";
-import { readFloor } from "../directory/local/token_counter.ts";
+import { DirectoryError } from "../../store/directory/errors.ts";
+import { ifExists, openFile, writeAt } from "../../store/directory/local/files.ts";
+import { pathOf } from "../../store/directory/local/owner.ts";
+import { compareSettings, type Settings } from "../../store/directory/local/settings.ts";
+import { isOnNfs, NFS_NEEDS_FFI } from "../../store/directory/nfs/mount.ts";
+import { readFloor } from "../../store/directory/local/token_counter.ts";
 import { assessClock } from "./directory.ts";
 import { type Finding, findings } from "./finding.ts";
 

@@ -17,8 +17,8 @@ import {
   type CheckOptions,
   probeDirectory,
   UnsupportedDirectoryError,
-} from "../../../../../server/store/doctor/directory.ts";
-import type { Finding } from "../../../../../server/store/doctor/finding.ts";
+} from "../../../../../server/observe/checks/directory.ts";
+import type { Finding } from "../../../../../server/observe/checks/finding.ts";
 import { temporaryDirectory } from "../../../../support/daemon.ts";
 
 const NOW_MS = Date.UTC(2026, 6, 1);

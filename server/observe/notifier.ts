@@ -8,7 +8,7 @@
  * @module
  */
 import { setTimeout as delay } from "node:timers/promises";
-import type { Log, LogFields } from "./log.ts";
+import type { Log, LogFields } from "../runtime/log.ts";
 
 /** As many as the default limit on jobs, which can all become overdue at once. */
 const QUEUE_LENGTH_MAX = 1_000;

@@ -5,10 +5,10 @@
  * @module
  */
 import { X509Certificate } from "node:crypto";
-import type { EtcdMemberHealth } from "../../../client/protocol/messages.ts";
-import { type EndpointStatus, EtcdFault } from "./calls.ts";
-import type { Member } from "./gen/etcd_pb.ts";
-import { type ClusterOptions, GrpcCalls } from "./grpc_calls.ts";
+import type { EtcdMemberHealth } from "../../client/protocol/messages.ts";
+import { type EndpointStatus, EtcdFault } from "../store/etcd/calls.ts";
+import type { Member } from "../store/etcd/gen/etcd_pb.ts";
+import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 
 interface Probed {
   readonly status: EndpointStatus;

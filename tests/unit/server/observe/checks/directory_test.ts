@@ -12,13 +12,13 @@ import {
   assessMount,
   assessSpace,
   assessWriting,
-} from "../../../../../server/store/doctor/directory.ts";
+} from "../../../../../server/observe/checks/directory.ts";
 import {
   formatFinding,
   formatReport,
   type Verdict,
   worstOf,
-} from "../../../../../server/store/doctor/finding.ts";
+} from "../../../../../server/observe/checks/finding.ts";
 import { findMount, type Mount } from "../../../../../server/store/directory/nfs/mount.ts";
 import { CLOCK_START_MS } from "../../../../../server/store/token_floor.ts";
 

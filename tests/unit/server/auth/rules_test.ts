@@ -5,9 +5,9 @@ import {
   allowsUnderPrefix,
   parseAccessKeys,
   parseRule,
-} from "../../../../server/session/access_keys.ts";
-import type { Rule } from "../../../../server/session/access.ts";
-import { type Permission, PERMISSIONS } from "../../../../server/session/access.ts";
+} from "../../../../server/auth/access_keys.ts";
+import type { Rule } from "../../../../server/auth/access.ts";
+import { type Permission, PERMISSIONS } from "../../../../server/auth/access.ts";
 import { subtreeName } from "../../../../server/lock/paths.ts";
 import { ANY_NAME } from "../../../support/any_text.ts";
 

@@ -14,10 +14,10 @@
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Log } from "../../../runtime/log.ts";
-import { isSystemError } from "../../../runtime/system_error.ts";
-import { EtcdFault, type MemberHealth } from "../calls.ts";
-import type { ClusterMember, Membership } from "../grpc_calls.ts";
+import type { Log } from "../../runtime/log.ts";
+import { isSystemError } from "../../runtime/system_error.ts";
+import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
+import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
 import {
   bootstrapMembers,
@@ -31,7 +31,7 @@ import {
   otherHosts,
   peerUrl,
   type StartPlan,
-} from "./managed_cluster.ts";
+} from "../../config/managed_cluster.ts";
 
 /**
  * Attempts for the first start, and the delay between them. A start can fail because the other members do not

@@ -27,9 +27,9 @@ import {
 } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { CLOCK_START_MS } from "../token_floor.ts";
-import { PRIVATE_DIRECTORY } from "../directory/private_directory.ts";
-import { type Mount, mountOf, nfsFacts } from "../directory/nfs/mount.ts";
+import { CLOCK_START_MS } from "../../store/token_floor.ts";
+import { PRIVATE_DIRECTORY } from "../../store/directory/private_directory.ts";
+import { type Mount, mountOf, nfsFacts } from "../../store/directory/nfs/mount.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
 import { assessNfs, type NfsProbeCalls, probeNfs } from "./nfs.ts";
 

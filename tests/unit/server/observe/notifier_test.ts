@@ -1,6 +1,6 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { createLog } from "../../../../server/runtime/log.ts";
-import { Notifier } from "../../../../server/runtime/notifier.ts";
+import { Notifier } from "../../../../server/observe/notifier.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { startWebhook } from "../../../support/webhook.ts";
 

@@ -1,13 +1,8 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
-import {
-  join,
-  mayBootstrap,
-  MEMBERS_PATH,
-  Peers,
-} from "../../../../../../server/store/etcd/managed/member.ts";
-import type { ManagedCluster } from "../../../../../../server/store/etcd/managed/managed_cluster.ts";
-import { EtcdFault } from "../../../../../../server/store/etcd/calls.ts";
-import type { ClusterMember, Membership } from "../../../../../../server/store/etcd/grpc_calls.ts";
+import { join, mayBootstrap, MEMBERS_PATH, Peers } from "../../../../../server/cluster/managed/member.ts";
+import type { ManagedCluster } from "../../../../../server/config/managed_cluster.ts";
+import { EtcdFault } from "../../../../../server/store/etcd/calls.ts";
+import type { ClusterMember, Membership } from "../../../../../server/store/etcd/grpc_calls.ts";
 
 const HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map((host) => ({ host, port: 2379 }));
 const CLUSTER: ManagedCluster = {

@@ -13,10 +13,10 @@
  */
 import { lstatSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type KernelTextCalls, type Libc, readKernelText } from "../../../../ffi/libc.ts";
-import { assert } from "../../../runtime/assert.ts";
-import type { Log } from "../../../runtime/log.ts";
-import { withErrorContext } from "../../../runtime/system_error.ts";
+import { type KernelTextCalls, type Libc, readKernelText } from "../../../ffi/libc.ts";
+import { assert } from "../../runtime/assert.ts";
+import type { Log } from "../../runtime/log.ts";
+import { withErrorContext } from "../../runtime/system_error.ts";
 import {
   dataDirectory,
   hostName,
@@ -24,7 +24,7 @@ import {
   logDirectory,
   type ManagedCluster,
   MemberError,
-} from "./managed_cluster.ts";
+} from "../../config/managed_cluster.ts";
 
 const PROGRAM = "etcd";
 /** The oldest supported version. */

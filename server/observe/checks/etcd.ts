@@ -17,8 +17,8 @@ import {
   put,
   QUOTA_BYTES,
   QUOTA_FRACTION,
-} from "../etcd/calls.ts";
-import type { GrpcCalls } from "../etcd/grpc_calls.ts";
+} from "../../store/etcd/calls.ts";
+import type { GrpcCalls } from "../../store/etcd/grpc_calls.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
 
 /** The first check of a running daemon is delayed, because the etcd members may still be starting. */

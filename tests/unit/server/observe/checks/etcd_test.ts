@@ -1,5 +1,5 @@
 import { deepEqual, equal, match } from "node:assert/strict";
-import { assessCluster, type ClusterState } from "../../../../../server/store/doctor/etcd.ts";
+import { assessCluster, type ClusterState } from "../../../../../server/observe/checks/etcd.ts";
 import { EtcdFault, type MemberStatus } from "../../../../../server/store/etcd/calls.ts";
 
 const MB = 2 ** 20;

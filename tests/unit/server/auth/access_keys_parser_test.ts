@@ -1,6 +1,6 @@
 import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import fc from "fast-check";
-import { AccessKeysFileError, parseAccessKeys } from "../../../../server/session/access_keys.ts";
+import { AccessKeysFileError, parseAccessKeys } from "../../../../server/auth/access_keys.ts";
 
 const [A, B] = ["a".repeat(64), "B0".repeat(32)];
 

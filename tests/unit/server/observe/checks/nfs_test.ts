@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, match } from "node:assert/strict";
 import { type NfsFacts, nfsLeaseMsOf } from "../../../../../server/store/directory/nfs/mount.ts";
-import { assessNfs, assessServerClock } from "../../../../../server/store/doctor/nfs.ts";
+import { assessNfs, assessServerClock } from "../../../../../server/observe/checks/nfs.ts";
 
 const HOST = { hostname: "app3", identifier: "", bootId: "b1", address: "10.0.0.3" };
 

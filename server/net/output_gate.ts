@@ -8,9 +8,9 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { assert } from "./assert.ts";
-import type { Clock } from "./clock.ts";
-import type { Task, Timers } from "./deadlines.ts";
+import { assert } from "../runtime/assert.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Task, Timers } from "../runtime/deadlines.ts";
 
 /** How long a response may be held after its request's wait has ended. With the sweep, that is under 1 s. */
 export const WAIT_SLACK_MS = 800;

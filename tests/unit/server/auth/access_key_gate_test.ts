@@ -6,9 +6,9 @@ import {
   AccessKeyGate,
   newAccessKey,
   parseAccessKeys,
-} from "../../../../server/session/access_keys.ts";
+} from "../../../../server/auth/access_keys.ts";
 import { createLog } from "../../../../server/runtime/log.ts";
-import { type Access, isAccess } from "../../../../server/session/access.ts";
+import { type Access, isAccess } from "../../../../server/auth/access.ts";
 
 const [ALICE, BOB, WEAK] = [
   "alice-".padEnd(30, "a"),
