@@ -13,8 +13,8 @@
  *
  * @module
  */
-export { type ClientOptions, connect, type ConnectOptions, createClient } from "./connect.ts";
-export type { WebSocketLike, WebSocketMaker } from "./transport/websocket.ts";
+export { type ClientOptions, connect, type ConnectOptions, createClient } from "./typescript/connect.ts";
+export type { WebSocketLike, WebSocketMaker } from "./typescript/transport/websocket.ts";
 export type {
   Administrator,
   BreakOptions,
@@ -31,10 +31,10 @@ export type {
   Snapshot,
   TopOptions,
   TryOptions,
-} from "./client.ts";
-export type { Leader, LeadOptions, Term, TermBody } from "./leadership.ts";
-export type { AcquireOptions, ConvertOptions, Lock, LockListeners, RenewOptions } from "./lock.ts";
-export type { Lease, LeaseOptions, RestoreLeaseOptions } from "./lease.ts";
+} from "./typescript/client.ts";
+export type { Leader, LeadOptions, Term, TermBody } from "./typescript/leadership.ts";
+export type { AcquireOptions, ConvertOptions, Lock, LockListeners, RenewOptions } from "./typescript/lock.ts";
+export type { Lease, LeaseOptions, RestoreLeaseOptions } from "./typescript/lease.ts";
 export type {
   ClosedEvent,
   ConnectedEvent,
@@ -49,7 +49,7 @@ export type {
   Watch,
   WatchedEvent,
   WatchOptions,
-} from "./watch.ts";
+} from "./typescript/watch.ts";
 export {
   AccessDeniedError,
   ConnectionError,
@@ -57,7 +57,7 @@ export {
   LockBusyError,
   LockError,
   LockLostError,
-} from "./errors.ts";
+} from "./typescript/errors.ts";
 export type { Duration } from "./protocol/duration.ts";
 export type { ErrorCode } from "./protocol/codes.ts";
 export type {
@@ -106,4 +106,4 @@ export {
   WebLocks,
   type WebLockSnapshot,
   type WebLocksOptions,
-} from "./web_locks.ts";
+} from "./typescript/web_locks.ts";

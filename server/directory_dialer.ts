@@ -7,12 +7,12 @@
 import { constants, open, readdir } from "node:fs/promises";
 import { connect, type NetConnectOpts, type Socket } from "node:net";
 import { dirname } from "node:path";
-import { onAbort } from "../client/abort.ts";
-import type { Dial } from "../client/address.ts";
-import { IDLE_CLOCK } from "../client/clock.ts";
-import { pause } from "../client/failover.ts";
-import { TcpTransport } from "../client/transport/sockets.ts";
-import { unsupported } from "../client/transport/transport.ts";
+import { onAbort } from "../client/typescript/abort.ts";
+import type { Dial } from "../client/typescript/address.ts";
+import { IDLE_CLOCK } from "../client/typescript/clock.ts";
+import { pause } from "../client/typescript/failover.ts";
+import { TcpTransport } from "../client/typescript/transport/sockets.ts";
+import { unsupported } from "../client/typescript/transport/transport.ts";
 import { encodeJson } from "./cluster/wire.ts";
 import { mayUseUnixSocket } from "./net/socket.ts";
 import type { ActiveDaemon } from "./store/election.ts";

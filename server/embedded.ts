@@ -5,9 +5,9 @@
  * @module
  */
 import { isAbsolute } from "node:path";
-import type { Client } from "../client/client.ts";
-import { type ConnectOptions, connectWith, GRACE_MS_DEFAULT } from "../client/connect.ts";
-import { ConnectionError } from "../client/errors.ts";
+import type { Client } from "../client/typescript/client.ts";
+import { type ConnectOptions, connectWith, GRACE_MS_DEFAULT } from "../client/typescript/connect.ts";
+import { ConnectionError } from "../client/typescript/errors.ts";
 import { checkDenoVersion } from "./runtime/system_error.ts";
 
 /** A placeholder, because the real address changes with the active daemon. */

@@ -21,7 +21,7 @@ import { Buffer } from "node:buffer";
 import process from "node:process";
 import type { Guarantee, ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
-import type { Transport, TransportEvents } from "../client/transport/transport.ts";
+import type { Transport, TransportEvents } from "../client/typescript/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
 import { LegacyHandler } from "./api/compat/original.ts";
 import { ProxiedHandler } from "./api/compat/original_proxied.ts";

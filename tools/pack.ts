@@ -47,8 +47,8 @@ const FIELDS = {
       require: { types: "./commonjs/testing.d.ts", default: "./commonjs/testing.js" },
     },
     "./worker": {
-      browser: "./worker/browser/distrilock_worker.js",
-      default: "./worker/distrilock_worker.js",
+      browser: "./typescript/worker/browser/distrilock_worker.js",
+      default: "./typescript/worker/distrilock_worker.js",
     },
     "./package.json": "./package.json",
   },
@@ -56,23 +56,23 @@ const FIELDS = {
   main: "./commonjs/mod.js",
   types: "./commonjs/mod.d.ts",
   typesVersions: {
-    "*": { testing: ["./commonjs/testing.d.ts"], worker: ["./worker/distrilock_worker.d.ts"] },
+    "*": { testing: ["./commonjs/testing.d.ts"], worker: ["./typescript/worker/distrilock_worker.d.ts"] },
   },
   module: "./mod.js",
   // The name `distrilock` belongs to the server package, which can be installed beside this one.
   bin: { "distrilock-client": "cli/distrilock.js" },
   // Browser replacements for Node-only modules.
   browser: {
-    "./nesting.js": "./no_nesting.js",
-    "./transport/sockets.js": "./transport/no_sockets.js",
-    "./worker/thread.js": "./worker/browser/thread.js",
+    "./typescript/nesting.js": "./typescript/no_nesting.js",
+    "./typescript/transport/sockets.js": "./typescript/transport/no_sockets.js",
+    "./typescript/worker/thread.js": "./typescript/worker/browser/thread.js",
   },
   engines: { node: ">=20" },
   // Entry points. All other modules can be tree-shaken.
   sideEffects: [
     "./cli/distrilock.js",
-    "./worker/distrilock_worker.js",
-    "./worker/browser/distrilock_worker.js",
+    "./typescript/worker/distrilock_worker.js",
+    "./typescript/worker/browser/distrilock_worker.js",
   ],
 };
 
@@ -159,11 +159,12 @@ async function addCommonJs(built: string): Promise<void> {
     // Reuse the ES module build's worker script.
     define: { "import.meta.url": "moduleUrl" },
     banner: {
-      js: `const moduleUrl = require("node:url").pathToFileURL(__dirname + "/../worker/thread.js");`,
+      js:
+        `const moduleUrl = require("node:url").pathToFileURL(__dirname + "/../typescript/worker/thread.js");`,
     },
   });
   await Deno.writeTextFile(`${target}/package.json`, `{ "type": "commonjs" }\n`);
-  for (const folder of ["", "protocol/", "transport/"]) {
+  for (const folder of ["", "protocol/", "typescript/", "typescript/transport/"]) {
     await Deno.mkdir(`${target}/${folder}`, { recursive: true });
     for await (const { name } of Deno.readDir(`${built}/${folder}`)) {
       if (name.endsWith(".d.ts")) {

@@ -59,7 +59,7 @@ const SOURCES = [
   "server",
   "tools/npm",
 ];
-const RENEWAL_WORKER = "client/worker/distrilock_worker.ts";
+const RENEWAL_WORKER = "client/typescript/worker/distrilock_worker.ts";
 const SHELL_CHECK = "server/agents/changes.ts";
 const DENO_ENTRY_POINTS = [
   "server/main.ts",

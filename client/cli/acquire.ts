@@ -8,8 +8,8 @@
  * @module
  */
 import { existsSync, lstatSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { LockError, LockLostError } from "../errors.ts";
-import type { Lease } from "../lease.ts";
+import { LockError, LockLostError } from "../typescript/errors.ts";
+import type { Lease } from "../typescript/lease.ts";
 import { isKeyText, KEY_FORMAT } from "../protocol/codec.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";

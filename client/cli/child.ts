@@ -25,7 +25,7 @@ import {
 import { constants } from "node:os";
 import { setTimeout as delay } from "node:timers/promises";
 import { isatty } from "node:tty";
-import { RUNTIME_CLOCK } from "../clock.ts";
+import { RUNTIME_CLOCK } from "../typescript/clock.ts";
 import { EXIT_CODES, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
 import { IS_WINDOWS, killTreeOnWindows, spawnOnWindows } from "./windows.ts";

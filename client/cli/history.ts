@@ -3,8 +3,8 @@
  *
  * @module
  */
-import type { Client } from "../client.ts";
-import { LockError } from "../errors.ts";
+import type { Client } from "../typescript/client.ts";
+import { LockError } from "../typescript/errors.ts";
 import { durationMs, MS_BY_UNIT } from "../protocol/duration.ts";
 import { HISTORY_OUTCOMES } from "../protocol/history.ts";
 import { LIST_NAMES_MAX } from "../protocol/limits.ts";

@@ -13,16 +13,16 @@
  */
 import { Buffer } from "node:buffer";
 import { isatty } from "node:tty";
-import { onAbort } from "../abort.ts";
-import type { ConnectedClient } from "../client.ts";
-import { RUNTIME_CLOCK } from "../clock.ts";
-import { isSettledFirst } from "../connection.ts";
-import { LockError, LockLostError } from "../errors.ts";
-import { formatAddress, PERMANENT_CODES } from "../failover.ts";
-import { withoutMargin } from "../expiry_timer.ts";
-import type { Lock, LockField, LockParams } from "../lock.ts";
+import { onAbort } from "../typescript/abort.ts";
+import type { ConnectedClient } from "../typescript/client.ts";
+import { RUNTIME_CLOCK } from "../typescript/clock.ts";
+import { isSettledFirst } from "../typescript/connection.ts";
+import { LockError, LockLostError } from "../typescript/errors.ts";
+import { formatAddress, PERMANENT_CODES } from "../typescript/failover.ts";
+import { withoutMargin } from "../typescript/expiry_timer.ts";
+import type { Lock, LockField, LockParams } from "../typescript/lock.ts";
 import { textFault } from "../protocol/text.ts";
-import type { StatusStream } from "../watch.ts";
+import type { StatusStream } from "../typescript/watch.ts";
 import {
   Child,
   type ChildOptions,

@@ -11,8 +11,8 @@
  *
  * @module
  */
-import { roundedUp } from "../expiry_timer.ts";
-import { FAILOVER_MS_DEFAULT, FAILOVER_MS_MIN, termTimes } from "../leadership.ts";
+import { roundedUp } from "../typescript/expiry_timer.ts";
+import { FAILOVER_MS_DEFAULT, FAILOVER_MS_MIN, termTimes } from "../typescript/leadership.ts";
 import {
   LABELS_MAX,
   LIFE_MS_MAX,

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { LockError } from "../errors.ts";
+import { LockError } from "../typescript/errors.ts";
 import { SOFTWARE_VERSION } from "../protocol/version.ts";
 import {
   closestMatch,

@@ -4,10 +4,10 @@
  *
  * @module
  */
-import type { Client } from "../client.ts";
-import { LockError } from "../errors.ts";
-import type { Lock } from "../lock.ts";
-import { isBlocked, isCovered, type OuterLock, outerLock, WIDEN_ADVICE } from "../nesting.ts";
+import type { Client } from "../typescript/client.ts";
+import { LockError } from "../typescript/errors.ts";
+import type { Lock } from "../typescript/lock.ts";
+import { isBlocked, isCovered, type OuterLock, outerLock, WIDEN_ADVICE } from "../typescript/nesting.ts";
 import { UsageError } from "./command.ts";
 import type { LockPlan } from "./lock_options.ts";
 import { process, quoteNames } from "./output.ts";

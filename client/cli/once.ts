@@ -5,8 +5,8 @@
  * @module
  */
 import { isatty } from "node:tty";
-import { STEADY_CLOCK } from "../clock.ts";
-import { isSettledFirst } from "../connection.ts";
+import { STEADY_CLOCK } from "../typescript/clock.ts";
+import { isSettledFirst } from "../typescript/connection.ts";
 import {
   acquireInPeriod,
   failJob,
@@ -15,7 +15,7 @@ import {
   type JobParams,
   type JobResult,
   startJob,
-} from "../job.ts";
+} from "../typescript/job.ts";
 import { JOB_ATTEMPTS_MAX } from "../protocol/limits.ts";
 import type { JobStart } from "../protocol/messages.ts";
 import { exitCodeOfSignal, readRawInvocation, withExactBytes } from "./child.ts";

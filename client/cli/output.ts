@@ -6,8 +6,8 @@
 import { write as fsWrite } from "node:fs";
 import { isatty } from "node:tty";
 import { promisify } from "node:util";
-import { isSettledFirst } from "../connection.ts";
-import type { LockError } from "../errors.ts";
+import { isSettledFirst } from "../typescript/connection.ts";
+import type { LockError } from "../typescript/errors.ts";
 import { MS_BY_UNIT } from "../protocol/duration.ts";
 import type { ExplainedName, NameReport, NameState, Party, PartyRef } from "../protocol/messages.ts";
 import { clientText } from "../protocol/text.ts";

@@ -4,12 +4,12 @@
  *
  * @module
  */
-import type { BreakOptions, Client } from "../client.ts";
-import { ConnectionError, LockError } from "../errors.ts";
+import type { BreakOptions, Client } from "../typescript/client.ts";
+import { ConnectionError, LockError } from "../typescript/errors.ts";
 import { SLOTS_MAX, VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { NameReport, Party, SessionState, ValueBlock } from "../protocol/messages.ts";
 import { clientText, textFault } from "../protocol/text.ts";
-import type { WatchedEvent } from "../watch.ts";
+import type { WatchedEvent } from "../typescript/watch.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { lastHolder, lastHolderText } from "./history.ts";
 import { readWait } from "./lock_options.ts";

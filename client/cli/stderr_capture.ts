@@ -12,7 +12,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { resolve as resolvePath } from "node:path";
 import { isatty } from "node:tty";
-import { isSettledFirst } from "../connection.ts";
+import { isSettledFirst } from "../typescript/connection.ts";
 import { JOB_ERROR_BYTES_MAX } from "../protocol/limits.ts";
 import { toolPath } from "./child.ts";
 import { process } from "./output.ts";

@@ -19,10 +19,10 @@
  */
 import { type ChildProcess, spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
-import type { Clock } from "../clock.ts";
-import type { LockLostError } from "../errors.ts";
-import { withoutMargin } from "../expiry_timer.ts";
-import type { Lock } from "../lock.ts";
+import type { Clock } from "../typescript/clock.ts";
+import type { LockLostError } from "../typescript/errors.ts";
+import { withoutMargin } from "../typescript/expiry_timer.ts";
+import type { Lock } from "../typescript/lock.ts";
 import { type Child, send, toolPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
 import { printMessage } from "./output.ts";

@@ -7,7 +7,7 @@
 import { timingSafeEqual } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
 import { EXIT_CODES, UsageError } from "../../client/cli/command.ts";
-import { LockError } from "../../client/errors.ts";
+import { LockError } from "../../client/typescript/errors.ts";
 import { isDisconnect } from "../net/socket.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { ALREADY_RUNNING } from "./connect.ts";

@@ -6,7 +6,7 @@
  */
 import { UsageError } from "../../client/cli/command.ts";
 import { durationText } from "../../client/cli/output.ts";
-import { LockError } from "../../client/errors.ts";
+import { LockError } from "../../client/typescript/errors.ts";
 import { assert, assertNever } from "../runtime/assert.ts";
 import { History } from "./history.ts";
 import { Hosts, type SavedHosts } from "./hosts.ts";

@@ -7,7 +7,7 @@
  */
 import { Buffer } from "node:buffer";
 import { LineFrames } from "../../client/protocol/frames.ts";
-import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { isGob } from "../api/compat/original.ts";
 import { LEGACY_PATH, LOCAL_PATHS } from "../net/http.ts";
 import { writeAll } from "../runtime/write_all.ts";

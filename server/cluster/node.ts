@@ -19,7 +19,7 @@
  */
 import { createSecureContext } from "node:tls";
 import type { EtcdMemberHealth, Guarantee, ServerHealth } from "../../client/protocol/messages.ts";
-import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { isLoopback } from "../config/options.ts";
 import { Listener } from "../net/listener.ts";

@@ -15,7 +15,7 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { ACCESS_KEY_BYTES_MAX } from "../../client/protocol/limits.ts";
-import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import {
   badRequest,
   COMMAND,

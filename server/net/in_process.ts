@@ -17,7 +17,7 @@
  */
 import { setImmediate } from "node:timers/promises";
 import type { Fault } from "../../client/protocol/codes.ts";
-import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { assert } from "../runtime/assert.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { RESPONSE_TIMEOUT_MS } from "./output_gate.ts";

@@ -4,9 +4,9 @@
  * @module
  */
 import { randomBytes, randomUUID } from "node:crypto";
-import { suspendAwareClock } from "../../client/clock.ts";
+import { suspendAwareClock } from "../../client/typescript/clock.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
-import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { NativeHandler } from "../api/native.ts";
 import type { HandlerFactory } from "../api/protocol_handler.ts";
 import { NO_HISTORY } from "../history/queries.ts";

@@ -12,7 +12,11 @@ import {
   LockError,
   type WebSocketLike,
 } from "@distrilock/client";
-import { type Transport, type TransportEvents, unsupported } from "../../client/transport/transport.ts";
+import {
+  type Transport,
+  type TransportEvents,
+  unsupported,
+} from "../../client/typescript/transport/transport.ts";
 import { MemoryDaemon, SERVER_NAME } from "./memory_daemon.ts";
 import type { TestServer } from "./types.d.ts";
 

@@ -1,6 +1,6 @@
 // Scheduled jobs through two daemons, and on the test server.
 import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
-import { finishJob, startJob } from "../../client/job.ts";
+import { finishJob, startJob } from "../../client/typescript/job.ts";
 import { type Client, connect, type JobContext, type Lock } from "../../client/mod.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";

@@ -1,9 +1,9 @@
 // Which locks a client keeps or reports as lost after disconnects, daemon failures, stalls and clock steps.
 import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
-import { connect } from "../../client/connect.ts";
-import { LockLostError } from "../../client/errors.ts";
-import type { ConnectedEvent, StatusStream } from "../../client/watch.ts";
+import { connect } from "../../client/typescript/connect.ts";
+import { LockLostError } from "../../client/typescript/errors.ts";
+import type { ConnectedEvent, StatusStream } from "../../client/typescript/watch.ts";
 import { runCommand } from "../support/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
@@ -262,7 +262,7 @@ Deno.test("[I-12] a wall clock step seen only by the worker does not extend a lo
   const worker = `${directory.path}/worker.mjs`;
   Deno.writeTextFileSync(
     worker,
-    `import "${import.meta.resolve("../../client/worker/distrilock_worker.ts")}";
+    `import "${import.meta.resolve("../../client/typescript/worker/distrilock_worker.ts")}";
     let aheadMs = 0;
     const { now } = Date;
     Date.now = () => now() + aheadMs;

@@ -1,8 +1,8 @@
 // A short cron job runs once across hosts with skewed clocks, on both stores, even if the daemon restarts
 // meanwhile.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
-import { resultOfError } from "../../client/job.ts";
-import { sendForLock } from "../../client/lock.ts";
+import { resultOfError } from "../../client/typescript/job.ts";
+import { sendForLock } from "../../client/typescript/lock.ts";
 import { connect, InvalidRequestError } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { commandArgv, runCommand, startCommand } from "../support/command.ts";

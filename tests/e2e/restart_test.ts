@@ -1,6 +1,6 @@
 // Sessions with a grace period keep their locks and waits when a directory daemon is restarted or killed.
 import { deepEqual, equal, notEqual, ok, rejects, throws } from "node:assert/strict";
-import { finishJob, startJob } from "../../client/job.ts";
+import { finishJob, startJob } from "../../client/typescript/job.ts";
 import { type Client, connect, type Mode } from "../../client/mod.ts";
 import type { HeldLock } from "../../client/protocol/messages.ts";
 import { runCommand, startCommand } from "../support/command.ts";

@@ -1,7 +1,7 @@
 // Paused peers and broken connections between processes: sessions with a grace period resume, others end, and
 // half-open connections are detected.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { connect } from "../../client/connect.ts";
+import { connect } from "../../client/typescript/connect.ts";
 import { runCommand } from "../support/command.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";

@@ -3,8 +3,8 @@
  *
  * @module
  */
-import { suspendAwareClock } from "../../client/clock.ts";
-import { connectWith } from "../../client/connect.ts";
+import { suspendAwareClock } from "../../client/typescript/clock.ts";
+import { connectWith } from "../../client/typescript/connect.ts";
 import type { Checker } from "../support/checker.ts";
 import { Application, type ApplicationOptions } from "../support/workload.ts";
 import type { Cluster, Server } from "./cluster.ts";

@@ -4,8 +4,8 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import type { Dial } from "../../client/address.ts";
-import type { Transport, TransportEvents } from "../../client/transport/transport.ts";
+import type { Dial } from "../../client/typescript/address.ts";
+import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { Channel, type Process, type World } from "./world.ts";
 
 const LOOPBACK = "127.0.0.1";

@@ -4,8 +4,8 @@
  *
  * @module
  */
-import { LockError, LockLostError } from "../../client/errors.ts";
-import type { AcquireOptions, Lock } from "../../client/lock.ts";
+import { LockError, LockLostError } from "../../client/typescript/errors.ts";
+import type { AcquireOptions, Lock } from "../../client/typescript/lock.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "./compatible_modes.ts";
 import type { Deployment, Process, World } from "./environment.ts";

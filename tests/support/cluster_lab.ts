@@ -5,7 +5,7 @@
  * @module
  */
 import { fileURLToPath } from "node:url";
-import type { ClientConfig } from "../../client/client_config.ts";
+import type { ClientConfig } from "../../client/typescript/client_config.ts";
 import { temporaryDirectory } from "./daemon.ts";
 import { moveLeader } from "./etcd_operator.ts";
 import { eventually } from "./eventually.ts";

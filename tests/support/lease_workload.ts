@@ -4,9 +4,9 @@
  *
  * @module
  */
-import type { Client } from "../../client/client.ts";
-import { LockError, LockLostError } from "../../client/errors.ts";
-import type { Lease } from "../../client/lease.ts";
+import type { Client } from "../../client/typescript/client.ts";
+import { LockError, LockLostError } from "../../client/typescript/errors.ts";
+import type { Lease } from "../../client/typescript/lease.ts";
 import type { Checker, ObservedLock, Request } from "./checker.ts";
 
 type ObservedLease = ObservedLock & { lease: Lease };

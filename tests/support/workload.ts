@@ -3,9 +3,9 @@
  *
  * @module
  */
-import type { Client } from "../../client/client.ts";
-import { LockError, LockLostError } from "../../client/errors.ts";
-import type { Lock } from "../../client/lock.ts";
+import type { Client } from "../../client/typescript/client.ts";
+import { LockError, LockLostError } from "../../client/typescript/errors.ts";
+import type { Lock } from "../../client/typescript/lock.ts";
 import type { Party } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { type Checker, conflict, type Hold, type Request } from "./checker.ts";

@@ -66,7 +66,7 @@ export function checkClocks(files: readonly SourceFile[]): string[] {
   const library = files.filter(({ path, isTypeScript }) =>
     isTypeScript && path.startsWith("client/") && !/^client\/(?:clock\.ts$|cli\/)/.test(path)
   );
-  const monotonic = "the clock of client/clock.ts";
+  const monotonic = "the clock of client/typescript/clock.ts";
   return findWords(library, { "Date.now": monotonic, "new Date()": monotonic }, " in the client");
 }
 

@@ -46,11 +46,11 @@ Deno.test("checkPurity ignores other modules, comments and strings", () => {
     "server/lock/a.ts",
     "server/api/native.ts",
     "server/api/compat/original.ts",
-    "client/errors.ts",
+    "client/typescript/errors.ts",
   ];
   deepEqual(paths.filter(where), paths);
   const edges = [
-    "client/transport/sockets.ts",
+    "client/typescript/transport/sockets.ts",
     "server/daemon.ts",
     "server/store/store.ts",
     "ffi/libc.ts",
@@ -88,7 +88,7 @@ Deno.test("checkConstructs reports banned constructs, including in tests", () =>
 
 Deno.test("checkConsole allows console output only outside library code", () => {
   const found = (path: string) => checkConsole(plant({ [path]: '\nconsole.log("x");' }));
-  for (const path of ["client/lock.ts", "server/daemon.ts", "server/runtime/log.ts"]) {
+  for (const path of ["client/typescript/lock.ts", "server/daemon.ts", "server/runtime/log.ts"]) {
     deepEqual(found(path), [`${path}:2: console is not allowed; use the log, or a value for the caller`]);
   }
   for (const path of ["client/cli/inspect.ts", "server/main.ts", "tests/bench/main.ts"]) {
@@ -112,8 +112,8 @@ Deno.test("checkClocks reports wall clock reads in the client, except in the CLI
   const text = "const one = Date.now();\nconst other = new Date();";
   const found = checkClocks(
     plant({
-      "client/expiry_timer.ts": text,
-      "client/clock.ts": text,
+      "client/typescript/expiry_timer.ts": text,
+      "client/typescript/clock.ts": text,
       "client/cli/inspect.ts": text,
       "server/daemon.ts": text,
     }),

@@ -37,7 +37,7 @@ export const LAYERS: readonly Layer[] = [
   {
     // Reuses the client's certificate verification for etcd members.
     scope: "server/store/etcd/grpc_channel.ts",
-    mayImport: ["client/transport/deno_tls.ts", "server/store/", "server/runtime/"],
+    mayImport: ["client/typescript/transport/deno_tls.ts", "server/store/", "server/runtime/"],
   },
   {
     scope: "server/store/",
@@ -68,7 +68,7 @@ export const LAYERS: readonly Layer[] = [
   {
     // An in-process connection implements both the client transport and the server side.
     scope: "server/net/in_process.ts",
-    mayImport: ["client/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
+    mayImport: ["client/typescript/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
   },
   { scope: "server/net/", mayImport: ["server/net/", "server/config/", "server/api/", ...UNDER_SESSION] },
   {
@@ -89,12 +89,17 @@ export const LAYERS: readonly Layer[] = [
   },
   {
     scope: "server/cluster/",
-    mayImport: ["server/", "client/protocol/", "client/transport/transport.ts", "ffi/"],
+    mayImport: ["server/", "client/protocol/", "client/typescript/transport/transport.ts", "ffi/"],
   },
   { scope: "server/*", mayImport: ["server/", "client/", "ffi/"] },
   {
     scope: "server/testing/",
-    mayImport: ["server/", "client/clock.ts", "client/protocol/", "client/transport/transport.ts"],
+    mayImport: [
+      "server/",
+      "client/typescript/clock.ts",
+      "client/protocol/",
+      "client/typescript/transport/transport.ts",
+    ],
   },
   { scope: "server/cli/", mayImport: ["server/", "client/", "ffi/", "deploy/systemd/"] },
   {

@@ -6,8 +6,8 @@ import { plant } from "./planted.ts";
 const IMPORTS: readonly [importer: string, specifier: string, isAllowed: boolean][] = [
   ["client/protocol/codec.ts", "./codes.ts", true],
   ["client/protocol/codec.ts", "../errors.ts", false],
-  ["client/lock.ts", "./protocol/codes.ts", true],
-  ["client/lock.ts", "../server/runtime/assert.ts", false],
+  ["client/typescript/lock.ts", "./protocol/codes.ts", true],
+  ["client/typescript/lock.ts", "../server/runtime/assert.ts", false],
   ["client/cli/main.ts", "../../mod.ts", false],
   ["ffi/libc.ts", "./errno.ts", true],
   ["ffi/libc.ts", "../server/lock/table.ts", false],

@@ -8,7 +8,7 @@ import { createPrivateKey as parsePrivateKey, X509Certificate } from "node:crypt
 import { basename } from "node:path";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "../../../client/cli/command.ts";
 import { printData, printMessage } from "../../../client/cli/output.ts";
-import { type ClientConfig, parseClientConfig } from "../../../client/client_config.ts";
+import { type ClientConfig, parseClientConfig } from "../../../client/typescript/client_config.ts";
 import unit from "../../../deploy/systemd/distrilock.service" with { type: "text" };
 import { createCa, createPrivateKey, createServerCertificate } from "../../net/certificates.ts";
 import { assert } from "../../runtime/assert.ts";

@@ -19,7 +19,7 @@ import {
   type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
-import { DenoTlsStream } from "../../../client/transport/deno_tls.ts";
+import { DenoTlsStream } from "../../../client/typescript/transport/deno_tls.ts";
 
 /** The status codes that callers distinguish. */
 export const CODE = {

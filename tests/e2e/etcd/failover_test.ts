@@ -4,7 +4,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { finishJob, startJob } from "../../../client/job.ts";
+import { finishJob, startJob } from "../../../client/typescript/job.ts";
 import { connect } from "../../../client/mod.ts";
 import { COMMAND, RESULT } from "../../../server/api/compat/original.ts";
 import { scrapeLocks, startDaemonProcess, temporaryDirectory } from "../../support/daemon.ts";

@@ -8,7 +8,7 @@ import { once } from "node:events";
 import type { AddressInfo } from "node:net";
 import { createServer } from "node:tls";
 import { fileURLToPath } from "node:url";
-import { connectWith } from "../../../client/connect.ts";
+import { connectWith } from "../../../client/typescript/connect.ts";
 import { type ConnectedClient, type ConnectOptions, openDirectory } from "../../../mod.ts";
 import {
   forgeCertificates,
@@ -121,7 +121,7 @@ Deno.test({
 Deno.test("a missing renewal worker gives an actionable error", async (test) => {
   const { path } = project!;
   await runProgram("cp", ["-rL", "node_modules/@distrilock/client", "shipped"], { cwd: path });
-  await Deno.remove(`${path}/shipped/worker/distrilock_worker.js`);
+  await Deno.remove(`${path}/shipped/typescript/worker/distrilock_worker.js`);
   const text = `const shipped = await import("./shipped/mod.js");
     await shipped.connect("distrilock://127.0.0.1:9", { liveness: "process" })
       .catch(({ message }) => console.log(message));`;

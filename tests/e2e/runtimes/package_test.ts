@@ -84,8 +84,8 @@ Deno.test("package.json has the fields that npm and bundlers need", async () => 
   equal(manifest.type, "module");
   deepEqual(manifest.sideEffects, [
     "./cli/distrilock.js",
-    "./worker/distrilock_worker.js",
-    "./worker/browser/distrilock_worker.js",
+    "./typescript/worker/distrilock_worker.js",
+    "./typescript/worker/browser/distrilock_worker.js",
   ]);
   equal(manifest.engines.node, ">=20");
   deepEqual(manifest.bin, { "distrilock-client": "cli/distrilock.js" });

@@ -6,7 +6,12 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { runInNewContext } from "node:vm";
 import { setTimeout as sleep } from "node:timers/promises";
-import { ConnectionError, LockBusyError, LockError, LockLostError } from "../../../client/errors.ts";
+import {
+  ConnectionError,
+  LockBusyError,
+  LockError,
+  LockLostError,
+} from "../../../client/typescript/errors.ts";
 import { grantedLock, openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 
 const party = { session: "s2", request: 2, mode: "EX", since: 1, token: 7 } as const;

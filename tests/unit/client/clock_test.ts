@@ -1,5 +1,5 @@
 import { equal, ok } from "node:assert/strict";
-import { RUNTIME_CLOCK, suspendAwareClock } from "../../../client/clock.ts";
+import { RUNTIME_CLOCK, suspendAwareClock } from "../../../client/typescript/clock.ts";
 
 /** Manual monotonic and wall clocks, and the client clock derived from them. */
 class Clocks {

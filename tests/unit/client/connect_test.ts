@@ -5,9 +5,9 @@
  */
 import { equal, ok, rejects, throws } from "node:assert/strict";
 import { createServer, type Server, type Socket } from "node:net";
-import { parseAddress } from "../../../client/address.ts";
-import { connect } from "../../../client/connect.ts";
-import { ConnectionError } from "../../../client/errors.ts";
+import { parseAddress } from "../../../client/typescript/address.ts";
+import { connect } from "../../../client/typescript/connect.ts";
+import { ConnectionError } from "../../../client/typescript/errors.ts";
 
 Deno.test("parseAddress fills in ports and paths", () => {
   for (

@@ -5,9 +5,9 @@
  * @module
  */
 import { deepEqual, equal, ok, rejects, throws } from "node:assert/strict";
-import { LockLostError } from "../../../client/errors.ts";
-import { ExpiryTimer } from "../../../client/expiry_timer.ts";
-import type { Lock } from "../../../client/lock.ts";
+import { LockLostError } from "../../../client/typescript/errors.ts";
+import { ExpiryTimer } from "../../../client/typescript/expiry_timer.ts";
+import type { Lock } from "../../../client/typescript/lock.ts";
 import { ManualClientClock } from "./manual_clock.ts";
 import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 

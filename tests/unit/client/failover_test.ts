@@ -5,10 +5,10 @@
  */
 import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
-import { connectWith } from "../../../client/connect.ts";
-import { ConnectionError, LockError, LockLostError } from "../../../client/errors.ts";
-import { BACKOFF_MS_MAX } from "../../../client/failover.ts";
-import type { StatusEvent } from "../../../client/watch.ts";
+import { connectWith } from "../../../client/typescript/connect.ts";
+import { ConnectionError, LockError, LockLostError } from "../../../client/typescript/errors.ts";
+import { BACKOFF_MS_MAX } from "../../../client/typescript/failover.ts";
+import type { StatusEvent } from "../../../client/typescript/watch.ts";
 import { ManualClientClock } from "./manual_clock.ts";
 import {
   acceptReconnect,

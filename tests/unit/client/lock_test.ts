@@ -5,8 +5,8 @@
  */
 import { deepEqual, equal, match, ok, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
-import { LockBusyError, LockError, LockLostError } from "../../../client/errors.ts";
-import type { Lock } from "../../../client/lock.ts";
+import { LockBusyError, LockError, LockLostError } from "../../../client/typescript/errors.ts";
+import type { Lock } from "../../../client/typescript/lock.ts";
 import type { Party } from "../../../client/protocol/messages.ts";
 import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 

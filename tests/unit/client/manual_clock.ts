@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { Clock } from "../../../client/clock.ts";
+import type { Clock } from "../../../client/typescript/clock.ts";
 
 interface Timer {
   readonly dueMs: number;

@@ -4,7 +4,7 @@ import fc from "fast-check";
 import { checkRequest, decodeServerMessage } from "../../../client/protocol/codec.ts";
 import { lockNameFault } from "../../../client/protocol/names.ts";
 import { OPERATIONS, type OperationSchema } from "../../../client/protocol/operations.ts";
-import { escapeName, unescapeName } from "../../../client/web_locks.ts";
+import { escapeName, unescapeName } from "../../../client/typescript/web_locks.ts";
 
 /**
  * Arbitrary strings, biased towards characters that affect escaping.

@@ -4,9 +4,9 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import type { Client } from "../../../client/client.ts";
-import { type ConnectOptions, connectWith } from "../../../client/connect.ts";
-import type { AcquireOptions, Lock } from "../../../client/lock.ts";
+import type { Client } from "../../../client/typescript/client.ts";
+import { type ConnectOptions, connectWith } from "../../../client/typescript/connect.ts";
+import type { AcquireOptions, Lock } from "../../../client/typescript/lock.ts";
 import { decodeRequest, encodeMessage } from "../../../client/protocol/codec.ts";
 import type { ErrorCode } from "../../../client/protocol/codes.ts";
 import type {
@@ -16,8 +16,12 @@ import type {
   LossReason,
   ServerMessage,
 } from "../../../client/protocol/messages.ts";
-import type { Dial } from "../../../client/address.ts";
-import type { OpenTransport, Transport, TransportEvents } from "../../../client/transport/transport.ts";
+import type { Dial } from "../../../client/typescript/address.ts";
+import type {
+  OpenTransport,
+  Transport,
+  TransportEvents,
+} from "../../../client/typescript/transport/transport.ts";
 import { ManualClientClock } from "./manual_clock.ts";
 
 /** A transport that records requests and lets the test send responses. */

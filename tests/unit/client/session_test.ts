@@ -5,15 +5,15 @@
  * @module
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
-import { startJob } from "../../../client/job.ts";
-import type { Clock } from "../../../client/clock.ts";
-import { connectWith } from "../../../client/connect.ts";
-import { Connection } from "../../../client/connection.ts";
-import { ConnectionError, LockBusyError, LockLostError } from "../../../client/errors.ts";
-import type { Lock } from "../../../client/lock.ts";
+import { startJob } from "../../../client/typescript/job.ts";
+import type { Clock } from "../../../client/typescript/clock.ts";
+import { connectWith } from "../../../client/typescript/connect.ts";
+import { Connection } from "../../../client/typescript/connection.ts";
+import { ConnectionError, LockBusyError, LockLostError } from "../../../client/typescript/errors.ts";
+import type { Lock } from "../../../client/typescript/lock.ts";
 import type { HeldLock } from "../../../client/protocol/messages.ts";
-import { Session } from "../../../client/session.ts";
-import type { TransportEvents } from "../../../client/transport/transport.ts";
+import { Session } from "../../../client/typescript/session.ts";
+import type { TransportEvents } from "../../../client/typescript/transport/transport.ts";
 import { ManualClientClock } from "./manual_clock.ts";
 import {
   acceptReconnect,

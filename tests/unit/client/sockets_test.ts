@@ -5,7 +5,7 @@
  */
 import { deepEqual } from "node:assert/strict";
 import { Duplex } from "node:stream";
-import { TcpTransport } from "../../../client/transport/sockets.ts";
+import { TcpTransport } from "../../../client/typescript/transport/sockets.ts";
 import { settle } from "./scripted_server.ts";
 
 Deno.test("the TCP transport writes the frames of one tick together, and flushes when it closes", async () => {

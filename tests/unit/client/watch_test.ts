@@ -4,7 +4,7 @@
  * @module
  */
 import { deepEqual, equal, rejects } from "node:assert/strict";
-import { ConnectionError, LockError } from "../../../client/errors.ts";
+import { ConnectionError, LockError } from "../../../client/typescript/errors.ts";
 import {
   type NameEvent,
   STATUS_EVENTS_MAX,
@@ -12,7 +12,7 @@ import {
   type StatusEvent,
   type Watch,
   WATCH_EVENTS_MAX,
-} from "../../../client/watch.ts";
+} from "../../../client/typescript/watch.ts";
 import { eventually } from "../../support/eventually.ts";
 import { openClient, openLock, resumeWith, type ScriptedServer, settle, stateOf } from "./scripted_server.ts";
 

@@ -1,9 +1,9 @@
 // Tests WebLocks in races that cannot be reproduced with a real server.
 import { deepEqual, equal, rejects } from "node:assert/strict";
-import type { Client } from "../../../client/client.ts";
-import { LockLostError } from "../../../client/errors.ts";
-import type { Lock } from "../../../client/lock.ts";
-import { WebLocks } from "../../../client/web_locks.ts";
+import type { Client } from "../../../client/typescript/client.ts";
+import { LockLostError } from "../../../client/typescript/errors.ts";
+import type { Lock } from "../../../client/typescript/lock.ts";
+import { WebLocks } from "../../../client/typescript/web_locks.ts";
 import { openClient, settle, stateOf } from "./scripted_server.ts";
 
 /** Creates WebLocks on a fake client that grants immediately and records releases. */

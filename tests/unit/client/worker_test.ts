@@ -5,14 +5,14 @@
  * @module
  */
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
-import type { Client } from "../../../client/client.ts";
-import { type ConnectOptions, connectWith } from "../../../client/connect.ts";
-import { LockError } from "../../../client/errors.ts";
+import type { Client } from "../../../client/typescript/client.ts";
+import { type ConnectOptions, connectWith } from "../../../client/typescript/connect.ts";
+import { LockError } from "../../../client/typescript/errors.ts";
 import type { HelloResponse } from "../../../client/protocol/messages.ts";
-import type { RenewalId } from "../../../client/transport/transport.ts";
-import type { WorkerCommand, WorkerReport } from "../../../client/worker/messages.ts";
-import { Renewals, RenewalWorker } from "../../../client/worker/renewals.ts";
-import { WorkerConnections } from "../../../client/worker/start.ts";
+import type { RenewalId } from "../../../client/typescript/transport/transport.ts";
+import type { WorkerCommand, WorkerReport } from "../../../client/typescript/worker/messages.ts";
+import { Renewals, RenewalWorker } from "../../../client/typescript/worker/renewals.ts";
+import { WorkerConnections } from "../../../client/typescript/worker/start.ts";
 import { ManualClientClock } from "./manual_clock.ts";
 import { grantedLock, ScriptedNetwork, settle } from "./scripted_server.ts";
 import { slowTest } from "../../support/short_run.ts";

@@ -14,7 +14,7 @@ import {
   type LockPlan,
   readLockPlan,
 } from "../../../../client/cli/lock_options.ts";
-import { withoutMargin } from "../../../../client/expiry_timer.ts";
+import { withoutMargin } from "../../../../client/typescript/expiry_timer.ts";
 
 const LOCK = COMMANDS.find(({ name }) => name === "lock")!;
 

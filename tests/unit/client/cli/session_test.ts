@@ -2,7 +2,7 @@ import { deepEqual, match, throws } from "node:assert/strict";
 import process from "node:process";
 import { ParsedArgs } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
-import { SERVER_DEFAULT } from "../../../../client/address.ts";
+import { SERVER_DEFAULT } from "../../../../client/typescript/address.ts";
 import { readServers } from "../../../../client/cli/session.ts";
 import { commandArgv } from "../../../support/command.ts";
 import { temporaryDirectory } from "../../../support/daemon.ts";

@@ -4,9 +4,9 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { checkWhenRead } from "../../../../client/abort.ts";
+import { checkWhenRead } from "../../../../client/typescript/abort.ts";
 import { Supervisor } from "../../../../client/cli/supervisor.ts";
-import { withoutMargin } from "../../../../client/expiry_timer.ts";
+import { withoutMargin } from "../../../../client/typescript/expiry_timer.ts";
 import { ManualClientClock } from "../manual_clock.ts";
 
 const NOT_RENEWED = "The lock could not be renewed. The server is not responding. Terminating the command.";

@@ -1,7 +1,7 @@
 // Both sides of a proxied session, with message orders that real connections produce only rarely.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
-import type { TransportEvents } from "../../../../client/transport/transport.ts";
+import type { TransportEvents } from "../../../../client/typescript/transport/transport.ts";
 import { COMMAND, OUTCOME } from "../../../../server/api/compat/original.ts";
 import type { ActiveMessage, ProxyMessage } from "../../../../server/api/compat/original_proxied.ts";
 import { Forwarder } from "../../../../server/cluster/forwarder.ts";

@@ -11,10 +11,10 @@ import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Failover, type FailoverOptions } from "./failover.ts";
 import { builtin, environmentVariable, fileReader, hostName, onExit, programName } from "./host.ts";
 import { checkedOptions } from "./lock.ts";
-import { type Duration, durationMs } from "./protocol/duration.ts";
-import { LIFE_MS_MAX } from "./protocol/limits.ts";
-import type { Labels } from "./protocol/messages.ts";
-import { lockNameFault } from "./protocol/names.ts";
+import { type Duration, durationMs } from "../protocol/duration.ts";
+import { LIFE_MS_MAX } from "../protocol/limits.ts";
+import type { Labels } from "../protocol/messages.ts";
+import { lockNameFault } from "../protocol/names.ts";
 import type { AccessKey } from "./session.ts";
 import type { WebSocketMaker } from "./transport/websocket.ts";
 

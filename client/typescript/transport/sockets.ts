@@ -8,7 +8,7 @@ import { Buffer } from "node:buffer";
 import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
-import { LineFrames } from "../protocol/frames.ts";
+import { LineFrames } from "../../protocol/frames.ts";
 import { DenoTlsStream } from "./deno_tls.ts";
 import { type OpenTransport, type Transport, type TransportEvents, unsupported } from "./transport.ts";
 

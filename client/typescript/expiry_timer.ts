@@ -9,8 +9,8 @@
  */
 import type { Clock } from "./clock.ts";
 import { LockError, type LossDetails } from "./errors.ts";
-import { LIFE_MS_MIN } from "./protocol/limits.ts";
-import type { LossReason } from "./protocol/messages.ts";
+import { LIFE_MS_MIN } from "../protocol/limits.ts";
+import type { LossReason } from "../protocol/messages.ts";
 
 /** Fraction of the lifetime reserved for clock drift. Client and server may each drift by 1%. */
 const DRIFT_FRACTION = 0.02;

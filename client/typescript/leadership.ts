@@ -22,10 +22,10 @@ import { isSettledFirst } from "./connection.ts";
 import { ConnectionError, invalidRequest, LockError } from "./errors.ts";
 import { backoffMs, pause, PERMANENT_CODES as PERMANENT_CONNECT_CODES } from "./failover.ts";
 import { type AcquireOptions, type Lock, ON_RELEASE, RESPONSE_MS } from "./lock.ts";
-import type { ErrorCode } from "./protocol/codes.ts";
-import { type Duration, durationMs } from "./protocol/duration.ts";
-import { LIFE_MS_MAX } from "./protocol/limits.ts";
-import type { ClientProfile, EventName, Guarantee, NameReport } from "./protocol/messages.ts";
+import type { ErrorCode } from "../protocol/codes.ts";
+import { type Duration, durationMs } from "../protocol/duration.ts";
+import { LIFE_MS_MAX } from "../protocol/limits.ts";
+import type { ClientProfile, EventName, Guarantee, NameReport } from "../protocol/messages.ts";
 import type { Watch, WatchOptions } from "./watch.ts";
 
 /** Options for {@link lead}. */

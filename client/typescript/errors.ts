@@ -14,8 +14,8 @@
  *
  * @module
  */
-import type { ErrorCode } from "./protocol/codes.ts";
-import type { CycleParty, ErrorBody, LossReason, Party } from "./protocol/messages.ts";
+import type { ErrorCode } from "../protocol/codes.ts";
+import type { CycleParty, ErrorBody, LossReason, Party } from "../protocol/messages.ts";
 
 /**
  * Marks errors with the names of their classes. Bundlers such as Next.js can load several copies of this

@@ -6,8 +6,8 @@
  */
 import type { Dial, DialOptions } from "../address.ts";
 import type { Clock } from "../clock.ts";
-import { decodeServerMessage, encodeRequest } from "../protocol/codec.ts";
-import type { PingResponse, ResponseByOperation } from "../protocol/messages.ts";
+import { decodeServerMessage, encodeRequest } from "../../protocol/codec.ts";
+import type { PingResponse, ResponseByOperation } from "../../protocol/messages.ts";
 import type { RenewalId, Transport } from "../transport/transport.ts";
 import type { ConnectionId, PlainError, Port, WorkerCommand, WorkerReport } from "./messages.ts";
 

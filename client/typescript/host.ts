@@ -6,7 +6,7 @@
  *
  * @module
  */
-import { textFault } from "./protocol/text.ts";
+import { textFault } from "../protocol/text.ts";
 import { unsupported } from "./transport/transport.ts";
 
 interface Builtins {

@@ -9,9 +9,9 @@ import { LockBusyError, LockError, LockLostError } from "./errors.ts";
 import type { Failover } from "./failover.ts";
 import { timeZone } from "./host.ts";
 import { type Lock, sendForLock, sendForLostLock } from "./lock.ts";
-import { SCHEDULE_SEPARATOR } from "./protocol/job_text.ts";
-import { JOB_ERROR_BYTES_MAX } from "./protocol/limits.ts";
-import type { Checked, JobStart, ResponseByOperation } from "./protocol/messages.ts";
+import { SCHEDULE_SEPARATOR } from "../protocol/job_text.ts";
+import { JOB_ERROR_BYTES_MAX } from "../protocol/limits.ts";
+import type { Checked, JobStart, ResponseByOperation } from "../protocol/messages.ts";
 
 /** When a job is due, and how often it may run. */
 export interface JobParams

@@ -37,8 +37,8 @@ import {
 } from "./errors.ts";
 import { STOP_MS_MAX } from "./expiry_timer.ts";
 import type { Lock } from "./lock.ts";
-import { type ErrorCode, isErrorCode } from "./protocol/codes.ts";
-import type { HelloResponse, Operation, ResponseByOperation } from "./protocol/messages.ts";
+import { type ErrorCode, isErrorCode } from "../protocol/codes.ts";
+import type { HelloResponse, Operation, ResponseByOperation } from "../protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
 import type { OpenTransport } from "./transport/transport.ts";
 import { StatusEmitter, type WatchListener } from "./watch.ts";

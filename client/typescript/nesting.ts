@@ -8,7 +8,7 @@ import { invalidRequest, LockBusyError, LockError } from "./errors.ts";
 import type { Failover } from "./failover.ts";
 import { type AsyncContext, builtin } from "./host.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
-import { compatible, covers, type Mode, parseMode } from "./protocol/modes.ts";
+import { compatible, covers, type Mode, parseMode } from "../protocol/modes.ts";
 
 /** A lock that encloses a request. */
 export interface OuterLock {

@@ -29,7 +29,7 @@ import {
   withCallerStack,
 } from "./errors.ts";
 import { ExpiryTimer, type ExpiryTimerOptions, roundedUp, STOP_MS_MAX } from "./expiry_timer.ts";
-import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
+import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import type {
   GrantResponse,
   Guarantee,
@@ -41,9 +41,9 @@ import type {
   Push,
   ResponseByOperation,
   ValueBlock,
-} from "./protocol/messages.ts";
-import type { Mode, ModeName } from "./protocol/modes.ts";
-import type { OPERATIONS } from "./protocol/operations.ts";
+} from "../protocol/messages.ts";
+import type { Mode, ModeName } from "../protocol/modes.ts";
+import type { OPERATIONS } from "../protocol/operations.ts";
 import type { Renewer } from "./transport/transport.ts";
 
 /** Callbacks for lock events. As with any event listener, errors that they throw are uncaught. */

@@ -30,10 +30,10 @@ import { ConnectionError, isDisconnect, LockError, type LossDetails, rejection, 
 import { ExpiryTimer } from "./expiry_timer.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
 import { removePrefix } from "./prefix.ts";
-import { isErrorCode } from "./protocol/codes.ts";
-import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
-import type { ClientProfile, HelloResponse, Push, Resume, ServerMessage } from "./protocol/messages.ts";
-import { PROTOCOL_VERSION } from "./protocol/version.ts";
+import { isErrorCode } from "../protocol/codes.ts";
+import { MISSED_BEATS_MAX } from "../protocol/limits.ts";
+import type { ClientProfile, HelloResponse, Push, Resume, ServerMessage } from "../protocol/messages.ts";
+import { PROTOCOL_VERSION } from "../protocol/version.ts";
 import type { OpenTransport, RenewalId, Renewer } from "./transport/transport.ts";
 import type { WatchListener } from "./watch.ts";
 

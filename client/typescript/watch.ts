@@ -14,7 +14,7 @@
  */
 import { onAbort } from "./abort.ts";
 import type { ConnectionError, LockError } from "./errors.ts";
-import type { EventName, EventPush, Party, ResyncPush } from "./protocol/messages.ts";
+import type { EventName, EventPush, Party, ResyncPush } from "../protocol/messages.ts";
 
 /** A state change of a holder or waiter. */
 export interface NameEvent {

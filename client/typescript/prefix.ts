@@ -4,8 +4,8 @@
  *
  * @module
  */
-import { type Fields, isFields } from "./protocol/codec.ts";
-import type { CheckedRequest } from "./protocol/messages.ts";
+import { type Fields, isFields } from "../protocol/codec.ts";
+import type { CheckedRequest } from "../protocol/messages.ts";
 
 /** Returns a copy of a request with `prefix` prepended to each lock name, name prefix and cursor. */
 export function addPrefix(prefix: string, request: CheckedRequest): Fields {

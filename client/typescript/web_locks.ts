@@ -23,11 +23,11 @@ import { RUNTIME_CLOCK } from "./clock.ts";
 import { LockError } from "./errors.ts";
 import { pause } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
-import { type Duration, durationMs } from "./protocol/duration.ts";
-import type { Party } from "./protocol/messages.ts";
-import type { Mode } from "./protocol/modes.ts";
-import { lockNameFault } from "./protocol/names.ts";
-import { replaceInvalidCharacters } from "./protocol/text.ts";
+import { type Duration, durationMs } from "../protocol/duration.ts";
+import type { Party } from "../protocol/messages.ts";
+import type { Mode } from "../protocol/modes.ts";
+import { lockNameFault } from "../protocol/names.ts";
+import { replaceInvalidCharacters } from "../protocol/text.ts";
 
 /** The modes of the Web Locks API. */
 export type WebLockMode = "exclusive" | "shared";

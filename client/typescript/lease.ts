@@ -17,9 +17,9 @@ import {
   type RenewOptions,
   waitOrCancel,
 } from "./lock.ts";
-import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
-import type { Guarantee, LeaseResponse, ResponseByOperation, ValueBlock } from "./protocol/messages.ts";
-import type { Mode } from "./protocol/modes.ts";
+import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
+import type { Guarantee, LeaseResponse, ResponseByOperation, ValueBlock } from "../protocol/messages.ts";
+import type { Mode } from "../protocol/modes.ts";
 import type { Session } from "./session.ts";
 
 /** Options for `Client.lease`. Durations are milliseconds, or strings such as `"30s"`. */

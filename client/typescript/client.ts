@@ -50,8 +50,8 @@ import {
   RESPONSE_MS,
 } from "./lock.ts";
 import { type Body, requestReentrant } from "./nesting.ts";
-import { type Duration, type InMs, inMs } from "./protocol/duration.ts";
-import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "./protocol/limits.ts";
+import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
+import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
 import type {
   BackupSummary,
   DaemonStatus,
@@ -71,7 +71,7 @@ import type {
   ResponseByOperation,
   SessionState,
   TopPage,
-} from "./protocol/messages.ts";
+} from "../protocol/messages.ts";
 import type { Session } from "./session.ts";
 import { type StatusStream, Watch, type WatchOptions } from "./watch.ts";
 

@@ -17,17 +17,17 @@ import { onAbort } from "./abort.ts";
 import type { Clock } from "./clock.ts";
 import { ConnectionError, errorFrom, rejection, sentence } from "./errors.ts";
 import { addPrefix } from "./prefix.ts";
-import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "./protocol/codec.ts";
-import type { ErrorCode } from "./protocol/codes.ts";
-import { DURATION_FIELDS } from "./protocol/duration.ts";
-import { MISSED_BEATS_MAX } from "./protocol/limits.ts";
+import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "../protocol/codec.ts";
+import type { ErrorCode } from "../protocol/codes.ts";
+import { DURATION_FIELDS } from "../protocol/duration.ts";
+import { MISSED_BEATS_MAX } from "../protocol/limits.ts";
 import type {
   CancelResponse,
   Operation,
   ResponseByOperation,
   ServerMessage,
   ServerResponse,
-} from "./protocol/messages.ts";
+} from "../protocol/messages.ts";
 import type { OpenTransport, Renewer, Transport, TransportEvents } from "./transport/transport.ts";
 
 /** Message prefix for connection failures. */
