@@ -2,14 +2,15 @@
  * The test runner: `deno run -A tests/run.ts [--short | --smoke] [--store=NAME] [PATH…] [FLAG…]`.
  *
  * - By default, runs every test except the NFS tests (`deno task nfs`).
- * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out `tests/e2e/`.
+ * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out the end-to-end tests, which are
+ *   in `tests/e2e/` and `tests/clients/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
  * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`) or
  *   on etcd (`etcd-standby`).
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
  * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The
- * files outside `tests/e2e/` are therefore merged into one module per job. These modules run last, so they
+ * files of the other tests are therefore merged into one module per job. These modules run last, so they
  * keep the CPUs busy while the last end-to-end tests wait for their subprocesses.
  *
  * @module
@@ -44,7 +45,7 @@ if (!STORES.includes(store)) {
 
 const ALL_FILES = globSync("tests/**/*_test.ts", { cwd: ROOT }).sort();
 const sourceOf = (file: string) => Deno.readTextFileSync(new URL(file, ROOT));
-const isEndToEnd = (file: string) => file.startsWith("tests/e2e/");
+const isEndToEnd = (file: string) => file.startsWith("tests/e2e/") || file.startsWith("tests/clients/");
 
 function filesUnder(path: string): string[] {
   const files = ALL_FILES.filter((file) =>
@@ -62,7 +63,7 @@ function selectFiles(): string[] {
 }
 
 /** Whether a file builds every kind of store itself, so that `--store` would only repeat its tests. */
-const usesStoreHarness = (file: string) => sourceOf(file).includes("support/store_harness.ts");
+const usesStoreHarness = (file: string) => sourceOf(file).includes("/store_harness.ts");
 
 const files = selectFiles().filter((file) => store === "lone" || !usesStoreHarness(file));
 if (files.length === 0) {

@@ -12,10 +12,10 @@ import { fileURLToPath } from "node:url";
 import { type Client, connect } from "../mod.ts";
 import type { Clock } from "../server/runtime/clock.ts";
 import { STATISTICS_STEP_MS } from "../server/observe/statistics.ts";
-import { findChromium, openBrowser } from "../tests/e2e/runtimes/browser.ts";
-import { startDaemon, temporaryDirectory } from "../tests/support/daemon.ts";
+import { findChromium, openBrowser } from "../tests/clients/typescript/runtimes/browser.ts";
+import { startDaemon, temporaryDirectory } from "../tests/support/daemon/daemon.ts";
 import { eventually } from "../tests/support/eventually.ts";
-import { simulateIncident } from "../tests/support/incident.ts";
+import { simulateIncident } from "../tests/support/faults/incident.ts";
 import { Visit } from "../tests/e2e/web/visit.ts";
 
 const FOLDER = fileURLToPath(new URL("../docs/pictures/", import.meta.url));

@@ -49,7 +49,7 @@ jobs:
         with:
           node-version: 20
       - run: npx -y deno@2.9.6 task compile
-      - run: node tests/e2e/platforms/scenario.mjs "$PWD/dist/$FILE"
+      - run: node tests/e2e/deploy/platforms/scenario.mjs "$PWD/dist/$FILE"
       - run: tar czf "distrilock-${GITHUB_REF_NAME#v}-$PLATFORM.tar.gz" LICENSE -C dist "$FILE"
       - name: Build the image
         if: runner.os == 'Linux'

@@ -77,7 +77,7 @@ jobs:
           name: packages
           path: dist
       - run: npm install --global --ignore-scripts ./dist/*.tgz
-      - run: node tests/e2e/platforms/scenario.mjs node "$(npm root --global)/distrilock/node/distrilock.cjs"
+      - run: node tests/e2e/deploy/platforms/scenario.mjs node "$(npm root --global)/distrilock/node/distrilock.cjs"
       - name: Install from the clone
         run: |
           npm uninstall --global distrilock

@@ -1,6 +1,6 @@
 package distrilock
 
-// These tests cover what is particular to Go. tests/e2e/clients has the scenarios that all clients pass.
+// These tests cover what is particular to Go. tests/clients has the scenarios that all clients pass.
 
 import (
 	"context"

@@ -6,10 +6,10 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { NO_ETCD } from "../support/etcd_cluster.ts";
-import { NO_ETCDCTL } from "../support/etcd_operator.ts";
+import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
+import { NO_ETCDCTL } from "../support/etcd/etcd_operator.ts";
 import { hasGo } from "../support/go.ts";
-import { type ManagedHost, ManagedHosts } from "../support/managed_hosts.ts";
+import { type ManagedHost, ManagedHosts } from "../support/etcd/managed_hosts.ts";
 import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
 import type { Commands, Library, Workload } from "./application.ts";

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { Random } from "../support/environment.ts";
+import type { Random } from "../support/model/environment.ts";
 import { CLIENT_HOSTS, type Cluster, type Node } from "./cluster.ts";
 
 export interface Fault {

@@ -8,9 +8,15 @@
  */
 import { connect, LockError } from "../../client/mod.ts";
 import { MODES } from "../../client/protocol/modes.ts";
-import { Checker, type Hold, type ObservedLock, type Request, type Severity } from "../support/checker.ts";
-import { type Deployment, type HttpOptions, type HttpResult, Random } from "../support/environment.ts";
-import { Application, type Feature, NAMES } from "../support/workload.ts";
+import {
+  Checker,
+  type Hold,
+  type ObservedLock,
+  type Request,
+  type Severity,
+} from "../support/model/checker.ts";
+import { type Deployment, type HttpOptions, type HttpResult, Random } from "../support/model/environment.ts";
+import { Application, type Feature, NAMES } from "../support/model/workload.ts";
 import type { Ports, Store } from "./cluster.ts";
 import { LOOPBACK } from "./network.ts";
 import type { RealWorld } from "./world.ts";

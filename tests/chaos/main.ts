@@ -8,9 +8,9 @@
  */
 import { parseArgs } from "node:util";
 import { durationMs } from "../../client/protocol/duration.ts";
-import { Random } from "../support/environment.ts";
+import { Random } from "../support/model/environment.ts";
 import { hasTool } from "../support/tools.ts";
-import { type Feature, FEATURES } from "../support/workload.ts";
+import { type Feature, FEATURES } from "../support/model/workload.ts";
 import { BackgroundLocks } from "./background.ts";
 import { Cluster, DAEMON_COUNTS, type Store } from "./cluster.ts";
 import { chooseFault, type Fault } from "./faults.ts";

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { type Process, Random, type World } from "../support/environment.ts";
+import { type Process, Random, type World } from "../support/model/environment.ts";
 
 /** Enough for heartbeats, etcd leases, grace periods and TTLs to expire one after the other. */
 const RECOVERY_MS = 180_000;

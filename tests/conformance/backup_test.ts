@@ -3,9 +3,9 @@ import { randomBytes } from "node:crypto";
 import { gunzipSync, gzipSync } from "node:zlib";
 import { connect } from "../../client/mod.ts";
 import { TOKENS_PER_SECOND } from "../../server/store/token_floor.ts";
-import { checkRestored, fillServer, nextToken } from "../support/backup.ts";
-import { ONE_SERVER, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
+import { checkRestored, fillServer, nextToken } from "../support/daemon/backup.ts";
+import { ONE_SERVER, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 
 const STORES = ["directory", "cluster"] as const;
 

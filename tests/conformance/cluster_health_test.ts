@@ -1,9 +1,9 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
-import { startOnEtcd } from "../support/daemon.ts";
+import { startOnEtcd } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
-import { startWebhook } from "../support/webhook.ts";
+import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
+import { startWebhook } from "../support/daemon/webhook.ts";
 
 Deno.test("[P-144] [P-145] a missing server is remembered across a failover, and announced until it is forgotten", async () => {
   await using webhook = startWebhook();

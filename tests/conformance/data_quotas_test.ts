@@ -1,7 +1,7 @@
 // The quotas that bound the journal.
 import { equal, match, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { ONE_SERVER, scrape, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, scrape, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 
 /** One account can use three quarters: six values, or six locks, of about 1 KB. */
 const LIMIT = ["--data-bytes-max", "9000"];

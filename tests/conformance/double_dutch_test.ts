@@ -6,13 +6,13 @@ import {
   startDaemonProcess,
   steppingClock,
   temporaryDirectory,
-} from "../support/daemon.ts";
-import { withLimit } from "../support/limits.ts";
+} from "../support/daemon/daemon.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 import { eventually } from "../support/eventually.ts";
-import { readToEnd } from "../support/hostile_input.ts";
-import { rawHttp, UPGRADE } from "../support/raw_http.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import { RestPeer } from "../support/rest_peer.ts";
+import { readToEnd } from "../support/faults/hostile_input.ts";
+import { rawHttp, UPGRADE } from "../support/daemon/raw_http.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
 import { testHttpScenarios } from "./http_scenario.ts";
 
 testHttpScenarios("double_dutch.json");

@@ -3,11 +3,11 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect, type ConnectOptions, type HistoryOptions } from "../../client/mod.ts";
 import { openHistory } from "../../server/history/open.ts";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { ONE_SERVER, startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { ONE_SERVER, startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import { RestPeer } from "../support/rest_peer.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
 
 interface Fixture {
   readonly daemon: StartedDaemon;

@@ -11,9 +11,9 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { startDaemon, steppingClock, temporaryDirectory } from "../support/daemon.ts";
-import { withLimits } from "../support/limits.ts";
-import { RestPeer } from "../support/rest_peer.ts";
+import { startDaemon, steppingClock, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { withLimits } from "../support/daemon/limits.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
 import { readVectors } from "./vectors.ts";
 
 /** An HTTP scenario from a vector file. */

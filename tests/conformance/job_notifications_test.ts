@@ -5,12 +5,12 @@ import { sendForLock } from "../../client/typescript/lock.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
-import { ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
+import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 import { DAY, HOUR } from "../support/job_calendar.ts";
-import { RestPeer } from "../support/rest_peer.ts";
-import { startWebhook, type Webhook } from "../support/webhook.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
+import { startWebhook, type Webhook } from "../support/daemon/webhook.ts";
 
 const YEARLY = { schedule: "@yearly" };
 const [succeed, throwError] = [() => {}, () => fail("disk full")];

@@ -3,10 +3,10 @@ import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
 import { finishJob, startJob } from "../../client/typescript/job.ts";
 import { type Client, connect, type JobContext, type Lock } from "../../client/mod.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { RestPeer } from "../support/rest_peer.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
 
 const YEARLY = { schedule: "@yearly" };
 const [work, never] = [() => {}, () => fail("the job must not run")];

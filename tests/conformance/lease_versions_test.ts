@@ -1,11 +1,11 @@
 // Late and repeated requests for a lease, over the native protocol and REST.
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { rule } from "../support/protocol_fixture.ts";
-import { rawHttp } from "../support/raw_http.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import { type RestBody, type RestGrant, RestPeer } from "../support/rest_peer.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
+import { rawHttp } from "../support/daemon/raw_http.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import { type RestBody, type RestGrant, RestPeer } from "../support/daemon/rest_peer.ts";
 import { codeOf, testRest } from "./rest_fixture.ts";
 
 const MINUTE_MS = 60_000;

@@ -3,12 +3,12 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { Libc } from "../../ffi/libc.ts";
 import { GobDecoder, GobEncoder } from "../../server/api/compat/original.ts";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
-import { writeAccessKeys } from "../support/access_keys.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "../support/daemon/raw_web_socket.ts";
+import { writeAccessKeys } from "../support/daemon/access_keys.ts";
 import { joinBytes, readVectors } from "./vectors.ts";
-import { withLimit } from "../support/limits.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 interface GobVector {
   readonly kind: "requests" | "answers";

@@ -1,13 +1,18 @@
 // The rules of docs/internals/compatibility.md section 2, over real WebSockets against a real daemon.
 import { deepEqual, equal } from "node:assert/strict";
 import { COMMAND, REASON, RESULT } from "../../server/api/compat/original.ts";
-import { type DaemonAddress, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
+import {
+  type DaemonAddress,
+  startDaemon,
+  temporaryDirectory,
+  WITH_LOCK_FILES,
+} from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { lockedFiles } from "../support/kernel_locks.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
+import { lockedFiles } from "../support/daemon/kernel_locks.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "../support/daemon/raw_web_socket.ts";
 import { testScenarios } from "./scenario.ts";
-import { withLimit } from "../support/limits.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 testScenarios("legacy_json.json");
 

@@ -3,9 +3,14 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import fc from "fast-check";
 import { type Client, connect } from "../../client/mod.ts";
 import { ANY_NAME, AWKWARD_NAMES } from "../support/any_text.ts";
-import { startDaemon, type StartedDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import {
+  startDaemon,
+  type StartedDaemon,
+  startOnEtcd,
+  temporaryDirectory,
+} from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { RestPeer } from "../support/rest_peer.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
 
 const STORES: Record<string, (directory: string) => Promise<StartedDaemon>> = {
   directory: (directory) => startDaemon(directory),

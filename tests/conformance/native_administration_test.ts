@@ -1,10 +1,10 @@
 // Administrative requests, over both transports.
 import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert/strict";
 import { eventually } from "../support/eventually.ts";
-import { openResumable, resumeSession, untilDetached } from "../support/resumable_sessions.ts";
-import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
-import { ONE_SERVER } from "../support/daemon.ts";
-import { rule } from "../support/protocol_fixture.ts";
+import { openResumable, resumeSession, untilDetached } from "../support/daemon/resumable_sessions.ts";
+import type { RawMessage, RawPeer } from "../support/daemon/raw_peer.ts";
+import { ONE_SERVER } from "../support/daemon/daemon.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
 
 rule("[P-45] releaseAll releases every lock and leaves waits pending", async ({ connect }) => {
   const [holder, peer] = [await connect(), await connect()];

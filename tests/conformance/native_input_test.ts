@@ -2,9 +2,14 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../client/mod.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { readToEnd, sendOverTcp, testHostileInput } from "../support/hostile_input.ts";
+import { readToEnd, sendOverTcp, testHostileInput } from "../support/faults/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
-import { OPCODE, RawWebSocket, webSocketBytes, type WebSocketFrame } from "../support/raw_web_socket.ts";
+import {
+  OPCODE,
+  RawWebSocket,
+  webSocketBytes,
+  type WebSocketFrame,
+} from "../support/daemon/raw_web_socket.ts";
 import { runsOf, sampleOf } from "../support/short_run.ts";
 
 const ENCODER = new TextEncoder();

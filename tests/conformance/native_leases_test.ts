@@ -1,11 +1,11 @@
 // The rules of docs/internals/protocol.md for leases, over real sockets.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { GUARANTEE, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { GUARANTEE, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { connectRaw, type RawPeer } from "../support/raw_peer.ts";
-import { rule } from "../support/protocol_fixture.ts";
+import { connectRaw, type RawPeer } from "../support/daemon/raw_peer.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
 
 const KEY = "key-of-the-export";
 const LEASE = { op: "lease", name: "a", ttl: 60_000, key: KEY };

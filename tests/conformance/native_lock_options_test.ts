@@ -2,11 +2,11 @@
 // run against real daemons, over both transports or with one and two daemons.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { LOCK_NAME_BYTES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
-import { connectRaw, type RawMessage, type RawPeer } from "../support/raw_peer.ts";
-import { rule } from "../support/protocol_fixture.ts";
+import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
+import { connectRaw, type RawMessage, type RawPeer } from "../support/daemon/raw_peer.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
 
 rule("[P-100] a minimum hold keeps the name locked, and others see its deadline", async ({ connect }) => {
   const [holder, other] = [await connect(), await connect()];

@@ -3,11 +3,11 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { type ErrorCode, isErrorCode } from "../../client/protocol/codes.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import { within } from "../support/eventually.ts";
-import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
+import type { RawMessage, RawPeer } from "../support/daemon/raw_peer.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
-import { WITH_LOCK_FILES } from "../support/daemon.ts";
-import { LIBC } from "../support/store_fixture.ts";
-import { rule } from "../support/protocol_fixture.ts";
+import { WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
+import { LIBC } from "../support/daemon/store_fixture.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
 
 /** Summarizes a response as its id and outcome. */
 function summarize({ id, ok, error }: RawMessage): readonly [number, true | ErrorCode] {

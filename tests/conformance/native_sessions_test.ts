@@ -1,9 +1,9 @@
 // Resumable sessions and heartbeats, over both transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { eventually } from "../support/eventually.ts";
-import { openResumable, resumeSession, untilDetached } from "../support/resumable_sessions.ts";
-import { rule } from "../support/protocol_fixture.ts";
-import { withLimit } from "../support/limits.ts";
+import { openResumable, resumeSession, untilDetached } from "../support/daemon/resumable_sessions.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 rule(
   "[P-15] hello returns a secret and a grace period capped at the server's maximum",

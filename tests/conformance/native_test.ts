@@ -1,8 +1,8 @@
 // The server rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { GUARANTEE } from "../support/daemon.ts";
-import { rule } from "../support/protocol_fixture.ts";
-import { withLimit } from "../support/limits.ts";
+import { GUARANTEE } from "../support/daemon/daemon.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 rule("[P-10] hello opens a session and returns the version, guarantee and limits", async ({ connect }) => {
   const peer = await connect({ hello: false });

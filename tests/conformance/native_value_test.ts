@@ -1,8 +1,8 @@
 // Value blocks, verify, and holders at other daemons, over both transports, against real daemons.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { startDaemon, startOnEtcd, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import { rule } from "../support/protocol_fixture.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
 
 rule(
   "[P-59] a released value is valid for later grants, including at other daemons",

@@ -1,10 +1,10 @@
 // The watch and explain rules of docs/internals/protocol.md, over both transports against a real daemon.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { within } from "../support/eventually.ts";
-import { openResumable, resumeSession } from "../support/resumable_sessions.ts";
-import type { RawMessage, RawPeer } from "../support/raw_peer.ts";
-import { rule } from "../support/protocol_fixture.ts";
-import { withLimit } from "../support/limits.ts";
+import { openResumable, resumeSession } from "../support/daemon/resumable_sessions.ts";
+import type { RawMessage, RawPeer } from "../support/daemon/raw_peer.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 /** Reads the next watch events and summarizes each by type, name, client and request. */
 async function events(peer: RawPeer, count: number): Promise<string[]> {

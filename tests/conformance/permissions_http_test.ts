@@ -1,10 +1,10 @@
 // Permissions over HTTP: REST, event streams and DoubleDutch against a daemon with an access key file.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { type RestBody, type RestOptions, RestPeer, type RestResponse } from "../support/rest_peer.ts";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { withLimit } from "../support/limits.ts";
+import { type RestBody, type RestOptions, RestPeer, type RestResponse } from "../support/daemon/rest_peer.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 interface AuthFixture {
   readonly port: number;

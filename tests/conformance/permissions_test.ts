@@ -1,11 +1,11 @@
 // Permissions (docs/internals/protocol.md section 7) against a daemon with an access key file, over both
 // transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { type DaemonAddress, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { type DaemonAddress, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { connectRaw, type RawMessage, type RawPeer, TRANSPORTS } from "../support/raw_peer.ts";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { withLimit } from "../support/limits.ts";
+import { connectRaw, type RawMessage, type RawPeer, TRANSPORTS } from "../support/daemon/raw_peer.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 interface AuthFixture {
   readonly address: DaemonAddress;

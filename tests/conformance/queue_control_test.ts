@@ -1,7 +1,7 @@
 // The rules of docs/internals/protocol.md for `priority` and `supersede`, over real sockets.
 import { deepEqual, equal } from "node:assert/strict";
-import type { RawPeer } from "../support/raw_peer.ts";
-import { rule } from "../support/protocol_fixture.ts";
+import type { RawPeer } from "../support/daemon/raw_peer.ts";
+import { rule } from "../support/daemon/protocol_fixture.ts";
 
 const ACQUIRE = { op: "acquire", name: "a" };
 

@@ -1,11 +1,11 @@
 // The rules of docs/internals/http.md section 5: events, over real sockets against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { ONE_SERVER } from "../support/daemon.ts";
+import { ONE_SERVER } from "../support/daemon/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
-import { readToEnd } from "../support/hostile_input.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import { type RestOptions, RestPeer } from "../support/rest_peer.ts";
-import { withLimit } from "../support/limits.ts";
+import { readToEnd } from "../support/faults/hostile_input.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import { type RestOptions, RestPeer } from "../support/daemon/rest_peer.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 import { IS_SHORT } from "../support/short_run.ts";
 import { testRest } from "./rest_fixture.ts";
 

@@ -3,8 +3,8 @@
  *
  * @module
  */
-import { startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon.ts";
-import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
+import { startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { RestPeer, type RestResponse } from "../support/daemon/rest_peer.ts";
 
 /** Registers a test that has its own daemon, on the store that `--store` selects. */
 export function testRest(

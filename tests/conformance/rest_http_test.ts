@@ -2,10 +2,10 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ERROR_CODES, type ErrorCode } from "../../client/protocol/codes.ts";
 import { problemResponse, STATUS_OF } from "../../server/api/rest/problem.ts";
-import { type DaemonAddress } from "../support/daemon.ts";
+import { type DaemonAddress } from "../support/daemon/daemon.ts";
 import { within } from "../support/eventually.ts";
-import { type RestOptions } from "../support/rest_peer.ts";
-import { withLimit } from "../support/limits.ts";
+import { type RestOptions } from "../support/daemon/rest_peer.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 import { testRest } from "./rest_fixture.ts";
 
 const LOCKS = "POST /v1/locks";

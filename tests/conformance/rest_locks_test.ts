@@ -1,10 +1,10 @@
 // The rules of docs/internals/http.md section 2, over real sockets against a real daemon.
 import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
-import { GUARANTEE } from "../support/daemon.ts";
+import { GUARANTEE } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import type { RestGrant } from "../support/rest_peer.ts";
-import { withLimit } from "../support/limits.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import type { RestGrant } from "../support/daemon/rest_peer.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 import { codeOf, testRest } from "./rest_fixture.ts";
 
 testRest("[H-5] acquire returns the full grant, and others see the holder", async (peer) => {

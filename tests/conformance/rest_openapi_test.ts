@@ -14,15 +14,15 @@ import { openHistory } from "../../server/history/open.ts";
 import { STATUS_OF } from "../../server/api/rest/problem.ts";
 import type { HttpContext } from "../../server/api/rest/context.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import {
   type RestBody,
   type RestGrant,
   type RestOptions,
   RestPeer,
   type RestResponse,
-} from "../support/rest_peer.ts";
-import { withLimit } from "../support/limits.ts";
+} from "../support/daemon/rest_peer.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 // Round-trip through JSON to see the document as clients do.
 const DOCUMENT: RestBody = JSON.parse(JSON.stringify(openApiDocument()));

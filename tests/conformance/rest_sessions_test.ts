@@ -3,11 +3,11 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";
 import { json } from "node:stream/consumers";
-import { ONE_SERVER, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
-import { connectRaw } from "../support/raw_peer.ts";
-import { RestPeer, type RestResponse } from "../support/rest_peer.ts";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { withLimit } from "../support/limits.ts";
+import { ONE_SERVER, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
+import { RestPeer, type RestResponse } from "../support/daemon/rest_peer.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 import { codeOf, testRest } from "./rest_fixture.ts";
 
 const IDEMPOTENT = { headers: { "idempotency-key": "7f1c-1" } };

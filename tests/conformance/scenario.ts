@@ -20,13 +20,13 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { GUARANTEE, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon.ts";
+import { GUARANTEE, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
 import { within } from "../support/eventually.ts";
-import { ForeignLocker, hasPython } from "../support/foreign_locker.ts";
-import { writeAccessKeys } from "../support/access_keys.ts";
-import { OPCODE, RawWebSocket, webSocketBytes } from "../support/raw_web_socket.ts";
+import { ForeignLocker, hasPython } from "../support/faults/foreign_locker.ts";
+import { writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "../support/daemon/raw_web_socket.ts";
 import { joinBytes, type Part, readVectors } from "./vectors.ts";
-import { withLimit, withLimits } from "../support/limits.ts";
+import { withLimit, withLimits } from "../support/daemon/limits.ts";
 import { sampleOf } from "../support/short_run.ts";
 
 /** A scenario from a vector file. */

@@ -2,9 +2,9 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Effect, SessionId } from "../../server/lock/commands.ts";
-import { COMPATIBLE_MODES } from "../support/compatible_modes.ts";
+import { COMPATIBLE_MODES } from "../support/model/compatible_modes.ts";
 import { oneOf, randomFrom } from "../support/random.ts";
-import { STORE_HARNESSES, type StoreHarness } from "../support/store_harness.ts";
+import { STORE_HARNESSES, type StoreHarness } from "../support/daemon/store_harness.ts";
 import { runsOf } from "../support/short_run.ts";
 
 interface LockSpec {

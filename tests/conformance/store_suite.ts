@@ -1,13 +1,13 @@
 /**
- * Scenarios that every store must pass. See `tests/support/store_scenario.ts` for the syntax.
+ * Scenarios that every store must pass. See `tests/support/daemon/store_scenario.ts` for the syntax.
  *
  * @module
  */
 import { deepEqual } from "node:assert/strict";
 import type { SessionId } from "../../server/lock/commands.ts";
 import { yieldMicrotasks } from "../support/event_loop.ts";
-import { runStoreScenario } from "../support/store_scenario.ts";
-import type { StoreHarness } from "../support/store_harness.ts";
+import { runStoreScenario } from "../support/daemon/store_scenario.ts";
+import type { StoreHarness } from "../support/daemon/store_harness.ts";
 
 /** Scenarios by test title. */
 export const STORE_SCENARIOS: Readonly<Record<string, string>> = {

@@ -1,12 +1,12 @@
 // The rules of docs/internals/http.md section 8, with requests that were recorded from Terraform 1.11.4 and
-// OpenTofu 1.11.5. tests/e2e/terraform_test.ts runs the programs themselves.
+// OpenTofu 1.11.5. tests/e2e/server/terraform_test.ts runs the programs themselves.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
-import { startDaemon, temporaryDirectory } from "../support/daemon.ts";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { rawHttp } from "../support/raw_http.ts";
-import { RestPeer } from "../support/rest_peer.ts";
-import { withLimit } from "../support/limits.ts";
+import { startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { rawHttp } from "../support/daemon/raw_http.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 import { testRest } from "./rest_fixture.ts";
 
 const APPLY = {

@@ -1,13 +1,13 @@
 // The rules of docs/internals/compatibility.md section 1, over real sockets against a real daemon.
 import { deepEqual, match } from "node:assert/strict";
-import { testAccessKey, writeAccessKeys } from "../support/access_keys.ts";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon.ts";
+import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
-import { sendOverTcp, testHostileInput } from "../support/hostile_input.ts";
+import { sendOverTcp, testHostileInput } from "../support/faults/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
 import { LinePeer, testScenarios } from "./scenario.ts";
 import { runsOf } from "../support/short_run.ts";
-import { withLimit } from "../support/limits.ts";
+import { withLimit } from "../support/daemon/limits.ts";
 
 testScenarios("text_lines.json");
 

@@ -1,8 +1,8 @@
 // How the daemon serves the web UI's static files.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ASSETS } from "../../server/web/assets.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon.ts";
-import { RestPeer } from "../support/rest_peer.ts";
+import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { RestPeer } from "../support/daemon/rest_peer.ts";
 
 const POLICY: Readonly<Record<string, string>> = {
   "default-src": "'none'",

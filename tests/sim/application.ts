@@ -5,8 +5,8 @@
  */
 import { suspendAwareClock } from "../../client/typescript/clock.ts";
 import { connectWith } from "../../client/typescript/connect.ts";
-import type { Checker } from "../support/checker.ts";
-import { Application, type ApplicationOptions } from "../support/workload.ts";
+import type { Checker } from "../support/model/checker.ts";
+import { Application, type ApplicationOptions } from "../support/model/workload.ts";
 import type { Cluster, Server } from "./cluster.ts";
 import { Host, Process } from "./world.ts";
 

@@ -13,7 +13,7 @@ import { createApp } from "../../server/api/rest/routes.ts";
 import { joinThrough } from "../../server/cluster/join.ts";
 import { JournalDamagedError } from "../../server/store/journal/codec.ts";
 import { MemoryStore } from "../../server/store/memory_store.ts";
-import type { Deployment } from "../support/environment.ts";
+import type { Deployment } from "../support/model/environment.ts";
 import { Disk } from "./disk.ts";
 import { Etcd } from "./etcd.ts";
 import { HTTP_PORT, httpRequest, replaceServe } from "./http.ts";

@@ -6,7 +6,7 @@
 import { Buffer } from "node:buffer";
 import { type EtcdCalls, EtcdFault, type Transaction } from "../../server/store/etcd/calls.ts";
 import { decodeChunk } from "../../server/store/etcd/keys.ts";
-import { FakeEtcd } from "../support/fake_etcd.ts";
+import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 import { Channel, Host, Process, type World } from "./world.ts";
 
 export class Etcd {

@@ -5,8 +5,8 @@
  */
 import { LOCK_READ, LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../server/store/directory/local/journal.ts";
-import type { Checker } from "../support/checker.ts";
-import { NAMES } from "../support/workload.ts";
+import type { Checker } from "../support/model/checker.ts";
+import { NAMES } from "../support/model/workload.ts";
 import type { Cluster } from "./cluster.ts";
 import { Host, Process } from "./world.ts";
 

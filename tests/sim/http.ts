@@ -7,7 +7,7 @@
 import { Buffer } from "node:buffer";
 import { writeAll } from "../../server/runtime/write_all.ts";
 import { closeQuietly, type Socket } from "../../server/net/socket.ts";
-import type { HttpOptions, HttpResult } from "../support/environment.ts";
+import type { HttpOptions, HttpResult } from "../support/model/environment.ts";
 import type { World } from "./world.ts";
 
 export const HTTP_PORT = 13124;

@@ -8,8 +8,8 @@
  */
 import { createHash } from "node:crypto";
 import { MODES } from "../../client/protocol/modes.ts";
-import { Checker } from "../support/checker.ts";
-import { FEATURES, GRACE_MS, NAMES } from "../support/workload.ts";
+import { Checker } from "../support/model/checker.ts";
+import { FEATURES, GRACE_MS, NAMES } from "../support/model/workload.ts";
 import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { ExternalProgram } from "./external_program.ts";

@@ -7,7 +7,7 @@
  * @module
  */
 import { nextTick } from "node:process";
-import { Random } from "../support/environment.ts";
+import { Random } from "../support/model/environment.ts";
 
 const EPOCH_MS = Date.UTC(2030, 0, 1, 12);
 /** A run with more events than this is in a busy loop. */

@@ -11,7 +11,7 @@ import { equal } from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { dirname, resolve } from "node:path";
 import { pathToFileURL } from "node:url";
-import { commandArgv } from "./command.ts";
+import { commandArgv } from "./daemon/command.ts";
 
 const [DENO, ...ARGS] = commandArgv([]).toSpliced(2, 0, "--deny-ffi") as [string, ...string[]];
 

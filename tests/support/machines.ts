@@ -10,7 +10,7 @@ import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { eventually } from "./eventually.ts";
 import { commandsOf } from "./guides.ts";
-import { type NetNamespace, NetNamespaces, NO_NAMESPACES } from "./net_namespaces.ts";
+import { type NetNamespace, NetNamespaces, NO_NAMESPACES } from "./faults/net_namespaces.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const SYSTEMD = "/usr/lib/systemd/systemd";

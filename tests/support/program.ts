@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { type Command, startProcess } from "./command.ts";
+import { type Command, startProcess } from "./daemon/command.ts";
 
 const CLIENT = new URL("../../client/mod.ts", import.meta.url);
 const PYTHON_CLIENT = new URL("../../client/python/", import.meta.url);

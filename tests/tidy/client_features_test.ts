@@ -1,6 +1,6 @@
 import { deepEqual } from "node:assert/strict";
-import { CLIENTS } from "../e2e/clients/clients.ts";
-import { type Feature, FEATURES } from "../e2e/clients/driver.ts";
+import { CLIENTS } from "../clients/clients.ts";
+import { type Feature, FEATURES } from "../clients/driver.ts";
 
 Deno.test("the documented table of client features matches the drivers' declarations", () => {
   const page = Deno.readTextFileSync(new URL("../../docs/reference/clients.md", import.meta.url));

@@ -15,91 +15,77 @@ export interface Layer {
 }
 
 const UNDER_STORE = ["server/lock/", "ffi/", "server/runtime/", "client/protocol/"];
-const SHARED_BY_STORES = ["server/store/*", "server/store/format/", "server/store/journal/"];
 const UNDER_SESSION = [
   "server/session/",
+  "server/auth/",
   "server/store/",
   "server/lock/",
   "server/runtime/",
   "client/protocol/",
 ];
+const UNDER_API = [
+  "server/api/",
+  "server/history/",
+  "server/jobs/",
+  "server/backup/",
+  "server/web/",
+  "server/observe/",
+  ...UNDER_SESSION,
+];
+const TRANSPORT = "client/typescript/transport/transport.ts";
 
 /** Ordered from most to least specific. The first match applies. */
 export const LAYERS: readonly Layer[] = [
   { scope: "client/protocol/", mayImport: ["client/protocol/"] },
+  { scope: "client/typescript/", mayImport: ["client/typescript/", "client/protocol/"] },
   { scope: "client/", mayImport: ["client/"] },
   { scope: "ffi/", mayImport: ["ffi/", "server/runtime/"] },
   { scope: "server/runtime/", mayImport: ["server/runtime/", "client/protocol/"] },
   { scope: "server/lock/", mayImport: ["server/lock/", "server/runtime/", "client/protocol/"] },
-  { scope: "server/store/local/", mayImport: ["server/store/local/", ...SHARED_BY_STORES, ...UNDER_STORE] },
-  { scope: "server/store/format/", mayImport: [...SHARED_BY_STORES, ...UNDER_STORE] },
-  { scope: "server/store/journal/", mayImport: [...SHARED_BY_STORES, ...UNDER_STORE] },
+  {
+    scope: "server/auth/",
+    mayImport: ["server/auth/", "server/lock/", "server/runtime/", "client/protocol/"],
+  },
+  { scope: "server/store/journal/", mayImport: ["server/store/journal/", ...UNDER_STORE] },
   {
     // Reuses the client's certificate verification for etcd members.
     scope: "server/store/etcd/grpc_channel.ts",
     mayImport: ["client/typescript/transport/deno_tls.ts", "server/store/", "server/runtime/"],
   },
-  {
-    scope: "server/store/",
-    mayImport: ["server/store/", ...UNDER_STORE],
-  },
-  { scope: "server/backup/", mayImport: ["server/backup/", ...UNDER_SESSION] },
-  { scope: "server/jobs/", mayImport: ["server/jobs/", ...UNDER_SESSION] },
+  { scope: "server/store/", mayImport: ["server/store/", ...UNDER_STORE] },
+  { scope: "server/session/", mayImport: UNDER_SESSION },
+  { scope: "server/observe/", mayImport: ["server/observe/", "ffi/", ...UNDER_SESSION] },
+  { scope: "server/jobs/", mayImport: ["server/jobs/", "server/observe/notifier.ts", ...UNDER_SESSION] },
+  { scope: "server/backup/", mayImport: ["server/backup/", "server/jobs/", ...UNDER_SESSION] },
   {
     scope: "server/history/open.ts",
     mayImport: ["server/history/", "server/config/", "ffi/", ...UNDER_SESSION],
   },
   { scope: "server/history/", mayImport: ["server/history/", ...UNDER_SESSION] },
-  { scope: "server/session/", mayImport: UNDER_SESSION },
-  {
-    scope: "server/api/",
-    mayImport: [
-      "server/api/",
-      "server/history/",
-      "server/jobs/",
-      "server/backup/",
-      "server/web/",
-      "server/observe/",
-      ...UNDER_SESSION,
-    ],
-  },
+  { scope: "server/api/", mayImport: UNDER_API },
   // Runs in browsers, and refers to the daemon's response types only in JSDoc.
   { scope: "server/web/", mayImport: ["server/web/"] },
+  // An in-process connection implements both the client transport and the server side.
   {
-    // An in-process connection implements both the client transport and the server side.
     scope: "server/net/in_process.ts",
-    mayImport: ["client/typescript/transport/transport.ts", "server/net/", "server/api/", ...UNDER_SESSION],
+    mayImport: [TRANSPORT, "server/net/", "server/api/", ...UNDER_SESSION],
   },
   { scope: "server/net/", mayImport: ["server/net/", "server/config/", "server/api/", ...UNDER_SESSION] },
-  {
-    // Observes sessions and stores, so it sits above both and below the API.
-    scope: "server/observe/",
-    mayImport: ["server/observe/", "ffi/", ...UNDER_SESSION],
-  },
   {
     scope: "server/config/",
     mayImport: [
       "server/config/",
-      "server/cluster/managed/",
       "server/observe/",
       "server/runtime/",
       "client/protocol/",
       "client/cli/command.ts",
     ],
   },
-  {
-    scope: "server/cluster/",
-    mayImport: ["server/", "client/protocol/", "client/typescript/transport/transport.ts", "ffi/"],
-  },
+  { scope: "server/cluster/", mayImport: ["server/", "client/protocol/", TRANSPORT, "ffi/"] },
   { scope: "server/*", mayImport: ["server/", "client/", "ffi/"] },
   {
     scope: "server/testing/",
-    mayImport: [
-      "server/",
-      "client/typescript/clock.ts",
-      "client/protocol/",
-      "client/typescript/transport/transport.ts",
-    ],
+    mayImport: ["server/", "client/typescript/clock.ts", "client/protocol/", TRANSPORT],
   },
   { scope: "server/cli/", mayImport: ["server/", "client/", "ffi/", "deploy/systemd/"] },
   {
@@ -129,7 +115,7 @@ export const LAYERS: readonly Layer[] = [
 export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "@bufbuild/protobuf": ["server/store/etcd/"],
   // The runtime tests and the test server import our own client by its published name.
-  "@distrilock/client": ["tests/e2e/runtimes/", "server/testing/"],
+  "@distrilock/client": ["tests/clients/typescript/runtimes/", "server/testing/"],
   "@redis/client": ["tests/"],
   "@seriousme/openapi-schema-validator": ["tests/"],
   "ajv": ["tests/"],
@@ -138,7 +124,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "axe-core": ["tests/"],
   "cron": ["tests/"],
   "croner": ["server/jobs/schedule.ts", "tools/pack.ts"],
-  "esbuild": ["tests/bench/", "tests/e2e/runtimes/", "tools/"],
+  "esbuild": ["tests/bench/", "tests/clients/typescript/runtimes/", "tools/"],
   "fast-check": ["tests/"],
   "kubernetes-types": [],
   "kubernetes-types/apps/v1": ["tests/"],

@@ -1,4 +1,4 @@
-"""Runs the tests for tests/e2e/python_test.ts, which starts the daemons."""
+"""Runs the tests for tests/clients/python_module_test.ts, which starts the daemons."""
 import faulthandler
 import os
 import sys

@@ -1,4 +1,4 @@
-"""Tests examples/fastapi_app.py for tests/e2e/python_package_test.ts. Kills the daemon whose pid it is given."""
+"""Tests examples/fastapi_app.py for tests/clients/python_package_test.ts. Kills the daemon whose pid it is given."""
 import os
 import signal
 import sys

@@ -1,5 +1,5 @@
 """
-Tests the client against real daemons started by tests/e2e/python_test.ts. That harness takes commands from
+Tests the client against real daemons started by tests/clients/python_module_test.ts. That harness takes commands from
 our standard output and acknowledges each with a line: `!kill 2` kills a daemon, and `!cut` and `!freeze`
 disconnect or stall the relay's connections.
 """

@@ -1,11 +1,11 @@
 // The web UI with access keys: what each subject can see and do, and where the key is stored.
 import { equal, ok } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
-import { openBrowser } from "../runtimes/browser.ts";
-import { startDaemon, temporaryDirectory } from "../../support/daemon.ts";
-import { testAccessKey, writeAccessKeys } from "../../support/access_keys.ts";
+import { openBrowser } from "../../clients/typescript/runtimes/browser.ts";
+import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
 import { chromium, Visit } from "./visit.ts";
-import { withLimit } from "../../support/limits.ts";
+import { withLimit } from "../../support/daemon/limits.ts";
 
 const RULES = {
   admin: "read,acquire,break,admin:*",

@@ -1,8 +1,8 @@
 // The health section of the web UI, and its entry in the summary.
 import { equal } from "node:assert/strict";
-import { startDaemon } from "../../support/daemon.ts";
-import { EtcdCluster, NO_ETCD } from "../../support/etcd_cluster.ts";
-import { openBrowser } from "../runtimes/browser.ts";
+import { startDaemon } from "../../support/daemon/daemon.ts";
+import { EtcdCluster, NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
+import { openBrowser } from "../../clients/typescript/runtimes/browser.ts";
 import { chromium, Visit } from "./visit.ts";
 
 Deno.test({

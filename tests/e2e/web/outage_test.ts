@@ -1,12 +1,12 @@
 // The web UI during and after a daemon outage.
 import { equal } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
-import { openBrowser } from "../runtimes/browser.ts";
-import { startDaemonProcess, startFillableDaemon, temporaryDirectory } from "../../support/daemon.ts";
+import { openBrowser } from "../../clients/typescript/runtimes/browser.ts";
+import { startDaemonProcess, startFillableDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
-import { RestPeer } from "../../support/rest_peer.ts";
+import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { chromium, Visit } from "./visit.ts";
-import { withLimit } from "../../support/limits.ts";
+import { withLimit } from "../../support/daemon/limits.ts";
 
 const ignore = chromium === undefined;
 

@@ -1,11 +1,11 @@
 // The web UI in a real browser, against a real daemon.
 import { deepEqual, equal, fail, ok } from "node:assert/strict";
 import { type Client, connect } from "../../../mod.ts";
-import { shareBrowser, type SharedBrowser } from "../runtimes/browser.ts";
-import { startDaemon, type StartedDaemon, temporaryDirectory } from "../../support/daemon.ts";
+import { shareBrowser, type SharedBrowser } from "../../clients/typescript/runtimes/browser.ts";
+import { startDaemon, type StartedDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
-import { openResumable } from "../../support/resumable_sessions.ts";
-import { connectRaw } from "../../support/raw_peer.ts";
+import { openResumable } from "../../support/daemon/resumable_sessions.ts";
+import { connectRaw } from "../../support/daemon/raw_peer.ts";
 import { chromium, Visit, type VisitOptions } from "./visit.ts";
 
 /** An XSS payload in client metadata, which must be rendered as text. */

@@ -6,7 +6,7 @@
 import { equal } from "node:assert/strict";
 import axe from "axe-core";
 import type { BrowserContext, Page } from "playwright-core";
-import { findChromium } from "../runtimes/browser.ts";
+import { findChromium } from "../../clients/typescript/runtimes/browser.ts";
 import { eventually } from "../../support/eventually.ts";
 
 /** Generous timeout, because a browser on a busy machine is slow. */

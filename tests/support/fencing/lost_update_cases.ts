@@ -6,7 +6,7 @@
 import { equal, rejects } from "node:assert/strict";
 import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts";
 import { type Client, createClient, type Lock } from "../../../mod.ts";
-import { startDaemon, temporaryDirectory } from "../daemon.ts";
+import { startDaemon, temporaryDirectory } from "../daemon/daemon.ts";
 
 /** Computes the new total from the total that was read, which is undefined if there is none. */
 export type Recalculate = (total: unknown) => Promise<string>;

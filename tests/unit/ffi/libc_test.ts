@@ -19,7 +19,7 @@ import {
   UnsupportedPlatformError,
 } from "../../../ffi/libc.ts";
 import { AssertionError } from "../../../server/runtime/assert.ts";
-import { temporaryDirectory } from "../../support/daemon.ts";
+import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { Scratch } from "./scratch.ts";
 import { deepEqual, equal, match, notEqual, ok, throws } from "node:assert/strict";
 import { execFileSync, spawnSync } from "node:child_process";

@@ -1,6 +1,6 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { FileWatch } from "../../../server/config/file_watch.ts";
-import { temporaryDirectory } from "../../support/daemon.ts";
+import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 
 Deno.test("FileWatch reports a change once, after all files have stopped changing", async () => {
   using directory = temporaryDirectory();

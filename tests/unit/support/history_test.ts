@@ -1,7 +1,7 @@
 // Verifies that the history checker detects violations without false positives.
 import { deepEqual, equal, match } from "node:assert/strict";
 import type { Mode } from "../../../client/protocol/modes.ts";
-import { checkHistory, type Hold, type Lifetime } from "../../support/history.ts";
+import { checkHistory, type Hold, type Lifetime } from "../../support/model/history.ts";
 
 const lifetime = (what: string, endedMs = Infinity): Lifetime => ({ what, endedMs });
 

@@ -1,5 +1,5 @@
 import { deepEqual } from "node:assert/strict";
-import { temporaryDirectory } from "../../support/daemon.ts";
+import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { SMOKE_AREAS, SMOKE_TAG, uncoveredAreas } from "../../support/smoke.ts";
 import { runTool } from "../../support/tools.ts";
 

@@ -5,8 +5,8 @@
  */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { openDirectory } from "../../../../mod.ts";
-import { checkRestored, fillServer, nextToken } from "../../../support/backup.ts";
-import { helpersOf, killHelpers } from "../../../support/helper_daemons.ts";
+import { checkRestored, fillServer, nextToken } from "../../../support/daemon/backup.ts";
+import { helpersOf, killHelpers } from "../../../support/daemon/helper_daemons.ts";
 import { cutNfs, exportedDirectory, mountOf, program, soon } from "./fixture.ts";
 import { TwoHosts } from "./two_hosts.ts";
 

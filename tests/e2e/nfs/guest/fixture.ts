@@ -6,7 +6,7 @@
  */
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
-import { type DaemonProcess, startDaemonProcess } from "../../../support/daemon.ts";
+import { type DaemonProcess, startDaemonProcess } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
 
 const MAIN = fileURLToPath(new URL("../../../../server/main.ts", import.meta.url));

@@ -4,7 +4,7 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { ForeignLocker } from "../../../support/foreign_locker.ts";
+import { ForeignLocker } from "../../../support/faults/foreign_locker.ts";
 import { runTool } from "../../../support/tools.ts";
 import { cutNfs, mountOf, pause, soon } from "./fixture.ts";
 import { TwoHosts } from "./two_hosts.ts";

@@ -5,8 +5,8 @@
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Client, connect, type ConnectOptions, type Lock } from "../../../../client/mod.ts";
-import type { DaemonProcess } from "../../../support/daemon.ts";
-import { checkHistory, type Hold } from "../../../support/history.ts";
+import type { DaemonProcess } from "../../../support/daemon/daemon.ts";
+import { checkHistory, type Hold } from "../../../support/model/history.ts";
 import { exportedDirectory, type Host, pause, soon, startOn, urlOf } from "./fixture.ts";
 
 const GRACE_MS = 30_000;

@@ -4,8 +4,8 @@ import { ParsedArgs } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
 import { SERVER_DEFAULT } from "../../../../client/typescript/address.ts";
 import { readServers } from "../../../../client/cli/session.ts";
-import { commandArgv } from "../../../support/command.ts";
-import { temporaryDirectory } from "../../../support/daemon.ts";
+import { commandArgv } from "../../../support/daemon/command.ts";
+import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 
 const WHO = COMMANDS.find(({ name }) => name === "who")!;
 const PEM = "-----BEGIN CERTIFICATE-----";

@@ -8,9 +8,9 @@ import { COMMAND, LegacyHandler } from "../../../../server/api/compat/original.t
 import { NativeHandler, type NativeOptions } from "../../../../server/api/native.ts";
 import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/compat/godistlock.ts";
 import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
-import { startOnEtcd } from "../../../support/daemon.ts";
-import { connectRaw, TRANSPORTS } from "../../../support/raw_peer.ts";
-import { SessionFixture } from "../../../support/session_fixture.ts";
+import { startOnEtcd } from "../../../support/daemon/daemon.ts";
+import { connectRaw, TRANSPORTS } from "../../../support/daemon/raw_peer.ts";
+import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
 import { ANY_TEXT } from "../../../support/any_text.ts";
 

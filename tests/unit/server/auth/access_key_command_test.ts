@@ -2,7 +2,7 @@ import { equal, match, throws } from "node:assert/strict";
 import { UsageError } from "../../../../client/cli/command.ts";
 import { accessKeyLine, checkAccessKeys } from "../../../../server/cli/access_key.ts";
 import { accessKeyDigest } from "../../../../server/auth/access_keys.ts";
-import { temporaryDirectory } from "../../../support/daemon.ts";
+import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 
 const ACCESS_KEY = "an access key of somebody else".replaceAll(" ", "-");
 

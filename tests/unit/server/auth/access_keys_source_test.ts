@@ -3,8 +3,8 @@ import { AccessKeysFileError, openAccessKeyGate } from "../../../../server/auth/
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { createLog } from "../../../../server/runtime/log.ts";
 import { isAccess } from "../../../../server/auth/access.ts";
-import { temporaryDirectory } from "../../../support/daemon.ts";
-import { testAccessKey, writeAccessKeys } from "../../../support/access_keys.ts";
+import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { testAccessKey, writeAccessKeys } from "../../../support/daemon/access_keys.ts";
 
 function setUp(path: string) {
   let text = "";

@@ -12,9 +12,9 @@ import { unavailable } from "../../../../server/net/output_gate.ts";
 import type { ActiveDaemon } from "../../../../server/store/election.ts";
 import { decodeLines } from "../../../../server/store/journal/codec.ts";
 import { announce } from "../../../../server/store/directory/local/presence.ts";
-import { startDaemon, temporaryDirectory } from "../../../support/daemon.ts";
+import { startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
-import { withLimit } from "../../../support/limits.ts";
+import { withLimit } from "../../../support/daemon/limits.ts";
 import { ScriptedSessions } from "../api/scripted_sessions.ts";
 
 const VALID_FOR_MS = 9_000;

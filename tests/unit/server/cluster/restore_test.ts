@@ -13,9 +13,9 @@ import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import type { JournalRecord } from "../../../../server/store/journal/records.ts";
 import { MemoryStore } from "../../../../server/store/memory_store.ts";
 import { eventually } from "../../../support/eventually.ts";
-import type { FakeEtcd } from "../../../support/fake_etcd.ts";
-import type { RestPeer } from "../../../support/rest_peer.ts";
-import { KEYS, TestCluster } from "../../../support/test_cluster.ts";
+import type { FakeEtcd } from "../../../support/etcd/fake_etcd.ts";
+import type { RestPeer } from "../../../support/daemon/rest_peer.ts";
+import { KEYS, TestCluster } from "../../../support/etcd/test_cluster.ts";
 
 /** A daemon that nobody can reach. */
 const GHOST = { term: "ghost", name: "ghost", host: "127.0.0.1", port: 1, key: "" };

@@ -3,9 +3,9 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { connect, LockError } from "../../../../client/mod.ts";
 import { eventually } from "../../../support/eventually.ts";
-import { connectRaw } from "../../../support/raw_peer.ts";
-import type { RestPeer } from "../../../support/rest_peer.ts";
-import { TestCluster } from "../../../support/test_cluster.ts";
+import { connectRaw } from "../../../support/daemon/raw_peer.ts";
+import type { RestPeer } from "../../../support/daemon/rest_peer.ts";
+import { TestCluster } from "../../../support/etcd/test_cluster.ts";
 
 const KEY = "job-42";
 

@@ -2,7 +2,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Archive, type ArchiveOptions } from "../../../../server/history/archive.ts";
 import { IMPORTANCE, type Importance, type Query } from "../../../../server/history/entries.ts";
-import { temporaryDirectory } from "../../../support/daemon.ts";
+import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 
 const MEGABYTE = 2 ** 20;
 const ALL: Query = {

@@ -1,15 +1,15 @@
 /**
- * Lock conversions. See `tests/support/lock_scenario.ts` for the scenario notation.
+ * Lock conversions. See `tests/support/model/lock_scenario.ts` for the scenario notation.
  *
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type Mode, MODES } from "../../../../client/protocol/modes.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/admission.ts";
-import { LockFixture } from "../../../support/lock_fixture.ts";
-import { isNoStronger } from "../../../support/lock_model_state.ts";
-import { LockPair } from "../../../support/lock_pair.ts";
-import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/lock_scenario.ts";
+import { LockFixture } from "../../../support/model/lock_fixture.ts";
+import { isNoStronger } from "../../../support/model/lock_model_state.ts";
+import { LockPair } from "../../../support/model/lock_pair.ts";
+import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/model/lock_scenario.ts";
 import { sampleOf, slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-38] a downward conversion is immediate, keeps the token and unblocks waiters", () => {

@@ -1,5 +1,5 @@
 /**
- * Deadlock detection and `explain`. See `tests/support/lock_scenario.ts` for the scenario notation. A cycle
+ * Deadlock detection and `explain`. See `tests/support/model/lock_scenario.ts` for the scenario notation. A cycle
  * is written as pairs of a request and the name it waits for: `b2 x a2 y`.
  *
  * @module
@@ -11,8 +11,8 @@ import type { Mode } from "../../../../client/protocol/modes.ts";
 import { explain, pathHolders } from "../../../../server/lock/responses.ts";
 import type { Effect, SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
-import { LockFixture } from "../../../support/lock_fixture.ts";
-import { runScenario } from "../../../support/lock_scenario.ts";
+import { LockFixture } from "../../../support/model/lock_fixture.ts";
+import { runScenario } from "../../../support/model/lock_scenario.ts";
 import { slowTest } from "../../../support/short_run.ts";
 
 Deno.test("[P-33] two owners: the wait that closes the cycle is refused, and the error lists the cycle", () => {

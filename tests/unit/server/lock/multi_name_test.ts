@@ -1,13 +1,13 @@
 /**
- * Atomic multi-name requests. See `tests/support/lock_scenario.ts` for the scenario notation.
+ * Atomic multi-name requests. See `tests/support/model/lock_scenario.ts` for the scenario notation.
  *
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
-import { LockFixture } from "../../../support/lock_fixture.ts";
-import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/lock_scenario.ts";
+import { LockFixture } from "../../../support/model/lock_fixture.ts";
+import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/model/lock_scenario.ts";
 
 Deno.test("[P-32] all names are granted together, sorted and with tokens, and one release frees them", () => {
   const fixture = new LockFixture();

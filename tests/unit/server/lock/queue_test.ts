@@ -18,8 +18,8 @@ import {
   SessionLocks,
 } from "../../../../server/lock/request.ts";
 import { blockersOf } from "../../../../server/lock/wait_graph.ts";
-import { LockFixture } from "../../../support/lock_fixture.ts";
-import { areCompatible } from "../../../support/lock_model_state.ts";
+import { LockFixture } from "../../../support/model/lock_fixture.ts";
+import { areCompatible } from "../../../support/model/lock_model_state.ts";
 
 const SESSION = new SessionLocks("s" as SessionId, undefined);
 

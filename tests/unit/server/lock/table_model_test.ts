@@ -1,5 +1,5 @@
 /**
- * Runs random commands against the lock table and the reference model (`tests/support/lock_model.ts`), and
+ * Runs random commands against the lock table and the reference model (`tests/support/model/lock_model.ts`), and
  * compares them after each command. A failure prints the seed and a minimal failing sequence.
  *
  * @module
@@ -8,8 +8,8 @@ import { equal, ok } from "node:assert/strict";
 import fc from "fast-check";
 import { MODES } from "../../../../client/protocol/modes.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { areCompatible, type ModelRequest } from "../../../support/lock_model_state.ts";
-import { LockPair } from "../../../support/lock_pair.ts";
+import { areCompatible, type ModelRequest } from "../../../support/model/lock_model_state.ts";
+import { LockPair } from "../../../support/model/lock_pair.ts";
 import { IS_SHORT } from "../../../support/short_run.ts";
 
 const RUNS = IS_SHORT ? 150 : 4_000;

@@ -1,5 +1,5 @@
 /**
- * Grant order, expiry, breaks and notifications. See `tests/support/lock_scenario.ts` for the notation.
+ * Grant order, expiry, breaks and notifications. See `tests/support/model/lock_scenario.ts` for the notation.
  *
  * @module
  */
@@ -9,8 +9,8 @@ import { nameState } from "../../../../server/lock/responses.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/admission.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
-import { type AcquireOverrides, LockFixture } from "../../../support/lock_fixture.ts";
-import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/lock_scenario.ts";
+import { type AcquireOverrides, LockFixture } from "../../../support/model/lock_fixture.ts";
+import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/model/lock_scenario.ts";
 
 Deno.test("[P-23] compatible waiters at the head of the queue are granted together", () => {
   runScenario(`

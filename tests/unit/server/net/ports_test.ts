@@ -1,6 +1,6 @@
 // Daemon startup.
 import { equal, rejects } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../../../support/daemon.ts";
+import { startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 
 Deno.test("the startup error names a port that is in use", async () => {
   using directory = temporaryDirectory();

@@ -3,7 +3,7 @@ import { deepEqual, equal, match, throws } from "node:assert/strict";
 import { AuditFile, auditInLog, type AuditSink } from "../../../../server/observe/audit.ts";
 import { createLog, type Log } from "../../../../server/runtime/log.ts";
 import { Reloads } from "../../../../server/daemon.ts";
-import { temporaryDirectory } from "../../../support/daemon.ts";
+import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 
 const CLOCK = { wallMs: () => 1_780_272_000_000 };
 

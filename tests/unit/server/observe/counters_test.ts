@@ -12,12 +12,12 @@ import {
 } from "../../../../server/observe/counters.ts";
 import { observers } from "../../../../server/session/sessions.ts";
 import type { Acquire, SessionId } from "../../../../server/lock/commands.ts";
-import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
+import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 import { AssertionError } from "../../../../server/runtime/assert.ts";
 import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/statistics.ts";
 import { Libc } from "../../../../ffi/libc.ts";
 import { emptyStatus, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../../../ffi/file_calls.ts";
-import { temporaryDirectory } from "../../../support/daemon.ts";
+import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { NAME_CLASSES_MAX, NameClasses, parseNameClasses } from "../../../../server/observe/name_classes.ts";
 import { runsOf } from "../../../support/short_run.ts";
 

@@ -2,7 +2,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { createLog } from "../../../../server/runtime/log.ts";
 import { Notifier } from "../../../../server/observe/notifier.ts";
 import { eventually } from "../../../support/eventually.ts";
-import { startWebhook } from "../../../support/webhook.ts";
+import { startWebhook } from "../../../support/daemon/webhook.ts";
 
 function openNotifier(url: string) {
   const lines: string[] = [];

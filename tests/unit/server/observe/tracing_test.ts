@@ -1,9 +1,9 @@
-// Spans on a real store, with a recording tracer. tests/e2e/tracing_test.ts covers the real exporter.
+// Spans on a real store, with a recording tracer. tests/e2e/server/tracing_test.ts covers the real exporter.
 import { deepEqual, equal } from "node:assert/strict";
 import type { AttributeValue, Context, Link, Span, SpanOptions } from "@opentelemetry/api";
 import { NameClasses } from "../../../../server/observe/name_classes.ts";
 import { Tracing } from "../../../../server/observe/tracing.ts";
-import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
+import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 interface RecordedSpan {
   readonly name: string;

@@ -5,8 +5,8 @@ import { type Gate, OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import type { WatchEvent } from "../../../../server/session/watches.ts";
 import type { Session } from "../../../../server/session/session.ts";
 import type { Effect } from "../../../../server/lock/commands.ts";
-import { PartialAccess } from "../../../support/partial_access.ts";
-import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
+import { PartialAccess } from "../../../support/daemon/partial_access.ts";
+import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 function outcomes({ effects }: RecordingListener): string[] {
   return effects.map((effect) => effect.type === "refused" ? effect.code : effect.type);

@@ -7,8 +7,8 @@ import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
 import { type Lease, type LeaseCommand, Leases, type Requester } from "../../../../server/session/leases.ts";
 import { Refusal } from "../../../../server/session/refusal.ts";
 import { eventually, within } from "../../../support/eventually.ts";
-import { PartialAccess } from "../../../support/partial_access.ts";
-import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
+import { PartialAccess } from "../../../support/daemon/partial_access.ts";
+import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 const HOLDER = { access: OPEN_ACCESS, key: "key" };
 

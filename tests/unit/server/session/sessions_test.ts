@@ -6,8 +6,8 @@ import { inspect } from "node:util";
 import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { type Command, type Session } from "../../../../server/session/session.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
-import { PartialAccess } from "../../../support/partial_access.ts";
-import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
+import { PartialAccess } from "../../../support/daemon/partial_access.ts";
+import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 const GRACE_MS = 10_000;
 

@@ -9,7 +9,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
 import type { LockEvent, SessionId } from "../../../../server/lock/commands.ts";
-import { RecordingListener, SessionFixture } from "../../../support/session_fixture.ts";
+import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 const OUTPUT_BYTES_MAX = 1_600;
 const A = "a" as SessionId;

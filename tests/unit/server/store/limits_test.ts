@@ -1,7 +1,7 @@
 import { deepEqual, equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { EtcdHarness, MemoryHarness, type StoreHarness } from "../../../support/store_harness.ts";
+import { EtcdHarness, MemoryHarness, type StoreHarness } from "../../../support/daemon/store_harness.ts";
 
 const STORE_HARNESSES = {
   "a directory": (options = {}) => new MemoryHarness({ ...options, hasLockFiles: true }),

@@ -13,7 +13,7 @@ import {
   writeLimit,
 } from "../../../../server/store/directory/local/token_counter.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
-import { type FixtureDaemon, StoreFixture } from "../../../support/store_fixture.ts";
+import { type FixtureDaemon, StoreFixture } from "../../../support/daemon/store_fixture.ts";
 
 const GRACE_MS = 2_000;
 const WITH_GRACE = { session: "g", graceMs: GRACE_MS };

@@ -10,7 +10,7 @@
 import { deepEqual } from "node:assert/strict";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import type { Store } from "../../../../server/store/store.ts";
-import { MemoryHarness, type StoreHarness } from "../../../support/store_harness.ts";
+import { MemoryHarness, type StoreHarness } from "../../../support/daemon/store_harness.ts";
 
 const [A, B, Z] = ["a", "b", "z"] as unknown as readonly [SessionId, SessionId, SessionId];
 /** The TTL or maximum hold of a lock that is meant to expire. */

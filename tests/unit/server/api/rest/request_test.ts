@@ -1,8 +1,8 @@
 // Cross-site request protection and CORS.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { OriginGuard } from "../../../../../server/api/rest/request.ts";
-import { startDaemon, temporaryDirectory } from "../../../../support/daemon.ts";
-import { RestPeer } from "../../../../support/rest_peer.ts";
+import { startDaemon, temporaryDirectory } from "../../../../support/daemon/daemon.ts";
+import { RestPeer } from "../../../../support/daemon/rest_peer.ts";
 
 const APP = "https://app.example";
 

@@ -2,9 +2,9 @@ import { equal, ok, throws } from "node:assert/strict";
 import { Libc } from "../../../../../ffi/libc.ts";
 import { MemberDirectory } from "../../../../../server/cluster/managed/etcd_process.ts";
 import { MemberError } from "../../../../../server/config/managed_cluster.ts";
-import { temporaryDirectory } from "../../../../support/daemon.ts";
+import { temporaryDirectory } from "../../../../support/daemon/daemon.ts";
 import { eventually } from "../../../../support/eventually.ts";
-import { hasPython } from "../../../../support/foreign_locker.ts";
+import { hasPython } from "../../../../support/faults/foreign_locker.ts";
 
 function open(directory: string, libc: Libc): MemberDirectory {
   const self = { host: "127.0.0.1", port: 2379 };

@@ -19,7 +19,7 @@ import {
   UnsupportedDirectoryError,
 } from "../../../../../server/observe/checks/directory.ts";
 import type { Finding } from "../../../../../server/observe/checks/finding.ts";
-import { temporaryDirectory } from "../../../../support/daemon.ts";
+import { temporaryDirectory } from "../../../../support/daemon/daemon.ts";
 
 const NOW_MS = Date.UTC(2026, 6, 1);
 

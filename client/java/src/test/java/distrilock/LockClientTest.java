@@ -16,7 +16,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 
-/** What is particular to Java. The scenarios in tests/e2e/clients cover the rest. */
+/** What is particular to Java. The scenarios in tests/clients cover the rest. */
 @Timeout(30)
 @EnabledIfEnvironmentVariable(named = "DISTRILOCK_SERVER", matches = ".+")
 class LockClientTest {

@@ -2,7 +2,7 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { setImmediate } from "node:timers/promises";
 import { JournalDamagedError } from "../../../../../../server/store/journal/codec.ts";
 import { raiseNfsTokens, repairNfs } from "../../../../../../server/store/directory/nfs/repair.ts";
-import { DIRECTORY, FakeNfs, FakeTerm } from "../../../../../support/fake_nfs.ts";
+import { DIRECTORY, FakeNfs, FakeTerm } from "../../../../../support/faults/fake_nfs.ts";
 
 /** Enough for a takeover and two compactions. */
 const CALLS_MAX = 50;

@@ -1,0 +1,129 @@
+/**
+ * The driver of the TypeScript client. See `../README.md`.
+ *
+ * @module
+ */
+import { once } from "node:events";
+import process from "node:process";
+import { createInterface } from "node:readline";
+import {
+  AccessDeniedError,
+  type Client,
+  ConnectionError,
+  createClient,
+  InvalidRequestError,
+  type Lease,
+  type Lock,
+  LockBusyError,
+  LockLostError,
+} from "../../../client/mod.ts";
+import type { ErrorKind } from "../driver.ts";
+
+/** The fields of all operations together. */
+interface Request {
+  id: number;
+  op: string;
+  target: number;
+  name: string;
+  names: string[];
+  ttlMs: number;
+  waitMs?: number;
+  reason?: string;
+  mode?: "shared" | "exclusive";
+  slots?: number;
+  url: string;
+  key: string;
+  schedule: string;
+  fail?: boolean;
+  value: string;
+  failoverMs: number;
+}
+
+const held = new Map<number, Lock | Lease>();
+const pending = new Map<number, AbortController>();
+
+const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Promise<object | void> | void> = {
+  async acquire({ id, names, waitMs, ttlMs, reason, mode, slots }, signal) {
+    const options = { wait: waitMs, ttl: ttlMs, reason, mode, slots, signal };
+    const lock = await client.acquire(names.length === 1 ? names[0]! : names, options);
+    held.set(id, lock);
+    lock.signal.addEventListener("abort", () => print({ id, event: "lost" }));
+    return { token: lock.token };
+  },
+  release: ({ target }) => held.get(target)!.release(),
+  cancel: ({ target }) => pending.get(target)?.abort(),
+  async increment({ name, url }) {
+    await client.request(name, async ({ token }) => {
+      const value = await callCounter("GET", `${url}?token=${token}`);
+      await callCounter("POST", `${url}?token=${token}&value=${value + 1}`);
+    });
+  },
+  async lease({ id, name, ttlMs, waitMs, key }) {
+    const lease = await client.lease(name, { ttl: ttlMs, wait: waitMs, key });
+    held.set(id, lease);
+    return { token: lease.token, key: lease.key };
+  },
+  async restore({ id, name, key }) {
+    const lease = await client.restoreLease(name, key);
+    held.set(id, lease);
+    return { token: lease.token };
+  },
+  renew: ({ target, ttlMs }) => held.get(target)!.renew(ttlMs),
+  async once({ name, schedule, fail }) {
+    const { ran } = await client.once(name, { schedule }, () => {
+      if (fail) throw new Error("The job failed.");
+    });
+    return { ran };
+  },
+  async lead({ id, name, value, failoverMs }, signal) {
+    await client.lead(name, { value, failover: failoverMs, signal }, async (term) => {
+      print({ id, event: "elected", token: term.token });
+      await once(term.signal, "abort");
+      print({ id, event: "lost" });
+    });
+  },
+};
+
+async function callCounter(method: string, url: string): Promise<number> {
+  const response = await fetch(url, { method });
+  if (!response.ok) throw new Error(await response.text());
+  return await response.json();
+}
+
+function print(message: object): void {
+  console.log(JSON.stringify(message));
+}
+
+function kindOf(error: unknown): ErrorKind {
+  if (error instanceof LockBusyError) return "busy";
+  if (error instanceof ConnectionError) return "unavailable";
+  if (error instanceof LockLostError) return "lost";
+  if (error instanceof InvalidRequestError) return "invalid";
+  if (error instanceof AccessDeniedError) return "denied";
+  return error instanceof DOMException && error.name === "AbortError" ? "cancelled" : "other";
+}
+
+async function respond(request: Request): Promise<void> {
+  const { id, op } = request;
+  const controller = new AbortController();
+  pending.set(id, controller);
+  try {
+    print({ id, ...await OPERATIONS[op]!(request, controller.signal) });
+  } catch (error) {
+    print({ id, error: kindOf(error), message: String(error) });
+  } finally {
+    pending.delete(id);
+  }
+}
+
+let client: Client;
+try {
+  client = createClient();
+} catch (error) {
+  // As is usual in JavaScript, invalid settings are a TypeError.
+  print({ id: 0, error: error instanceof TypeError ? "invalid" : "other", message: String(error) });
+  process.exit(1);
+}
+print({ id: 0 });
+for await (const line of createInterface(process.stdin)) void respond(JSON.parse(line));
+await client.close();

@@ -1,0 +1,544 @@
+/**
+ * The behaviour that all client libraries share. See `README.md`.
+ *
+ * @module
+ */
+import { deepEqual, equal, ok } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Client } from "../../client/mod.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
+import { hasOpenssl, makeCertificates } from "../support/daemon/certificates.ts";
+import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
+import { eventually } from "../support/eventually.ts";
+import type { ClientUnderTest, Driver, Feature } from "./driver.ts";
+import { FencedCounter } from "./fenced_counter.ts";
+import { Stage, untilWaiting, unusedPorts } from "./stage.ts";
+
+interface Conditions {
+  readonly needs?: Feature;
+  /** Whether a program that the scenario runs is missing. */
+  readonly ignore?: boolean;
+  readonly isSmoke?: boolean;
+}
+
+interface Scenario extends Conditions {
+  readonly title: string;
+  run(stage: Stage): Promise<void>;
+}
+
+const SCENARIOS: Scenario[] = [];
+const WITH_TLS = { ignore: !hasOpenssl() };
+const WITH_ETCD = { ignore: NO_ETCD !== undefined };
+const SHORT_TTL_MS = 2_000;
+const LONG_TTL_MS = 60_000;
+/** A wait that ends before a leaked lock would expire by itself. */
+const PROMPTLY = { wait: "5s" } as const;
+
+function scenario(title: string, conditions: Conditions, run: Scenario["run"]): void {
+  SCENARIOS.push({ title, ...conditions, run });
+}
+
+/** Registers a test for each scenario that the client has the features for. One of them gets `smokeTag`. */
+export function registerScenarios(client: ClientUnderTest, smokeTag: string): void {
+  const isInstalled = client.isInstalled();
+  if (!isInstalled) console.warn(`skipped: the toolchain of the ${client.name} client is not installed`);
+  for (const { title, needs, ignore = false, isSmoke, run } of SCENARIOS) {
+    if (needs && !client.features.includes(needs)) continue;
+    const name = `${client.name}: ${title}`;
+    Deno.test(isSmoke ? `${smokeTag} ${name}` : name, { ignore: ignore || !isInstalled }, async () => {
+      await using stage = new Stage(client);
+      await run(stage);
+    });
+  }
+}
+
+// Acquiring and waiting
+
+scenario("waits for the holder, then excludes others until the release", { isSmoke: true }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const first = await rival.acquire("a");
+  const second = driver.acquire("a");
+  await untilWaiting(rival, "a", 1);
+  await first.release();
+  ok((await second.succeeds()).token > first.token);
+  equal(await rival.tryAcquire("a"), null);
+  await driver.release(second).succeeds();
+  ok(await rival.tryAcquire("a"));
+  await driver.close();
+  equal(second.isLost, false);
+});
+
+scenario("sends names and reasons unchanged, and locks exclusively by default", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const [name, reason] = ["größe/a b+c&d=%2F?#🔒", 'a "quoted" reason, 理由'];
+  const lock = await driver.hold(name, { reason });
+  const { held } = await rival.who(name);
+  deepEqual(held.map((party) => [party.token, party.mode, party.reason]), [[lock.token, "EX", reason]]);
+  await driver.release(lock).succeeds();
+  ok(await rival.tryAcquire(name));
+});
+
+scenario("[I-4] reports busy after the wait, and leaves the queue", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const lock = await rival.acquire("a");
+  await driver.acquire("a", { waitMs: 0 }).fails("busy");
+  const startMs = performance.now();
+  await driver.acquire("a", { waitMs: 300 }).fails("busy");
+  ok(performance.now() - startMs >= 290);
+  await lock.release();
+  ok(await rival.tryAcquire("a"));
+});
+
+scenario("[I-16] serves its own waiters in order, without blocking other names", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const holder = await driver.hold("a");
+  const waiters = [];
+  for (let count = 1; count <= 3; count++) {
+    waiters.push(driver.acquire("a"));
+    await untilWaiting(rival, "a", count);
+  }
+  await driver.hold("b");
+  for (const call of [holder, ...waiters]) {
+    await call.succeeds();
+    await driver.release(call).succeeds();
+  }
+});
+
+scenario("runs concurrent blocks one at a time", {}, async (stage) => {
+  await using counter = new FencedCounter();
+  const { driver } = await stage.start();
+  const calls = Array.from({ length: 30 }, () => driver.send("increment", { name: "a", url: counter.url }));
+  for (const call of calls) await call.succeeds();
+  equal(counter.value, calls.length);
+});
+
+scenario("releases the lock of a block that fails, and returns the block's error", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  await driver.send("increment", { name: "a", url: `http://127.0.0.1:${unusedPorts().httpPort}/` }).fails(
+    "other",
+  );
+  ok(await rival.tryAcquire("a"));
+});
+
+scenario("[I-5] a repeated release succeeds, and leaves a later lock alone", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const first = await driver.hold("a");
+  await driver.release(first).succeeds();
+  await driver.hold("a");
+  await driver.release(first).succeeds();
+  equal(await rival.tryAcquire("a"), null);
+});
+
+scenario("closing releases locks and withdraws waits", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  await driver.hold("held", { ttlMs: LONG_TTL_MS });
+  const blocker = await rival.acquire("awaited");
+  driver.acquire("awaited", { ttlMs: LONG_TTL_MS });
+  await untilWaiting(rival, "awaited", 1);
+  await driver.close();
+  await blocker.release();
+  await rival.acquire(["held", "awaited"], PROMPTLY);
+});
+
+scenario("readers share a lock and exclude a writer", { needs: "modes" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  await rival.acquire("a", { mode: "shared" });
+  await driver.hold("a", { mode: "shared", waitMs: 0 });
+  await driver.acquire("a", { mode: "exclusive", waitMs: 0 }).fails("busy");
+});
+
+scenario("a semaphore admits as many holders as it has slots", { needs: "semaphores" }, async (stage) => {
+  const { driver } = await stage.start();
+  const options = { slots: 2, waitMs: 0 };
+  const first = await driver.hold("a", options);
+  await driver.hold("a", options);
+  await driver.acquire("a", options).fails("busy");
+  await driver.release(first).succeeds();
+  await driver.hold("a", options);
+});
+
+scenario("[I-8] acquires all of several names, or none", { needs: "names" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const names = ["a", "b"];
+  const blocker = await rival.acquire("b");
+  await driver.send("acquire", { names, waitMs: 0 }).fails("busy");
+  deepEqual((await rival.who("a")).held, []);
+  const both = driver.send("acquire", { names });
+  await blocker.release();
+  await both.succeeds();
+  for (const name of names) equal(await rival.tryAcquire(name), null);
+  await driver.release(both).succeeds();
+  ok(await rival.tryAcquire(names));
+});
+
+scenario("a cancelled request leaves the queue", { needs: "cancel" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  await rival.acquire("a");
+  const waiter = driver.acquire("a");
+  await untilWaiting(rival, "a", 1);
+  driver.cancel(waiter);
+  await waiter.fails("cancelled");
+  await untilWaiting(rival, "a", 0);
+});
+
+scenario("[I-4] a cancellation that races the grant leaks no lock", { needs: "cancel" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  let blocker = await rival.acquire("a");
+  for (let round = 0; round < 20; round++) {
+    const waiter = driver.acquire("a", { ttlMs: LONG_TTL_MS });
+    await untilWaiting(rival, "a", 1);
+    // When the driver resumes, the cancellation and the grant are both ready to be read.
+    driver.signal("SIGSTOP");
+    const cancellation = driver.cancel(waiter);
+    await blocker.release();
+    driver.signal("SIGCONT");
+    await cancellation.succeeds();
+    if ((await waiter.response()).error) await waiter.fails("cancelled");
+    else await driver.release(waiter).succeeds();
+    blocker = await rival.acquire("a", PROMPTLY);
+  }
+});
+
+// Keeping and losing locks
+
+scenario("[I-6] renews a lock, even one that it awaited for longer than the TTL", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const blocker = await rival.acquire("a");
+  const lock = driver.acquire("a", { ttlMs: SHORT_TTL_MS });
+  await sleep(1.2 * SHORT_TTL_MS);
+  await blocker.release();
+  await lock.succeeds();
+  await sleep(1.2 * SHORT_TTL_MS);
+  equal(await rival.tryAcquire("a"), null);
+  equal(lock.isLost, false);
+  await driver.release(lock).succeeds();
+});
+
+scenario("signals a lock that an operator breaks, and keeps the others", {}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const broken = await driver.hold("a", { ttlMs: SHORT_TTL_MS });
+  const other = await driver.hold("b");
+  await rival.break("a", { token: broken.token, reason: "test" });
+  await broken.event("lost");
+  await driver.release(broken).fails("lost");
+  await driver.release(other).succeeds();
+});
+
+scenario(
+  "[I-12] in a partition, signals the loss before the next grant, then recovers",
+  {},
+  async (stage) => {
+    const { driver, rival, relay } = await stage.startWithRelay();
+    const lock = await driver.hold("a", { ttlMs: 4_000 });
+    relay.partition();
+    await rival.acquire("a", { wait: "20s" });
+    ok(lock.isLost);
+    relay.heal();
+    await driver.release(lock).fails("lost");
+    await driver.hold("b");
+  },
+);
+
+scenario(
+  "[I-12] [I-14] gives up a lock without a TTL within the grace period",
+  { needs: "sessions" },
+  async (stage) => {
+    const { driver, rival, relay } = await stage.startWithRelay();
+    const lock = await driver.hold("a");
+    const startMs = performance.now();
+    relay.closeServerSide();
+    await rival.acquire("a", { wait: "13s" });
+    ok(lock.isLost);
+    ok(performance.now() - startMs > 8_000, "the default grace period is 10 s");
+    relay.heal();
+    await driver.hold("b");
+  },
+);
+
+scenario(
+  "after a pause beyond the TTL, reports the loss and leaves the next holder alone",
+  {},
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const lock = await driver.hold("a", { ttlMs: SHORT_TTL_MS });
+    driver.signal("SIGSTOP");
+    const next = await rival.acquire("a", { wait: "20s" });
+    driver.signal("SIGCONT");
+    await lock.event("lost");
+    await driver.release(lock).fails("lost");
+    ok(next.token > lock.token);
+    await next.release();
+  },
+);
+
+scenario(
+  "[P-15] keeps its lock and queue position through a disconnect",
+  { needs: "sessions" },
+  async (stage) => {
+    const { driver, rival, relay } = await stage.startWithRelay();
+    const lock = await driver.hold("a");
+    const waiter = driver.acquire("a");
+    await untilWaiting(rival, "a", 1);
+    // This request comes second, and is withdrawn when the stage closes.
+    rival.acquire("a").catch(() => {});
+    await untilWaiting(rival, "a", 2);
+    relay.cut();
+    await driver.release(lock).succeeds();
+    await waiter.succeeds();
+    await driver.release(waiter).succeeds();
+  },
+);
+
+scenario("[I-5] recovers a grant whose response was dropped", {}, async (stage) => {
+  const { driver, rival, relay } = await stage.startWithRelay();
+  const blocker = await rival.acquire("a");
+  const waiter = driver.acquire("a", { ttlMs: LONG_TTL_MS });
+  await untilWaiting(rival, "a", 1);
+  const dropped = relay.dropResponses();
+  await blocker.release();
+  const holder = await eventually("the grant", async () => (await rival.who("a")).held[0]);
+  // Until it has responded, the server withdraws the grant of an HTTP client that disconnects.
+  await dropped;
+  relay.cut();
+  equal((await waiter.succeeds()).token, holder.token);
+  await driver.release(waiter).succeeds();
+  ok(await rival.tryAcquire("a"));
+});
+
+for (const signal of ["SIGTERM", "SIGKILL"] as const) {
+  scenario(`keeps locks and waits through a restart after ${signal}`, {}, async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    await expectToSurvive(driver, rival, async () => {
+      server.kill(signal);
+      await server.status;
+      await stage.server(server);
+    });
+  });
+
+  scenario(`keeps locks and waits through a failover after ${signal}`, WITH_ETCD, async (stage) => {
+    const { active, standby } = await stage.cluster();
+    await expectToSurvive(await stage.driver([active, standby]), stage.rival(standby), async () => {
+      active.kill(signal);
+      equal((await active.status).success, signal === "SIGTERM");
+    });
+  });
+}
+
+async function expectToSurvive(driver: Driver, rival: Client, outage: () => Promise<void>): Promise<void> {
+  const lock = await driver.hold("held");
+  const blocker = await rival.acquire("awaited");
+  const waiter = driver.acquire("awaited");
+  await untilWaiting(rival, "awaited", 1);
+  await outage();
+  await blocker.release();
+  ok((await waiter.succeeds()).token > blocker.token);
+  deepEqual((await rival.who("held")).held.map(({ token }) => token), [lock.token]);
+  equal(lock.isLost, false);
+  await driver.release(lock).succeeds();
+  ok(await rival.tryAcquire("held"));
+  await rival.close();
+}
+
+// Connecting and errors
+
+scenario("starts without a server, reports it as unavailable, and recovers", {}, async (stage) => {
+  const ports = unusedPorts();
+  const driver = await stage.driver([ports]);
+  const startMs = performance.now();
+  const calls = [{ waitMs: 0 }, { waitMs: 500 }, {}].map((options) => driver.acquire("a", options));
+  for (const call of calls) await call.fails("unavailable");
+  const elapsedMs = performance.now() - startMs;
+  ok(elapsedMs > 8_000 && elapsedMs < 15_000, `expected the default timeout of 10 s, got ${elapsedMs} ms`);
+  const early = driver.acquire("a");
+  await stage.server(ports);
+  await early.succeeds();
+});
+
+scenario("skips a server that is down", {}, async (stage) => {
+  const driver = await stage.driver([unusedPorts(), await stage.server()]);
+  await driver.hold("a", { waitMs: 0 });
+});
+
+scenario("reports invalid requests, and keeps its locks", {}, async (stage) => {
+  const { driver } = await stage.start();
+  const lock = await driver.hold("a");
+  for (const name of ["", "two\nlines", "x".repeat(5_000)]) await driver.acquire(name).fails("invalid");
+  await driver.release(lock).succeeds();
+});
+
+scenario("uses TLS and an access key, and reports a missing permission", WITH_TLS, async (stage) => {
+  const driver = await stage.driverWith(await stage.secureServer());
+  const lock = await driver.hold("mine/a");
+  await driver.acquire("theirs/a").fails("denied");
+  await driver.release(lock).succeeds();
+});
+
+scenario("reports a wrong access key as denied", WITH_TLS, async (stage) => {
+  const driver = await stage.driverWith({
+    ...await stage.secureServer(),
+    DISTRILOCK_ACCESS_KEY_FILE: stage.file("wrong.key", testAccessKey("mallory")),
+  });
+  await driver.acquire("mine/a").fails("denied");
+});
+
+scenario("refuses a certificate from another CA", WITH_TLS, async (stage) => {
+  const driver = await stage.driverWith({
+    ...await stage.secureServer(),
+    DISTRILOCK_CA_FILE: makeCertificates(stage.directory, "other").ca,
+  });
+  await driver.acquire("mine/a", { waitMs: 0 }).fails("unavailable");
+});
+
+scenario("reads the client config file, which variables override", WITH_TLS, async (stage) => {
+  const { DISTRILOCK_SERVER, DISTRILOCK_CA_FILE } = await stage.secureServer();
+  const config = {
+    servers: [DISTRILOCK_SERVER],
+    accessKey: testAccessKey("alice"),
+    ca: Deno.readTextFileSync(DISTRILOCK_CA_FILE),
+    unknownKey: true,
+  };
+  const DISTRILOCK_CLIENT_CONFIG = stage.file("client.json", JSON.stringify(config));
+  const configured = await stage.driverWith({ DISTRILOCK_CLIENT_CONFIG });
+  await configured.hold("mine/a");
+  const DISTRILOCK_ACCESS_KEY_FILE = stage.file("wrong.key", testAccessKey("mallory"));
+  const overridden = await stage.driverWith({ DISTRILOCK_CLIENT_CONFIG, DISTRILOCK_ACCESS_KEY_FILE });
+  await overridden.acquire("mine/b").fails("denied");
+});
+
+scenario("rejects invalid settings when it is created", {}, async (stage) => {
+  const settings = [
+    ["DISTRILOCK_SERVER", "redis://localhost"],
+    ["DISTRILOCK_CLIENT_CONFIG", `${stage.directory}/missing.json`],
+    ["DISTRILOCK_CLIENT_CONFIG", stage.file("empty.json", '{"servers":[]}')],
+  ] as const;
+  for (const [variable, value] of settings) {
+    const driver = await stage.driverWith({ [variable]: value });
+    await driver.startup.fails("invalid");
+  }
+});
+
+// Leases, jobs and elections
+
+scenario(
+  "a lease outlives its process, and another one renews and releases it",
+  { needs: "leases" },
+  async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    const { key, token } = await driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS }).succeeds();
+    await driver.close();
+    const worker = await stage.driver([server]);
+    await worker.send("restore", { name: "a", key: "not-the-key-of-this-lease" }).fails("lost");
+    const lease = worker.send("restore", { name: "a", key });
+    equal((await lease.succeeds()).token, token);
+    await worker.send("renew", { target: lease.id, ttlMs: 10 * LONG_TTL_MS }).succeeds();
+    ok((await rival.restoreLease("a", key)).remaining() > LONG_TTL_MS);
+    await worker.release(lease).succeeds();
+    ok(await rival.tryAcquire("a"));
+  },
+);
+
+scenario("acquiring a lease with the caller's key is idempotent", { needs: "leases" }, async (stage) => {
+  const { driver } = await stage.start();
+  const lease = (key: string) => driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS, waitMs: 0, key });
+  const { token } = await lease("the-key-of-the-first-job").succeeds();
+  equal((await lease("the-key-of-the-first-job").succeeds()).token, token);
+  await lease("the-key-of-the-second-job").fails("busy");
+});
+
+scenario("[P-147] an up-to-date lease object shortens its lease", { needs: "leases" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const lease = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS });
+  const { key } = await lease.succeeds();
+  await driver.send("renew", { target: lease.id, ttlMs: 10 * LONG_TTL_MS }).succeeds();
+  await driver.send("renew", { target: lease.id, ttlMs: LONG_TTL_MS }).succeeds();
+  ok((await rival.restoreLease("a", key)).remaining() <= LONG_TTL_MS);
+});
+
+scenario(
+  "[P-147] [I-22] an outdated lease object extends and releases its lease, but does not shorten it",
+  { needs: "leases" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const outdated = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS });
+    const { key } = await outdated.succeeds();
+    const renewElsewhere = async () => await (await rival.restoreLease("a", key)).renew(10 * LONG_TTL_MS);
+    const remainingMs = async () => (await rival.restoreLease("a", key)).remaining();
+
+    await renewElsewhere();
+    await driver.send("renew", { target: outdated.id, ttlMs: LONG_TTL_MS }).succeeds();
+    ok(await remainingMs() > 5 * LONG_TTL_MS, "the other process keeps the time that it has gained");
+
+    await renewElsewhere();
+    await driver.send("renew", { target: outdated.id, ttlMs: 100 * LONG_TTL_MS }).succeeds();
+    ok(await remainingMs() > 50 * LONG_TTL_MS, "the lease is extended");
+
+    await renewElsewhere();
+    await driver.release(outdated).succeeds();
+    ok(await rival.tryAcquire("a"));
+  },
+);
+
+scenario("a lease expires unless the application renews it", { needs: "leases" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const lease = driver.send("lease", { name: "a", ttlMs: 1_000 });
+  await lease.succeeds();
+  await rival.acquire("a", PROMPTLY);
+  await driver.send("renew", { target: lease.id, ttlMs: 1_000 }).fails("lost");
+  await driver.release(lease).fails("lost");
+});
+
+const YEARLY_JOB = { name: "job", schedule: "0 0 1 1 *" };
+
+scenario("runs a job once per period", { needs: "jobs" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const results = await Promise.all([1, 2, 3].map(() => driver.send("once", YEARLY_JOB).succeeds()));
+  deepEqual(results.map(({ ran }) => ran).sort(), [false, false, true]);
+  ok(await rival.tryAcquire("job"));
+});
+
+scenario(
+  "records a failed job and repeats it, and rejects a bad schedule",
+  { needs: "jobs" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    await driver.send("once", { ...YEARLY_JOB, schedule: "sometimes" }).fails("invalid");
+    await driver.send("once", { ...YEARLY_JOB, fail: true }).fails("other");
+    equal((await driver.send("once", YEARLY_JOB).succeeds()).ran, true);
+    const [job] = await rival.jobs();
+    deepEqual(job?.runs.map(({ outcome }) => outcome).sort(), ["failed", "succeeded"]);
+  },
+);
+
+const ELECTION = { name: "leader", value: "first", failoverMs: 4_000 };
+
+scenario(
+  "a leader publishes its value, and hands over when it resigns",
+  { needs: "elections" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const first = driver.send("lead", { ...ELECTION, failoverMs: LONG_TTL_MS });
+    const { token } = await first.event("elected");
+    const second = driver.send("lead", { ...ELECTION, value: "second" });
+    await untilWaiting(rival, "leader", 1);
+    equal((await rival.who("leader")).held[0]?.reason, "first");
+    driver.cancel(first);
+    await first.response();
+    ok((await second.event("elected")).token > token);
+  },
+);
+
+scenario(
+  "a leader that is cut off stops first, and campaigns again",
+  { needs: "elections" },
+  async (stage) => {
+    const { driver, rival, relay } = await stage.startWithRelay();
+    const candidate = driver.send("lead", ELECTION);
+    await candidate.event("elected");
+    relay.partition();
+    const successor = await rival.acquire("leader", { wait: 2 * ELECTION.failoverMs });
+    ok(candidate.isLost);
+    relay.heal();
+    await successor.release();
+    ok((await candidate.event("elected", 1)).token > successor.token);
+  },
+);

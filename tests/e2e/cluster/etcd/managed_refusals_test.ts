@@ -1,0 +1,230 @@
+/**
+ * A daemon that cannot run its managed etcd member reports why and exits with the matching code.
+ *
+ * @module
+ */
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { connect } from "../../../../client/mod.ts";
+import { hasOpenssl, makeCertificates, selfSigned } from "../../../support/daemon/certificates.ts";
+import { startCommand } from "../../../support/daemon/command.ts";
+import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
+import { within } from "../../../support/eventually.ts";
+import { ManagedHost, ManagedHosts } from "../../../support/etcd/managed_hosts.ts";
+
+const LONG_MS = 30_000;
+const ignore = NO_ETCD !== undefined;
+/** An otherwise unused address, because the port next to the occupied one must be free. */
+const ADDRESS = "127.77.1.1";
+const PORTLESS = ["--address", "127.0.0.1:0", "--http-address", "off"];
+
+/** Runs a daemon until it exits, and returns its exit code and final message. */
+async function runUntilExit(flags: readonly string[], environment: Readonly<Record<string, string>> = {}) {
+  await using daemon = startCommand("", ["serve", ...PORTLESS, ...flags], { environment });
+  const { code } = await within("the daemon exits", daemon.status, LONG_MS);
+  return [code, daemon.errors.trimEnd().split("\n").at(-1)];
+}
+
+/** Writes a fake etcd executable that reports `version`. */
+function writeEtcd(directory: string, version: string): string {
+  const path = Deno.makeTempDirSync({ dir: directory });
+  Deno.writeTextFileSync(`${path}/etcd`, `#!/bin/sh\necho "${version}"\n`, { mode: 0o755 });
+  return path;
+}
+
+Deno.test("a daemon without a usable etcd binary reports it and exits with 69", async () => {
+  using scratch = temporaryDirectory();
+  const flags = ["--etcd-managed", "127.0.0.1:1", "--bootstrap", "--etcd-data", `${scratch.path}/data`];
+  deepEqual(await runUntilExit(flags, { PATH: scratch.path }), [
+    69,
+    "distrilock: Cannot run etcd: it was not found in PATH. Install it (on Debian: apt-get install etcd-server).",
+  ]);
+  const old = writeEtcd(scratch.path, "etcd Version: 3.3.11");
+  deepEqual(await runUntilExit(flags, { PATH: `${old}:/usr/bin:/bin` }), [
+    69,
+    "distrilock: Cannot run etcd: found version 3.3.11. Install etcd 3.4 or later.",
+  ]);
+  const strange = writeEtcd(scratch.path, "hello");
+  deepEqual(await runUntilExit(flags, { PATH: `${strange}:/usr/bin:/bin` }), [
+    69,
+    "distrilock: Cannot run etcd: `etcd --version` printed no version. Install etcd 3.4 or later.",
+  ]);
+});
+
+Deno.test({
+  name: "a daemon whose member cannot start reports why and exits with 69",
+  ignore,
+  async fn() {
+    using scratch = temporaryDirectory();
+    const data = `${scratch.path}/data`;
+    const listener = Deno.listen({ hostname: ADDRESS, port: 0 });
+    const { port } = listener.addr as Deno.NetAddr;
+    const flags = ["--etcd-managed", `${ADDRESS}:${port}`, "--etcd-data", data];
+    for (const taken of [port, port - 1]) {
+      const [code, message] = await runUntilExit([
+        ...["--etcd-managed", `${ADDRESS}:${taken}`, "--etcd-data", data],
+        "--bootstrap",
+      ]);
+      equal(code, 69);
+      const where = `cannot listen on ${ADDRESS.replaceAll(".", "\\.")}:${port}: Address already in use`;
+      match(String(message), new RegExp(`^distrilock: Cannot run etcd: ${where}`));
+    }
+    listener.close();
+    deepEqual(await runUntilExit(flags), [
+      69,
+      `distrilock: Cannot run etcd: there is no data in ${
+        JSON.stringify(data)
+      }. Pass --bootstrap to create a new cluster.`,
+    ]);
+    const [envCode, envMessage] = await runUntilExit([...flags, "--bootstrap"], { ETCD_NAME: "x" });
+    equal(envCode, 69);
+    match(String(envMessage), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
+  },
+});
+
+Deno.test({
+  name: "a daemon refuses to run a member that would trust a whole CA bundle",
+  ignore: ignore || !hasOpenssl(),
+  async fn() {
+    using scratch = temporaryDirectory();
+    const { ca, cert, key } = makeCertificates(scratch.path, "member");
+    Deno.writeTextFileSync(ca, Deno.readTextFileSync(ca).repeat(100));
+    const flags = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${scratch.path}/data`, "--bootstrap"];
+    const [code, message] = await runUntilExit([
+      ...flags,
+      "--etcd-ca",
+      ca,
+      "--etcd-cert",
+      cert,
+      "--etcd-key",
+      key,
+    ]);
+    equal(code, 69);
+    match(String(message), /--etcd-ca contains 100 CAs, .* Use a CA dedicated to this cluster/);
+  },
+});
+
+Deno.test({
+  name: "a daemon refuses to start with a server-only certificate for etcd",
+  ignore: ignore || !hasOpenssl(),
+  async fn() {
+    using scratch = temporaryDirectory();
+    const files = makeCertificates(scratch.path, "member");
+    const failure = async (usage: string, ...flags: string[]) => {
+      const cert = selfSigned(scratch.path, files, `extendedKeyUsage=${usage}`);
+      return String(
+        await runUntilExit([...flags, "--etcd-ca", files.ca, "--etcd-cert", cert, "--etcd-key", files.key]),
+      );
+    };
+    const managed = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${scratch.path}/data`];
+    for (const flags of [managed, ["--etcd", `https://${ADDRESS}:2379`]]) {
+      match(await failure("serverAuth", ...flags), /not a client certificate: .* must include clientAuth/);
+    }
+    for (const usage of ["serverAuth,clientAuth", "anyExtendedKeyUsage"]) {
+      match(await failure(usage, ...managed), /Pass --bootstrap/);
+    }
+  },
+});
+
+Deno.test({
+  name: "a one-host cluster grows despite a failed first join, and is inaccessible to web pages",
+  ignore,
+  async fn() {
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
+    const [{ directory, self, tcpPort }, second] = cluster.hosts as [ManagedHost, ManagedHost];
+    await using first = new ManagedHost(`${directory}-alone`, self, tcpPort, ["--etcd-managed", self]);
+    await first.start("--bootstrap");
+    // If enabled, etcd's JSON gateway would accept cross-site requests.
+    const response = await fetch(`http://${first.self}/v3/kv/range`, {
+      method: "POST",
+      body: `{"key":"AA=="}`,
+    });
+    await response.body?.cancel();
+    equal(response.status, 404);
+    const flags = ["--etcd-managed", cluster.members, "--etcd-self", second.self];
+    const [code, message] = await runUntilExit([...flags, "--etcd-data", `${second.directory}/data`], {
+      ETCD_NAME: "x",
+    });
+    equal(code, 69);
+    match(String(message), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
+    await second.start();
+    await using client = await connect(second.url);
+    equal((await within("a lock is granted", client.acquire("a"), LONG_MS)).guarantee, "quorum");
+  },
+});
+
+Deno.test({
+  name: "daemons with different host lists do not bootstrap a cluster",
+  ignore,
+  async fn() {
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
+    const [first, second, third] = cluster.hosts.map(({ self }) => self);
+    const waiting = ["--bootstrap", "--etcd-self", first!, "--etcd-data", `${scratch.path}/one`];
+    // This daemon's list omits the second daemon. Otherwise it might query the second one and refuse to start
+    // too.
+    await using one = startCommand("", [
+      "serve",
+      ...PORTLESS,
+      ...waiting,
+      "--etcd-managed",
+      `${first},${third}`,
+    ]);
+    await cluster.hosts[0]!.untilAwaitingBootstrap();
+    const flags = ["--bootstrap", "--etcd-self", second!, "--etcd-data", `${scratch.path}/two`];
+    const [code, message] = await runUntilExit([...flags, "--etcd-managed", cluster.members]);
+    equal(code, 69);
+    match(
+      String(message),
+      /^distrilock: Cannot bootstrap a cluster of .*: 127.0.0.1:\d+ is configured with .*\. Use the same --etcd-managed on all hosts\.$/,
+    );
+    one.kill("SIGTERM");
+    equal((await within("the waiting daemon exits", one.status)).code, 0);
+  },
+});
+
+Deno.test({
+  name: "[I-1] a daemon refuses data from another cluster or a removed member",
+  ignore,
+  async fn() {
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
+    const [, , third] = cluster.hosts;
+    const data = `${third!.directory}/data`;
+    const flags = ["--etcd-managed", cluster.members, "--etcd-self", third!.self, "--etcd-data", data];
+    await cluster.start("--bootstrap");
+
+    await third!.crash();
+    Deno.renameSync(data, `${scratch.path}/removed`);
+    await third!.start();
+    await third!.crash();
+    third!.loseDisk();
+    Deno.renameSync(`${scratch.path}/removed`, data);
+    const [code, message] = await runUntilExit(flags);
+    equal(code, 69);
+    // etcd's error depends on which member contacts it first.
+    match(
+      String(message),
+      /^distrilock: Cannot run etcd: .*\. If the data in ".*" is outdated, move it away/,
+    );
+
+    third!.loseDisk();
+    const alone = ["serve", ...PORTLESS, "--etcd-managed", third!.self, "--etcd-data", data, "--bootstrap"];
+    await using bootstrapped = startCommand("", alone);
+    while (!bootstrapped.errors.includes("daemon.ready")) {
+      await new Promise((resolve) => setTimeout(resolve, 20));
+    }
+    await using rival = startCommand("", alone);
+    equal((await within("a second daemon on the same data exits", rival.status, LONG_MS)).code, 69);
+    ok(rival.errors.includes("another daemon is using"), rival.errors);
+    bootstrapped.kill("SIGTERM");
+    await within("the daemon exits", bootstrapped.status, LONG_MS);
+    const [foreignCode, foreignMessage] = await runUntilExit(flags);
+    equal(foreignCode, 69);
+    match(
+      String(foreignMessage),
+      /belongs to cluster [0-9a-f]+, but 127.0.0.1:\d+ is in cluster [0-9a-f]+\. Move the data away/,
+    );
+  },
+});

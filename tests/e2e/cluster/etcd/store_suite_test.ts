@@ -1,0 +1,20 @@
+import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
+import { STORE_SCENARIOS } from "../../../conformance/store_suite.ts";
+import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
+import { runStoreScenario } from "../../../support/daemon/store_scenario.ts";
+import { EtcdHarness } from "../../../support/daemon/store_harness.ts";
+
+Deno.test({
+  name: "the store suite passes on a real three-member etcd, with a failover after every step",
+  ignore: NO_ETCD !== undefined,
+  async fn(test) {
+    await using cluster = await EtcdCluster.start();
+    for (const [index, [name, scenario]] of Object.entries(STORE_SCENARIOS).entries()) {
+      await test.step(name, async () => {
+        const calls = new GrpcCalls({ endpoints: cluster.urls.split(","), callMs: 2_000 });
+        await using fixture = await EtcdHarness.open({ prefix: `t${index}/`, calls, failsOver: true });
+        await runStoreScenario(fixture, scenario);
+      });
+    }
+  },
+});

@@ -1,0 +1,141 @@
+// Checks the code in the documentation: TypeScript is type-checked, and CLI options are compared with the
+// help.
+import { deepEqual, match, ok } from "node:assert/strict";
+import { fileURLToPath } from "node:url";
+import { runCommand } from "../../support/daemon/command.ts";
+import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { codeBlocks } from "../../support/document_code.ts";
+import { hasTool, runTool } from "../../support/tools.ts";
+
+const ROOT = new URL("../../../", import.meta.url);
+const DOCUMENTS = [
+  "README.md",
+  ...["docs/", "docs/guides/", "docs/deployment/", "docs/reference/"].flatMap((folder) =>
+    [...Deno.readDirSync(new URL(folder, ROOT))].map(({ name }) => folder + name)
+  ).filter((path) => path.endsWith(".md")),
+];
+
+/** Globals that snippets may use without declaring them. A snippet's own declaration takes precedence. */
+const SNIPPET_GLOBALS = `
+declare const client: import("${ROOT}mod.ts").Client;
+declare const lock: import("${ROOT}mod.ts").Lock;
+declare const sql: import("postgres").Sql;
+declare const database: import("node:sqlite").DatabaseSync;
+declare const fence: import("${ROOT}examples/fencing/sqlite.ts").SqliteFence;
+declare const redis: import("${ROOT}examples/fencing/redis.ts").ScriptRunner;
+declare const app: { fetch(request: Request): Promise<Response> };
+declare const body: string;
+declare const url: string;
+declare const queue: { add(job: object): Promise<void> };
+declare const job: { id: string; name: string; key: string; token: number };
+declare const db: { query(sql: unknown, values: readonly unknown[]): Promise<void> };
+declare const signingFetch: (request: Request) => Promise<Response>;
+declare function rebill(id: number, options: { token: number; signal?: AbortSignal }): Promise<void>;
+declare function recalculate(total: unknown): Promise<string>;
+declare function finishRunningJobs(): Promise<void>;
+declare function mail(id: number): Promise<void>;
+declare function save(token: number): Promise<void>;
+`;
+
+/** Rewrites a snippet's imports so that they resolve from any directory. */
+function rooted(fragment: string): string {
+  return fragment
+    .replaceAll('from "@distrilock/client"', `from "${ROOT}client/mod.ts"`)
+    .replaceAll('from "./', `from "${ROOT}`)
+    .replaceAll('from "../', `from "${ROOT}`);
+}
+
+function read(document: string): string {
+  return Deno.readTextFileSync(new URL(document, ROOT));
+}
+
+Deno.test("TypeScript snippets in the documentation type-check", async () => {
+  using directory = temporaryDirectory();
+  Deno.writeTextFileSync(`${directory.path}/surroundings.d.ts`, SNIPPET_GLOBALS);
+  // The frameworks guide imports third-party packages, so tests/clients/typescript/frameworks/ compiles it.
+  const files = DOCUMENTS.filter((document) => document !== "docs/guides/frameworks.md").flatMap((document) =>
+    codeBlocks(read(document), "ts").map(({ line, text }) => {
+      const path = `${directory.path}/${document.replaceAll(/\W/g, "_")}_line_${line}.ts`;
+      const reference = '/// <reference path="./surroundings.d.ts" />';
+      Deno.writeTextFileSync(path, `${reference}\nexport {};\n${rooted(text)}\n`);
+      return path;
+    })
+  );
+  ok(files.length > 8, `${files.length} fragments`);
+  const { success, stderr } = await new Deno.Command(Deno.execPath(), {
+    args: ["check", "--quiet", "--config", fileURLToPath(new URL("deno.json", ROOT)), ...files],
+    env: { NO_COLOR: "1" },
+  }).output();
+  ok(success, new TextDecoder().decode(stderr));
+});
+
+Deno.test("documented options of distrilock lock appear in its help", async () => {
+  const { output, errors } = await runCommand("", ["lock", "--help"]);
+  const help = output + errors;
+  let commandCount = 0;
+  for (const document of DOCUMENTS) {
+    for (const { line, text } of codeBlocks(read(document), "sh")) {
+      for (const [, args = ""] of text.matchAll(/^(?:.* )?distrilock lock (.*?) -- /gm)) {
+        commandCount++;
+        for (const [option] of args.matchAll(/(?<= )--?[a-z-]+/g)) {
+          ok(new RegExp(`(^|[ ,])${option}[ ,=]`, "m").test(help), `${document}:${line}: ${option}`);
+        }
+      }
+    }
+  }
+  ok(commandCount >= 3, `${commandCount} commands`);
+});
+
+/** Runnable examples, with their requirements and expected output. */
+const EXAMPLES = [
+  { document: "README.md", language: "python", tool: "python3", expected: /^working with token \d+$/ },
+  {
+    document: "docs/internals/http.md",
+    language: "sh",
+    tool: "jq",
+    expected: /"expiresIn":\d+,"version":2\}\{"lock":"\S+"\}$/,
+  },
+  {
+    document: "docs/internals/http.md",
+    language: "python",
+    tool: "python3",
+    expected: /^working with token \d+$/,
+  },
+  {
+    document: "docs/guides/python.md",
+    language: "python",
+    tool: "python3",
+    expected: /^working with token \d+$/,
+  },
+  {
+    document: "docs/reference/http-api.md",
+    language: "sh",
+    tool: "jq",
+    expected: /"expiresIn":\d+,"version":2\}\{"lock":"\S+"\}$/,
+  },
+  {
+    document: "docs/internals/protocol.md",
+    language: "sh",
+    tool: "nc",
+    expected: /\n\{"id":3,"ok":true,"lock":2\}$/,
+  },
+];
+
+for (const { document, language, tool, expected } of EXAMPLES) {
+  Deno.test(`the first ${language} example in ${document} runs unmodified and leaves no lock`, {
+    ignore: !hasTool(tool),
+  }, async () => {
+    using directory = temporaryDirectory();
+    await using daemon = await startDaemon(directory.path);
+    const text = codeBlocks(read(document), language)[0]?.text
+      .replaceAll("13123", `${daemon.tcpPort}`).replaceAll("13124", `${daemon.httpPort}`);
+    const runners: Readonly<Record<string, readonly string[]>> = {
+      sh: ["sh"],
+      python: ["PYTHONDONTWRITEBYTECODE=1", `PYTHONPATH=${fileURLToPath(ROOT)}client/python`, "python3"],
+    };
+    const run = await runTool("env", runners[language] ?? [], text);
+    match(run?.text.trim() ?? "", expected);
+    const left = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/names`)).json();
+    deepEqual(left, { names: [], next: null });
+  });
+}

@@ -1,0 +1,29 @@
+// The install script of `distrilock init`, on a host that is already in use.
+import { equal, match } from "node:assert/strict";
+import { temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { Machines, NO_MACHINES } from "../../support/machines.ts";
+
+Deno.test("the install script", { ignore: NO_MACHINES !== undefined }, async (test) => {
+  using directory = temporaryDirectory();
+  await using machines = new Machines(directory.path, ["lock1"]);
+  await machines.installBinary(["lock1"]);
+  const install = "ssh root@lock1 sh <secrets/servers/lock1/install.sh";
+  await machines.must(`distrilock init secrets --servers lock1 --clients app\n${install}`);
+
+  await test.step("keeps the config of an application on the same host", async () => {
+    await machines.must(`scp secrets/clients/app.json root@lock1:/etc/distrilock/client.json
+      ssh root@lock1 chown nobody /etc/distrilock/client.json
+      ${install}
+      ssh root@lock1 'cd /; runuser -u nobody -- distrilock lock job -- true'
+      ssh root@lock1 distrilock status --check`);
+    equal(await machines.must("ssh root@lock1 stat -c %a .config/distrilock/client.json"), "600\n");
+  });
+
+  await test.step("does not move a running server to an empty cluster", async () => {
+    const { errors } = await machines.run(`distrilock init cluster --servers lock1,lock2,lock3
+      ssh root@lock1 rm /etc/distrilock/key.pem
+      ssh root@lock1 timeout 10 sh <cluster/servers/lock1/install.sh`);
+    match(errors, /Back it up/);
+    await machines.must("ssh root@lock1 distrilock backup locks.backup");
+  });
+});

@@ -1,0 +1,212 @@
+/**
+ * Fixtures for running the same scenarios against every kind of store.
+ *
+ * @module
+ */
+import { Timers } from "../../../server/runtime/deadlines.ts";
+import { SILENT_LOG } from "../../../server/runtime/log.ts";
+import type { EtcdCalls } from "../../../server/store/etcd/calls.ts";
+import { Terms } from "../../../server/store/etcd/terms.ts";
+import { EtcdJournal } from "../../../server/store/etcd/journal.ts";
+import { Keys } from "../../../server/store/etcd/keys.ts";
+import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
+import { MemoryStore } from "../../../server/store/memory_store.ts";
+import type { Effect, SessionId } from "../../../server/lock/commands.ts";
+import type { Store } from "../../../server/store/store.ts";
+import { FakeEtcd } from "../etcd/fake_etcd.ts";
+import { FIXTURE_START_MS, LIBC, StoreFixture } from "./store_fixture.ts";
+
+const LIMITS = {
+  locksPerSessionMax: 1_000,
+  waitersPerSessionMax: 1_000,
+  queueLengthMax: 1_000,
+  locksMax: 2_000,
+  lockFilesMax: 100,
+  idleFilesMax: 10,
+};
+
+/** A store with a manual clock and recorded effects. */
+export abstract class StoreHarness implements AsyncDisposable {
+  abstract readonly store: Store;
+  nowMs = 0;
+  effects: Effect[] = [];
+  readonly clock = { now: () => this.nowMs, wallMs: () => FIXTURE_START_MS + this.nowMs };
+  readonly timers = new Timers();
+  protected readonly sessionParams = { graceMs: 0 };
+  readonly #sessions = new Set<string>();
+
+  /** Resolves when all changes have been committed. */
+  abstract settle(): Promise<void>;
+  abstract [Symbol.asyncDispose](): Promise<void>;
+
+  /** Returns the store, opening the session on first use. */
+  storeOf(session: string): Store {
+    if (!this.#sessions.has(session)) {
+      this.store.openSession(session as SessionId, { name: session }, this.nowMs, this.sessionParams);
+    }
+    this.#sessions.add(session);
+    return this.store;
+  }
+
+  /** Records that a session has closed. */
+  forget(session: string): void {
+    this.#sessions.delete(session);
+  }
+
+  /** Runs due timers. */
+  tick(): void {
+    this.timers.run(this.nowMs);
+  }
+
+  /** Sets the clock and runs due timers. */
+  async at(ms: number): Promise<void> {
+    this.nowMs = ms;
+    this.tick();
+    await this.settle();
+  }
+}
+
+export interface MemoryHarnessOptions {
+  readonly limits?: Partial<typeof LIMITS>;
+  /** Whether plain names are locked in a temporary directory. */
+  readonly hasLockFiles?: boolean;
+}
+
+/** A store without a journal. */
+export class MemoryHarness extends StoreHarness {
+  readonly store: MemoryStore;
+  readonly #resources = new DisposableStack();
+
+  constructor({ limits: overrides, hasLockFiles }: MemoryHarnessOptions = {}) {
+    super();
+    const limits = { ...LIMITS, ...overrides };
+    const directory = hasLockFiles ? this.#resources.use(new StoreFixture()).directory : undefined;
+    this.store = new MemoryStore({
+      effects: (effect) => this.effects.push(effect),
+      clock: this.clock,
+      timers: this.timers,
+      limits,
+      openLockFiles: directory === undefined
+        ? undefined
+        : (host) =>
+          new LocalLockFiles(host, { ...limits, calls: LIBC, directory, keepFiles: false, log: SILENT_LOG }),
+    });
+    this.#resources.defer(() => this.store.close());
+  }
+
+  settle(): Promise<void> {
+    return Promise.resolve();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return Promise.resolve(this.#resources.dispose());
+  }
+}
+
+export interface EtcdHarnessOptions {
+  /** Default: a fake etcd. */
+  readonly calls?: EtcdCalls;
+  readonly prefix?: string;
+  readonly limits?: Partial<typeof LIMITS>;
+  /** Whether {@link EtcdHarness.settle} also replaces the store by one that is restored from the journal. */
+  readonly failsOver?: boolean;
+}
+
+/** The store of a cluster's active daemon, on a real or fake etcd. */
+export class EtcdHarness extends StoreHarness {
+  store!: MemoryStore;
+  protected override readonly sessionParams = { graceMs: 10_000 };
+  readonly #calls: EtcdCalls;
+  readonly #keys: Keys;
+  readonly #options: EtcdHarnessOptions;
+  #journal!: EtcdJournal;
+  #onCommitted: { readonly mark: number; resolve(): void } = { mark: 0, resolve() {} };
+
+  private constructor(options: EtcdHarnessOptions) {
+    super();
+    this.#calls = options.calls ?? new FakeEtcd().calls();
+    this.#keys = new Keys(options.prefix ?? "t/");
+    this.#options = options;
+  }
+
+  static async open(options: EtcdHarnessOptions = {}): Promise<EtcdHarness> {
+    const harness = new EtcdHarness(options);
+    await harness.#takeOver();
+    return harness;
+  }
+
+  async #takeOver(): Promise<void> {
+    const [calls, keys, { clock, timers }, log] = [this.#calls, this.#keys, this, SILENT_LOG];
+    const terms = new Terms(calls, keys);
+    const active = { term: crypto.randomUUID(), name: "active", host: "", port: 0, key: "" };
+    const won = (await terms.takeOver(await terms.read(), active, clock.wallMs()))!;
+    const times = { stepDownMs: Infinity, availableMs: Infinity };
+    const journal = this.#journal = new EtcdJournal({ calls, keys, clock, log, won, ...times });
+    const persistence = {
+      guarantee: "quorum",
+      log,
+      journal,
+      recovered: await terms.replay(won),
+      damaged: (fault: string) => keys.damaged(fault),
+      epochMs: journal.epochMs,
+      validForMs: 10_000,
+      outage: undefined,
+      nextToken: () => journal.nextToken(),
+      raiseTokens: (floor: number) => journal.raiseTokens(floor),
+    } as const;
+    // The effects of a restore, and of a store whose term has ended, reach no client.
+    const effects = (effect: Effect) => void (this.store === store && this.effects.push(effect));
+    const limits = { ...LIMITS, ...this.#options.limits };
+    const store: MemoryStore = new MemoryStore({ effects, clock, timers, limits, persistence });
+    await store.restoreAll(() => Promise.resolve());
+    this.store = store;
+    const pending = () => this.#onCommitted;
+    const gate = {
+      get mark() {
+        return pending().mark;
+      },
+      release: (mark: number) => void (mark === pending().mark && pending().resolve()),
+      releasePongs() {},
+    };
+    journal.serve({
+      commit: () => store.commit(),
+      get hasChanges() {
+        return store.hasChanges;
+      },
+      gate,
+    });
+  }
+
+  async settle(): Promise<void> {
+    await new Promise<void>((resolve) => {
+      this.#onCommitted = { mark: this.#onCommitted.mark + 1, resolve };
+      this.#journal.wake();
+    });
+    // Clients resend pending conversions and cancels, and tolerate repeated notices, so none are journaled.
+    const hasUnsavedState = this.store.resources.values().some(({ convertingModes, held }) =>
+      convertingModes !== 0 ||
+      [...held].some(({ request, valueOpen }) => request.command.yieldNotice || valueOpen)
+    );
+    const hasNotice = this.effects.some(({ type }) => type === "expiring" || type === "cancelled");
+    if (!this.#options.failsOver || hasUnsavedState || hasNotice) return;
+    await this.#handOver();
+    await this.#takeOver();
+  }
+
+  async #handOver(): Promise<void> {
+    await this.#journal.release();
+    this.store.close();
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.#handOver();
+    this.#calls.close();
+  }
+}
+
+/** A fixture factory for each kind of store, keyed by the name used in test titles. */
+export const STORE_HARNESSES: Readonly<Record<string, () => StoreHarness | Promise<StoreHarness>>> = {
+  "a store with lock files": () => new MemoryHarness({ hasLockFiles: true }),
+  "an in-memory store": () => new MemoryHarness(),
+  "etcd with a failover after every step": () => EtcdHarness.open({ failsOver: true }),
+};

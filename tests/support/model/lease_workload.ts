@@ -1,0 +1,71 @@
+/**
+ * Uses one lease through the client library: acquires it, restores it by key as a worker would, renews it a
+ * few times, and then releases or abandons it.
+ *
+ * @module
+ */
+import type { Client } from "../../../client/typescript/client.ts";
+import { LockError, LockLostError } from "../../../client/typescript/errors.ts";
+import type { Lease } from "../../../client/typescript/lease.ts";
+import type { Checker, ObservedLock, Request } from "./checker.ts";
+
+type ObservedLease = ObservedLock & { lease: Lease };
+
+export async function useLease(checker: Checker, client: Client, request: Request): Promise<void> {
+  const { id, options, process: { world, random, host } } = request;
+  const ttl = Number(options.ttl);
+  const lease = await acquire(checker, client, request);
+  const observed = observe(lease);
+  if (!observed.held) return;
+  checker.granted(request, observed);
+  for (let steps = random.below(4); steps > 0 && observed.held; steps--) {
+    await world.sleep(random.ms(ttl));
+    const renewal = random.oneIn(2) && observed.lease.renew(random.pick([undefined, ttl, ttl / 2]));
+    const promisedUntilMs = world.nowMs + observed.remaining() / host.rate;
+    // A renewal with a shorter TTL reduces `remaining` as soon as it is sent.
+    checker.observe();
+    try {
+      if (renewal) await renewal;
+      else observed.lease = await client.restoreLease(lease.name, lease.key, { token: lease.token });
+    } catch (error) {
+      const isExcused = !(error instanceof LockLostError) || world.nowMs > promisedUntilMs ||
+        checker.mayHaveLostLocks || checker.isRevoked(observed);
+      world.check(isExcused, `[I-20] [I-22] ${id} has ended early: ${error}`);
+      throw error;
+    }
+  }
+  if (random.oneIn(3)) await world.sleep(observed.remaining() + 100);
+  else await observed.lease.release();
+}
+
+/** If the acquire fails, but a second caller has meanwhile found the lease by its key, returns that lease. */
+async function acquire(checker: Checker, client: Client, request: Request): Promise<Lease> {
+  const { id, names, options, process: { world, random } } = request;
+  const key = random.oneIn(2) ? id : undefined;
+  const acquiring = client.lease(names, { ...options, ttl: Number(options.ttl), key, reason: id });
+  acquiring.catch((error) => checker.rejected(request, error));
+  if (key === undefined || random.oneIn(3)) return await acquiring;
+  await world.sleep(random.ms(800));
+  const found = await client.restoreLease(names[0]!, key).catch((error) => {
+    if (!(error instanceof LockError)) throw error;
+  });
+  return await acquiring.catch((error) => found ?? Promise.reject(error));
+}
+
+function observe(lease: Lease): ObservedLease {
+  const { name, names, mode, token, tokens, slot, slots, value } = lease;
+  return {
+    ...{ lease, name, names, mode, token, tokens, slot, slots },
+    // The client knows neither the lease's request id nor its session.
+    id: 0,
+    session: "",
+    values: new Map(value && [[name, value]]),
+    signal: new AbortController().signal,
+    get held() {
+      return this.remaining() > 0;
+    },
+    remaining() {
+      return this.lease.remaining();
+    },
+  };
+}
