@@ -11,7 +11,7 @@ import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { Directory } from "./cluster/directory.ts";
 import type { ClusterNode, NodeOptions } from "./cluster/node.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
-import type { HistoryStorage, Query } from "./history/entries.ts";
+import type { HistoryStorage } from "./history/entries.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
 import { type Socket, SOCKET_BUFFER_BYTES } from "./net/socket.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
@@ -106,7 +106,6 @@ export class Daemon {
       gate: keys?.gate ?? OPEN_GATE,
       reloads: this.#reloads.counts,
       history,
-      standbyMethods: { history: (query: Query) => history?.query(query) },
       certificateExpires: () => this.#ports?.certificateExpires ?? Infinity,
       addresses: () => this.#ports?.addresses,
       tunePort: (port) => void libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES),

@@ -26,7 +26,7 @@ import { TextHandler } from "./api/compat/godistlock.ts";
 import { LegacyHandler } from "./api/compat/original.ts";
 import { ProxiedHandler } from "./api/compat/original_proxied.ts";
 import { NativeHandler, type NativeOptions } from "./api/native.ts";
-import type { HandlerFactory, Protocols } from "./api/protocol_handler.ts";
+import { type HandlerFactory, type Protocols, RESPONSE_TIMEOUT_MS } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
 import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
@@ -35,7 +35,13 @@ import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import type { HistoryStorage } from "./history/entries.ts";
 import { LossLog } from "./history/loss_log.ts";
-import { type History, HistoryQueries, NO_HISTORY, type Term as HistoryTerm } from "./history/queries.ts";
+import {
+  type History,
+  HistoryQueries,
+  NO_HISTORY,
+  type QueryStandbys,
+  type Term as HistoryTerm,
+} from "./history/queries.ts";
 import { HistoryRecorder } from "./history/recorder.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
@@ -59,10 +65,9 @@ import type { IoPoll } from "./runtime/io_poll.ts";
 import type { Limits } from "./runtime/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
 import type { Notifier } from "./observe/notifier.ts";
-import { OutputGate, RESPONSE_TIMEOUT_MS } from "./net/output_gate.ts";
+import { OutputGate } from "./net/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
-import type { CallStandbys, StandbyMethods } from "./cluster/standby_calls.ts";
 import { within } from "./runtime/within.ts";
 import type { Gate } from "./auth/access.ts";
 import { Administration } from "./session/administration.ts";
@@ -113,8 +118,6 @@ export interface ServiceContext {
   readonly openLockFiles?: ((host: LockFilesHost, parts: TermParts) => LockFiles) | undefined;
   readonly gate: Gate;
   readonly reloads: MetricSources["reloads"];
-  /** What the active daemon of a cluster can call while this daemon is a standby. */
-  readonly standbyMethods: StandbyMethods;
   /** Additional session observers, such as tracing. Metrics are always collected. */
   readonly extraObservers?: readonly Observer[] | undefined;
   /** Creates the HTTP routes. Without it, only WebSockets are served. */
@@ -155,7 +158,7 @@ export interface OpenedStore {
   /** The journal that confirms all output. */
   readonly replication: { wake(): void; readonly outage: string | undefined };
   /** Set on the active daemon. */
-  readonly callStandbys?: CallStandbys;
+  readonly queryStandbys?: QueryStandbys;
   readonly cluster?: ClusterView;
   readonly daemons?: Daemons;
   /** On a standby, replaces the handler of the original distrilock's protocol. */
@@ -165,7 +168,7 @@ export interface OpenedStore {
 }
 
 /** Options of {@link Service.restore}. */
-interface RestoreOptions extends Pick<OpenedStore, "callStandbys" | "cluster"> {
+interface RestoreOptions extends Pick<OpenedStore, "queryStandbys" | "cluster"> {
   readonly signal?: AbortSignal;
   /** See `Standby.daemon`. */
   readonly daemonId?: string;
@@ -537,7 +540,7 @@ export class Service {
   /** Starts observing the lock table, and returns the handler for queries. */
   #startHistory(): History {
     const { history: storage, config, clock, serverName, log } = this.#context;
-    const { store, callStandbys } = this.#opened;
+    const { store, queryStandbys } = this.#opened;
     const lossLog = this.#resources.use(new LossLog(log));
     if (!storage) {
       store.observe(lossLog);
@@ -553,8 +556,8 @@ export class Service {
     });
     store.observe(recorder);
     this.#resources.defer(() => this.#stopHistory());
-    const terms = callStandbys ? store.table<HistoryTerm>("terms") : new Map();
-    return new HistoryQueries({ ...common, recorder, callStandbys, terms, ageMsMax: config.historyAge });
+    const terms = queryStandbys ? store.table<HistoryTerm>("terms") : new Map();
+    return new HistoryQueries({ ...common, recorder, queryStandbys, terms, ageMsMax: config.historyAge });
   }
 
   #stopHistory(): void {
@@ -712,11 +715,11 @@ function createProtocols(
   parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "history" | "backups">,
 ): Protocols {
   const { sessions } = parts;
-  const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, textSilenceMs, heartbeatMs } = limits;
+  const { frameBytesMax, locksPerSessionMax, textSilenceMs, heartbeatMs } = limits;
   const options = {
     ...parts,
     server: { name: serverName, version: SOFTWARE_VERSION },
-    limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
+    limits: { frameBytesMax, locksPerSessionMax },
     heartbeatMs,
   };
   return {

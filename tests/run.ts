@@ -2,8 +2,8 @@
  * The test runner: `deno run -A tests/run.ts [--short | --smoke] [--store=NAME] [PATH…] [FLAG…]`.
  *
  * - By default, runs every test except the NFS tests (`deno task nfs`).
- * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out the end-to-end tests, which are
- *   in `tests/e2e/` and `tests/clients/`.
+ * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out the end-to-end tests,
+ *   which are in `tests/e2e/` and `tests/clients/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
  * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`) or
  *   on etcd (`etcd-standby`).

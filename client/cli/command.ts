@@ -107,7 +107,6 @@ export const EXIT_CODE_BY_ERROR: { readonly [C in ErrorCode]: number } = {
   SUPERSEDED: EXIT_CODES.notAcquired,
   DEADLOCK: EXIT_CODES.notAcquired,
   // Limits are not lock contention, so `-E 0` must not hide them: the job might not be running on any host.
-  QUEUE_FULL: EXIT_CODES.unreachable,
   LIMIT: EXIT_CODES.unreachable,
   NOT_HELD: EXIT_CODES.lost,
   STALE_TOKEN: EXIT_CODES.lost,

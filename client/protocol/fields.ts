@@ -70,11 +70,7 @@ type StringType =
 /** The nested object types. Their schemas are in `operations.ts`. */
 export interface Records {
   server: { readonly name: string; readonly version: string };
-  connectionLimits: {
-    readonly frameBytesMax: number;
-    readonly locksPerSessionMax: number;
-    readonly waitersPerSessionMax: number;
-  };
+  connectionLimits: { readonly frameBytesMax: number; readonly locksPerSessionMax: number };
   profile: ClientProfile;
   party: Party;
   cycleParty: CycleParty;

@@ -247,14 +247,6 @@ export const OPERATIONS = {
     },
     response: { lock: "id" },
   },
-  /** Releases all locks of the session. Waiting requests keep waiting. */
-  releaseAll: {
-    fields: {},
-    response: {
-      /** The number of locks released. A multi-name lock counts once. */
-      released: "count",
-    },
-  },
   /** Converts a held lock to another mode. When `wait` expires, the old mode is still held. */
   convert: {
     fields: { lock: "id", mode: "mode", wait: "wait?" },
@@ -579,7 +571,7 @@ const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
 /** Schemas of the nested object types, used to validate responses and pushes. */
 export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Records[R]]-?: FieldType } } = {
   server: { name: "text", version: "text" },
-  connectionLimits: { frameBytesMax: "count", locksPerSessionMax: "count", waitersPerSessionMax: "count" },
+  connectionLimits: { frameBytesMax: "count", locksPerSessionMax: "count" },
   profile: { name: "text?", host: "text?", pid: "pid?" },
   party: PARTY,
   cycleParty: { ...PARTY, name: "text" },

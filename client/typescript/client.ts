@@ -230,7 +230,7 @@ export class Requester {
    * grace period to resume.
    * @throws {InvalidRequestError} for an invalid name or option.
    * @throws {AccessDeniedError} if the access key was revoked, or lacks the permission.
-   * @throws {LockError} for other rejections, such as `DEADLOCK`, `SUPERSEDED` or `QUEUE_FULL`.
+   * @throws {LockError} for other rejections, such as `DEADLOCK`, `SUPERSEDED` or `LIMIT`.
    * @throws {LockLostError} if the lock expired or was broken before it could be returned.
    * @throws {TypeError} if `options` is not a plain object.
    * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
@@ -336,7 +336,7 @@ export class Requester {
         if (params.supersede && isInterrupted && !(error instanceof LockLostError)) {
           throw new ConnectionError(QUEUE_POSITION_LOST, { code: "UNREACHABLE", cause: error });
         }
-        // Retry if an outage ([P-25]) or `releaseAll` ended the request before the caller saw a grant.
+        // Retry if an outage ([P-25]) ended the request before the caller saw a grant.
         if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
           if (!isWaiting || left() !== 0) continue;
           const message = `Lock not acquired within ${wait} ms: the request was interrupted.`;
@@ -921,19 +921,6 @@ export class Client extends Requester implements AsyncDisposable {
    */
   leader(name: string, options: WatchOptions = {}): AsyncGenerator<Leader | null, void, undefined> {
     return leader(this, name, options);
-  }
-
-  /**
-   * Releases all of this client's locks, which also ends any current {@link lead} term. Pending requests keep
-   * waiting, and a request that is granted concurrently rejoins the back of the queue. As with `release()`,
-   * `lock.held` becomes false but `lock.signal` does not abort.
-   *
-   * @returns the number of released locks; a lock on several names counts once.
-   */
-  async releaseAll(): Promise<number> {
-    const holding = this.#failover.sessions.filter(({ locks }) => locks.size > 0);
-    const counts = await Promise.all(holding.map(({ locks }) => locks.releaseAll()));
-    return counts.reduce((sum, count) => sum + count, 0);
   }
 
   /**

@@ -2,7 +2,7 @@
  * The public `Lock` interface, its implementation, and the set of locks in a session.
  *
  * ```text
- * HELD → RELEASED [markReleasing]          a release request was sent
+ * HELD → RELEASED [#markReleasing]         a release request was sent
  * HELD → RELEASED [markCancelled]          a cancel released the lock before the caller received it
  * HELD → LOST     [lose, #expire, lapse]   the lock, its session or its validity ended; the signal aborts
  * RELEASED → LOST [lose]                   the server ended the lock before it received the release
@@ -552,7 +552,7 @@ class SessionLock implements Lock {
   release(): Promise<void> {
     const loss = this.held ? undefined : this.#loss;
     if (loss) withCallerStack(loss);
-    if (this.#released === undefined) this.markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
+    if (this.#released === undefined) this.#markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
     return this.#released!;
   }
 
@@ -630,7 +630,7 @@ class SessionLock implements Lock {
   }
 
   /** Records that a release was sent. If the request fails, `release` can be called again. */
-  markReleasing(response: Promise<unknown>): void {
+  #markReleasing(response: Promise<unknown>): void {
     this.#stopRelease();
     this.#end();
     // The lock and any validity timer were unexpired at this point, so a later expiry is not a loss.
@@ -791,8 +791,6 @@ export const RESPONSE_MS = 2_000;
 export class Locks {
   readonly session: LockSession;
   readonly #locks = new Map<number, SessionLock>();
-  /** Ids of recent `releaseAll` requests, including all that are still pending. */
-  #releaseAllIds: number[] = [];
 
   constructor(session: LockSession) {
     this.session = session;
@@ -838,11 +836,6 @@ export class Locks {
         requestedMs: sentMs,
       });
       this.#locks.set(lock.id, lock);
-      if (this.#releaseAllIds.some((request) => id < request && requests.has(request))) {
-        // The pending `releaseAll` also frees this lock ([P-45]), so the caller must never receive it.
-        isLate = true;
-        void lock.release();
-      }
       lock.delegateRenewal();
       return lock;
     });
@@ -862,23 +855,6 @@ export class Locks {
     } catch (error) {
       throw wasSent ? withCallerStack(error as Error) : error;
     }
-  }
-
-  /** Releases all locks with one request. Resolves to the number that the server released. */
-  releaseAll(): Promise<number> {
-    // The server also releases locks that were requested earlier but granted while this request was in flight
-    // ([P-45]).
-    const { id: request, response } = this.session.requests.send("releaseAll", {}, ({ released }) => {
-      for (const [id, lock] of this.#locks) {
-        if (id >= request) continue;
-        lock.markCancelled();
-        this.forget(id);
-      }
-      return released;
-    });
-    this.#releaseAllIds = [...this.#releaseAllIds.filter((id) => this.session.requests.has(id)), request];
-    for (const lock of this.#locks.values()) if (lock.held) lock.markReleasing(response);
-    return response;
   }
 
   /** Routes a server push to its lock. */

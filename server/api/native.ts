@@ -27,7 +27,6 @@ import type { History } from "../history/queries.ts";
 import type { Jobs } from "../jobs/jobs.ts";
 import { assertNever } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
-import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../net/output_gate.ts";
 import { type Access, isAccess } from "../auth/access.ts";
 import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
 import type { Leases } from "../session/leases.ts";
@@ -45,6 +44,8 @@ import {
   type Delivery,
   lockEventJson,
   type ProtocolHandler,
+  RESPONSE_TIMEOUT_MS,
+  WAIT_SLACK_MS,
 } from "./protocol_handler.ts";
 
 export interface NativeOptions {
@@ -478,8 +479,6 @@ export function messageOf(
     case "released":
     case "value-set":
       return { id: effect.request, ok: true, lock: effect.lock };
-    case "released-all":
-      return { id: effect.request, ok: true, released: effect.locks };
     case "cancelled":
       return { id: effect.request, ok: true, request: effect.target, was: effect.was };
     case "lost": {

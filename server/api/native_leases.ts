@@ -6,12 +6,11 @@
  */
 import { encodeMessage } from "../../client/protocol/codec.ts";
 import type { Checked, CheckedRequest, ErrorBody } from "../../client/protocol/messages.ts";
-import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../net/output_gate.ts";
+import { Refusal } from "../runtime/refusal.ts";
 import type { KeyHolder, Lease, Leases } from "../session/leases.ts";
-import { Refusal } from "../session/refusal.ts";
 import type { Session } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
-import type { Channel } from "./protocol_handler.ts";
+import { type Channel, RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "./protocol_handler.ts";
 
 /**
  * A client may have vanished unnoticed during a longer wait than this. It must then renew its lease within
@@ -35,7 +34,7 @@ interface Outcome {
 export interface NativeLeasesOptions {
   readonly sessions: Sessions;
   readonly leases: Leases;
-  readonly limits: { readonly waitersPerSessionMax: number };
+  readonly limits: { readonly locksPerSessionMax: number };
 }
 
 export class NativeLeases {
@@ -54,10 +53,9 @@ export class NativeLeases {
     const { id, op, key } = request;
     // A repeated id shares the response of the original.
     if (this.#pending.has(id)) return;
-    const { waitersPerSessionMax } = this.#options.limits;
-    if (op === "lease" && this.#pending.size >= waitersPerSessionMax) {
-      const message =
-        `Too many pending lease requests (--waiters-per-session-max is ${waitersPerSessionMax}).`;
+    const { locksPerSessionMax } = this.#options.limits;
+    if (op === "lease" && this.#pending.size >= locksPerSessionMax) {
+      const message = `Too many pending lease requests (--locks-per-session-max is ${locksPerSessionMax}).`;
       return this.#channel.send(errorFrame(id, { code: "LIMIT", message }));
     }
     const controller = new AbortController();

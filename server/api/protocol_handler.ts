@@ -5,12 +5,19 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../client/protocol/messages.ts";
-import { RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "../net/output_gate.ts";
 import type { Access } from "../auth/access.ts";
 import type { Forwarding } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
 import type { LockEvent } from "../lock/commands.ts";
 
+/**
+ * How long the output gate may hold a response after its wait has ended. With its sweep, that is under 1 s.
+ */
+export const WAIT_SLACK_MS = 800;
+/**
+ * How long it may hold other responses. Longer than an etcd election, so that most clients just see a pause.
+ */
+export const RESPONSE_TIMEOUT_MS = 5_000;
 /** Longer than a commit takes on a busy etcd. */
 const GRANT_TIMEOUT_MS_MIN = 250;
 

@@ -9,9 +9,9 @@ import { BACKUP_CHUNK_BYTES, LIST_NAMES_MAX } from "../../client/protocol/limits
 import type { BackupSummary, Checked, ResponseByOperation } from "../../client/protocol/messages.ts";
 import type { Log } from "../runtime/log.ts";
 import { OPEN_ACCESS } from "../auth/access.ts";
+import { Refusal } from "../runtime/refusal.ts";
 import type { AdminCaller } from "../session/administration.ts";
 import { executeOnce, type SessionContext } from "../session/async_session.ts";
-import { Refusal } from "../session/refusal.ts";
 import type { JobStore } from "../jobs/records.ts";
 import type { MemoryStore } from "../store/memory_store.ts";
 import { type Backup, BACKUP_BYTES_MAX, decodeBackup, encodeBackup, floorAfter } from "./format.ts";

@@ -8,7 +8,7 @@ import { promisify } from "node:util";
 import { gunzip, gzip } from "node:zlib";
 import { isFields, parseObject } from "../../client/protocol/codec.ts";
 import { VALUE_BYTES_MAX } from "../../client/protocol/limits.ts";
-import { Refusal } from "../session/refusal.ts";
+import { Refusal } from "../runtime/refusal.ts";
 import { isLockFileName } from "../store/directory/file_names.ts";
 import type { StoredJob } from "../jobs/records.ts";
 import { FLOOR_MAX, tokenFloorAt, TOKENS_PER_SECOND } from "../store/token_floor.ts";

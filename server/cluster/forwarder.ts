@@ -24,7 +24,6 @@ import {
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
-import type { StandbyMethods } from "./standby_calls.ts";
 import type { ActiveDaemon } from "../store/election.ts";
 import {
   type ActiveStatus,
@@ -34,6 +33,7 @@ import {
   LENGTH_BYTES,
   MessageReader,
   type PortKind,
+  type StandbyMethods,
   STATUS_INTERVAL_MS,
   writeJson,
   writeLongJson,

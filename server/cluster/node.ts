@@ -21,7 +21,10 @@ import { createSecureContext } from "node:tls";
 import type { EtcdMemberHealth, Guarantee, ServerHealth } from "../../client/protocol/messages.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
+import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
 import { isLoopback } from "../config/options.ts";
+import type { Query } from "../history/entries.ts";
+import type { QueryStandbys } from "../history/queries.ts";
 import { Listener } from "../net/listener.ts";
 import {
   closeQuietly,
@@ -34,8 +37,8 @@ import {
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
-import { unavailable, WAIT_SLACK_MS } from "../net/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
+import { unavailable } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
 import { Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";
 import {
@@ -386,7 +389,10 @@ export class ClusterNode {
       daemon: this.#id,
       clock,
       log: this.#log,
-      methods: { ...this.#context.standbyMethods, health: () => this.#describeStandby() },
+      methods: {
+        history: (query: Query) => this.#context.history?.query(query),
+        health: () => this.#describeStandby(),
+      },
       silenceMsMax: this.#isLocal ? Infinity : stepDownMsOf(active.validityMs ?? limits.clusterValidityMs),
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       onChange: () => {
@@ -462,7 +468,8 @@ export class ClusterNode {
     const { term, id, standbys } = own;
     const sinceMs = clock.now();
     try {
-      const view = { callStandbys: standbys.call, cluster: this.#viewThrough(standbys) };
+      const queryStandbys: QueryStandbys = (query, timeoutMs) => standbys.call("history", query, timeoutMs);
+      const view = { queryStandbys, cluster: this.#viewThrough(standbys) };
       const service = await Service.restore(this.#context, term, { ...view, signal, daemonId: this.#id });
       if (this.#own !== own || this.#isStopping) return await service.close();
       assert(!own.service, "a term is restored once");
@@ -487,10 +494,7 @@ export class ClusterNode {
     return {
       role: "active",
       hostCount: this.#context.config.etcdManaged?.length,
-      async standbys() {
-        const responses = await standbys.call<ServerHealth>("health", null, PROBE_TIMEOUT_MS);
-        return responses.flatMap(({ result }) => result ?? []);
-      },
+      standbys: () => standbys.call("health", null, PROBE_TIMEOUT_MS),
       etcdMembers: async () => await this.#options.etcdMembers?.(),
     };
   }

@@ -36,11 +36,11 @@ import {
   CLOSE,
   type CloseCode,
   type ProtocolHandler,
+  RESPONSE_TIMEOUT_MS,
   type Upgrade,
 } from "../api/protocol_handler.ts";
 import { assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
-import { RESPONSE_TIMEOUT_MS } from "../net/output_gate.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { SESSION_ID_BYTES } from "../service.ts";
 

@@ -10,7 +10,6 @@ import type { Connections } from "../net/connections.ts";
 import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
-import type { CallStandbys } from "./standby_calls.ts";
 import { within } from "../runtime/within.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import type { Service } from "../service.ts";
@@ -125,13 +124,12 @@ export class Standbys {
     closeQuietly(socket);
   }
 
-  readonly call: CallStandbys = <Result>(method: string, params: unknown, timeoutMs: number) =>
-    Promise.all(
-      this.#links.values().map(async (link) => {
-        const result = await this.#callOne(link, { method, params }, timeoutMs);
-        return { name: link.name, result: result as Result | undefined };
-      }),
-    );
+  /** Calls a method on every standby, and resolves to the results that arrive in time. Never rejects. */
+  async call<Result>(method: string, params: unknown, timeoutMs: number): Promise<Result[]> {
+    const calls = [...this.#links.values()].map((link) => this.#callOne(link, { method, params }, timeoutMs));
+    const results = await Promise.all(calls);
+    return results.filter((result) => result !== undefined) as Result[];
+  }
 
   async #callOne(link: StandbyLink, request: CallRequest, timeoutMs: number): Promise<unknown> {
     if (this.#isClosed || link.silentChecks > CALLABLE_SILENT_CHECKS_MAX) return undefined;

@@ -53,7 +53,7 @@ export interface CallNotice {
   readonly call: number;
 }
 
-/** See `CallStandbys`. */
+/** See `Standbys.call`. */
 export interface CallRequest {
   readonly method: string;
   readonly params: unknown;
@@ -156,3 +156,6 @@ export class MessageReader {
     return JSON.parse(Buffer.concat(parts).toString());
   }
 }
+
+/** The methods that a daemon serves while it is a standby, by name. Parameters and results must be JSON. */
+export type StandbyMethods = Readonly<Record<string, (params: never) => unknown>>;

@@ -16,7 +16,6 @@ import type {
   TopPage,
 } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
-import type { CallStandbys } from "../cluster/standby_calls.ts";
 import { within } from "../runtime/within.ts";
 import { type Access, OPEN_ACCESS } from "../auth/access.ts";
 import type { HistoryStorage, Query, QueryResult, RecordedEntry } from "./entries.ts";
@@ -36,13 +35,16 @@ export type HistoryRequest = Checked<"history"> | Checked<"top">;
 /** The start of a period in which a daemon of the cluster was active. */
 export type Term = Pick<ServerPeriod, "server" | "from">;
 
+/** Resolves to the results of the standbys that respond in time. */
+export type QueryStandbys = (query: Query, timeoutMs: number) => Promise<QueryResult[]>;
+
 export interface HistoryQueriesOptions {
   readonly storage: HistoryStorage;
   readonly recorder: HistoryRecorder;
   readonly clock: Clock;
   readonly serverName: string;
   readonly ageMsMax: number;
-  readonly callStandbys: CallStandbys | undefined;
+  readonly queryStandbys: QueryStandbys | undefined;
   /** The recent terms. The table is journaled, so the active daemon knows whose history is missing. */
   readonly terms: Map<string, Term>;
 }
@@ -110,12 +112,12 @@ export class HistoryQueries {
 
   /** Returns the results of the daemons that respond in time. */
   async #collect(query: Query): Promise<QueryResult[]> {
-    const { storage, callStandbys } = this.#options;
+    const { storage, queryStandbys } = this.#options;
     const [own, others = []] = await Promise.all([
       within(storage.query(query), QUERY_TIMEOUT_MS),
-      callStandbys<QueryResult>?.("history", query, QUERY_TIMEOUT_MS),
+      queryStandbys?.(query, QUERY_TIMEOUT_MS),
     ]);
-    return [own, ...others.map(({ result }) => result)].filter((result) => result !== undefined);
+    return own ? [own, ...others] : others;
   }
 
   /** Works out when a server was running during the query's range, and what the results lack. */

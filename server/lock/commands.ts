@@ -234,15 +234,6 @@ export interface Released extends LockCommand {
   readonly type: "released";
 }
 
-/** The locks of a session were released. */
-export interface ReleasedAll extends Command {
-  readonly type: "released-all";
-  /** The number of released locks. */
-  readonly locks: number;
-  /** The ids of the locks that this command removed. The session may still hold others. */
-  readonly ended: readonly number[];
-}
-
 /** A cancel succeeded. */
 export interface Cancelled extends Command {
   readonly type: "cancelled";
@@ -290,7 +281,6 @@ export type Effect =
   | Granted
   | Refused
   | Released
-  | ReleasedAll
   | Cancelled
   | Converted
   | Renewed

@@ -29,7 +29,6 @@ export interface Queueable<E> {
   readonly request: Rank & {
     readonly entries: readonly unknown[];
     readonly command: { readonly slots?: number | undefined };
-    readonly session: { readonly account: string };
   };
 }
 
@@ -92,7 +91,6 @@ export class WaitQueue<E extends Queueable<E>> {
   readonly #single = listsByMode<E>();
   readonly #multi = listsByMode<E>();
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
-  readonly #accounts = new Map<string, number>();
   /** The number of semaphore waiters, by the size that they requested. Created lazily. */
   #sizes: Map<number, number> | undefined;
   /** The largest semaphore size that a waiter requested, or 0. */
@@ -112,7 +110,6 @@ export class WaitQueue<E extends Queueable<E>> {
     if (dependsOnOthers(entry)) this.multiNameCount++;
     this.modes |= MODE_BIT[entry.mode];
     this.#counts[entry.mode]++;
-    this.#countAccount(entry, 1);
     this.#countSize(entry, 1);
     this.size++;
   }
@@ -122,7 +119,6 @@ export class WaitQueue<E extends Queueable<E>> {
     this.#listOf(entry).remove(entry);
     if (dependsOnOthers(entry)) this.multiNameCount--;
     if (--this.#counts[entry.mode] === 0) this.modes &= ~MODE_BIT[entry.mode];
-    this.#countAccount(entry, -1);
     this.#countSize(entry, -1);
     this.size--;
     this.blockerRemoved(entry.mode);
@@ -131,11 +127,6 @@ export class WaitQueue<E extends Queueable<E>> {
   /** Records that a lock, conversion or wait in `mode` has left this name, which may unblock waiters. */
   blockerRemoved(mode: Mode): void {
     if (CONFLICTS[mode] & this.modes) this.isSearched = false;
-  }
-
-  /** The number of waiters of an account. */
-  sizeOf(account: string): number {
-    return this.#accounts.get(account) ?? 0;
   }
 
   /** Whether a waiter ahead of `rank` has a mode that conflicts with `mode`. */
@@ -217,12 +208,6 @@ export class WaitQueue<E extends Queueable<E>> {
       ahead |= MODE_BIT[mode];
       if (allConflict(this.modes & ~skipped(), held() | ahead)) return;
     }
-  }
-
-  #countAccount({ request: { session: { account } } }: E, change: 1 | -1): void {
-    const count = this.sizeOf(account) + change;
-    if (count > 0) this.#accounts.set(account, count);
-    else this.#accounts.delete(account);
   }
 
   #countSize({ request: { command: { slots } } }: E, change: 1 | -1): void {

@@ -239,15 +239,13 @@ export interface RestoredRequest {
 
 /** The locks and waits of one session. */
 export class SessionLocks {
-  /** WAITING, ADMITTING and HELD requests by their ids. */
+  /** WAITING and HELD requests by their ids. */
   readonly requests = new ChurnMap<number, LockRequest>();
   /** Pending conversions, by id. */
   readonly conversions = new Map<number, Conversion>();
   /** Waiting requests and conversions, by owner. Empty sets are removed. */
   readonly waitsOfOwner = new Map<string, Set<Waiter>>();
   #requestsOfOwner: Map<string, Set<LockRequest>> | undefined;
-  /** The total number of names in WAITING requests and conversions. */
-  waiting = 0;
   /** The number of its waiting requests and conversions. */
   waiterCount = 0;
   /** The total number of names in all requests. */
@@ -325,14 +323,12 @@ export class SessionLocks {
   /** Records that a request or conversion begins to wait. */
   addWait(waiter: Waiter): void {
     this.waiterCount++;
-    this.waiting += namesOf(waiter);
     addTo(this.waitsOfOwner, requestOf(waiter).command.owner, waiter);
   }
 
   /** Records that a wait is over. */
   removeWait(waiter: Waiter): void {
     this.waiterCount--;
-    this.waiting -= namesOf(waiter);
     removeFrom(this.waitsOfOwner, requestOf(waiter).command.owner, waiter);
   }
 }
@@ -348,10 +344,6 @@ export function removeFrom<K, T>(sets: Map<K, Set<T>>, key: K | undefined, remov
   const set = sets.get(key);
   set?.delete(removed);
   if (set?.size === 0) sets.delete(key);
-}
-
-function namesOf(waiter: Waiter): number {
-  return waiter instanceof Conversion ? 1 : waiter.command.names.length;
 }
 
 const NO_CONVERSIONS: ReadonlySet<Conversion> = new Set();

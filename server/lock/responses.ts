@@ -25,7 +25,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import { isWithinQuota, type Quotas } from "../runtime/quotas.ts";
+import type { Quotas } from "../runtime/quotas.ts";
 import { take } from "../runtime/portable.ts";
 import type { Admitter } from "./admission.ts";
 import type {
@@ -40,14 +40,7 @@ import type {
 } from "./commands.ts";
 import { maxHoldEndMs } from "./expiry.ts";
 import { minimumHoldEndMs, publicSessionId } from "./minimum_hold.ts";
-import {
-  displayName,
-  enclosingSubtrees,
-  isRelated,
-  isSubtreeName,
-  pathAt,
-  withoutSubtreeSuffix,
-} from "./paths.ts";
+import { enclosingSubtrees, isRelated, isSubtreeName, pathAt, withoutSubtreeSuffix } from "./paths.ts";
 import { slotOf, withoutSlot } from "./slot_names.ts";
 import { publicName, slotsOf } from "./slots.ts";
 import {
@@ -428,9 +421,6 @@ function describeRequest(
 export interface LockTableLimits {
   /** Held and awaited names per session, combined. */
   readonly locksPerSessionMax: number;
-  readonly waitersPerSessionMax: number;
-  /** Waiters per name. */
-  readonly queueLengthMax: number;
   /** Distinct names in use across all sessions. Absent if the store needs no file per name. */
   readonly lockFilesMax?: number;
   /** Held and awaited names across all sessions, counted once per request. */
@@ -472,50 +462,6 @@ export function refuseMetadata(
   const message = `Cannot lock "${
     command.names[0]
   }": no space is left for long names and metadata; ${refusal}.`;
-  return { code: "LIMIT", message };
-}
-
-/** Checks a request that is about to be queued against the session's limit and the queue limits. */
-export function refuseWait(
-  { session, entries }: LockRequest,
-  limits: LockTableLimits,
-): Fault | undefined {
-  const subject = `Cannot wait for "${entries[0]?.resource.name}"`;
-  return refuseWaits(session, { subject, limits, names: entries.length }) ??
-    refuseQueues(entries.map(({ resource }) => resource), session.account, limits);
-}
-
-/** Returns an error if any of the queues is full, or if the account has reached its quota there. */
-function refuseQueues(
-  resources: readonly Resource[],
-  account: string,
-  { queueLengthMax }: LockTableLimits,
-): Fault | undefined {
-  for (const { name, waiting, queue } of resources) {
-    const [own, free] = [queue?.sizeOf(account) ?? 0, queueLengthMax - waiting];
-    if (free > 0 && isWithinQuota(own, free)) continue;
-    const fault = free > 0 ? `${account} has reached its quota` : "the queue is full";
-    const usage = `${free > 0 ? own : waiting} of ${queueLengthMax}, limit: --queue-length-max`;
-    return {
-      code: "QUEUE_FULL",
-      message: `Cannot wait for "${displayName(name)}": ${fault} (${usage}). Retry later.`,
-    };
-  }
-  return undefined;
-}
-
-/** Returns an error if waiting for `names` more names would exceed the session's limit. */
-export function refuseWaits(
-  { waiting }: Pick<SessionLocks, "waiting">,
-  { subject, limits: { waitersPerSessionMax }, names = 1 }: {
-    subject: string;
-    limits: LockTableLimits;
-    names?: number;
-  },
-): Fault | undefined {
-  if (waiting + names <= waitersPerSessionMax) return undefined;
-  const message = `${subject}: the session would exceed --waiters-per-session-max ` +
-    `(${waiting} of ${waitersPerSessionMax} in use, ${names} requested).`;
   return { code: "LIMIT", message };
 }
 
@@ -695,8 +641,8 @@ function* blockingNames(
     if (owner === undefined) sessions.push(session);
     else for (const waiter of waitsOf(request)) yield* namesOf(waiter);
   }
-  for (const { waiting, requests } of sessions) {
-    if (waiting === 0) continue;
+  for (const { waiterCount, requests } of sessions) {
+    if (waiterCount === 0) continue;
     for (const request of requests.values()) {
       if (request.command.owner === undefined) {
         for (const waiter of waitsOf(request)) yield* namesOf(waiter);

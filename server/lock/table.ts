@@ -25,8 +25,6 @@ import {
   refuseMetadata,
   refuseRepeat,
   refuseValue,
-  refuseWait,
-  refuseWaits,
   renewed,
   Responder,
   superseded,
@@ -340,25 +338,6 @@ export class LockTable {
     else for (const { resource } of held.entries) this.#reevaluate(resource, now);
   }
 
-  /**
-   * Releases the session's locks and emits their count. Only locks requested before this command are
-   * affected, so a retry cannot release newer locks. Waiting requests stay queued.
-   */
-  releaseAll(id: SessionId, command: number, now: number): void {
-    const requests = [...this.sessions.get(id)?.requests.values() ?? []];
-    const held = requests.filter((request) => request.state === "held" && request.id < command);
-    for (const request of held) {
-      this.#end(request, RELEASED);
-      this.#publishOrKeep(request, now);
-    }
-    const ended = held.map((request) => request.id);
-    // Emitted before the session's own waits are granted, so that its client does not count those as
-    // released.
-    this.#emit({ type: "released-all", session: id, request: command, locks: held.length, ended });
-    const touched = resourcesOfAll(held);
-    for (const resource of touched) this.#reevaluate(resource, now);
-  }
-
   /** Converts a lock atomically: the old mode stays held until the new mode is granted. */
   convert(command: Convert, now: number): void {
     const { session, request: id, mode, waitMs } = command;
@@ -641,11 +620,6 @@ export class LockTable {
     if (request.isTry && !isPending) {
       this.#responder.blocked(request, "BUSY");
       return this.#observeRefusal(request, BUSY);
-    }
-    const refusal = refuseWait(request, this.#limits);
-    if (refusal) {
-      this.#responder.refused(request.session.id, request.id, refusal);
-      return this.#observeRefusal(request, endingOf(refusal));
     }
     const cycle = findCycle(request);
     if (cycle) {
@@ -1011,9 +985,6 @@ export class LockTable {
       this.#responder.blocked(conversion, "BUSY");
       return this.#observeRefusal(conversion, BUSY);
     }
-    const subject = `Cannot convert "${resource.name}"`;
-    const refusal = refuseWaits(session, { subject, limits: this.#limits });
-    if (!isFree && refusal) return this.#responder.refused(session.id, id, refusal);
     conversion.request.conversion = conversion;
     session.conversions.set(id, conversion);
     session.addWait(conversion);
@@ -1027,7 +998,6 @@ export class LockTable {
       this.#responder.blocked(conversion, "BUSY");
       this.#abortConversion(conversion, BUSY);
     } else if (admission !== "external") this.#decideConversion(conversion, admission);
-    else if (refusal) this.#decideConversion(conversion, refusal);
     if (conversion.state === "ended") return this.#reevaluate(resource, now);
     if (isTry) conversion.dueMs = now + TRY_ADMISSION_MS;
     if (conversion.dueMs !== Infinity) this.#deadlines.add(conversion);

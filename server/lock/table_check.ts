@@ -60,7 +60,7 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
       );
     } else checkDeadline(request);
     if (request.state !== "waiting") continue;
-    waiting += request.command.names.length;
+    waiting++;
     if (request.command.slots === undefined) checkBlocked(request, request.entries, isHeldExternally);
     else checkSlotsBlocked(request, isHeldExternally);
   }
@@ -78,7 +78,7 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
   }
   assert(names === session.names, "the session's name count matches its requests");
   checkOwners(session);
-  assert(waiting === session.waiting, "the session's wait count matches its waiters");
+  assert(waiting === session.waiterCount, "the session's wait count matches its waiters");
 }
 
 function checkOwners({ requests, requestsOfOwner, waitsOfOwner }: SessionLocks): void {

@@ -22,9 +22,10 @@ import {
   type CloseCode,
   type Delivery,
   type ProtocolHandler,
+  WAIT_SLACK_MS,
 } from "../api/protocol_handler.ts";
 import { assert } from "../runtime/assert.ts";
-import { type OutputGate, WAIT_SLACK_MS } from "./output_gate.ts";
+import type { OutputGate } from "./output_gate.ts";
 import type { Forwarding } from "../session/session.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";

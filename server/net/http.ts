@@ -16,7 +16,6 @@ import { Buffer } from "node:buffer";
 import { errorAsFalse } from "../api/compat/double_dutch.ts";
 import type { HandlerFactory, Protocols } from "../api/protocol_handler.ts";
 import { problemResponse } from "../api/rest/problem.ts";
-import { Refusal } from "../session/refusal.ts";
 import {
   HttpRequest,
   type OriginGuard,
@@ -25,6 +24,7 @@ import {
   type RequestHandler,
 } from "../api/rest/request.ts";
 import { type HttpResponse, ResponseStream } from "../api/rest/response.ts";
+import { Refusal } from "../runtime/refusal.ts";
 import type { OutputGate } from "./output_gate.ts";
 import { accessKeyOf, accessOf, type Gate, isAccess } from "../auth/access.ts";
 import type { Standby } from "../session/session.ts";

@@ -20,8 +20,13 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { assert } from "../runtime/assert.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
-import { RESPONSE_TIMEOUT_MS } from "./output_gate.ts";
-import type { Channel, CloseCode, HandlerFactory, ProtocolHandler } from "../api/protocol_handler.ts";
+import {
+  type Channel,
+  type CloseCode,
+  type HandlerFactory,
+  type ProtocolHandler,
+  RESPONSE_TIMEOUT_MS,
+} from "../api/protocol_handler.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";
 

@@ -11,13 +11,8 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
+import { unavailable } from "../runtime/refusal.ts";
 
-/** How long a response may be held after its request's wait has ended. With the sweep, that is under 1 s. */
-export const WAIT_SLACK_MS = 800;
-/**
- * How long other responses may be held. Longer than an etcd election, so that most clients just see a pause.
- */
-export const RESPONSE_TIMEOUT_MS = 5_000;
 /** How often held outputs are checked against their deadlines. */
 const SWEEP_INTERVAL_MS = 100;
 
@@ -41,11 +36,6 @@ export interface OutputGateOptions {
   readonly onHeld: () => void;
   /** Returns a sentence that explains why transactions are not succeeding. */
   readonly outage: () => string | undefined;
-}
-
-/** Returns the error for a request that cannot be served. `outage` is a sentence that explains why. */
-export function unavailable(outage: string): Fault {
-  return { code: "STORE_UNAVAILABLE", message: `The service is unavailable: ${outage} Retry later.` };
 }
 
 export class OutputGate {

@@ -25,7 +25,6 @@ export const RESULTS = [
   "superseded",
   "deadlock",
   "denied",
-  "queue_full",
   "limit",
   "draining",
   "unavailable",
@@ -43,7 +42,6 @@ const RESULT_OF: Readonly<Partial<Record<ErrorCode, Result>>> = {
   DEADLOCK: "deadlock",
   DENIED: "denied",
   UNAUTHENTICATED: "denied",
-  QUEUE_FULL: "queue_full",
   LIMIT: "limit",
   DRAINING: "draining",
   STORE_UNAVAILABLE: "unavailable",
@@ -209,9 +207,6 @@ export class LockCounters implements Observer {
       case "lost":
         this.losses[effect.reason]++;
         return this.#endHold(session, effect.lock, now);
-      case "released-all":
-        for (const lock of effect.ended) this.#endHold(session, lock, now);
-        return;
       case "broken":
         this.breaks++;
     }

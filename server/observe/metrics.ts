@@ -396,13 +396,13 @@ function countSessions(sessions: Sessions): Sample[] {
 function countLimitRefusals(
   { connections: { counts }, sessions, locks }: MetricSources,
 ): Record<string, number> {
-  const sum = (result: "limit" | "queue_full") =>
-    locks.cells.reduce((total, _, cell) => total + locks.resultsIn(cell, result), locks.conversions[result]);
   return {
     connections: counts.refused,
     sessions: sessions.counts.refused,
-    locks: sum("limit"),
-    queue: sum("queue_full"),
+    locks: locks.cells.reduce(
+      (sum, _, cell) => sum + locks.resultsIn(cell, "limit"),
+      locks.conversions.limit,
+    ),
     watches: sessions.counts.watchesRefused,
     values: sessions.store.valuesRefused,
     streams: sessions.counts.streamsRefused,

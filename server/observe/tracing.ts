@@ -140,8 +140,6 @@ export class Tracing implements Observer {
         return effect.was === "held" ? this.#endHold(session, effect.target, "cancelled") : undefined;
       case "lost":
         return this.#endHold(session, effect.lock, effect.reason);
-      case "released-all":
-        for (const lock of effect.ended) this.#endHold(session, lock, "released");
     }
   }
 

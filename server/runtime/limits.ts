@@ -15,7 +15,7 @@ const COUNT_MAX = 2 ** 31 - 1;
 /** Caps `heartbeatMs` so that detecting a dead server cannot take days. */
 const HEARTBEAT_MS_MAX = 3_600_000;
 
-/** The limits that have a flag. {@link checkLimits} enforces the constraints between them. */
+/** The limits that have a flag. */
 export const LIMIT_RULES = {
   /** Covers all transports. Excess connections are rejected with `LIMIT` [P-61]. */
   connectionsMax: [
@@ -27,11 +27,7 @@ export const LIMIT_RULES = {
   /** Excess connections are rejected with `LIMIT` [P-61]. */
   connectionsPerAddressMax: [5_000, 1, COUNT_MAX, "Maximum open connections per client address"],
   /** Excess acquires fail with `LIMIT` [P-29]. */
-  locksPerSessionMax: [10_000, 1, COUNT_MAX, "Maximum locks held per session"],
-  /** Excess acquires fail with `LIMIT` [P-29]. */
-  waitersPerSessionMax: [10_000, 1, COUNT_MAX, "Maximum waiting requests per session"],
-  /** Counted across all sessions. Excess acquires fail with `QUEUE_FULL` [P-29]. */
-  queueLengthMax: [20_000, 1, COUNT_MAX, "Maximum waiting requests per lock"],
+  locksPerSessionMax: [10_000, 1, COUNT_MAX, "Maximum names that one session holds or waits for"],
   /** A peer is considered dead after three intervals of silence [P-17]. */
   heartbeatMs: [15_000, 0, HEARTBEAT_MS_MAX, "Idle time before a heartbeat is sent; 0 disables heartbeats"],
   /**
@@ -119,20 +115,20 @@ export const DEFAULT_LIMITS: Limits = Object.freeze(
   completeLimits(Object.fromEntries(LIMIT_NAMES.map((name) => [name, LIMIT_RULES[name][0]])) as Limits),
 );
 
-/** The limits are out of range, inconsistent, or more than the host can provide. */
+/** The limits are out of range, or more than the host can provide. */
 export class LimitsError extends Error {
   override readonly name = "LimitsError";
 }
 
 /**
- * Throws a {@link LimitsError} if a limit is out of range or conflicts with another. `nameOf` supplies the
+ * Throws a {@link LimitsError} if a limit is out of range. `nameOf` supplies the
  * user-facing name of a limit, such as its flag.
  *
  * ```ts
  * import { throws } from "node:assert/strict";
  *
  * checkLimits(DEFAULT_LIMITS);
- * throws(() => checkLimits({ ...DEFAULT_LIMITS, queueLengthMax: 1 }), LimitsError);
+ * throws(() => checkLimits({ ...DEFAULT_LIMITS, locksPerSessionMax: 0 }), LimitsError);
  * ```
  */
 export function checkLimits(
@@ -147,11 +143,6 @@ export function checkLimits(
       `Cannot set ${nameOf(limit)} to ${value}: expected an integer from ${min} to ${max}.`,
     );
   }
-  // The hello response advertises `waitersPerSessionMax`, and all those requests may queue for one lock.
-  const { queueLengthMax, waitersPerSessionMax } = limits;
-  if (queueLengthMax >= waitersPerSessionMax) return;
-  const state = `it must be at least ${nameOf("waitersPerSessionMax")} (${waitersPerSessionMax}).`;
-  throw new LimitsError(`Cannot set ${nameOf("queueLengthMax")} to ${queueLengthMax}: ${state}`);
 }
 
 /** How the file descriptor budget is split between connections and lock files. */

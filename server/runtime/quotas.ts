@@ -11,11 +11,6 @@
 /** The maximum ratio of one account's units to the free units. */
 const QUOTA_RATIO = 3;
 
-/** Whether an account that has `own` units may take another when `free` units remain. */
-export function isWithinQuota(own: number, free: number): boolean {
-  return own <= QUOTA_RATIO * free;
-}
-
 /**
  * Counts the units of each account.
  *
@@ -55,7 +50,7 @@ export class Quotas {
     if (free < 1) {
       return `the server is at capacity (${this.#total} of ${this.#capacity}, limit: ${this.limit})`;
     }
-    if (isWithinQuota(own + requested - 1, free)) return undefined;
+    if (own + requested - 1 <= QUOTA_RATIO * free) return undefined;
     return `${account} has reached its quota (${own} of ${this.#capacity}, limit: ${this.limit})`;
   }
 

@@ -7,9 +7,9 @@ import type { ClientProfile, HeldLock } from "../../client/protocol/messages.ts"
 import { assert } from "../runtime/assert.ts";
 import { deferred } from "../runtime/portable.ts";
 import type { Effect } from "../lock/commands.ts";
+import { Refusal } from "../runtime/refusal.ts";
 import type { LeaseVersioning } from "../store/store.ts";
 import type { Access } from "../auth/access.ts";
-import { Refusal } from "./refusal.ts";
 import type { Command, Session, SessionListener } from "./session.ts";
 import type { OpenOptions, Sessions } from "./sessions.ts";
 import type { WatchEffect } from "./watches.ts";

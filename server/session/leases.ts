@@ -29,13 +29,13 @@ import { assert } from "../runtime/assert.ts";
 import { epochMsOf } from "../runtime/clock.ts";
 import { deferred, find } from "../runtime/portable.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
+import { Refusal } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
 import type { SessionId } from "../lock/commands.ts";
 import type { LeaseVersioning } from "../store/store.ts";
 import { type Access, checkPermission } from "../auth/access.ts";
 import { AsyncSession, type Caller, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
-import { Refusal } from "./refusal.ts";
 
 /** A retry usually has the deadline of the wait that it joins, whose error also names the blockers. */
 const JOINED_WAIT_SLACK_MS = 100;

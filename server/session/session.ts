@@ -83,7 +83,7 @@ export type SessionInit =
     Session,
     "id" | "client" | "graceMs" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
   >
-  & { readonly lastReleaseAll?: number; readonly proxy?: string | undefined };
+  & { readonly proxy?: string | undefined };
 
 /**
  * A client's session. Each call to {@link execute} produces one effect in response, possibly later (see
@@ -127,8 +127,6 @@ export class Session implements Timed {
   heapIndex = -1;
   /** The request id of the last successful resume, or 0. */
   lastAttempt: number;
-  /** The request id of the last `releaseAll`, or 0. */
-  lastReleaseAll: number;
   /** The request being executed, until its response. Most never need to enter {@link pendingResponses}. */
   #executingRequest: number | undefined;
   readonly #sessions: SessionHost;
@@ -141,7 +139,6 @@ export class Session implements Timed {
     this.proxy = known.proxy;
     this.sinceMs = known.sinceMs;
     this.lastAttempt = known.lastAttempt;
-    this.lastReleaseAll = known.lastReleaseAll ?? 0;
     this.access = known.access;
     this.account = known.access.account;
     this.listener = known.listener;
@@ -254,8 +251,6 @@ export class Session implements Timed {
     switch (command.op) {
       case "release":
         return store.release({ session, request, lock: command.lock }, now);
-      case "releaseAll":
-        return this.#releaseAll(request, now);
       case "convert":
         return this.#convert(command, now);
       case "renew": {
@@ -290,18 +285,6 @@ export class Session implements Timed {
       default:
         return assertNever(command, "command");
     }
-  }
-
-  /** Releases all locks. Waiting requests keep waiting. */
-  #releaseAll(request: number, now: number): void {
-    // A retry releases nothing. The client may have received the first response, and may rely on locks that
-    // were granted since.
-    if (request <= this.lastReleaseAll) {
-      return this.#sessions.deliver({ type: "released-all", session: this.id, request, locks: 0, ended: [] });
-    }
-    this.lastReleaseAll = request;
-    this.#sessions.store.updateSession(this.id, this);
-    this.#sessions.store.releaseAll(this.id, request, now);
   }
 
   #convert({ id: request, lock, mode, wait = Infinity }: Checked<"convert">, now: number): void {

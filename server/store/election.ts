@@ -6,7 +6,6 @@
  */
 import type { Guarantee } from "../../client/protocol/messages.ts";
 import type { Timers } from "../runtime/deadlines.ts";
-import type { OutputGate } from "../net/output_gate.ts";
 import type { Persistence } from "./memory_store.ts";
 
 /** The random bytes in a term id. */
@@ -83,7 +82,8 @@ export interface JournalHost {
   disconnect?(): void;
   /** Counts a transaction in the metrics. */
   record?(outcome: "ok" | "failed", seconds: number): void;
-  readonly gate: Pick<OutputGate, "mark" | "release" | "releasePongs">;
+  /** See `OutputGate`. */
+  readonly gate: { readonly mark: number; release(mark: number): void; releasePongs(mark: number): void };
 }
 
 /** Options of {@link Term.recover}. */

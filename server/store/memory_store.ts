@@ -37,7 +37,7 @@ import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
 import { StoreAdmitter, type TokenSource } from "./admitter.ts";
-import { Recorder } from "./journal/writer.ts";
+import { Recorder, type SessionStatus } from "./journal/writer.ts";
 import { compareForRestore, type JournalSink, type SavedLock, VALUES_TABLE } from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
 import type { ExternalMode, LockFiles, LockFilesHost } from "./directory/lock_files/lock_files.ts";
@@ -47,7 +47,6 @@ import {
   listNames,
   type ListQuery,
   type RestoredSession,
-  type SessionStatus,
   type Store,
 } from "./store.ts";
 import { type StoredValue, Values } from "./values.ts";

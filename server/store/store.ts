@@ -31,6 +31,7 @@ import type {
 import { isSubtreeName } from "../lock/paths.ts";
 import type { Resources, RestoredRequest } from "../lock/request.ts";
 import { withoutSlot } from "../lock/slot_names.ts";
+import type { SessionStatus } from "./journal/writer.ts";
 
 /** The parameters of a `list` command. */
 export interface ListQuery {
@@ -41,15 +42,6 @@ export interface ListQuery {
   readonly isVisible: (name: string) => boolean;
   /** The maximum number of names per page. */
   readonly limit: number;
-}
-
-/** What changes about a session during its life, besides its locks. */
-export interface SessionStatus {
-  /** When its grace period ends. Infinity unless it is detached. */
-  readonly dueMs: number;
-  /** The request ids of the last resume and the last `releaseAll`, or 0. */
-  readonly lastAttempt: number;
-  readonly lastReleaseAll: number;
 }
 
 /** A session that a store has restored at startup or takeover. */
@@ -151,8 +143,6 @@ export interface Store {
   acquire(command: Acquire, now: number): void;
   /** Effect: `released`, or `refused` with NOT_HELD. */
   release(command: Release, now: number): void;
-  /** Effect: `released-all`. Releases the locks with ids below `request`. Waiting requests stay queued. */
-  releaseAll(session: SessionId, request: number, now: number): void;
   /** Effect: `converted`, or `refused`, in which case the lock keeps its old mode. */
   convert(command: Convert, now: number): void;
   /** Effect: `renewed`, or `refused` with NOT_HELD. */

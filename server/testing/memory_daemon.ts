@@ -74,7 +74,7 @@ export class MemoryDaemon {
         throw error;
       },
     });
-    const { frameBytesMax, locksPerSessionMax, waitersPerSessionMax, heartbeatMs } = limits;
+    const { frameBytesMax, locksPerSessionMax, heartbeatMs } = limits;
     const batch = (work: () => void) => this.#connections.batch(work);
     this.#jobs = new Jobs({ ...parts, sessions: this.#sessions, log: SILENT_LOG, batch });
     const options = {
@@ -84,7 +84,7 @@ export class MemoryDaemon {
       history: NO_HISTORY,
       leases: new Leases({ sessions: this.#sessions, batch, limits, keySecret: randomBytes(32) }),
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
-      limits: { frameBytesMax, locksPerSessionMax, waitersPerSessionMax },
+      limits: { frameBytesMax, locksPerSessionMax },
       heartbeatMs,
     };
     this.#createHandler = (channel) => new NativeHandler(options, channel);

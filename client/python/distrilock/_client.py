@@ -172,7 +172,7 @@ class BaseClient(Generic[LockT]):
         return max(self._connect_timeout, 0.1)
 
     def _request(self, op: str, fields: Message) -> Steps[Message]:
-        if op in ("releaseAll", "release", "cancel", "convert", "renew"):
+        if op in ("release", "cancel", "convert", "renew"):
             raise invalid(f"raw_request() does not support {op}. Use the Lock methods or close().")
         session = yield from self._any_session()
         return (yield from session.request(op, fields, offline_timeout=self._offline_timeout()))

@@ -787,7 +787,7 @@ class ClientTest(unittest.TestCase):
         for option in ("id", "op", "maxHold"):
             with self.assertRaisesRegex(TypeError, f"Unknown option {option}"):
                 self.client.acquire("a", **{option: 1})  # type: ignore[arg-type]
-        for op in ("releaseAll", "release", "cancel", "convert", "renew"):
+        for op in ("release", "cancel", "convert", "renew"):
             self.assertRaisesRegex(ValueError, f"does not support {op}[.] ", self.client.raw_request, op)
         self.assertRaisesRegex(TypeError, "requires either", self.client.once, "a", print, every=None)
         block = self.client.lock("a")

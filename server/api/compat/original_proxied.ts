@@ -10,8 +10,8 @@
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Effect } from "../../lock/commands.ts";
 import { assertNever } from "../../runtime/assert.ts";
-import { unavailable } from "../../net/output_gate.ts";
 import { isAccess, OPEN_GATE } from "../../auth/access.ts";
+import { unavailable } from "../../runtime/refusal.ts";
 import { cancelWaits, type Session, type SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { type Channel, CLOSE, type ProtocolHandler } from "../protocol_handler.ts";

@@ -10,8 +10,8 @@
  */
 import type { Party } from "../../../client/protocol/messages.ts";
 import type { Access } from "../../auth/access.ts";
+import { Refusal } from "../../runtime/refusal.ts";
 import { executeOnce } from "../../session/async_session.ts";
-import { Refusal } from "../../session/refusal.ts";
 import { acquireOverHttp } from "../rest/leases.ts";
 import { badRequest } from "../rest/problem.ts";
 import { authenticate, type HttpRequest, readRest, readRestAcquire } from "../rest/request.ts";

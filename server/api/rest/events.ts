@@ -7,13 +7,13 @@
  */
 import { MISSED_BEATS_MAX } from "../../../client/protocol/limits.ts";
 import { Quotas } from "../../runtime/quotas.ts";
+import { Refusal } from "../../runtime/refusal.ts";
 import { lockEventJson } from "../protocol_handler.ts";
 import type { Access } from "../../auth/access.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
 import type { Effect } from "../../lock/commands.ts";
 import type { Caller } from "../../session/async_session.ts";
-import { Refusal } from "../../session/refusal.ts";
 import { type HttpRequest, readRest } from "./request.ts";
 import { type HttpResponse, ResponseStream } from "./response.ts";
 import type { HttpContext } from "./context.ts";

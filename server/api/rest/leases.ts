@@ -5,8 +5,8 @@
  */
 import { type Fields, formatValue, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
 import { covers } from "../../../client/protocol/modes.ts";
-import { WAIT_SLACK_MS } from "../../net/output_gate.ts";
 import { randomString } from "../../runtime/random_string.ts";
+import { Refusal } from "../../runtime/refusal.ts";
 import {
   type KeyHolder,
   type Lease,
@@ -14,7 +14,7 @@ import {
   type Precondition,
   type Requester,
 } from "../../session/leases.ts";
-import { Refusal } from "../../session/refusal.ts";
+import { WAIT_SLACK_MS } from "../protocol_handler.ts";
 import type { HttpContext, Routes } from "./context.ts";
 import { badRequest } from "./problem.ts";
 import { type HttpRequest, readRest, readRestAcquire, readRestWait, type RestAcquire } from "./request.ts";

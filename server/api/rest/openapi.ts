@@ -78,7 +78,6 @@ const WAITING: readonly ErrorCode[] = [
   "CANCELLED",
   "DEADLOCK",
   "SESSION_GONE",
-  "QUEUE_FULL",
 ];
 
 /** All operations of `/v1`. */
@@ -169,21 +168,21 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     summary: "Pause a job",
     description:
       "The job is skipped and raises no alerts until it is resumed. Requires the break permission.",
-    parameters: ["nameInQuery"],
+    parameters: ["name"],
     response: "PauseJobResponse",
     refusals: STORE,
   }),
   operation("resumeJob", "POST /v1/jobs/resume", {
     summary: "Resume a paused job",
     description: "The job is next expected at its next scheduled time. Requires the break permission.",
-    parameters: ["nameInQuery"],
+    parameters: ["name"],
     response: "PauseJobResponse",
     refusals: STORE,
   }),
   operation("removeJob", "DELETE /v1/jobs", {
     summary: "Remove a retired job",
     description: "Deletes the record of a job that is not running. Requires the break permission.",
-    parameters: ["nameInQuery"],
+    parameters: ["name"],
     response: "RemoveJobResponse",
     refusals: ["BUSY", ...STORE],
   }),
@@ -223,29 +222,17 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "NameList",
     refusals: STORE,
   }),
-  operation("getName", "GET /v1/names/{name}", {
+  operation("getName", "GET /v1/who", {
     summary: "Get the state of a name",
     description: "Returns the holders and waiters of a name, and whether it is free.",
+    parameters: ["name"],
     response: "NameDetails",
     refusals: STORE,
   }),
-  operation("explainName", "GET /v1/explain/{name}", {
+  operation("explainName", "GET /v1/explain", {
     summary: "Explain why a name is blocked",
     description: "Follows the chain of holders and waiters that starts at a name.",
-    response: "Explanation",
-    refusals: STORE,
-  }),
-  operation("getNameByQuery", "GET /v1/who", {
-    summary: "Get the state of a name given in the query",
-    description: "Like `getName`, but also works for names that a URL path cannot hold, such as `..`.",
-    parameters: ["nameInQuery"],
-    response: "NameDetails",
-    refusals: STORE,
-  }),
-  operation("explainNameByQuery", "GET /v1/explain", {
-    summary: "Explain a name given in the query",
-    description: "Like `explainName`, but also works for names that a URL path cannot hold, such as `..`.",
-    parameters: ["nameInQuery"],
+    parameters: ["name"],
     response: "Explanation",
     refusals: STORE,
   }),
@@ -324,11 +311,7 @@ function operation(
   about: Pick<RestOperation, "summary" | "description"> & Partial<RestOperation>,
 ): RestOperation {
   const [method = "", path = ""] = rest.split(" ");
-  const parameters = path.includes("{lock}")
-    ? ["lock", "key"] as const
-    : path.includes("{name}")
-    ? ["name"] as const
-    : [];
+  const parameters = path.includes("{lock}") ? ["lock", "key"] as const : [];
   return { id, method: method.toLowerCase(), path, parameters, status: 200, refusals: [], ...about };
 }
 
@@ -524,8 +507,7 @@ const RESPONSE_TYPES: Schemas = {
 
 const PARAMETERS = {
   lock: parameter("path", "lock", "The `lock` id from the acquire response"),
-  name: parameter("path", "name", "The lock name, percent-encoded", ref("LockName")),
-  nameInQuery: { ...parameter("query", "name", "The lock name", ref("LockName")), required: true },
+  name: { ...parameter("query", "name", "The lock name", ref("LockName")), required: true },
   prefix: parameter("query", "prefix", "Include only names with this prefix"),
   pattern: parameter("query", "name", "A lock name, in which `*` matches any text", ref("LockName")),
   since: parameter("query", "since", "The start of the time range, in Unix milliseconds", COUNT),

@@ -8,7 +8,7 @@
  */
 import type { ErrorCode } from "../../../client/protocol/codes.ts";
 import type { ErrorBody } from "../../../client/protocol/messages.ts";
-import { Refusal } from "../../session/refusal.ts";
+import { Refusal } from "../../runtime/refusal.ts";
 import type { HttpResponse } from "./response.ts";
 
 export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
@@ -21,7 +21,6 @@ export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
   STALE_TOKEN: 412,
   STALE_VERSION: 412,
   SESSION_GONE: 410,
-  QUEUE_FULL: 429,
   LIMIT: 429,
   BAD_REQUEST: 400,
   UNAUTHENTICATED: 401,

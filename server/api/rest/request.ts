@@ -10,12 +10,12 @@ import { inMs } from "../../../client/protocol/duration.ts";
 import type { Checked, ClientProfile, Operation } from "../../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
 import type { Limits } from "../../runtime/limits.ts";
-import { RESPONSE_TIMEOUT_MS } from "../../net/output_gate.ts";
 import { type Access, accessOf, type Denial, type Gate, isAccess } from "../../auth/access.ts";
+import { Refusal } from "../../runtime/refusal.ts";
 import type { Caller } from "../../session/async_session.ts";
 import type { LeaseCommand } from "../../session/leases.ts";
-import { Refusal } from "../../session/refusal.ts";
 import type { Forwarding } from "../../session/session.ts";
+import { RESPONSE_TIMEOUT_MS } from "../protocol_handler.ts";
 import { badRequest } from "./problem.ts";
 import type { HttpResponse } from "./response.ts";
 

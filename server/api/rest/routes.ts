@@ -12,10 +12,10 @@ import { publicExplanation } from "../../lock/paths.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
 import { STATISTICS_STEP_MS } from "../../observe/statistics.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
+import { Refusal } from "../../runtime/refusal.ts";
 import type { AdministrationVerb, Administrator } from "../../session/administration.ts";
 import { executeOnce } from "../../session/async_session.ts";
 import type { Lease } from "../../session/leases.ts";
-import { Refusal } from "../../session/refusal.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { ASSETS } from "../../web/assets.ts";
 import { dutchRoutes } from "../compat/double_dutch.ts";
@@ -182,8 +182,6 @@ function nameRoutes(context: HttpContext): Routes {
         ({ names, next }) => json({ names, next }),
       );
     },
-    "GET /v1/names/*": (request) => who(request, request.params),
-    "GET /v1/explain/*": (request) => explain(request, request.params),
     // HTTP clients and proxies rewrite paths that contain `..` or `//`, but leave the query alone.
     "GET /v1/who": (request) => who(request, request.queryFields()),
     "GET /v1/explain": (request) => explain(request, request.queryFields()),

@@ -25,9 +25,8 @@ export interface SavedSession {
   readonly detachedUntilMs?: number | undefined;
   /** See `Store.validForMs`. */
   readonly validForMs?: number | undefined;
-  /** The request ids of the last resume and the last `releaseAll`, which make their retries harmless. */
+  /** The request id of the last resume, which makes its retry harmless. */
   readonly lastAttempt?: number;
-  readonly lastReleaseAll?: number;
 }
 
 /** The journal record of a lock or wait. A time of null means never. */

@@ -10,7 +10,6 @@ import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
-import type { SessionStatus } from "../store.ts";
 import {
   type Entry,
   type JournalRecord,
@@ -19,6 +18,14 @@ import {
   type SavedSession,
   VALUES_TABLE,
 } from "./records.ts";
+
+/** What changes about a session during its life, besides its locks. */
+export interface SessionStatus {
+  /** When its grace period ends. Infinity unless it is detached. */
+  readonly dueMs: number;
+  /** The request id of the last resume, or 0. */
+  readonly lastAttempt: number;
+}
 
 /** Options of {@link Recorder}. */
 export interface RecorderOptions {
@@ -141,11 +148,11 @@ export class Recorder {
   }
 
   /** Records a session's status. Returns whether that changes the journal. */
-  update(id: SessionId, { dueMs, lastAttempt, lastReleaseAll }: SessionStatus): boolean {
+  update(id: SessionId, { dueMs, lastAttempt }: SessionStatus): boolean {
     const session = this.#sessions.get(id);
     if (!session) return false;
     const detachedUntilMs = dueMs === Infinity ? undefined : Math.ceil(this.#options.epochMs + dueMs);
-    session.saved = { ...session.saved, lastAttempt, lastReleaseAll, detachedUntilMs };
+    session.saved = { ...session.saved, lastAttempt, detachedUntilMs };
     if (session.isSaved) this.#records.push([id, null, session.saved]);
     return session.isSaved;
   }

@@ -1,4 +1,5 @@
-// The test server's controls. tests/clients/typescript/runtimes/testing_test.ts covers the package and fake timers.
+// The test server's controls. tests/clients/typescript/runtimes/testing_test.ts covers the package and fake
+// timers.
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { ConnectionError } from "../../../client/mod.ts";
 import { createTestServer } from "../../../server/testing/mod.ts";

@@ -8,7 +8,7 @@ import { Forwarder } from "../../../../server/cluster/forwarder.ts";
 import { Proxies } from "../../../../server/cluster/proxy.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
-import { unavailable } from "../../../../server/net/output_gate.ts";
+import { unavailable } from "../../../../server/runtime/refusal.ts";
 import type { ActiveDaemon } from "../../../../server/store/election.ts";
 import { decodeLines } from "../../../../server/store/journal/codec.ts";
 import { announce } from "../../../../server/store/directory/local/presence.ts";

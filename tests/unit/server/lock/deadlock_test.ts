@@ -1,6 +1,6 @@
 /**
- * Deadlock detection and `explain`. See `tests/support/model/lock_scenario.ts` for the scenario notation. A cycle
- * is written as pairs of a request and the name it waits for: `b2 x a2 y`.
+ * Deadlock detection and `explain`. See `tests/support/model/lock_scenario.ts` for the scenario notation. A
+ * cycle is written as pairs of a request and the name it waits for: `b2 x a2 y`.
  *
  * @module
  */

@@ -1,6 +1,6 @@
 /**
- * Runs random commands against the lock table and the reference model (`tests/support/model/lock_model.ts`), and
- * compares them after each command. A failure prints the seed and a minimal failing sequence.
+ * Runs random commands against the lock table and the reference model (`tests/support/model/lock_model.ts`),
+ * and compares them after each command. A failure prints the seed and a minimal failing sequence.
  *
  * @module
  */

@@ -3,9 +3,9 @@
 import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
+import { Refusal } from "../../../../server/runtime/refusal.ts";
 import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
 import { type Lease, type LeaseCommand, Leases, type Requester } from "../../../../server/session/leases.ts";
-import { Refusal } from "../../../../server/session/refusal.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { PartialAccess } from "../../../support/daemon/partial_access.ts";
 import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";

@@ -9,7 +9,7 @@ public class LockException extends RuntimeException {
     this.code = code;
   }
 
-  /** Returns a code from {@code docs/reference/errors.md}, such as {@code QUEUE_FULL}. */
+  /** Returns a code from {@code docs/reference/errors.md}, such as {@code DEADLOCK}. */
   public String code() {
     return code;
   }

@@ -1,0 +1,30 @@
+/**
+ * How requests fail. A failure is a {@link Fault}: one of the protocol's error codes, with a message. Code
+ * that executes a request throws it as a {@link Refusal}. The lock table cannot throw, because a wait fails
+ * long after the call, so it emits the fault in a `refused` effect.
+ *
+ * @module
+ */
+import type { Fault } from "../../client/protocol/codes.ts";
+import type { ErrorBody } from "../../client/protocol/messages.ts";
+
+/** A request has failed. The API that catches this sends `error` to the client. */
+export class Refusal extends Error {
+  override readonly name = "Refusal";
+
+  constructor(readonly error: ErrorBody) {
+    super(error.message);
+  }
+}
+
+export const SHUTTING_DOWN = {
+  code: "DRAINING",
+  message: "The server is shutting down. Retry, or use another server.",
+} as const satisfies Fault;
+
+export const INTERNAL_ERROR: Fault = { code: "INTERNAL", message: "Internal error. See the server log." };
+
+/** Returns the error for a request that cannot be served. `outage` is a sentence that explains why. */
+export function unavailable(outage: string): Fault {
+  return { code: "STORE_UNAVAILABLE", message: `The service is unavailable: ${outage} Retry later.` };
+}
