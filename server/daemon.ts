@@ -29,8 +29,8 @@ import {
 import type { Log } from "./runtime/log.ts";
 import { Notifier, type NotifierOptions } from "./observe/notifier.ts";
 import type { Service, ServiceContext } from "./service.ts";
-import { OPEN_GATE } from "./auth/access.ts";
-import { openAccessKeyGate } from "./auth/access_keys.ts";
+import { NO_AUTHENTICATION } from "./auth/access.ts";
+import { openAccessKeys } from "./auth/access_keys.ts";
 
 /** The open file limit to assume without libc. Deno raises the limit at startup; macOS has `OPEN_MAX`. */
 const ASSUMED_DESCRIPTORS = Deno.build.os === "darwin" ? 10_240 : Infinity;
@@ -40,7 +40,7 @@ export interface DaemonOptions extends
   Pick<
     ServiceContext,
     | "log"
-    | "extraObservers"
+    | "tracing"
     | "createApp"
     | "jobWatchIntervalMs"
     | "healthIntervalMs"
@@ -86,7 +86,7 @@ export class Daemon {
     this.#directory = etcd ? undefined : new Directory(config, libc, log, clock);
     const { plan, limits } = fitLimits(config, libc);
     this.#plan = plan;
-    const keys = accessKeys === null ? undefined : openAccessKeyGate(accessKeys, { clock, log });
+    const keys = accessKeys === null ? undefined : openAccessKeys(accessKeys, { clock, log });
     // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
     // client may stall indefinitely.
     const peerTimeoutMs = limits.heartbeatMs && Math.max(60_000, MISSED_BEATS_MAX * limits.heartbeatMs);
@@ -103,7 +103,7 @@ export class Daemon {
       poll: new IoPoll(),
       audit,
       notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log, fetch }),
-      gate: keys?.gate ?? OPEN_GATE,
+      authenticator: keys?.authenticator ?? NO_AUTHENTICATION,
       reloads: this.#reloads.counts,
       history,
       certificateExpires: () => this.#ports?.certificateExpires ?? Infinity,

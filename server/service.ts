@@ -25,6 +25,7 @@ import type { Transport, TransportEvents } from "../client/typescript/transport/
 import { TextHandler } from "./api/compat/godistlock.ts";
 import { LegacyHandler } from "./api/compat/original.ts";
 import { ProxiedHandler } from "./api/compat/original_proxied.ts";
+import { Dispatcher } from "./api/dispatcher.ts";
 import { NativeHandler, type NativeOptions } from "./api/native.ts";
 import { type HandlerFactory, type Protocols, RESPONSE_TIMEOUT_MS } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
@@ -35,16 +36,11 @@ import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import type { HistoryStorage } from "./history/entries.ts";
 import { LossLog } from "./history/loss_log.ts";
-import {
-  type History,
-  HistoryQueries,
-  NO_HISTORY,
-  type QueryStandbys,
-  type Term as HistoryTerm,
-} from "./history/queries.ts";
+import { HistoryQueries, type PeriodStart, type QueryStandbys } from "./history/queries.ts";
 import { HistoryRecorder } from "./history/recorder.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
+import { SERVER_STOPPED, type TableObserver } from "./lock/observer.ts";
 import { Connections } from "./net/connections.ts";
 import { HttpServer } from "./net/http.ts";
 import { connectInProcess } from "./net/in_process.ts";
@@ -69,15 +65,14 @@ import { OutputGate } from "./net/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import { within } from "./runtime/within.ts";
-import type { Gate } from "./auth/access.ts";
+import type { Authenticator } from "./auth/access.ts";
 import { Administration } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
-import { type Daemons, type Observer, observers, Sessions } from "./session/sessions.ts";
+import { type Daemons, Sessions } from "./session/sessions.ts";
 import type { Term } from "./store/election.ts";
 import type { LockFiles, LockFilesHost } from "./store/directory/lock_files/lock_files.ts";
-import { MemoryStore } from "./store/memory_store.ts";
-import type { RestoredSession } from "./store/store.ts";
+import { type RestoredSession, Store } from "./store/store.ts";
 
 /** Longest delay of the service's single timer, in milliseconds. */
 const TIMER_MS_MAX = 60_000;
@@ -116,10 +111,9 @@ export interface ServiceContext {
   readonly compactionBytesMin?: number | undefined;
   /** Opens a term's lock files. Absent if there are none. */
   readonly openLockFiles?: ((host: LockFilesHost, parts: TermParts) => LockFiles) | undefined;
-  readonly gate: Gate;
+  readonly authenticator: Authenticator;
   readonly reloads: MetricSources["reloads"];
-  /** Additional session observers, such as tracing. Metrics are always collected. */
-  readonly extraObservers?: readonly Observer[] | undefined;
+  readonly tracing?: TableObserver | undefined;
   /** Creates the HTTP routes. Without it, only WebSockets are served. */
   readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
   /** Returns the daemon's addresses. Clients are served only once they are known. */
@@ -152,7 +146,7 @@ export type TermParts = Pick<StoreParts, "operations" | "wake"> & { readonly ter
 
 /** A store, and what it keeps besides locks. */
 export interface OpenedStore {
-  readonly store: MemoryStore;
+  readonly store: Store;
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** The journal that confirms all output. */
@@ -179,6 +173,13 @@ interface RestoredStore extends Pick<StoreParts, "timers" | "operations" | "reso
   readonly opened: OpenedStore;
 }
 
+/** See the diagram above. `drained` resolves when the drain has no session left to wait for. */
+type State =
+  | { readonly name: "serving" }
+  | { readonly name: "draining"; readonly drained: PromiseWithResolvers<void> }
+  | { readonly name: "finishing"; readonly finished: Promise<void> }
+  | { readonly name: "closed" };
+
 export class Service {
   readonly connections: Connections;
   readonly #context: ServiceContext;
@@ -193,9 +194,11 @@ export class Service {
   readonly #jobs: Jobs;
   readonly #health: HealthMonitor;
   readonly #leases: Leases;
-  readonly #administration: Administration;
+  readonly #dispatcher: Dispatcher;
   readonly #protocols: Protocols;
-  readonly #history: History;
+  /** Disposed when the term ends, because a deposed daemon must not record that locks have ended. */
+  readonly #recording = new DisposableStack();
+  #state: State = { name: "serving" };
   #recorder: HistoryRecorder | undefined;
   #http: HttpServer | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
@@ -204,11 +207,6 @@ export class Service {
   #isAwaitingPoll = false;
   /** The state of the batch that the store can request. "disabled" once the store has closed. */
   #wakeState: "idle" | "scheduled" | "disabled" = "idle";
-  /** Set from DRAINING on. Resolves when the drain has no session left to wait for. */
-  #drained: PromiseWithResolvers<void> | undefined;
-  /** Set from FINISHING on. */
-  #finished: Promise<void> | undefined;
-  #isClosing = false;
 
   private constructor(context: ServiceContext, { opened, timers, operations, resources }: RestoredStore) {
     const { config, clock, limits, log, onBroken } = this.#context = context;
@@ -216,18 +214,19 @@ export class Service {
     this.#timers = timers;
     this.#operations = operations;
     this.#resources = resources;
-    this.#locks = new LockCounters(new NameClasses(config.metricClasses ?? []));
+    resources.use(this.#recording);
+    this.#locks = new LockCounters(clock, new NameClasses(config.metricClasses ?? []));
     const sessions = this.#sessions = new Sessions({
       store,
       timers,
       clock,
-      gate: context.gate,
+      authenticator: context.authenticator,
+      dispatch: (session, command) => this.#dispatcher.execute(session, command),
       newId: () => randomString(SESSION_ID_BYTES),
       newSecret: () => randomString(SECRET_BYTES),
       limits,
       daemons: opened.daemons,
       audit: throttledAudit(context.audit, resources.use(new Throttle())),
-      observer: observers(this.#locks, ...context.extraObservers ?? []),
     });
     const batch = this.#batch;
     this.gate = new OutputGate({
@@ -253,10 +252,18 @@ export class Service {
     const jobs = this.#jobs = this.#createJobs();
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     this.#health = this.#createHealthMonitor();
-    const administration = this.#administration = this.#createAdministration();
-    const history = this.#history = this.#startHistory();
-    const backups = this.#createBackups();
-    const protocols = createProtocols(context, { sessions, administration, jobs, leases, history, backups });
+    for (const observer of [this.#locks, jobs, context.tracing]) if (observer) store.table.observe(observer);
+    const dispatcher = this.#dispatcher = new Dispatcher({
+      sessions,
+      batch,
+      limits,
+      leases,
+      jobs,
+      administration: this.#createAdministration(),
+      history: this.#startHistory(),
+      backups: new Backups({ sessions, records: jobs.records, serverName: context.serverName, log }),
+    });
+    const protocols = createProtocols(context, { sessions, dispatcher, leases });
     this.#protocols = { ...protocols, legacy: opened.createProxy ?? protocols.legacy };
   }
 
@@ -278,7 +285,7 @@ export class Service {
     };
     let service: Service | undefined;
     const effects = (effect: Effect) => {
-      if (service) return service.#deliver(effect);
+      if (service) return service.#sessions.deliver(effect);
       // A yield notice can be dropped, because it is sent again when its session is resumed.
       assert(effect.type === "yield", "a restore grants, refuses and expires nothing");
     };
@@ -290,7 +297,7 @@ export class Service {
     try {
       const opened = await openStore({ ...parts, effects, wake, pause });
       const { store } = opened;
-      const restored = store.restoresSessions ? await store.restoreAll(pause) : [];
+      const restored = store.isJournaled ? await store.restoreAll(pause) : [];
       signal?.throwIfAborted();
       service = new Service(context, { ...parts, opened });
       service.#start(restored);
@@ -311,9 +318,9 @@ export class Service {
     return Service.open(context, async (parts) => {
       const persistence = await term.recover(parts);
       const openLockFiles = open && ((host: LockFilesHost) => open(host, { ...parts, term }));
-      const store = new MemoryStore({ ...parts, clock, limits, persistence, openLockFiles });
+      const store = new Store({ ...parts, clock, limits, persistence, openLockFiles });
       parts.resources.defer(() => store.close());
-      const secrets = store.table<string>("secrets");
+      const secrets = store.map<string>("secrets");
       if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
       return {
         store,
@@ -334,17 +341,12 @@ export class Service {
     void this.#recorder?.flush();
   }
 
-  #deliver(effect: Effect): void {
-    this.#jobs.onEffect(effect);
-    this.#sessions.deliver(effect);
-  }
-
   get guarantee(): Guarantee {
     return this.#opened.store.guarantee;
   }
 
   get lockCount(): number {
-    return this.#opened.store.lockCount;
+    return this.#opened.store.table.lockCount;
   }
 
   get sessionCount(): number {
@@ -389,13 +391,13 @@ export class Service {
       role: cluster?.role ?? "active",
       version: SOFTWARE_VERSION,
       certificateExpires: Number.isFinite(expires) ? expires : undefined,
-      error: this.#sessions.draining ? "it is shutting down." : problem,
+      error: this.#sessions.drain.hasBegun ? "it is shutting down." : problem,
     };
   }
 
   /** Serves a client, or a standby's proxy, until its connection is closed. Never rejects. */
   async serve(kind: "tcp" | "http" | "proxy", socket: Socket): Promise<void> {
-    if (this.#isClosing || (kind === "http" && !this.#http)) return closeQuietly(socket);
+    if (this.#state.name === "closed" || (kind === "http" && !this.#http)) return closeQuietly(socket);
     if (kind === "http") return await this.#http!.serve(socket);
     const httpPort = this.#context.addresses()?.http?.port;
     // A proxy sends lines of JSON, like a native client.
@@ -427,21 +429,24 @@ export class Service {
    */
   async drain(isFinal: boolean): Promise<void> {
     const { limits: { drainTimeoutMs }, log } = this.#context;
-    const sessions = this.#sessions;
-    if (this.#finished) return;
-    if (!this.#drained) {
-      this.#drained = Promise.withResolvers<void>();
-      this.#batch(() => sessions.drain(drainTimeoutMs, isFinal));
-      const ending = [...sessions.all()].filter((session) => !sessions.survivesDrain(session));
-      const locks = ending.reduce((sum, { id }) => sum + sessions.store.countsOf(id).locks, 0);
+    const { drain } = this.#sessions;
+    if (this.#state.name === "serving") {
+      this.#batch(() => {
+        this.#state = { name: "draining", drained: Promise.withResolvers() };
+        drain.begin(drainTimeoutMs, { isFinal });
+      });
+      const ending = [...this.#sessions.all()].filter((session) => !drain.spares(session));
+      const locks = ending.reduce((sum, { locks }) => sum + locks.lockCount, 0);
       log.info("daemon.draining", { sessions: ending.length, locks, drainTimeoutMs });
-    } else if (isFinal) this.#batch(() => sessions.drain(sessions.drainsInMs ?? 0, isFinal));
-    await within(this.#drained.promise, sessions.drainsInMs ?? 0);
+    } else if (this.#state.name === "draining" && isFinal) {
+      this.#batch(() => drain.begin(drain.remainingMs()!, { isFinal }));
+    }
+    if (this.#state.name === "draining") await within(this.#state.drained.promise, drain.remainingMs()!);
   }
 
   /** Starts draining the clients of a standby that is shutting down. */
   drainStandby(standby: Standby): void {
-    this.#batch(() => this.#sessions.drainStandby(standby));
+    this.#batch(() => this.#sessions.drain.beginStandby(standby));
   }
 
   /**
@@ -450,7 +455,7 @@ export class Service {
    */
   async isStandbyDrained(standby: Standby): Promise<boolean> {
     let isDrained = false;
-    this.#batch(() => isDrained = this.#sessions.isStandbyDrained(standby));
+    this.#batch(() => isDrained = this.#sessions.drain.isStandbyComplete(standby));
     if (!isDrained) return false;
     this.#http?.refuseWaitsOf(standby);
     return !await this.gate.confirmed(RESPONSE_TIMEOUT_MS);
@@ -460,36 +465,48 @@ export class Service {
   fence(): void {
     this.gate.close();
     this.#opened.store.close();
-    this.#stopHistory();
+    this.#recording.dispose();
     this.disconnect();
   }
 
   /** Disconnects the clients, and waits a limited time for them to receive their last responses. */
   finish(): Promise<void> {
-    if (this.#finished) return this.#finished;
+    const state = this.#state;
+    if (state.name === "finishing") return state.finished;
+    if (state.name === "closed") return Promise.resolve();
+    if (state.name === "draining") state.drained.resolve();
     this.#health.stop();
     this.#jobs.stop();
-    this.#drained?.resolve();
-    const empty = this.connections.close();
-    this.#batch(() => this.#sessions.disconnect("connected"));
+    const settled = Promise.all([this.connections.close(), this.#http?.settled()]);
+    const finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
+    this.#state = { name: "finishing", finished };
+    this.#batch(() => this.#sessions.drain.disconnect("connected"));
     // Nothing is confirmed after the handover, which may follow at once.
     void this.#recorder?.flush();
-    const settled = Promise.all([empty, this.#http?.settled()]);
-    return this.#finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
+    return finished;
   }
 
   /** Closes all connections and the store. */
   async close(): Promise<void> {
-    this.#isClosing = true;
+    assert(this.#state.name !== "closed", "a service is closed once");
+    if (this.#state.name === "draining") this.#state.drained.resolve();
+    this.#state = { name: "closed" };
     this.#health.stop();
     this.gate.close();
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
-    this.#batch(() => this.#sessions.disconnect("all"));
-    this.#stopHistory();
+    this.#batch(() => this.#sessions.drain.disconnect("all"));
+    this.#endSpans();
     clearTimeout(this.#timer);
     this.#wakeState = "disabled";
     this.#resources.dispose();
+  }
+
+  /** The locks that are left for the next daemon never end in this table. */
+  #endSpans(): void {
+    const { tracing } = this.#context;
+    if (!tracing) return;
+    for (const request of this.#opened.store.table.allRequests()) tracing.onEnd(request, SERVER_STOPPED);
   }
 
   readonly #batch = (work: () => void): void => this.connections.batch(work);
@@ -497,8 +514,9 @@ export class Service {
   /** Completes a finished drain, and arms the single timer for the next deadline. */
   #afterBatch(): void {
     const { clock } = this.#context;
-    if (this.#drained && this.#sessions.isDrained()) this.#drained.resolve();
-    if (this.#finished || this.#isClosing || this.#isAwaitingPoll) return;
+    const state = this.#state;
+    if (state.name === "draining" && this.#sessions.drain.isComplete()) state.drained.resolve();
+    if (state.name === "finishing" || state.name === "closed" || this.#isAwaitingPoll) return;
     const dueMs = this.#timers.nextMs();
     if (dueMs >= this.#timerDueMs) return;
     clearTimeout(this.#timer);
@@ -537,50 +555,41 @@ export class Service {
     });
   }
 
-  /** Starts observing the lock table, and returns the handler for queries. */
-  #startHistory(): History {
+  /** Starts logging losses and recording the history. Returns the handler for queries, unless it is off. */
+  #startHistory(): HistoryQueries | undefined {
     const { history: storage, config, clock, serverName, log } = this.#context;
     const { store, queryStandbys } = this.#opened;
-    const lossLog = this.#resources.use(new LossLog(log));
-    if (!storage) {
-      store.observe(lossLog);
-      return NO_HISTORY;
-    }
+    const recording = this.#recording;
+    recording.defer(store.table.observe(recording.use(new LossLog(log))));
+    if (!storage) return undefined;
     const whenConfirmed = (deliver: () => void) =>
       this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
     const common = { storage, clock, serverName };
-    const recorder = this.#recorder = new HistoryRecorder({
-      ...common,
-      lossLog,
-      whenConfirmed,
-    });
-    store.observe(recorder);
-    this.#resources.defer(() => this.#stopHistory());
-    const terms = queryStandbys ? store.table<HistoryTerm>("terms") : new Map();
+    const recorder = this.#recorder = new HistoryRecorder({ ...common, whenConfirmed });
+    recording.defer(() => recorder.close());
+    recording.defer(store.table.observe(recorder));
+    const terms = queryStandbys ? store.map<PeriodStart>("terms") : new Map();
     return new HistoryQueries({ ...common, recorder, queryStandbys, terms, ageMsMax: config.historyAge });
-  }
-
-  #stopHistory(): void {
-    this.#opened.store.observe(undefined);
-    this.#recorder?.close();
   }
 
   /** Creates the routes and the HTTP server. */
   #startHttp(): void {
-    const { config, gate, serverName, limits, createApp, addresses, tunePort } = this.#context;
+    const { config, authenticator, serverName, limits, createApp, addresses, tunePort } = this.#context;
     const { store } = this.#opened;
     const { connections } = this;
-    const sample = () => ({ locks: store.lockCount, waiters: store.waiterCount, grants: this.#locks.grants });
+    const sample = () => ({
+      locks: store.table.lockCount,
+      waiters: store.table.waiterCount,
+      grants: this.#locks.grants,
+    });
     const app = createApp?.({
       sessions: this.#sessions,
-      administration: this.#administration,
+      dispatcher: this.#dispatcher,
       statistics: this.#resources.use(new Statistics(sample)),
       serverName,
       limits,
       log: connections.log,
       batch: this.#batch,
-      jobs: this.#jobs,
-      history: this.#history,
       monitoring: this.#monitoring(),
       apiKey: config.apiKey,
       newStreamId: () => randomString(STREAM_ID_BYTES),
@@ -594,14 +603,14 @@ export class Service {
       host: httpAddress?.host ?? "",
       // Without a port of its own, this daemon serves only standbys, whose ports may be on loopback.
       isLoopback: !httpAddress || isLoopback(httpAddress),
-      allowsAnonymous: () => gate.allowsAnonymous,
+      allowsAnonymous: () => authenticator.allowsAnonymous,
     });
     const handleRequest = app?.handle ?? NOT_FOUND;
     const tcpPort = () => addresses()?.tcp?.port;
     this.#http = new HttpServer({
       connections,
       protocols: this.#protocols,
-      gate,
+      authenticator,
       handleRequest,
       originGuard,
       tcpPort,
@@ -615,8 +624,9 @@ export class Service {
     const { store, forwardedCount = () => 0 } = this.#opened;
     const { connections } = this;
     const sessions = this.#sessions;
-    const readiness = () => readinessChecks({ store, sessions, refusal: () => connections.refusal });
-    const sources: Omit<MetricSources, "jobs" | "health"> = {
+    const readiness = () =>
+      readinessChecks({ store, isDraining: sessions.drain.hasBegun, refusal: () => connections.refusal });
+    const sources: Omit<MetricSources, "jobs" | "health" | "census"> = {
       jobRuns: this.#jobs.counts,
       build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
       limits,
@@ -634,11 +644,12 @@ export class Service {
     };
     return {
       readiness,
-      metrics: async (scraper) =>
+      metrics: async (isVisible) =>
         renderMetrics({
           ...sources,
           health: await this.#health.forMetrics(),
-          jobs: this.#jobs.forMetrics(scraper),
+          jobs: this.#jobs.forMetrics(isVisible),
+          census: this.#locks.census(store.table.allRequests()),
         }),
     };
   }
@@ -663,26 +674,18 @@ export class Service {
       ...this.#context,
       self: () => this.describeServer(),
       cluster,
-      saved: store.table("health"),
+      saved: store.map("health"),
       timers: this.#timers,
       batch: this.#batch,
     });
   }
 
-  #createBackups(): Backups | undefined {
-    const { serverName, log } = this.#context;
-    const { store, cluster } = this.#opened;
-    if (cluster?.role === "standby") return undefined;
-    const { records } = this.#jobs;
-    return new Backups({ sessions: this.#sessions, batch: this.#batch, store, records, serverName, log });
-  }
-
   #createAdministration(): Administration {
-    const { directory, storeKind: store, serverName: server, limits, clock, requestDrain } = this.#context;
+    const { directory, storeKind: store, serverName: server, limits, requestDrain } = this.#context;
     const where = directory === undefined ? {} : { directory };
     return new Administration({
       sessions: this.#sessions,
-      clock,
+      batch: this.#batch,
       daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
       health: this.#health,
       connectionCount: () => this.connections.size,
@@ -712,7 +715,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "administration" | "jobs" | "leases" | "history" | "backups">,
+  parts: Pick<NativeOptions, "sessions" | "dispatcher" | "leases">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, textSilenceMs, heartbeatMs } = limits;

@@ -12,7 +12,7 @@
  * @module
  */
 import { decodeRequest, encodeMessage } from "../../client/protocol/codec.ts";
-import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
+import type { Fault } from "../../client/protocol/codes.ts";
 import type {
   Checked,
   CheckedRequest,
@@ -22,19 +22,16 @@ import type {
   ServerMessage,
 } from "../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
-import type { Backups } from "../backup/backups.ts";
-import type { History } from "../history/queries.ts";
-import type { Jobs } from "../jobs/jobs.ts";
-import { assertNever } from "../runtime/assert.ts";
-import { epochMsOf } from "../runtime/clock.ts";
-import { type Access, isAccess } from "../auth/access.ts";
-import type { Administration, AdministrationVerb, Administrator } from "../session/administration.ts";
+import { heldLock } from "../lock/responses.ts";
+import { assert, assertNever } from "../runtime/assert.ts";
+import type { Access } from "../auth/access.ts";
+import { faultOf } from "../runtime/refusal.ts";
 import type { Leases } from "../session/leases.ts";
-import type { Forwarding, Session, SessionListener } from "../session/session.ts";
+import type { Forwarding, Session, SessionEffect, SessionListener } from "../session/session.ts";
 import type { ResumeOptions, Sessions } from "../session/sessions.ts";
-import type { WatchEffect, WatchEvent } from "../session/watches.ts";
-import type { Effect } from "../lock/commands.ts";
+import type { WatchEvent } from "../session/watches.ts";
 import { publicExplanation, publicGrants } from "../lock/paths.ts";
+import type { Dispatcher } from "./dispatcher.ts";
 import { NativeLeases } from "./native_leases.ts";
 import {
   type Channel,
@@ -50,11 +47,7 @@ import {
 
 export interface NativeOptions {
   readonly sessions: Sessions;
-  readonly administration: Administration;
-  readonly jobs: Jobs;
-  /** Absent if nothing is stored, as in the test server. */
-  readonly backups?: Backups | undefined;
-  readonly history: History;
+  readonly dispatcher: Dispatcher;
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
   readonly limits: HelloResponse["limits"];
@@ -102,18 +95,18 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   receive(frame: string): void {
     if (this.#isClosed) return;
     const request = decodeRequest(frame);
-    if ("fault" in request) this.#refuse(request.id, request.code, request.message);
+    if ("fault" in request) this.#refuse(request.id, request);
     else if (request.op === "hello") this.#hello(request);
     else if (this.#session) this.#execute(this.#session, request);
     else {
       const message = `Cannot ${request.op}: the first request on a connection must be hello.`;
-      this.#refuse(request.id, "BAD_REQUEST", message);
+      this.#refuse(request.id, { code: "BAD_REQUEST", message });
     }
   }
 
-  fail({ code, message }: Fault, close: CloseCode): void {
+  fail(fault: Fault, close: CloseCode): void {
     this.#endsWithConnection = false;
-    this.#refuse(null, code, message);
+    this.#refuse(null, fault);
     this.#channel.close(close);
   }
 
@@ -144,7 +137,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     return this.#channel.unsentBytes;
   }
 
-  onEffect(effect: Effect | WatchEffect): void {
+  onEffect(effect: SessionEffect): void {
+    assert(!this.#isClosed, "a closed connection receives no effects");
     if (effect.type === "event") return this.#channel.send(eventFrame(effect));
     const frame = encodeMessage(messageOf(effect, this.#options.sessions.store.guarantee));
     this.#channel.send(
@@ -154,7 +148,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   /** Decides when a response that etcd has not confirmed is replaced by "unavailable" [P-109]. */
-  #deliveryOf(effect: (Effect | WatchEffect) & { readonly request: number }): Delivery | undefined {
+  #deliveryOf(effect: SessionEffect & { readonly request: number }): Delivery | undefined {
     const { type, request: id } = effect;
     const waitEndsMs = this.#waitEndsMs.get(id);
     this.#waitEndsMs.delete(id);
@@ -195,77 +189,68 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     this.#channel.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
-  #hello({ id, version, accessKey, client, grace, resume, queryOnly }: Checked<"hello">): void {
+  #hello(hello: Checked<"hello">): void {
+    const { id, version, accessKey, resume } = hello;
     if (version !== PROTOCOL_VERSION) {
       const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}.`;
-      this.#refuse(id, "UNSUPPORTED", message);
+      this.#refuse(id, { code: "UNSUPPORTED", message });
       return this.#channel.close(CLOSE.protocol);
     }
     if (this.#session) {
-      return this.#refuse(id, "BAD_REQUEST", "This connection already has a session.");
+      return this.#refuse(id, { code: "BAD_REQUEST", message: "This connection already has a session." });
     }
-    const { sessions } = this.#options;
-    const access = sessions.gate.authenticate(accessKey, this.#channel.peer);
-    if (!isAccess(access)) {
-      return this.#channel.closeLater(encodeMessage({ id, ok: false, error: access }), CLOSE.policy);
+    try {
+      const access = this.#options.sessions.authenticator.authenticate(accessKey, this.#channel.peer);
+      if (resume) this.#resume(id, resume, access);
+      else this.#open(hello, access);
+    } catch (error) {
+      this.#refuseHello(id, faultOf(error));
     }
-    if (resume) return this.#resume(id, resume, access);
-    if (!this.#admit(id, access)) return;
-    const { transport } = this.#channel;
-    const options = { access, graceMs: grace, transport, isQueryOnly: queryOnly };
-    const refusal = sessions.refusal(this, options);
-    if (refusal) {
-      this.#refuse(id, refusal.code, refusal.message);
-      // Stay connected so that the client can retry without a grace period, unless the daemon is draining.
-      return refusal.code === "DRAINING" ? this.#channel.close(CLOSE.goingAway) : undefined;
+  }
+
+  #refuseHello(id: number, error: Fault): void {
+    if (error.code === "UNAUTHENTICATED") {
+      return this.#channel.closeLater(encodeMessage({ id, ok: false, error }), CLOSE.policy);
     }
-    const profile = clientProfile(this.#channel, client);
-    const session = this.#session = sessions.open(this, profile, options);
-    if (session) this.#sendHelloResponse(id, session, { secret: session.secret?.reveal() });
+    this.#refuse(id, error);
+    // After other errors the client may try again, for example with a new session or without a grace period.
+    if (error.code === "DRAINING") this.#channel.close(CLOSE.goingAway);
   }
 
   /** Applies the connection limits. If one is exceeded, rejects the hello, closes, and returns false. */
   #admit(id: number, { account }: Access, isResume = false): boolean {
     const limitError = this.#channel.admit(account, isResume);
     if (!limitError) return true;
-    this.#refuse(id, limitError.code, limitError.message);
+    this.#refuse(id, limitError);
     this.#channel.close(CLOSE.policy);
     return false;
   }
 
+  #open({ id, client, grace, queryOnly }: Checked<"hello">, access: Access): void {
+    if (!this.#admit(id, access)) return;
+    const options = { access, graceMs: grace, transport: this.#channel.transport, isQueryOnly: queryOnly };
+    const session = this.#session = this.#options.sessions.open(
+      this,
+      clientProfile(this.#channel, client),
+      options,
+    );
+    this.#sendHelloResponse(id, session, { secret: session.secret?.reveal() });
+  }
+
   #resume(id: number, resume: Resume, access: Access): void {
+    const { sessions } = this.#options;
     const options: ResumeOptions = { attempt: id, access, transport: this.#channel.transport };
-    const { sessions } = this.#options;
-    if (!this.#admit(id, options.access, sessions.resumable(resume, options) !== undefined)) return;
-    const session = sessions.resume(this, resume, options);
-    if (session && "code" in session) return this.#sendResumeFault(id, session);
-    if (session) return this.#onResumed(id, this.#session = session);
-    this.#refuseResume(id);
-  }
-
-  /**
-   * Rejects a resume. An unknown session, a wrong secret and a wrong subject all get the same error, so that
-   * an attacker cannot probe for sessions.
-   */
-  #refuseResume(id: number): void {
-    if (!this.#options.sessions.isShuttingDown) {
-      const message = "Session not found. It has ended, or belongs to another store.";
-      return this.#send({ id, ok: false, error: { code: "SESSION_GONE", message } });
-    }
-    this.#refuse(id, "DRAINING", "The server is shutting down. Retry, or use another server.");
-    this.#channel.close(CLOSE.goingAway);
-  }
-
-  #sendResumeFault(id: number, { code, message, lastResumeId }: Fault): void {
-    this.#send({ id, ok: false, error: { code, message, lastResumeId } });
-  }
-
-  #onResumed(id: number, session: Session): void {
-    const { sessions } = this.#options;
-    const { locks, waiting } = sessions.store.holdingsOf(session.id);
-    this.#sendHelloResponse(id, session, { resumed: true, locks, waiting, lost: session.lost });
-    const drainsInMs = sessions.drainsInMsFor(this);
-    if (drainsInMs !== undefined && !sessions.survivesDrain(session)) this.drain(drainsInMs);
+    if (!this.#admit(id, access, sessions.resumable(resume, options) !== undefined)) return;
+    const session = this.#session = sessions.resume(this, resume, options);
+    const locks = session.locks.allHeld().map((lock) => heldLock(lock, sessions.store.epochMs));
+    this.#sendHelloResponse(id, session, {
+      resumed: true,
+      locks,
+      waiting: session.locks.waitIds(),
+      lost: session.lost,
+    });
+    const drainsInMs = sessions.drain.remainingMs(this);
+    if (drainsInMs !== undefined && !sessions.drain.spares(session)) this.drain(drainsInMs);
   }
 
   #sendHelloResponse(
@@ -300,8 +285,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     });
   }
 
-  /** Handles connection-level and administrative requests, and forwards the rest to the session. */
+  /** Handles what concerns the connection, and passes the request on to the dispatcher. */
   #execute(session: Session, request: Exclude<CheckedRequest, Checked<"hello">>): void {
+    assert(session.listener === this, "a session executes only the requests of its current connection");
     const { id } = request;
     this.#endsWithConnection = this.#channel.isLocal === true;
     if (this.#unreported.size > 0 && "lock" in request) this.#unreported.delete(request.lock);
@@ -315,30 +301,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
         session.end();
         this.#send({ id, ok: true });
         return this.#channel.close(CLOSE.normal);
-      case "sessions":
-      case "kick":
-      case "status":
-      case "health":
-      case "forget":
-      case "drain": {
-        const administrator = this.#options.administration.authorize(session, request.op);
-        if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
-        return this.#executeAdmin(session, administrator, request);
-      }
-      case "jobPeriod":
-      case "startJob":
-      case "finishJob":
-      case "jobs":
-      case "pauseJob":
-      case "resumeJob":
-      case "removeJob":
-        return this.#respond(id, this.#options.jobs.execute(session, request));
-      case "history":
-      case "top":
-        return this.#respondLater(session, id, this.#options.history.execute(session.access, request));
-      case "backup":
-      case "restore":
-        return this.#transfer(session, request);
       case "lease":
       case "getLease":
       case "renewLease":
@@ -356,78 +318,19 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     }
   }
 
-  #transfer(session: Session, request: Checked<"backup"> | Checked<"restore">): void {
-    const { administration, backups } = this.#options;
-    const { id, op } = request;
-    const administrator = administration.authorize(session, op);
-    if ("code" in administrator) return this.#refuse(id, administrator.code, administrator.message);
-    if (!backups) return this.#refuse(id, "UNSUPPORTED", `Cannot run "${op}": this server stores nothing.`);
-    this.#respondLater(session, id, backups.execute(session, request));
-  }
-
-  /** Sends the result of an asynchronous operation, which never rejects. */
-  #respondLater(session: Session, id: number, pending: Promise<Fault | object>): void {
-    session.trackResponse(id);
-    void pending.then((result) => {
-      this.#channel.defer(() => {
-        session.pendingResponses.delete(id);
-        if (!this.#isClosed) this.#respond(id, result);
-      });
-    });
-  }
-
-  #respond(id: number, result: Fault | object): void {
-    if ("code" in result) this.#refuse(id, result.code, result.message);
-    else this.#send({ id, ok: true, ...result });
-  }
-
   #pong(id: number, { validForMs: validFor }: Session): void {
     const frame = encodeMessage({ id, ok: true, now: this.#wallMs, validFor });
     // Until the hello is confirmed, the journal may know the session only as detached.
     this.#channel.send(frame, { dueMs: Infinity, isPong: this.#isHelloSent });
   }
 
-  #executeAdmin(
-    session: Session,
-    administrator: Administrator,
-    request: CheckedRequest & { readonly op: Exclude<AdministrationVerb, "backup" | "restore"> },
-  ): void {
-    const { id } = request;
-    switch (request.op) {
-      case "sessions":
-        return this.#send({ id, ok: true, ...administrator.list(request) });
-      case "kick": {
-        const kicked = this.#options.sessions.find(request.session);
-        if (!kicked) {
-          return this.#refuse(
-            id,
-            "SESSION_GONE",
-            `Session "${request.session}" was not found.`,
-          );
-        }
-        // Respond first, because a client that kicks its own session closes this connection.
-        this.#send({ id, ok: true });
-        return administrator.kick(request);
-      }
-      case "status":
-        return this.#send({ id, ok: true, ...administrator.status() });
-      case "health":
-        return this.#respondLater(session, id, administrator.health());
-      case "forget":
-        return this.#respondLater(session, id, administrator.forget(request.server));
-      case "drain":
-        return this.#send({ id, ok: true, closesIn: administrator.drain() });
-    }
-  }
-
   /** The current Unix time in milliseconds, as reported to clients. */
   get #wallMs(): number {
-    const { clock } = this.#options.sessions;
-    return Math.round(epochMsOf(clock) + clock.now());
+    return Math.round(this.#options.sessions.store.epochMs + this.#now);
   }
 
-  #refuse(id: number | null, code: ErrorCode, message: string): void {
-    this.#send({ id, ok: false, error: { code, message } });
+  #refuse(id: number | null, { code, message, lastResumeId }: Fault): void {
+    this.#send({ id, ok: false, error: { code, message, lastResumeId } });
   }
 
   #send(message: ServerMessage): void {
@@ -444,7 +347,7 @@ function eventFrame({ watch, seq, event }: WatchEvent): string {
 }
 
 export function messageOf(
-  effect: Effect | Exclude<WatchEffect, WatchEvent>,
+  effect: Exclude<SessionEffect, WatchEvent>,
   guarantee: Guarantee,
 ): ServerMessage {
   switch (effect.type) {
@@ -493,6 +396,8 @@ export function messageOf(
       return { id: effect.request, ok: true, names: effect.names.map(publicExplanation) };
     case "listed":
       return { id: effect.request, ok: true, names: effect.names, next: effect.next };
+    case "result":
+      return { id: effect.request, ok: true, ...effect.fields };
     case "watching":
       return { id: effect.request, ok: true };
     case "resync":

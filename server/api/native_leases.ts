@@ -5,11 +5,13 @@
  * @module
  */
 import { encodeMessage } from "../../client/protocol/codec.ts";
-import type { Checked, CheckedRequest, ErrorBody } from "../../client/protocol/messages.ts";
-import { Refusal } from "../runtime/refusal.ts";
-import type { KeyHolder, Lease, Leases } from "../session/leases.ts";
-import type { Session } from "../session/session.ts";
+import type { ErrorBody } from "../../client/protocol/messages.ts";
+import { assert } from "../runtime/assert.ts";
+import { faultOf } from "../runtime/refusal.ts";
+import type { Leases } from "../session/leases.ts";
+import type { Caller, Session } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
+import type { Dispatcher, LeaseRequest, LeaseResult } from "./dispatcher.ts";
 import { type Channel, RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "./protocol_handler.ts";
 
 /**
@@ -19,20 +21,9 @@ import { type Channel, RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "./protocol_han
 const LONG_WAIT_MS = 1_000;
 const FIRST_RENEWAL_MS = 10_000;
 
-export type LeaseRequest = Extract<
-  CheckedRequest,
-  { op: "lease" | "getLease" | "renewLease" | "releaseLease" }
->;
-
-/** A successful request. `fields` builds the response when it is sent, and may throw a {@link Refusal}. */
-interface Outcome {
-  readonly fields: () => object;
-  /** The lease to withdraw if a cluster has to replace the response by "unavailable". */
-  readonly granted?: Lease;
-}
-
 export interface NativeLeasesOptions {
   readonly sessions: Sessions;
+  readonly dispatcher: Dispatcher;
   readonly leases: Leases;
   readonly limits: { readonly locksPerSessionMax: number };
 }
@@ -50,7 +41,7 @@ export class NativeLeases {
 
   /** Executes a request and sends its response later. */
   execute(session: Session, request: LeaseRequest): void {
-    const { id, op, key } = request;
+    const { id, op } = request;
     // A repeated id shares the response of the original.
     if (this.#pending.has(id)) return;
     const { locksPerSessionMax } = this.#options.limits;
@@ -62,12 +53,12 @@ export class NativeLeases {
     this.#pending.set(id, controller);
     // A drain refuses waits itself.
     if (op !== "lease") session.trackResponse(id);
-    const caller = { access: session.access, profile: session.client, signal: controller.signal, key };
+    const caller = { access: session.access, client: session.client, signal: controller.signal };
     // Leases run their own batches, so start after the current one.
-    void Promise.resolve().then(() => this.#run(caller, request)).catch(toOutcome).then((outcome) =>
+    void Promise.allSettled([Promise.resolve().then(() => this.#run(caller, request))]).then(([outcome]) =>
       this.#channel.defer(() => {
-        this.#pending.delete(id);
-        session.pendingResponses.delete(id);
+        assert(this.#pending.delete(id), "a lease request gets one response");
+        session.responded(id);
         this.#respond(request, outcome);
       })
     );
@@ -85,60 +76,35 @@ export class NativeLeases {
     for (const id of this.#pending.keys()) this.cancel(id);
   }
 
-  async #run(caller: KeyHolder & { readonly signal: AbortSignal }, request: LeaseRequest): Promise<Outcome> {
-    if (request.op === "lease") return await this.#acquire(caller, request);
-    const { leases } = this.#options;
-    if (request.op === "releaseLease") {
-      await leases.releaseByKey(caller, request);
-      return { fields: () => ({}) };
-    }
-    const lease = leases.find(caller, request);
-    if (request.op === "renewLease") await leases.renew(lease, request);
-    else await leases.confirm(lease);
-    return { fields: () => leases.describe(lease) };
-  }
-
-  async #acquire(
-    caller: KeyHolder & { readonly signal: AbortSignal },
-    { key: _key, keyGenerated, idempotencyKey, ...params }: Checked<"lease">,
-  ): Promise<Outcome> {
-    const { leases, sessions: { clock } } = this.#options;
+  async #run(caller: Caller & { readonly signal: AbortSignal }, request: LeaseRequest): Promise<LeaseResult> {
+    const { dispatcher, leases, sessions: { clock } } = this.#options;
     const sinceMs = clock.now();
-    const { lease, isNew } = await leases.acquire({ ...params, op: "acquire" }, {
-      ...caller,
-      idempotencyKey,
-      isKeyGenerated: keyGenerated,
-    });
-    if (isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(lease, FIRST_RENEWAL_MS);
-    return { fields: () => ({ ...leases.describe(lease), new: isNew }), granted: lease };
+    const { lease, isNew } = await dispatcher.callLease(caller, request);
+    if (lease && isNew && clock.now() - sinceMs > LONG_WAIT_MS) {
+      await leases.requireRenewal(lease, FIRST_RENEWAL_MS);
+    }
+    return { lease, isNew };
   }
 
-  #respond({ id, op }: LeaseRequest, { fields, granted }: Outcome): void {
+  /** Describes the lease only now, because it may have ended since the request completed. */
+  #respond({ id, op }: LeaseRequest, outcome: PromiseSettledResult<LeaseResult>): void {
     const { leases, sessions: { clock } } = this.#options;
+    const { lease, isNew } = outcome.status === "fulfilled" ? outcome.value : {};
     let frame: string;
     try {
-      frame = encodeMessage({ id, ok: true, ...fields() });
+      if (outcome.status === "rejected") throw outcome.reason;
+      frame = encodeMessage({ id, ok: true, ...lease && leases.describe(lease), new: isNew });
     } catch (error) {
-      if (!(error instanceof Refusal)) throw error;
-      frame = errorFrame(id, error.error);
+      frame = errorFrame(id, faultOf(error));
     }
     this.#channel.send(frame, {
       dueMs: clock.now() + (op === "lease" ? WAIT_SLACK_MS : RESPONSE_TIMEOUT_MS),
       replace(fault) {
-        if (granted) void Promise.resolve().then(() => leases.withdraw(granted));
+        if (lease && op === "lease") void Promise.resolve().then(() => leases.withdraw(lease));
         return errorFrame(id, fault);
       },
     });
   }
-}
-
-/** Defers an error to the response's batch, which also reports an unexpected one. */
-function toOutcome(error: unknown): Outcome {
-  return {
-    fields() {
-      throw error;
-    },
-  };
 }
 
 function errorFrame(

@@ -6,7 +6,8 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../client/protocol/messages.ts";
 import type { Access } from "../auth/access.ts";
-import type { Forwarding } from "../session/session.ts";
+import { Refusal } from "../runtime/refusal.ts";
+import type { Forwarding, Session, SessionListener } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
 import type { LockEvent } from "../lock/commands.ts";
 
@@ -112,6 +113,28 @@ export function clientProfile(
   client?: ClientProfile,
 ): ClientProfile | undefined {
   return transport === "in-process" ? client : { host: peer, ...client };
+}
+
+/** Opens the session of a client of the older protocols, within the connection limits. Throws a `Refusal`. */
+export function openSession(
+  sessions: Sessions,
+  { listener, channel, client, access }: {
+    readonly listener: SessionListener;
+    readonly channel: Channel;
+    readonly client: ClientProfile;
+    readonly access: Access;
+  },
+): Session {
+  const limitError = channel.admit(access.account);
+  if (limitError) throw new Refusal(limitError);
+  return sessions.open(listener, clientProfile(channel, client), { access, transport: channel.transport });
+}
+
+/** Sends the `frame` that tells a client why it gets no session, and closes the connection. */
+export function sendAndClose(channel: Channel, frame: string, { code }: Fault): void {
+  if (code === "UNAUTHENTICATED") return channel.closeLater(frame, CLOSE.policy);
+  channel.send(frame);
+  channel.close(code === "DRAINING" ? CLOSE.goingAway : CLOSE.policy);
 }
 
 /** The server side of one protocol on one connection. */

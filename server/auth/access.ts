@@ -1,14 +1,12 @@
 /**
- * Authentication and permissions. Every API authenticates requests through the {@link Gate}. Permissions are
- * checked centrally in `session.ts` and `administration.ts`, and `redact` in `sessions.ts` removes what the
- * client may not read from responses.
+ * Who a client is. Every API identifies its clients through the {@link Authenticator}. `permissions.ts`
+ * decides what they may do, and `redaction.ts` what they may see.
  *
  * @module
  */
-import type { Fault } from "../../client/protocol/codes.ts";
 import type { ClientProfile } from "../../client/protocol/messages.ts";
 import { clientText, isAccessKeyText } from "../../client/protocol/text.ts";
-import { displayName } from "../lock/paths.ts";
+import { refuse } from "../runtime/refusal.ts";
 
 /** The permissions: see who holds a name, lock it, break other clients' locks, and administer the daemon. */
 export const PERMISSIONS = ["read", "acquire", "break", "admin"] as const;
@@ -48,22 +46,17 @@ export interface Access {
   allowsUnderPrefix(permission: Permission, prefix: string): boolean;
 }
 
-/** Why a request is not allowed. */
-export type Denial = Fault<"DENIED">;
-
-/**
- * Why authentication failed. The message is the same for every wrong access key, so guessing reveals nothing.
- */
-export type Unauthenticated = Fault<"UNAUTHENTICATED">;
-
 /** Authenticates clients by access key. */
-export interface Gate {
+export interface Authenticator {
   /** Whether clients without an access key have any permissions. */
   readonly allowsAnonymous: boolean;
   /** When the next access key expires, in Unix milliseconds, or Infinity if none does. */
   readonly nextExpiryWallMs: number;
-  /** Authenticates an access key, or an anonymous client if there is none. `peer` is the client's address. */
-  authenticate(accessKey: string | undefined, peer?: string): Access | Unauthenticated;
+  /**
+   * Authenticates an access key, or an anonymous client if there is none. `peer` is the client's address.
+   * Throws a {@link Refusal}, which is the same for every wrong key, so that guessing reveals nothing.
+   */
+  authenticate(accessKey: string | undefined, peer?: string): Access;
   /** Whether the subject has a valid access key. */
   knows(subject: string): boolean;
 }
@@ -83,12 +76,12 @@ export const KEY_REVOKED = "the access key was revoked or has expired";
  * Identifies the owner of a restored session, which may do nothing until its client has authenticated. Its
  * key is unknown, so the access ends with the subject's last key.
  */
-export function accessOfRestored(gate: Gate, subject: string, account: string): Access {
+export function accessOfRestored(authenticator: Authenticator, subject: string, account: string): Access {
   return {
     subject,
     account,
     get ended() {
-      return gate.knows(subject) ? undefined : KEY_REVOKED;
+      return authenticator.knows(subject) ? undefined : KEY_REVOKED;
     },
     allows: () => false,
     allowsUnderPrefix: () => false,
@@ -96,7 +89,7 @@ export function accessOfRestored(gate: Gate, subject: string, account: string): 
 }
 
 /** Admits all clients, and ignores access keys. */
-export const OPEN_GATE: Gate = Object.freeze({
+export const NO_AUTHENTICATION: Authenticator = Object.freeze({
   allowsAnonymous: true,
   nextExpiryWallMs: Infinity,
   knows: () => true,
@@ -110,33 +103,10 @@ export function callerText({ subject }: Access, client: ClientProfile | undefine
   return subject === OPEN_ACCESS.subject ? profile : `${profile} as ${subject}`;
 }
 
-/** Whether authentication succeeded. */
-export function isAccess(who: Access | Unauthenticated): who is Access {
-  return "allows" in who;
-}
-
-/**
- * Returns a DENIED error unless `access` has the permission for `name`. The message starts with `cannot`,
- * such as `Cannot lock`, followed by the name.
- */
-export function checkPermission(
-  access: Access,
-  { permission, name, cannot }: {
-    readonly permission: Permission;
-    readonly name: string;
-    readonly cannot: string;
-  },
-): Denial | undefined {
-  if (access.allows(permission, name)) return undefined;
-  const [what, scope] = name === WHOLE_DAEMON ? ["", ""] : [` "${displayName(name)}"`, " for this name"];
-  const state = access.ended ?? `${access.subject} lacks the ${permission} permission${scope}`;
-  return { code: "DENIED", message: `${cannot}${what}: ${state}.` };
-}
-
 const BEARER_SUBPROTOCOL = "bearer.";
 
 /**
- * Authenticates an HTTP request; `peer` is its address, for the log.
+ * Authenticates an HTTP request; `peer` is its address, for the log. Throws a {@link Refusal}.
  *
  * The access key is read from `Authorization: Bearer …` (RFC 6750 section 2.1), never from the URL, which
  * leaks into logs, browser history and `Referer` headers. Browsers cannot set headers on a WebSocket
@@ -144,16 +114,15 @@ const BEARER_SUBPROTOCOL = "bearer.";
  */
 export function accessOf(
   request: { readonly headers: Headers },
-  gate: Gate,
+  authenticator: Authenticator,
   peer?: string,
-): Access | Unauthenticated {
+): Access {
   const accessKey = accessKeyOf(request.headers);
   if (!request.headers.has("authorization") || isAccessKeyText(accessKey ?? "")) {
-    return gate.authenticate(accessKey, peer);
+    return authenticator.authenticate(accessKey, peer);
   }
   // Other schemes and invalid access keys must not count as anonymous.
-  const message = "Authentication failed: expected the header Authorization: Bearer ACCESS_KEY.";
-  return { code: "UNAUTHENTICATED", message };
+  refuse("UNAUTHENTICATED", "Authentication failed: expected the header Authorization: Bearer ACCESS_KEY.");
 }
 
 /** Returns the access key that {@link accessOf} checks. */

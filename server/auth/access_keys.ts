@@ -14,14 +14,14 @@ import { isAccessKeyText } from "../../client/protocol/text.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { isSubtreeName } from "../lock/paths.ts";
+import { refuse } from "../runtime/refusal.ts";
 import {
   type Access,
-  type Gate,
+  type Authenticator,
   KEY_REVOKED,
   type Permission,
   PERMISSIONS,
   type Rule,
-  type Unauthenticated,
 } from "./access.ts";
 
 /** The map key of the entry for anonymous clients. */
@@ -30,13 +30,13 @@ const BLINDING_KEY_BYTES = 32;
 /** Authentication failures are logged at most once per interval. */
 const FAILURE_LOG_INTERVAL_MS = 1_000;
 
-export interface AccessKeyGateOptions {
+export interface KeyAuthenticatorOptions {
   readonly clock: Clock;
   readonly log: Log;
 }
 
 /** Authenticates clients by the access keys of one file. */
-export class AccessKeyGate implements Gate {
+export class KeyAuthenticator implements Authenticator {
   readonly #clock: Clock;
   readonly #log: Log;
   /** Entries are indexed by an HMAC under this random key, so lookup timing reveals nothing about them. */
@@ -47,7 +47,7 @@ export class AccessKeyGate implements Gate {
   #refusedCount = 0;
   #loggedMs = -Infinity;
 
-  constructor(entries: readonly AccessKeyEntry[], { clock, log }: AccessKeyGateOptions) {
+  constructor(entries: readonly AccessKeyEntry[], { clock, log }: KeyAuthenticatorOptions) {
     this.#clock = clock;
     this.#log = log;
     this.load(entries);
@@ -86,7 +86,7 @@ export class AccessKeyGate implements Gate {
     return (this.#lastWallMs.get(subject) ?? 0) > this.#clock.wallMs();
   }
 
-  authenticate(accessKey: string | undefined, peer?: string): Access | Unauthenticated {
+  authenticate(accessKey: string | undefined, peer?: string): Access {
     // A short key is probably a guessable password, so reject it even if its digest is in the file.
     const isPlausible = accessKey === undefined || accessKey.length >= ACCESS_KEY_BYTES_MIN;
     const key = accessKey === undefined ? ANONYMOUS_KEY : this.#blind(accessKeyDigest(accessKey));
@@ -99,7 +99,7 @@ export class AccessKeyGate implements Gate {
     const message = accessKey === undefined
       ? "Authentication required: provide an access key."
       : "Authentication failed: the access key is unknown or has expired.";
-    return { code: "UNAUTHENTICATED", message };
+    refuse("UNAUTHENTICATED", message);
   }
 
   /** Returns the entry for a blinded digest, unless it has expired. */
@@ -152,18 +152,18 @@ const OTHERS_READ_OR_WRITE = 0o006;
 const GROUP_WRITES = 0o020;
 
 export interface AccessKeysSource {
-  readonly gate: AccessKeyGate;
+  readonly authenticator: KeyAuthenticator;
   /**
-   * Reloads the file (see {@link AccessKeyGate.load}). On failure, throws an {@link AccessKeysFileError} and
-   * keeps the old entries.
+   * Reloads the file (see {@link KeyAuthenticator.load}). On failure, throws an {@link AccessKeysFileError}
+   * and keeps the old entries.
    */
   reload(): boolean;
 }
 
 /** Loads an access keys file. Throws an {@link AccessKeysFileError} if it is unreadable or invalid. */
-export function openAccessKeyGate(path: string, options: AccessKeyGateOptions): AccessKeysSource {
-  const gate = new AccessKeyGate(readAccessKeysFile(path, options.log), options);
-  return { gate, reload: () => gate.load(readAccessKeysFile(path, options.log)) };
+export function openAccessKeys(path: string, options: KeyAuthenticatorOptions): AccessKeysSource {
+  const authenticator = new KeyAuthenticator(readAccessKeysFile(path, options.log), options);
+  return { authenticator, reload: () => authenticator.load(readAccessKeysFile(path, options.log)) };
 }
 
 function readAccessKeysFile(path: string, log: Log): AccessKeyEntry[] {

@@ -4,16 +4,16 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
-import { BACKUP_CHUNK_BYTES, LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
+import { BACKUP_CHUNK_BYTES } from "../../client/protocol/limits.ts";
 import type { BackupSummary, Checked, ResponseByOperation } from "../../client/protocol/messages.ts";
+import { isSubtreeName } from "../lock/paths.ts";
+import { withoutSlot } from "../lock/slot_names.ts";
+import type { LockTable } from "../lock/table.ts";
 import type { Log } from "../runtime/log.ts";
-import { OPEN_ACCESS } from "../auth/access.ts";
-import { Refusal } from "../runtime/refusal.ts";
-import type { AdminCaller } from "../session/administration.ts";
-import { executeOnce, type SessionContext } from "../session/async_session.ts";
+import { Refusal, refuse } from "../runtime/refusal.ts";
 import type { JobStore } from "../jobs/records.ts";
-import type { MemoryStore } from "../store/memory_store.ts";
+import { auditFields, type Caller } from "../session/session.ts";
+import type { Sessions } from "../session/sessions.ts";
 import { type Backup, BACKUP_BYTES_MAX, decodeBackup, encodeBackup, floorAfter } from "./format.ts";
 
 /** How many held locks a response names. */
@@ -21,8 +21,8 @@ const HELD_NAMES_MAX = 100;
 
 type Response<O extends "backup" | "restore"> = Omit<ResponseByOperation[O], "id" | "ok">;
 
-export interface BackupsOptions extends SessionContext {
-  readonly store: MemoryStore;
+export interface BackupsOptions {
+  readonly sessions: Sessions;
   readonly records: JobStore;
   readonly serverName: string;
   readonly log: Log;
@@ -32,36 +32,35 @@ export class Backups {
   readonly #options: BackupsOptions;
   /** A file is larger than a frame, so each session can have one transfer in progress in each direction. */
   readonly #downloads = new WeakMap<
-    AdminCaller,
+    Caller,
     { readonly file: Buffer; readonly summary: BackupSummary }
   >();
-  readonly #uploads = new WeakMap<AdminCaller, { readonly chunks: Buffer[]; size: number }>();
-  #isWorking = false;
+  readonly #uploads = new WeakMap<Caller, { readonly chunks: Buffer[]; size: number }>();
 
   constructor(options: BackupsOptions) {
     this.#options = options;
   }
 
-  /** Resolves to the response fields or an error, and never rejects. The caller must be an administrator. */
+  /** Resolves to the response fields, or rejects with a {@link Refusal}. */
   async execute(
-    caller: AdminCaller,
+    caller: Caller,
     request: Checked<"backup"> | Checked<"restore">,
-  ): Promise<Response<"backup"> | Response<"restore"> | Fault> {
+  ): Promise<Response<"backup"> | Response<"restore">> {
     try {
       if (request.op === "backup") return await this.#download(caller, request);
       return await this.#upload(caller, request);
     } catch (error) {
-      if (error instanceof Refusal) return error.error;
+      if (error instanceof Refusal) throw error;
       this.#options.log.warn("backup.failed", { operation: request.op, error });
       const message = `The ${request.op} failed. Fix the error in the server log, then repeat the command.`;
-      return { code: "STORE_UNAVAILABLE", message };
+      refuse("STORE_UNAVAILABLE", message, { cause: error });
     }
   }
 
   /** Returns one chunk of the file. Offset 0 takes a new backup. */
-  async #download(caller: AdminCaller, { offset }: Checked<"backup">): Promise<Response<"backup">> {
+  async #download(caller: Caller, { offset }: Checked<"backup">): Promise<Response<"backup">> {
     if (offset === 0) {
-      const backup = await this.#exclusively(() => this.#read());
+      const backup = this.#read();
       this.#downloads.set(caller, { file: await encodeBackup(backup), summary: summarize(backup) });
       this.#audit("store.backup", caller, backup);
     }
@@ -74,7 +73,7 @@ export class Backups {
   }
 
   /** Receives one chunk of the file, and restores the backup after the last chunk. */
-  async #upload(caller: AdminCaller, request: Checked<"restore">): Promise<Response<"restore">> {
+  async #upload(caller: Caller, request: Checked<"restore">): Promise<Response<"restore">> {
     const { offset, data, more, force = false } = request;
     if (offset === 0) this.#uploads.set(caller, { chunks: [], size: 0 });
     const upload = this.#uploads.get(caller);
@@ -88,35 +87,22 @@ export class Backups {
     if (more) return {};
     this.#uploads.delete(caller);
     const backup = await decodeBackup(Buffer.concat(upload.chunks));
-    await this.#exclusively(() => this.#restore(backup, force));
+    this.#restore(backup, force);
     this.#audit("store.restore", caller, backup);
     return { summary: summarize(backup) };
   }
 
-  async #read(): Promise<Backup> {
-    const { sessions: { clock }, store, records, serverName: server } = this.#options;
+  #read(): Backup {
+    const { sessions: { clock, store }, records, serverName: server } = this.#options;
     if (!store.available) refuse("STORE_UNAVAILABLE", "The store is unavailable. Retry later.");
-    const held = await this.#heldNames();
+    const held = heldNames(store.table);
     const [token, values, jobs] = [store.raiseTokens(0), [...store.values.export()], records.list()];
     return { server, created: Math.round(clock.wallMs()), token, held, values, jobs };
   }
 
-  async #heldNames(): Promise<string[]> {
-    const held: string[] = [];
-    let after: string | null = "";
-    while (after !== null) {
-      const query: Omit<Checked<"list">, "id"> = { op: "list", prefix: "", after, limit: LIST_NAMES_MAX };
-      const { names, next } = await executeOnce(this.#options, { access: OPEN_ACCESS }, "listed", query);
-      for (const { name, heldCount } of names) if (heldCount > 0) held.push(name);
-      after = next;
-    }
-    return held;
-  }
-
-  async #restore(backup: Backup, isForced: boolean): Promise<void> {
-    const { sessions: { clock }, store, records } = this.#options;
-    const target = await this.#read();
-    checkTarget(target, backup);
+  #restore(backup: Backup, isForced: boolean): void {
+    const { sessions: { clock, store }, records } = this.#options;
+    checkTarget(this.#read(), backup);
     if (backup.held.length > 0 && !isForced) {
       const names = listNames(backup.held);
       refuse(
@@ -124,9 +110,6 @@ export class Backups {
         `Cannot restore: these locks were held during the backup, and will be free: ${names}. ` +
           "Make sure that their holders have stopped, then add --force.",
       );
-    }
-    if (store.lockCount > 0) {
-      refuse("BUSY", "Cannot restore: a client has taken a lock. Stop all clients, and repeat the command.");
     }
     store.raiseTokens(floorAfter(backup, clock.wallMs()));
     for (const [fileName, value] of backup.values) store.values.import(fileName, value);
@@ -137,20 +120,15 @@ export class Backups {
     }
   }
 
-  async #exclusively<T>(work: () => Promise<T>): Promise<T> {
-    if (this.#isWorking) refuse("BUSY", "Another backup or restore is in progress. Retry later.");
-    this.#isWorking = true;
-    try {
-      return await work();
-    } finally {
-      this.#isWorking = false;
-    }
-  }
-
-  #audit(event: string, { id: session, client, access: { subject } }: AdminCaller, backup: Backup): void {
+  #audit(event: string, caller: Caller, backup: Backup): void {
     const { values, jobs, heldCount } = summarize(backup);
-    this.#options.sessions.audit(event, { session, subject, client, values, jobs, heldCount });
+    this.#options.sessions.audit(event, { ...auditFields(caller), values, jobs, heldCount });
   }
+}
+
+function heldNames({ resources }: LockTable): string[] {
+  const held = [...resources.values()].filter(({ held, name }) => held.size > 0 && !isSubtreeName(name));
+  return [...new Set(held.map(({ name }) => withoutSlot(name)))].sort();
 }
 
 /** Throws unless the target is empty, or has only what an interrupted restore of this backup has left. */
@@ -190,8 +168,4 @@ function listNames(names: readonly string[]): string {
 
 function refuseOffset(offset: number): never {
   refuse("BAD_REQUEST", `This session has no transfer at offset ${offset}. Start again from the beginning.`);
-}
-
-function refuse(code: ErrorCode, message: string): never {
-  throw new Refusal({ code, message });
 }

@@ -96,7 +96,7 @@ export async function serve(
       log,
       audit,
       fetchWebhook: tracing && fetchSecretUrl,
-      extraObservers: tracing ? [tracing] : [],
+      tracing,
       onBroken,
     });
     audit.record("daemon.start", { version: SOFTWARE_VERSION, pid: Deno.pid });

@@ -18,7 +18,7 @@
  * @module
  */
 import { createSecureContext } from "node:tls";
-import type { EtcdMemberHealth, Guarantee, ServerHealth } from "../../client/protocol/messages.ts";
+import type { EtcdMemberHealth, ServerHealth } from "../../client/protocol/messages.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
@@ -50,7 +50,7 @@ import {
   TERM_BYTES,
 } from "../store/election.ts";
 import { JournalDamagedError } from "../store/journal/codec.ts";
-import { MemoryStore } from "../store/memory_store.ts";
+import { Store } from "../store/store.ts";
 import { Forwarder, isLocalRequest } from "./forwarder.ts";
 import { Proxies } from "./proxy.ts";
 import { Standbys } from "./standbys.ts";
@@ -515,7 +515,12 @@ export class ClusterNode {
       },
     };
     const service = await Service.open({ ...this.#context, history: undefined }, (parts) => ({
-      store: new StandbyStore({ ...parts, clock, limits }, this.#options.election.guarantee, outage),
+      store: new Store({
+        ...parts,
+        clock,
+        limits,
+        standby: { guarantee: this.#options.election.guarantee, outage },
+      }),
       keySecret: new Uint8Array(),
       replication,
       cluster: { role: "standby", outage: () => this.#own?.service ? undefined : outage() },
@@ -554,29 +559,5 @@ export class ClusterNode {
   #background(work: Promise<unknown>): void {
     const task: Promise<unknown> = work.catch(this.#context.onBroken).finally(() => this.#tasks.delete(task));
     this.#tasks.add(task);
-  }
-}
-
-/** The store of the idle service. It stays empty, and reports the health of the cluster. */
-class StandbyStore extends MemoryStore {
-  override readonly guarantee: Guarantee;
-  readonly #outage: () => string | undefined;
-
-  constructor(
-    options: ConstructorParameters<typeof MemoryStore>[0],
-    guarantee: Guarantee,
-    outage: () => string | undefined,
-  ) {
-    super(options);
-    this.guarantee = guarantee;
-    this.#outage = outage;
-  }
-
-  override get available(): boolean {
-    return this.#outage() === undefined;
-  }
-
-  override get problem(): string | undefined {
-    return this.#outage();
   }
 }

@@ -42,16 +42,13 @@ import {
 import { assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import { randomString } from "../runtime/random_string.ts";
+import { SHUTTING_DOWN } from "../runtime/refusal.ts";
 import { SESSION_ID_BYTES } from "../service.ts";
 
 /** How often proxies check their deadlines and try to reconnect. */
 const TICK_MS = 100;
 /** A holder is confirmed this often, so that most of its validity period is left for a failover. */
 const PINGS_PER_VALIDITY = 10;
-const DRAINING: Fault = {
-  code: "DRAINING",
-  message: "The server is shutting down. Retry, or use another server.",
-};
 
 export interface ProxiesOptions {
   /** This daemon's id. */
@@ -199,7 +196,7 @@ class Proxy implements ProtocolHandler {
   }
 
   #start(): void {
-    if (this.#proxies.isDraining) return this.#reject(DRAINING, CLOSE.goingAway);
+    if (this.#proxies.isDraining) return this.#reject(SHUTTING_DOWN, CLOSE.goingAway);
     this.#state = "serving";
     this.#proxies.add(this);
     this.#connect();
@@ -375,7 +372,7 @@ class Proxy implements ProtocolHandler {
     if (
       this.#proxies.isDraining && request.Command === COMMAND.acquire && !this.#held.has(request.LockName)
     ) {
-      return this.#respond(internalError(DRAINING));
+      return this.#respond(internalError(SHUTTING_DOWN));
     }
     pending.sentMs = this.#options.clock.now();
     this.#lastId++;

@@ -1,11 +1,10 @@
 /**
- * Executes `history` and `top`: checks the permission, queries this daemon and its standbys, and merges the
+ * Executes `history` and `top`: queries this daemon and its standbys, and merges the
  * results. See `docs/internals/design/0048-history.md`.
  *
  * @module
  */
 import { Buffer } from "node:buffer";
-import type { Fault } from "../../client/protocol/codes.ts";
 import type {
   Checked,
   HistoryCoverage,
@@ -16,8 +15,8 @@ import type {
   TopPage,
 } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import { refuse } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
-import { type Access, OPEN_ACCESS } from "../auth/access.ts";
 import type { HistoryStorage, Query, QueryResult, RecordedEntry } from "./entries.ts";
 import { Ranking } from "./ranking.ts";
 import { HEARTBEAT_MS, type HistoryRecorder } from "./recorder.ts";
@@ -33,7 +32,7 @@ const TERMS_MAX = 100;
 export type HistoryRequest = Checked<"history"> | Checked<"top">;
 
 /** The start of a period in which a daemon of the cluster was active. */
-export type Term = Pick<ServerPeriod, "server" | "from">;
+export type PeriodStart = Pick<ServerPeriod, "server" | "from">;
 
 /** Resolves to the results of the standbys that respond in time. */
 export type QueryStandbys = (query: Query, timeoutMs: number) => Promise<QueryResult[]>;
@@ -45,8 +44,10 @@ export interface HistoryQueriesOptions {
   readonly serverName: string;
   readonly ageMsMax: number;
   readonly queryStandbys: QueryStandbys | undefined;
-  /** The recent terms. The table is journaled, so the active daemon knows whose history is missing. */
-  readonly terms: Map<string, Term>;
+  /**
+   * When the recent terms began. The map is journaled, so the active daemon knows whose history is missing.
+   */
+  readonly terms: Map<string, PeriodStart>;
 }
 
 export class HistoryQueries {
@@ -59,22 +60,22 @@ export class HistoryQueries {
     for (const key of [...terms.keys()].slice(0, -TERMS_MAX)) terms.delete(key);
   }
 
-  /** Resolves to the response, or to DENIED, BAD_REQUEST or LIMIT. */
-  async execute(access: Access, request: HistoryRequest): Promise<HistoryPage | TopPage | Fault> {
-    const refusal = refuseRequest(access, request);
-    if (refusal) return refusal;
+  /** Resolves to the response, or rejects with a `Refusal`. */
+  async execute(request: HistoryRequest, rules: Query["rules"]): Promise<HistoryPage | TopPage> {
+    const { since = 0, until = Infinity } = request;
+    if (since > until) refuse("BAD_REQUEST", 'Invalid field "since": it is after "until".');
     if (this.#running >= CONCURRENT_QUERIES_MAX) {
-      return { code: "LIMIT", message: "Too many history queries are running. Retry later." };
+      refuse("LIMIT", "Too many history queries are running. Retry later.");
     }
     this.#running++;
     try {
-      return await this.#execute(access, request);
+      return await this.#execute(request, rules);
     } finally {
       this.#running--;
     }
   }
 
-  async #execute(access: Access, request: HistoryRequest): Promise<HistoryPage | TopPage> {
+  async #execute(request: HistoryRequest, rules: Query["rules"]): Promise<HistoryPage | TopPage> {
     const { recorder, clock } = this.#options;
     const { op, name, since = 0, until = Infinity, limit } = request;
     const flushed = recorder.flush().then(() => true);
@@ -88,7 +89,7 @@ export class HistoryQueries {
       until: Math.min(until, now),
       now,
       limit: 2 * limit + 1,
-      rules: rulesOf(access),
+      rules,
     };
     const results = await this.#collect(query);
     const { periods, gaps } = this.#coverage(results, query);
@@ -147,39 +148,6 @@ export class HistoryQueries {
     const overlaps = ({ from, to }: Pick<HistoryGap, "from" | "to">) => to >= since && from <= until;
     return { periods: periods.filter(overlaps), gaps: gaps.filter(overlaps) };
   }
-}
-
-/** What a service needs to serve queries. */
-export type History = Pick<HistoryQueries, "execute">;
-
-/** Stands in for the history of a daemon that keeps none. */
-export const NO_HISTORY: History = {
-  execute: () =>
-    Promise.resolve({
-      code: "UNSUPPORTED",
-      message: "This server keeps no history. See its --history-size.",
-    }),
-};
-
-function refuseRequest(
-  access: Access,
-  { name, since = 0, until = Infinity }: HistoryRequest,
-): Fault | undefined {
-  if (since > until) return { code: "BAD_REQUEST", message: 'Invalid field "since": it is after "until".' };
-  const [prefix = ""] = name.split("*");
-  if (prefix === name ? access.allows("read", name) : access.allowsUnderPrefix("read", prefix)) {
-    return undefined;
-  }
-  const why = access.ended ?? `${access.subject} lacks the read permission for this name`;
-  return { code: "DENIED", message: `Cannot read the history of "${name}": ${why}.` };
-}
-
-/** See {@link Query.rules}. */
-function rulesOf(access: Access): Query["rules"] {
-  if (access.allows === OPEN_ACCESS.allows) return null;
-  const rules = access.rules?.filter(({ permission }) => permission === "read") ?? [];
-  const readsAll = rules.every(({ allows }) => allows) && rules.some(({ pattern }) => pattern === "");
-  return readsAll ? null : rules;
 }
 
 /**

@@ -7,6 +7,7 @@
  * @module
  */
 import type { HistoryBlocker, HistoryGap } from "../../client/protocol/messages.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
 import type { Ending } from "../lock/commands.ts";
 import { publicSessionId } from "../lock/minimum_hold.ts";
 import type { TableObserver } from "../lock/observer.ts";
@@ -32,7 +33,7 @@ export const HEARTBEAT_MS = 2_000;
 const ENTRIES_PER_SECOND = 1_200;
 const BUCKET_SIZE = 12_000;
 /** How much of the bucket an entry must leave for more important ones. */
-const BUCKET_RESERVE: Readonly<Record<Importance, number>> = {
+const BUCKET_HEADROOM: Readonly<Record<Importance, number>> = {
   [IMPORTANCE.routine]: 9_000,
   [IMPORTANCE.contended]: 6_000,
   [IMPORTANCE.notable]: 0,
@@ -47,7 +48,6 @@ export interface HistoryRecorderOptions {
   readonly storage: Pick<HistoryStorage, "write" | "endPeriod">;
   readonly clock: Clock;
   readonly serverName: string;
-  readonly lossLog: TableObserver;
   /**
    * Calls `write` once everything so far is known to have happened. In a cluster that is after the next
    * commit, or never: a deposed daemon must not record that it has expired a lock that is still held.
@@ -114,7 +114,7 @@ export class HistoryRecorder implements TableObserver {
     if (request.state === "held") progress.grantedMs = request.sinceMs;
   }
 
-  onConvert(lock: LockRequest, conversion?: Conversion): void {
+  onConvert(lock: LockRequest, _mode: Mode, conversion?: Conversion): void {
     this.onEnd(lock, { outcome: "converted" });
     const wait = conversion && this.#take(conversion);
     if (wait) this.#unwritten.set(lock, wait);
@@ -122,16 +122,14 @@ export class HistoryRecorder implements TableObserver {
   }
 
   onEnd(waiter: Waiter, ending: Ending): void {
-    const { clock, lossLog } = this.#options;
-    lossLog.onEnd(waiter, ending);
-    const now = clock.now();
+    const now = this.#options.clock.now();
     const progress = this.#take(waiter) ?? newProgress(waiter.sinceMs);
     const { key, requestedMs, restoredMs, wasBlocked } = progress;
     const importance = restoredMs === undefined
       ? importanceOf(ending.outcome, now - requestedMs, wasBlocked)
       : IMPORTANCE.notable;
     // A request that was written as unfinished must be completed, whatever the load.
-    if (key === undefined && this.#bucket <= BUCKET_RESERVE[importance]) {
+    if (key === undefined && this.#bucket <= BUCKET_HEADROOM[importance]) {
       if (this.#dropped === undefined || importance > this.#dropped) this.#dropped = importance;
       return;
     }

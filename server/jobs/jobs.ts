@@ -4,7 +4,6 @@
  *
  * @module
  */
-import type { Fault } from "../../client/protocol/codes.ts";
 import { scheduleText } from "../../client/protocol/job_text.ts";
 import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type {
@@ -14,20 +13,20 @@ import type {
   JobStart,
   ResponseByOperation,
 } from "../../client/protocol/messages.ts";
-import { OPERATIONS } from "../../client/protocol/operations.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import type { Effect, SessionId } from "../lock/commands.ts";
+import type { Visibility } from "../auth/redaction.ts";
+import type { Ending, SessionId } from "../lock/commands.ts";
+import type { TableObserver } from "../lock/observer.ts";
+import { requestOf, type Waiter } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
 import type { Notifier } from "../observe/notifier.ts";
-import { type Access, checkPermission } from "../auth/access.ts";
-import type { AdminCaller } from "../session/administration.ts";
-import type { JobOperation } from "../session/session.ts";
+import { INTERNAL_ERROR, Refusal, refuse } from "../runtime/refusal.ts";
+import type { Caller } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { JobStore, type StoredJob } from "./records.ts";
 import { nextAlert, notificationOf } from "./alerts.ts";
-import { JobError } from "./errors.ts";
 import {
   describeJob,
   expectedStart,
@@ -44,9 +43,8 @@ const PAGE_JOBS_MAX = 100;
 const PAGE_LENGTH_MAX = 200_000;
 /** How often the daemon looks for overdue jobs and dead holders, if `--notify-url` is set. */
 const WATCH_INTERVAL_MS = 10_000;
-/** The verbs of the operators' requests, for error messages and the audit log. */
-const VERBS = { pauseJob: "pause", resumeJob: "resume", removeJob: "remove" } as const;
 
+type JobOperation = "jobPeriod" | "startJob" | "finishJob" | "jobs" | "pauseJob" | "resumeJob" | "removeJob";
 export type JobRequest = Extract<CheckedRequest, { op: JobOperation }>;
 type JobResponse = { [O in JobOperation]: Omit<ResponseByOperation[O], "id" | "ok"> }[JobOperation];
 
@@ -62,7 +60,7 @@ export interface JobsOptions {
 }
 
 /** The scheduled jobs of one service. */
-export class Jobs {
+export class Jobs implements TableObserver {
   /** The outcomes that this daemon has recorded. */
   readonly counts = { succeeded: 0, failed: 0, interrupted: 0, "timed-out": 0, died: 0 };
   readonly records: JobStore;
@@ -74,8 +72,8 @@ export class Jobs {
     this.records = new JobStore(options.sessions.store);
   }
 
-  /** Returns the response fields or an error. */
-  execute(caller: AdminCaller, request: JobRequest): JobResponse | Fault {
+  /** Returns the response fields, or throws a {@link Refusal}. */
+  execute(caller: Caller, request: JobRequest, isVisible: Visibility): JobResponse {
     try {
       switch (request.op) {
         case "jobPeriod":
@@ -85,31 +83,32 @@ export class Jobs {
         case "finishJob":
           return this.#finish(caller, request);
         case "jobs":
-          return this.#list(caller.access, request);
+          return this.#list(request, isVisible);
         case "pauseJob":
         case "resumeJob":
           return this.#pauseOrResume(caller, request);
         case "removeJob":
-          return this.#remove(caller, request.name);
+          return this.#remove(request.name);
       }
     } catch (error) {
-      if (error instanceof JobError) return { code: error.code, message: error.message };
+      if (error instanceof Refusal) throw error;
       // A bug does not stop the daemon, because jobs change no locks.
       this.#options.log.error("job.internal_error", { error });
-      return { code: "INTERNAL", message: "Internal error. See the server log." };
+      throw new Refusal(INTERNAL_ERROR);
     }
   }
 
   /** Returns the jobs that a scraper may read, or none while the store is unavailable. */
-  forMetrics(access: Access): readonly Job[] {
+  forMetrics(isVisible: Visibility): readonly Job[] {
     if (!this.#options.sessions.store.available) return [];
-    return this.#readable(access).map((job) => this.#describe(job));
+    return this.#readable(isVisible).map((job) => this.#describe(job));
   }
 
   /** Records a run as timed out when its lock reaches `maxHold`, after which its holder no longer can. */
-  onEffect(effect: Effect): void {
-    if (effect.type !== "lost" || effect.reason !== "max-hold") return;
-    const holder = { name: effect.name, id: `${effect.session}.${effect.lock}` };
+  onEnd(waiter: Waiter, { outcome }: Ending): void {
+    if (outcome !== "max-hold") return;
+    const { session, id, entry } = requestOf(waiter);
+    const holder = { name: entry.resource.name, id: `${session.id}.${id}` };
     const record = this.records.read(holder.name)?.record;
     if (record?.holder === holder.id && isRunning(record)) {
       this.#recordOutcome({ outcome: "timed-out" }, holder);
@@ -130,14 +129,14 @@ export class Jobs {
     return { ...period, wait: Math.min(Math.max(0, period.next - now), WAIT_MS_MAX) };
   }
 
-  #start(caller: AdminCaller, request: Checked<"startJob">): JobStart {
+  #start(caller: Caller, request: Checked<"startJob">): JobStart {
     const { log, limits: { jobsMax } } = this.#options;
     const holder = this.#requireHolder(caller, request.lock);
     const { name } = holder;
     const stored = this.records.read(name);
     const { record, start } = startRun(stored, request, holder, this.#wallMs);
     if (!stored && this.records.size >= jobsMax) {
-      throw new JobError(
+      refuse(
         "LIMIT",
         `Cannot create job "${name}": the limit of ${jobsMax} jobs (--jobs-max) is reached. Remove retired jobs.`,
       );
@@ -157,7 +156,7 @@ export class Jobs {
     return start;
   }
 
-  #finish(caller: AdminCaller, request: Checked<"finishJob">): JobResponse {
+  #finish(caller: Caller, request: Checked<"finishJob">): JobResponse {
     this.#recordOutcome(request, this.#requireHolder(caller, request.lock));
     return { lock: request.lock };
   }
@@ -170,15 +169,10 @@ export class Jobs {
     this.#report({ ...stored, record });
   }
 
-  #list(access: Access, { prefix, after = "" }: Checked<"jobs">): JobResponse {
-    const { permission } = OPERATIONS.jobs;
-    if (!access.allowsUnderPrefix(permission, prefix)) {
-      const why = access.ended ?? `${access.subject} lacks the ${permission} permission for this prefix`;
-      throw new JobError("DENIED", `Cannot list jobs "${prefix}*": ${why}.`);
-    }
+  #list({ prefix, after = "" }: Checked<"jobs">, isVisible: Visibility): JobResponse {
     const jobs: Job[] = [];
     let length = 0;
-    for (const stored of this.#readable(access)) {
+    for (const stored of this.#readable(isVisible)) {
       if (stored.name <= after || !stored.name.startsWith(prefix)) continue;
       if (jobs.length === PAGE_JOBS_MAX || length > PAGE_LENGTH_MAX) return { jobs, next: jobs.at(-1)!.name };
       jobs.push(this.#describe(stored));
@@ -188,18 +182,15 @@ export class Jobs {
   }
 
   /** Returns the jobs that may be listed, in order of their names. */
-  #readable(access: Access): StoredJob[] {
-    return this.records.list()
-      .filter(({ name }) => access.allows(OPERATIONS.jobs.permission, name))
-      .sort((a, b) => a.name < b.name ? -1 : 1);
+  #readable(isVisible: Visibility): StoredJob[] {
+    return this.records.list().filter(({ name }) => isVisible(name)).sort((a, b) => a.name < b.name ? -1 : 1);
   }
 
   #describe(job: StoredJob): Job {
     return describeJob(this.#detectDeadHolder(job), this.#wallMs);
   }
 
-  #pauseOrResume(caller: AdminCaller, { op, name }: Checked<"pauseJob" | "resumeJob">): JobResponse {
-    this.#authorize(caller, op, name);
+  #pauseOrResume(caller: Caller, { op, name }: Checked<"pauseJob" | "resumeJob">): JobResponse {
     const stored = this.records.read(name);
     if (!stored) return { found: false };
     const isPaused = stored.pause?.state === "paused";
@@ -215,51 +206,32 @@ export class Jobs {
     return { found: true };
   }
 
-  #remove(caller: AdminCaller, name: string): JobResponse {
-    this.#authorize(caller, "removeJob", name);
+  #remove(name: string): JobResponse {
     const job = this.records.read(name);
     if (!job) return { removed: false };
     if (isRunning(this.#detectDeadHolder(job).record)) {
-      throw new JobError("BUSY", `Cannot remove job "${name}" while it is running.`);
+      refuse("BUSY", `Cannot remove job "${name}" while it is running.`);
     }
     this.records.remove(name);
     return { removed: true };
   }
 
-  /** Checks the permission for an operator's request, and audits the request. */
-  #authorize({ access, id: session, client }: AdminCaller, op: keyof typeof VERBS, name: string): void {
-    const verb = VERBS[op];
-    const denied = checkPermission(access, {
-      permission: OPERATIONS[op].permission,
-      name,
-      cannot: `Cannot ${verb} job`,
-    });
-    const fields = { session, subject: access.subject, client, name };
-    this.#options.sessions.audit(denied ? `denied.${op}` : `job.${verb}`, fields);
-    if (denied) throw new JobError(denied.code, denied.message);
-  }
-
   /** Describes the caller's lock. Throws unless the lock is held and excludes all other runs. */
-  #requireHolder({ id = "" }: AdminCaller, lock: number): Holder {
-    const { sessions } = this.#options;
-    const session = sessions.find(id);
-    const held = session && sessions.store.holdingOf(session.id, lock);
-    if (!held) throw new JobError("NOT_HELD", `Cannot use lock ${lock}: this session does not hold it.`);
-    if (held.mode !== "EX" || held.all || held.slot !== undefined) {
-      throw new JobError(
-        "BAD_REQUEST",
-        'A job requires a lock on a single name in mode EX, without "slots".',
-      );
+  #requireHolder({ id }: Caller, lock: number): Holder {
+    const held = id && this.#options.sessions.store.table.lockOf({ session: id, lock });
+    if (!held) refuse("NOT_HELD", `Cannot use lock ${lock}: this session does not hold it.`);
+    const { entry: { resource: { name }, mode, token }, entries, command, session: { client } } = held;
+    if (mode !== "EX" || entries.length > 1 || command.slots !== undefined) {
+      refuse("BAD_REQUEST", 'A job requires a lock on a single name in mode EX, without "slots".');
     }
-    const by = clientText(session.client, `session ${id}`);
-    return { name: held.name, token: held.token, id: `${id}.${lock}`, by, host: session.client?.host };
+    return { name, token, id: `${id}.${lock}`, by: clientText(client, `session ${id}`), host: client?.host };
   }
 
   /** Shows an unfinished run as dead if its lock has ended. Only the job's next holder may write that. */
   #detectDeadHolder(job: StoredJob): StoredJob {
     const { store } = this.#options.sessions;
     const [id = "", lock] = job.record.holder?.split(".") ?? [];
-    const isHeld = store.holdingOf(id as SessionId, Number(lock));
+    const isHeld = store.table.lockOf({ session: id as SessionId, lock: Number(lock) });
     return isHeld ? job : { ...job, record: withDeadHolder(job.record) };
   }
 

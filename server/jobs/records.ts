@@ -1,5 +1,5 @@
 /**
- * Job records, and the tables of the journal that keep them.
+ * Job records, and the maps of the journal that keep them.
  *
  * @module
  */
@@ -70,9 +70,9 @@ export class JobStore {
   readonly #records: Map<string, JobRecord>;
   readonly #notes: Map<string, JobNotes>;
 
-  constructor(store: { table<T>(name: string): Map<string, T> }) {
-    this.#records = store.table("jobs");
-    this.#notes = store.table("job-notes");
+  constructor(store: { map<T>(name: string): Map<string, T> }) {
+    this.#records = store.map("jobs");
+    this.#notes = store.map("job-notes");
   }
 
   get size(): number {

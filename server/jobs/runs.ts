@@ -18,9 +18,9 @@ import type {
 } from "../../client/protocol/messages.ts";
 import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
+import { refuse } from "../runtime/refusal.ts";
 import type { ExpectedStart, JobProgress, JobRecord, StoredJob } from "./records.ts";
 import { postdatedText } from "./alerts.ts";
-import { JobError } from "./errors.ts";
 import { type Period, periodAt, readSchedule } from "./schedule.ts";
 
 const RUNS_MAX = 10;
@@ -57,7 +57,7 @@ interface Invocation {
   readonly skewMs: number;
 }
 
-/** Finds the period to which a request belongs [P-107]. Throws a {@link JobError}. */
+/** Finds the period to which a request belongs [P-107]. Throws a `Refusal`. */
 export function readInvocation(request: Omit<Checked<"jobPeriod">, "id" | "op">, wallMs: number): Invocation {
   const schedule = readSchedule(request, wallMs);
   const { now = wallMs, waited = 0 } = request;
@@ -65,7 +65,7 @@ export function readInvocation(request: Omit<Checked<"jobPeriod">, "id" | "op">,
   if (Math.abs(skewMs) > CLOCK_SKEW_MS_MAX) {
     const minutes = Math.round(Math.abs(skewMs) / 60_000);
     const direction = skewMs > 0 ? "ahead of" : "behind";
-    throw new JobError(
+    refuse(
       "BAD_REQUEST",
       `Cannot start the job: this host's clock is ${minutes} minutes ${direction} the server's. Synchronize the clocks.`,
     );
@@ -247,7 +247,7 @@ export function finishRun(
 ): JobRecord {
   const [started, ...earlier] = old?.runs ?? [];
   if (old?.holder !== id || started === undefined) {
-    throw new JobError("BAD_REQUEST", `Cannot finish job "${name}": this lock has not started a run.`);
+    refuse("BAD_REQUEST", `Cannot finish job "${name}": this lock has not started a run.`);
   }
   if (!isRunning(old)) return old;
   const run = { ...started, outcome, exitCode, duration: Math.max(0, wallMs - started.start) };

@@ -12,7 +12,7 @@ import { SCHEDULE_SEPARATOR } from "../../client/protocol/job_text.ts";
 import { LIFE_MS_MIN } from "../../client/protocol/limits.ts";
 import type { Checked, JobSchedule } from "../../client/protocol/messages.ts";
 import { getOrCreate } from "../runtime/portable.ts";
-import { JobError } from "./errors.ts";
+import { refuse } from "../runtime/refusal.ts";
 
 const { h: HOUR_MS, d: DAY_MS } = MS_BY_UNIT;
 /** Fixed periods are counted from Monday, 5 January 1970, so that weeks start on Mondays. */
@@ -34,7 +34,7 @@ export interface Period {
 
 type ScheduleFields = Pick<Checked<"jobPeriod">, "schedule" | "every" | "tz" | "localTz">;
 
-/** Validates a schedule, and normalizes its spelling for comparisons. Throws a {@link JobError}. */
+/** Validates a schedule, and normalizes its spelling for comparisons. Throws a `Refusal`. */
 export function readSchedule(request: ScheduleFields, wallMs: number): JobSchedule {
   const { schedule = "", every } = request;
   if (every !== undefined) return { every: checkedPeriod(every), tz: readZone(request, []) };
@@ -43,15 +43,15 @@ export function readSchedule(request: ScheduleFields, wallMs: number): JobSchedu
   const expressions = [...new Set(lines.map((line) => line.replace(ZONE_PREFIX, "")))].sort();
   const interval = expressions.find((expression) => expression.startsWith("@every"));
   if (interval !== undefined) {
-    if (expressions.length > 1) throw invalidSchedule(schedule, "@every cannot be combined with others");
+    if (expressions.length > 1) refuseSchedule(schedule, "@every cannot be combined with others");
     return { every: checkedPeriod(readInterval(interval)), tz };
   }
   for (const expression of expressions) checkExpression(expression, tz, wallMs);
   return { schedule: expressions.join(`${SCHEDULE_SEPARATOR} `), tz };
 }
 
-function invalidSchedule(schedule: string, why: string, options?: ErrorOptions): JobError {
-  return new JobError("BAD_REQUEST", `Invalid schedule "${schedule}": ${why}.`, options);
+function refuseSchedule(schedule: string, why: string, options?: ErrorOptions): never {
+  refuse("BAD_REQUEST", `Invalid schedule "${schedule}": ${why}.`, options);
 }
 
 /** Returns the zone that the caller has named, or else the zone of the caller's host. */
@@ -59,7 +59,7 @@ function readZone({ tz, localTz = "UTC" }: ScheduleFields, prefixZones: readonly
   const named = tz === undefined ? prefixZones : [tz, ...prefixZones];
   const [zone, other] = new Set(named.map((name) => canonicalZone(name, `time zone "${name}"`)));
   if (other !== undefined) {
-    throw new JobError("BAD_REQUEST", `The schedule has two time zones, ${zone} and ${other}. Specify one.`);
+    refuse("BAD_REQUEST", `The schedule has two time zones, ${zone} and ${other}. Specify one.`);
   }
   return zone ?? canonicalZone(localTz, `this host's time zone "${localTz}"`);
 }
@@ -67,13 +67,13 @@ function readZone({ tz, localTz = "UTC" }: ScheduleFields, prefixZones: readonly
 function canonicalZone(zone: string, subject: string): string {
   const remedy = "Set --tz (tz in code) to a name such as Europe/Berlin.";
   if (/^[a-z]{3}$/i.test(zone) && !UNAMBIGUOUS_ABBREVIATIONS.includes(zone.toUpperCase())) {
-    throw new JobError("BAD_REQUEST", `Cannot use ${subject}: abbreviations are ambiguous. ${remedy}`);
+    refuse("BAD_REQUEST", `Cannot use ${subject}: abbreviations are ambiguous. ${remedy}`);
   }
   try {
     // POSIX spells UTC with an offset.
     return formatOf(zone === "UTC0" ? "UTC" : zone).resolvedOptions().timeZone;
   } catch (cause) {
-    throw new JobError("BAD_REQUEST", `Cannot use ${subject}: no such zone. ${remedy}`, { cause });
+    refuse("BAD_REQUEST", `Cannot use ${subject}: no such zone. ${remedy}`, { cause });
   }
 }
 
@@ -84,14 +84,14 @@ function readInterval(expression: string): number {
   const partsMs = parts.map((part) => /\d$/.test(part) ? NaN : parseDuration(part, Infinity) ?? NaN);
   const everyMs = partsMs.reduce((sum, ms) => sum + ms);
   if (everyMs >= LIFE_MS_MIN) return everyMs;
-  throw invalidSchedule(expression, `expected a duration of at least ${LIFE_MS_MIN}ms, such as 1h30m`);
+  refuseSchedule(expression, `expected a duration of at least ${LIFE_MS_MIN}ms, such as 1h30m`);
 }
 
 function checkedPeriod(everyMs: number): number {
   if (everyMs < SHORTEST_MONTH_MS) return everyMs;
   const message = "A fixed period must be shorter than 28 days, because months differ in length. " +
     'Use a schedule such as "0 3 1 * *".';
-  throw new JobError("BAD_REQUEST", message);
+  refuse("BAD_REQUEST", message);
 }
 
 function checkExpression(expression: string, tz: string, wallMs: number): void {
@@ -99,16 +99,16 @@ function checkExpression(expression: string, tz: string, wallMs: number): void {
   const hasValidLength = expression.startsWith("@") || (fields.length >= 5 && fields.length <= 7);
   // Croner would read text with a colon as the date of a single run.
   if (!hasValidLength || expression.includes(":")) {
-    throw invalidSchedule(expression, 'expected five fields, such as "0 3 * * *", or six with seconds first');
+    refuseSchedule(expression, 'expected five fields, such as "0 3 * * *", or six with seconds first');
   }
   try {
     cronPeriodAt(expression, tz, wallMs);
   } catch (cause) {
     const why = (cause as Error).message.replace(/^CronPattern: |\.$/g, "");
-    throw invalidSchedule(expression, why, { cause });
+    refuseSchedule(expression, why, { cause });
   }
   const fault = fields.length > 5 ? dialectFault(fields) : crontabFault(fields);
-  if (fault !== undefined) throw invalidSchedule(expression, fault);
+  if (fault !== undefined) refuseSchedule(expression, fault);
 }
 
 /** Explains why five fields mean different things to cron and Kubernetes, if they do. */

@@ -8,7 +8,6 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ValueBlock } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { SetValue } from "./commands.ts";
 import type { Conversion, QueueEntry } from "./request.ts";
 
 /** One name in one mode, up for admission. */
@@ -43,20 +42,22 @@ export interface Admitter {
    */
   isPending(name: string): boolean;
 
-  /** Returns the name's value block. */
-  value(name: string): ValueBlock | undefined;
-
-  /** Stores a value on a name held in PW or EX, for `account`. */
-  setValue(command: SetValue, name: string, account: string): Fault | undefined;
-
-  /** Finalizes a name's value after its writer released the lock or died. */
-  closeValue(name: string, how: "released" | "died"): void;
+  readonly values: ValueStore;
 
   /**
    * Why nothing can be granted at the moment, if that is the case. A request without a holder ahead of it
    * then fails with STORE_UNAVAILABLE instead of being reported as blocked.
    */
   readonly outage: string | undefined;
+}
+
+/** The values of the names. */
+export interface ValueStore {
+  get(name: string): ValueBlock | undefined;
+  /** Stores a value on a name held in PW or EX, for `account`. */
+  set(name: string, text: string, account: string): Fault | undefined;
+  /** Finalizes a name's value after its writer has released the lock or died. */
+  close(name: string, how: "released" | "died"): void;
 }
 
 /** How long a try-lock (`wait: 0`) waits for a pending lock file. */

@@ -1,6 +1,10 @@
 /**
- * The commands that sessions send to a store, and the effects that the store emits. The session layer routes
+ * The commands of the lock table and its store, and the effects that they emit. The session layer routes
  * each effect to the session's connection, whose protocol handler encodes it.
+ *
+ * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
+ *   for the acquire, then `cancelled`.
+ * - A session's effects are emitted in the order in which they happened.
  *
  * @module
  */

@@ -10,7 +10,7 @@
  *      └─────────────────────┘
  * ```
  *
- * - WAITING [LockTable.#wait]: its entries are queued on their resources and reserve nothing.
+ * - WAITING [LockTable.#enqueue]: its entries are queued on their resources and reserve nothing.
  * - HELD [#grant]: the lock is held, and every entry has a token.
  * - ENDED [#end]: removed from its session and its resources.
  *
@@ -221,22 +221,6 @@ export function waitEntriesOf(waiter: Waiter): readonly QueueEntry[] {
   return waiter instanceof Conversion ? [waiter.entry] : waiter.entries;
 }
 
-/** A lock or wait restored from another daemon, as reported to observers. */
-export interface RestoredRequest {
-  /** The id of its acquire or convert. */
-  readonly request: number;
-  readonly names: readonly string[];
-  readonly mode: Mode;
-  readonly isHeld: boolean;
-  readonly isConvert: boolean;
-  /** For a lock from a journal: the value read at its grant, or the value that its holder has set since. */
-  readonly value?: ValueBlock | undefined;
-  /** The TTL of a lock, or Infinity. */
-  readonly ttlMs?: number;
-  /** When the lock was granted, or the wait began: monotonic milliseconds. */
-  readonly sinceMs: number;
-}
-
 /** The locks and waits of one session. */
 export class SessionLocks {
   /** WAITING and HELD requests by their ids. */
@@ -281,19 +265,31 @@ export class SessionLocks {
     return index;
   }
 
-  /** Describes all locks, waits and conversions, for observers of a session that was just restored. */
-  restoredRequests(valueOf?: (entry: QueueEntry) => ValueBlock | undefined): RestoredRequest[] {
-    const waiters: Waiter[] = [...this.requests.values(), ...this.conversions.values()];
-    return waiters.map((waiter) => ({
-      request: waiter.id,
-      names: requestOf(waiter).command.names,
-      mode: waiter instanceof Conversion ? waiter.mode : waiter.entry.mode,
-      isHeld: waiter.state === "held",
-      isConvert: waiter instanceof Conversion,
-      value: waiter.state === "held" ? valueOf?.(waiter.entry) : undefined,
-      ttlMs: requestOf(waiter).ttlMs,
-      sinceMs: waiter.sinceMs,
-    }));
+  /** The number of held locks. */
+  get lockCount(): number {
+    return this.requests.size + this.conversions.size - this.waiterCount;
+  }
+
+  /** Whether the session neither holds nor awaits a lock. */
+  get isEmpty(): boolean {
+    return this.requests.size === 0;
+  }
+
+  /** Returns the lock with this id, if it is held. */
+  held(id: number): LockRequest | undefined {
+    const request = this.requests.get(id);
+    return request?.state === "held" ? request : undefined;
+  }
+
+  /** Returns all held locks. */
+  allHeld(): LockRequest[] {
+    return [...this.requests.values()].filter(({ state }) => state === "held");
+  }
+
+  /** Returns the ids of the waiting acquires and conversions, in ascending order. */
+  waitIds(): number[] {
+    const waiters = [...this.requests.values(), ...this.conversions.values()];
+    return waiters.filter(({ state }) => state === "waiting").map(({ id }) => id).sort((a, b) => a - b);
   }
 
   /** Adds a request. Idempotent. */

@@ -17,6 +17,7 @@ import type {
   ExplainedName,
   ExplainedWaiter,
   Fenced,
+  HeldLock,
   HistoryBlocker,
   LossReason,
   NameState,
@@ -32,15 +33,25 @@ import type {
   Acquire,
   Convert,
   EffectSink,
+  Ending,
   Granted,
   LockCommand,
   LockEvent,
+  Refused,
   Renewed,
   SessionId,
 } from "./commands.ts";
 import { maxHoldEndMs } from "./expiry.ts";
 import { minimumHoldEndMs, publicSessionId } from "./minimum_hold.ts";
-import { enclosingSubtrees, isRelated, isSubtreeName, pathAt, withoutSubtreeSuffix } from "./paths.ts";
+import { endingOf } from "./observer.ts";
+import {
+  enclosingSubtrees,
+  isRelated,
+  isSubtreeName,
+  pathAt,
+  publicGrants,
+  withoutSubtreeSuffix,
+} from "./paths.ts";
 import { slotOf, withoutSlot } from "./slot_names.ts";
 import { publicName, slotsOf } from "./slots.ts";
 import {
@@ -64,7 +75,9 @@ import {
   waitsOf,
 } from "./wait_graph.ts";
 
-/** Emits the effects and events for the locks and waits of one store. */
+/**
+ * Emits the effects and events of one table. The methods that refuse a waiter return how its wait has ended.
+ */
 export class Responder {
   readonly #emit: EffectSink;
   readonly #epochMs: () => number;
@@ -108,8 +121,13 @@ export class Responder {
     this.#emit({ type: "refused", session, request, code, message });
   }
 
+  #refuseWaiter(waiter: Waiter, fault: Omit<Refused, "type" | "session" | "request">): Ending {
+    this.#emit({ type: "refused", session: requestOf(waiter).session.id, request: waiter.id, ...fault });
+    return endingOf(fault);
+  }
+
   /** Refuses a request that is blocked by other requests or an external program, or whose file is pending. */
-  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT"): void {
+  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT"): Ending {
     const blockedBy: Party[] = [];
     const named = new Set<LockRequest>();
     let isHeld = false;
@@ -123,14 +141,14 @@ export class Responder {
     const { outage } = this.#admitter;
     if (!isHeld && outage !== undefined) {
       const message = `${errorPrefix(waiter)}. ${outage}`;
-      return this.refused(session, waiter.id, { code: "STORE_UNAVAILABLE", message });
+      return this.#refuseWaiter(waiter, { code: "STORE_UNAVAILABLE", message });
     }
     const names = waitEntriesOf(waiter).map(({ resource }) => resource.name);
     const isPending = blockedBy.length === 0 && names.some((name) => this.#admitter.isPending(name));
     const why = isPending ? "the store has not responded yet" : describeBlockers(blockedBy, session);
     const message = `${errorPrefix(waiter)}: ${why}.`;
     const blockedAt = [...new Set(names.map(withoutSlot))];
-    this.#emit({ type: "refused", session, request: waiter.id, code, message, blockedBy, blockedAt });
+    return this.#refuseWaiter(waiter, { code, message, blockedBy, blockedAt });
   }
 
   /** Describes the first holder or waiter that blocks a request, for the history. */
@@ -151,26 +169,25 @@ export class Responder {
    * Refuses a request at its deadline. A try-lock (`waitMs` 0) only times out when the store is slow, so the
    * name may well be free and the error is STORE_UNAVAILABLE.
    */
-  timedOut(waiter: Waiter, waitMs: number): void {
+  timedOut(waiter: Waiter, waitMs: number): Ending {
     if (waitMs > 0) return this.blocked(waiter, "TIMEOUT");
     const why = this.#admitter.outage === undefined ? "is slow or overloaded" : "is not responding";
     const message = `${errorPrefix(waiter)}: the store ${why}. Retry later.`;
-    this.refused(requestOf(waiter).session.id, waiter.id, { code: "STORE_UNAVAILABLE", message });
+    return this.#refuseWaiter(waiter, { code: "STORE_UNAVAILABLE", message });
   }
 
   /** Refuses a request that would deadlock, or for which deadlock detection hit its step limit. */
-  deadlocked(waiter: Waiter, steps: Cycle): void {
-    const refused = { type: "refused", session: requestOf(waiter).session.id, request: waiter.id } as const;
+  deadlocked(waiter: Waiter, steps: Cycle): Ending {
     const subject = errorPrefix(waiter);
     if (steps === "too long") {
       const message =
         `${subject}: deadlock detection exceeded ${SEARCH_STEPS_MAX} steps. Retry when there is less contention.`;
-      return this.#emit({ ...refused, code: "LIMIT", message });
+      return this.#refuseWaiter(waiter, { code: "LIMIT", message });
     }
     const cycle = describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs());
     const message =
       `${subject}: deadlock detected (cycle of length ${steps.length}). Release your locks and retry.`;
-    this.#emit({ ...refused, code: "DEADLOCK", message, cycle });
+    return this.#refuseWaiter(waiter, { code: "DEADLOCK", message, cycle });
   }
 
   /** Emits the success response to a convert request. */
@@ -274,6 +291,25 @@ export function partyOf(
     ...(token > 0 && request.command.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
     ...(token === 0 && take !== undefined ? { take } : {}),
     ...(token === 0 && priority ? { priority } : {}),
+  };
+}
+
+/** Describes a lock to its holder. */
+export function heldLock(lock: LockRequest, epochMs: number): HeldLock {
+  const { id, entry, entries, endsMs, command } = lock;
+  const keptUntil = keptUntilOf(lock, epochMs);
+  const expires = wallTime(endsMs, epochMs);
+  const all = publicGrants(
+    entries.map(({ resource: { name }, token }) => ({ ...publicName(name, command), token })),
+  );
+  return {
+    lock: id,
+    ...publicName(entry.resource.name, command),
+    mode: entry.mode,
+    token: entry.token,
+    ...(expires === undefined ? {} : { expires }),
+    ...(all ? { all } : {}),
+    ...(keptUntil === undefined ? {} : { keptUntil }),
   };
 }
 

@@ -16,6 +16,7 @@ import { assert } from "../runtime/assert.ts";
 import { Deadlines, type Timers } from "../runtime/deadlines.ts";
 import { take } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
+import { REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import {
   hasSameNames,
   type LockTableLimits,
@@ -48,14 +49,13 @@ import { Expiry } from "./expiry.ts";
 import { keptSessionId, minimumHoldEndMs } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
 import {
-  BUSY,
   CANCELLED,
   CLOSED,
-  DEADLOCK,
   endingOf,
+  Observers,
+  type RefusedCommand,
   RELEASED,
   type TableObserver,
-  TIMED_OUT,
 } from "./observer.ts";
 import { modeAt, sortNames } from "./paths.ts";
 import {
@@ -83,6 +83,8 @@ import { YieldNotices } from "./yield_notices.ts";
 /** Options of a lock table. */
 export interface LockTableOptions {
   readonly admitter: Admitter;
+  /** Absent if nothing is saved. */
+  readonly journal?: TableJournal | undefined;
   readonly effects: EffectSink;
   readonly timers: Timers;
   readonly limits: LockTableLimits;
@@ -90,8 +92,31 @@ export interface LockTableOptions {
   readonly epochMs: () => number;
 }
 
-/** The result of reserving a request's names. Unless it is granted, none stays reserved. */
-type ReserveOutcome = "granted" | "external" | Fault;
+/** Receives every change that the next daemon needs in order to restore the table. */
+export interface TableJournal {
+  openSession(
+    id: SessionId,
+    client: ClientProfile | undefined,
+    params: Partial<SessionParams>,
+    now: number,
+  ): void;
+  /** Also covers the session's locks and waits. */
+  endSession(id: SessionId): void;
+  /** A request was queued, granted, modified or removed. */
+  change(request: LockRequest): void;
+}
+
+/**
+ * What becomes of an attempt to reserve a request's names. They stay reserved only if it is "granted".
+ *
+ * - "granted": every name is admitted and has its token.
+ * - "blocked": a holder or an earlier waiter in this table conflicts.
+ * - "external": the table allows the grant, but the store does not yet. See {@link Admission}.
+ * - a fault: the store has failed, and the request fails with it.
+ */
+type Outcome = "granted" | "blocked" | "external" | Fault;
+/** The outcome for a request that nothing in the table blocks. */
+type AdmissionOutcome = Exclude<Outcome, "blocked">;
 
 /** The saved state of a lock or wait from a previous daemon. Times are monotonic, or Infinity. */
 export interface RestoredState {
@@ -124,8 +149,9 @@ export class LockTable {
   lockCount = 0;
   /** How many values were refused because of a limit. */
   valuesRefused = 0;
-  #observer: TableObserver | undefined;
+  readonly #observers = new Observers();
   readonly #admitter: Admitter;
+  readonly #journal: TableJournal | undefined;
   readonly #emit: EffectSink;
   readonly #responder: Responder;
   readonly #yields: YieldNotices;
@@ -143,9 +169,10 @@ export class LockTable {
   readonly #metadataQuotas: Quotas;
   #arrivals = 0;
 
-  constructor({ admitter, effects, timers, limits, epochMs }: LockTableOptions) {
+  constructor({ admitter, journal, effects, timers, limits, epochMs }: LockTableOptions) {
     this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now));
     this.#admitter = admitter;
+    this.#journal = journal;
     this.#emit = effects;
     this.#responder = new Responder(effects, { epochMs, admitter });
     this.#yields = new YieldNotices(effects, epochMs);
@@ -172,27 +199,51 @@ export class LockTable {
     this.#responder.onEvent = watcher;
   }
 
-  /** Sets or removes the observer, and reports the restored locks and waits to it. */
-  observe(observer: TableObserver | undefined): void {
-    this.#observer = observer;
-    if (!observer?.onRestore) return;
-    for (const request of this.allRequests()) {
-      observer.onRestore(request);
-      if (request.state === "waiting") this.#observeBlocked(request);
+  /** Adds an observer, and reports the restored locks and waits to it. Returns a function that removes it. */
+  observe(observer: TableObserver): () => void {
+    for (const request of observer.onRestore ? this.allRequests() : []) {
+      observer.onRestore?.(request);
+      if (request.state === "waiting") observer.onBlocked?.(request, this.#responder.firstBlocker(request));
     }
+    return this.#observers.add(observer);
   }
 
-  /** Yields all locks and waits. */
-  protected *allRequests(): Generator<LockRequest> {
+  /** Yields all locks and waits, without conversions. */
+  *allRequests(): Generator<LockRequest> {
     for (const { requests } of this.sessions.values()) yield* requests.values();
+  }
+
+  /** The number of waiting acquires and conversions. */
+  get waiterCount(): number {
+    let count = 0;
+    for (const { waiterCount } of this.sessions.values()) count += waiterCount;
+    return count;
   }
 
   // Sessions
 
-  /** Registers a session. */
-  openSession(id: SessionId, client?: ClientProfile, _now?: number, params?: Partial<SessionParams>): void {
+  /** Registers a new session. */
+  openSession(
+    id: SessionId,
+    client?: ClientProfile,
+    now = 0,
+    params: Partial<SessionParams> = {},
+  ): SessionLocks {
+    const session = this.restoreSession(id, client, params);
+    this.#journal?.openSession(id, client, params, now);
+    return session;
+  }
+
+  /** Registers a session that is already in the journal. */
+  restoreSession(
+    id: SessionId,
+    client: ClientProfile | undefined,
+    params: Partial<SessionParams>,
+  ): SessionLocks {
     assert(!this.sessions.has(id), "a session is opened once");
-    this.sessions.set(id, new SessionLocks(id, client, params, this.#lockQuotas, this.#metadataQuotas));
+    const session = new SessionLocks(id, client, params, this.#lockQuotas, this.#metadataQuotas);
+    this.sessions.set(id, session);
+    return session;
   }
 
   /**
@@ -203,6 +254,7 @@ export class LockTable {
     const session = this.sessions.get(id);
     if (!session) return;
     this.sessions.delete(id);
+    this.#journal?.endSession(id);
     const requests = [...session.requests.values()];
     const touched = resourcesOfAll(requests);
     for (const request of requests) {
@@ -216,11 +268,8 @@ export class LockTable {
     for (const resource of touched) this.#reevaluate(resource, now);
   }
 
-  /** A hook for persistence, called whenever a request is queued, granted, modified or removed. */
-  protected changed(_request: LockRequest): void {}
-
-  /** Restores a lock or wait from a previous daemon. No waiter is granted. */
-  protected restore(session: SessionLocks, command: Acquire, saved: RestoredState, now: number): void {
+  /** Restores a lock or wait from a previous daemon. No waiter is granted, and nothing is journaled. */
+  restore(session: SessionLocks, command: Acquire, saved: RestoredState, now: number): void {
     const { entries, arrival, sinceMs, ttlMs } = saved;
     this.#arrivals = Math.max(this.#arrivals, arrival);
     const request = new LockRequest(session, command, arrival, now);
@@ -238,7 +287,7 @@ export class LockTable {
     const endsMs = Math.min(saved.endsMs, now + (isWait ? command.waitMs : ttlMs));
     if (isWait) {
       request.dueMs = endsMs;
-      this.#wait(request);
+      this.#enqueue(request);
       return this.#announce(request);
     }
     for (const entry of request.entries) {
@@ -246,7 +295,7 @@ export class LockTable {
       resource.hold(entry);
       this.#admitter.readmit(entry, union(resource.heldModes));
       // An open value was written by this holder, so it is not the value that was read at the grant.
-      entry.value = entry.valueOpen ? undefined : this.#admitter.value(resource.name);
+      entry.value = entry.valueOpen ? undefined : this.#admitter.values.get(resource.name);
     }
     request.state = "held";
     session.add(request);
@@ -267,21 +316,20 @@ export class LockTable {
     const session = this.sessions.get(sessionId);
     if (!session) {
       const message = "Cannot lock: the session has ended. Open a new session.";
-      return this.#responder.refused(sessionId, id, { code: "SESSION_GONE", message });
+      return this.refuse(command, { code: "SESSION_GONE", message });
     }
     if (id <= session.highestId || session.conversions.has(id)) return this.#handleRetry(session, command);
     session.highestId = id;
     const isPlain = names.length === 1 && command.take === undefined && command.slots === undefined;
     if (isPlain && this.resources.isUnused(names[0]!)) return this.#acquireUnused(session, command, now);
     const refusal = this.#refuseOverLimit(session, command) ?? refuseSlots(this.resources, command);
-    if (refusal) return this.#responder.refused(sessionId, id, refusal);
-    const request = new LockRequest(session, command, ++this.#arrivals, now);
+    if (refusal) return this.refuse(command, refusal);
+    const request = this.#createRequest(session, command, now);
     const entries = request.entries = this.#entriesFor(request);
     // A request that passes waiters can close a cycle even if it is granted at once.
     const cycle = !isBlockedLocally(request) && passesWaiters(request) && findCycle(request);
     if (cycle) {
-      this.#responder.deadlocked(request, cycle);
-      this.#observeRefusal(request, DEADLOCK);
+      this.#observeRefusal(request, this.#responder.deadlocked(request, cycle));
       for (const { resource } of entries) this.#dropIfEmpty(resource);
       return;
     }
@@ -289,8 +337,25 @@ export class LockTable {
     if (command.supersedes && session.requests.has(id)) this.#supersede(request, now);
   }
 
+  /** Refuses an acquire or a conversion before it has entered the table. */
+  refuse(command: Acquire | Convert, fault: Fault): void {
+    this.reportRefusal(command, fault);
+    this.#responder.refused(command.session, command.request, fault);
+  }
+
+  /** Tells only the observers about a refusal. */
+  reportRefusal(command: RefusedCommand, fault: Fault): void {
+    this.#observers.onRefused(command, fault);
+  }
+
+  #createRequest(session: SessionLocks, command: Acquire, now: number): LockRequest {
+    const request = new LockRequest(session, command, ++this.#arrivals, now);
+    this.#observers.onRequest(request);
+    return request;
+  }
+
   /** Tries to reserve the names of a new request, unless other sessions block it. */
-  #reserveNew(request: LockRequest): ReserveOutcome | "blocked" {
+  #reserveNew(request: LockRequest): Outcome {
     if (request.command.slots === undefined) {
       return isBlockedLocally(request) ? "blocked" : this.#reserve(request);
     }
@@ -314,8 +379,8 @@ export class LockTable {
    */
   #acquireUnused(session: SessionLocks, command: Acquire, now: number): void {
     const refusal = this.#refuseOverLimit(session, command);
-    if (refusal) return this.#responder.refused(session.id, command.request, refusal);
-    const request = new LockRequest(session, command, ++this.#arrivals, now);
+    if (refusal) return this.refuse(command, refusal);
+    const request = this.#createRequest(session, command, now);
     const resource = this.#createResource(command.names[0]!, session.account);
     const entries = request.entries = [new QueueEntry(request, resource, command.mode)];
     const outcome = this.#reserve(request);
@@ -340,7 +405,7 @@ export class LockTable {
 
   /** Converts a lock atomically: the old mode stays held until the new mode is granted. */
   convert(command: Convert, now: number): void {
-    const { session, request: id, mode, waitMs } = command;
+    const { request: id, mode, waitMs } = command;
     const held = this.#held(command, "convert");
     if (!held) return;
     const { entry, conversion } = held;
@@ -348,7 +413,7 @@ export class LockTable {
     const { requests, conversions } = held.session;
     const isUsed = requests.has(id) || conversions.has(id);
     const refusal = refuseConversion(held, command, { isUsed, now });
-    if (refusal) return this.#responder.refused(session, id, refusal);
+    if (refusal) return this.refuse(command, refusal);
     if (!covers(entry.mode, mode)) {
       return this.#convertUp(new Conversion(entry, id, mode, waitMs, ++this.#arrivals, now), now);
     }
@@ -356,10 +421,10 @@ export class LockTable {
     if (entry.valueOpen && !covers(mode, "PW")) this.#closeValue(entry, "released");
     // This may be the retry of an upward conversion, whose response needs a value. After a restart, only the
     // value that the holder wrote is available.
-    if (entry.valueOpen) entry.value ??= this.#admitter.value(entry.resource.name);
+    if (entry.valueOpen) entry.value ??= this.#admitter.values.get(entry.resource.name);
     const changes = entry.mode !== mode;
     if (changes) {
-      this.#observer?.onConvert?.(held);
+      this.#observers.onConvert(held, mode);
       entry.resource.change(entry, mode);
     }
     this.#raiseVersion(held);
@@ -397,7 +462,7 @@ export class LockTable {
     const held = this.#held(command, "set the value of");
     if (!held) return;
     const refusal = refuseValue(held, held.entry.mode) ??
-      this.#admitter.setValue(command, held.entry.resource.name, held.session.account);
+      this.#admitter.values.set(held.entry.resource.name, command.value, held.session.account);
     if (refusal) {
       if (refusal.code === "LIMIT") this.valuesRefused++;
       return this.#responder.refused(command.session, command.request, refusal);
@@ -409,8 +474,7 @@ export class LockTable {
 
   /** Returns the lock of a session, if it is held. */
   lockOf({ session, lock }: Pick<LockCommand, "session" | "lock">): LockRequest | undefined {
-    const held = this.sessions.get(session)?.requests.get(lock);
-    return held?.state === "held" ? held : undefined;
+    return this.sessions.get(session)?.held(lock);
   }
 
   /** Cancels the acquire or convert `target` and emits its previous state. A granted acquire is released. */
@@ -439,7 +503,7 @@ export class LockTable {
     if (was === "held") {
       this.#end(request, RELEASED);
       this.#publishOrKeep(request, now);
-    } else this.#abortWait(request, { code: "CANCELLED", message: "The request was cancelled." });
+    } else this.#abortWait(request, REQUEST_CANCELLED);
     for (const { resource } of request.entries) this.#reevaluate(resource, now);
     return was;
   }
@@ -456,7 +520,7 @@ export class LockTable {
     this.#lose(targets, now, "broken", { by, why: reason });
   }
 
-  // Callbacks from the Admitter implementation
+  // Calls from the store
 
   /** Re-evaluates a name's waiters, because another process may have released it. */
   retry(name: string, now: number): void {
@@ -466,6 +530,12 @@ export class LockTable {
     this.#reevaluate(resource, now);
   }
 
+  /** Re-evaluates all waiters, because the store has begun to admit grants. */
+  retryAll(now: number): void {
+    const awaited = [...this.resources.values()].filter(({ isAwaited }) => isAwaited);
+    for (const { name } of awaited) this.retry(name, now);
+  }
+
   /** Revokes the locks on a name whose admission was lost, and notifies the holders. Waiters stay queued. */
   lose(name: string, reason: LossReason, now: number): void {
     this.#lose([...this.resources.get(name)?.held ?? []], now, reason);
@@ -473,7 +543,7 @@ export class LockTable {
   }
 
   /** Revokes one lock, because the admission of its `entry` has lapsed. */
-  protected loseEntry(entry: QueueEntry, now: number): void {
+  loseEntry(entry: QueueEntry, now: number): void {
     this.#lose([entry], now, "store");
   }
 
@@ -486,10 +556,10 @@ export class LockTable {
         this.#announce(waiter);
         continue;
       }
-      this.#responder.blocked(waiter, "BUSY");
+      const ending = this.#responder.blocked(waiter, "BUSY");
       this.#observeBlocked(waiter);
-      if (waiter instanceof Conversion) this.#abortConversion(waiter, BUSY);
-      else this.#end(waiter, BUSY);
+      if (waiter instanceof Conversion) this.#abortConversion(waiter, ending);
+      else this.#end(waiter, ending);
       for (const { resource } of waitEntriesOf(waiter)) this.#reevaluate(resource, now);
     }
   }
@@ -498,15 +568,11 @@ export class LockTable {
     return waitEntriesOf(waiter).some(({ resource }) => this.#admitter.isPending(resource.name));
   }
 
-  /**
-   * Refuses all waiters except those of exempt sessions, and grants those that are then free. Held locks are
-   * not affected.
-   */
-  refuseWaiters(refusal: Fault, now: number, isExempt: (session: SessionId) => boolean = () => false): void {
+  /** Refuses the waits of these sessions, so that none of them is granted. Held locks are not affected. */
+  refuseWaits(sessions: Iterable<SessionLocks>, refusal: Fault, now: number): void {
     const touched = new Set<Resource>();
-    for (const resource of this.resources.values()) if (resource.waiting > 0) touched.add(resource);
-    for (const { id, requests, conversions } of this.sessions.values()) {
-      if (isExempt(id)) continue;
+    for (const { id, requests, conversions, waiterCount } of sessions) {
+      if (waiterCount === 0) continue;
       for (const conversion of [...conversions.values()]) {
         this.#responder.refused(id, conversion.id, refusal);
         this.#abortConversion(conversion, endingOf(refusal));
@@ -537,7 +603,7 @@ export class LockTable {
    */
   #raiseVersion(lock: LockRequest): void {
     lock.version++;
-    this.changed(lock);
+    this.#journal?.change(lock);
   }
 
   /** Handles a reused acquire id. A retry gets the original grant again, or shares the original's wait. */
@@ -598,52 +664,54 @@ export class LockTable {
   }
 
   /** Grants, queues or refuses a new request that has tried to reserve `entries`. */
-  #decide(
-    request: LockRequest,
-    entries: readonly QueueEntry[],
-    outcome: ReserveOutcome | "blocked",
-    now: number,
-  ): void {
-    if (outcome === "granted") {
-      this.#grant(request, now);
-      // The grant may mean that an external holder has just left, which could unblock other waiters too.
-      for (const { resource } of entries) if (resource.waiting > 0) this.#reevaluate(resource, now);
-    } else if (typeof outcome === "object") {
-      this.#responder.refused(request.session.id, request.id, outcome);
-      this.#observer?.onEnd(request, endingOf(outcome));
-    } else this.#queueOrRefuse(request, outcome === "external" && this.#isPending(request), now);
+  #decide(request: LockRequest, entries: readonly QueueEntry[], outcome: Outcome, now: number): void {
+    switch (outcome) {
+      case "granted":
+        this.#grant(request, now);
+        // The grant may mean that an external holder has just left, which could unblock other waiters too.
+        for (const { resource } of entries) if (resource.waiting > 0) this.#reevaluate(resource, now);
+        break;
+      case "blocked":
+        this.#queueOrRefuse(request, { isPending: false }, now);
+        break;
+      case "external":
+        this.#queueOrRefuse(request, { isPending: this.#isPending(request) }, now);
+        break;
+      default:
+        this.#responder.refused(request.session.id, request.id, outcome);
+        this.#observers.onEnd(request, endingOf(outcome));
+    }
     for (const { resource } of entries) this.#dropIfEmpty(resource);
   }
 
-  /** Handles a new request that is blocked, or whose lock file `isPending`. */
-  #queueOrRefuse(request: LockRequest, isPending: boolean, now: number): void {
+  /**
+   * Handles a new request that cannot be granted yet. Even a try-lock waits while its lock file `isPending`.
+   */
+  #queueOrRefuse(request: LockRequest, { isPending }: { readonly isPending: boolean }, now: number): void {
     if (request.isTry && !isPending) {
-      this.#responder.blocked(request, "BUSY");
-      return this.#observeRefusal(request, BUSY);
+      return this.#observeRefusal(request, this.#responder.blocked(request, "BUSY"));
     }
     const cycle = findCycle(request);
-    if (cycle) {
-      this.#responder.deadlocked(request, cycle);
-      return this.#observeRefusal(request, DEADLOCK);
-    }
+    if (cycle) return this.#observeRefusal(request, this.#responder.deadlocked(request, cycle));
     if (request.isTry) request.dueMs = now + TRY_ADMISSION_MS;
-    this.#wait(request);
+    this.#enqueue(request);
+    this.#journal?.change(request);
     if (isPending) this.#undecided.add(request);
     else this.#announce(request);
   }
 
   #observeBlocked(waiter: Waiter): void {
-    this.#observer?.onBlocked?.(waiter, this.#responder.firstBlocker(waiter));
+    this.#observers.onBlocked(waiter, this.#responder.firstBlocker(waiter));
   }
 
   /** Reports a blocked request that is refused instead of queued. */
   #observeRefusal(waiter: Waiter, ending: Ending): void {
     this.#observeBlocked(waiter);
-    this.#observer?.onEnd(waiter, ending);
+    this.#observers.onEnd(waiter, ending);
   }
 
   /** Requests admission for every name of a request, reserving all or none. */
-  #reserve(request: LockRequest): ReserveOutcome {
+  #reserve(request: LockRequest): AdmissionOutcome {
     const { entries, requiredCount } = request;
     if (requiredCount < entries.length) return this.#reserveSome(request);
     for (const entry of entries) {
@@ -659,7 +727,7 @@ export class LockTable {
    * The any-of variant of `#reserve`. Requests admission for the required number of names, and drops the
    * other entries from the request.
    */
-  #reserveSome(request: LockRequest): ReserveOutcome {
+  #reserveSome(request: LockRequest): AdmissionOutcome {
     const { entries, requiredCount } = request;
     const free = entries.filter((entry) => entry.resource.canGrant(entry));
     const chosen: QueueEntry[] = [];
@@ -680,13 +748,13 @@ export class LockTable {
    * The semaphore variant of `#reserve`. Requests admission for the lowest free slots, beginning at `from`,
    * and makes them the request's entries.
    */
-  #reserveSlots(request: LockRequest, from: number): ReserveOutcome | "blocked" {
+  #reserveSlots(request: LockRequest, from: number): Outcome {
     const { session, command, requiredCount } = request;
     // One spare, because an external program may have the lock file of slot 0.
     const free = take(freeSlots(this.resources, command, from), requiredCount + 1);
     if (free.length < requiredCount) return "blocked";
     const chosen: QueueEntry[] = [];
-    let outcome: ReserveOutcome = "external";
+    let outcome: AdmissionOutcome = "external";
     for (const name of free) {
       const entry = new QueueEntry(request, this.#resource(name, session.account), command.mode);
       outcome = this.#reserveEntry(entry);
@@ -702,7 +770,7 @@ export class LockTable {
   }
 
   /** Gives an entry its token and adds it to the holders, if it is admitted. */
-  #reserveEntry(entry: QueueEntry): ReserveOutcome {
+  #reserveEntry(entry: QueueEntry): AdmissionOutcome {
     const { resource, mode } = entry;
     const admission = this.#admitter.admit(entry, union(resource.heldModes | MODE_BIT[mode]));
     if (typeof admission !== "number") return admission;
@@ -726,28 +794,28 @@ export class LockTable {
 
   /** → HELD, for a request whose names are reserved. */
   #grant(request: LockRequest, now: number): void {
+    const waitedMs = now - request.sinceMs;
     request.state = "held";
     request.sinceMs = now;
-    for (const entry of request.entries) entry.value = this.#admitter.value(entry.resource.name);
+    for (const entry of request.entries) entry.value = this.#admitter.values.get(entry.resource.name);
     request.session.add(request);
     this.lockCount++;
     this.#expiry.restart(request, now);
-    this.changed(request);
-    this.#observer?.onGrant?.(request);
+    this.#journal?.change(request);
+    this.#observers.onGrant(request, waitedMs);
     this.#responder.granted(request, true);
     if (request.command.yieldNotice) this.#yields.onHold([request]);
   }
 
-  /** → WAITING: queues a request. */
-  #wait(request: LockRequest): void {
+  /** → WAITING */
+  #enqueue(request: LockRequest): void {
     request.session.add(request);
     request.session.addWait(request);
     for (const entry of request.entries) entry.resource.enqueue(entry);
     if (request.dueMs !== Infinity) this.#deadlines.add(request);
-    this.changed(request);
   }
 
-  /** Tells watches, the observer and the holders that a request or conversion has to wait. */
+  /** Tells watches, the observers and the holders that a request or conversion has to wait. */
   #announce(waiter: Waiter): void {
     waiter.hasWaited = true;
     this.#observeBlocked(waiter);
@@ -778,11 +846,11 @@ export class LockTable {
   }
 
   #forget(request: LockRequest, ending: Ending): void {
-    this.#observer?.onEnd(request, ending);
+    this.#observers.onEnd(request, ending);
     this.#deadlines.remove(request);
     request.session.remove(request);
     request.state = "ended";
-    this.changed(request);
+    this.#journal?.change(request);
   }
 
   /** Completes the release of a lock that has just ended. The caller must re-evaluate its names. */
@@ -799,8 +867,7 @@ export class LockTable {
     const { session: { id: former, client, account }, sinceMs, entries } = ended;
     const arrival = ++this.#arrivals;
     const id = keptSessionId(former, arrival);
-    this.openSession(id, client, now, { account });
-    const session = this.sessions.get(id)!;
+    const session = this.openSession(id, client, now, { account });
     // It has no owner, because it expires whatever its former owner is waiting for.
     const command = {
       ...ended.command,
@@ -819,8 +886,8 @@ export class LockTable {
     session.add(kept);
     this.lockCount++;
     this.#expiry.restore(kept, Math.min(minimumHoldEndMs(ended), ended.endsMs), now);
-    this.changed(kept);
-    this.#observer?.onGrant?.(kept);
+    this.#journal?.change(kept);
+    this.#observers.onGrant(kept, 0);
   }
 
   /** Releases a kept lock at its deadline. */
@@ -841,20 +908,19 @@ export class LockTable {
   /** Finalizes the value that the entry's holder has set. */
   #closeValue(entry: QueueEntry, how: "released" | "died"): void {
     entry.valueOpen = false;
-    this.#admitter.closeValue(entry.resource.name, how);
+    this.#admitter.values.close(entry.resource.name, how);
   }
 
   /** Handles the deadline of a wait or of a lock. */
   #expire(due: Waiter, now: number): void {
     if (due instanceof Conversion) {
-      this.#responder.timedOut(due, due.waitMs);
-      this.#abortConversion(due, TIMED_OUT);
+      this.#abortConversion(due, this.#responder.timedOut(due, due.waitMs));
       this.#reevaluate(due.resource, now);
     } else if (due.state === "held") this.#expiry.onDue(due, now);
     else {
-      this.#responder.timedOut(due, due.command.waitMs);
+      const ending = this.#responder.timedOut(due, due.command.waitMs);
       this.#responder.gaveUp(due);
-      this.#end(due, TIMED_OUT);
+      this.#end(due, ending);
       for (const { resource } of due.entries) this.#reevaluate(resource, now);
     }
   }
@@ -982,8 +1048,7 @@ export class LockTable {
     const { resource, request: { session }, id, isTry } = conversion;
     const isFree = resource.canConvert(conversion);
     if (!isFree && isTry) {
-      this.#responder.blocked(conversion, "BUSY");
-      return this.#observeRefusal(conversion, BUSY);
+      return this.#observeRefusal(conversion, this.#responder.blocked(conversion, "BUSY"));
     }
     conversion.request.conversion = conversion;
     session.conversions.set(id, conversion);
@@ -995,8 +1060,7 @@ export class LockTable {
     const admission = isFree ? this.#admit(conversion) : "external";
     const isPending = isFree && admission === "external" && this.#isPending(conversion);
     if (admission === "external" && isTry && !isPending) {
-      this.#responder.blocked(conversion, "BUSY");
-      this.#abortConversion(conversion, BUSY);
+      this.#abortConversion(conversion, this.#responder.blocked(conversion, "BUSY"));
     } else if (admission !== "external") this.#decideConversion(conversion, admission);
     if (conversion.state === "ended") return this.#reevaluate(resource, now);
     if (isTry) conversion.dueMs = now + TRY_ADMISSION_MS;
@@ -1018,10 +1082,10 @@ export class LockTable {
       return this.#responder.refused(request.session.id, id, admission);
     }
     this.#endConversion(conversion);
-    this.#observer?.onConvert?.(request, conversion);
+    this.#observers.onConvert(request, mode, conversion);
     resource.change(entry, mode);
     entry.token = admission;
-    entry.value = this.#admitter.value(resource.name);
+    entry.value = this.#admitter.values.get(resource.name);
     this.#raiseVersion(request);
     this.#responder.converted(id, entry);
     this.#responder.publish("converted", request);
@@ -1042,9 +1106,9 @@ export class LockTable {
   #refuseIfDeadlocked(conversion: Conversion): boolean {
     const cycle = findCycle(conversion);
     if (!cycle) return false;
-    this.#responder.deadlocked(conversion, cycle);
+    const ending = this.#responder.deadlocked(conversion, cycle);
     this.#observeBlocked(conversion);
-    this.#abortConversion(conversion, DEADLOCK);
+    this.#abortConversion(conversion, ending);
     return true;
   }
 
@@ -1055,7 +1119,7 @@ export class LockTable {
   }
 
   #failConversion(conversion: Conversion, ending: Ending): void {
-    this.#observer?.onEnd(conversion, ending);
+    this.#observers.onEnd(conversion, ending);
     this.#endConversion(conversion);
   }
 

@@ -13,6 +13,7 @@ import type { Clock } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import type { Limits } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
+import { SHUTTING_DOWN } from "../runtime/refusal.ts";
 import type { OutputGate } from "./output_gate.ts";
 import type { Scheduler } from "../runtime/scheduler.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
@@ -44,11 +45,6 @@ export interface ConnectionsOptions {
   /** Called when a batch throws, after which no state can be trusted. */
   readonly onBroken: (error: unknown) => void;
 }
-
-const DRAINING = {
-  code: "DRAINING",
-  message: "The server is shutting down. Retry, or use another server.",
-} as const;
 
 export class Connections {
   readonly limits: Limits;
@@ -89,7 +85,7 @@ export class Connections {
 
   /** Why new clients are currently refused, if they are [P-61]. */
   get refusal(): Fault<"LIMIT" | "DRAINING"> | undefined {
-    return this.#shutdown ? DRAINING : this.limiter.refusal();
+    return this.#shutdown ? SHUTTING_DOWN : this.limiter.refusal();
   }
 
   /** Registers a new connection and starts its hello timeout. */
@@ -98,7 +94,7 @@ export class Connections {
     this.#states.set(connection, "open");
     if (this.#shutdown) {
       this.counts.refused++;
-      return connection.handler.fail(DRAINING, CLOSE.policy);
+      return connection.handler.fail(SHUTTING_DOWN, CLOSE.policy);
     }
     this.counts.taken++;
     this.#monitor.add(connection.liveness, this.clock.now());

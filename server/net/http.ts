@@ -24,9 +24,9 @@ import {
   type RequestHandler,
 } from "../api/rest/request.ts";
 import { type HttpResponse, ResponseStream } from "../api/rest/response.ts";
-import { Refusal } from "../runtime/refusal.ts";
+import { faultOf, Refusal, SHUTTING_DOWN } from "../runtime/refusal.ts";
 import type { OutputGate } from "./output_gate.ts";
-import { accessKeyOf, accessOf, type Gate, isAccess } from "../auth/access.ts";
+import { accessKeyOf, accessOf, type Authenticator } from "../auth/access.ts";
 import type { Standby } from "../session/session.ts";
 import type { Connections } from "./connections.ts";
 import { BACKLOG } from "./listener.ts";
@@ -56,7 +56,7 @@ export const LOCAL_PATHS = /^\/(?:livez|readyz|metrics)$/;
 export interface HttpServerOptions {
   readonly connections: Connections;
   readonly protocols: Protocols;
-  readonly gate: Gate;
+  readonly authenticator: Authenticator;
   readonly originGuard: OriginGuard;
   /** Handles every request that is not a WebSocket upgrade. Never rejects. */
   readonly handleRequest: RequestHandler;
@@ -92,9 +92,8 @@ export class HttpServer {
 
   /** Ends the waits that a standby has forwarded, because it is about to exit. */
   refuseWaitsOf(standby: Standby): void {
-    const message = "The server is shutting down. Retry, or use another server.";
     for (const request of this.#executing) {
-      if (request.forwarding?.standby === standby) request.abort(new Refusal({ code: "DRAINING", message }));
+      if (request.forwarding?.standby === standby) request.abort(new Refusal(SHUTTING_DOWN));
     }
   }
 
@@ -277,29 +276,28 @@ export class HttpServer {
     }
     const response = handleRequest(request);
     // An unauthenticated request, or one above a limit, leaves its connection open to eviction.
-    if (request.caller) limiter.activate(relay, request.caller.account);
+    if (request.access) limiter.activate(relay, request.access.account);
     return response;
   }
 
   #upgrade(incoming: Request, request: HttpRequest, relay: Relay): HttpResponse | Response {
-    const { connections, protocols, gate } = this.#options;
+    const { connections, protocols, authenticator } = this.#options;
     const protocol = WEBSOCKET_PATHS.get(request.path);
     if (!protocol) {
       const paths = [...WEBSOCKET_PATHS.keys()].join(" or ");
       const message = `No WebSocket endpoint at ${request.path}. Use ${paths}.`;
       return problemResponse({ code: "BAD_REQUEST", message }, { status: 404 });
     }
-    let createHandler: HandlerFactory = protocols.native;
-    if (protocol === "legacy") {
-      const access = accessOf(request, gate, relay.peer);
-      if (!isAccess(access)) return problemResponse(access);
-      const accessKey = accessKeyOf(request.headers);
-      createHandler = (channel) => protocols.legacy(channel, { access, accessKey });
-    }
     try {
+      let createHandler: HandlerFactory = protocols.native;
+      if (protocol === "legacy") {
+        const access = accessOf(request, authenticator, relay.peer);
+        const accessKey = accessKeyOf(request.headers);
+        createHandler = (channel) => protocols.legacy(channel, { access, accessKey });
+      }
       return upgrade(incoming, { connections, relay, createHandler, acceptsGob: protocol === "legacy" });
     } catch (error) {
-      if (!(error instanceof TypeError)) throw error;
+      if (!(error instanceof TypeError)) return problemResponse(faultOf(error));
       return problemResponse({
         code: "BAD_REQUEST",
         message: `Invalid WebSocket handshake: ${error.message}`,

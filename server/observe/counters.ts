@@ -3,17 +3,16 @@
  *
  * @module
  */
-import type { ErrorCode } from "../../client/protocol/codes.ts";
+import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
 import type { LossReason } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { ERRNO, lockRefused } from "../../ffi/errno.ts";
 import type { FileCalls, FileStatus, LockType, OpenMode } from "../../ffi/file_calls.ts";
+import type { RefusedCommand, TableObserver } from "../lock/observer.ts";
 import { assert } from "../runtime/assert.ts";
-import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Clock } from "../runtime/clock.ts";
-import type { RestoredRequest } from "../lock/request.ts";
-import type { Observer } from "../session/sessions.ts";
-import type { Acquire, Convert, Effect, SessionId } from "../lock/commands.ts";
+import { Conversion, type LockRequest, type Waiter } from "../lock/request.ts";
+import type { Acquire, Ending } from "../lock/commands.ts";
 import { NameClasses } from "./name_classes.ts";
 
 /** The possible results of a lock request or a conversion. */
@@ -35,13 +34,7 @@ export const RESULTS = [
 export type Result = typeof RESULTS[number];
 
 const RESULT_OF: Readonly<Partial<Record<ErrorCode, Result>>> = {
-  TIMEOUT: "timeout",
-  BUSY: "busy",
-  CANCELLED: "cancelled",
-  SUPERSEDED: "superseded",
-  DEADLOCK: "deadlock",
   DENIED: "denied",
-  UNAUTHENTICATED: "denied",
   LIMIT: "limit",
   DRAINING: "draining",
   STORE_UNAVAILABLE: "unavailable",
@@ -52,6 +45,28 @@ export function resultOf(code: ErrorCode): Result {
   return RESULT_OF[code] ?? "error";
 }
 
+const RESULT_OF_OUTCOME: Readonly<Partial<Record<Ending["outcome"], Result>>> = {
+  "timed-out": "timeout",
+  "busy": "busy",
+  "cancelled": "cancelled",
+  "superseded": "superseded",
+  "deadlock": "deadlock",
+  "server-stopped": "draining",
+};
+
+/** Maps the end of a request that was not granted to a result label. */
+export function resultOfWait({ outcome, why }: Ending): Result {
+  if (outcome === "failed") return resultOf(why as ErrorCode);
+  return RESULT_OF_OUTCOME[outcome] ?? "session_ended";
+}
+
+/** Returns why a lock was lost, or undefined if it was released. */
+export function lossOf({ outcome }: Ending): LossReason | undefined {
+  if (outcome === "released") return undefined;
+  if (outcome === "broken" || outcome === "expired" || outcome === "max-hold") return outcome;
+  return outcome === "failed" ? "store" : "session";
+}
+
 /** Histogram bucket bounds for wait and hold times, in seconds. */
 const WAIT_BOUNDS = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1_800];
 const HOLD_BOUNDS = [0.001, 0.01, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1_800, 3_600, 86_400];
@@ -59,34 +74,23 @@ const HOLD_BOUNDS = [0.001, 0.01, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1_800, 3_600,
 const MODE_INDEX = Object.fromEntries(MODES.map((mode, index) => [mode, index])) as Record<Mode, number>;
 const MODE_COUNT = MODES.length;
 
-/** A waiting request or a held lock. */
-interface TrackedRequest {
-  readonly isConvert: boolean;
-  isHeld: boolean;
-  /** The index of the {@link Cell} that currently counts this request. */
-  cell: number;
-  /** When the wait, or the hold, began. */
-  sinceMs: number;
-}
-
 /** One combination of the `mode` and `class` labels. */
 export interface Cell {
   readonly mode: Mode;
   readonly className: string;
 }
 
+/** How many locks or waits there are in each cell, and the age of the oldest in each class. */
+export interface Census {
+  readonly counts: number[];
+  readonly oldestMs: number[];
+}
+
 /**
- * Counts lock activity by observing session requests and their effects, which works the same for every store
- * and protocol. A lock on several names counts once, in the class of its first name.
- *
- * ```text
- *   request ──▶ WAITING ──▶ HELD ──▶ removed      [granted; then released, lost, cancelled or session closed]
- *                  └───────────────▶ removed      [refused, converted or session closed]
- * ```
- *
- * The requests of a session that was restored from the journal start in the state that they had before.
+ * Counts what happens in the lock table. A lock on several names counts once, in the class of its first name.
+ * A lock that is only kept for its minimum hold does not count.
  */
-export class LockCounters implements Observer {
+export class LockCounters implements TableObserver {
   /** Time from request to grant, per cell. */
   readonly waits = new Histogram(WAIT_BOUNDS);
   /** Time from grant to release or loss, in the cell of the lock's final mode. */
@@ -101,38 +105,22 @@ export class LockCounters implements Observer {
   };
   /** Number of conversions, by result. */
   readonly conversions = byResult(() => 0);
-  /** Number of successful breaks. */
-  breaks = 0;
   /** All cells, in the order of their indices. */
   readonly cells: readonly Cell[];
   readonly #classes: NameClasses;
-  readonly #held: Int32Array;
-  readonly #waiting: Int32Array;
+  readonly #clock: Clock;
   readonly #results: Readonly<Record<Result, Float64Array>>;
-  readonly #requests = new Map<SessionId, ChurnMap<number, TrackedRequest>>();
 
-  constructor(classes: NameClasses = new NameClasses([])) {
+  constructor(clock: Clock, classes: NameClasses = new NameClasses([])) {
+    this.#clock = clock;
     this.#classes = classes;
     this.cells = classes.names.flatMap((className) => MODES.map((mode) => ({ mode, className })));
-    const { length } = this.cells;
-    this.#held = new Int32Array(length);
-    this.#waiting = new Int32Array(length);
-    this.#results = byResult(() => new Float64Array(length));
+    this.#results = byResult(() => new Float64Array(this.cells.length));
   }
 
   /** All classes, in the order of their indices. */
   get classNames(): readonly string[] {
     return this.#classes.names;
-  }
-
-  /** Returns the number of locks in a cell. */
-  heldIn(cell: number): number {
-    return this.#held[cell] ?? 0;
-  }
-
-  /** Returns the number of waiting requests in a cell, including conversions. */
-  waitingIn(cell: number): number {
-    return this.#waiting[cell] ?? 0;
   }
 
   /** Returns how many acquires in a cell had the given result. */
@@ -144,141 +132,55 @@ export class LockCounters implements Observer {
     return this.#results.granted.reduce((sum, count) => sum + count, 0);
   }
 
-  /** Returns the age of the oldest waiter or held lock for each class index, or 0 if there is none. */
-  oldestMs(what: "waiting" | "held", now: number): number[] {
-    const oldest = this.classNames.map(() => 0);
-    if (!this.#countsOf(what === "held").some((count) => count > 0)) return oldest;
-    for (const requests of this.#requests.values()) {
-      for (const { isHeld, cell, sinceMs } of requests.values()) {
-        const index = Math.floor(cell / MODE_COUNT);
-        if (isHeld === (what === "held")) oldest[index] = Math.max(oldest[index] ?? 0, now - sinceMs);
-      }
+  /** Counts the current locks and waits, which include conversions. */
+  census(requests: Iterable<LockRequest>): { readonly held: Census; readonly waiting: Census } {
+    const empty = () => ({ counts: this.cells.map(() => 0), oldestMs: this.classNames.map(() => 0) });
+    const [held, waiting] = [empty(), empty()];
+    const now = this.#clock.now();
+    const add = ({ counts, oldestMs }: Census, cell: number, sinceMs: number) => {
+      const classIndex = Math.floor(cell / MODE_COUNT);
+      counts[cell]!++;
+      oldestMs[classIndex] = Math.max(oldestMs[classIndex]!, now - sinceMs);
+    };
+    for (const { command, entry, state, sinceMs, conversion, isKept } of requests) {
+      if (isKept) continue;
+      add(state === "held" ? held : waiting, this.#cellOf(command, entry.mode), sinceMs);
+      if (conversion) add(waiting, this.#cellOf(command, conversion.mode), conversion.sinceMs);
     }
-    return oldest;
+    return { held, waiting };
   }
 
-  onAcquire({ session, request, names, mode }: Acquire, now: number): void {
-    const cell = this.#cellOf(names, mode);
-    this.#begin(session, request, { isConvert: false, isHeld: false, cell, sinceMs: now });
+  onRefused(command: RefusedCommand, { code }: Fault): void {
+    if ("names" in command) this.#results[resultOf(code)][this.#cellOf(command, command.mode)]!++;
+    else this.conversions[resultOf(code)]++;
   }
 
-  onRestore(session: SessionId, requests: readonly RestoredRequest[]): void {
-    for (const { request, names, mode, isConvert, isHeld, sinceMs } of requests) {
-      this.#begin(session, request, { isConvert, isHeld, cell: this.#cellOf(names, mode), sinceMs });
+  onGrant({ command, isKept }: LockRequest, waitedMs: number): void {
+    if (isKept) return;
+    const cell = this.#cellOf(command, command.mode);
+    this.#results.granted[cell]!++;
+    this.waits.record(cell, waitedMs / 1_000);
+  }
+
+  onConvert(): void {
+    this.conversions.granted++;
+  }
+
+  onEnd(waiter: Waiter, ending: Ending): void {
+    if (waiter instanceof Conversion) {
+      this.conversions[resultOfWait(ending)]++;
+      return;
     }
+    const { command, entry, state, sinceMs, isKept } = waiter;
+    if (state !== "held") this.#results[resultOfWait(ending)][this.#cellOf(command, command.mode)]!++;
+    if (state !== "held" || isKept) return;
+    this.holds.record(this.#cellOf(command, entry.mode), (this.#clock.now() - sinceMs) / 1_000);
+    const loss = lossOf(ending);
+    if (loss) this.losses[loss]++;
   }
 
-  onConvert({ session, request, lock, mode }: Convert, now: number): void {
-    const held = this.#requests.get(session)?.get(lock);
-    if (!held?.isHeld) return;
-    const cell = held.cell - held.cell % MODE_COUNT + MODE_INDEX[mode];
-    this.#begin(session, request, { isConvert: true, isHeld: false, cell, sinceMs: now });
-  }
-
-  onEffect(effect: Effect, now: number): void {
-    const { session } = effect;
-    switch (effect.type) {
-      case "granted": {
-        const tracked = this.#requests.get(session)?.get(effect.request);
-        // A grant repeated for a retry has already been counted.
-        if (!tracked || tracked.isHeld) return;
-        this.#recordResult(tracked, "granted");
-        this.waits.record(tracked.cell, (now - tracked.sinceMs) / 1_000);
-        tracked.isHeld = true;
-        tracked.sinceMs = now;
-        (this.#held[tracked.cell] as number)++;
-        return;
-      }
-      case "refused":
-        return this.#endWait(session, effect.request, resultOf(effect.code));
-      case "converted": {
-        this.#endWait(session, effect.request, "granted");
-        const tracked = this.#requests.get(session)?.get(effect.lock);
-        if (!tracked?.isHeld) return;
-        (this.#held[tracked.cell] as number)--;
-        tracked.cell += MODE_INDEX[effect.mode] - tracked.cell % MODE_COUNT;
-        (this.#held[tracked.cell] as number)++;
-        return;
-      }
-      case "released":
-        return this.#endHold(session, effect.lock, now);
-      case "cancelled":
-        return effect.was === "held" ? this.#endHold(session, effect.target, now) : undefined;
-      case "lost":
-        this.losses[effect.reason]++;
-        return this.#endHold(session, effect.lock, now);
-      case "broken":
-        this.breaks++;
-    }
-  }
-
-  onSessionEnd(session: SessionId, now: number, isResumable: boolean): void {
-    for (const [request, { isHeld, cell }] of [...this.#requests.get(session) ?? []]) {
-      if (isResumable) {
-        (this.#countsOf(isHeld)[cell] as number)--;
-        continue;
-      }
-      if (isHeld) this.losses.session++;
-      this.#endHold(session, request, now);
-      this.#endWait(session, request, "session_ended");
-    }
-    this.#requests.delete(session);
-  }
-
-  /** Asserts that the gauges match the tracked requests. */
-  checkInvariants(): void {
-    const requests = [...this.#requests.values()].flatMap((ofSession) => [...ofSession.values()]);
-    this.cells.forEach((_, cell) => {
-      const here = requests.filter((tracked) => tracked.cell === cell);
-      assert(this.heldIn(cell) === here.filter(({ isHeld }) => isHeld).length, "held locks are counted");
-      assert(this.waitingIn(cell) === here.filter(({ isHeld }) => !isHeld).length, "waits are counted");
-    });
-    assert(
-      !requests.some(({ isConvert, isHeld }) => isConvert && isHeld),
-      "completed conversions are not tracked",
-    );
-  }
-
-  /** Adds a request, unless it is a retry. */
-  #begin(session: SessionId, request: number, tracked: TrackedRequest): void {
-    let requests = this.#requests.get(session);
-    if (!requests) this.#requests.set(session, requests = new ChurnMap());
-    if (requests.has(request)) return;
-    requests.set(request, tracked);
-    (this.#countsOf(tracked.isHeld)[tracked.cell] as number)++;
-  }
-
-  #countsOf(isHeld: boolean): Int32Array {
-    return isHeld ? this.#held : this.#waiting;
-  }
-
-  #cellOf(names: readonly string[], mode: Mode): number {
-    return this.#classes.of(names[0] ?? "") * MODE_COUNT + MODE_INDEX[mode];
-  }
-
-  #recordResult({ cell, isConvert }: TrackedRequest, result: Result): void {
-    (this.#waiting[cell] as number)--;
-    if (isConvert) this.conversions[result]++;
-    else (this.#results[result][cell] as number)++;
-  }
-
-  /** Records the result of a waiting request that does not become a held lock, and stops tracking it. */
-  #endWait(session: SessionId, request: number, result: Result): void {
-    const requests = this.#requests.get(session);
-    const tracked = requests?.get(request);
-    if (!tracked || tracked.isHeld) return;
-    requests?.delete(request);
-    this.#recordResult(tracked, result);
-  }
-
-  /** Records a lock's hold time and stops tracking it. Ignores requests that hold no lock. */
-  #endHold(session: SessionId, lock: number, now: number): void {
-    const requests = this.#requests.get(session);
-    const tracked = requests?.get(lock);
-    if (!tracked?.isHeld) return;
-    requests?.delete(lock);
-    (this.#held[tracked.cell] as number)--;
-    this.holds.record(tracked.cell, (now - tracked.sinceMs) / 1_000);
+  #cellOf({ names }: Pick<Acquire, "names">, mode: Mode): number {
+    return this.#classes.of(names[0]!) * MODE_COUNT + MODE_INDEX[mode];
   }
 }
 

@@ -17,15 +17,15 @@ export interface Check {
 /** The sources of the readiness checks. */
 export interface HealthSources {
   readonly store: { readonly available: boolean; readonly problem?: string | undefined };
-  readonly sessions: { readonly draining: boolean };
+  readonly isDraining: boolean;
   /** Returns the error that a new connection would get, if any. */
   readonly refusal: () => { readonly message: string } | undefined;
 }
 
 /** Runs the readiness checks. */
-export function readinessChecks({ store, sessions, refusal }: HealthSources): readonly Check[] {
+export function readinessChecks({ store, isDraining, refusal }: HealthSources): readonly Check[] {
   return [
-    { name: "draining", fault: sessions.draining ? "the server is shutting down" : undefined },
+    { name: "draining", fault: isDraining ? "the server is shutting down" : undefined },
     { name: "accepting", fault: refusal()?.message },
     {
       name: "store",

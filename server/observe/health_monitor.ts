@@ -36,7 +36,7 @@ export interface HealthMonitorOptions {
   /** Describes this daemon. */
   readonly self: () => ServerHealth;
   readonly cluster: ClusterView | undefined;
-  /** A table of the store, so that the known `servers` and the `announced` findings survive a failover. */
+  /** A map of the store, so that the known `servers` and the `announced` findings survive a failover. */
   readonly saved: Map<string, readonly string[]>;
   readonly clock: Clock;
   readonly timers: Timers;

@@ -20,6 +20,7 @@ export const EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8";
 export interface MetricSources {
   readonly build: { readonly version: string; readonly store: string; readonly guarantee: Guarantee };
   readonly locks: LockCounters;
+  readonly census: ReturnType<LockCounters["census"]>;
   readonly operations: StoreCounters;
   /** Event loop lag. */
   readonly lags: Histogram;
@@ -151,7 +152,7 @@ export const METRICS: readonly Metric[] = [
     read: ({ build }) => [{ labels: { ...build }, value: 1 }],
   },
   gauge("ready", "1 if /readyz passes.", ({ ready }) => Number(ready())),
-  gauge("draining", "1 if the daemon is shutting down.", ({ sessions }) => Number(sessions.draining)),
+  gauge("draining", "1 if the daemon is shutting down.", ({ sessions }) => Number(sessions.drain.hasBegun)),
   gauge(
     "store_available",
     "1 if the store is available.",
@@ -245,14 +246,14 @@ export const METRICS: readonly Metric[] = [
     type: "gauge",
     labels: ["mode", "class"],
     help: "Locks currently held. A lock on several names counts once, in the class of its first name.",
-    read: ({ locks }) => byCell(locks, (cell) => locks.heldIn(cell)),
+    read: ({ locks, census }) => byCell(locks, (cell) => census.held.counts[cell]!),
   },
   {
     name: "waiters",
     type: "gauge",
     labels: ["mode", "class"],
     help: "Waiting requests, including conversions.",
-    read: ({ locks }) => byCell(locks, (cell) => locks.waitingIn(cell)),
+    read: ({ locks, census }) => byCell(locks, (cell) => census.waiting.counts[cell]!),
   },
   {
     name: "oldest_wait_seconds",
@@ -294,11 +295,11 @@ export const METRICS: readonly Metric[] = [
     "Locks lost without a release, by cause: store, broken, expired, max-hold or session.",
     ({ locks }) => locks.losses,
   ),
-  counter("breaks_total", "Successful break requests.", ({ locks }) => locks.breaks),
+  counter("breaks_total", "Successful break requests.", ({ sessions }) => sessions.counts.breaks),
   counters(
     "limit_refusals_total",
     "limit",
-    "Rejections by limit: connections, sessions, locks (per session, or lock files), queue, watches, values, streams (of events), frame or output.",
+    "Rejections by limit: connections, sessions, locks (per session, or lock files), watches, values, streams (of events), frame or output.",
     countLimitRefusals,
   ),
   {
@@ -404,7 +405,7 @@ function countLimitRefusals(
       locks.conversions.limit,
     ),
     watches: sessions.counts.watchesRefused,
-    values: sessions.store.valuesRefused,
+    values: sessions.store.table.valuesRefused,
     streams: sessions.counts.streamsRefused,
     frame: counts.longFrames,
     output: counts.slowReaders,
@@ -420,8 +421,8 @@ function byCell(locks: LockCounters, read: (cell: number) => number) {
   return locks.cells.map((_, cell) => ({ labels: cellLabels(locks, cell), value: read(cell) }));
 }
 
-function oldest({ locks, sessions }: MetricSources, what: "waiting" | "held") {
-  return locks.oldestMs(what, sessions.clock.now()).map((ms, index) => ({
+function oldest({ locks, census }: MetricSources, what: "waiting" | "held") {
+  return census[what].oldestMs.map((ms, index) => ({
     labels: { class: locks.classNames[index] ?? "" },
     value: ms / 1_000,
   }));

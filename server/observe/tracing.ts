@@ -13,12 +13,15 @@
  *
  * @module
  */
-import type { Context, ContextAPI, Link, Span, SpanContext, Tracer } from "@opentelemetry/api";
+import type { Attributes, Context, ContextAPI, Span, SpanContext, Tracer } from "@opentelemetry/api";
+import type { Fault } from "../../client/protocol/codes.ts";
+import type { Mode } from "../../client/protocol/modes.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
-import type { Observer } from "../session/sessions.ts";
-import type { Acquire, Effect, SessionId } from "../lock/commands.ts";
+import type { RefusedCommand, TableObserver } from "../lock/observer.ts";
+import type { LockRequest, Waiter } from "../lock/request.ts";
+import type { Acquire, Ending } from "../lock/commands.ts";
 import { NameClasses, type NameClassRule } from "./name_classes.ts";
-import { resultOf } from "./counters.ts";
+import { lossOf, type Result, resultOf, resultOfWait } from "./counters.ts";
 
 /** The subset of the OpenTelemetry API that this module uses. */
 export interface TracingApi {
@@ -67,20 +70,17 @@ export async function fetchSecretUrl(url: string, init: RequestInit): Promise<Re
 /** Version 0, trace, parent, flags: https://www.w3.org/TR/trace-context/#traceparent-header */
 const TRACE_PARENT = /^00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})$/;
 
+/** A request's open span: its wait, and after the grant its hold. */
 interface Traced {
-  readonly names: readonly string[];
-  readonly attributes: { readonly "lock.class": string; readonly "lock.names": number };
-  readonly mode: string;
   readonly parent: Context;
-  readonly wait: Span;
-  hold: Span | undefined;
+  span: Span;
 }
 
-/** Makes spans for the waits and holds that it observes. */
-export class Tracing implements Observer {
+/** Makes spans for waits and holds. Restored requests have none: theirs belonged to the previous daemon. */
+export class Tracing implements TableObserver {
   readonly #api: TracingApi;
   readonly #classes: NameClasses;
-  readonly #traced = new Map<SessionId, Map<number, Traced>>();
+  readonly #traced = new Map<Waiter, Traced>();
   /** The hold span of each name's most recent holder. */
   readonly #holds = new Map<string, SpanContext>();
 
@@ -91,7 +91,7 @@ export class Tracing implements Observer {
 
   /** The number of open spans. */
   get size(): number {
-    return [...this.#traced.values()].reduce((sum, { size }) => sum + size, 0);
+    return this.#traced.size;
   }
 
   /** Runs `work` within the trace named by the request's `traceparent` header, if any. */
@@ -102,84 +102,61 @@ export class Tracing implements Observer {
     return this.#api.within(parent, work);
   }
 
-  onAcquire({ session, request, names, mode }: Acquire): void {
-    const ofSession = this.#traced.get(session) ?? new Map<number, Traced>();
-    if (ofSession.has(request)) return;
+  onRefused(command: RefusedCommand, { code }: Fault): void {
+    if ("names" in command) failWait(this.#startWait(command).span, resultOf(code));
+  }
+
+  onRequest(request: LockRequest): void {
+    this.#traced.set(request, this.#startWait(request.command));
+  }
+
+  onGrant(lock: LockRequest): void {
+    const traced = this.#traced.get(lock);
+    if (!traced) return;
+    const { span: wait, parent } = traced;
+    wait.setAttribute("lock.result", "granted").end();
+    const options = {
+      attributes: this.#attributesOf(lock.command),
+      links: [{ context: wait.spanContext() }],
+    };
+    traced.span = this.#api.tracer.startSpan("lock.hold", options, parent);
+    for (const name of lock.command.names) this.#holds.set(name, traced.span.spanContext());
+  }
+
+  onConvert(lock: LockRequest, mode: Mode): void {
+    this.#traced.get(lock)?.span.setAttribute("lock.mode", mode);
+  }
+
+  onEnd(waiter: Waiter, ending: Ending): void {
+    const { span } = this.#traced.get(waiter) ?? {};
+    if (!span) return;
+    this.#traced.delete(waiter);
+    if (waiter.state !== "held") return failWait(span, resultOfWait(ending));
+    const loss = lossOf(ending);
+    span.setAttribute("lock.end", loss ?? "released");
+    if (loss) span.setStatus(ERROR);
+    span.end();
+    const { spanId } = span.spanContext();
+    for (const name of waiter.command.names) {
+      if (this.#holds.get(name)?.spanId === spanId) this.#holds.delete(name);
+    }
+  }
+
+  #startWait(command: Pick<Acquire, "names" | "mode">): Traced {
     const parent = this.#api.context.active();
-    const className = this.#classes.names[this.#classes.of(names[0] ?? "")] ?? "";
-    const attributes = { "lock.class": className, "lock.names": names.length };
-    const links: Link[] = names.flatMap((name) => this.#holds.get(name) ?? []).map((context) => ({
+    const links = command.names.flatMap((name) => this.#holds.get(name) ?? []).map((context) => ({
       context,
     }));
-    const options = { attributes: { ...attributes, "lock.mode": mode }, links };
-    const wait = this.#api.tracer.startSpan("lock.wait", options, parent);
-    this.#traced.set(
-      session,
-      ofSession.set(request, { names, attributes, mode, parent, wait, hold: undefined }),
-    );
+    const options = { attributes: this.#attributesOf(command), links };
+    return { parent, span: this.#api.tracer.startSpan("lock.wait", options, parent) };
   }
 
-  onConvert(): void {}
-
-  /** Restored requests are not traced: their spans belonged to the previous daemon. */
-  onRestore(): void {}
-
-  onEffect(effect: Effect): void {
-    const { session } = effect;
-    switch (effect.type) {
-      case "granted":
-        return this.#startHold(this.#traced.get(session)?.get(effect.request));
-      case "refused":
-        return this.#failWait(session, effect.request, resultOf(effect.code));
-      case "converted":
-        this.#traced.get(session)?.get(effect.lock)?.hold?.setAttribute("lock.mode", effect.mode);
-        return;
-      case "released":
-        return this.#endHold(session, effect.lock, "released");
-      case "cancelled":
-        return effect.was === "held" ? this.#endHold(session, effect.target, "cancelled") : undefined;
-      case "lost":
-        return this.#endHold(session, effect.lock, effect.reason);
-    }
+  #attributesOf({ names, mode }: Pick<Acquire, "names" | "mode">): Attributes {
+    const className = this.#classes.names[this.#classes.of(names[0]!)];
+    return { "lock.class": className, "lock.names": names.length, "lock.mode": mode };
   }
+}
 
-  onSessionEnd(session: SessionId): void {
-    for (const [request, { hold }] of [...this.#traced.get(session) ?? []]) {
-      if (hold) this.#endHold(session, request, "session");
-      else this.#failWait(session, request, "session_ended");
-    }
-    this.#traced.delete(session);
-  }
-
-  #startHold(traced: Traced | undefined): void {
-    if (!traced || traced.hold) return;
-    const { wait, parent, attributes, mode, names } = traced;
-    wait.setAttribute("lock.result", "granted").end();
-    const links = [{ context: wait.spanContext() }];
-    traced.hold = this.#api.tracer.startSpan(
-      "lock.hold",
-      { attributes: { ...attributes, "lock.mode": mode }, links },
-      parent,
-    );
-    for (const name of names) this.#holds.set(name, traced.hold.spanContext());
-  }
-
-  #failWait(session: SessionId, request: number, result: string): void {
-    const traced = this.#traced.get(session)?.get(request);
-    if (!traced || traced.hold) return;
-    this.#traced.get(session)?.delete(request);
-    traced.wait.setAttribute("lock.result", result).setStatus(ERROR).end();
-  }
-
-  /** Ends the request's hold span, if it has one. */
-  #endHold(session: SessionId, request: number, end: string): void {
-    const traced = this.#traced.get(session)?.get(request);
-    if (!traced?.hold) return;
-    this.#traced.get(session)?.delete(request);
-    traced.hold.setAttribute("lock.end", end);
-    if (end !== "released" && end !== "cancelled") traced.hold.setStatus(ERROR);
-    traced.hold.end();
-    const { spanId } = traced.hold.spanContext();
-    for (const name of traced.names) if (this.#holds.get(name)?.spanId === spanId) this.#holds.delete(name);
-  }
+function failWait(span: Span, result: Result): void {
+  span.setAttribute("lock.result", result).setStatus(ERROR).end();
 }

@@ -5,22 +5,35 @@
  *
  * @module
  */
-import type { Fault } from "../../client/protocol/codes.ts";
+import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
 import type { ErrorBody } from "../../client/protocol/messages.ts";
 
 /** A request has failed. The API that catches this sends `error` to the client. */
 export class Refusal extends Error {
   override readonly name = "Refusal";
 
-  constructor(readonly error: ErrorBody) {
-    super(error.message);
+  constructor(readonly error: ErrorBody, options?: ErrorOptions) {
+    super(error.message, options);
   }
+}
+
+/** Throws a {@link Refusal}. */
+export function refuse(code: ErrorCode, message: string, options?: ErrorOptions): never {
+  throw new Refusal({ code, message }, options);
+}
+
+/** Returns the fault of a caught {@link Refusal}. Any other error is a bug, and is thrown again. */
+export function faultOf(error: unknown): ErrorBody {
+  if (error instanceof Refusal) return error.error;
+  throw error;
 }
 
 export const SHUTTING_DOWN = {
   code: "DRAINING",
   message: "The server is shutting down. Retry, or use another server.",
 } as const satisfies Fault;
+
+export const REQUEST_CANCELLED: Fault = { code: "CANCELLED", message: "The request was cancelled." };
 
 export const INTERNAL_ERROR: Fault = { code: "INTERNAL", message: "Internal error. See the server log." };
 

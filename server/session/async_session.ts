@@ -3,16 +3,14 @@
  *
  * @module
  */
-import type { ClientProfile, HeldLock } from "../../client/protocol/messages.ts";
+import type { LockRequest } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import { deferred } from "../runtime/portable.ts";
 import type { Effect } from "../lock/commands.ts";
-import { Refusal } from "../runtime/refusal.ts";
-import type { LeaseVersioning } from "../store/store.ts";
+import { Refusal, SHUTTING_DOWN } from "../runtime/refusal.ts";
 import type { Access } from "../auth/access.ts";
-import type { Command, Session, SessionListener } from "./session.ts";
+import type { Caller, Command, Session, SessionEffect, SessionListener } from "./session.ts";
 import type { OpenOptions, Sessions } from "./sessions.ts";
-import type { WatchEffect } from "./watches.ts";
 
 export interface SessionContext {
   readonly sessions: Sessions;
@@ -21,15 +19,6 @@ export interface SessionContext {
    * `server/net/connections.ts`.
    */
   readonly batch: (work: () => void) => void;
-}
-
-/** The client on whose behalf a request is made. */
-export interface Caller {
-  readonly access: Access;
-  /** How the client appears to other clients. */
-  readonly profile?: ClientProfile | undefined;
-  /** Aborted when the client disconnects. If the reason is a {@link Refusal}, a wait fails with it. */
-  readonly signal?: AbortSignal | undefined;
 }
 
 export type EffectOf<T extends Effect["type"]> = Extract<Effect, { readonly type: T }>;
@@ -72,26 +61,24 @@ export class AsyncSession implements SessionListener {
   /** Opens a session, which is for leases if `lease` is given. Throws a {@link Refusal}. */
   static open(
     context: SessionContext,
-    { access, profile }: Caller,
+    { access, client }: Caller,
     lease?: OpenOptions["lease"],
   ): AsyncSession {
     const opened = new AsyncSession(context);
     const options = { access, transport: lease ? "lease" : "http", lease };
-    const refusal = context.sessions.refusal(opened, options);
-    if (refusal) throw new Refusal(refusal);
-    context.batch(() => opened.#session = context.sessions.open(opened, profile, options));
+    opened.#session = context.sessions.open(opened, client, options);
     return opened;
   }
 
   /** Wraps a session that the store has restored. */
   static restored(context: SessionContext, session: Session): AsyncSession {
     const restored = new AsyncSession(context);
-    const { store, clock } = context.sessions;
+    const { clock } = context.sessions;
     restored.#session = session;
     session.listener = restored;
     // Avoid reusing the previous daemon's request ids. Only those of acquires are journaled, but all are
     // below the current Unix time in milliseconds.
-    restored.lastRequest = Math.max(Math.ceil(clock.wallMs()), store.highestIdOf(session.id));
+    restored.lastRequest = Math.max(Math.ceil(clock.wallMs()), session.locks.highestId);
     return restored;
   }
 
@@ -159,15 +146,8 @@ export class AsyncSession implements SessionListener {
   }
 
   /** Returns the lock that a request acquired, or undefined if it is no longer held. */
-  holding(request: number): HeldLock | undefined {
-    const session = this.#session;
-    return session && this.#context.sessions.store.holdingOf(session.id, request);
-  }
-
-  /** Like {@link holding}, for what only leases need. */
-  versioning(request: number): LeaseVersioning | undefined {
-    const session = this.#session;
-    return session && this.#context.sessions.store.versioningOf(session.id, request);
+  held(request: number): LockRequest | undefined {
+    return this.#session?.locks.held(request);
   }
 
   /** Closes the session, dropping all its locks and waits. Idempotent. */
@@ -180,9 +160,9 @@ export class AsyncSession implements SessionListener {
     this.#refuseAll(lockEnded());
   }
 
-  onEffect(effect: Effect | WatchEffect): void {
+  onEffect(effect: SessionEffect): void {
     if (effect.type === "lost") return this.onLoss(effect.lock);
-    if (!("request" in effect) || effect.type === "watching") return;
+    if (!("request" in effect) || effect.type === "watching" || effect.type === "result") return;
     const pending = this.#pending.get(effect.request);
     if (!pending) return;
     this.#pending.delete(effect.request);
@@ -194,9 +174,7 @@ export class AsyncSession implements SessionListener {
   disconnect(reason?: string): void {
     this.#session = undefined;
     this.closeError = new Refusal(
-      reason === undefined
-        ? { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." }
-        : { code: "SESSION_GONE", message: `Session closed: ${reason}.` },
+      reason === undefined ? SHUTTING_DOWN : { code: "SESSION_GONE", message: `Session closed: ${reason}.` },
     );
     this.#refuseAll(this.closeError);
     this.onLoss("all");

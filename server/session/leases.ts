@@ -25,17 +25,18 @@ import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
 import { covers, type Mode } from "../../client/protocol/modes.ts";
 import { isSubtreeName, publicGrants } from "../lock/paths.ts";
+import type { LockRequest } from "../lock/request.ts";
+import { heldLock } from "../lock/responses.ts";
+import { withoutSlot } from "../lock/slot_names.ts";
 import { assert } from "../runtime/assert.ts";
-import { epochMsOf } from "../runtime/clock.ts";
 import { deferred, find } from "../runtime/portable.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
-import { Refusal } from "../runtime/refusal.ts";
+import { Refusal, REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
-import type { SessionId } from "../lock/commands.ts";
-import type { LeaseVersioning } from "../store/store.ts";
-import { type Access, checkPermission } from "../auth/access.ts";
-import { AsyncSession, type Caller, type SessionContext } from "./async_session.ts";
+import type { Access } from "../auth/access.ts";
+import { AsyncSession, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
+import type { Caller, Session } from "./session.ts";
 
 /** A retry usually has the deadline of the wait that it joins, whose error also names the blockers. */
 const JOINED_WAIT_SLACK_MS = 100;
@@ -109,7 +110,6 @@ interface TrackedLease extends Lease {
   readonly slotCount: number;
   /** The account that the lease's idempotency key counts against once the lease has ended. */
   readonly account: string;
-  ttlMs: number;
   /** The grant, with the values of all names. Undefined for a restored lease. */
   fenced?: readonly Fenced[];
   /** Why the lease was not granted. */
@@ -148,7 +148,7 @@ export class Leases {
 
   constructor(options: LeasesOptions) {
     const { limits, sessions: { store } } = this.#options = options;
-    const saved = store.table<SavedKey>("idempotency");
+    const saved = store.map<SavedKey>("idempotency");
     this.#idempotencyKeys = new IdempotencyKeys({ endedMax: limits.idempotencyKeysMax, saved });
   }
 
@@ -157,7 +157,7 @@ export class Leases {
     const { sessions } = this.#options;
     for (const session of sessions.all()) {
       if (session.transport !== "lease") continue;
-      this.#addRestored(session.id, AsyncSession.restored(this.#options, session), session.account);
+      this.#addRestored(session);
     }
     this.#idempotencyKeys.restore(sessions.clock.now(), (key, id) => {
       const lease = this.#byId(id);
@@ -188,14 +188,15 @@ export class Leases {
 
   /**
    * Resolves when the key holds the lock, for at least the command's TTL. `isNew` is false if an earlier call
-   * has already reported the lease.
+   * has already reported the lease. Check the caller's permission first, because joining a lease that the key
+   * already has sends no acquire to the dispatcher.
    */
   async acquire(command: LeaseCommand, requester: Requester): Promise<{ lease: Lease; isNew: boolean }> {
     const { clock } = this.#options.sessions;
     const sessionId = this.#sessionIdOf(requester);
     const idempotencyKey = requester.idempotencyKey && scopedKey(requester.access, requester.idempotencyKey);
     const original = this.#findOriginal(sessionId, command, idempotencyKey);
-    const joined = original ? undefined : this.#findSame(sessionId, command, requester);
+    const joined = original ? undefined : this.#findSame(sessionId, command);
     const lease = original ?? joined ??
       this.#begin(sessionId, command, { ...requester, idempotencyKey });
     lease.session.updateAccess(requester.access, lease.request);
@@ -228,16 +229,16 @@ export class Leases {
   }
 
   #select(lease: TrackedLease | undefined, { name, token }: LeaseSelector): TrackedLease {
-    const held = lease?.session.holding(lease.request);
+    const lock = lease?.session.held(lease.request);
     const subject = name === undefined ? "The lease" : `The lease on "${name}"`;
-    if (!lease || !held) {
+    if (!lease || !lock) {
       const message =
         `${subject} is not held with this key. It has expired or was released, or the key is wrong ` +
         "or belongs to another subject.";
       throw new Refusal({ code: "NOT_HELD", message });
     }
     lease.isPromised = true;
-    const current = held.all?.find((each) => each.name === name)?.token ?? held.token;
+    const { token: current } = lock.entries.find(({ resource }) => resource.name === name) ?? lock.entry;
     if (token !== undefined && token !== current) {
       const message = `${subject} with token ${token} has ended. The key now holds it with token ${current}.`;
       throw new Refusal({ code: "STALE_TOKEN", message });
@@ -286,27 +287,27 @@ export class Leases {
   /** Returns the current state of a lease that is still held. */
   describe({ id }: Lease): LeaseState {
     const lease = this.#byId(id);
-    const held = lease?.session.holding(lease.request);
-    if (!lease || !held) throw notHeld(id);
-    const { lock: _, expires, all, ...state } = held;
-    assert(expires !== undefined, "a lease expires");
+    if (!lease) throw notHeld(id);
     const { store, clock } = this.#options.sessions;
-    const leftMs = expires - epochMsOf(clock) - clock.now();
+    const lock = lockOf(lease);
+    const { lock: _, expires, all, ...state } = heldLock(lock, store.epochMs);
+    assert(expires !== undefined, "a lease expires");
+    const leftMs = expires - store.epochMs - clock.now();
     return {
       ...state,
       guarantee: store.guarantee,
       value: lease.value,
       all: lease.fenced ? publicGrants(lease.fenced) : all,
-      ttl: lease.ttlMs,
+      ttl: lock.ttlMs,
       expires,
       expiresIn: Math.max(0, Math.floor(leftMs)),
-      version: this.versionOf(lease),
+      version: lock.version,
     };
   }
 
   /** Returns the version of a lease that is still held. */
   versionOf(lease: Lease): number {
-    return versioningOf(lease).version;
+    return lockOf(lease).version;
   }
 
   /**
@@ -334,9 +335,7 @@ export class Leases {
     const extendsOnly = version === undefined;
     if (!extendsOnly) this.requireVersion(lease, { version }, "renew");
     const command = { op: "renew", lock: lease.request, ttl, atLeast, extendsOnly } as const;
-    await lease.session.execute("renewed", command, ({ ttlMs }) => {
-      this.#byId(lease.id)!.ttlMs = ttlMs!;
-    });
+    await lease.session.execute("renewed", command);
   }
 
   /**
@@ -352,9 +351,8 @@ export class Leases {
    */
   async requireRenewal({ id, session, request }: Lease, limitMs: number): Promise<void> {
     const lease = this.#byId(id);
-    if (lease?.responses !== 1 || lease.isPromised || lease.waiters.size > 0 || lease.ttlMs <= limitMs) {
-      return;
-    }
+    if (lease?.responses !== 1 || lease.isPromised || lease.waiters.size > 0) return;
+    if (lockOf(lease).ttlMs <= limitMs) return;
     await session.execute("renewed", { op: "renew", lock: request, limitMs });
   }
 
@@ -385,7 +383,7 @@ export class Leases {
     selector: LeaseSelector & Precondition,
   ): Promise<Lease> {
     const lease = this.#select(found, selector);
-    if (selector.token === undefined && !versioningOf(lease).isKeyGenerated) {
+    if (selector.token === undefined && !lockOf(lease).command.isKeyGenerated) {
       const message = "The lease is held with a key that you chose, so releasing it requires its token. " +
         'Pass the "token" of the grant (--token in the CLI), which "distrilock who" and GET /v1/lease also show.';
       throw new Refusal({ code: "BAD_REQUEST", message });
@@ -432,19 +430,13 @@ export class Leases {
   }
 
   /** Returns the lease that the key already holds or awaits on the requested names. */
-  #findSame(sessionId: string, command: LeaseCommand, { access }: Caller): TrackedLease | undefined {
+  #findSame(sessionId: string, command: LeaseCommand): TrackedLease | undefined {
     const { names, mode, tree = false, any = names.length } = command;
     for (const lease of this.#holders.get(sessionId)?.leases.values() ?? []) {
       const own = namesOf(lease);
       const shared = names.filter((name) => own.includes(name));
       if (shared.length === 0 || lease.releases > 0) continue;
-      const denial = checkPermission(access, {
-        permission: "acquire",
-        name: shared[0]!,
-        cannot: "Cannot lock",
-      });
-      if (denial) throw new Refusal(denial);
-      const heldMode = lease.session.holding(lease.request)?.mode ?? lease.mode;
+      const heldMode = lease.session.held(lease.request)?.entry.mode ?? lease.mode;
       const isSameKind = lease.isTree === tree && lease.slotCount === slotCountOf(command);
       // A wait for any of several names may be granted all the others first.
       const certainCount = shared.length - (lease.state === "waiting" ? lease.spareCount : 0);
@@ -458,7 +450,7 @@ export class Leases {
   /** Creates a WAITING lease, and sends its acquire to the store. */
   #begin(sessionId: string, command: LeaseCommand, requester: Requester): TrackedLease {
     const { access: { account }, idempotencyKey } = requester;
-    const { names, mode, tree: isTree = false, ttl: ttlMs } = command;
+    const { names, mode, tree: isTree = false } = command;
     const holder = this.#holders.get(sessionId) ??
       this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId }));
     const { session } = holder;
@@ -475,7 +467,6 @@ export class Leases {
       mode,
       isTree,
       slotCount: slotCountOf(command),
-      ttlMs,
       account,
     });
     lease.idempotencyKey = idempotencyKey;
@@ -531,7 +522,7 @@ export class Leases {
     }
     if (!signal.aborted) return;
     if (signal.reason instanceof Refusal) throw signal.reason;
-    throw new Refusal({ code: "CANCELLED", message: "The request was cancelled." });
+    throw new Refusal(REQUEST_CANCELLED);
   }
 
   /** Ends a lease that no client knows about. Its idempotency key can be used again. */
@@ -557,7 +548,7 @@ export class Leases {
     { id: sessionId, session, leases }: Holder,
     params: Pick<
       TrackedLease,
-      "request" | "names" | "spareCount" | "mode" | "isTree" | "slotCount" | "ttlMs" | "account"
+      "request" | "names" | "spareCount" | "mode" | "isTree" | "slotCount" | "account"
     >,
   ): TrackedLease {
     const lease: TrackedLease = {
@@ -577,28 +568,25 @@ export class Leases {
   }
 
   /** Tracks the leases of a session that an earlier daemon opened. */
-  #addRestored(id: string, session: AsyncSession, account: string): void {
-    const holder = this.#addHolder(id, session);
-    for (const restored of this.#options.sessions.store.restoredRequestsOf(id as SessionId)) {
-      const { request, mode, value, ttlMs = Infinity } = restored;
-      const held = session.holding(request);
-      if (!held) continue;
-      const isTree = restored.names.some(isSubtreeName);
-      const slotCount = held.slot === undefined ? 0 : held.all?.length ?? 1;
-      const names = grantedNames(held);
+  #addRestored(restored: Session): void {
+    const { values } = this.#options.sessions.store;
+    const session = AsyncSession.restored(this.#options, restored);
+    const holder = this.#addHolder(restored.id, session);
+    for (const lock of restored.locks.allHeld()) {
+      const { command, entry, entries } = lock;
       const lease = this.#add(holder, {
-        request,
-        names,
+        request: lock.id,
+        names: grantedNames(lock),
         spareCount: 0,
-        mode,
-        isTree,
-        slotCount,
-        ttlMs,
-        account,
+        mode: entry.mode,
+        isTree: command.paths !== undefined,
+        slotCount: command.slots === undefined ? 0 : entries.length,
+        account: restored.account,
       });
       lease.state = "held";
-      lease.value = value;
-      session.lastRequest = Math.max(session.lastRequest, this.versionOf(lease));
+      // The value that was read at the grant, or the value that the holder has set since.
+      lease.value = entry.valueOpen ? values.get(entry.resource.name) : entry.value;
+      session.lastRequest = Math.max(session.lastRequest, lock.version);
       // The previous daemon may have sent the response.
       lease.responses = 1;
     }
@@ -636,22 +624,22 @@ export class Leases {
 
 /** Returns the names that a lease holds, which with `any` are fewer than it has waited for. */
 function namesOf({ session, request, names }: TrackedLease): readonly string[] {
-  const held = names.length > 1 && session.holding(request);
-  return held ? grantedNames(held) : names;
+  const lock = names.length > 1 && session.held(request);
+  return lock ? grantedNames(lock) : names;
 }
 
-function versioningOf({ id, session, request }: Lease): LeaseVersioning {
-  const versioning = session.versioning(request);
-  if (!versioning) throw notHeld(id);
-  return versioning;
+function lockOf({ id, session, request }: Lease): LockRequest {
+  const lock = session.held(request);
+  if (!lock) throw notHeld(id);
+  return lock;
 }
 
 function slotCountOf({ slots, take = 1 }: LeaseCommand): number {
   return slots === undefined ? 0 : take;
 }
 
-function grantedNames(held: HeldLock): string[] {
-  return (held.all ?? [held]).map(({ name }) => name);
+function grantedNames({ entries }: LockRequest): string[] {
+  return entries.map(({ resource }) => withoutSlot(resource.name)).filter((name) => !isSubtreeName(name));
 }
 
 /** Fingerprints a request. A retry may come from another process, and may have less time left to wait. */

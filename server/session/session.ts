@@ -1,78 +1,73 @@
 /**
- * A session validates its client's commands and executes them against the store. This file also implements
- * resume secrets. See `sessions.ts` for the session lifecycle.
+ * One client's session, and its resume secret. See `sessions.ts` for the session lifecycle.
  *
  * @module
  */
 import { Buffer } from "node:buffer";
 import { createHash, timingSafeEqual } from "node:crypto";
-import type { Fault } from "../../client/protocol/codes.ts";
 import type { Checked, CheckedRequest, ClientProfile, LostLock } from "../../client/protocol/messages.ts";
-import { OPERATIONS, type OperationSchema } from "../../client/protocol/operations.ts";
-import { assertNever } from "../runtime/assert.ts";
+import type { SessionLocks } from "../lock/request.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import {
   type Acquire,
-  type Convert,
   type Effect,
   INTERNAL_REQUEST_ID,
   type Renew,
   type SessionId,
 } from "../lock/commands.ts";
-import { namesOfPaths, subtreeName, validatePaths } from "../lock/paths.ts";
+import { REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import type { Store } from "../store/store.ts";
-import { type Access, callerText, checkPermission, type Denial, OPEN_ACCESS } from "../auth/access.ts";
-import type { WatchEffect, Watches } from "./watches.ts";
+import type { Access } from "../auth/access.ts";
+import type { WatchEffect } from "./watches.ts";
 
-/** The operations that `server/jobs/` executes. */
-export type JobOperation =
-  | "jobPeriod"
-  | "startJob"
-  | "finishJob"
-  | "jobs"
-  | "pauseJob"
-  | "resumeJob"
-  | "removeJob";
+/** The operations of a connection, and those of leases, which belong to no session. */
+type SessionlessOperation = "hello" | "ping" | "bye" | "lease" | "getLease" | "renewLease" | "releaseLease";
 
-/** A validated protocol request that a session executes, from any API. */
+/** A validated request that a session can execute, from any API. Leases use some more fields. */
 export type Command =
-  | ProtocolCommand
-  | AcquireCommand
+  | Exclude<CheckedRequest, { readonly op: SessionlessOperation | "acquire" | "renew" }>
+  | Checked<"acquire"> & Pick<Acquire, "isKeyGenerated">
   | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly" | "changesNothing">;
 
-type AcquireCommand = Checked<"acquire"> & Pick<Acquire, "isKeyGenerated">;
+/** The response to a request that does not concern the lock table. */
+export interface Result {
+  readonly type: "result";
+  readonly session: SessionId;
+  readonly request: number;
+  readonly fields: object;
+}
 
-type ProtocolCommand = Exclude<
-  CheckedRequest,
-  | { readonly op: "hello" | "ping" | "bye" | "sessions" | "kick" | "status" | "drain" }
-  | { readonly op: JobOperation | "history" | "top" }
-  | { readonly op: "health" | "forget" | "backup" | "restore" }
-  | { readonly op: "acquire" | "renew" | "lease" | "getLease" | "renewLease" | "releaseLease" }
->;
+/** Everything that a session's listener can receive. */
+export type SessionEffect = Effect | WatchEffect | Result;
+
+/** The client on whose behalf a request is made. A {@link Session} is one. */
+export interface Caller {
+  readonly access: Access;
+  /** The caller's session id, if it has a session. */
+  readonly id?: SessionId;
+  /** How the client appears to other clients. */
+  readonly client?: ClientProfile | undefined;
+  /** Set if the caller is connected to a standby. */
+  readonly forwarding?: Forwarding | undefined;
+  /** Aborted when the client disconnects. If the reason is a `Refusal`, a wait fails with it. */
+  readonly signal?: AbortSignal | undefined;
+}
+
+/** Identifies a caller in the audit log. */
+export function auditFields({ id, access, client }: Caller): LogFields {
+  return { session: id, subject: access.subject, client };
+}
 
 /** What a session needs from its owner. `Sessions` implements and documents these members. */
 export interface SessionHost {
   readonly store: Store;
   readonly clock: Clock;
-  readonly watches: Watches;
-  readonly observer: {
-    onAcquire(acquire: Acquire, now: number): void;
-    onConvert(command: Convert, now: number): void;
-  } | undefined;
-  audit(event: string, fields: LogFields): void;
-  beginCommand(): number;
-  endCommand(): void;
-  deliver(effect: Effect): void;
-  checkMinimumHold(atLeastMs: number): Fault<"LIMIT"> | undefined;
-  mayWait(session: Session): boolean;
+  dispatch(session: Session, command: Command): void;
   detach(session: Session, listener: SessionListener): void;
   end(session: Session): void;
 }
-
-/** Verbs for error messages, where the operation's name does not read well after "Cannot". */
-const VERBS: Readonly<Partial<Record<Command["op"], string>>> = { acquire: "lock", who: "inspect" };
 
 /** See the state table in `sessions.ts`. */
 export type LifecycleState = "open" | "detached" | "ended";
@@ -81,15 +76,17 @@ export type LifecycleState = "open" | "detached" | "ended";
 export type SessionInit =
   & Pick<
     Session,
-    "id" | "client" | "graceMs" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
+    "locks" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
   >
   & { readonly proxy?: string | undefined };
 
 /**
- * A client's session. Each call to {@link execute} produces one effect in response, possibly later (see
- * `Store`). Only `Sessions` may modify the mutable fields.
+ * A client's session. Each call to {@link execute} produces one effect in response, possibly later.
+ * Only `Sessions` may modify the mutable fields.
  */
-export class Session implements Timed {
+export class Session implements Timed, Caller {
+  /** The session's part of the lock table. Only the table may modify it. */
+  readonly locks: SessionLocks;
   readonly id: SessionId;
   readonly client: ClientProfile | undefined;
   /** How long the session survives a disconnect. With 0, it ends with its connection. */
@@ -111,11 +108,13 @@ export class Session implements Timed {
    * requests are not tracked, or a busy client could prolong the drain forever.
    */
   responseDeadlineMs = Infinity;
+  /**
+   * Whether it was opened during a drain for queries or administration. The drain awaits only its responses.
+   */
+  isVisitor = false;
   state: LifecycleState = "open";
   /** The reason, if the daemon terminated the session. */
   endReason: string | undefined = undefined;
-  /** The ids of pending conversions whose wait was reduced to 0 because of a drain. */
-  triedConverts: Set<number> | undefined;
   /** The client's permissions. */
   access: Access;
   /** Receives the session's effects. Only set while the session is open. */
@@ -132,9 +131,10 @@ export class Session implements Timed {
   readonly #sessions: SessionHost;
 
   constructor(known: SessionInit, sessions: SessionHost) {
-    this.id = known.id;
-    this.client = known.client;
-    this.graceMs = known.graceMs;
+    this.locks = known.locks;
+    this.id = known.locks.id;
+    this.client = known.locks.client;
+    this.graceMs = known.locks.graceMs;
     this.secret = known.secret;
     this.proxy = known.proxy;
     this.sinceMs = known.sinceMs;
@@ -146,31 +146,29 @@ export class Session implements Timed {
     this.#sessions = sessions;
   }
 
-  /** Executes a command. If {@link access} does not permit it, fails with DENIED and changes nothing. */
+  /** Passes a command to the dispatcher, which checks its permission and executes it. */
   execute(command: Command): void {
-    const sessions = this.#sessions;
     const { op, id } = command;
     // A drain refuses waits itself, and a watch never completes.
     this.#executingRequest = op === "acquire" || op === "convert" || op === "watch" ? undefined : id;
-    const now = sessions.beginCommand();
-    const acquire = command.op === "acquire" ? toAcquire(this.id, command) : undefined;
-    if (acquire) sessions.observer?.onAcquire(acquire, now);
-    const refusal = this.#checkPermission(command) ?? this.#validate(command);
-    // Refusing the retry of an active acquire would leave a lock that the client is unaware of [P-25].
-    if (refusal && !(acquire && sessions.store.hasRequest(this.id, id))) this.#refuse(id, refusal);
-    else if (acquire) sessions.store.acquire(acquire, now);
-    else this.#dispatch(command as Exclude<Command, Checked<"acquire">>, now);
+    this.#sessions.dispatch(this, command);
     if (this.#executingRequest !== undefined) this.trackResponse(id);
-    sessions.endCommand();
   }
 
   /** Releases a lock whose grant will never reach the client. Produces no response. */
   withdraw(lock: number): void {
-    const { store } = this.#sessions;
-    if (!store.holdingOf(this.id, lock)) return;
-    const command = { session: this.id, request: INTERNAL_REQUEST_ID, lock, isWithdrawn: true };
-    store.release(command, this.#sessions.beginCommand());
-    this.#sessions.endCommand();
+    const { store, clock } = this.#sessions;
+    if (!this.locks.held(lock)) return;
+    store.table.release(
+      { session: this.id, request: INTERNAL_REQUEST_ID, lock, isWithdrawn: true },
+      clock.now(),
+    );
+  }
+
+  /** Cancels all waits, so that none of them is granted. */
+  cancelWaits(): void {
+    const { store, clock } = this.#sessions;
+    store.table.refuseWaits([this.locks], REQUEST_CANCELLED, clock.now());
   }
 
   /** Whether the session has no connection: it holds leases, or serves one HTTP request. */
@@ -181,6 +179,12 @@ export class Session implements Timed {
   /** Set while a standby forwards the client's connection. */
   get forwarding(): Forwarding | undefined {
     return this.listener?.forwarding;
+  }
+
+  /** Sends the response to a request that does not concern the lock table. */
+  respond(request: number, fields: object): void {
+    this.responded(request);
+    this.listener?.onEffect({ type: "result", session: this.id, request, fields });
   }
 
   /** Records the response to a request. */
@@ -201,110 +205,6 @@ export class Session implements Timed {
     if (this.responseDeadlineMs === Infinity) this.pendingResponses.add(request);
   }
 
-  /** Checks the permission that `OPERATIONS` requires for the command, and audits every break attempt. */
-  #checkPermission(command: Command): Denial | undefined {
-    const access = this.accessOf(command.id);
-    if (access.allows === OPEN_ACCESS.allows && command.op !== "break") return undefined;
-    const { permission }: OperationSchema = OPERATIONS[command.op];
-    if (permission === undefined) return undefined;
-    const cannot = `Cannot ${VERBS[command.op] ?? command.op}`;
-    if ("prefix" in command) {
-      if (access.allowsUnderPrefix(permission, command.prefix)) return undefined;
-      const why = access.ended ?? `${access.subject} lacks the ${permission} permission for this prefix`;
-      return { code: "DENIED", message: `${cannot} "${command.prefix}*": ${why}.` };
-    }
-    let denied: Denial | undefined;
-    if ("names" in command) {
-      const { names, tree } = command;
-      for (const name of tree ? [...names, ...names.map(subtreeName)] : names) {
-        denied ??= checkPermission(access, { permission, name, cannot });
-      }
-    } else if ("name" in command) {
-      denied = checkPermission(access, { permission, name: command.name, cannot });
-    }
-    if (command.op === "break") {
-      const { id: request, name, token, slot, reason } = command;
-      const caller = { session: this.id, request, subject: access.subject, client: this.client };
-      this.#sessions.audit(denied ? "denied.break" : "lock.break", { ...caller, name, token, slot, reason });
-    }
-    return denied;
-  }
-
-  /** Returns an error if the command must be refused before it reaches the store. */
-  #validate(command: Command): Fault | undefined {
-    const refusal = "atLeast" in command && command.atLeast
-      ? this.#sessions.checkMinimumHold(command.atLeast)
-      : undefined;
-    if (refusal || command.op !== "acquire") return refusal;
-    const fault = command.tree ? validatePaths(command.names) : undefined;
-    if (fault !== undefined) {
-      return { code: "BAD_REQUEST", message: `Cannot lock "${command.names[0]}": ${fault}.` };
-    }
-    if (this.#sessions.mayWait(this)) return undefined;
-    return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
-  }
-
-  #dispatch(command: Exclude<Command, Checked<"acquire">>, now: number): void {
-    const { id: session } = this;
-    const { store, watches } = this.#sessions;
-    const { id: request } = command;
-    switch (command.op) {
-      case "release":
-        return store.release({ session, request, lock: command.lock }, now);
-      case "convert":
-        return this.#convert(command, now);
-      case "renew": {
-        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs, extendsOnly, changesNothing } = command;
-        return store.renew(
-          { session, request, lock, ttlMs, atLeastMs, limitMs, extendsOnly, changesNothing },
-          now,
-        );
-      }
-      case "verify":
-        return store.verify({ session, request, lock: command.lock });
-      case "set":
-        return store.setValue({ session, request, lock: command.lock, value: command.value });
-      case "cancel":
-        return this.#cancel(request, command.request, now);
-      case "break": {
-        const { name, token, slot, reason } = command;
-        const by = callerText(this.accessOf(request), this.client);
-        return store.break({ session, request, name, token, slot, reason, by }, now);
-      }
-      case "who":
-        return store.who(session, request, command.name);
-      case "explain":
-        return store.explain(session, request, command.name);
-      case "watch":
-        return watches.begin(session, request, command.prefix, { isLate: request < this.lastAttempt });
-      case "list": {
-        const { prefix, after = "", limit } = command;
-        const isVisible = (name: string) => this.access.allows("read", name);
-        return store.list(session, request, { prefix, after, limit, isVisible });
-      }
-      default:
-        return assertNever(command, "command");
-    }
-  }
-
-  #convert({ id: request, lock, mode, wait = Infinity }: Checked<"convert">, now: number): void {
-    // A draining daemon waits for its holders, so no new request may wait.
-    const waitMs = this.#sessions.mayWait(this) ? wait : 0;
-    if (waitMs < wait) (this.triedConverts ??= new Set()).add(request);
-    const command = { session: this.id, request, lock, mode, waitMs };
-    this.#sessions.observer?.onConvert(command, now);
-    this.#sessions.store.convert(command, now);
-  }
-
-  /** Cancels the acquire, convert or watch with the id `target`. A granted acquire is released. */
-  #cancel(request: number, target: number, now: number): void {
-    const { store, watches } = this.#sessions;
-    const wasWatching = watches.end(this.id, target);
-    if (!wasWatching || store.hasRequest(this.id, target)) return store.cancel(this.id, request, target, now);
-    this.responded(request);
-    this.listener?.onEffect({ type: "cancelled", session: this.id, request, target, was: "watching" });
-  }
-
   /** Backpressure: a promise to await before reading more commands. See `Store.backlogOf`. */
   get backlog(): Promise<void> | undefined {
     return this.#sessions.store.backlogOf(this.id);
@@ -315,7 +215,7 @@ export class Session implements Timed {
    * if they are guaranteed for the session's lifetime.
    */
   get validForMs(): number | undefined {
-    const validForMs = this.#sessions.store.validForMs(this.id);
+    const validForMs = this.#sessions.store.validForMs(this.locks);
     return validForMs === Infinity ? undefined : Math.max(0, Math.floor(validForMs));
   }
 
@@ -331,76 +231,11 @@ export class Session implements Timed {
   end(): void {
     this.#sessions.end(this);
   }
-
-  #refuse(request: number, refusal: Fault): void {
-    this.#sessions.deliver({ type: "refused", session: this.id, request, ...refusal });
-  }
 }
 
 /** See {@link Session.isConnectionless}. */
 export function isConnectionless(transport: string | undefined): boolean {
   return transport === "lease" || transport === "http";
-}
-
-/** Translates a request for the store. An option that is missing on either side is a type error. */
-function toAcquire(
-  session: SessionId,
-  request: AcquireCommand,
-): Acquire & Required<Pick<Acquire, StoreField>> {
-  const { names, tree, slots } = request;
-  return {
-    session,
-    request: request.id,
-    names: tree ? namesOfPaths(names) : names,
-    mode: request.mode,
-    paths: tree ? names : undefined,
-    take: request.take ?? (slots === undefined ? request.any : 1),
-    slots,
-    waitMs: request.wait ?? Infinity,
-    owner: request.owner,
-    reason: request.reason,
-    labels: request.labels,
-    ttlMs: request.ttl,
-    maxHoldMs: request.maxHold,
-    yieldNotice: request.yield,
-    atLeastMs: request.atLeast,
-    priority: request.priority,
-    supersedes: request.supersede,
-    isKeyGenerated: request.isKeyGenerated,
-  };
-}
-
-/** The field of {@link Acquire} that carries each field of the protocol. The journal saves all of them. */
-type StoreField = {
-  name: "names";
-  names: "names";
-  mode: "mode";
-  tree: "paths";
-  any: "take";
-  slots: "slots";
-  take: "take";
-  wait: "waitMs";
-  owner: "owner";
-  reason: "reason";
-  labels: "labels";
-  ttl: "ttlMs";
-  maxHold: "maxHoldMs";
-  yield: "yieldNotice";
-  atLeast: "atLeastMs";
-  priority: "priority";
-  supersede: "supersedes";
-}[keyof typeof OPERATIONS.acquire.fields];
-
-/**
- * Cancels a session's waits from the back of each queue, conversions last, so that none of them is granted.
- */
-export function cancelWaits(store: Store, session: SessionId, now: number): void {
-  const { locks, waiting } = store.holdingsOf(session);
-  const conversions = new Set(locks.flatMap(({ lock }) => store.conversionsOf(session, lock)));
-  const rank = (id: number) => conversions.has(id) ? 0 : 1;
-  for (const target of waiting.toSorted((a, b) => rank(b) - rank(a) || b - a)) {
-    store.cancel(session, INTERNAL_REQUEST_ID, target, now);
-  }
 }
 
 /**
@@ -466,7 +301,7 @@ export interface SessionListener {
   /** Returns the permissions of a pending request. Absent if all requests use those of the session. */
   accessOf?(request: number): Access | undefined;
   /** Handles an effect for the session. */
-  onEffect(effect: Effect | WatchEffect): void;
+  onEffect(effect: SessionEffect): void;
   /**
    * Announces a drain. The connection closes when its last lock is released, or after `closesInMs` at the
    * latest. Absent in protocols without server push, whose clients only see their waits refused.

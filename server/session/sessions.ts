@@ -10,9 +10,9 @@
  * | OPEN, DETACHED | ENDED | bye, kick or shutdown [end] |
  * | OPEN | ENDED | disconnect, without a grace period [detach] |
  * | DETACHED | ENDED | the grace period expires [end] |
- * | OPEN | DETACHED | a standby fails; without a grace period, the locks are only reserved [detach] |
+ * | OPEN | DETACHED | a standby fails; without a grace period, the locks are only withheld [detach] |
  * | – | DETACHED, or OPEN for leases | restart or takeover [restore] |
- * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [drain, disconnect] |
+ * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [#handOver] |
  *
  * - OPEN: the listener receives every effect. There is no deadline.
  * - DETACHED: locks and waits stay active until the grace period expires. Effects are dropped, because a
@@ -25,46 +25,33 @@
  *
  * @module
  */
-import type { Fault } from "../../client/protocol/codes.ts";
 import { LIFE_MS_MAX } from "../../client/protocol/limits.ts";
-import type {
-  ClientProfile,
-  ExplainedHolder,
-  ExplainedName,
-  LostLock,
-  NameState,
-  Party,
-  PartyRef,
-  Resume,
-} from "../../client/protocol/messages.ts";
+import type { ClientProfile, LostLock, NameState, Party, Resume } from "../../client/protocol/messages.ts";
+import { redact, visibleTo } from "../auth/redaction.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import { Deadlines, type Task, type Timers } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import {
-  type Acquire,
-  type Convert,
   type Effect,
   type Ending,
   INTERNAL_REQUEST_ID,
-  type LockEvent,
   type Refused,
   type SessionId,
 } from "../lock/commands.ts";
 import { CLOSED, SERVER_STOPPED } from "../lock/observer.ts";
-import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
-import type { RestoredRequest } from "../lock/request.ts";
-import { refuseStaleResume, type RestoredSession, type Store } from "../store/store.ts";
-import { type Access, accessOfRestored, type Gate, OPEN_ACCESS } from "../auth/access.ts";
+import { Refusal, refuse, SHUTTING_DOWN } from "../runtime/refusal.ts";
+import type { RestoredSession, Store } from "../store/store.ts";
+import { type Access, accessOfRestored, type Authenticator } from "../auth/access.ts";
+import { Drain, type DrainHost } from "./drain.ts";
 import {
-  cancelWaits,
+  type Command,
   isConnectionless,
   Secret,
   Session,
   type SessionInit,
   type SessionListener,
-  type Standby,
 } from "./session.ts";
 import { Watches, type WatchesOptions } from "./watches.ts";
 
@@ -82,27 +69,19 @@ const CONGESTED_FRACTION = 1 / 16;
 /** The grace period of a proxied session on a local directory, and so how often its daemon is checked. */
 const PROXY_POLL_MS = 100;
 
-/** Limits the average rate at which a drain scans sessions. */
-const SCANNED_PER_MS = 100;
-/**
- * How long a drain waits for the pending responses of a session without locks. It is longer than a job
- * request may take, but finite, because responses for a client that does not read are never built.
- */
-const DRAIN_RESPONSE_TIMEOUT_MS = 7_000;
-
 export class Sessions {
   readonly store: Store;
   readonly clock: Clock;
-  /** Authenticates clients. */
-  readonly gate: Gate;
+  readonly authenticator: Authenticator;
+  readonly drain: Drain;
+  readonly dispatch: SessionsOptions["dispatch"];
   readonly audit: SessionsOptions["audit"];
-  /** Observes the sessions, for metrics and traces. */
-  readonly observer: Observer | undefined;
   /** Counts of events since the start. */
   readonly counts = {
     opened: 0,
     resumed: 0,
     refused: 0,
+    breaks: 0,
     watchesRefused: 0,
     streamsRefused: 0,
   };
@@ -120,20 +99,8 @@ export class Sessions {
    * Compared with a secret for an unknown session, so that the check takes the same time as for a known one.
    */
   readonly #decoy: Secret;
-  #drainEndsMs: number | undefined;
-  /** Whether the drain is a final shutdown, with no restart expected. */
-  #isFinal = false;
-  /** Sessions opened during a drain for queries or administration. The drain only awaits their responses. */
-  readonly #querySessions = new WeakSet<Session>();
-  /** Whether shutdown has disconnected the sessions and left them for the next daemon. */
-  #hasDisconnected = false;
-  /** The start time of the current command, used as the timestamp of all its effects. */
-  #commandMs: number | undefined;
   /** Ends the sessions whose access key has expired. */
   readonly #keyExpiry: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.terminateRevoked() };
-  /** When the drain next scans for idle sessions. The no-op task wakes the daemon at that time. */
-  #nextScanMs = -Infinity;
-  readonly #nextScan: Task = { dueMs: Infinity, heapIndex: -1, run: () => {} };
   /** Which daemons were running at one moment, so that thousands of sessions need only one check. */
   #running = { atMs: -Infinity, daemons: new Map<string, boolean>() };
 
@@ -141,8 +108,9 @@ export class Sessions {
     this.#options = options;
     this.audit = options.audit;
     this.#quotas = new Quotas("detachedSessionsMax", options.limits.detachedSessionsMax);
-    this.gate = options.gate;
-    this.observer = options.observer;
+    this.authenticator = options.authenticator;
+    this.dispatch = options.dispatch;
+    this.drain = new Drain({ ...options, all: () => this.all(), handOver: this.#handOver });
     this.store = options.store;
     this.store.isCongested = (id) =>
       (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) >
@@ -159,10 +127,9 @@ export class Sessions {
         this.#sessions.get(effect.session)?.listener?.onEffect(effect);
       },
       unsentBytes: (session) => this.#unsentBytes(session),
-      accessOf: (session) => this.#sessions.get(session)?.access,
-      store: options.store,
-      resendYieldNotices: (session) => options.store.resendYieldNotices(session),
-      listen: (isEnabled) => options.store.watch(isEnabled ? this.#onEvent : undefined),
+      clock: options.clock,
+      mayRead: (id, name) => visibleTo(this.#sessions.get(id)!.access)(name),
+      table: options.store.table,
     });
     this.clock = options.clock;
     this.#scheduleKeyExpiry();
@@ -177,30 +144,6 @@ export class Sessions {
   /** The number of detached sessions. */
   get detachedCount(): number {
     return this.#detached.size;
-  }
-
-  /** Whether a drain has started. */
-  get draining(): boolean {
-    return this.#drainEndsMs !== undefined;
-  }
-
-  /** Whether shutdown has reached the point where a session unknown here may be resumable elsewhere. */
-  get isShuttingDown(): boolean {
-    return this.#hasDisconnected;
-  }
-
-  /** Whether a standby or the restarted daemon takes over, so that a drain concerns only some sessions. */
-  get #hasSuccessor(): boolean {
-    return this.store.restoresSessions && !this.#isFinal;
-  }
-
-  /** Begins a command, and returns its time. */
-  beginCommand(): number {
-    return this.#commandMs = this.clock.now();
-  }
-
-  endCommand(): void {
-    this.#commandMs = undefined;
   }
 
   /** Returns all sessions, in no order. */
@@ -225,56 +168,28 @@ export class Sessions {
     return session.forwarding?.standby.daemon ?? this.#options.daemons?.ownId;
   }
 
-  /** Caps a requested grace period at the configured maximum. */
-  graceFor(requestedMs: number | undefined): number {
-    return Math.min(requestedMs ?? 0, this.#options.limits.graceMsMax);
-  }
-
   /**
-   * Returns an error if this session cannot be opened now. May evict idle detached
-   * sessions to make room.
+   * Opens a session for a listener, and may evict idle detached sessions to make room. Throws a
+   * {@link Refusal} at shutdown or at the limit.
    */
-  refusal(listener: SessionListener, options: OpenOptions): Fault | undefined {
-    const { access: { account }, transport, isQueryOnly } = options;
-    const graceMs = this.graceFor(options.graceMs);
-    const isAllowedDuringDrain = (isQueryOnly && graceMs === 0) ||
-      (this.#hasSuccessor && (graceMs > 0 || isConnectionless(transport)));
-    if (this.#hasDisconnected || (!isAllowedDuringDrain && this.drainsInMsFor(listener) !== undefined)) {
-      return { code: "DRAINING", message: "The server is shutting down. Retry, or use another server." };
-    }
+  open(listener: SessionListener, client: ClientProfile | undefined, options: OpenOptions): Session {
+    const { access, transport = "tcp", lease, isQueryOnly = false } = options;
+    const graceMs = Math.min(options.graceMs ?? 0, this.#options.limits.graceMsMax);
+    if (!this.drain.accepts(listener, { graceMs, transport, isQueryOnly })) throw new Refusal(SHUTTING_DOWN);
     // The limit is only checked on open, because a granted grace period is always honored. Detached sessions
     // can therefore exceed the limit by up to the number of connections.
-    const refusal = graceMs > 0 ? this.#makeRoom(account) : undefined;
-    if (!refusal) return undefined;
-    this.counts.refused++;
-    const message = `Cannot open a session with a grace period: too many detached sessions; ${refusal}.`;
-    return { code: "LIMIT", message };
-  }
-
-  /** Returns an error if the minimum hold is too long. */
-  checkMinimumHold(atLeastMs: number): Fault<"LIMIT"> | undefined {
-    const { graceMsMax } = this.#options.limits;
-    if (atLeastMs <= graceMsMax) return undefined;
-    const message =
-      `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${graceMsMax} ms).`;
-    return { code: "LIMIT", message };
-  }
-
-  /** Opens a session for a listener; returns undefined when there is a {@link refusal}. */
-  open(
-    listener: SessionListener,
-    client: ClientProfile | undefined,
-    options: OpenOptions,
-  ): Session | undefined {
-    if (this.refusal(listener, options)) return undefined;
-    const { access, transport = "tcp", lease, isQueryOnly } = options;
+    const excess = graceMs > 0 ? this.#makeRoom(access.account) : undefined;
+    if (excess !== undefined) {
+      this.counts.refused++;
+      refuse("LIMIT", `Cannot open a session with a grace period: too many detached sessions; ${excess}.`);
+    }
     // A lease session is never detached. Its grace period makes the store protect each lease for its whole
     // TTL.
-    const leaseGraceMs = this.store.restoresSessions ? LIFE_MS_MAX : 0;
-    const graceMs = lease ? leaseGraceMs : this.graceFor(options.graceMs);
+    const leaseGraceMs = this.store.isJournaled ? LIFE_MS_MAX : 0;
     const id = (lease?.sessionId ?? this.#options.newId()) as SessionId;
-    const session = this.#create({ id, client, access, listener, transport, graceMs, lastAttempt: 0 });
-    if (this.drainsInMsFor(listener) !== undefined && isQueryOnly) this.#querySessions.add(session);
+    const fields = { id, client, access, listener, transport, lastAttempt: 0 };
+    const session = this.#create({ ...fields, graceMs: lease ? leaseGraceMs : graceMs });
+    session.isVisitor = isQueryOnly && this.drain.remainingMs(listener) !== undefined;
     return session;
   }
 
@@ -287,46 +202,50 @@ export class Sessions {
     const { daemon: proxy, attempt: lastAttempt, access, transport } = options;
     const id = options.session as SessionId;
     const session = this.#sessions.get(id);
-    if (this.#hasDisconnected || (session && lastAttempt <= session.lastAttempt)) return undefined;
+    if (this.drain.hasDisconnected || (session && lastAttempt <= session.lastAttempt)) return undefined;
     if (session) return this.#attach(session, listener, options);
     const graceMs = this.#options.daemons?.isRunning ? PROXY_POLL_MS : options.validityMs;
     return this.#create({ id, client, access, listener, transport, graceMs, lastAttempt, proxy });
   }
 
-  #create(fields: Omit<SessionInit, "secret" | "sinceMs">): Session {
-    const { client, access, transport, graceMs, proxy } = fields;
+  #create(
+    fields: Omit<SessionInit, "locks" | "secret" | "sinceMs"> & Pick<Session, "id" | "client" | "graceMs">,
+  ): Session {
+    const { id, client, access: { subject, account }, transport, graceMs, proxy } = fields;
+    const sinceMs = this.clock.now();
     const secret = graceMs > 0 ? new Secret(this.#options.newSecret()) : undefined;
-    const session = new Session({ ...fields, secret, sinceMs: this.clock.now() }, this);
-    this.counts.opened++;
-    this.#sessions.set(session.id, session);
-    const params = {
+    const locks = this.store.table.openSession(id, client, sinceMs, {
       graceMs,
-      digest: session.secret?.digest,
-      subject: access.subject,
-      account: access.account,
+      digest: secret?.digest,
+      subject,
+      account,
       isConnectionless: isConnectionless(transport),
       proxy,
-    };
-    this.store.openSession(session.id, client, this.clock.now(), params);
+    });
+    const session = new Session({ ...fields, locks, secret, sinceMs }, this);
+    this.counts.opened++;
+    this.#sessions.set(id, session);
     return session;
   }
 
   /**
-   * Attaches `listener` to a session and disconnects the previous listener. Returns undefined if the session
-   * is unknown, or the secret or subject does not match. Returns an error for a stale attempt, or after
-   * {@link terminate}.
+   * Attaches `listener` to a session and disconnects the previous listener, or throws a {@link Refusal}. An
+   * unknown session, a wrong secret and a wrong subject all get the same error, so that an attacker cannot
+   * probe for sessions.
    */
-  resume(
-    listener: SessionListener,
-    resume: Resume,
-    options: ResumeOptions,
-  ): Session | undefined | Fault {
+  resume(listener: SessionListener, resume: Resume, options: ResumeOptions): Session {
     const { attempt, access } = options;
     const session = this.#authenticate(resume, access);
-    if (!session) return undefined;
-    const { endReason: why } = session;
-    if (why !== undefined) return { code: "SESSION_GONE", message: `Cannot resume the session: ${why}.` };
-    return refuseStaleResume(attempt, session.lastAttempt) ?? this.#attach(session, listener, options);
+    if (!session && this.drain.hasDisconnected) throw new Refusal(SHUTTING_DOWN);
+    if (!session) refuse("SESSION_GONE", "Session not found. It has ended, or belongs to another store.");
+    const { endReason, lastAttempt } = session;
+    if (endReason !== undefined) refuse("SESSION_GONE", `Cannot resume the session: ${endReason}.`);
+    if (attempt > lastAttempt) return this.#attach(session, listener, options);
+    // A hello can sit in the socket buffer of a suspended daemon while the client resumes elsewhere, and
+    // would steal the session back once processed.
+    const message =
+      `Cannot resume the session: request id ${attempt} must be greater than ${lastAttempt}, the last resume id.`;
+    throw new Refusal({ code: "BAD_REQUEST", message, lastResumeId: lastAttempt });
   }
 
   #attach(
@@ -374,55 +293,31 @@ export class Sessions {
       const session = new Session({
         lastAttempt: 0,
         ...state,
+        locks: this.store.table.sessions.get(id)!,
         secret: digest === undefined ? undefined : new Secret({ digest }),
-        access: accessOfRestored(this.gate, subject, account),
+        access: accessOfRestored(this.authenticator, subject, account),
         listener: NO_LISTENER,
         transport: isConnectionless ? "lease" : "tcp",
       }, this);
       this.#sessions.set(id, session);
-      this.observer?.onRestore(id, this.store.restoredRequestsOf(id));
       if (!isConnectionless) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
     }
-    // Only a client that can resume still expects its waits. This also grants the waiters that are free.
-    const canResume = (session?: Session) =>
-      session?.state === "detached" && session.graceMs > 0 && session.proxy === undefined;
-    this.store.drain(now, (id) => canResume(this.#sessions.get(id)));
-    for (const session of [...this.all()]) {
-      if (!canResume(session) && this.usedBy(session) === 0) this.end(session);
-    }
-  }
-
-  /** The time left until the drain deadline, or undefined if the daemon is not draining. */
-  get drainsInMs(): number | undefined {
-    return this.drainsInMsFor(undefined);
-  }
-
-  /** Like {@link drainsInMs}, but also considers the standby that forwards a client. */
-  drainsInMsFor(client: Pick<SessionListener, "forwarding"> | undefined): number | undefined {
-    const endsMs = Math.min(
-      this.#drainEndsMs ?? Infinity,
-      client?.forwarding?.standby.drainEndsMs ?? Infinity,
+    // Only a client that can resume still expects its waits.
+    const unresumable = [...this.all()].filter(({ state, graceMs, proxy }) =>
+      state !== "detached" || graceMs === 0 || proxy !== undefined
     );
-    return endsMs === Infinity ? undefined : Math.max(0, Math.round(endsMs - this.clock.now()));
+    this.store.table.refuseWaits(unresumable.map(({ locks }) => locks), SHUTTING_DOWN, now);
+    this.store.table.retryAll(now);
+    for (const session of unresumable) if (session.locks.isEmpty) this.end(session);
   }
 
   /** Passes an effect of the store to its session. */
   readonly deliver = (effect: Effect): void => {
     const session = this.#sessions.get(effect.session);
-    const wouldWait = session?.triedConverts && "request" in effect &&
-      session.triedConverts.delete(effect.request);
-    if (wouldWait && effect.type === "refused" && effect.code === "BUSY") {
-      const message = "Cannot wait for the conversion: the server is shutting down. Retry later.";
-      effect = {
-        type: "refused",
-        session: effect.session,
-        request: effect.request,
-        code: "DRAINING",
-        message,
-      };
+    if (effect.type === "broken") {
+      this.counts.breaks++;
+      this.audit("lock.broken", breakRecord(effect));
     }
-    this.observer?.onEffect(effect, this.#commandMs ?? this.clock.now());
-    if (effect.type === "broken") this.audit("lock.broken", breakRecord(effect));
     // An asynchronous effect may arrive after its session has ended, and a kept lock has no client.
     if (!session || ("request" in effect && effect.request === INTERNAL_REQUEST_ID)) return;
     // Remember the loss even if the client seems connected, because the connection may already be dead.
@@ -448,14 +343,14 @@ export class Sessions {
     const now = this.clock.now();
     // A proxy opens its session again if it has to, so a session without locks need not be kept.
     const isAbandoned = session.proxy !== undefined &&
-      (this.usedBy(session) === 0 || this.#isProxyRunning(session, now) === false);
+      (session.locks.isEmpty || this.#isProxyRunning(session, now) === false);
     if (isAbandoned) return this.end(session, SERVER_STOPPED);
     if (session.graceMs > 0) return this.#startGracePeriod(session, now + session.graceMs);
     if (!listener.forwarding?.isBroken) return this.end(session, { outcome: "died", why: "disconnected" });
     // The client may still be relying on its locks, for as long as the last pong has promised.
     this.#startGracePeriod(session, now + (session.validForMs ?? 0));
-    cancelWaits(this.store, session.id, now);
-    if (this.usedBy(session) === 0) this.end(session);
+    session.cancelWaits();
+    if (session.locks.isEmpty) this.end(session);
   }
 
   #startGracePeriod(session: Session, dueMs: number): void {
@@ -488,7 +383,7 @@ export class Sessions {
 
   /** See {@link Session.end}. */
   end(session: Session, ending = CLOSED): void {
-    if (this.#forget(session)) this.store.endSession(session.id, this.clock.now(), { ending });
+    if (this.#forget(session)) this.store.table.endSession(session.id, this.clock.now(), { ending });
   }
 
   /** Like {@link end}, but gives the client a reason, either now or when it tries to resume. */
@@ -515,11 +410,11 @@ export class Sessions {
       const { listener, id, client, graceMs, access } = session;
       const { subject, ended } = access;
       if (session.isConnectionless && (ended === undefined || access.isReplaced)) {
-        const { locks, waiting } = this.store.holdingsOf(id);
+        const waiting = session.locks.waitIds();
         // These requests are authenticated individually, so cancel only the waits whose own key is invalid.
         const revoked = waiting.filter((request) => session.accessOf(request).ended !== undefined);
-        if (ended === undefined || locks.length > 0 || revoked.length < waiting.length) {
-          for (const target of revoked) this.store.cancel(id, INTERNAL_REQUEST_ID, target, now);
+        if (ended === undefined || session.locks.lockCount > 0 || revoked.length < waiting.length) {
+          for (const target of revoked) this.store.table.cancel(id, INTERNAL_REQUEST_ID, target, now);
           continue;
         }
       } else if (ended === undefined) {
@@ -533,127 +428,6 @@ export class Sessions {
       this.audit("session.revoked", { session: id, subject, client, reason: ended });
       this.terminate(session, ended);
     }
-  }
-
-  /**
-   * Stops accepting sessions and refuses waits. Sessions keep their locks for up to `closesInMs`, or until
-   * the next daemon restores them. `isFinal` means that no restart is expected. A second call can turn a
-   * restart into a final shutdown.
-   */
-  drain(closesInMs: number, isFinal = true): void {
-    const now = this.clock.now();
-    const unnotified = [...this.all()].filter((session) => !this.draining || this.survivesDrain(session));
-    this.#drainEndsMs = now + closesInMs;
-    this.#isFinal = isFinal;
-    // Announce the drain before refusing waits, so that clients know to retry them at another daemon.
-    for (const session of unnotified) {
-      if (!this.survivesDrain(session)) session.listener?.drain?.(closesInMs);
-    }
-    this.#refuseDrainedWaits();
-  }
-
-  #refuseDrainedWaits(): void {
-    this.store.drain(this.clock.now(), (id) => {
-      const session = this.#sessions.get(id);
-      return session !== undefined && this.mayWait(session);
-    });
-  }
-
-  /**
-   * Whether the session will be resumed after the restart or at another daemon. Its client is not notified of
-   * the drain, and may keep locking and waiting. A notified client would open a second session for new
-   * requests, and deadlocks between the two sessions would go undetected.
-   */
-  survivesDrain(session: Session): boolean {
-    // A proxy drains its client itself, when its own daemon shuts down.
-    if (session.proxy !== undefined) return true;
-    return this.#hasSuccessor &&
-      (session.graceMs > 0 || session.isConnectionless || session.state === "detached");
-  }
-
-  /** Whether the session may lock and wait now. A lease survives a shutdown, but its wait cannot. */
-  mayWait(session: Session): boolean {
-    if (this.drainsInMsFor(session) === undefined) return true;
-    return this.survivesDrain(session) && !(session.isConnectionless && this.#hasDisconnected);
-  }
-
-  /** Like {@link drain}, but only for the clients of one standby, whose drain deadline is already set. */
-  drainStandby(standby: Standby): void {
-    for (const session of this.#drainedBy(standby)) session.listener?.drain?.(this.drainsInMsFor(session)!);
-    this.#refuseDrainedWaits();
-  }
-
-  /** Disconnects a draining standby's idle sessions, and returns whether the others can all move. */
-  isStandbyDrained(standby: Standby): boolean {
-    return this.#disconnect(this.#drainedBy(standby), "idle") === 0;
-  }
-
-  #drainedBy(standby: Standby): Session[] {
-    return [...this.all()].filter((session) =>
-      session.forwarding?.standby === standby && !this.survivesDrain(session)
-    );
-  }
-
-  /**
-   * Disconnects idle sessions and returns whether the drain is complete. Call after every batch. Scans are
-   * rate-limited, so with thousands of sessions most calls only set a timer.
-   */
-  isDrained(): boolean {
-    const now = this.clock.now();
-    if (now < this.#nextScanMs) {
-      this.#options.timers.set(this.#nextScan, this.#nextScanMs);
-      return false;
-    }
-    this.#nextScanMs = now + Math.floor(this.size / SCANNED_PER_MS);
-    return this.disconnect("idle") === 0;
-  }
-
-  /**
-   * Disconnects the selected sessions, and returns how many remain that cannot move to another daemon.
-   * "connected" spares saved leases, which are served until the HTTP port closes. Their waits are still
-   * refused, because such a wait cannot outlive its request.
-   */
-  disconnect(scope: "idle" | "connected" | "all"): number {
-    // Refuse waits before ending sessions, or the freed locks would go to requests that are about to fail.
-    const stays = (id: SessionId) => !hasSavedLeases(this.#sessions.get(id));
-    if (scope !== "idle") this.store.drain(this.clock.now(), stays);
-    this.#hasDisconnected ||= scope !== "idle";
-    return this.#disconnect([...this.all()], scope);
-  }
-
-  #disconnect(sessions: readonly Session[], scope: "idle" | "connected" | "all"): number {
-    let remaining = 0;
-    const querySessions: Session[] = [];
-    for (const session of sessions) {
-      if (scope === "idle" && this.#querySessions.has(session)) {
-        querySessions.push(session);
-        continue;
-      }
-      const survives = this.survivesDrain(session);
-      const shouldDisconnect = scope === "idle"
-        ? this.#isDone(session, { isIdle: this.usedBy(session) === 0 && !survives })
-        : scope === "all" || !hasSavedLeases(session);
-      if (shouldDisconnect) this.#handOver(session);
-      else if (!survives) remaining++;
-    }
-    // A query session's break or kick may have released the last lock, and still needs its response.
-    const awaited = querySessions.filter((session) => !this.#isDone(session, { isIdle: remaining === 0 }));
-    return remaining || awaited.length;
-  }
-
-  /** Whether the drain can stop waiting for a session. `isIdle` means that only responses may be pending. */
-  #isDone(session: Session, { isIdle }: { readonly isIdle: boolean }): boolean {
-    if (!isIdle) {
-      session.responseDeadlineMs = Infinity;
-      return false;
-    }
-    const now = this.clock.now();
-    const untilMs = Math.min(session.responseDeadlineMs, now + DRAIN_RESPONSE_TIMEOUT_MS);
-    session.responseDeadlineMs = untilMs;
-    if (session.pendingResponses.size === 0 || now >= untilMs) return true;
-    const scan = this.#nextScan;
-    if (scan.heapIndex === -1 || untilMs < scan.dueMs) this.#options.timers.set(scan, untilMs);
-    return false;
   }
 
   /** Throws an AssertionError if a session violates the state descriptions in the module header. */
@@ -674,34 +448,20 @@ export class Sessions {
 
   /** Keys expire by the wall clock, which can be stepped, so the check runs at least once a minute. */
   #scheduleKeyExpiry(): void {
-    const remainingMs = this.gate.nextExpiryWallMs - this.clock.wallMs();
+    const remainingMs = this.authenticator.nextExpiryWallMs - this.clock.wallMs();
     const dueMs = remainingMs === Infinity
       ? Infinity
       : this.clock.now() + Math.min(remainingMs, KEY_EXPIRY_POLL_MS);
     this.#options.timers.set(this.#keyExpiry, dueMs);
   }
 
-  readonly #onEvent = (event: LockEvent): void => {
-    this.watches.publish(event, this.clock.now());
-  };
-
-  /**
-   * Disconnects a session at shutdown. The session stays in the store if the client can resume it elsewhere,
-   * or can rely on its locks for the grace period. Otherwise it ends.
-   */
-  #handOver(session: Session): void {
-    const { listener, graceMs } = session;
-    const isRestored = this.#hasSuccessor || session.proxy !== undefined;
-    const isLeft = isRestored ? this.survivesDrain(session) : graceMs > 0 && this.usedBy(session) > 0;
-    if (isLeft) this.#forget(session, true);
+  /** See {@link DrainHost.handOver}. */
+  readonly #handOver: DrainHost["handOver"] = (session, { isLeft }) => {
+    const { listener } = session;
+    if (isLeft) this.#forget(session);
     else this.end(session, SERVER_STOPPED);
     listener?.disconnect();
-  }
-
-  /** Counts the session's locks and waits. */
-  usedBy({ id }: Session): number {
-    return this.store.locksOf(id);
-  }
+  };
 
   /** Adds `detachedUntil` to a holder or waiter. The store does not know which sessions are detached. */
   readonly #withGrace = (party: Party): Party => {
@@ -717,7 +477,7 @@ export class Sessions {
   }
 
   /** Unregisters a session that has ended or moved. Returns false if it was already unregistered. */
-  #forget(session: Session, isResumable = false): boolean {
+  #forget(session: Session): boolean {
     // Compare objects, because a lease key can have a new session with the same id.
     if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
@@ -725,7 +485,6 @@ export class Sessions {
     this.#cancelGracePeriod(session);
     session.state = "ended";
     session.listener = undefined;
-    this.observer?.onSessionEnd(session.id, this.clock.now(), isResumable);
     return true;
   }
 
@@ -733,7 +492,7 @@ export class Sessions {
   #makeRoom(account: string): string | undefined {
     if (!this.#quotas.refusal(account)) return undefined;
     for (const session of this.#evictionOrder) {
-      if (!(this.#quotas.isFull || session.account === account) || this.usedBy(session) > 0) continue;
+      if (!(this.#quotas.isFull || session.account === account) || !session.locks.isEmpty) continue;
       this.end(session);
       if (!this.#quotas.refusal(account)) return undefined;
     }
@@ -757,8 +516,9 @@ export interface SessionsOptions {
   readonly store: Store;
   readonly timers: Timers;
   readonly clock: Clock;
-  /** Authenticates clients. */
-  readonly gate: Gate;
+  readonly authenticator: Authenticator;
+  /** Executes the commands of all sessions. See `server/api/dispatcher.ts`. */
+  readonly dispatch: (session: Session, command: Command) => void;
   /** Returns an id that was never used and cannot be guessed. */
   readonly newId: () => string;
   /** Returns a secret that cannot be guessed. */
@@ -772,8 +532,6 @@ export interface SessionsOptions {
   readonly daemons?: Daemons | undefined;
   /** Writes the actions of administrators to the audit log. */
   readonly audit: (event: string, fields: LogFields) => void;
-  /** Observes the sessions, for metrics and traces. */
-  readonly observer?: Observer | undefined;
 }
 
 /** What the active daemon knows about the daemons of its store. */
@@ -818,11 +576,6 @@ function endingAfterGracePeriod({ graceMs, proxy }: Session): Ending {
   return { outcome: "died", why: `disconnected for ${graceMs / 1_000} s` };
 }
 
-/** Whether a session holds leases that survive this daemon. */
-function hasSavedLeases(session: Session | undefined): boolean {
-  return session?.transport === "lease" && session.graceMs > 0;
-}
-
 /** Stands in for the listener of a restored lease session until `Leases` has attached its own. */
 const NO_LISTENER: SessionListener = { onEffect() {}, disconnect() {} };
 
@@ -860,76 +613,6 @@ function mapNameParties<S extends NameState>(state: S, change: (party: Party) =>
   return { ...state, held: state.held.map(change), waiting: state.waiting.map(change) };
 }
 
-/**
- * Removes the holders and waiters of names for which `access` lacks the `read` permission. Does not modify
- * `effect`.
- */
-function redact(effect: Effect, access: Access): Effect {
-  if (access.allows === OPEN_ACCESS.allows) return effect;
-  const mayRead = (name: string) => access.allows("read", name);
-  switch (effect.type) {
-    case "refused":
-      return redactRefusal(effect, mayRead);
-    case "yield": {
-      const { name, by } = effect;
-      return mayRead(name) && mayRead(by.path ?? name) ? effect : { ...effect, by: anonymize(by) };
-    }
-    case "explained":
-      return { ...effect, names: redactExplained(effect.names, mayRead) };
-    case "described": {
-      const { paths, ...described } = effect;
-      const shown = paths?.filter(({ path = "" }) => mayRead(path)) ?? [];
-      return shown.length === 0 ? described : { ...described, paths: shown };
-    }
-    // Other effects concern the session's own locks, or a name whose permission was already checked. The
-    // store filters lists.
-    default:
-      return effect;
-  }
-}
-
-/** Removes unreadable names and path locks, and all references to their holders and waiters. */
-function redactExplained(
-  explained: readonly ExplainedName[],
-  mayRead: (name: string) => boolean,
-): ExplainedName[] {
-  const isShown = ({ path }: Party) => path === undefined || mayRead(path);
-  const names = explained.filter(({ name }) => mayRead(name)).map((state) => ({
-    ...state,
-    held: state.held.filter(isShown),
-    waiting: state.waiting.filter(isShown),
-  })).filter(({ name, held, waiting }) => {
-    // A subtree name would reveal its path.
-    return held.length + waiting.length > 0 || mayRead(withoutSubtreeSuffix(name));
-  });
-  const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
-  const shown = new Set(names.flatMap(({ held, waiting }) => [...held, ...waiting].map(keyOf)));
-  const refer = <P extends ExplainedHolder>(party: P): P =>
-    party.blockedBy ? { ...party, blockedBy: party.blockedBy.filter((ref) => shown.has(keyOf(ref))) } : party;
-  return names.map((state) => ({
-    ...state,
-    held: state.held.map(refer),
-    waiting: state.waiting.map(refer),
-  }));
-}
-
-function redactRefusal(refused: Refused, mayRead: (name: string) => boolean): Refused {
-  const { blockedBy, blockedAt, cycle, ...rest } = refused;
-  if (!blockedBy && !cycle) return refused;
-  // Only path locks say which name they block, so the client must be able to read every contended name.
-  const seesBlockers = (blockedAt?.every((name) => isSubtreeName(name) || mayRead(name)) ?? false) &&
-    (blockedBy ?? []).every(({ path }) => path === undefined || mayRead(path));
-  const steps = cycle?.filter(({ name, path = name }) => mayRead(name) && mayRead(path));
-  if ((!blockedBy || seesBlockers) && steps?.length === cycle?.length) return refused;
-  const why = cycle ? "deadlock detected" : "it is held or requested by others";
-  return {
-    ...rest,
-    message: `Cannot grant the lock: ${why}. Details require the read permission.`,
-    ...(blockedBy && seesBlockers ? { blockedBy } : {}),
-    ...(steps ? { cycle: steps } : {}),
-  };
-}
-
 /** Strips the blockers and the cycle from an error, to save space in the output buffer. */
 function withoutBlockers(refused: Refused): Refused {
   const { blockedBy, cycle, blockedAt: _, ...rest } = refused;
@@ -937,40 +620,4 @@ function withoutBlockers(refused: Refused): Refused {
   const why = cycle ? "deadlock detected" : "it is held or requested by others";
   const message = `Cannot grant the lock: ${why}. Details omitted: too many unread responses.`;
   return { ...rest, message };
-}
-
-/** Strips the identity from a holder or waiter. */
-function anonymize({ mode, since }: Party): Party {
-  return { session: "hidden", request: 0, mode, since };
-}
-
-/**
- * Observes requests and effects for metrics and tracing. It sees every API and every store, as well as errors
- * from the session layer. An observer must not re-enter the sessions. Times are monotonic milliseconds.
- */
-export interface Observer {
-  /** Called for each acquire, including retries, which repeat an active id. The result is an effect. */
-  onAcquire(command: Acquire, now: number): void;
-  /** Called for each convert. The result is an effect. */
-  onConvert(command: Convert, now: number): void;
-  /** Called for each effect, whether or not the session is connected. */
-  onEffect(effect: Effect, now: number): void;
-  /** Called when a session is restored from the journal, with its locks and waits. */
-  onRestore(session: SessionId, requests: readonly RestoredRequest[]): void;
-  /** Called when a session is removed. If `isResumable`, its locks and waits survive for another daemon. */
-  onSessionEnd(session: SessionId, now: number, isResumable: boolean): void;
-}
-
-/** Combines several observers into one, which calls them in their order. */
-export function observers(first: Observer, ...others: readonly Observer[]): Observer {
-  if (others.length === 0) return first;
-  const all = [first, ...others];
-  return {
-    onAcquire: (command, now) => all.forEach((each) => each.onAcquire(command, now)),
-    onConvert: (command, now) => all.forEach((each) => each.onConvert(command, now)),
-    onEffect: (effect, now) => all.forEach((each) => each.onEffect(effect, now)),
-    onRestore: (session, requests) => all.forEach((each) => each.onRestore(session, requests)),
-    onSessionEnd: (session, now, isResumable) =>
-      all.forEach((each) => each.onSessionEnd(session, now, isResumable)),
-  };
 }

@@ -16,17 +16,15 @@
  *
  * Events are delivered synchronously, so they stay in order with the responses on the same connection.
  *
- * This module does no I/O, and takes the time as an argument.
- *
  * @module
  */
+import type { LockTable } from "../lock/table.ts";
 import { assert } from "../runtime/assert.ts";
+import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import { getOrCreate } from "../runtime/portable.ts";
 import type { LockEvent, Refused, SessionId, YieldNotice } from "../lock/commands.ts";
 import { addTo, removeFrom } from "../lock/request.ts";
-import type { Store } from "../store/store.ts";
-import type { Access } from "../auth/access.ts";
 
 export interface WatchEvent {
   readonly type: "event";
@@ -65,14 +63,10 @@ export interface WatchesOptions {
   readonly emit: (effect: WatchEffect | Refused | YieldNotice) => void;
   /** Returns the size of a session's output buffer, or Infinity while it is detached. */
   readonly unsentBytes: (session: SessionId) => number;
-  /** Returns a session's current permissions. */
-  readonly accessOf: (session: SessionId) => Pick<Access, "allows"> | undefined;
-  /** Sends a yield notice for each of the session's locks that has opted in and blocks a waiter. */
-  readonly resendYieldNotices: (session: SessionId) => void;
-  /** Used to discard yield notices for locks that are no longer held. */
-  readonly store: Pick<Store, "holdingOf" | "locksOf">;
-  /** Turns the store's events on for the first watch and off after the last, as building them is costly. */
-  readonly listen: (isEnabled: boolean) => void;
+  /** Whether a session may currently see a name. */
+  readonly mayRead: (session: SessionId, name: string) => boolean;
+  readonly clock: Clock;
+  readonly table: Pick<LockTable, "sessions" | "lockOf" | "resendYieldNotices" | "watch">;
 }
 
 /** A watch falls behind when this fraction of `outputBytesMax` is unsent, leaving room for responses. */
@@ -140,7 +134,7 @@ export class Watches {
     watches.delete(id);
     if (watches.size === 0) this.#bySession.delete(session);
     if (!this.#behind.delete(watch)) removeFrom(this.#indexFor(watch), watch.prefix, watch);
-    if (this.#bySession.size === 0) this.#options.listen(false);
+    if (this.#bySession.size === 0) this.#options.table.watch(undefined);
     return true;
   }
 
@@ -203,7 +197,9 @@ export class Watches {
   }
 
   #add(session: SessionId, id: number, prefix: string): Watch {
-    if (this.#bySession.size === 0) this.#options.listen(true);
+    const { table, clock } = this.#options;
+    // Building events is costly, so the table does it only while there is a watch.
+    if (this.#bySession.size === 0) table.watch((event) => this.publish(event, clock.now()));
     const watch: Watch = { session, id, prefix, seq: 0 };
     getOrCreate(this.#bySession, session, () => new Map()).set(id, watch);
     addTo(this.#indexFor(watch), prefix, watch);
@@ -213,7 +209,7 @@ export class Watches {
   #send(watch: Watch, event: LockEvent, now: number): void {
     const { session, id } = watch;
     // Check the permission first: a resync would reveal that something happened to a hidden name.
-    if (!this.#options.accessOf(session)?.allows("read", event.name)) return;
+    if (!this.#options.mayRead(session, event.name)) return;
     if (this.#isSlow(session)) return this.#fallBehind(watch, now);
     this.#options.emit({ type: "event", session, watch: id, seq: ++watch.seq, event });
   }
@@ -240,19 +236,19 @@ export class Watches {
 
   /** Sends pending yield notices and `resync` events to sessions whose output buffer has drained. */
   #resync(now: number): void {
-    const { emit, store, timers } = this.#options;
+    const { emit, table, timers } = this.#options;
     timers.set(this.#catchUp, Infinity);
     for (const session of this.#resumed) {
       if (!this.#hasCaughtUp(session, now)) continue;
       this.#resumed.delete(session);
-      this.#options.resendYieldNotices(session);
+      table.resendYieldNotices(session);
     }
     for (const [session, yields] of this.#yields) {
       this.#forgetEnded(session, yields);
       if (!this.#hasCaughtUp(session, now)) continue;
       for (const [lock, effect] of yields) {
         yields.delete(lock);
-        if (store.holdingOf(session, lock)) emit(effect);
+        if (table.lockOf({ session, lock })) emit(effect);
         if (this.#isSlow(session)) break;
       }
       if (yields.size === 0) this.#yields.delete(session);
@@ -269,10 +265,10 @@ export class Watches {
 
   /** Prunes notices for released locks once they are the majority, because no limit bounds their number. */
   #forgetEnded(session: SessionId, yields: Map<number, YieldNotice>): void {
-    const { store, unsentBytes } = this.#options;
+    const { table, unsentBytes } = this.#options;
     if (unsentBytes(session) === Infinity) return void this.#yields.delete(session);
-    if (yields.size <= 2 * store.locksOf(session)) return;
-    for (const lock of yields.keys()) if (!store.holdingOf(session, lock)) yields.delete(lock);
+    if (yields.size <= 2 * table.sessions.get(session)!.requests.size) return;
+    for (const lock of yields.keys()) if (!table.lockOf({ session, lock })) yields.delete(lock);
   }
 
   /** Whether the session's output buffer has drained enough. If not, schedules another check. */

@@ -6,7 +6,7 @@
  */
 import type { Guarantee } from "../../client/protocol/messages.ts";
 import type { Timers } from "../runtime/deadlines.ts";
-import type { Persistence } from "./memory_store.ts";
+import type { Persistence } from "./store.ts";
 
 /** The random bytes in a term id. */
 export const TERM_BYTES = 9;

@@ -1,37 +1,98 @@
 /**
- * The interface between sessions and the store that enforces mutual exclusion. Commands are method calls, and
- * all results are emitted as effects. Only queries of lock files on NFS respond asynchronously.
- * `docs/internals/design/0025-code-organisation.md` has the rationale.
+ * The store of the active daemon: its lock table, and everything around the table that a grant depends on.
+ * That is one token counter, the names' values, the journal and, on a directory, the lock files. A free name
+ * without a value takes no space.
  *
- * - Every command gets exactly one effect in response. Cancelling a waiter emits two: `refused` (CANCELLED)
- *   for the acquire, then `cancelled`.
- * - A session's effects are emitted in the order in which they happened.
- * - The effect sink never re-enters the store.
- * - A store responds within the wait timeout plus one second, even if its file server hangs.
+ * Most commands go straight to {@link Store.table}. Those here also depend on the kernel or the journal, and
+ * respond with effects in the same way. On NFS, the response to a query of lock files comes later.
+ *
+ * This module does no I/O, and also runs on Node. Times are monotonic milliseconds.
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { LIST_PAGE_PARTIES_MAX, LIST_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import type { ClientProfile, Guarantee, HeldLock, NameState } from "../../client/protocol/messages.ts";
-import { stateOf } from "../lock/responses.ts";
+import {
+  EXPLAIN_NAMES_MAX,
+  LIST_PAGE_PARTIES_MAX,
+  LIST_PARTIES_MAX,
+  WHO_PARTIES_MAX,
+} from "../../client/protocol/limits.ts";
+import type { ClientProfile, Guarantee, NameState } from "../../client/protocol/messages.ts";
+import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
+import type { Admission, Admitter, Candidate } from "../lock/admission.ts";
 import type {
-  Acquire,
   Break,
-  Convert,
-  Ending,
+  Command,
+  Effect,
+  EffectSink,
   LockCommand,
-  LockEvent,
-  Release,
-  Renew,
   SessionId,
   SessionParams,
-  SetValue,
 } from "../lock/commands.ts";
+import { isKeptSession } from "../lock/minimum_hold.ts";
+import { union } from "../lock/mode.ts";
 import { isSubtreeName } from "../lock/paths.ts";
-import type { Resources, RestoredRequest } from "../lock/request.ts";
+import type { QueueEntry, Resources, SessionLocks } from "../lock/request.ts";
+import { explain, type LockTableLimits, nameState, pathHolders, stateOf } from "../lock/responses.ts";
 import { withoutSlot } from "../lock/slot_names.ts";
-import type { SessionStatus } from "./journal/writer.ts";
+import { LockTable } from "../lock/table.ts";
+import { assert } from "../runtime/assert.ts";
+import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import type { Timers } from "../runtime/deadlines.ts";
+import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
+import { isPlainName } from "./directory/file_names.ts";
+import { JournalWriter, type SessionStatus } from "./journal/writer.ts";
+import { compareForRestore, type JournalSink, type SavedLock, VALUES_MAP } from "./journal/records.ts";
+import type { Replay } from "./journal/replay.ts";
+import type { ExternalMode, LockFiles, LockFilesHost } from "./directory/lock_files/lock_files.ts";
+import { Values } from "./values.ts";
+
+/** How many requests {@link Store.restoreAll} restores between two pauses. */
+const RESTORES_PER_SLICE = 2_000;
+/** A session is paused while this many of its requests wait for an NFS worker. */
+const QUERIES_MAX = 256;
+/** How often a delayed response checks {@link Store.isCongested} again. */
+const CONGESTION_POLL_MS = 10;
+
+/** The state that outlives a daemon, and the source of its term's fencing tokens. */
+export interface Persistence {
+  /** Why no lock can be granted at the moment, if that is the case. */
+  readonly outage: string | undefined;
+  /** How long nothing may be granted, because locks may be missing. */
+  readonly pauseMs?: number;
+  /** Returns a token above all earlier tokens. */
+  nextToken(): number | Fault;
+  readonly guarantee: Guarantee;
+  readonly journal: JournalSink;
+  /** What earlier daemons have left in the journal. */
+  readonly recovered: Replay;
+  /** Returns the error for a fault in {@link recovered}. */
+  damaged(fault: string): Error;
+  /** The journal's time at monotonic zero. */
+  readonly epochMs: number;
+  /** With several hosts, how long the locks of a session without a grace period survive its daemon. */
+  readonly validForMs?: number;
+  /** Makes all later tokens exceed `floor`, and returns a number that no token has exceeded. May throw. */
+  raiseTokens(floor: number): number;
+  /** Announces that the next journal write changes a lock with this grace period. */
+  protect?(graceMs: number): void;
+  /** Sets {@link pauseMs} to 0. */
+  endPause?(): void;
+}
+
+/** Options of {@link Store}. */
+export interface StoreOptions {
+  readonly effects: EffectSink;
+  readonly clock: Clock;
+  readonly timers: Timers;
+  readonly limits: LockTableLimits;
+  /** Without it, nothing is saved and tokens start at 1. */
+  readonly persistence?: Persistence;
+  /** Set for a standby's store, which stays empty and only reports on the active daemon's. */
+  readonly standby?: { readonly guarantee: Guarantee; outage(): string | undefined };
+  /** Absent if there are no lock files. */
+  readonly openLockFiles?: ((host: LockFilesHost) => LockFiles) | undefined;
+}
 
 /** The parameters of a `list` command. */
 export interface ListQuery {
@@ -52,143 +113,348 @@ export interface RestoredSession extends SessionParams, Partial<SessionStatus> {
   readonly validForMs?: number | undefined;
 }
 
-/** The locks and waiting requests of a session. */
-export interface Holdings {
-  readonly locks: readonly HeldLock[];
-  /** The ids of pending acquires and converts. */
-  readonly waiting: readonly number[];
+/** The requests of a session that wait for an NFS worker. */
+interface Queries {
+  count: number;
+  /** Set while the session is paused. Resolves when no query is left. */
+  backlog?: Deferred;
 }
 
-/**
- * Stores locks and sessions. Times are monotonic milliseconds.
- *
- * `MemoryStore` is the only implementation. This interface hides what that class inherits from the lock
- * table, such as its mutable queues and the callbacks of its lock files, from the session layer.
- */
-export interface Store {
+export class Store implements Admitter {
+  readonly table: LockTable;
   /** The mechanism that enforces mutual exclusion. */
   readonly guarantee: Guarantee;
-  /** Whether the store can currently process requests. */
-  readonly available: boolean;
+  readonly values: Values;
   /**
-   * A human-readable description of a current problem, which may be set even while the store is available.
-   * Never contains lock names. Too slow for the hot path.
-   */
-  readonly problem: string | undefined;
-  /** The number of locks that are held. */
-  readonly lockCount: number;
-
-  /** The number of waiting acquires and conversions. */
-  readonly waiterCount: number;
-
-  /**
-   * Set by the owner of the sessions. A store that completes reads asynchronously delays their responses
-   * while this is true. Otherwise a batch of large responses would overflow the output buffer, and
-   * disconnect a healthy client.
+   * Set by the owner of the sessions. Responses that come later are delayed while this is true. Otherwise a
+   * batch of large responses would overflow the output buffer, and disconnect a healthy client.
    */
   isCongested?: (session: SessionId) => boolean;
+  readonly #options: StoreOptions;
+  readonly #persistence: Persistence | undefined;
+  readonly #writer: JournalWriter | undefined;
+  readonly #files: LockFiles | undefined;
+  readonly #queries = new Map<SessionId, Queries>();
+  /** The last token of a store without persistence. */
+  #token = 0;
+  #isClosed = false;
 
-  /** Returns the number of locks and waits of a session. */
-  locksOf(session: SessionId): number;
-  /** Returns the highest id of any acquire of a session, or 0. */
-  highestIdOf(session: SessionId): number;
-  /** Whether the session has a lock or wait with that id, so that an acquire with it is a retry. */
-  hasRequest(session: SessionId, request: number): boolean;
+  /** With `persistence`, call {@link restoreAll} before anything else. */
+  constructor(options: StoreOptions) {
+    const { effects, clock, timers, limits, persistence, standby, openLockFiles } = this.#options = options;
+    this.#persistence = persistence;
+    this.guarantee = (persistence ?? standby)?.guarantee ?? "local";
+    const journal = this.#writer = persistence && new JournalWriter({
+      ...persistence,
+      timers,
+      clock,
+      requests: () => this.table.allRequests(),
+      maps: persistence.recovered.maps,
+    });
+    this.values = new Values(this.map(VALUES_MAP), limits, () => persistence?.journal.requestSync?.());
+    const epochMs = () => this.epochMs;
+    const table = this.table = new LockTable({ admitter: this, journal, effects, timers, limits, epochMs });
+    this.#files = openLockFiles?.({
+      clock,
+      timers,
+      isAwaited: (name) => table.resources.get(name)?.isAwaited ?? false,
+      retry: (name, now) => table.retry(name, now),
+      lose: (name, now) => table.lose(name, "store", now),
+      conclude: (now) => table.conclude(now),
+    });
+  }
 
-  /** Returns a session's locks and pending requests, excluding locks that are being released. */
-  holdingsOf(session: SessionId): Holdings;
-  /** Looks up one lock of {@link holdingsOf} without building the whole list. */
-  holdingOf(session: SessionId, lock: number): HeldLock | undefined;
-  /** How many values were refused because of a limit. */
-  readonly valuesRefused: number;
-  /** Returns what protects a held lease from late requests. */
-  versioningOf(session: SessionId, lock: number): LeaseVersioning | undefined;
-  /** Returns a session's locks and waits with their start times, after a restore. */
-  restoredRequestsOf(session: SessionId): readonly RestoredRequest[];
-  /** Returns the request ids of a lock's pending conversions. */
-  conversionsOf(session: SessionId, lock: number): readonly number[];
+  /** The wall clock time at monotonic zero, for converting timestamps. */
+  get epochMs(): number {
+    return epochMsOf(this.#options.clock);
+  }
+
+  get outage(): string | undefined {
+    return this.#persistence?.outage ?? this.#options.standby?.outage();
+  }
+
+  /** Whether the store can currently process requests. */
+  get available(): boolean {
+    return this.outage === undefined;
+  }
+
+  /** A current problem, which may be set even while the store is available. Never contains lock names. */
+  get problem(): string | undefined {
+    return this.outage ?? this.#files?.problem;
+  }
+
+  /** Releases the kernel locks, because the term has ended. Idempotent. */
+  close(): void {
+    if (!this.#isClosed) this.#files?.close();
+    this.#isClosed = true;
+  }
+
+  // Admissions, for the table
+
+  admit(candidate: Candidate, modes: Mode): Admission {
+    const persistence = this.#persistence;
+    if (persistence?.pauseMs) return "external";
+    const admission = this.#files?.admit(candidate, modes) ?? true;
+    if (admission !== true) return admission;
+    const token = persistence ? persistence.nextToken() : ++this.#token;
+    if (typeof token !== "number") this.settle(candidate.resource.name, union(candidate.resource.heldModes));
+    return token;
+  }
+
+  readmit({ resource, valueOpen }: QueueEntry, modes: Mode): void {
+    if (valueOpen) this.values.reopen(resource.name);
+    this.#files?.restore(resource.name, modes);
+  }
+
+  settle(name: string, modes: Mode): void {
+    this.#files?.settle(name, modes);
+  }
+
+  hasLockFile(name: string): boolean {
+    return this.#files !== undefined && isPlainName(name);
+  }
+
+  isPending(name: string): boolean {
+    return this.#files?.isPending(name) ?? false;
+  }
+
+  // The journal
+
+  /** Whether the next active daemon restores the sessions. */
+  get isJournaled(): boolean {
+    return this.#writer !== undefined;
+  }
+
+  /** Returns a map that is saved with the locks. Its values must be immutable and serializable as JSON. */
+  map<T>(name: string): Map<string, T> {
+    return this.#writer?.map(name) ?? new Map();
+  }
+
+  updateSession(id: SessionId, status: SessionStatus): void {
+    this.#writer?.updateSession(id, status);
+  }
+
+  /** Whether there are changes that have not been committed. */
+  get hasChanges(): boolean {
+    return this.#writer?.hasChanges ?? false;
+  }
+
+  /** Hands all changes to the journal. */
+  commit(): void {
+    this.#writer?.commit();
+  }
+
+  /** See {@link Persistence.raiseTokens}. */
+  raiseTokens(floor: number): number {
+    assert(this.#persistence, "the store is persistent");
+    return this.#persistence.raiseTokens(floor);
+  }
+
   /**
-   * Applies backpressure. If the session has too many pending commands, returns a promise to await before
-   * reading more. Callers check after every command.
+   * Returns how long a session's current and future locks stay safe if the store's server never responds
+   * again. Infinity if they are safe for as long as the session lasts.
    */
-  backlogOf(session: SessionId): Promise<void> | undefined;
-  /** Counts a session's locks and waits separately. */
-  countsOf(session: SessionId): { readonly locks: number; readonly waits: number };
+  validForMs({ graceMs, isConnectionless }: SessionLocks): number {
+    // A takeover gives other sessions a full grace period, and leases their remaining TTL.
+    if (graceMs > 0 || isConnectionless) return Infinity;
+    return this.#persistence?.validForMs ?? Infinity;
+  }
 
-  /** Registers a session. Emits no effect. */
-  openSession(
+  /**
+   * Puts all recovered locks and waits back into the table, in their order, and returns their sessions. It
+   * awaits `pause` after every `perSlice` requests, because a large table takes seconds. No waiter is granted
+   * yet, and the caller must not use the store or run its timers until this has resolved. Rejects with a
+   * JournalDamagedError if the journal contradicts itself.
+   */
+  async restoreAll(pause: () => Promise<void>, perSlice = RESTORES_PER_SLICE): Promise<RestoredSession[]> {
+    const { clock, timers } = this.#options;
+    assert(this.#persistence && this.#writer, "only a persistent store is restored");
+    const { recovered, epochMs, pauseMs = 0 } = this.#persistence;
+    const sessions = this.#restoreSessions(recovered, epochMs);
+    const requests = [...recovered.requests()].sort((one, other) =>
+      compareForRestore(one.saved, other.saved)
+    );
+    recovered.sessions.clear();
+    for (const [index, request] of requests.entries()) {
+      if (index % perSlice === perSlice - 1) await pause();
+      this.#restoreRequest(request, epochMs);
+    }
+    this.#writer.finishRestore();
+    if (pauseMs > 0) {
+      const task = { dueMs: Infinity, heapIndex: -1, run: (now: number) => this.#endPause(now) };
+      timers.set(task, clock.now() + pauseMs);
+    }
+    return sessions;
+  }
+
+  #endPause(now: number): void {
+    this.#persistence?.endPause?.();
+    this.table.retryAll(now);
+  }
+
+  /** Opens the saved sessions, and returns those that have a client. */
+  #restoreSessions({ sessions }: Replay, epochMs: number): RestoredSession[] {
+    const restored: RestoredSession[] = [];
+    for (const [key, { saved, requests, highestId }] of sessions) {
+      const id = key as SessionId;
+      const { client, sinceMs, detachedUntilMs, ...params } = saved;
+      this.table.restoreSession(id, client, params).highestId = highestId;
+      this.#writer!.restoreSession(id, saved, requests.has(highestId) ? 0 : highestId);
+      const times = { sinceMs: sinceMs - epochMs, dueMs: (detachedUntilMs ?? Infinity) - epochMs };
+      if (!isKeptSession(id)) restored.push({ id, client, ...params, ...times });
+      else if (requests.size === 0) this.table.endSession(id, this.#options.clock.now());
+    }
+    return restored;
+  }
+
+  #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {
+    const { persistence, clock } = this.#options;
+    const { command, entries, sinceMs, endsMs, ttlMs } = saved;
+    for (const { name, mode, token } of entries) {
+      const heldModes = token > 0 ? this.table.resources.get(name)?.heldModes ?? 0 : 0;
+      // The error omits the name, because a cluster shows it to clients that may not read that name.
+      if (heldModes & CONFLICTS[mode]) throw persistence!.damaged("two of its locks conflict");
+    }
+    const session = id as SessionId;
+    // JSON has turned an unlimited wait into null.
+    const acquire = { ...command, waitMs: command.waitMs ?? Infinity, session, request: lock };
+    const times = {
+      sinceMs: sinceMs - epochMs,
+      endsMs: (endsMs ?? Infinity) - epochMs,
+      ttlMs: ttlMs ?? Infinity,
+    };
+    this.table.restore(this.table.sessions.get(session)!, acquire, { ...saved, ...times }, clock.now());
+  }
+
+  // Commands
+
+  /** While nothing can be journaled, the holder could not be notified, but its lock file would be free. */
+  break(command: Break, now: number): void {
+    const { outage, pauseMs } = this.#persistence ?? {};
+    if (outage === undefined || pauseMs) return this.table.break(command, now);
+    const { session, request, name } = command;
+    const message = `Cannot break "${name}": ${outage}`;
+    this.#options.effects({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
+  }
+
+  list(session: SessionId, request: number, query: ListQuery): void {
+    const page = listNames(this.table.resources, query, this.epochMs);
+    this.#options.effects({ type: "listed", session, request, ...page });
+  }
+
+  /** Checks a lock against the kernel. Never reacquires it. */
+  verify(command: LockCommand): void {
+    const { session, request, lock } = command;
+    const held = this.table.lockOf(command);
+    const names = held?.entries.map(({ resource }) => resource.name) ?? [];
+    this.#askKernel<Fault | undefined>(
+      session,
+      names,
+      (name, done) => this.#files!.verify(name, done),
+      (found) => {
+        const lapsed = held?.entries.find(({ resource }) =>
+          this.#files?.hasLapsedSince(resource.name, held.sinceMs)
+        );
+        if (lapsed && held?.state === "held") this.table.loseEntry(lapsed, this.#options.clock.now());
+        if (held?.state !== "held") {
+          const message = `Cannot verify lock ${lock}: ${
+            held ? "it was lost" : "this session does not hold it"
+          }.`;
+          return { type: "refused", session, request, code: "NOT_HELD", message };
+        }
+        const fault = [...found.values()].find((fault) => fault !== undefined);
+        if (fault) return { type: "refused", session, request, ...fault };
+        return { type: "verified", session, request, lock, token: held.entry.token };
+      },
+    );
+  }
+
+  who(session: SessionId, request: number, name: string): void {
+    this.#inspect({ session, request, name }, [name], (externalOf) => {
+      const state = nameState(this.table.resources, name, WHO_PARTIES_MAX, this.epochMs);
+      const paths = pathHolders(this.table.resources, name, {
+        limit: WHO_PARTIES_MAX,
+        epochMs: this.epochMs,
+      });
+      const external = externalOf(name);
+      return { type: "described", session, request, state, external, ...paths.length > 0 && { paths } };
+    });
+  }
+
+  explain(session: SessionId, request: number, name: string): void {
+    const explainWith = (external: (name: string) => Mode | null) =>
+      explain(name, {
+        resources: this.table.resources,
+        epochMs: this.epochMs,
+        namesMax: EXPLAIN_NAMES_MAX,
+        external,
+      });
+    const names = this.#files ? explainWith(() => null).map((explained) => explained.name) : [];
+    this.#inspect({ session, request, name }, names, (externalOf) => {
+      return { type: "explained", session, request, names: explainWith(externalOf) };
+    });
+  }
+
+  /** Looks for external programs on `names`, and responds. An unknown `name` is never reported as free. */
+  #inspect(
+    { session, request, name }: Command & { readonly name: string },
+    names: readonly string[],
+    respond: (externalOf: (name: string) => Mode | null) => Effect,
+  ): void {
+    this.#askKernel<ExternalMode>(
+      session,
+      names,
+      (name, done) => this.#files!.inspect(name, done),
+      (found) => {
+        const { pauseMs, outage: message = "" } = this.#persistence ?? {};
+        const own: ExternalMode = pauseMs ? { code: "STORE_UNAVAILABLE", message } : found.get(name) ?? null;
+        const isHeld = this.table.resources.withSlots(name).some(({ held }) => held.size > 0);
+        if (own && typeof own === "object" && !isHeld) return { type: "refused", session, request, ...own };
+        return respond((each) => typeof found.get(each) === "string" ? found.get(each) as Mode : null);
+      },
+    );
+  }
+
+  /** Calls `ask` for those `names` that have lock files, and then emits a response. On NFS that is later. */
+  #askKernel<T>(
     session: SessionId,
-    client: ClientProfile | undefined,
-    now: number,
-    params?: SessionParams,
-  ): void;
-  /** Whether sessions are journaled, so that the next active daemon restores them. */
-  readonly restoresSessions: boolean;
-  /** Saves a session's status, if the store {@link restoresSessions}. */
-  updateSession(session: SessionId, status: SessionStatus): void;
-  /**
-   * Returns the map with this name. It is saved with the locks if the store {@link restoresSessions}, so its
-   * values must be immutable and serializable as JSON.
-   */
-  table<T>(name: string): Map<string, T>;
-  /**
-   * Returns the remaining validity period: how long the session's current and future locks stay safe if the
-   * store's server never responds again. Until then, none is granted elsewhere unless this session is
-   * notified of the loss. Infinity if they are safe for as long as the session lasts.
-   */
-  validForMs(session: SessionId): number;
-  /** Removes a session with its locks and waits, except for minimum holds. Emits no response. */
-  endSession(session: SessionId, now: number, how?: { readonly ending: Ending }): void;
-  /** Effect: `granted` or `refused`. */
-  acquire(command: Acquire, now: number): void;
-  /** Effect: `released`, or `refused` with NOT_HELD. */
-  release(command: Release, now: number): void;
-  /** Effect: `converted`, or `refused`, in which case the lock keeps its old mode. */
-  convert(command: Convert, now: number): void;
-  /** Effect: `renewed`, or `refused` with NOT_HELD. */
-  renew(command: Renew, now: number): void;
-  /** Effect: `verified`, or `refused` with NOT_HELD. Queries the kernel, and never reacquires. */
-  verify(command: LockCommand): void;
-  /** Effect: `value-set` or `refused`. */
-  setValue(command: SetValue): void;
-  /** Effect: `broken`, or `refused` with NOT_HELD or STALE_TOKEN; and `lost` for the holders. */
-  break(command: Break, now: number): void;
-  /** Effect: `cancelled`. */
-  cancel(session: SessionId, request: number, target: number, now: number): void;
-  /** Effect: `described`. */
-  who(session: SessionId, request: number, name: string): void;
-  /** Effect: `explained`. */
-  explain(session: SessionId, request: number, name: string): void;
-  /** Effects: a `yield` for each of the session's locks that has opted in and blocks a waiter. */
-  resendYieldNotices(session: SessionId): void;
-  /** Effect: `listed`. */
-  list(session: SessionId, request: number, query: ListQuery): void;
-  /** Sets the single callback for lock events, or removes it if undefined. */
-  watch(watcher: ((event: LockEvent) => void) | undefined): void;
-  /**
-   * Prepares for shutdown by refusing every wait with DRAINING, except in sessions selected by `isExempt`.
-   * Held locks are not affected.
-   */
-  drain(now: number, isExempt?: (session: SessionId) => boolean): void;
-}
+    names: readonly string[],
+    ask: (name: string, done: (result: T) => void) => void,
+    respond: (found: ReadonlyMap<string, T>) => Effect,
+  ): void {
+    const { effects, timers, clock } = this.#options;
+    const asked = names.filter((name) => this.hasLockFile(name));
+    const found = new Map<string, T>();
+    let finish = () => {};
+    for (const name of asked) {
+      ask(name, (result) => found.set(name, result).size === asked.length && finish());
+    }
+    if (found.size === asked.length) return effects(respond(found));
+    const queries = getOrCreate(this.#queries, session, () => ({ count: 0 }));
+    queries.count++;
+    finish = () => {
+      if (this.isCongested?.(session)) {
+        return timers.set({ dueMs: Infinity, heapIndex: -1, run: finish }, clock.now() + CONGESTION_POLL_MS);
+      }
+      if (this.table.sessions.has(session)) effects(respond(found));
+      if (--queries.count > 0) return;
+      this.#queries.delete(session);
+      queries.backlog?.resolve();
+    };
+  }
 
-/**
- * Rejects a stale resume. A hello can sit in the socket buffer of a suspended daemon while the client resumes
- * elsewhere, and would steal the session back once processed. To prevent this, the id of each resume
- * (`attempt`) must be greater than the previous id (`last`).
- */
-export function refuseStaleResume(attempt: number, last: number): Fault | undefined {
-  if (attempt > last) return undefined;
-  const message =
-    `Cannot resume the session: request id ${attempt} must be greater than ${last}, the last resume id.`;
-  return { code: "BAD_REQUEST", message, lastResumeId: last };
+  /** Applies backpressure: a promise to await before reading more commands, if too many are pending. */
+  backlogOf(session: SessionId): Promise<void> | undefined {
+    const queries = this.#queries.size > 0 ? this.#queries.get(session) : undefined;
+    return queries && queries.count >= QUERIES_MAX ? (queries.backlog ??= deferred()).promise : undefined;
+  }
 }
 
 /**
  * Implements `list`. Returns one sorted page of names, and a cursor if more follow. `epochMs`
  * is the Unix time in milliseconds at monotonic zero.
  */
-export function listNames(
+function listNames(
   resources: Resources,
   { prefix, after, limit, isVisible }: ListQuery,
   epochMs: number,
@@ -215,10 +481,4 @@ export function listNames(
     names.push(state);
   }
   return { names, next: null };
-}
-
-/** See `LockRequest.version` and `Acquire.isKeyGenerated`. */
-export interface LeaseVersioning {
-  readonly version: number;
-  readonly isKeyGenerated: boolean;
 }

@@ -1,10 +1,13 @@
 /**
- * The values of the stores that keep them in memory.
+ * The values that holders have stored on names.
  *
  * @module
  */
 import { Buffer } from "node:buffer";
 import type { Fault } from "../../client/protocol/codes.ts";
+import type { ValueBlock } from "../../client/protocol/messages.ts";
+import type { ValueStore } from "../lock/admission.ts";
+import type { LockTableLimits } from "../lock/responses.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { lockFileName, lockNameOf } from "./directory/file_names.ts";
 
@@ -29,55 +32,66 @@ export interface StoredValue {
 export type ExportedValue = readonly [fileName: string, value: StoredValue];
 
 /** The values by lock name. */
-export class Values {
+export class Values implements ValueStore {
   readonly #rows: Map<string, StoredValue>;
   readonly #quotas: Quotas;
   readonly #requestSync: () => void;
+  readonly #countMax: number;
+  /** The names whose value was set by a lock that is still held. */
+  readonly #open = new Set<string>();
   #hasHashedKeys: boolean;
 
   /**
-   * `bytesMax` is the capacity of the quota [P-146], which the given rows may exceed. `requestSync` is called
+   * The given rows may exceed the limits [P-146]. `requestSync` is called
    * for each new text. Otherwise a power failure could bring back an older one, marked as valid.
    */
-  constructor(rows: Map<string, StoredValue>, bytesMax = Infinity, requestSync = () => {}) {
+  constructor(
+    rows: Map<string, StoredValue>,
+    { dataBytesMax = Infinity, locksMax = Infinity }: Pick<LockTableLimits, "dataBytesMax" | "locksMax"> = {},
+    requestSync = () => {},
+  ) {
+    this.#countMax = locksMax;
     this.#requestSync = requestSync;
     this.#rows = rows;
-    this.#quotas = new Quotas("--data-bytes-max", bytesMax);
+    this.#quotas = new Quotas("--data-bytes-max", dataBytesMax);
     for (const [key, value] of rows) this.#count(key, value, 1);
     this.#hasHashedKeys = [...rows.keys()].some((key) => key.startsWith(HASHED));
   }
 
-  get size(): number {
-    return this.#rows.size;
-  }
-
-  get(name: string): StoredValue | undefined {
-    return this.#rows.get(this.#keyOf(name));
+  get(name: string): ValueBlock | undefined {
+    const value = this.#rows.get(this.#keyOf(name));
+    return value && { text: value.text, valid: value.isReleased || this.#open.has(name) };
   }
 
   /** Stores a holder's new value, unless it is longer than the old one and exceeds the account's quota. */
   set(name: string, text: string, account: string): Fault | undefined {
     const key = this.#keyOf(name);
     const old = this.#rows.get(key);
+    if (!old && this.#rows.size >= this.#countMax) {
+      return noSpace(name, `the server has memory for ${this.#countMax} values`);
+    }
     const [oldBytes, newBytes] = [old ? bytesOf(key, old.text) : 0, bytesOf(key, text)];
     const isGrowing = newBytes > oldBytes;
     const addedBytes = newBytes - (old?.account === account ? oldBytes : 0);
     const refusal = isGrowing ? this.#quotas.refusal(account, addedBytes) : undefined;
-    if (refusal !== undefined) {
-      const message = `Cannot set the value of "${name}": no space is left for values; ${refusal}. ` +
-        'Delete unused values by setting them to "".';
-      return { code: "LIMIT", message };
-    }
+    if (refusal !== undefined) return noSpace(name, `no space is left for values; ${refusal}`);
+    this.#open.add(name);
     this.#write(key, { text, isReleased: false, account: isGrowing ? account : old?.account });
     this.#requestSync();
     return undefined;
   }
 
+  /** Records that a restored lock had set the value. */
+  reopen(name: string): void {
+    this.#open.add(name);
+  }
+
   /**
-   * Records that the writer has released its lock, and deletes an empty value. That needs no sync, because
-   * the value is merely invalid if the record is lost.
+   * A release also deletes an empty value. It needs no sync: without its record, the value is only invalid.
    */
-  release(name: string): void {
+  close(name: string, how: "released" | "died"): void {
+    this.#open.delete(name);
+    if (how === "died") return;
     const key = this.#keyOf(name);
     const value = this.#rows.get(key);
     if (value) this.#write(key, value.text === "" ? undefined : { ...value, isReleased: true });
@@ -113,6 +127,11 @@ export class Values {
     const key = HASHED + lockFileName(name);
     return this.#rows.has(key) ? key : name;
   }
+}
+
+function noSpace(name: string, why: string): Fault {
+  const message = `Cannot set the value of "${name}": ${why}. Delete unused values by setting them to "".`;
+  return { code: "LIMIT", message };
 }
 
 function bytesOf(key: string, text: string): number {

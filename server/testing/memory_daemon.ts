@@ -7,11 +7,10 @@ import { randomBytes, randomUUID } from "node:crypto";
 import { suspendAwareClock } from "../../client/typescript/clock.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
+import { Dispatcher } from "../api/dispatcher.ts";
 import { NativeHandler } from "../api/native.ts";
 import type { HandlerFactory } from "../api/protocol_handler.ts";
-import { NO_HISTORY } from "../history/queries.ts";
 import { Jobs } from "../jobs/jobs.ts";
-import type { Effect } from "../lock/commands.ts";
 import { Connections } from "../net/connections.ts";
 import { connectInProcess } from "../net/in_process.ts";
 import { BatchClock, SYSTEM_CLOCK } from "../runtime/clock.ts";
@@ -19,11 +18,11 @@ import { Timers } from "../runtime/deadlines.ts";
 import { DEFAULT_LIMITS as limits } from "../runtime/limits.ts";
 import { SILENT_LOG } from "../runtime/log.ts";
 import { Scheduler } from "../runtime/scheduler.ts";
-import { OPEN_GATE } from "../auth/access.ts";
+import { NO_AUTHENTICATION } from "../auth/access.ts";
 import { Administration } from "../session/administration.ts";
 import { Leases } from "../session/leases.ts";
 import { Sessions } from "../session/sessions.ts";
-import { MemoryStore } from "../store/memory_store.ts";
+import { Store } from "../store/store.ts";
 
 export const SERVER_NAME = "test-server";
 /** The longest delay that `setTimeout` supports. */
@@ -47,7 +46,6 @@ export class MemoryDaemon {
   });
   readonly #timers = new Timers();
   readonly #sessions: Sessions;
-  readonly #jobs: Jobs;
   readonly #connections: Connections;
   readonly #createHandler: HandlerFactory;
   #timer: ReturnType<typeof setTimeout> | undefined;
@@ -56,13 +54,16 @@ export class MemoryDaemon {
 
   constructor() {
     const parts = { clock: this.#clock, timers: this.#timers, limits };
-    const effects = (effect: Effect) => {
-      this.#jobs.onEffect(effect);
-      this.#sessions.deliver(effect);
-    };
-    const store = new MemoryStore({ ...parts, effects });
+    const store = new Store({ ...parts, effects: (effect) => sessions.deliver(effect) });
     const ids = { newId: randomUUID, newSecret: randomUUID };
-    this.#sessions = new Sessions({ ...parts, ...ids, store, gate: OPEN_GATE, audit() {} });
+    const sessions: Sessions = this.#sessions = new Sessions({
+      ...parts,
+      ...ids,
+      store,
+      authenticator: NO_AUTHENTICATION,
+      dispatch: (session, command) => dispatcher.execute(session, command),
+      audit() {},
+    });
     this.#connections = new Connections({
       ...parts,
       log: SILENT_LOG,
@@ -75,14 +76,22 @@ export class MemoryDaemon {
       },
     });
     const { frameBytesMax, locksPerSessionMax, heartbeatMs } = limits;
-    const batch = (work: () => void) => this.#connections.batch(work);
-    this.#jobs = new Jobs({ ...parts, sessions: this.#sessions, log: SILENT_LOG, batch });
-    const options = {
-      sessions: this.#sessions,
+    const batch = this.#batch;
+    const jobs = new Jobs({ ...parts, sessions, log: SILENT_LOG, batch });
+    store.table.observe(jobs);
+    const leases = new Leases({ sessions, batch, limits, keySecret: randomBytes(32) });
+    const dispatcher = new Dispatcher({
+      sessions,
+      batch,
+      limits,
+      jobs,
+      leases,
       administration: this.#administration(),
-      jobs: this.#jobs,
-      history: NO_HISTORY,
-      leases: new Leases({ sessions: this.#sessions, batch, limits, keySecret: randomBytes(32) }),
+    });
+    const options = {
+      sessions,
+      dispatcher,
+      leases,
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
       limits: { frameBytesMax, locksPerSessionMax },
       heartbeatMs,
@@ -99,7 +108,7 @@ export class MemoryDaemon {
 
   /** Drops every connection. The clients are notified in the next microtask. */
   disconnectAll(): void {
-    this.#connections.batch(() => this.#connections.destroyAll());
+    this.#batch(() => this.#connections.destroyAll());
   }
 
   stop(): void {
@@ -108,12 +117,14 @@ export class MemoryDaemon {
     this.disconnectAll();
   }
 
+  readonly #batch = (work: () => void): void => this.#connections.batch(work);
+
   #administration(): Administration {
     const sessions = this.#sessions;
-    const drain = () => this.#connections.batch(() => sessions.drain(limits.drainTimeoutMs, true));
+    const drain = () => this.#batch(() => sessions.drain.begin(limits.drainTimeoutMs, { isFinal: true }));
     return new Administration({
       sessions,
-      clock: this.#clock,
+      batch: this.#batch,
       daemon: { version: SOFTWARE_VERSION, server: SERVER_NAME, store: "memory", limits },
       health: { check: () => Promise.resolve(HEALTH), forget: () => Promise.resolve(false) },
       connectionCount: () => this.#connections.size,
@@ -129,7 +140,7 @@ export class MemoryDaemon {
     clearTimeout(this.#timer);
     this.#timerDueMs = dueMs;
     const delayMs = Math.min(Math.max(0, Math.ceil(dueMs - this.#clock.now())), TIMER_MS_MAX);
-    this.#timer = setTimeout(() => this.#connections.batch(() => this.#tick()), delayMs);
+    this.#timer = setTimeout(() => this.#batch(() => this.#tick()), delayMs);
     // Only clients keep the process alive.
     (this.#timer as { unref?(): void }).unref?.();
   }

@@ -12,7 +12,7 @@ import type { LogFields } from "../../server/runtime/log.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
 import { joinThrough } from "../../server/cluster/join.ts";
 import { JournalDamagedError } from "../../server/store/journal/codec.ts";
-import { MemoryStore } from "../../server/store/memory_store.ts";
+import { Store } from "../../server/store/store.ts";
 import type { Deployment } from "../support/model/environment.ts";
 import { Disk } from "./disk.ts";
 import { Etcd } from "./etcd.ts";
@@ -191,9 +191,9 @@ function discardingHistory(world: World): HistoryStorage {
  */
 function slowDownRestores(cluster: Cluster): void {
   const { world } = cluster;
-  const { restoreAll } = MemoryStore.prototype;
-  world.replace(MemoryStore.prototype, {
-    restoreAll(this: MemoryStore, pause: () => Promise<void>) {
+  const { restoreAll } = Store.prototype;
+  world.replace(Store.prototype, {
+    restoreAll(this: Store, pause: () => Promise<void>) {
       const { random } = world.current;
       const totalMs = random.oneIn(4) ? 0 : cluster.restoreMsMax;
       let leftMs = totalMs;

@@ -317,5 +317,5 @@ function intactJobs(journal: Uint8Array): ReadonlyMap<string, JobRecord> {
   for (const { records = [] } of decodeLines(journal)) {
     for (const record of records) replay.apply(record as JournalRecord);
   }
-  return replay.tables.get("jobs") as Map<string, JobRecord> ?? new Map();
+  return replay.maps.get("jobs") as Map<string, JobRecord> ?? new Map();
 }

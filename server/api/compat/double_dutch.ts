@@ -8,7 +8,7 @@
 import { LIFE_MS_MAX, LIFE_MS_MIN } from "../../../client/protocol/limits.ts";
 import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
-import { epochMsOf } from "../../runtime/clock.ts";
+import { visibleTo } from "../../auth/redaction.ts";
 import { constantTimeEqual } from "../../runtime/constant_time.ts";
 import { randomString } from "../../runtime/random_string.ts";
 import type { Access } from "../../auth/access.ts";
@@ -136,7 +136,7 @@ class DutchLocks {
 
   constructor(context: HttpContext) {
     this.#context = context;
-    this.#saved = context.sessions.store.table("doubledutch");
+    this.#saved = context.sessions.store.map("doubledutch");
     for (const [name, saved] of [...this.#saved]) {
       const lease = context.leases.get(saved.id);
       if (lease) this.#track(name, lease, saved);
@@ -180,15 +180,16 @@ class DutchLocks {
     const seed = randomString(KEY_BYTES);
     const key = this.#keyOf(seed);
     const client = { name: "a DoubleDutch client", host: request.peer };
-    const { lease } = await acquireOverHttp(request, leases, { command, client, key, isKeyNew: true }).catch(
-      (error) => {
-        // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
-        // NOT_HELD means that a very short lifetime expired before the response. Report both as contention.
-        const isContention = error instanceof Refusal &&
-          ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
-        throw isContention ? new Refusal({ ...error.error, code: "BUSY" }) : error;
-      },
-    );
+    const { lease } = await acquireOverHttp(request, this.#context, { command, client, key, isKeyNew: true })
+      .catch(
+        (error) => {
+          // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
+          // NOT_HELD means that a very short lifetime expired before the response. Report both as contention.
+          const isContention = error instanceof Refusal &&
+            ["BAD_REQUEST", "NOT_HELD"].includes(error.error.code);
+          throw isContention ? new Refusal({ ...error.error, code: "BUSY" }) : error;
+        },
+      );
     if (leases.get(lease.id)) this.#track(name, lease, { id: lease.id, seed, subject });
     return key;
   }
@@ -201,7 +202,7 @@ class DutchLocks {
     this.#authenticate(request);
     const { leases } = this.#context;
     const name = readDutchName(text);
-    const lease = leases.lookUp({ ...request.client, key }, name);
+    const lease = leases.lookUp({ ...request.caller, key }, name);
     if (!lease) throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held with this key.` });
     await leases.release(lease);
     return "released";
@@ -214,14 +215,14 @@ class DutchLocks {
   list(request: HttpRequest): object[] {
     const caller = this.#authenticate(request);
     const { sessions: { clock }, apiKey } = this.#context;
-    const wallMs = epochMsOf(clock) + clock.now();
+    const isVisible = visibleTo(caller);
     return [...this.#held].flatMap(([name, { lease, key, subject }]) => {
-      const { expires } = lease.session.holding(lease.request) ?? {};
-      if (expires === undefined || !caller.allows("read", name)) return [];
+      const lock = lease.session.held(lease.request);
+      if (!lock || !isVisible(name)) return [];
       return {
         lockname: name,
         sessiontoken: apiKey !== null && subject === caller.subject ? key : "",
-        remaining: Math.max(0, Math.ceil((expires - wallMs) / 1_000)),
+        remaining: Math.max(0, Math.ceil((lock.endsMs - clock.now()) / 1_000)),
       };
     });
   }
@@ -243,7 +244,7 @@ class DutchLocks {
     }
     // The API key only gates these routes. Permissions come from the access key, or from the rules for
     // anonymous clients.
-    return authenticate(request, sessions.gate);
+    return authenticate(request, sessions.authenticator);
   }
 }
 

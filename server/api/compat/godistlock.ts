@@ -25,18 +25,20 @@ import { lockNameFault } from "../../../client/protocol/names.ts";
 import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
+import { denialOf } from "../../auth/permissions.ts";
 import { ChurnMap } from "../../runtime/churn_map.ts";
-import { isAccess, type Unauthenticated, WHOLE_DAEMON } from "../../auth/access.ts";
+import { faultOf } from "../../runtime/refusal.ts";
 import type { Command, Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../lock/commands.ts";
 import {
   type Channel,
-  clientProfile,
   CLOSE,
   type CloseCode,
   legacyDelivery,
+  openSession,
   type ProtocolHandler,
+  sendAndClose,
 } from "../protocol_handler.ts";
 
 const TEXT_VERSION = 1;
@@ -124,17 +126,21 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     }
     if (this.#session) return this.#execute(this.#session, command);
     if (command.verb === "AUTH") return this.#authenticate(command);
-    const access = this.#sessions.gate.authenticate(this.#accessKey, this.#channel.peer);
-    if (!isAccess(access)) return this.#rejectUnauthenticated(command.nonce, access);
-    const limitError = this.#channel.admit(access.account);
-    if (limitError) return this.#closeWithError(command.nonce, limitError, CLOSE.policy);
-    this.#session = this.#sessions.open(this, clientProfile(this.#channel, CLIENT), {
-      access,
-      transport: this.#channel.transport,
-    });
-    if (this.#session) return this.#execute(this.#session, command);
-    const message = "The server is shutting down. Retry, or use another server.";
-    this.#closeWithError(command.nonce, { code: "DRAINING", message }, CLOSE.goingAway);
+    const session = this.#open(command.nonce);
+    if (session) this.#execute(session, command);
+  }
+
+  /** Opens the session. On failure, sends the error and closes the connection. */
+  #open(nonce: string): Session | undefined {
+    const [sessions, channel] = [this.#sessions, this.#channel];
+    try {
+      const access = sessions.authenticator.authenticate(this.#accessKey, channel.peer);
+      return this.#session = openSession(sessions, { listener: this, channel, client: CLIENT, access });
+    } catch (error) {
+      const fault = faultOf(error);
+      sendAndClose(channel, errorLine(nonce, fault), fault);
+      return undefined;
+    }
   }
 
   fail(fault: Fault, close: CloseCode): void {
@@ -233,10 +239,14 @@ export class TextHandler implements ProtocolHandler, SessionListener {
       const message = "AUTH must be the first command on a connection.";
       return this.#closeWithError(nonce, { code: "BAD_REQUEST", message }, CLOSE.protocol);
     }
-    const access = this.#sessions.gate.authenticate(accessKey, this.#channel.peer);
-    if (!isAccess(access)) return this.#rejectUnauthenticated(nonce, access);
-    this.#accessKey = accessKey;
-    this.#channel.send(`OK ${nonce} ${access.subject}`);
+    try {
+      const { subject } = this.#sessions.authenticator.authenticate(accessKey, this.#channel.peer);
+      this.#accessKey = accessKey;
+      this.#channel.send(`OK ${nonce} ${subject}`);
+    } catch (error) {
+      const fault = faultOf(error);
+      sendAndClose(this.#channel, errorLine(nonce, fault), fault);
+    }
   }
 
   #execute(session: Session, command: TextCommand): void {
@@ -308,13 +318,13 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   }
 
   #sendStats({ access }: Session, nonce: string): void {
-    const { size, store, draining } = this.#sessions;
+    const { size, store, drain } = this.#sessions;
     const stats = {
       version: SOFTWARE_VERSION,
       guarantee: store.guarantee,
-      draining: Number(draining),
+      draining: Number(drain.hasBegun),
       // Statistics about other clients require the admin permission.
-      ...(access.allows("admin", WHOLE_DAEMON) ? { sessions: size, locks: store.lockCount } : {}),
+      ...(denialOf(access, { op: "status" }) ? {} : { sessions: size, locks: store.table.lockCount }),
       "own-locks": this.#held.size,
       "own-waits": this.#waits.size,
     };
@@ -335,10 +345,6 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   #register(id: number, command: PendingCommand): void {
     this.#pending.set(id, command);
     if (command.verb === "TRY" || command.verb === "IS") this.#pendingChecks.set(command.lock, id);
-  }
-
-  #rejectUnauthenticated(nonce: string, error: Unauthenticated): void {
-    this.#channel.closeLater(errorLine(nonce, error), CLOSE.policy);
   }
 
   #closeWithError(nonce: string, error: Fault, close: CloseCode): void {

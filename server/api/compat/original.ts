@@ -10,18 +10,20 @@ import type { FrameFault } from "../../../client/protocol/frames.ts";
 import type { NameState, Party } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { parseObject } from "../../../client/protocol/codec.ts";
-import { type Access, isAccess } from "../../auth/access.ts";
+import type { Access } from "../../auth/access.ts";
+import { faultOf } from "../../runtime/refusal.ts";
 import type { Forwarding, Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import type { Effect } from "../../lock/commands.ts";
 import {
   type Channel,
-  clientProfile,
   CLOSE,
   type CloseCode,
   type Delivery,
   legacyDelivery,
+  openSession,
   type ProtocolHandler,
+  sendAndClose,
 } from "../protocol_handler.ts";
 
 export const COMMAND = { peek: 1, acquire: 2, release: 3, verify: 4 } as const;
@@ -90,10 +92,10 @@ export function parseLegacyRequest(
     Command: numberOr0(Command),
     LockName: typeof LockName === "string" ? LockName : "",
   };
-  return { request, fault: faultOf(request) };
+  return { request, fault: validate(request) };
 }
 
-function faultOf({ VersionMajor, VersionMinor, Command, LockName }: LegacyRequest): string | undefined {
+function validate({ VersionMajor, VersionMinor, Command, LockName }: LegacyRequest): string | undefined {
   if (VersionMajor !== MAJOR || VersionMinor !== MINOR) return REASON.badVersion;
   if (!Object.values<number>(COMMAND).includes(Command)) return REASON.badCommand;
   if (!LOCK_NAME.test(LockName) || LockName.length > LOCK_NAME_LENGTH_MAX) return REASON.badName;
@@ -158,44 +160,33 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
    * even if the client never sends a request.
    */
   onOpen(): void {
-    if (this.#access) this.#open(this.#access, NO_REQUEST);
+    if (this.#access) this.#open(NO_REQUEST);
   }
 
   receive(frame: string): void {
     const { request, fault } = parseLegacyRequest(frame);
-    const access = this.#access ?? this.#sessions.gate.authenticate(undefined, this.#channel.peer);
-    if (!isAccess(access)) {
-      return this.#channel.closeLater(JSON.stringify({ ...request, ...internalError(access) }), CLOSE.policy);
-    }
-    const commands = this.#commands ?? this.#open(access, request);
+    const commands = this.#commands ?? this.#open(request);
     if (!commands) return;
     if (fault === undefined) commands.execute(request);
     else this.#respond(request, badRequest(fault));
   }
 
   /** Opens the session. On failure, rejects `request` and closes the connection. */
-  #open(access: Access, request: LegacyRequest): LegacyCommands | undefined {
+  #open(request: LegacyRequest): LegacyCommands | undefined {
     const [sessions, channel] = [this.#sessions, this.#channel];
-    const limitError = channel.admit(access.account);
-    this.#access = access;
-    this.#session = limitError
-      ? undefined
-      : sessions.open(this, clientProfile(channel, LEGACY_CLIENT), { access, transport: channel.transport });
-    if (this.#session) {
-      return this.#commands = new LegacyCommands(sessions, this.#session, {
-        respond: (request, result, hasLocks) =>
-          this.#respond(
-            request,
-            result,
-            channel.isGated ? legacyDelivery({ sessions, hasLocks }) : undefined,
-          ),
-        onLost: (fault) => fault ? this.fail(fault, CLOSE.policy) : channel.close(CLOSE.policy),
-      });
+    try {
+      const access = this.#access ??= sessions.authenticator.authenticate(undefined, channel.peer);
+      this.#session = openSession(sessions, { listener: this, channel, client: LEGACY_CLIENT, access });
+    } catch (error) {
+      const fault = faultOf(error);
+      sendAndClose(channel, JSON.stringify({ ...request, ...internalError(fault) }), fault);
+      return undefined;
     }
-    const message = "The server is shutting down. Retry, or use another server.";
-    this.#respond(request, internalError(limitError ?? { code: "DRAINING", message }));
-    channel.close(limitError ? CLOSE.policy : CLOSE.goingAway);
-    return undefined;
+    return this.#commands = new LegacyCommands(sessions, this.#session, {
+      respond: (request, result, hasLocks) =>
+        this.#respond(request, result, channel.isGated ? legacyDelivery({ sessions, hasLocks }) : undefined),
+      onLost: (fault) => fault ? this.fail(fault, CLOSE.policy) : channel.close(CLOSE.policy),
+    });
   }
 
   fail(fault: Fault, close: CloseCode): void {

@@ -10,9 +10,9 @@
 import type { Fault } from "../../../client/protocol/codes.ts";
 import type { Effect } from "../../lock/commands.ts";
 import { assertNever } from "../../runtime/assert.ts";
-import { isAccess, OPEN_GATE } from "../../auth/access.ts";
-import { unavailable } from "../../runtime/refusal.ts";
-import { cancelWaits, type Session, type SessionListener } from "../../session/session.ts";
+import { type Access, NO_AUTHENTICATION } from "../../auth/access.ts";
+import { faultOf, unavailable } from "../../runtime/refusal.ts";
+import type { Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { type Channel, CLOSE, type ProtocolHandler } from "../protocol_handler.ts";
 import { LEGACY_CLIENT, LegacyCommands, type LegacyOutcome, type LegacyRequest } from "./original.ts";
@@ -87,22 +87,26 @@ export class ProxiedHandler implements ProtocolHandler, SessionListener {
 
   #hello(hello: ProxyHello): void {
     const [sessions, channel] = [this.#sessions, this.#channel];
-    if (hello.hasAccessKeys && sessions.gate === OPEN_GATE) {
+    if (hello.hasAccessKeys && sessions.authenticator === NO_AUTHENTICATION) {
       return this.#disconnectClient(unavailable(ACTIVE_UNPROTECTED));
     }
-    const access = sessions.gate.authenticate(hello.accessKey, channel.peer);
-    if (!isAccess(access)) return this.#disconnectClient(access);
+    let access: Access;
+    try {
+      access = sessions.authenticator.authenticate(hello.accessKey, channel.peer);
+    } catch (error) {
+      return this.#disconnectClient(faultOf(error));
+    }
     const limitError = channel.admit(access.account, hello.isResume);
     if (limitError) return this.#disconnectClient(limitError);
     const client = { host: channel.peer, ...LEGACY_CLIENT };
     const session = this.#session = sessions.attachProxy(this, client, { ...hello, access });
     if (!session) return this.disconnect();
     // An acquire of the previous connection may still be waiting for the store. The proxy sends it again.
-    cancelWaits(sessions.store, session.id, sessions.clock.now());
+    session.cancelWaits();
     const held = new Map<string, number>();
-    for (const { name, lock } of sessions.store.holdingsOf(session.id).locks) {
-      if (hello.shouldReset) session.withdraw(lock);
-      else held.set(name, lock);
+    for (const { id, entry } of session.locks.allHeld()) {
+      if (hello.shouldReset) session.withdraw(id);
+      else held.set(entry.resource.name, id);
     }
     this.#commands = new LegacyCommands(sessions, session, {
       held,

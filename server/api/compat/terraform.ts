@@ -10,7 +10,7 @@
  */
 import type { Party } from "../../../client/protocol/messages.ts";
 import type { Access } from "../../auth/access.ts";
-import { Refusal } from "../../runtime/refusal.ts";
+import { faultOf, Refusal } from "../../runtime/refusal.ts";
 import { executeOnce } from "../../session/async_session.ts";
 import { acquireOverHttp } from "../rest/leases.ts";
 import { badRequest } from "../rest/problem.ts";
@@ -23,10 +23,10 @@ const STATE_TTL_MS_DEFAULT = 24 * 3_600_000;
 
 /** Returns the handlers for `/terraform/NAME`, which locks the name `terraform/NAME`. */
 export function terraformRoutes(context: HttpContext): Routes {
-  const { limits, leases, sessions: { gate } } = context;
+  const { limits, leases, sessions: { authenticator } } = context;
   return {
     "LOCK /terraform/*": async (request) => {
-      authenticate(request, gate);
+      authenticate(request, authenticator);
       const { ID, Operation: reason, Who, Version = "" } = request.bodyFields();
       if (typeof ID !== "string" || !/^[!-~]{1,64}$/.test(ID)) {
         throw badRequest('Invalid field "ID": expected 1 to 64 printable ASCII characters.');
@@ -44,7 +44,7 @@ export function terraformRoutes(context: HttpContext): Routes {
       const key = keyOf(name, ID);
       try {
         // As an idempotency key, it also keeps a late duplicate from locking again after the UNLOCK.
-        await acquireOverHttp(request, leases, { ...acquireRequest, key, idempotencyKey: key });
+        await acquireOverHttp(request, context, { ...acquireRequest, key, idempotencyKey: key });
         return json({ ID });
       } catch (error) {
         if (!(error instanceof Refusal) || !["BUSY", "TIMEOUT"].includes(error.error.code)) throw error;
@@ -52,14 +52,14 @@ export function terraformRoutes(context: HttpContext): Routes {
       }
     },
     "UNLOCK /terraform/*": async (request) => {
-      const caller = authenticate(request, gate);
+      const caller = authenticate(request, authenticator);
       const { ID } = request.bodyFields();
       if (ID !== undefined && typeof ID !== "string") {
         throw badRequest('Invalid field "ID": expected a string.');
       }
       const name = nameOf(request);
       const key = keyOf(name, String(ID));
-      const lease = leases.lookUp({ ...request.client, key }, name);
+      const lease = leases.lookUp({ ...request.caller, key }, name);
       if (lease) await leases.release(lease);
       else if (ID !== undefined && leases.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });
@@ -82,12 +82,14 @@ async function forceUnlock(
     readonly id: string | undefined;
   },
 ): Promise<void> {
-  const client = { access: caller, signal, profile: { name: "force-unlock" } };
-  // The `who` below will be denied before the break is attempted, so audit the denial here [P-81].
-  if (!caller.allows("read", name)) {
-    context.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
-  }
-  const { state } = await executeOnce(context, client, "described", { op: "who", name });
+  const client = { access: caller, signal, client: { name: "force-unlock" } };
+  const { state } = await executeOnce(context, client, "described", { op: "who", name }).catch((error) => {
+    // The break will not be attempted, so audit the denial here [P-81].
+    if (faultOf(error).code === "DENIED") {
+      context.sessions.audit("denied.break", { subject: caller.subject, name, reason: "force-unlock" });
+    }
+    throw error;
+  });
   const holder = state.held.find((party) =>
     id === undefined ? party.mode !== "NL" : lockInfoOf(party).ID === id
   );

@@ -3,24 +3,20 @@
  *
  * @module
  */
-import type { History } from "../../history/queries.ts";
-import type { Jobs } from "../../jobs/jobs.ts";
+import type { Visibility } from "../../auth/redaction.ts";
 import type { Check } from "../../observe/health.ts";
 import type { Statistics } from "../../observe/statistics.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
-import type { Access } from "../../auth/access.ts";
-import type { Administration } from "../../session/administration.ts";
 import type { SessionContext } from "../../session/async_session.ts";
 import type { Leases } from "../../session/leases.ts";
+import type { Dispatcher } from "../dispatcher.ts";
 import type { HttpRequest } from "./request.ts";
 import type { HttpResponse } from "./response.ts";
 
 export interface HttpContext extends SessionContext {
   readonly leases: Leases;
-  readonly administration: Administration;
-  readonly jobs: Jobs;
-  readonly history: History;
+  readonly dispatcher: Dispatcher;
   readonly statistics: Statistics;
   readonly serverName: string;
   readonly limits: Limits;
@@ -36,8 +32,8 @@ export interface HttpContext extends SessionContext {
 export interface Monitoring {
   /** Runs the readiness checks. */
   readonly readiness: () => readonly Check[];
-  /** Renders all metrics in the Prometheus text format. */
-  readonly metrics: (scraper: Access) => Promise<string>;
+  /** Renders all metrics in the Prometheus text format, with those jobs that are visible. */
+  readonly metrics: (isVisible: Visibility) => Promise<string>;
 }
 
 /** Handles a request for one route. Reports errors by throwing a `Refusal`. */

@@ -6,14 +6,14 @@
  * @module
  */
 import { MISSED_BEATS_MAX } from "../../../client/protocol/limits.ts";
+import { denialOf } from "../../auth/permissions.ts";
+import { visibleTo } from "../../auth/redaction.ts";
 import { Quotas } from "../../runtime/quotas.ts";
 import { Refusal } from "../../runtime/refusal.ts";
 import { lockEventJson } from "../protocol_handler.ts";
 import type { Access } from "../../auth/access.ts";
-import type { Session, SessionListener } from "../../session/session.ts";
-import type { WatchEffect, WatchEvent, WatchResync } from "../../session/watches.ts";
-import type { Effect } from "../../lock/commands.ts";
-import type { Caller } from "../../session/async_session.ts";
+import type { Caller, Session, SessionEffect, SessionListener } from "../../session/session.ts";
+import type { WatchEvent, WatchResync } from "../../session/watches.ts";
 import { type HttpRequest, readRest } from "./request.ts";
 import { type HttpResponse, ResponseStream } from "./response.ts";
 import type { HttpContext } from "./context.ts";
@@ -39,28 +39,27 @@ export class EventStreams {
       "x-accel-buffering": "no",
     };
     if (request.method === "HEAD") return { status: 200, headers };
-    const { client } = request;
-    const access = client.access;
+    const { caller, access } = request;
     const last = request.headers.get("last-event-id");
     const [, streamId = "", seq] = /^([A-Za-z0-9_-]{1,64})\.(\d{1,15})$/.exec(last ?? "") ?? [];
     const known = this.#streams.get(streamId);
     if (known?.canResume(access, prefix)) {
       return { status: 200, headers, body: known.body({ access, seq: Number(seq) }) };
     }
-    const stream = this.#open(client, prefix);
+    const stream = this.#open(caller, prefix);
     // A client whose previous stream no longer exists has missed events and needs a resync.
     const from = { access, seq: last === null ? undefined : UNKNOWN_SEQ };
     return { status: 200, headers, body: stream.body(from) };
   }
 
-  #open(client: Caller, prefix: string): EventStream {
-    const { account } = client.access;
+  #open(caller: Caller, prefix: string): EventStream {
+    const { account } = caller.access;
     const evicted = this.#pickEviction(account);
     const streamId = this.#context.newStreamId();
     const onEnd = () => {
       if (this.#streams.delete(streamId)) this.#quotas.add(account, -1);
     };
-    const stream = new EventStream(this.#context, { client, streamId, prefix, onEnd });
+    const stream = new EventStream(this.#context, { caller, streamId, prefix, onEnd });
     // Evict only after the watch succeeded, so that a rejected request cannot close another client's stream.
     evicted?.end();
     this.#streams.set(streamId, stream);
@@ -76,13 +75,13 @@ export class EventStreams {
   #pickEviction(account: string): EventStream | undefined {
     if (!this.#quotas.refusal(account)) return undefined;
     const detached = [...this.#streams.values()].filter(({ isAttached }) => !isAttached);
-    const own = detached.find(({ client }) => client.access.account === account);
+    const own = detached.find(({ caller }) => caller.access.account === account);
     if (own) return own;
     const other = this.#quotas.isFull ? detached[0] : undefined;
     // Check the quota as if the other stream had been evicted.
-    if (other) this.#quotas.add(other.client.access.account, -1);
+    if (other) this.#quotas.add(other.caller.access.account, -1);
     const refusal = this.#quotas.refusal(account);
-    if (other) this.#quotas.add(other.client.access.account, 1);
+    if (other) this.#quotas.add(other.caller.access.account, 1);
     if (!refusal) return other;
     this.#context.sessions.counts.streamsRefused++;
     throw new Refusal({ code: "LIMIT", message: `Too many event streams: ${refusal}.` });
@@ -102,7 +101,7 @@ interface Position {
 }
 
 interface EventStreamOptions {
-  readonly client: Caller;
+  readonly caller: Caller;
   /** Must be unguessable. */
   readonly streamId: string;
   readonly prefix: string;
@@ -125,7 +124,7 @@ interface EventStreamOptions {
  * (`server/session/watches.ts`). A stalled reader is disconnected.
  */
 class EventStream implements SessionListener {
-  readonly client: Caller;
+  readonly caller: Caller;
   readonly #context: HttpContext;
   readonly #options: EventStreamOptions;
   readonly #replayBuffer: StreamEvent[] = [];
@@ -140,15 +139,11 @@ class EventStream implements SessionListener {
   constructor(context: HttpContext, options: EventStreamOptions) {
     this.#context = context;
     this.#options = options;
-    this.client = options.client;
+    this.caller = options.caller;
     const { sessions, batch } = context;
-    const { access, profile } = options.client;
-    const refusal = sessions.refusal(this, { access, transport: "http" });
-    if (refusal) throw new Refusal(refusal);
-    batch(() => {
-      this.#session = sessions.open(this, profile, { access, transport: "http" });
-      this.#session?.execute({ id: WATCH, op: "watch", prefix: options.prefix });
-    });
+    const { access, client } = options.caller;
+    const session = this.#session = sessions.open(this, client, { access, transport: "http" });
+    batch(() => session.execute({ id: WATCH, op: "watch", prefix: options.prefix }));
     if (!this.#refusal) return;
     batch(() => this.#session?.end());
     throw this.#refusal;
@@ -156,8 +151,8 @@ class EventStream implements SessionListener {
 
   /** Whether a client with this access and prefix may resume the stream. */
   canResume(access: Access, prefix: string): boolean {
-    return this.#options.prefix === prefix && this.client.access.subject === access.subject &&
-      access.allowsUnderPrefix("read", prefix);
+    return this.#options.prefix === prefix && this.caller.access.subject === access.subject &&
+      !denialOf(access, { op: "watch", prefix });
   }
 
   get isAttached(): boolean {
@@ -197,12 +192,12 @@ class EventStream implements SessionListener {
     for (const event of this.#replayBuffer) {
       const isFull = this.unsentBytes > this.#context.limits.outputBytesMax;
       if (isFull) return this.#writeEvent({ type: "resync", seq: this.#lastSeq });
-      const mayRead = event.type === "resync" || access.allows("read", event.event.name);
+      const mayRead = event.type === "resync" || visibleTo(access)(event.event.name);
       if (event.seq > seq && mayRead) this.#writeEvent(event);
     }
   }
 
-  onEffect(effect: Effect | WatchEffect): void {
+  onEffect(effect: SessionEffect): void {
     if (effect.type === "refused") this.#refusal = new Refusal(effect);
     if (effect.type !== "event" && effect.type !== "resync") return;
     this.#lastSeq = effect.seq;

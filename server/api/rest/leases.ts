@@ -30,9 +30,9 @@ export function leaseRoutes(context: HttpContext): Routes {
     readRest("releaseLease", releaseFields(request), { key: holder.key });
   return {
     "POST /v1/locks": (request) => acquire(request, context),
-    "GET /v1/locks/:lock": async (request) => stateResponse(leases, await byId(request)),
+    "GET /v1/locks/:lock": (request) => stateResponse(leases, byId(request)),
     "DELETE /v1/locks/:lock": async (request) => {
-      const lease = await byId(request);
+      const lease = byId(request);
       const { version, fields } = splitVersion(releaseFields(request));
       // Rejects unknown fields.
       readRest("release", fields, { lock: lease.request });
@@ -40,19 +40,19 @@ export function leaseRoutes(context: HttpContext): Routes {
       return json({ lock: lease.id });
     },
     "POST /v1/locks/:lock/renew": async (request) => {
-      const lease = await byId(request);
+      const lease = byId(request);
       const { version, fields } = splitVersion(request.bodyFields());
       await leases.renew(lease, { ...readRest("renew", fields, { lock: lease.request }), version });
       return stateResponse(leases, lease);
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
     "POST /v1/locks/:lock/verify": async (request) => {
-      const { id, session, request: lock } = await byId(request);
+      const { id, session, request: lock } = byId(request);
       const { token } = await session.execute("verified", readRest("verify", request.bodyFields(), { lock }));
       return json({ lock: id, token });
     },
     "PUT /v1/locks/:lock/value": async (request) => {
-      const lease = await byId(request);
+      const lease = byId(request);
       const { version, fields } = splitVersion(request.bodyFields());
       const command = readRest("set", fields, { lock: lease.request });
       leases.requireVersion(lease, { version }, "set the value of");
@@ -60,7 +60,7 @@ export function leaseRoutes(context: HttpContext): Routes {
         lease.value = { text: command.value ?? "", valid: true };
       });
       // Another request can change the lease before this one resumes.
-      const raised = lease.session.versioning(lease.request)?.version;
+      const raised = lease.session.held(lease.request)?.version;
       await stored;
       return json({ lock: lease.id, version: raised });
     },
@@ -115,7 +115,7 @@ function readKeyHeader({ headers }: HttpRequest, name: string): string | undefin
 function keyHolderOf(request: HttpRequest): KeyHolder {
   const key = readKeyHeader(request, "Distrilock-Key");
   if (key === undefined) throw badRequest("Lock key required: pass it in the Distrilock-Key header.");
-  return { ...request.client, key };
+  return { ...request.caller, key };
 }
 
 /** Looks up the lease whose id is in the path. Throws a {@link Refusal}. */
@@ -143,35 +143,32 @@ function stateResponse(leases: Leases, lease: Lease, grant?: { key: string; new:
  */
 export async function acquireOverHttp(
   request: HttpRequest,
-  leases: Leases,
+  { dispatcher, leases }: HttpContext,
   { command, client, ...keys }:
     & RestAcquire
     & Pick<Requester, "key" | "idempotencyKey" | "isKeyNew" | "isKeyGenerated">,
 ): ReturnType<Leases["acquire"]> {
-  const { access, profile } = request.client;
+  const { caller } = request;
   request.confirmWithinMs = Math.min(request.confirmWithinMs, WAIT_SLACK_MS);
-  const grant = await leases.acquire(command, {
-    ...keys,
-    access,
-    profile: client ?? profile,
-    signal: request.signal,
-    pollConnection: () => new Promise((resolve) => setTimeout(resolve, 0)),
-  });
+  const pollConnection = () => new Promise<void>((resolve) => setTimeout(resolve, 0));
+  const requester = { ...caller, ...keys, client: client ?? caller.client, pollConnection };
+  const grant = await dispatcher.acquireLease(requester, command);
   request.onReplaced = () => leases.withdraw(grant.lease);
   if (keys.isKeyNew) request.onUndelivered = request.onReplaced;
   return grant;
 }
 
-async function acquire(request: HttpRequest, { limits, leases }: HttpContext): Promise<HttpResponse> {
+async function acquire(request: HttpRequest, context: HttpContext): Promise<HttpResponse> {
+  const { limits, leases } = context;
   const idempotencyKey = readKeyHeader(request, "Idempotency-Key");
   const givenKey = readKeyHeader(request, "Distrilock-Key");
   const params = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
   // A retry must get the same key, although keys are not stored.
   const knownKey = givenKey ??
-    (idempotencyKey && leases.derive("retry", request.caller.subject, idempotencyKey));
+    (idempotencyKey && leases.derive("retry", request.access.subject, idempotencyKey));
   const key = knownKey ?? randomString(KEY_BYTES);
   const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined, isKeyGenerated: !givenKey };
-  const { lease, isNew } = await acquireOverHttp(request, leases, { ...params, ...keys });
+  const { lease, isNew } = await acquireOverHttp(request, context, { ...params, ...keys });
   return stateResponse(leases, lease, { key, new: isNew || givenKey === undefined });
 }
 
@@ -187,7 +184,7 @@ async function convert(
   const held = findById(request, leases);
   const { id, session, request: lock } = held;
   leases.requireVersion(held, { version }, "convert");
-  const before = session.holding(lock)?.mode ?? "NL";
+  const before = session.held(lock)?.entry.mode ?? "NL";
   const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
     if (!covers(before, mode)) held.value = value;
     return { lock: id, mode, token, value: held.value, version: leases.versionOf(held) };

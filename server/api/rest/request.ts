@@ -9,12 +9,12 @@ import { checkRequest, type Fields, isFields } from "../../../client/protocol/co
 import { inMs } from "../../../client/protocol/duration.ts";
 import type { Checked, ClientProfile, Operation } from "../../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
+import type { Denial } from "../../auth/permissions.ts";
 import type { Limits } from "../../runtime/limits.ts";
-import { type Access, accessOf, type Denial, type Gate, isAccess } from "../../auth/access.ts";
+import { type Access, accessOf, type Authenticator } from "../../auth/access.ts";
 import { Refusal } from "../../runtime/refusal.ts";
-import type { Caller } from "../../session/async_session.ts";
 import type { LeaseCommand } from "../../session/leases.ts";
-import type { Forwarding } from "../../session/session.ts";
+import type { Caller, Forwarding } from "../../session/session.ts";
 import { RESPONSE_TIMEOUT_MS } from "../protocol_handler.ts";
 import { badRequest } from "./problem.ts";
 import type { HttpResponse } from "./response.ts";
@@ -33,7 +33,7 @@ export class HttpRequest {
   /**
    * The client's permissions, set by {@link authenticate}. For `/v1/` routes that happens before the handler.
    */
-  caller!: Access;
+  access!: Access;
   /** Called if the response could not be delivered. */
   onUndelivered: (() => void) | undefined;
   /** In a cluster, how long the response may wait for etcd before it is replaced by "unavailable". */
@@ -64,8 +64,9 @@ export class HttpRequest {
   }
 
   /** The caller with a default profile, whose host is the peer's address. */
-  get client(): Caller {
-    return { access: this.caller, profile: { name: "http", host: this.peer }, signal: this.signal };
+  get caller(): Caller & { readonly signal: AbortSignal } {
+    const { access, peer, forwarding, signal } = this;
+    return { access, client: { name: "http", host: peer }, forwarding, signal };
   }
 
   /** Signals that the client has disconnected or, with a `refusal`, that a wait must end with that error. */
@@ -95,7 +96,7 @@ export class HttpRequest {
     const bytes = this.#body;
     if (bytes instanceof Refusal) throw bytes;
     // The access key may have been revoked while the route was looking for the lock.
-    const { ended } = this.caller;
+    const { ended } = this.access;
     if (ended !== undefined) {
       throw new Refusal({ code: "UNAUTHENTICATED", message: `Authentication failed: ${ended}.` });
     }
@@ -191,12 +192,11 @@ function basicPassword({ path, headers }: HttpRequest): string | undefined {
 }
 
 /** Authenticates a request by its access key. Throws a {@link Refusal} when that fails. */
-export function authenticate(request: HttpRequest, gate: Gate): Access {
+export function authenticate(request: HttpRequest, authenticator: Authenticator): Access {
   const { peer } = request;
   const password = basicPassword(request);
-  const access = password === undefined ? accessOf(request, gate, peer) : gate.authenticate(password, peer);
-  if (!isAccess(access)) throw new Refusal(access);
-  return request.caller = access;
+  if (password === undefined) return request.access = accessOf(request, authenticator, peer);
+  return request.access = authenticator.authenticate(password, peer);
 }
 
 export interface OriginGuardOptions {

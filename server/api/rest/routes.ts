@@ -6,19 +6,21 @@
  */
 import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fields } from "../../../client/protocol/codec.ts";
-import type { HistoryRequest } from "../../history/queries.ts";
-import type { JobRequest } from "../../jobs/jobs.ts";
+import { denialOfScrape } from "../../auth/permissions.ts";
+import { visibleTo } from "../../auth/redaction.ts";
+import type { SessionId } from "../../lock/commands.ts";
 import { publicExplanation } from "../../lock/paths.ts";
 import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
 import { STATISTICS_STEP_MS } from "../../observe/statistics.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
-import { Refusal } from "../../runtime/refusal.ts";
-import type { AdministrationVerb, Administrator } from "../../session/administration.ts";
+import { INTERNAL_ERROR, Refusal } from "../../runtime/refusal.ts";
 import { executeOnce } from "../../session/async_session.ts";
 import type { Lease } from "../../session/leases.ts";
+import type { Caller } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { ASSETS } from "../../web/assets.ts";
 import { dutchRoutes } from "../compat/double_dutch.ts";
+import type { Call } from "../dispatcher.ts";
 import type { Handler, HttpContext, Routes } from "./context.ts";
 import { EventStreams } from "./events.ts";
 import { findById, leaseRoutes } from "./leases.ts";
@@ -39,9 +41,7 @@ export function createApp(context: HttpContext): HttpApp {
   const all: Routes = {
     ...leaseRoutes(context),
     ...nameRoutes(context),
-    ...historyRoutes(context),
-    ...jobRoutes(context),
-    ...daemonRoutes(context),
+    ...callRoutes(context),
     "GET /v1/events": (request) => streams.handle(request),
     ...staticRoutes(),
     ...monitoringRoutes(context),
@@ -69,8 +69,7 @@ export function createApp(context: HttpContext): HttpApp {
     } catch (error) {
       if (error instanceof Refusal) return problemResponse(error.error, { status: ownStatusOf(error) });
       context.log.error("http.failed", { error });
-      const message = "Internal error. See the server log.";
-      return problemResponse({ code: "INTERNAL", message });
+      return problemResponse(INTERNAL_ERROR);
     }
   };
   return { routes, handle };
@@ -108,7 +107,7 @@ const WITH_QUERY = [
 ];
 
 /** Validates and authenticates a `/v1/` request before routing. Throws a {@link Refusal}. */
-function admit(request: HttpRequest, { gate }: Sessions): void {
+function admit(request: HttpRequest, { authenticator }: Sessions): void {
   const { method, path, query, headers } = request;
   const accept = headers.get("accept");
   const type = path === "/v1/events" ? "text/event-stream" : "application/json";
@@ -119,7 +118,7 @@ function admit(request: HttpRequest, { gate }: Sessions): void {
   const hasQuery = WITH_QUERY.includes(path) || (method === "DELETE" && path.startsWith("/v1/locks/"));
   const [field] = query === "" || hasQuery ? [] : new URLSearchParams(query).keys();
   if (field !== undefined) throw badRequest(`Unknown field "${field}" in the query string.`);
-  authenticate(request, gate);
+  authenticate(request, authenticator);
 }
 
 /**
@@ -161,123 +160,81 @@ function unmatchedResponse({ method, path }: HttpRequest, methods: readonly stri
 
 /** Routes for inspecting names and breaking locks (section 3). */
 function nameRoutes(context: HttpContext): Routes {
-  const who = ({ client }: HttpRequest, fields: Fields) =>
-    executeOnce(context, client, "described", readRest("who", fields), (described) => {
-      const { state, external, paths } = described;
-      const free = external === null && state.held.every(({ mode }) => mode === "NL");
-      return json({ ...state, free, external, paths });
-    });
-  const explain = ({ client }: HttpRequest, fields: Fields) =>
-    executeOnce(context, client, "explained", readRest("explain", fields), ({ names }) => {
-      return json({ names: names.map(publicExplanation) });
-    });
   return {
-    "GET /v1/names": (request) => {
+    "GET /v1/names": async (request) => {
       const command = readRest("list", request.queryFields("limit"));
-      return executeOnce(
-        context,
-        request.client,
-        "listed",
-        command,
-        ({ names, next }) => json({ names, next }),
-      );
+      const { names, next } = await executeOnce(context, request.caller, "listed", command);
+      return json({ names, next });
     },
     // HTTP clients and proxies rewrite paths that contain `..` or `//`, but leave the query alone.
-    "GET /v1/who": (request) => who(request, request.queryFields()),
-    "GET /v1/explain": (request) => explain(request, request.queryFields()),
+    "GET /v1/who": async (request) => {
+      const command = readRest("who", request.queryFields());
+      const { state, external, paths } = await executeOnce(context, request.caller, "described", command);
+      const free = external === null && state.held.every(({ mode }) => mode === "NL");
+      return json({ ...state, free, external, paths });
+    },
+    "GET /v1/explain": async (request) => {
+      const command = readRest("explain", request.queryFields());
+      const { names } = await executeOnce(context, request.caller, "explained", command);
+      return json({ names: names.map(publicExplanation) });
+    },
     "POST /v1/break": async (request) => {
       const command = readRest("break", request.bodyFields());
-      const { parties } = await executeOnce(context, request.client, "broken", command);
+      const { parties } = await executeOnce(context, request.caller, "broken", command);
       return json({ broken: parties });
     },
   };
 }
 
-/** Routes for the lock history. */
-function historyRoutes({ history }: HttpContext): Routes {
-  const fieldsOf = (request: HttpRequest) =>
-    request.queryFields("since", "until", "limit", "token", "granted", "notable");
-  const execute = async ({ caller }: HttpRequest, command: HistoryRequest) => {
-    const result = await history.execute(caller, command);
-    if ("code" in result) throw new Refusal(result);
-    return json(result);
-  };
+/** Routes for the history, scheduled jobs [H-47] [H-60] [H-61] and administration (section 4). */
+function callRoutes({ dispatcher, leases, statistics }: HttpContext): Routes {
+  const call = (caller: Caller, op: Call["op"], fields: Fields, own?: Fields) =>
+    dispatcher.call(caller, readRest(op, fields, own) as Call);
+  /** Handles an operation whose fields are in the query. The `typed` ones are integers or booleans. */
+  const fromQuery = (op: Call["op"], ...typed: string[]): Handler => async (request) =>
+    json(await call(request.caller, op, request.queryFields(...typed)));
+  const fromBody = (op: Call["op"], status?: number): Handler => async (request) =>
+    json(await call(request.caller, op, request.bodyFields()), status);
+  const asHolder = (request: HttpRequest, op: Call["op"], lease: Lease) =>
+    call({ ...request.caller, id: lease.sessionId as SessionId }, op, request.bodyFields(), {
+      lock: lease.request,
+    });
+  const typedInHistory = ["since", "until", "limit", "token", "granted", "notable"];
   return {
-    "GET /v1/history": (request) => execute(request, readRest("history", fieldsOf(request))),
-    "GET /v1/top": (request) => execute(request, readRest("top", fieldsOf(request))),
-  };
-}
-
-/** Routes for scheduled jobs [H-47] [H-60] [H-61]. */
-function jobRoutes({ jobs, leases }: HttpContext): Routes {
-  const execute = ({ client }: HttpRequest, command: JobRequest, lock?: Lease) => {
-    const caller = { access: client.access, client: client.profile, ...lock && { id: lock.sessionId } };
-    const result = jobs.execute(caller, command);
-    if ("code" in result) throw new Refusal(result);
-    return result;
-  };
-  return {
-    "POST /v1/locks/:lock/start": (request) => {
-      const lock = findById(request, leases);
-      const command = readRest("startJob", request.bodyFields(), { lock: lock.request });
-      return json(execute(request, command, lock));
+    "GET /v1/history": fromQuery("history", ...typedInHistory),
+    "GET /v1/top": fromQuery("top", ...typedInHistory),
+    "POST /v1/locks/:lock/start": async (request) =>
+      json(await asHolder(request, "startJob", findById(request, leases))),
+    "POST /v1/locks/:lock/finish": async (request) => {
+      const lease = findById(request, leases);
+      await asHolder(request, "finishJob", lease);
+      return json({ lock: lease.id });
     },
-    "POST /v1/locks/:lock/finish": (request) => {
-      const lock = findById(request, leases);
-      execute(request, readRest("finishJob", request.bodyFields(), { lock: lock.request }), lock);
-      return json({ lock: lock.id });
-    },
-    "GET /v1/jobs": (request) => json(execute(request, readRest("jobs", request.queryFields()))),
-    "POST /v1/jobs/period": (request) => json(execute(request, readRest("jobPeriod", request.bodyFields()))),
-    "POST /v1/jobs/pause": (request) => json(execute(request, readRest("pauseJob", request.queryFields()))),
-    "POST /v1/jobs/resume": (request) => json(execute(request, readRest("resumeJob", request.queryFields()))),
-    "DELETE /v1/jobs": (request) => json(execute(request, readRest("removeJob", request.queryFields()))),
-  };
-}
-
-/** Administrative routes (section 4). */
-function daemonRoutes({ administration, statistics, sessions, batch }: HttpContext): Routes {
-  const requireAdmin = ({ client, forwarding }: HttpRequest, verb: AdministrationVerb): Administrator => {
-    const administrator = administration.authorize({
-      access: client.access,
-      client: client.profile,
-      forwarding,
-    }, verb);
-    if ("code" in administrator) throw new Refusal(administrator);
-    return administrator;
-  };
-  return {
-    "GET /v1/status": (request) => json(requireAdmin(request, "status").status()),
+    "GET /v1/jobs": fromQuery("jobs"),
+    "POST /v1/jobs/period": fromBody("jobPeriod"),
+    "POST /v1/jobs/pause": fromQuery("pauseJob"),
+    "POST /v1/jobs/resume": fromQuery("resumeJob"),
+    "DELETE /v1/jobs": fromQuery("removeJob"),
+    "GET /v1/status": fromQuery("status"),
     "GET /v1/statistics": (request) => {
-      requireAdmin(request, "status");
+      dispatcher.authorize(request.caller, readRest("status", {}));
       return json({ step: STATISTICS_STEP_MS, samples: statistics.samples });
     },
-    "GET /v1/health": async (request) => json(await requireAdmin(request, "health").health()),
-    "GET /v1/sessions": (request) => {
-      const command = readRest("sessions", request.queryFields("limit"));
-      return json(requireAdmin(request, "sessions").list(command));
+    "GET /v1/health": fromQuery("health"),
+    "GET /v1/sessions": fromQuery("sessions", "limit"),
+    "POST /v1/kick": async (request) => {
+      const fields = request.bodyFields();
+      await call(request.caller, "kick", fields);
+      return json({ session: fields.session });
     },
-    "POST /v1/kick": (request) => {
-      const { session, reason } = readRest("kick", request.bodyFields());
-      const administrator = requireAdmin(request, "kick");
-      if (!sessions.find(session)) {
-        const message = `Session "${session}" was not found.`;
-        throw new Refusal({ code: "SESSION_GONE", message });
-      }
-      batch(() => administrator.kick({ session, reason }));
-      return json({ session });
-    },
-    "POST /v1/drain": (request) => {
-      readRest("drain", request.bodyFields());
-      return json({ closesIn: requireAdmin(request, "drain").drain() }, 202);
-    },
+    "POST /v1/drain": fromBody("drain", 202),
   };
 }
 
 /**
  * Routes for health checks and metrics. `/livez` and `/readyz` are unauthenticated, because probes send no
- * credentials and learn no more than a connection attempt would. `/metrics` reveals load, so it requires
- * read permission on at least one name, and it includes only the jobs that the caller may read.
+ * credentials and learn no more than a connection attempt would. `/metrics` includes only the jobs that the
+ * caller may read.
  */
 function monitoringRoutes({ monitoring, sessions }: HttpContext): Routes {
   return {
@@ -285,13 +242,11 @@ function monitoringRoutes({ monitoring, sessions }: HttpContext): Routes {
     "GET /livez": (request) => healthResponse(request, [{ name: "ping", fault: undefined }]),
     "GET /readyz": (request) => healthResponse(request, monitoring.readiness()),
     "GET /metrics": async (request) => {
-      const caller = authenticate(request, sessions.gate);
-      if (!caller.allowsUnderPrefix("read", "")) {
-        const state = caller.ended ?? `${caller.subject} needs read permission on at least one name`;
-        throw new Refusal({ code: "DENIED", message: `Cannot read metrics: ${state}.` });
-      }
+      const access = authenticate(request, sessions.authenticator);
+      const denial = denialOfScrape(access);
+      if (denial) throw new Refusal(denial);
       const headers = { "content-type": EXPOSITION_TYPE, "cache-control": "no-store" };
-      return { status: 200, headers, body: await monitoring.metrics(caller) };
+      return { status: 200, headers, body: await monitoring.metrics(visibleTo(access)) };
     },
   };
 }

@@ -10,7 +10,7 @@ import { type Log, Throttle, throttledLog } from "../../runtime/log.ts";
 import type { ActiveState, Candidate, Election, RecoverOptions, Term } from "../election.ts";
 import { JournalDamagedError } from "../journal/codec.ts";
 import type { Replay } from "../journal/replay.ts";
-import type { Persistence } from "../memory_store.ts";
+import type { Persistence } from "../store.ts";
 import { EtcdFault } from "./calls.ts";
 import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "./journal.ts";
 import { type ClusterState, type StoredHead, Terms } from "./terms.ts";

@@ -1,5 +1,5 @@
 /**
- * The records of a journal. `recorder.ts` produces them, `codec.ts` stores them and `replay.ts` reads them.
+ * The records of a journal. `writer.ts` produces them, `codec.ts` stores them and `replay.ts` reads them.
  *
  * Timestamps are milliseconds of the *journal's time*. Each daemon continues the time of the previous one, so
  * a wrong clock never shortens a lock.
@@ -48,13 +48,14 @@ export type Entry = readonly [session: string, lock: number | null, value?: Save
 
 /** Other state that must survive its daemon, such as a value or a job. Without a value, it is a deletion. */
 export interface Row {
-  readonly table: string;
+  /** The name of the map that has the row. See `Store.map`. */
+  readonly map: string;
   readonly key: string;
   readonly value?: unknown;
 }
 
-/** The table of the names' values. */
-export const VALUES_TABLE = "values";
+/** The map of the names' values. */
+export const VALUES_MAP = "values";
 
 /** One change in a journal. */
 export type JournalRecord = Entry | Row;
@@ -64,7 +65,7 @@ export function isEntry(record: object): record is Entry {
   return Array.isArray(record);
 }
 
-/** Where a `Recorder` writes. On NFS and etcd, the writes complete asynchronously. */
+/** Where a `JournalWriter` writes. On NFS and etcd, the writes complete asynchronously. */
 export interface JournalSink {
   /** Whether the journal is mostly obsolete, and no compaction is running. */
   readonly needsCompaction: boolean;

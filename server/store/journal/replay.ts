@@ -12,7 +12,7 @@ import {
   type SavedLock,
   type SavedRequest,
   type SavedSession,
-  VALUES_TABLE,
+  VALUES_MAP,
 } from "./records.ts";
 
 /** A session in a journal. */
@@ -26,13 +26,13 @@ export interface ReplayedSession {
 /** The state after the records so far. A later record supersedes an earlier one with the same key. */
 export class Replay {
   readonly sessions = new Map<string, ReplayedSession>();
-  /** The rows of each table, by key. */
-  readonly tables = new Map<string, Map<string, unknown>>();
+  /** The rows of each map, by key. */
+  readonly maps = new Map<string, Map<string, unknown>>();
 
   /** Applies one record. A record without a value is a deletion. Requests of unknown sessions are ignored. */
   apply(record: JournalRecord): void {
     if (!isEntry(record)) {
-      const rows = getOrCreate(this.tables, record.table, () => new Map());
+      const rows = getOrCreate(this.maps, record.map, () => new Map());
       if (record.value === undefined) rows.delete(record.key);
       else rows.set(record.key, record.value);
       return;
@@ -64,7 +64,7 @@ export class Replay {
       yield [id, highestId];
       for (const [lock, request] of requests) yield [id, lock, request];
     }
-    for (const [table, rows] of this.tables) for (const [key, value] of rows) yield { table, key, value };
+    for (const [map, rows] of this.maps) for (const [key, value] of rows) yield { map, key, value };
   }
 
   /** Whether two locks conflict. No daemon restores such a state. */
@@ -77,7 +77,7 @@ export class Replay {
    * two locks conflict, a lost record had ended the older one.
    */
   reconcile(): void {
-    const values = this.tables.get(VALUES_TABLE) ?? new Map();
+    const values = this.maps.get(VALUES_MAP) ?? new Map();
     for (const [name, value] of values) values.set(name, { ...value, isReleased: false });
     for (const { id, lock } of this.#superseded()) this.apply([id, lock]);
     assert(!this.hasConflict, "a reconciled journal can be restored");

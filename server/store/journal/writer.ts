@@ -1,11 +1,19 @@
 /**
- * Records a daemon's sessions, locks, waits and tables in its journal, and compacts the journal.
+ * Writes a daemon's sessions, locks, waits and maps to its journal, and compacts the journal.
+ *
+ * ```text
+ *   RESTORING ──▶ WRITING ◀──▶ COMPACTING
+ * ```
+ *
+ * - RESTORING: the lock table is being rebuilt from the journal, and must not change in any other way.
+ * - COMPACTING: all state is written again, a few records at a time, along with the ongoing changes.
  *
  * @module
  */
 import type { ClientProfile } from "../../../client/protocol/messages.ts";
 import type { SessionId, SessionParams } from "../../lock/commands.ts";
 import type { LockRequest } from "../../lock/request.ts";
+import type { TableJournal } from "../../lock/table.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
@@ -16,7 +24,7 @@ import {
   type JournalSink,
   type SavedRequest,
   type SavedSession,
-  VALUES_TABLE,
+  VALUES_MAP,
 } from "./records.ts";
 
 /** What changes about a session during its life, besides its locks. */
@@ -27,8 +35,8 @@ export interface SessionStatus {
   readonly lastAttempt: number;
 }
 
-/** Options of {@link Recorder}. */
-export interface RecorderOptions {
+/** Options of {@link JournalWriter}. */
+export interface JournalWriterOptions {
   readonly journal: JournalSink;
   readonly clock: Clock;
   readonly timers: Timers;
@@ -37,9 +45,11 @@ export interface RecorderOptions {
   /** Lists all locks and waits of the daemon. */
   readonly requests: () => Iterable<LockRequest>;
   /** The rows that the journal already contains. */
-  readonly tables?: Map<string, Map<string, unknown>>;
+  readonly maps?: Map<string, Map<string, unknown>>;
   /** See `Persistence.validForMs`. With it, locks without a grace period are recorded too. */
   readonly validForMs?: number;
+  /** See `Persistence.protect`. */
+  readonly protect?: (graceMs: number) => void;
 }
 
 /** Records copied per batch during compaction, and the delay between batches. */
@@ -84,22 +94,27 @@ class JournaledMap<T> extends Map<string, T> {
   }
 }
 
+/** See the diagram above. Each step of `copies` marks one request or row as changed. */
+type State =
+  | { readonly name: "restoring" }
+  | { readonly name: "writing" }
+  | { readonly name: "compacting"; readonly copies: Iterator<void> };
+
 /** Tracks changes and writes them to the journal. */
-export class Recorder {
-  readonly #options: RecorderOptions;
+export class JournalWriter implements TableJournal {
+  readonly #options: JournalWriterOptions;
   readonly #sessions = new Map<SessionId, OwnSession>();
-  readonly #tables = new Map<string, JournaledMap<unknown>>();
+  readonly #maps = new Map<string, JournaledMap<unknown>>();
   #changed: LockRequest[] = [];
-  /** The changes to sessions and tables since the last commit. */
+  /** The changes to sessions and maps since the last commit. */
   #records: JournalRecord[] = [];
-  /** The running compaction. Each step copies one request or row. */
-  #copying: Iterator<void> | undefined;
+  #state: State = { name: "restoring" };
   readonly #copy: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#copyBatch(now) };
 
-  constructor(options: RecorderOptions) {
+  constructor(options: JournalWriterOptions) {
     this.#options = options;
-    for (const name of options.tables?.keys() ?? []) this.table(name);
-    options.tables?.clear();
+    for (const name of options.maps?.keys() ?? []) this.map(name);
+    options.maps?.clear();
   }
 
   /** Whether there is something to {@link commit}. */
@@ -108,20 +123,26 @@ export class Recorder {
   }
 
   /** Returns a map that is saved in the journal. Its values must be immutable and serializable as JSON. */
-  table<T>(table: string): Map<string, T> {
+  map<T>(map: string): Map<string, T> {
     const create = () => {
-      const rows = this.#options.tables?.get(table) ?? [];
+      const rows = this.#options.maps?.get(map) ?? [];
       return new JournaledMap(rows, (key, value) => {
-        this.#records.push({ table, key, value });
+        this.#records.push({ map, key, value });
         // `Values` requests its own syncs, because marking a value as released needs none.
-        if (table !== VALUES_TABLE) this.#options.journal.requestSync?.();
+        if (map !== VALUES_MAP) this.#options.journal.requestSync?.();
       });
     };
-    return getOrCreate(this.#tables, table, create) as Map<string, T>;
+    return getOrCreate(this.#maps, map, create) as Map<string, T>;
   }
 
   /** Tracks a session that was opened at the monotonic time `now`, if it needs recording. */
-  open(id: SessionId, client: ClientProfile | undefined, params: Partial<SessionParams>, now: number): void {
+  openSession(
+    id: SessionId,
+    client: ClientProfile | undefined,
+    params: Partial<SessionParams>,
+    now: number,
+  ): void {
+    assert(this.#state.name !== "restoring", "no session opens during a restore");
     const { validForMs, epochMs } = this.#options;
     const { graceMs = 0, digest, subject, account, isConnectionless, proxy } = params;
     if (graceMs === 0 && !this.#recordsAll) return;
@@ -143,28 +164,42 @@ export class Recorder {
   }
 
   /** Tracks a session that is already in the journal. */
-  restore(id: SessionId, saved: SavedSession, endedId: number): void {
+  restoreSession(id: SessionId, saved: SavedSession, endedId: number): void {
+    assert(this.#state.name === "restoring", "sessions are restored first");
     this.#sessions.set(id, { saved, isSaved: true, endedId });
   }
 
-  /** Records a session's status. Returns whether that changes the journal. */
-  update(id: SessionId, { dueMs, lastAttempt }: SessionStatus): boolean {
+  /** RESTORING → WRITING */
+  finishRestore(): void {
+    assert(this.#state.name === "restoring", "a journal is restored once");
+    this.#state = { name: "writing" };
+  }
+
+  /** Records a session's status. */
+  updateSession(id: SessionId, { dueMs, lastAttempt }: SessionStatus): void {
     const session = this.#sessions.get(id);
-    if (!session) return false;
+    if (!session) return;
     const detachedUntilMs = dueMs === Infinity ? undefined : Math.ceil(this.#options.epochMs + dueMs);
     session.saved = { ...session.saved, lastAttempt, detachedUntilMs };
-    if (session.isSaved) this.#records.push([id, null, session.saved]);
-    return session.isSaved;
+    if (!session.isSaved) return;
+    this.#options.protect?.(session.saved.graceMs);
+    this.#records.push([id, null, session.saved]);
   }
 
   /** Removes a session and its locks. */
-  end(id: SessionId): void {
+  endSession(id: SessionId): void {
     if (this.#sessions.get(id)?.isSaved) this.#records.push([id, null]);
     this.#sessions.delete(id);
   }
 
   /** Marks a request for the next commit. */
   change(request: LockRequest): void {
+    assert(this.#state.name !== "restoring", "nothing else changes the table during a restore");
+    this.#options.protect?.(request.graceMs);
+    this.#mark(request);
+  }
+
+  #mark(request: LockRequest): void {
     if (request.isDirty || !this.#isRecorded(request)) return;
     request.isDirty = true;
     this.#changed.push(request);
@@ -182,6 +217,7 @@ export class Recorder {
   /** Hands all pending changes to the journal, which throws only if the daemon must exit. */
   commit(): void {
     if (!this.hasChanges) return;
+    assert(this.#state.name !== "restoring", "a partly restored table is never written");
     const { clock, journal } = this.#options;
     const entries = this.#records;
     this.#records = [];
@@ -199,7 +235,7 @@ export class Recorder {
     const { journal, timers } = this.#options;
     const sessions = [...this.#sessions].filter(([, { isSaved }]) => isSaved);
     journal.beginCompaction(sessions.flatMap(([id, session]) => openingEntries(id, session)));
-    this.#copying = this.#copyAll();
+    this.#state = { name: "compacting", copies: this.#copyAll() };
     timers.set(this.#copy, now);
   }
 
@@ -208,12 +244,12 @@ export class Recorder {
     for (const request of [...this.#options.requests()]) {
       // A second tombstone could erase a later request with the same ids, such as a retry by Terraform.
       if (request.state === "ended") continue;
-      this.change(request);
+      this.#mark(request);
       yield;
     }
-    for (const [table, rows] of this.#tables) {
+    for (const [map, rows] of this.#maps) {
       for (const key of [...rows.keys()]) {
-        this.#records.push({ table, key, value: rows.get(key) });
+        this.#records.push({ map, key, value: rows.get(key) });
         yield;
       }
     }
@@ -221,15 +257,19 @@ export class Recorder {
 
   #copyBatch(now: number): void {
     const { journal, timers } = this.#options;
-    const copying = this.#copying;
-    if (!copying || journal.isCompacting === false) return;
+    const state = this.#state;
+    assert(state.name === "compacting", "only a compaction copies records");
+    if (journal.isCompacting === false) {
+      this.#state = { name: "writing" };
+      return;
+    }
     let count = 0;
-    while (count < COPY_BATCH_SIZE && !copying.next().done) count++;
+    while (count < COPY_BATCH_SIZE && !state.copies.next().done) count++;
     this.commit();
     // The journal may have given up this compaction, and started another.
-    if (this.#copying !== copying) return;
+    if (this.#state !== state) return;
     if (count === COPY_BATCH_SIZE) return timers.set(this.#copy, now + COPY_INTERVAL_MS);
-    this.#copying = undefined;
+    this.#state = { name: "writing" };
     assert(!this.hasChanges, "a snapshot replaces the journal only once all of it has been appended");
     journal.finishCompaction();
   }

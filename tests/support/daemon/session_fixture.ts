@@ -5,7 +5,12 @@
  */
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
-import { type Access, type Gate, OPEN_ACCESS, OPEN_GATE } from "../../../server/auth/access.ts";
+import {
+  type Access,
+  type Authenticator,
+  NO_AUTHENTICATION,
+  OPEN_ACCESS,
+} from "../../../server/auth/access.ts";
 import {
   type Observer,
   observers,
@@ -15,9 +20,9 @@ import {
 import type { Session, SessionListener } from "../../../server/session/session.ts";
 import { LockCounters } from "../../../server/observe/counters.ts";
 import { NameClasses } from "../../../server/observe/name_classes.ts";
-import { MemoryStore } from "../../../server/store/memory_store.ts";
 import type { Effect } from "../../../server/lock/commands.ts";
 import { checkInvariants } from "../../../server/lock/table_check.ts";
+import { Store } from "../../../server/store/store.ts";
 import { FIXTURE_START_MS } from "./store_fixture.ts";
 
 /** Limits that no test reaches by accident. */
@@ -35,7 +40,7 @@ export class SessionFixture implements Disposable {
   readonly timers = new Timers(() => this.runningMs());
   readonly #storeTimers = new Timers();
   readonly sessions: Sessions;
-  readonly store: MemoryStore;
+  readonly store: Store;
   /** What was written to the audit log. */
   readonly audited: (readonly [event: string, fields: object])[] = [];
   /** Collects lock metrics. */
@@ -47,11 +52,11 @@ export class SessionFixture implements Disposable {
 
   constructor(
     { locksMax, ...limits }: Partial<SessionsOptions["limits"] & { locksMax: number }> = {},
-    readonly gate: Gate = OPEN_GATE,
+    readonly gate: Authenticator = NO_AUTHENTICATION,
     extraObservers: readonly Observer[] = [],
   ) {
     const clock = { now: () => this.nowMs, wallMs: () => this.epochMs + this.nowMs };
-    this.store = new MemoryStore({
+    this.store = new Store({
       effects: (effect) => this.sessions.deliver(effect),
       clock,
       timers: this.#storeTimers,

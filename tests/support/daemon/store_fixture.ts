@@ -13,14 +13,14 @@ import { BatchClock } from "../../../server/runtime/clock.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { DEFAULT_LIMITS } from "../../../server/runtime/limits.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
-import { OPEN_ACCESS, OPEN_GATE } from "../../../server/auth/access.ts";
+import { NO_AUTHENTICATION, OPEN_ACCESS } from "../../../server/auth/access.ts";
 import { Secret } from "../../../server/session/session.ts";
 import { Sessions } from "../../../server/session/sessions.ts";
 import { LocalJournal } from "../../../server/store/directory/local/journal.ts";
 import { ownDirectory, pathOf } from "../../../server/store/directory/local/owner.ts";
 import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
 import { PRIVATE_DIRECTORY } from "../../../server/store/directory/private_directory.ts";
-import { MemoryStore } from "../../../server/store/memory_store.ts";
+import { Store } from "../../../server/store/store.ts";
 import { IS_SHORT } from "../short_run.ts";
 
 /** Overrides for a daemon's defaults. */
@@ -117,7 +117,7 @@ let lastAttempt = 0;
 
 /** A simulated daemon: a store with its journal and lock files, and its recorded effects. */
 export class FixtureDaemon {
-  store!: MemoryStore;
+  store!: Store;
   readonly effects: Effect[] = [];
   /** Recorded log events. */
   readonly reports: string[] = [];
@@ -158,7 +158,7 @@ export class FixtureDaemon {
       boot,
       owner: ownDirectory(directory),
     });
-    const store = this.store = new MemoryStore({
+    const store = this.store = new Store({
       effects: (effect) => this.effects.push(effect),
       clock,
       timers,
@@ -175,7 +175,15 @@ export class FixtureDaemon {
         }),
     });
     const ids = { newId: () => "", newSecret: () => "" };
-    this.#restored = new Sessions({ store, timers, clock, gate: OPEN_GATE, limits, audit() {}, ...ids });
+    this.#restored = new Sessions({
+      store,
+      timers,
+      clock,
+      gate: NO_AUTHENTICATION,
+      limits,
+      audit() {},
+      ...ids,
+    });
     this.#restored.restore(await store.restoreAll(pause));
     store.commit();
   }

@@ -10,9 +10,8 @@ import { Terms } from "../../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../../server/store/etcd/journal.ts";
 import { Keys } from "../../../server/store/etcd/keys.ts";
 import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
-import { MemoryStore } from "../../../server/store/memory_store.ts";
 import type { Effect, SessionId } from "../../../server/lock/commands.ts";
-import type { Store } from "../../../server/store/store.ts";
+import { Store, type Store } from "../../../server/store/store.ts";
 import { FakeEtcd } from "../etcd/fake_etcd.ts";
 import { FIXTURE_START_MS, LIBC, StoreFixture } from "./store_fixture.ts";
 
@@ -74,14 +73,14 @@ export interface MemoryHarnessOptions {
 
 /** A store without a journal. */
 export class MemoryHarness extends StoreHarness {
-  readonly store: MemoryStore;
+  readonly store: Store;
   readonly #resources = new DisposableStack();
 
   constructor({ limits: overrides, hasLockFiles }: MemoryHarnessOptions = {}) {
     super();
     const limits = { ...LIMITS, ...overrides };
     const directory = hasLockFiles ? this.#resources.use(new StoreFixture()).directory : undefined;
-    this.store = new MemoryStore({
+    this.store = new Store({
       effects: (effect) => this.effects.push(effect),
       clock: this.clock,
       timers: this.timers,
@@ -114,7 +113,7 @@ export interface EtcdHarnessOptions {
 
 /** The store of a cluster's active daemon, on a real or fake etcd. */
 export class EtcdHarness extends StoreHarness {
-  store!: MemoryStore;
+  store!: Store;
   protected override readonly sessionParams = { graceMs: 10_000 };
   readonly #calls: EtcdCalls;
   readonly #keys: Keys;
@@ -157,7 +156,7 @@ export class EtcdHarness extends StoreHarness {
     // The effects of a restore, and of a store whose term has ended, reach no client.
     const effects = (effect: Effect) => void (this.store === store && this.effects.push(effect));
     const limits = { ...LIMITS, ...this.#options.limits };
-    const store: MemoryStore = new MemoryStore({ effects, clock, timers, limits, persistence });
+    const store: Store = new Store({ effects, clock, timers, limits, persistence });
     await store.restoreAll(() => Promise.resolve());
     this.store = store;
     const pending = () => this.#onCommitted;

@@ -13,7 +13,7 @@ import { type Inheritance, Terms } from "../../../server/store/directory/nfs/ter
 import type { JournalThreads, NfsThread } from "../../../server/store/directory/nfs/threads.ts";
 
 export const DIRECTORY = "/locks";
-const TABLE = "test";
+const MAP = "test";
 const START_MS = 1_800_000_000_000;
 
 /** The files of the directory's terms. Each call is atomic. */
@@ -84,7 +84,7 @@ function nameOf(path: string): string {
 }
 
 function keysOf({ replay }: Pick<Inheritance, "replay">): string[] {
-  return [...replay.tables.get(TABLE)?.keys() ?? []];
+  return [...replay.maps.get(MAP)?.keys() ?? []];
 }
 
 /** One daemon's term. Its state is a set of keys. */
@@ -151,7 +151,7 @@ export class FakeTerm implements Disposable {
   #compact(): void {
     const journal = this.#journal!;
     if (!journal.needsCompaction) return;
-    journal.beginCompaction(this.#keys.map((key) => ({ table: TABLE, key, value: true })));
+    journal.beginCompaction(this.#keys.map((key) => ({ map: MAP, key, value: true })));
     journal.finishCompaction();
   }
 
@@ -163,7 +163,7 @@ export class FakeTerm implements Disposable {
       const mark = this.#keys.push(key);
       this.#nowMs += HEARTBEAT_MS;
       this.#onRelease = (releasedMark) => releasedMark >= mark && resolve("confirmed");
-      journal.append([{ table: TABLE, key, value: true }]);
+      journal.append([{ map: MAP, key, value: true }]);
       if (await Promise.race([released, journal.ended]) !== "confirmed") return;
       this.confirmed.push(key);
     }

@@ -27,7 +27,7 @@ import type { JournalHost, RecoverOptions, Term, TermEnd } from "../../election.
 import { encodeLine, JournalDamagedError } from "../../journal/codec.ts";
 import type { JournalRecord, JournalSink, SavedLock } from "../../journal/records.ts";
 import type { Replay } from "../../journal/replay.ts";
-import type { Persistence } from "../../memory_store.ts";
+import type { Persistence } from "../../store.ts";
 import { openFile, parseJson, readAt, RecordFile, writeAt } from "./files.ts";
 import { type Boot, downtimeSince, type LocalRecord, LocalReplay, type Timestamp } from "./journal_time.ts";
 import { type OwnerFile, pathOf } from "./owner.ts";

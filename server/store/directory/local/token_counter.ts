@@ -1,5 +1,5 @@
 /**
- * One fencing token counter for all names. Tokens are reserved in blocks, by raising the limit in the
+ * One fencing token counter for all names. Tokens are allocated in blocks, by raising the limit in the
  * `tokens` file. That file has two copies of the limit in separate disk blocks, so one of them survives a
  * torn write. It is kept outside the journal, so that tokens keep rising after a repair.
  *
@@ -12,7 +12,7 @@ import { DirectoryError } from "../errors.ts";
 import { decodeLines, encodeLine } from "../../journal/codec.ts";
 import { readAt, writeAt } from "./files.ts";
 
-/** How many tokens one sync reserves. */
+/** How many tokens one sync allocates. */
 export const LIMIT_STEP = 2 ** 24;
 /** Far above any real token, with headroom below 2^53. */
 export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
@@ -57,7 +57,7 @@ function readLimits(file: Deno.FsFile): number[] {
   });
 }
 
-/** Issues the tokens above `floor`. Throws if a block cannot be reserved. */
+/** Issues the tokens above `floor`. Throws if a block cannot be allocated. */
 export class TokenCounter {
   readonly #file: Deno.FsFile;
   #token: number;
@@ -68,24 +68,24 @@ export class TokenCounter {
     assert(Number.isSafeInteger(floor) && floor >= 0, "the token floor is a non-negative integer");
     this.#file = file;
     this.#token = floor;
-    this.#reserve();
+    this.#allocateBlock();
   }
 
   /** Returns a token above all earlier ones. */
   next(): number {
-    if (this.#token >= this.#limit) this.#reserve();
+    if (this.#token >= this.#limit) this.#allocateBlock();
     return ++this.#token;
   }
 
   /** Makes all later tokens exceed `floor`, and returns a number that no token has exceeded. */
   raise(floor: number): number {
     this.#token = Math.max(this.#token, floor);
-    if (this.#token > this.#limit) this.#reserve();
+    if (this.#token > this.#limit) this.#allocateBlock();
     return this.#token;
   }
 
-  #reserve(): void {
-    assert(this.#token >= this.#limit, "a block is reserved only when the previous one is used up");
+  #allocateBlock(): void {
+    assert(this.#token >= this.#limit, "a block is allocated only when the previous one is used up");
     if (this.#token > TOKEN_MAX) throw new DirectoryError(`Fencing tokens are exhausted at ${this.#token}.`);
     writeLimit(this.#file, this.#token + LIMIT_STEP);
     this.#limit = this.#token + LIMIT_STEP;

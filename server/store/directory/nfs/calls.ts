@@ -28,7 +28,7 @@ export type DirectCalls = FileCalls & Pick<Libc, "openDirect" | "openForReading"
 /** The work on lock files that one worker does at a time. */
 export interface LockBatch {
   /** Identifies the lock table. */
-  readonly table: number;
+  readonly owner: number;
   readonly options: Pick<KernelLocksOptions, "directory" | "lockFilesMax" | "idleFilesMax">;
   readonly locks: readonly (readonly [name: string, strength: Strength])[];
   readonly inspected: readonly string[];
@@ -52,7 +52,7 @@ export function openUncached(calls: DirectCalls, path: string, mode: OpenMode): 
 /** The methods that the main thread can call. A negative number is an errno. */
 export class NfsCalls {
   readonly #calls: DirectCalls;
-  readonly #tables = new Map<number, KernelLocks>();
+  readonly #kernelLocks = new Map<number, KernelLocks>();
 
   constructor(calls: DirectCalls) {
     this.#calls = calls;
@@ -100,8 +100,8 @@ export class NfsCalls {
     }
   }
 
-  lockFiles({ table, options, locks, inspected, isTidy }: LockBatch): LockBatchResults {
-    const kernel = this.#tables.getOrInsertComputed(table, () => this.#openKernelLocks(options));
+  lockFiles({ owner, options, locks, inspected, isTidy }: LockBatch): LockBatchResults {
+    const kernel = this.#kernelLocks.getOrInsertComputed(owner, () => this.#openKernelLocks(options));
     if (isTidy) kernel.tidy();
     return {
       locks: locks.map(([name, strength]) => kernel.lock(name, strength)),
@@ -109,9 +109,9 @@ export class NfsCalls {
     };
   }
 
-  closeLockFiles(table: number): void {
-    this.#tables.get(table)?.close();
-    this.#tables.delete(table);
+  closeLockFiles(owner: number): void {
+    this.#kernelLocks.get(owner)?.close();
+    this.#kernelLocks.delete(owner);
   }
 
   #openKernelLocks(options: LockBatch["options"]): KernelLocks {

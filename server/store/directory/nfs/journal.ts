@@ -17,7 +17,7 @@ import type { Log } from "../../../runtime/log.ts";
 import type { JournalHost, RecoverOptions, Term, TermEnd } from "../../election.ts";
 import { encodeLine, encodeLines, JournalDamagedError } from "../../journal/codec.ts";
 import type { JournalRecord, JournalSink } from "../../journal/records.ts";
-import type { Persistence } from "../../memory_store.ts";
+import type { Persistence } from "../../store.ts";
 import { tokenFloorAt } from "../../token_floor.ts";
 import { ClosedError, NfsError, type NfsFile } from "./files.ts";
 import { CHUNK_BYTES, type Inheritance, type Stamp, type Status, type Terms } from "./terms.ts";

@@ -64,11 +64,11 @@ interface Round {
   isOverdue: boolean;
 }
 
-let lastTable = 0;
+let lastId = 0;
 
 export class NfsLockFiles extends LockFiles {
   readonly #options: NfsLockFilesOptions;
-  readonly #table = ++lastTable;
+  readonly #id = ++lastId;
   readonly #sinceMs: number;
   /** The locks that queued requests need. They stay here until a round has tried them. */
   readonly #wanted = new Map<LockFile, Strength>();
@@ -109,7 +109,7 @@ export class NfsLockFiles extends LockFiles {
   close(): void {
     this.#isClosed = true;
     this.host.timers.set(this.timer, Infinity);
-    for (const thread of this.#options.threads) void thread.call("closeLockFiles", this.#table);
+    for (const thread of this.#options.threads) void thread.call("closeLockFiles", this.#id);
   }
 
   override get problem(): string | undefined {
@@ -216,7 +216,7 @@ export class NfsLockFiles extends LockFiles {
       const inspected = allInspected.filter(isOwn);
       if (locks.length === 0 && inspected.length === 0 && !isTidy) return;
       const results = await thread.call("lockFiles", {
-        table: this.#table,
+        owner: this.#id,
         options,
         locks,
         inspected,

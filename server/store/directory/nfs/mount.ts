@@ -107,8 +107,8 @@ export function nfsFacts(calls: KernelTextCalls, fd: number): NfsFacts | undefin
 /** Returns the mount of an open file or directory; undefined if the kernel does not report it. */
 export function mountOf(calls: KernelTextCalls, fd: number): Mount | undefined {
   const [, id] = /^mnt_id:\s*(\d+)$/m.exec(readKernelText(calls, `/proc/self/fdinfo/${fd}`) ?? "") ?? [];
-  const table = readKernelText(calls, "/proc/self/mountinfo");
-  return id === undefined || table === undefined ? undefined : findMount(table, Number(id));
+  const mountInfo = readKernelText(calls, "/proc/self/mountinfo");
+  return id === undefined || mountInfo === undefined ? undefined : findMount(mountInfo, Number(id));
 }
 
 /**
@@ -117,16 +117,16 @@ export function mountOf(calls: KernelTextCalls, fd: number): Mount | undefined {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * const table = "36 35 98:0 / /mnt/my\\040disk rw,noatime master:1 - ext4 /dev/sda1 rw,errors=continue\n";
- * equal(findMount(table, 36)?.point, "/mnt/my disk");
- * equal(findMount(table, 35), undefined);
+ * const mountInfo = "36 35 98:0 / /mnt/my\\040disk rw,noatime master:1 - ext4 /dev/sda1
+ * rw,errors=continue\n"; equal(findMount(mountInfo, 36)?.point, "/mnt/my disk"); equal(findMount(mountInfo,
+ * 35), undefined);
  * ```
  */
-export function findMount(table: string, id: number): Mount | undefined {
+export function findMount(mountInfo: string, id: number): Mount | undefined {
   // Spaces, tabs, line ends and backslashes are written as three octal digits.
   const unescaped = (text: string) =>
     text.replace(/\\([0-7]{3})/g, (_, digits: string) => String.fromCharCode(parseInt(digits, 8)));
-  for (const line of table.split("\n")) {
+  for (const line of mountInfo.split("\n")) {
     const fields = line.split(" ");
     const dash = fields.indexOf("-", 6);
     if (Number(fields[0]) !== id || dash < 0) continue;

@@ -4,7 +4,7 @@
  * @module
  */
 import type { Channel, CloseCode } from "../../../../server/api/protocol_handler.ts";
-import { type Gate, OPEN_GATE } from "../../../../server/auth/access.ts";
+import { type Authenticator, NO_AUTHENTICATION } from "../../../../server/auth/access.ts";
 import type { Command, Session, SessionListener } from "../../../../server/session/session.ts";
 import type { Sessions } from "../../../../server/session/sessions.ts";
 import type { Effect } from "../../../../server/lock/commands.ts";
@@ -21,7 +21,7 @@ export class ScriptedSessions {
   /** Whether new sessions are rejected. */
   isDraining = false;
   /** Authenticates clients. */
-  gate: Gate = OPEN_GATE;
+  gate: Authenticator = NO_AUTHENTICATION;
   #listener: SessionListener | undefined;
 
   /** Implements only the subset that protocol handlers use. */

@@ -3,7 +3,7 @@ import {
   ACCESS_KEY_BYTES_MIN,
   accessKeyDigest,
   accessKeyFault,
-  AccessKeyGate,
+  KeyAuthenticator,
   newAccessKey,
   parseAccessKeys,
 } from "../../../../server/auth/access_keys.ts";
@@ -24,7 +24,7 @@ function setUp(...lines: string[]) {
   const clock = { ms: 0, now: () => clock.ms, wallMs: () => Date.UTC(2027, 0, 1) + clock.ms };
   let logged = "";
   const log = createLog({ level: "debug", clock, write: (text) => logged += text });
-  const gate = new AccessKeyGate(parseAccessKeys(lines.join("\n")), { clock, log });
+  const gate = new KeyAuthenticator(parseAccessKeys(lines.join("\n")), { clock, log });
   const access = (accessKey?: string): Access => {
     const found = gate.authenticate(accessKey);
     ok(isAccess(found));
@@ -33,7 +33,7 @@ function setUp(...lines: string[]) {
   return { gate, clock, access, logged: () => logged };
 }
 
-Deno.test("AccessKeyGate maps a key to its subject and permissions", () => {
+Deno.test("KeyAuthenticator maps a key to its subject and permissions", () => {
   const { access } = setUp(line("alice", ALICE, "read:a*"), line("bob", BOB, "acquire:b*"));
   equal(access(ALICE).subject, "alice");
   equal(access(BOB).subject, "bob");
@@ -106,7 +106,7 @@ Deno.test("[I-6] isReplaced does not scan every key", () => {
   deepEqual([alice.isReplaced, clockReads], [true, 1]);
 });
 
-Deno.test("[P-84] AccessKeyGate reports and enforces the next key expiry", () => {
+Deno.test("[P-84] KeyAuthenticator reports and enforces the next key expiry", () => {
   const { gate, clock, access } = setUp(
     line("alice", ALICE, "read:*", "expires:2027-01-03"),
     line("bob", BOB, "read:*", "expires:2027-01-02"),

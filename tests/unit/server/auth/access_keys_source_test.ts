@@ -1,5 +1,5 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
-import { AccessKeysFileError, openAccessKeyGate } from "../../../../server/auth/access_keys.ts";
+import { AccessKeysFileError, openAccessKeys } from "../../../../server/auth/access_keys.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { createLog } from "../../../../server/runtime/log.ts";
 import { isAccess } from "../../../../server/auth/access.ts";
@@ -11,7 +11,7 @@ function setUp(path: string) {
   const log = createLog({ level: "info", clock: SYSTEM_CLOCK, write: (line) => text += line });
   const events = () =>
     text.trimEnd().split("\n").filter((line) => line !== "").map((line) => JSON.parse(line));
-  return { open: () => openAccessKeyGate(path, { clock: SYSTEM_CLOCK, log }), events };
+  return { open: () => openAccessKeys(path, { clock: SYSTEM_CLOCK, log }), events };
 }
 
 Deno.test("loading the file logs the key count and warns about loose file permissions", () => {

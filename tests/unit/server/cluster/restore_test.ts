@@ -11,7 +11,7 @@ import { EtcdJournal } from "../../../../server/store/etcd/journal.ts";
 import { decodeValue, encodeValue, type Head } from "../../../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import type { JournalRecord } from "../../../../server/store/journal/records.ts";
-import { MemoryStore } from "../../../../server/store/memory_store.ts";
+import { Store } from "../../../../server/store/store.ts";
 import { eventually } from "../../../support/eventually.ts";
 import type { FakeEtcd } from "../../../support/etcd/fake_etcd.ts";
 import type { RestPeer } from "../../../support/daemon/rest_peer.ts";
@@ -29,7 +29,7 @@ const DISCARDED_HISTORY: HistoryStorage = {
 
 /** Makes every pause of a restore last `ms`, until the result is disposed. */
 function slowRestores(ms: number): Disposable & { readonly pauses: number } {
-  const { prototype, prototype: { restoreAll } } = MemoryStore;
+  const { prototype, prototype: { restoreAll } } = Store;
   const restores = { pauses: 0, [Symbol.dispose]: () => void (prototype.restoreAll = restoreAll) };
   prototype.restoreAll = function (pause) {
     return restoreAll.call(this, () => {

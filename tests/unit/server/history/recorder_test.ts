@@ -5,7 +5,7 @@ import { HistoryRecorder } from "../../../../server/history/recorder.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { Timers } from "../../../../server/runtime/deadlines.ts";
 import { DEFAULT_LIMITS as limits } from "../../../../server/runtime/limits.ts";
-import { MemoryStore } from "../../../../server/store/memory_store.ts";
+import { Store } from "../../../../server/store/store.ts";
 
 function openFixture({ isStalled = false } = {}) {
   const session = "s" as SessionId;
@@ -19,7 +19,7 @@ function openFixture({ isStalled = false } = {}) {
     },
     endPeriod() {},
   };
-  const store = new MemoryStore({ clock, timers: new Timers(), limits, effects() {} });
+  const store = new Store({ clock, timers: new Timers(), limits, effects() {} });
   const options = { storage, clock, serverName: "a", restoresLazily: false, lossLog: { onEnd() {} } };
   const recorder = new HistoryRecorder({ ...options, whenConfirmed: (write) => write() });
   store.observe(recorder);

@@ -1,7 +1,7 @@
 // Permission checks in the session layer, which all APIs share. See docs/internals/protocol.md, section 7.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Administration } from "../../../../server/session/administration.ts";
-import { type Gate, OPEN_ACCESS } from "../../../../server/auth/access.ts";
+import { type Authenticator, OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import type { WatchEvent } from "../../../../server/session/watches.ts";
 import type { Session } from "../../../../server/session/session.ts";
 import type { Effect } from "../../../../server/lock/commands.ts";
@@ -360,7 +360,7 @@ Deno.test("[P-84] key rotation closes an event stream, which cannot reauthentica
 Deno.test("[P-84] a session is terminated automatically when its key expires", () => {
   const access = new PartialAccess("a", "acquire:*");
   const expiry = { wallMs: Infinity };
-  const gate: Gate = {
+  const gate: Authenticator = {
     allowsAnonymous: false,
     knows: () => true,
     get nextExpiryWallMs() {

@@ -261,7 +261,7 @@ Deno.test("[H-15] acquire fails with DRAINING if the session is closed right aft
 
 Deno.test("[H-15] a persistent lock can be released during a drain, and is not granted to waiters", async () => {
   using fixture = new LeaseFixture();
-  Object.defineProperty(fixture.store, "restoresSessions", { value: true });
+  Object.defineProperty(fixture.store, "isJournaled", { value: true });
   const lock = await fixture.request().lock;
   const { lock: wait } = fixture.request({ key: "other" });
   await eventually("the request is queued", () => fixture.store.waiterCount === 1);

@@ -237,7 +237,7 @@ Deno.test("a job's record survives a power failure", async () => {
   new JobStore(first.store).writeNotes("nightly", { pause: { state: "paused", at: 1, by: "ops" } });
   first.store.commit();
   disk.losePower(fixture);
-  ok((await restart(fixture)).store.table("job-notes").has("nightly"));
+  ok((await restart(fixture)).store.map("job-notes").has("nightly"));
 });
 
 Deno.test("[I-20] a full disk stops new grants, and a restart then restores every earlier lock", async () => {

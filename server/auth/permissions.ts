@@ -1,0 +1,83 @@
+/**
+ * Decides whether a client may make a request. `OPERATIONS` names the permission of each operation, and the
+ * request's fields say what it is needed for: names, a prefix, a pattern or the whole daemon.
+ *
+ * @module
+ */
+import type { Fault } from "../../client/protocol/codes.ts";
+import type { Operation } from "../../client/protocol/messages.ts";
+import { OPERATIONS, type OperationSchema } from "../../client/protocol/operations.ts";
+import { displayName, subtreeName } from "../lock/paths.ts";
+import { assert } from "../runtime/assert.ts";
+import { type Access, OPEN_ACCESS, type Permission, WHOLE_DAEMON } from "./access.ts";
+
+export type Denial = Fault<"DENIED">;
+
+/** The fields of a request that its permission depends on. */
+export interface Scope {
+  readonly op: Operation;
+  readonly name?: string | undefined;
+  readonly names?: readonly string[] | undefined;
+  readonly tree?: boolean | undefined;
+  readonly prefix?: string | undefined;
+}
+
+/** Verbs for error messages, where the operation's name does not read well after "Cannot". */
+const VERBS: Readonly<Partial<Record<Operation, string>>> = {
+  acquire: "lock",
+  lease: "lock",
+  who: "inspect",
+  history: "read the history of",
+  top: "read the history of",
+  jobs: "list jobs",
+  pauseJob: "pause job",
+  resumeJob: "resume job",
+  removeJob: "remove job",
+};
+
+/** Returns the permission that an operation requires, or undefined if it concerns only the caller's locks. */
+export function permissionOf(op: Operation): Permission | undefined {
+  const schema: OperationSchema = OPERATIONS[op];
+  return schema.permission;
+}
+
+/** Returns an error unless `access` permits the request. */
+export function denialOf(access: Access, request: Scope): Denial | undefined {
+  if (access.allows === OPEN_ACCESS.allows) return undefined;
+  const { op, prefix } = request;
+  const permission = permissionOf(op);
+  if (permission === undefined) return undefined;
+  const lacks = `lacks the ${permission} permission`;
+  if (permission === "admin") {
+    return access.allows(permission, WHOLE_DAEMON) ? undefined : deny(access, `run "${op}"`, lacks);
+  }
+  const verb = VERBS[op] ?? op;
+  if (prefix !== undefined) {
+    if (access.allowsUnderPrefix(permission, prefix)) return undefined;
+    return deny(access, `${verb} "${prefix}*"`, `${lacks} for this prefix`);
+  }
+  const isPattern = op === "history" || op === "top";
+  const denied = namesOf(request).find((name) => {
+    const wildcardAt = isPattern ? name.indexOf("*") : -1;
+    if (wildcardAt === -1) return !access.allows(permission, name);
+    return !access.allowsUnderPrefix(permission, name.slice(0, wildcardAt));
+  });
+  if (denied === undefined) return undefined;
+  return deny(access, `${verb} "${displayName(denied)}"`, `${lacks} for this name`);
+}
+
+/** Metrics reveal the load, so they require the read permission for at least one name. */
+export function denialOfScrape(access: Access): Denial | undefined {
+  if (access.allowsUnderPrefix("read", "")) return undefined;
+  return deny(access, "read metrics", "needs read permission on at least one name");
+}
+
+function namesOf({ op, name, names, tree }: Scope): readonly string[] {
+  if (names) return tree ? [...names, ...names.map(subtreeName)] : names;
+  assert(name !== undefined, `the permission for "${op}" has a scope`);
+  return [name];
+}
+
+function deny({ subject, ended }: Access, action: string, lack: string): Denial {
+  return { code: "DENIED", message: `Cannot ${action}: ${ended ?? `${subject} ${lack}`}.` };
+}
