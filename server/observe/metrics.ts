@@ -298,7 +298,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "limit_refusals_total",
     "limit",
-    "Rejections by limit: connections, sessions, locks (per session, or lock files), queue, watches, values, streams (of events), frame or output.",
+    "Rejections by limit: connections, sessions, locks (per session, or lock files), watches, values, streams (of events), frame or output.",
     countLimitRefusals,
   ),
   {

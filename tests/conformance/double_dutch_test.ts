@@ -202,7 +202,7 @@ testDutch(
   "[D-1] [P-89] the same paths return false regardless of why they are refused",
   async (_, daemon) => {
     const old = ["/getLock", "/getLock?a", "//releaseLock/a/b", `/${"x".repeat(300)}/getLock/a`];
-    const others = ["/v1/names/getLock", "/terraform/getLock", "/getLock-x"];
+    const others = ["/v1/locks/getLock", "/terraform/getLock", "/getLock-x"];
     const faults = [
       [daemon.tcpPort, "Host: localhost"],
       [daemon.httpPort, "Host: a#b"],
@@ -236,7 +236,7 @@ testDutch(
     await peer.request("GET /livez");
     await socket.write(bytes(`${body}GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n`));
     await readToEnd(socket);
-    equal((await peer.request("GET /v1/names/smuggle")).body.heldCount, 0);
+    equal((await peer.request("GET /v1/who?name=smuggle")).body.heldCount, 0);
   },
   [withLimit("helloTimeoutMs", 300)],
 );

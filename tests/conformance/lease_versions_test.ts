@@ -33,7 +33,7 @@ function requestsFor(peer: RestPeer, { lock, key }: RestGrant) {
 }
 
 async function isFree(peer: RestPeer, name: string): Promise<boolean> {
-  return (await peer.request(`GET /v1/names/${name}`)).body.free;
+  return (await peer.request(`GET /v1/who?name=${name}`)).body.free;
 }
 
 // Versions
@@ -292,7 +292,7 @@ testRest("[H-23] requests under /v1/lease are served at the connection limit", a
     const head = [`${route} HTTP/1.1`, "Host: localhost", `Distrilock-Key: ${KEY}`];
     return (await rawHttp(daemon.httpPort, head)).status;
   };
-  equal(await statusOf("GET /v1/names/a"), 429);
+  equal(await statusOf("GET /v1/who?name=a"), 429);
   equal(await statusOf("GET /v1/lease?name=a"), 200);
   equal(await statusOf("POST /v1/lease/renew"), 200);
   equal(await statusOf(`DELETE /v1/lease?token=${token}`), 200);

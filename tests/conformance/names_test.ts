@@ -29,10 +29,8 @@ for (const [store, start] of Object.entries(STORES)) {
       deepEqual((await client.acquire(name, { wait: 0 })).names, [name]);
       equal((await rest.request("POST /v1/locks", { body: { name, wait: 0 } })).body.code, "BUSY");
       const encoded = encodeURIComponent(name);
-      for (const path of [`who?name=${encoded}`, ...(/^\.\.?$/.test(name) ? [] : [`names/${encoded}`])]) {
-        const { body } = await rest.request(`GET /v1/${path}`);
-        deepEqual([body.name, body.heldCount], [name, 1]);
-      }
+      const { body } = await rest.request(`GET /v1/who?name=${encoded}`);
+      deepEqual([body.name, body.heldCount], [name, 1]);
       equal((await rest.request(`GET /v1/explain?name=${encoded}`)).body.names[0].name, name);
     }
     const paged = [];

@@ -6,47 +6,6 @@ import type { RawMessage, RawPeer } from "../support/daemon/raw_peer.ts";
 import { ONE_SERVER } from "../support/daemon/daemon.ts";
 import { rule } from "../support/daemon/protocol_fixture.ts";
 
-rule("[P-45] releaseAll releases every lock and leaves waits pending", async ({ connect }) => {
-  const [holder, peer] = [await connect(), await connect()];
-  await holder.request({ id: 2, op: "acquire", name: "theirs" });
-  await peer.request({ id: 2, op: "acquire", name: "a" });
-  await peer.request({ id: 3, op: "acquire", names: ["b", "c"] });
-  await peer.send({ id: 4, op: "acquire", name: "theirs" });
-  await holder.send({ id: 3, op: "acquire", name: "a" });
-  deepEqual(await peer.request({ id: 5, op: "releaseAll" }), { id: 5, ok: true, released: 2 });
-  equal((await holder.receive()).id, 3);
-  equal((await peer.request({ id: 6, op: "releaseAll" })).released, 0);
-  await holder.request({ id: 4, op: "release", lock: 2 });
-  deepEqual((await peer.receive()).lock, 4);
-});
-
-rule(
-  "[I-5] [P-45] a retried releaseAll does not release locks requested later",
-  async ({ connect }) => {
-    const peer = await connect();
-    await peer.request({ id: 2, op: "acquire", name: "a" });
-    equal((await peer.request({ id: 3, op: "releaseAll" })).released, 1);
-    const { token } = await peer.request({ id: 4, op: "acquire", name: "a" });
-    equal((await peer.request({ id: 3, op: "releaseAll" })).released, 0);
-    equal((await peer.request({ id: 5, op: "verify", lock: 4 })).token, token);
-  },
-);
-
-rule("[P-45] releaseAll cancels pending conversions and keeps values valid", async ({ connect }) => {
-  const [peer, other] = [await connect(), await connect()];
-  await peer.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
-  await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
-  await peer.send({ id: 9, op: "convert", lock: 2, mode: "EX" });
-  await peer.request({ id: 10, op: "acquire", name: "b" });
-  await peer.request({ id: 11, op: "set", lock: 10, value: "left behind" });
-  equal((await peer.request({ id: 12, op: "releaseAll" })).released, 2);
-  const { id, ok } = await peer.receive();
-  deepEqual([id, ok], [9, false]);
-  equal((await peer.request({ id: 13, op: "who", name: "a" })).heldCount, 1);
-  const { value } = await other.request({ id: 3, op: "acquire", name: "b" });
-  deepEqual(value, { text: "left behind", valid: true });
-});
-
 rule("[P-46] sessions returns a paginated list of sessions", async ({ connect, transport }) => {
   const peers = [await connect({ name: "a" }), await connect({ name: "b" }), await connect({ name: "c" })];
   const [peer] = peers as [RawPeer];
@@ -120,7 +79,7 @@ rule("[P-48] status reports the daemon's state", async ({ connect, directory }) 
   match(version, /^\d+\.\d+\.\d+/);
   notEqual(server, "");
   ok(uptime >= 0 && uptime < 60_000);
-  deepEqual([limits.queueLengthMax, limits.graceMsMax, limits.heartbeatMs], [20_000, 86_400_000, 15_000]);
+  deepEqual([limits.locksPerSessionMax, limits.graceMsMax, limits.heartbeatMs], [10_000, 86_400_000, 15_000]);
   deepEqual(rest, {
     id: 3,
     ok: true,

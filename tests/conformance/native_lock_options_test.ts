@@ -77,22 +77,6 @@ async function waitForMinimumHold(one: RawPeer, other: RawPeer, params: object):
 }
 
 testTwoPeers(
-  "[P-100] [P-45] a wait behind the conversion of a lock with a minimum hold survives releaseAll",
-  async (one, other) => {
-    await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
-    await one.request({ id: 2, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
-    await one.send({ id: 3, op: "convert", lock: 2, mode: "EX" });
-    await pollWho(other, "a", ({ held }) => held[1]?.convertingTo);
-    await one.send({ id: 4, op: "acquire", name: "a", mode: "PR" });
-    await pollWho(other, "a", ({ waitingCount }) => waitingCount === 1);
-    await one.send({ id: 5, op: "releaseAll" });
-    const [conversion, all, grant] = [await one.receive(), await one.receive(), await one.receive()];
-    deepEqual([conversion.error?.code, all.released, grant.lock], ["NOT_HELD", 1, 4]);
-    ok((await one.request({ id: 6, op: "verify", lock: 4 })).ok);
-  },
-);
-
-testTwoPeers(
   "[P-100] a session that closes during a minimum hold has none of its waits granted",
   async (one, other) => {
     await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
@@ -143,25 +127,23 @@ testTwoPeers(
   },
 );
 
-for (const op of ["bye", "releaseAll"]) {
-  testTwoPeers(`[P-100] ${op} grants no conversion of a lock in its minimum hold`, async (one, other) => {
-    await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
-    for (const id of [2, 3, 4]) {
-      await one.request({ id, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
-    }
-    for (const [id, lock, mode] of [[5, 3, "CW"], [6, 2, "PR"], [7, 4, "PR"]] as const) {
-      await one.send({ id, op: "convert", lock, mode });
-      await pollWho(other, "a", ({ held }) => held[lock - 1]?.convertingTo);
-    }
-    ok((await one.request({ id: 8, op })).ok);
-    const { held } = await pollWho(
-      other,
-      "a",
-      ({ held }) => !held.some((each: RawMessage) => each.convertingTo),
-    );
-    deepEqual(held.map(({ mode }: RawMessage) => mode), ["PR", "CR", "CR", "CR"]);
-  });
-}
+testTwoPeers("[P-100] bye grants no conversion of a lock in its minimum hold", async (one, other) => {
+  await other.request({ id: 2, op: "acquire", name: "a", mode: "PR" });
+  for (const id of [2, 3, 4]) {
+    await one.request({ id, op: "acquire", name: "a", mode: "CR", atLeast: 600_000 });
+  }
+  for (const [id, lock, mode] of [[5, 3, "CW"], [6, 2, "PR"], [7, 4, "PR"]] as const) {
+    await one.send({ id, op: "convert", lock, mode });
+    await pollWho(other, "a", ({ held }) => held[lock - 1]?.convertingTo);
+  }
+  ok((await one.request({ id: 8, op: "bye" })).ok);
+  const { held } = await pollWho(
+    other,
+    "a",
+    ({ held }) => !held.some((each: RawMessage) => each.convertingTo),
+  );
+  deepEqual(held.map(({ mode }: RawMessage) => mode), ["PR", "CR", "CR", "CR"]);
+});
 
 testTwoPeers(
   "[P-55] [P-100] a session that ends during a minimum hold loses its other locks",
@@ -254,7 +236,7 @@ rule("[P-29] [P-104] a request for one of 1,000 slots counts once towards limits
   for (const id of [2, 3, 4, 5]) ok((await peer.request({ id, ...acquire, take: 250 })).ok);
   equal((await peer.request({ id: 6, ...acquire, wait: 1 })).error.code, "TIMEOUT");
   equal((await peer.request({ id: 7, op: "who", name: "api" })).held.length, 1_000);
-}, ["--locks-per-session-max", "5", "--waiters-per-session-max", "1"]);
+}, ["--locks-per-session-max", "5"]);
 
 rule("[P-3] [P-32] a request can have 256 names of the maximum length", async ({ connect }) => {
   const names = Array.from({ length: 256 }, (_, index) => `${index}`.padEnd(LOCK_NAME_BYTES_MAX, "n"));

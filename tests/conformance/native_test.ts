@@ -20,7 +20,7 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
     session: "",
     guarantee: GUARANTEE,
     server: "",
-    limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000, waitersPerSessionMax: 10_000 },
+    limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000 },
     heartbeatMs: 15_000,
     now: 0,
     ...GUARANTEE === "quorum" && { validFor: 10_000 },
@@ -229,7 +229,6 @@ rule(
     const [holder, peer] = [await connect(), await connect()];
     await holder.request({ id: 2, op: "acquire", name: "a" });
     await peer.send({ id: 2, op: "acquire", name: "a" });
-    equal((await peer.request({ id: 3, op: "acquire", name: "a" })).error.code, "LIMIT");
     await holder.request({ id: 3, op: "acquire", name: "b" });
     await holder.request({ id: 4, op: "acquire", name: "c" });
     const { error } = await holder.request({ id: 5, op: "acquire", name: "d", slots: 2 });
@@ -240,10 +239,11 @@ rule(
       several.error.message,
       /--locks-per-session-max \(1 of 3 names in use, 4 requested\)\.$/,
     );
-    const waits = await peer.request({ id: 5, op: "acquire", names: ["b", "c"] });
-    match(waits.error.message, /--waiters-per-session-max \(1 of 1 in use, 2 requested\)\.$/);
+    await peer.send({ id: 5, op: "acquire", names: ["b", "c"] });
+    const waits = await peer.request({ id: 6, op: "acquire", name: "a" });
+    match(waits.error.message, /--locks-per-session-max \(3 of 3 names in use, 1 requested\)\.$/);
     await holder.request({ id: 6, op: "release", lock: 2 });
     equal((await peer.receive()).lock, 2);
   },
-  ["--locks-per-session-max", "3", "--waiters-per-session-max", "1"],
+  ["--locks-per-session-max", "3"],
 );

@@ -65,8 +65,6 @@ async function textUntil(word: string, { body }: Response): Promise<string> {
 const REQUESTS: readonly (readonly [line: string, body?: object])[] = [
   ["POST /v1/locks", { name: "b/1", wait: 0 }],
   ["POST /v1/locks", { names: ["a/1", "b/1"], wait: 0 }],
-  ["GET /v1/names/b/1"],
-  ["GET /v1/explain/b/1"],
   ["GET /v1/who?name=b/1"],
   ["GET /v1/explain?name=b/1"],
   ["GET /v1/names?prefix=b/"],
@@ -250,7 +248,7 @@ testWithAccessKeys(
     const waits = [{ body }, { body, key }].map((how) => as("alice")("POST /v1/locks", how));
     await eventually(
       "both requests are waiting",
-      async () => (await as("ops")("GET /v1/names/a/1")).body.waitingCount === 2,
+      async () => (await as("ops")("GET /v1/who?name=a/1")).body.waitingCount === 2,
     );
     await replace(keys);
     await as("ops")(`DELETE /v1/locks/${held.lock}`, { key: held.key });

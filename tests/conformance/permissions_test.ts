@@ -161,7 +161,6 @@ testWithAccessKeys(
       { op: "set", lock: 2, value: "v" },
       { op: "verify", lock: 2 },
       { op: "release", lock: 2 },
-      { op: "releaseAll" },
       { op: "cancel", request: 99 },
     ];
     for (const [index, request] of requests.entries()) {

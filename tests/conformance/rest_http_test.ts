@@ -6,7 +6,7 @@ import { type DaemonAddress } from "../support/daemon/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { type RestOptions } from "../support/daemon/rest_peer.ts";
 import { withLimit } from "../support/daemon/limits.ts";
-import { testRest } from "./rest_fixture.ts";
+import { codeOf, testRest } from "./rest_fixture.ts";
 
 const LOCKS = "POST /v1/locks";
 
@@ -40,12 +40,12 @@ const BAD: readonly [line: string, options: RestOptions, names: RegExp][] = [
   ["GET /v1/names?limit=1&limit=2", {}, /"limit"/],
   ["GET /v1/names?name=a", {}, /field "name"/],
   ["GET /v1/names?prefix=%0A", {}, /field "prefix"/],
-  ["GET /v1/names/a%0Ab", {}, /field "name"/],
+  ["GET /v1/who?name=a%0Ab", {}, /field "name"/],
   ["GET /v1/who", {}, /field "name"/],
-  ["GET /v1/names/a?x=1", {}, /field "x"/],
+  ["GET /v1/who?name=a&x=1", {}, /field "x"/],
   ["GET /v1/status?key=secret", {}, /field "key"/],
   ["POST /v1/locks?key=secret", { body: { name: "a" } }, /field "key"/],
-  ["GET /v1/explain/a?op=who", {}, /field "op"/],
+  ["GET /v1/explain?name=a&op=who", {}, /field "op"/],
   ["GET /v1/events?name=a", {}, /field "name"/],
   ["GET /v1/sessions?prefix=a", {}, /field "prefix"/],
   ["POST /v1/break", { body: { name: "a", token: 1 } }, /field "reason"/],
@@ -120,7 +120,6 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
     STALE_TOKEN: 412,
     STALE_VERSION: 412,
     SESSION_GONE: 410,
-    QUEUE_FULL: 429,
     LIMIT: 429,
     BAD_REQUEST: 400,
     UNAUTHENTICATED: 401,
@@ -140,20 +139,12 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
   }
 });
 
-testRest("[H-2] a full queue responds with Retry-After", async (peer) => {
+testRest("[H-2] a request over a limit responds with Retry-After", async (peer) => {
   await peer.acquire({ name: "a" });
-  const controller = new AbortController();
-  const wait = peer.request(LOCKS, { body: { name: "a", wait: 60_000 }, signal: controller.signal }).catch(
-    () => undefined,
-  );
-  await peer.untilWaiting("a", 1);
-  const full = await peer.request(LOCKS, { body: { name: "a", wait: 60_000 } });
-  deepEqual([full.status, full.body.code], [429, "QUEUE_FULL"]);
-  equal(full.headers.get("retry-after"), "1");
-  controller.abort();
-  await wait;
-  await peer.untilWaiting("a", 0);
-}, ["--waiters-per-session-max", "1", "--queue-length-max", "1"]);
+  const refused = await peer.request(LOCKS, { body: { name: "a", wait: 60_000 } });
+  deepEqual(codeOf(refused), [429, "LIMIT"]);
+  equal(refused.headers.get("retry-after"), "1");
+}, ["--locks-max", "1"]);
 
 testRest("[H-3] HTTP-level errors have their own statuses", async (peer) => {
   const cases: readonly [line: string, headers: Record<string, string>, status: number, allow?: string][] = [
@@ -163,7 +154,7 @@ testRest("[H-3] HTTP-level errors have their own statuses", async (peer) => {
     ["GET /v1/locks", {}, 405, "POST, OPTIONS"],
     ["PATCH /v1/locks/x.1", {}, 405, "GET, DELETE, HEAD, OPTIONS"],
     ["POST /v1/locks/x.1/value", {}, 405, "PUT, OPTIONS"],
-    ["DELETE /v1/names/a/b", {}, 405, "GET, HEAD, OPTIONS"],
+    ["DELETE /v1/who?name=a/b", {}, 405, "GET, HEAD, OPTIONS"],
     ["GET /v1/break", {}, 405, "POST, OPTIONS"],
     ["GET /v1/status", { accept: "text/html" }, 406],
     ["GET /v1/status", { accept: "application/json;q=0, */*" }, 406],
@@ -185,7 +176,7 @@ testRest("[H-3] HTTP-level errors have their own statuses", async (peer) => {
 });
 
 testRest("[H-3] HEAD matches GET without the body, and OPTIONS lists the methods", async (peer) => {
-  for (const path of ["/v1/status", "/v1/names/a", "/v1/events", "/v1/openapi.json"]) {
+  for (const path of ["/v1/status", "/v1/who?name=a", "/v1/events", "/v1/openapi.json"]) {
     const response = await peer.request(`HEAD ${path}`);
     deepEqual([response.status, response.body], [200, undefined], path);
   }
@@ -216,7 +207,7 @@ testRest(
       deepEqual([response.status, response.body.code], [403, "DENIED"], JSON.stringify(headers));
       equal(response.headers.get("access-control-allow-origin"), null);
     }
-    equal((await peer.request("GET /v1/names/a")).body.free, true);
+    equal((await peer.request("GET /v1/who?name=a")).body.free, true);
     const preflight = { origin: "https://evil.example", "access-control-request-method": "POST" };
     equal((await peer.request("OPTIONS /v1/locks", { headers: preflight })).status, 403);
     const own = { origin: `http://127.0.0.1:${daemon.httpPort}`, "sec-fetch-site": "same-origin" };
@@ -229,11 +220,12 @@ testRest(
 testRest(
   "[H-24] a percent-encoded route prefix does not match, so it cannot shift the lock name",
   async (peer) => {
-    for (const path of ["/%76%31/names/secret/r1", "/v1/%6eames/secret/r1", "/v1/%65xplain/secret/r1"]) {
-      const { status, body } = await peer.request(`GET ${path}`);
-      deepEqual([status, body.code], [404, "BAD_REQUEST"]);
+    const body = { ID: "one" };
+    for (const line of ["LOCK /%74erraform/secret/r1", "LOCK /terraform%2Fsecret/r1", "POST /%76%31/locks"]) {
+      deepEqual(codeOf(await peer.request(line, { body })), [404, "BAD_REQUEST"], line);
     }
-    equal((await peer.request("GET /v1/names/secret%2Fr1")).body.name, "secret/r1");
+    equal((await peer.request("LOCK /terraform/secret%2Fr1", { body })).status, 200);
+    equal((await peer.request("GET /v1/who?name=terraform/secret/r1")).body.heldCount, 1);
   },
 );
 

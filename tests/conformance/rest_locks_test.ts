@@ -31,7 +31,7 @@ testRest("[H-5] acquire returns the full grant, and others see the holder", asyn
   equal(response.headers.get("location"), `/v1/locks/${lock}`);
   equal(lock, `${session}.1`);
   match(key, /^[A-Za-z0-9_-]{32}$/);
-  const { body } = await peer.request("GET /v1/names/invoice/42");
+  const { body } = await peer.request("GET /v1/who?name=invoice/42");
   const [{ since, ...holder }] = body.held;
   ok(since <= expires - 30_000);
   deepEqual(holder, {
@@ -143,7 +143,7 @@ testRest("[H-7] a client that disconnects leaves no waiter", async (peer) => {
   equal(await gone, "AbortError");
   await peer.untilWaiting("a", 0);
   await peer.release(grant);
-  equal((await peer.request("GET /v1/names/a")).body.free, true);
+  equal((await peer.request("GET /v1/who?name=a")).body.free, true);
   const { body } = await peer.request("GET /v1/status");
   deepEqual([body.counts.sessions, body.counts.locks, body.counts.waiters], [0, 0, 0]);
 });
@@ -162,13 +162,13 @@ testRest("[H-7] a client that disconnects during a conversion keeps the old mode
   });
   const gone = wait.catch((error: Error) => error.name);
   await eventually("the conversion is waiting", async () => {
-    const { body } = await peer.request("GET /v1/names/a");
+    const { body } = await peer.request("GET /v1/who?name=a");
     return body.held.some(({ convertingTo }: { convertingTo?: string }) => convertingTo === "EX");
   });
   controller.abort();
   equal(await gone, "AbortError");
   await eventually("the conversion is cancelled", async () => {
-    const { body } = await peer.request("GET /v1/names/a");
+    const { body } = await peer.request("GET /v1/who?name=a");
     return body.held.every(({ convertingTo }: { convertingTo?: string }) => convertingTo === undefined);
   });
   await peer.release(two);
@@ -281,7 +281,7 @@ testRest(
       peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "EX", wait: 10_000, version } });
     const first = upgrade(one);
     await eventually("the conversion is waiting", async () => {
-      const { body } = await peer.request("GET /v1/names/a");
+      const { body } = await peer.request("GET /v1/who?name=a");
       return body.held.some(({ convertingTo }: { convertingTo?: string }) => convertingTo === "EX");
     });
     const second = await upgrade(two);

@@ -228,7 +228,7 @@ async function exerciseLeaseRoutes(validator: ResponseValidator, peer: RestPeer)
   await peer.untilWaiting("leased", 1);
   const newer = validator.call("acquireLock", "POST /v1/locks", { body });
   equal((await older).status, 409);
-  const [{ session }] = (await peer.request("GET /v1/names/leased")).body.waiting;
+  const [{ session }] = (await peer.request("GET /v1/who?name=leased")).body.waiting;
   await peer.request("POST /v1/kick", { body: { session, reason: "stuck" } });
   equal((await newer).status, 410);
   // A stale token, the right one, and the right one after the release.
@@ -264,10 +264,8 @@ async function exerciseNameRoutes(validator: ResponseValidator, peer: RestPeer):
   const body = { name: "x", wait: 60_000, owner: "w" };
   const wait = peer.request("POST /v1/locks", { body, signal: controller.signal }).catch(() => undefined);
   await peer.untilWaiting("x", 1);
-  await validator.call("getName", "GET /v1/names/x");
-  await validator.call("getNameByQuery", "GET /v1/who?name=x");
-  await validator.call("explainNameByQuery", "GET /v1/explain?name=x");
-  await validator.call("explainName", "GET /v1/explain/x");
+  await validator.call("getName", "GET /v1/who?name=x");
+  await validator.call("explainName", "GET /v1/explain?name=x");
   await validator.call("listNames", "GET /v1/names?prefix=x&limit=1");
   const { body: { sessions } } = await validator.call("listSessions", "GET /v1/sessions?limit=10");
   await validator.call("getHistory", "GET /v1/history?limit=1000");
@@ -280,7 +278,7 @@ async function exerciseNameRoutes(validator: ResponseValidator, peer: RestPeer):
   await wait;
   await peer.untilWaiting("x", 0);
   const reason = "stuck";
-  const { token } = (await peer.request("GET /v1/names/x")).body.held[0];
+  const { token } = (await peer.request("GET /v1/who?name=x")).body.held[0];
   await validator.call("breakLock", "POST /v1/break", { body: { name: "x", token: token - 1, reason } });
   await validator.call("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
   await validator.call("breakLock", "POST /v1/break", { body: { name: "x", token, reason } });
@@ -332,10 +330,8 @@ async function exerciseDrain(validator: ResponseValidator, peer: RestPeer): Prom
   await validator.call("acquireLock", "POST /v1/locks", { body: { name: "b" } });
   for (
     const [id, line] of [
-      ["getName", "GET /v1/names/a"],
-      ["getNameByQuery", "GET /v1/who?name=a"],
-      ["explainNameByQuery", "GET /v1/explain?name=a"],
-      ["explainName", "GET /v1/explain/a"],
+      ["getName", "GET /v1/who?name=a"],
+      ["explainName", "GET /v1/explain?name=a"],
       ["listNames", "GET /v1/names"],
       ["streamEvents", "GET /v1/events"],
       ["drainServer", "POST /v1/drain"],

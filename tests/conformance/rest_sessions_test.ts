@@ -17,7 +17,7 @@ testRest("[H-9] a retried acquire returns the same grant", async (peer) => {
   const { expiresIn, ...again } = await peer.acquire({ name: "a" }, IDEMPOTENT);
   deepEqual(again, first);
   ok(expiresIn <= before, "expiresIn is the remaining time");
-  equal((await peer.request("GET /v1/names/a")).body.heldCount, 1);
+  equal((await peer.request("GET /v1/who?name=a")).body.heldCount, 1);
   equal((await peer.request("GET /v1/sessions")).body.sessions.length, 1);
 });
 
@@ -88,7 +88,7 @@ testRest(
       404,
       "NOT_HELD",
     ]);
-    equal((await peer.request("GET /v1/names/a")).body.free, true);
+    equal((await peer.request("GET /v1/who?name=a")).body.free, true);
   },
 );
 
@@ -174,7 +174,7 @@ testRest("[H-66] a cancel ends the key's wait, or releases its grant", async (pe
   deepEqual(codeOf(await waiter), [499, "CANCELLED"]);
   deepEqual(codeOf(await cancel("k")), [404, "NOT_HELD"]);
   deepEqual((await cancel(holder.key, "?name=a")).body, { lock: holder.lock });
-  equal((await peer.request("GET /v1/names/a")).body.free, true);
+  equal((await peer.request("GET /v1/who?name=a")).body.free, true);
 });
 
 testRest("[H-48] [P-112] a lease passes between the native protocol and REST", async (peer, daemon) => {
@@ -184,7 +184,7 @@ testRest("[H-48] [P-112] a lease passes between the native protocol and REST", a
   const { key, token: next } = await peer.acquire({ name: "a" });
   ok(next > token);
   equal((await native.request({ id: 3, op: "releaseLease", name: "a", key, token: next })).ok, true);
-  equal((await peer.request("GET /v1/names/a")).body.free, true);
+  equal((await peer.request("GET /v1/who?name=a")).body.free, true);
 });
 
 testRest("[H-40] [P-110] [P-111] an acquire accepts priority and supersede", async (peer) => {
@@ -203,7 +203,7 @@ testRest("[H-40] [P-110] [P-111] an acquire accepts priority and supersede", asy
 });
 
 testRest("[H-12] a name is free unless it is held in a mode above NL", async (peer, daemon) => {
-  const free = async () => (await peer.request("GET /v1/names/team/a%2Fb@c")).body.free;
+  const free = async () => (await peer.request("GET /v1/who?name=team/a%2Fb@c")).body.free;
   equal(await free(), true);
   await peer.acquire({ name: "team/a/b@c", mode: "NL" });
   equal(await free(), true);
@@ -214,16 +214,16 @@ testRest("[H-12] a name is free unless it is held in a mode above NL", async (pe
 
 testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
   await peer.acquire({ name: "a", slots: 2 });
-  equal((await peer.request("GET /v1/names/a")).body.free, false);
+  equal((await peer.request("GET /v1/who?name=a")).body.free, false);
 });
 
 testRest("[H-12] a name held at another daemon is not free", async (peer) => {
   await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, [ONE_SERVER]);
   const grant = await new RestPeer(other).acquire({ name: "a" });
-  const { body } = await peer.request("GET /v1/names/a");
+  const { body } = await peer.request("GET /v1/who?name=a");
   deepEqual([body.free, body.external, body.heldCount], [false, null, 1]);
   await new RestPeer(other).release(grant);
-  equal((await peer.request("GET /v1/names/a")).body.free, true);
+  equal((await peer.request("GET /v1/who?name=a")).body.free, true);
 }, [WITH_LOCK_FILES]);
 
 testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
@@ -237,7 +237,7 @@ testRest("[H-12] list is paginated, and explain reports who waits for whom", asy
   const body = { name: "y", wait: 60_000 };
   const wait = peer.request("POST /v1/locks", { body, signal: controller.signal }).catch(() => undefined);
   await peer.untilWaiting("y", 1);
-  const { body: { names: [y] } } = await peer.request("GET /v1/explain/y");
+  const { body: { names: [y] } } = await peer.request("GET /v1/explain?name=y");
   deepEqual([y.held.length, y.waiting[0].position, y.waiting[0].blockedBy.length], [1, 1, 1]);
   controller.abort();
   await wait;
@@ -271,7 +271,7 @@ testRest("[H-14] sessions are listed, and a kick ends the session's lock or wait
   deepEqual(codeOf(await waiting), [410, "SESSION_GONE"]);
   equal((await kick(holder.session)).status, 200);
   equal((await peer.request(`GET /v1/locks/${holder.lock}`, { key: holder.key })).status, 404);
-  equal((await peer.request("GET /v1/names/a")).body.free, true);
+  equal((await peer.request("GET /v1/who?name=a")).body.free, true);
   deepEqual(codeOf(await kick(holder.session)), [410, "SESSION_GONE"]);
   // The wait left no state, so the request can be retried.
   await peer.acquire(body, IDEMPOTENT);
@@ -300,7 +300,7 @@ testRest("[H-15] a draining daemon refuses waits and waits for holders", async (
   deepEqual(codeOf(refused), [503, "DRAINING"]);
   match(refused.headers.get("retry-after") ?? "", /^\d+$/);
   deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "b" } })), [503, "DRAINING"]);
-  deepEqual(codeOf(await peer.request("GET /v1/names/a")), [503, "DRAINING"]);
+  deepEqual(codeOf(await peer.request("GET /v1/who?name=a")), [503, "DRAINING"]);
   equal((await peer.request("GET /v1/status")).body.draining, true);
   const { lock, key } = holder;
   equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);

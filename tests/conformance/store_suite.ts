@@ -234,14 +234,6 @@ export const STORE_SCENARIOS: Readonly<Record<string, string>> = {
     a 1 EX x,y -> +a1
     b 1 EX y   ->
     c break x of a1 why -> broke a1, !a1 broken why, +b1`,
-  "releases all that a session holds": `
-    a 1 EX x   -> +a1
-    a 2 PR y   -> +a2
-    b 1 EX x   ->
-    a 3 EX x   ->
-    a off-all as 9 -> =a9 all 2, +b1
-    b off 1    -> =b1, +a3
-    c off-all as 9 -> =c9 all 0`,
   "[P-59] passes a value to later holders and marks it invalid if its writer died": `
     a 1 EX     -> +a1
     a set 1 one -> =a1 set

@@ -31,7 +31,7 @@ const forced = (ID: string) => ({
 });
 
 async function holderOf(peer: RestPeer, name = "terraform/prod") {
-  return (await peer.request(`GET /v1/names/${name}`)).body.held[0];
+  return (await peer.request(`GET /v1/who?name=${name}`)).body.held[0];
 }
 
 testRest(

@@ -119,5 +119,5 @@ Deno.test("checkClocks reports wall clock reads in the client, except in the CLI
     }),
   );
   deepEqual(found.length, 2);
-  match(found[1] ?? "", /^client\/expiry_timer.ts:2: new Date\(\) in the client is not allowed/);
+  match(found[1] ?? "", /^client\/typescript\/expiry_timer.ts:2: new Date\(\) in the client is not allowed/);
 });

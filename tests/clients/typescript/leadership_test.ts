@@ -121,13 +121,14 @@ Deno.test("lead and leader fail over when their daemon dies", async () => {
   await within("the call settles", Promise.all([campaign, end]));
 });
 
-Deno.test("release and releaseAll end a term, and the candidate is re-elected", async () => {
+Deno.test("release ends a term, and the candidate is re-elected", async () => {
   using directory = temporaryDirectory();
   await using daemon = await startDaemon(directory.path);
   await using client = await connect(daemon.url);
   let terms = 0;
   const campaign = client.lead("scheduler", async ({ signal, lock }) => {
-    await (++terms === 1 ? client.releaseAll() : lock.release());
+    terms++;
+    await lock.release();
     equal(signal.reason?.code, "NOT_HELD");
     if (terms === 1) signal.throwIfAborted();
     throw new Error("the callback failed");

@@ -212,22 +212,17 @@ testWithFixture("lock reports the blocker unless it is quiet", async ({ a, clien
   equal(quiet.errors, "");
 });
 
-Deno.test("lock reports a full queue even with -E 0, with a different exit code than for a held lock", async () => {
+Deno.test("lock reports a limit even with -E 0, with a different exit code than for a held lock", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [
-    "--queue-length-max",
-    "1",
-    "--waiters-per-session-max",
-    "1",
-  ]);
+  await using daemon = await startDaemonProcess(directory.path, ["--locks-max", "2"]);
   await using client = await connect(daemon.url);
   await using _held = await client.acquire("job");
+  equal((await runCommand(daemon.url, ["lock", "job", "-n", "-E", "0", "--", "false"])).code, 0);
   await using _waiting = startCommand(daemon.url, ["lock", "job", "--", "true"]);
   await eventually("the request is queued", async () => (await client.who("job")).waitingCount === 1);
   const { code, errors } = await runCommand(daemon.url, ["lock", "job", "-E", "0", "--", "false"]);
   equal(code, 69);
   match(errors, /^distrilock: Cannot /);
-  equal((await runCommand(daemon.url, ["lock", "job", "-n", "-E", "0", "--", "false"])).code, 0);
 });
 
 testWithFixture(
@@ -757,7 +752,7 @@ Deno.test("serve --help lists common options first and leaves tuning to --help-a
   deepEqual([brief.code, full.code], [0, 0]);
   match(brief.output, /^Common options\n +--directory [^]*^Security\n +--access-keys [^]*^ +--help-all /m);
   match(brief.output, /^DoubleDutch compatibility\n +--api-key TEXT +DoubleDutch endpoints only/m);
-  for (const flag of [/^ +--queue-length-max /m, /^ +--heartbeat /m, /^ +--libc /m]) {
+  for (const flag of [/^ +--locks-per-session-max /m, /^ +--heartbeat /m, /^ +--libc /m]) {
     doesNotMatch(brief.output, flag);
     match(full.output, flag);
   }

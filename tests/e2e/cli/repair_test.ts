@@ -58,7 +58,7 @@ Deno.test("[I-21] a local journal with conflicting locks is reported, and repair
   equal((await run("repair")).code, 0);
 
   await using after = await startDaemonProcess(directory.path, ["--no-lock-files"]);
-  const { body: { held } } = await new RestPeer(after).request("GET /v1/names/a");
+  const { body: { held } } = await new RestPeer(after).request("GET /v1/who?name=a");
   deepEqual(held.map(({ token }: { token: number }) => token), [newer.token]);
 });
 

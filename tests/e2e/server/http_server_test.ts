@@ -506,7 +506,7 @@ Deno.test("[H-7] a disconnect cancels a wait even with a WebSocket upgrade pipel
   equal(await within("the daemon closes the connection", readToEnd(socket)), "");
   await eventually(
     "nobody waits",
-    async () => JSON.parse((await http.request("GET", "/v1/names/a")).body).waitingCount === 0,
+    async () => JSON.parse((await http.request("GET", "/v1/who?name=a")).body).waitingCount === 0,
   );
 });
 

@@ -79,7 +79,7 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
     for (const path of [name, encodeURIComponent(name), encodeURIComponent(encodeURIComponent(name))]) {
       if (/[\0\n\\ ]/.test(path) || /[^ -~]/.test(path)) continue;
       const { status } = await rawHttp(daemon.httpPort, [
-        `GET /v1/names/${path} HTTP/1.1`,
+        `GET /v1/who?name=${path} HTTP/1.1`,
         "Host: localhost",
       ]);
       ok(status >= 200 && status < 500, `${status} ${path}`);

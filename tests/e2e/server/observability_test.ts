@@ -288,7 +288,7 @@ for (const store of ["directory", "etcd"]) {
       await using client = await connect(daemon.url, { grace: 60_000 });
       await using _lock = await client.acquire("job", { ttl: 600_000 });
       const timestamps = async () => {
-        const state = JSON.parse((await get(daemon.httpPort, "/v1/names/job")).text);
+        const state = JSON.parse((await get(daemon.httpPort, "/v1/who?name=job")).text);
         const { sessions } = JSON.parse((await get(daemon.httpPort, "/v1/sessions")).text);
         return [state.held[0].since, state.held[0].expires, sessions[0].since];
       };

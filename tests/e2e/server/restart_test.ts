@@ -420,7 +420,7 @@ Deno.test("[H-15] a final drain refuses HTTP waits and acquires immediately, whi
   waits.push(convert());
   await eventually(
     "the conversion is queued",
-    async () => (await peer.request("GET /v1/names/terraform/a")).body.held[1].convertingTo,
+    async () => (await peer.request("GET /v1/who?name=terraform/a")).body.held[1].convertingTo,
   );
   await peer.request("POST /v1/drain");
   const responses = await within("all waits are refused", Promise.all(waits));
@@ -800,7 +800,7 @@ Deno.test("Terraform's lock outlives a killed daemon for its ttl, even beyond --
   }
   await using next = await restart(first, directory.path, "SIGKILL");
   const minutes = async (state: string) => {
-    const { body } = await new RestPeer(next).request(`GET /v1/names/terraform/${state}`);
+    const { body } = await new RestPeer(next).request(`GET /v1/who?name=terraform/${state}`);
     return Math.round((body.held[0].expires - Date.now()) / 60_000);
   };
   deepEqual([await minutes("short"), await minutes("long")], [10, 30]);

@@ -134,12 +134,12 @@ Deno.test("peer input cannot inject fields or lines into logs or responses", asy
   let id = 2;
   for (const ending of endings) {
     const text = `x${ending}${forged}`;
-    const token = (await admin.request({ id: id++, op: "acquire", name: "a", reason: "why" })).token;
+    const { lock, token } = await admin.request({ id: id++, op: "acquire", name: "a", reason: "why" });
     const broken = await admin.request({ id: id++, op: "break", name: "a", token, reason: text });
     const held = await admin.request({ id: id++, op: "acquire", name: text });
     equal(held.error?.code, /\p{Cc}/u.test(ending) ? "BAD_REQUEST" : undefined);
     if (broken.ok === false) equal(broken.error.code, "BAD_REQUEST");
-    await admin.request({ id: id++, op: "releaseAll" });
+    await admin.request({ id: id++, op: "release", lock });
     const response = await sendOverTcp(daemon, [new TextEncoder().encode(`TRY x${ending}y 1000 n\n`)]);
     for (const line of response.split("\n")) ok(/^(ERR|GIVE|NO|$)/.test(line), JSON.stringify(line));
     await rawHttp(daemon.httpPort, [

@@ -34,7 +34,8 @@ for (const program of ["terraform", "tofu"]) {
     await using daemon = await startDaemon(directory.path, ["--access-keys", keys]);
     const peer = new RestPeer(daemon);
     const headers = { authorization: `Bearer ${testAccessKey("ana")}` };
-    const holders = async () => (await peer.request("GET /v1/names/terraform/prod", { headers })).body.held;
+    const holders = async () =>
+      (await peer.request("GET /v1/who?name=terraform/prod", { headers })).body.held;
     const reasons: string[] = [];
     await using states = startStateServer(async () => {
       for (const { reason } of await holders()) reasons.push(reason);

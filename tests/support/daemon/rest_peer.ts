@@ -91,7 +91,7 @@ export class RestPeer {
   /** Waits until the name has `count` waiters. */
   async untilWaiting(name: string, count: number): Promise<void> {
     await eventually(`${name} has ${count} waiters`, async () => {
-      const { body } = await this.request(`GET /v1/names/${name}`);
+      const { body } = await this.request(`GET /v1/who?name=${encodeURIComponent(name)}`);
       return body.waitingCount === count;
     });
   }

@@ -55,12 +55,7 @@ export class SessionFixture implements Disposable {
       effects: (effect) => this.sessions.deliver(effect),
       clock,
       timers: this.#storeTimers,
-      limits: {
-        locksPerSessionMax: 100,
-        waitersPerSessionMax: 100,
-        queueLengthMax: 100,
-        ...locksMax && { locksMax },
-      },
+      limits: { locksPerSessionMax: 100, ...locksMax && { locksMax } },
     });
     this.sessions = new Sessions({
       store: this.store,

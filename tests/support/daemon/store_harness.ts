@@ -18,8 +18,6 @@ import { FIXTURE_START_MS, LIBC, StoreFixture } from "./store_fixture.ts";
 
 const LIMITS = {
   locksPerSessionMax: 1_000,
-  waitersPerSessionMax: 1_000,
-  queueLengthMax: 1_000,
   locksMax: 2_000,
   lockFilesMax: 100,
   idleFilesMax: 10,

@@ -4,7 +4,6 @@
  *
  * ```text
  * c break x of a1 why  -> broke a1, !a1 broken why   the lock of x that a1 holds
- * a off-all as 9       -> =a9 all 2
  * a set 1 text         -> =a1 set
  * b 1 EX               -> +b1 "text"             a value that a grant found; "text"? when it is not valid
  * ```
@@ -46,8 +45,6 @@ async function execute(harness: StoreHarness, args: string[], tokens: Map<string
   switch (verb) {
     case "off":
       return store.release({ session, request, lock: number }, now);
-    case "off-all":
-      return store.releaseAll(session, request, now);
     case "end":
       store.endSession(session, now);
       return harness.forget(who);
@@ -94,8 +91,6 @@ function formatStoreEffect(effect: Effect): string {
       return `^${session}${effect.lock}`;
     case "cancelled":
       return `was ${effect.was}`;
-    case "released-all":
-      return `=${session}${effect.request} all ${effect.locks}`;
     case "value-set":
       return `=${session}${effect.lock} set`;
     case "verified":

@@ -73,11 +73,7 @@ export class ScriptedAdmitter implements Admitter {
 }
 
 /** Limits that no test reaches by accident. */
-export const HIGH_LIMITS: LockTableLimits = {
-  locksPerSessionMax: 100_000,
-  waitersPerSessionMax: 100_000,
-  queueLengthMax: 100_000,
-};
+export const HIGH_LIMITS: LockTableLimits = { locksPerSessionMax: 100_000 };
 
 /** Overrides for the default acquire: name `x`, no timeout. */
 export type AcquireOverrides = Partial<Omit<Acquire, "session" | "request" | "mode">> & {

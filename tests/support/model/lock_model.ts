@@ -63,8 +63,7 @@ export class LockModel extends ModelTransitions {
     if (this.#conversion(session, id)) return refuse("BAD_REQUEST");
     if (id <= highest) return refuse("NOT_HELD");
     const mine = this.requests.filter((one) => one.command.session === session);
-    // All sessions share one account, whose quota is three quarters of a queue.
-    const { locksPerSessionMax, queueLengthMax } = this.#limits;
+    const { locksPerSessionMax } = this.#limits;
     if (mine.flatMap(({ names }) => names).length + command.names.length > locksPerSessionMax) {
       return refuse("LIMIT");
     }
@@ -75,10 +74,7 @@ export class LockModel extends ModelTransitions {
       this.grant(request);
       for (const name of request.names) if (this.queue(name).length > 0) this.settle(name);
     } else if (wait === 0) return refuse(`BUSY ${this.by(request)}`);
-    else if (this.#waits(session) + command.names.length > this.#limits.waitersPerSessionMax) refuse("LIMIT");
-    else if (command.names.some((name) => this.queue(name).length > queueLengthMax * 3 / 4)) {
-      refuse("QUEUE_FULL");
-    } else if (this.#closesCycle(request)) refuse("DEADLOCK");
+    else if (this.#closesCycle(request)) refuse("DEADLOCK");
     else this.wait(request);
   }
 
@@ -192,29 +188,18 @@ export class LockModel extends ModelTransitions {
     return this.conversions.find((one) => one.request.command.session === session && one.id === id);
   }
 
-  /** How many names a session waits for. */
-  #waits(session: string): number {
-    const waiting = this.requests.filter((one) => one.state === "waiting" && one.command.session === session);
-    const converting = this.conversions.filter((one) => one.request.command.session === session);
-    return waiting.flatMap(({ names }) => names).length + converting.length;
-  }
-
   #convert(held: ModelRequest, { id, mode, wait }: { id: number; mode: Mode; wait: number }): void {
     const [name = ""] = held.names;
     const due = this.now + wait;
     const arrival = ++this.#arrivals;
     const conversion: ModelConversion = { request: held, id, mode, wait, due, arrival };
     const blocked = this.conversionBlockers(conversion).length > 0;
-    const full = this.#waits(held.command.session) >= this.#limits.waitersPerSessionMax;
     if (blocked && wait === 0) return this.emitRefusal(held, id, `BUSY ${this.by(conversion)}`);
-    if (blocked && full) return this.emitRefusal(held, id, "LIMIT");
     held.conversion = conversion;
     this.conversions.push(conversion);
     if (this.refuseCycle(conversion)) return;
     if (blocked) return this.notify(held, name, mode);
-    const result = this.admitConversion(conversion);
-    if (result === "external" && full && wait > 0) this.endConversion(conversion, "LIMIT");
-    else this.decideConversion(conversion, result);
+    this.decideConversion(conversion, this.admitConversion(conversion));
     if (held.conversion !== conversion) this.settle(name);
   }
 

@@ -17,8 +17,6 @@ export interface World {
 /** The limits of [P-29]. */
 export interface ModelLimits {
   readonly locksPerSessionMax: number;
-  readonly waitersPerSessionMax: number;
-  readonly queueLengthMax: number;
 }
 
 /** The result of an admission. */

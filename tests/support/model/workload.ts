@@ -16,7 +16,7 @@ import { useLease } from "./lease_workload.ts";
 export const GRACE_MS = 15_000;
 export const FEATURES = [
   ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
-  ...["convert", "value", "nest", "inspect", "revoke", "releaseAll", "http"],
+  ...["convert", "value", "nest", "inspect", "revoke", "http"],
   ...["lease", "priority", "supersede"],
 ] as const;
 export type Feature = typeof FEATURES[number];
@@ -67,7 +67,6 @@ export class Application<P extends Process = Process> {
         if (this.#uses("inspect", 12)) await this.#attempt(task, "inspect", () => this.#inspect());
         if (this.#uses("job", 3)) await this.#attempt(task, "run a job", () => this.#runJob());
         if (this.#uses("revoke", 12)) await this.#attempt(task, "revoke", () => this.#revoke());
-        if (this.#uses("releaseAll", 12)) await this.#release(task, () => this.#client.releaseAll());
         await this.#world.sleep(
           this.#world.nowMs < untilMs ? 20 + this.#random.ms(1_000) : this.#random.below(10_000),
         );
@@ -216,7 +215,7 @@ export class Application<P extends Process = Process> {
     // Some holders outlast the current faults, and with them the etcd or NFS leases that they depend on.
     const faultMs = this.checker.faultsUntilMs - this.#world.nowMs;
     if (oneIn(faultMs > 5_000 ? 2 : 8)) await this.#world.sleep(Math.max(0, faultMs) + ms(5_000));
-    await this.#release(task, () => hold.lock.release());
+    await this.#release(task, hold.lock);
   }
 
   async #useHttpLock(task: string): Promise<void> {
@@ -261,7 +260,7 @@ export class Application<P extends Process = Process> {
     this.tasks.set(task, `acquire ${names} as ${id}`);
     this.#world.log(`${id} requests ${names} ${JSON.stringify(options)}`);
     const acquiring = this.#client.acquire(names.length > 1 ? names : names[0]!, { ...options, reason: id });
-    if (this.#uses("inspect", 3) && !this.options.features.includes("releaseAll")) {
+    if (this.#uses("inspect", 3)) {
       this.#client.who(names[0]!).then(({ waiting }) => {
         const waiter = waiting.find(({ reason }) => reason === id);
         if (waiter) Object.assign(request, { queuedAtMs: this.#world.nowMs, queuedIn: waiter.session });
@@ -322,9 +321,9 @@ export class Application<P extends Process = Process> {
   }
 
   /** Retries a failed release, as the client's documentation requires. */
-  async #release(task: string, release: () => Promise<unknown>): Promise<void> {
+  async #release(task: string, lock: Lock): Promise<void> {
     for (;;) {
-      const error = await this.#attempt(task, "release", release);
+      const error = await this.#attempt(task, "release", () => lock.release());
       if (!error || error instanceof LockLostError) return;
       await this.#world.sleep(500);
     }

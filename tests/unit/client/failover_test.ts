@@ -766,62 +766,6 @@ Deno.test("Client.close ends at once while no server responds", async () => {
   deepEqual(await opened.client.status().next(), { value: { type: "closed", error: null }, done: false });
 });
 
-Deno.test("Client.releaseAll releases all locks with one request", async () => {
-  const opened = await openClient();
-  const locks = [await grantedLock(opened, "a"), await grantedLock(opened, "b")];
-  const releasing = opened.client.releaseAll();
-  opened.server.deliver({ id: opened.server.take("releaseAll").id, ok: true, released: 2 });
-  equal(await releasing, 2);
-  for (const lock of locks) {
-    deepEqual([lock.held, lock.signal.aborted], [false, false]);
-    await lock.release();
-  }
-  equal(opened.server.received.length, 0);
-});
-
-Deno.test("[I-12] Client.releaseAll marks locks as released immediately and can be retried", async () => {
-  const opened = await openClient();
-  const { client, server } = opened;
-  const lock = await grantedLock(opened, "a");
-  const releasing = client.releaseAll();
-  equal(lock.held, false);
-  server.refuse(server.take("releaseAll").id, "STORE_UNAVAILABLE");
-  await rejects(releasing, { code: "STORE_UNAVAILABLE" });
-  equal(lock.held, false);
-  const again = client.releaseAll();
-  server.deliver({ id: server.take("releaseAll").id, ok: true, released: 1 });
-  equal(await again, 1);
-  equal(server.received.length, 0);
-});
-
-Deno.test("[I-1] [I-12] [P-45] Client.releaseAll requeues a request that is granted concurrently", async () => {
-  const opened = await openClient();
-  const { client, server } = opened;
-  const early = client.acquire("a");
-  const request = server.take("acquire");
-  const releasing = client.releaseAll();
-  equal(server.received.length, 0, "releaseAll sends nothing while no lock is held");
-  equal(await releasing, 0);
-  server.grant(request);
-  const lock = await early;
-  const pending = client.acquire("b");
-  const second = server.take("acquire");
-  const all = client.releaseAll();
-  const { id } = server.take("releaseAll");
-  const late = client.acquire("c");
-  server.grant(second);
-  server.grant(server.take("acquire"));
-  server.deliver({ id, ok: true, released: 2 });
-  equal(await all, 2);
-  deepEqual([lock.held, (await late).held], [false, true]);
-  server.refuse(server.take("release").id, "NOT_HELD");
-  await settle();
-  const again = server.take("acquire");
-  deepEqual(again.names, ["b"]);
-  server.grant(again);
-  deepEqual([(await pending).id, (await pending).held], [again.id, true]);
-});
-
 Deno.test("Client.query returns all holders and waiters of a contended name", async () => {
   const { client, server } = await openClient();
   const querying = client.query("a");

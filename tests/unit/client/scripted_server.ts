@@ -114,7 +114,7 @@ export class ScriptedServer implements Transport {
       session: resume?.session ?? "s1",
       guarantee: "local",
       server: { name: "test", version: "0.1.0" },
-      limits: { frameBytesMax: 65_536, locksPerSessionMax: 10, waitersPerSessionMax: 10 },
+      limits: { frameBytesMax: 65_536, locksPerSessionMax: 10 },
       ...(grace === undefined ? {} : { grace, secret: "hush" }),
       ...more,
     });

@@ -290,29 +290,6 @@ Deno.test("[I-1] Client keeps the mode of an unacknowledged convert after a late
   equal(lock.mode, "EX");
 });
 
-Deno.test("[P-45] Client withholds a grant while a releaseAll that covers it is pending", async () => {
-  const opened = await openWithGrace();
-  const { client, server } = opened;
-  await grantedLock(opened, "other");
-  const acquiring = client.acquire("a");
-  const releasing = [client.releaseAll(), client.releaseAll()];
-  await settle();
-  const [request, first, second] = [
-    server.take("acquire"),
-    server.take("releaseAll"),
-    server.take("releaseAll"),
-  ];
-  server.deliver({ id: second.id, ok: true, released: 0 });
-  server.grant(request);
-  server.deliver({ id: first.id, ok: true, released: 1 });
-  server.refuse(server.take("release").id, "NOT_HELD");
-  await Promise.all(releasing);
-  await settle();
-  const again = server.take("acquire");
-  server.grant(again);
-  equal((await acquiring).id, again.id);
-});
-
 Deno.test("Client.tryAcquire reports UNREACHABLE during the grace period", async () => {
   const opened = await openWithGrace();
   const lock = await grantedLock(opened, "a");

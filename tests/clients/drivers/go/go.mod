@@ -4,4 +4,4 @@ go 1.23
 
 require distrilock v0.0.0
 
-replace distrilock => ../../../../../client/go
+replace distrilock => ../../../../client/go

@@ -73,7 +73,7 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[I-4] a client's locks are free once close, kick or releaseAll is confirmed",
+  name: "[I-4] a client's locks are free once close, kick or release is confirmed",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
@@ -82,12 +82,12 @@ Deno.test({
     await using other = await connect(daemon.url);
     for (let round = 0; round < 60; round++) {
       const client = await connect(daemon.url, { grace: 8_000 });
-      await client.acquire("x");
+      const lock = await client.acquire("x");
       // Only this name stays locked, for its minimum hold.
       if (round % 2 === 0) await client.acquire(`kept${round}`, { atLeast: 100 });
       if (round % 3 === 0) await client.close();
       else if (round % 3 === 1) await other.administrator.kick(client.session, "it hangs");
-      else equal(await client.releaseAll(), round % 2 === 0 ? 2 : 1);
+      else await lock.release();
       await (await other.acquire("x", { wait: 0 })).release();
       await client.close();
     }

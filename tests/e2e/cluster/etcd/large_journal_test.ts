@@ -62,7 +62,7 @@ Deno.test({
 
     old.kill("SIGKILL");
     const isServing = async () =>
-      (await rest.request("GET /v1/names/doc/0").catch(() => undefined))?.status === 200;
+      (await rest.request("GET /v1/who?name=doc/0").catch(() => undefined))?.status === 200;
     await eventually("the next daemon serves", isServing, TAKEOVER_MS_MAX);
 
     const { value } = await rest.acquire({ name: `doc/${count - 1}` });

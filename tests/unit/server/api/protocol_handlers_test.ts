@@ -271,7 +271,7 @@ function connectNative(fixture: SessionFixture) {
   const options: Omit<NativeOptions, "administration" | "jobs" | "leases" | "history"> = {
     sessions: fixture.sessions,
     server: { name: "test", version: "0" },
-    limits: { frameBytesMax: 1_000, locksPerSessionMax: 1, waitersPerSessionMax: 1 },
+    limits: { frameBytesMax: 1_000, locksPerSessionMax: 1 },
     heartbeatMs: 0,
   };
   const handler = new NativeHandler(options as NativeOptions, channel);

@@ -93,7 +93,7 @@ Deno.test("[I-16] waiters keep their order through a handover, in whatever order
     deepEqual((await peer.request({ id: 3, op: "hello", version: 1, resume })).waiting, [2]);
   }
   await next.rest.release(holder);
-  const { held, waiting } = (await next.rest.request("GET /v1/names/x")).body;
+  const { held, waiting } = (await next.rest.request("GET /v1/who?name=x")).body;
   deepEqual([...held, ...waiting].map(({ client }) => client.name), ["first", "second", "third"]);
 });
 
@@ -263,7 +263,7 @@ Deno.test("a standby reports its own health and metrics, also on a connection th
   await standby.rest.acquire({ name: "a" });
   const samples = [await scrape(active.httpPort), await scrape(standby.httpPort)];
   deepEqual(samples.map((each) => each.get("distrilock_active")), [1, 0]);
-  equal((await standby.rest.request("GET /v1/names/a")).body.heldCount, 1);
+  equal((await standby.rest.request("GET /v1/who?name=a")).body.heldCount, 1);
   cluster.etcd.isDown = true;
   await eventually("the standby reports the outage", async () => {
     return /store failed: .*etcd is not responding/.test(
@@ -357,7 +357,10 @@ Deno.test("the journal stays bounded, and a table larger than an etcd request su
       Array.from({ length: 9_000 }, (_, index) => client.acquire(`${index}`, { reason: reason() })),
     );
   // Write the table seven times. The journal must end up above one etcd request, but compacted.
-  for (let round = 0; round < 6; round++) await acquireAll().then(() => client.releaseAll());
+  for (let round = 0; round < 6; round++) {
+    const locks = await acquireAll();
+    await Promise.all(locks.map((lock) => lock.release()));
+  }
   const locks = await acquireAll();
   await sleep(500);
   const bytes = cluster.etcd.keys().reduce((sum, key) => sum + cluster.etcd.get(key)!.value.length, 0);

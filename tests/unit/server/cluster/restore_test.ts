@@ -43,7 +43,7 @@ function slowRestores(ms: number): Disposable & { readonly pauses: number } {
 function untilReady(rest: RestPeer): Promise<unknown> {
   return eventually(
     "the daemon is ready",
-    async () => (await rest.request("GET /v1/names/x")).status === 200,
+    async () => (await rest.request("GET /v1/who?name=x")).status === 200,
   );
 }
 
@@ -87,7 +87,7 @@ Deno.test("[I-1] [I-23] a lock that expires during a restore ends in the journal
   await second.daemon.drain();
   await untilReady(third.rest);
 
-  const { body: { held } } = await third.rest.request("GET /v1/names/report");
+  const { body: { held } } = await third.rest.request("GET /v1/who?name=report");
   deepEqual(held.map(({ token }: { token: number }) => token), [successor.token]);
 });
 

@@ -156,26 +156,6 @@ Deno.test("[P-42] a convert cannot reuse the id of another active request", () =
     a conv 2 EX as 7 -> ~a7 EX`);
 });
 
-Deno.test("[P-29] a waiting conversion counts toward the session's wait limit", () => {
-  runScenario(
-    `
-    h 1 EX y       -> +h1
-    a 1 PR         -> +a1
-    a 2 PR         -> +a2
-    b 1 PR         -> +b1
-    a 3 EX y       ->
-    a conv 1 EX as 7 -> -a7 LIMIT
-    a conv 1 EX as 8 wait 0 -> -a8 BUSY
-    a cancel 3     -> -a3 CANCELLED, was waiting
-    a conv 1 EX as 9 ->
-    a 10 EX y      -> -a10 LIMIT
-    a off 2        -> =a2
-    b off 1        -> =b1, ~a9 EX
-    a 11 EX y      ->`,
-    { waitersPerSessionMax: 1 },
-  );
-});
-
 Deno.test("[P-38] a conversion waits for an external program, and fails on an error", () => {
   runScenario(`
     a 1 PR         -> +a1
@@ -217,7 +197,7 @@ Deno.test("[P-23] [P-38] a try-convert whose lock file stays pending is refused 
  * The tests below compare the lock table with the reference model for all 36 conversions, each combined with
  * all 36 mode pairs of two other sessions.
  */
-const LIMITS = { locksPerSessionMax: 9, waitersPerSessionMax: 9, queueLengthMax: 9 };
+const LIMITS = { locksPerSessionMax: 9 };
 const pairsOfModes = MODES.flatMap((one) => MODES.map((other) => [one, other] as const));
 
 /** Sets up a table and a model in which session a holds the lock, and b and c share it or wait for it. */

@@ -225,7 +225,7 @@ for (const [what, wait] of Object.entries(WAIT_KINDS)) {
       });
     };
     takeGranted();
-    fixture.table.releaseAll("h" as SessionId, 1_000, 0);
+    fixture.table.endSession("h" as SessionId, 0);
     deepEqual(takeGranted(), ids);
     fixture.check();
   });

@@ -15,7 +15,7 @@ import { IS_SHORT } from "../../../support/short_run.ts";
 const RUNS = IS_SHORT ? 150 : 4_000;
 const COMMANDS_MAX = 90;
 const SESSIONS = ["a", "b", "c", "d"];
-const LIMITS = { locksPerSessionMax: 9, waitersPerSessionMax: 6, queueLengthMax: 5 };
+const LIMITS = { locksPerSessionMax: 7 };
 
 const VERBS = [
   ...Array(24).fill("acquire"),
@@ -226,7 +226,6 @@ Deno.test("[I-9] [P-22] [P-23] [P-24] [P-25] [P-27] [P-32] [P-33] [P-34] [P-38] 
     "CANCELLED",
     "DEADLOCK",
     "LIMIT",
-    "QUEUE_FULL",
     "BAD_REQUEST",
     "NOT_HELD",
   ];

@@ -66,14 +66,6 @@ Deno.test("LockCounters counts a held lock by mode and class, and records its ho
   ]);
 });
 
-Deno.test("LockCounters keeps counting a lock that survives a retried releaseAll", () => {
-  using fixture = new SessionFixture();
-  const session = fixture.open(new RecordingListener());
-  for (const id of [1, 2]) fixture.acquire(session, id);
-  for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
-  deepEqual([fixture.store.lockCount, held(fixture.counters)], [1, 1]);
-});
-
 Deno.test("LockCounters counts waiters and wait times by class", () => {
   using fixture = new SessionFixture();
   const session = fixture.open(new RecordingListener());
@@ -176,19 +168,9 @@ Deno.test("LockCounters moves a converted lock to its new mode and counts the re
   fixture.check();
 });
 
-Deno.test("LockCounters drops locks on releaseAll but keeps waiters", () => {
-  using fixture = new SessionFixture();
-  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
-  fixture.acquire(two, 1, { name: "z" });
-  for (const [id, name] of [[1, "x"], [2, "y"], [3, "z"]] as const) fixture.acquire(one, id, { name });
-  one.execute({ id: 4, op: "releaseAll" });
-  deepEqual([held(fixture.counters), waiting(fixture.counters)], [1, 1]);
-  fixture.check();
-});
-
 /** Actions for the random walk below. Numbers select the session, name and mode. */
 const STEP = fc.record({
-  what: fc.constantFrom("acquire", "try", "release", "convert", "cancel", "end", "pass", "releaseAll"),
+  what: fc.constantFrom("acquire", "try", "release", "convert", "cancel", "end", "pass"),
   who: fc.nat(2),
   id: fc.nat(30),
   name: fc.constantFrom("x", "y", JOB),
@@ -210,7 +192,6 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
         else if (what === "convert") {
           session.execute({ id: lastId++, op: "convert", lock: 30 + id, mode, wait: 30 });
         } else if (what === "cancel") session.execute({ id: lastId++, op: "cancel", request: 30 + id });
-        else if (what === "releaseAll") session.execute({ id: lastId++, op: "releaseAll" });
         else if (what === "pass") fixture.pass(10 * id);
         else {
           session.end();

@@ -77,15 +77,6 @@ Deno.test("Tracing parents both spans to the context of the request", () => {
   dispose();
 });
 
-Deno.test("Tracing keeps the span of a lock that survives a retried releaseAll", () => {
-  const { recorder, fixture, dispose } = setUp();
-  const session = fixture.open(new RecordingListener());
-  for (const id of [1, 2]) fixture.acquire(session, id);
-  for (const id of [3, 3]) session.execute({ id, op: "releaseAll" });
-  deepEqual(recorder.spans.filter(({ ended }) => !ended).map(({ name }) => name), ["lock.hold"]);
-  dispose();
-});
-
 Deno.test("Tracing ends every span with its outcome", () => {
   const { recorder, fixture, dispose } = setUp();
   const [one, two, admin] = [
@@ -101,7 +92,7 @@ Deno.test("Tracing ends every span with its outcome", () => {
   fixture.acquire(two, 3);
   fixture.acquire(admin, 1);
   two.execute({ id: 4, op: "convert", lock: 3, mode: "PR", wait: 0 });
-  two.execute({ id: 5, op: "releaseAll" });
+  two.execute({ id: 5, op: "release", lock: 3 });
   admin.execute({ id: 2, op: "cancel", request: 1 });
   fixture.acquire(one, 2);
   fixture.acquire(two, 6);

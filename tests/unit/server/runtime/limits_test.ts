@@ -1,5 +1,5 @@
 import fc from "fast-check";
-import { deepEqual, doesNotThrow, equal, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { assert, AssertionError, assertNever } from "../../../../server/runtime/assert.ts";
 import {
   checkLimits,
@@ -19,8 +19,6 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     connectionsMax: 10_000,
     connectionsPerAddressMax: 5_000,
     locksPerSessionMax: 10_000,
-    waitersPerSessionMax: 10_000,
-    queueLengthMax: 20_000,
     watchesPerSessionMax: 100,
     frameBytesMax: 1_048_576,
     outputBytesMax: 1_048_576,
@@ -66,27 +64,10 @@ Deno.test("checkLimits rejects out-of-range and fractional values", async (t) =>
   }
 });
 
-const RELATIONS: readonly [bad: Partial<Limits>, good: Partial<Limits>, message: string][] = [
-  [
-    { queueLengthMax: 9_999 },
-    { queueLengthMax: 10_000 },
-    "Cannot set queueLengthMax to 9999: it must be at least waitersPerSessionMax (10000).",
-  ],
-];
-
-Deno.test("checkLimits refuses limits that contradict each other", async (t) => {
-  for (const [bad, good, message] of RELATIONS) {
-    await t.step(JSON.stringify(bad), () => {
-      throws(() => checkLimits({ ...DEFAULT_LIMITS, ...bad }), { name: "LimitsError", message });
-      doesNotThrow(() => checkLimits({ ...DEFAULT_LIMITS, ...good }));
-    });
-  }
-});
-
 Deno.test("checkLimits uses the caller's names for limits", () => {
   throws(
-    () => checkLimits({ ...DEFAULT_LIMITS, queueLengthMax: 1 }, (limit) => `<${limit}>`),
-    /<queueLengthMax>.*<waitersPerSessionMax>/,
+    () => checkLimits({ ...DEFAULT_LIMITS, locksPerSessionMax: 0 }, (limit) => `<${limit}>`),
+    /Cannot set <locksPerSessionMax> to 0/,
   );
 });
 

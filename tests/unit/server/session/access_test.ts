@@ -83,7 +83,7 @@ Deno.test("[P-82] a watch sees only readable names, with no gaps in its sequence
   fixture.pass(0);
   // The permissions change while the watch is open, so only the release of b is visible.
   access.change("read:b*");
-  holder.execute({ id: 9, op: "releaseAll" });
+  for (const lock of [1, 2, 3]) holder.execute({ id: 10 + lock, op: "release", lock });
   fixture.pass(0);
   const events = listener.effects.slice(1) as unknown as WatchEvent[];
   deepEqual(events.map(({ event: { what, name }, seq }) => [what, name, seq]), [

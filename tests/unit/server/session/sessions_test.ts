@@ -356,43 +356,6 @@ Deno.test("the secret is revealed once and never appears when a session is print
 
 const MINIMUM_HOLD_MS = 60_000;
 
-for (
-  const [title, params] of [["", {}], [", also when another name stays taken", {
-    atLeast: MINIMUM_HOLD_MS,
-  }]] as const
-) {
-  Deno.test(`[P-45] the releaseAll response precedes the grants it causes in the same session${title}`, () => {
-    using fixture = new SessionFixture();
-    const listener = new RecordingListener();
-    const session = fixture.open(listener);
-    fixture.acquire(session, 1);
-    acquire(session, 2, { names: ["other"], ...params });
-    // Request 3 waits for the session's own lock 1.
-    fixture.acquire(session, 3);
-    session.execute({ id: 4, op: "releaseAll" });
-    deepEqual(listener.effectTypes, ["granted", "granted", "released-all", "granted"]);
-  });
-}
-
-Deno.test("[I-5] [P-45] a retried releaseAll spares locks granted after the first response", () => {
-  using fixture = new SessionFixture();
-  const listener = new RecordingListener();
-  const session = fixture.open(listener);
-  fixture.acquire(session, 1);
-  fixture.acquire(session, 2);
-  // The first releaseAll grants lock 2. Neither its retry nor an older request may release that lock.
-  for (const id of [4, 4, 3]) session.execute({ id, op: "releaseAll" });
-  session.execute({ id: 5, op: "verify", lock: 2 });
-  deepEqual(listener.effectTypes, [
-    "granted",
-    "released-all",
-    "granted",
-    "released-all",
-    "released-all",
-    "verified",
-  ]);
-});
-
 function acquire(
   session: Session,
   request: number,
@@ -415,7 +378,6 @@ function last({ effects }: RecordingListener): string {
 /** The ways in which a holder can give up its lock. */
 const ENDS: Readonly<Record<string, (session: Session, listener: RecordingListener) => void>> = {
   "releases it": (session) => session.execute({ id: 3, op: "release", lock: 1 }),
-  "releases all": (session) => session.execute({ id: 3, op: "releaseAll" }),
   "cancels its acquire": (session) => session.execute({ id: 3, op: "cancel", request: 1 }),
   "loses its connection": (session, listener) => session.detach(listener),
   "says bye": (session) => session.end(),
@@ -490,7 +452,7 @@ Deno.test("[P-100] a kept lock appears released to its former holder", () => {
   equal(listener.effects.length, 2 + commands.length);
 });
 
-for (const how of ["releases it", "releases all", "cancels its acquire"]) {
+for (const how of ["releases it", "cancels its acquire"]) {
   Deno.test(`[P-100] a pending conversion is cancelled when the holder ${how}, leaving the kept lock as is`, () => {
     using fixture = new SessionFixture();
     const [listener, other] = [new RecordingListener(), new RecordingListener()];
@@ -502,7 +464,6 @@ for (const how of ["releases it", "releases all", "cancels its acquire"]) {
     // Refused because a conversion is already pending.
     session.execute({ id: 3, op: "convert", lock: 1, mode: "PR" });
     if (how === "releases it") session.execute({ id: 4, op: "release", lock: 1 });
-    else if (how === "releases all") session.execute({ id: 4, op: "releaseAll" });
     else session.execute({ id: 4, op: "cancel", request: 1 });
     const refused = listener.effects.flatMap((effect) => effect.type === "refused" ? [effect.request] : []);
     deepEqual(refused, [3, 2]);
@@ -645,17 +606,6 @@ function delayQueries({ store }: SessionFixture): () => void {
   return () => delayed.splice(0).forEach((query) => who(...query));
 }
 
-Deno.test("[I-5] [P-45] a retried releaseAll does not release the wait that it has unblocked", () => {
-  using fixture = new SessionFixture();
-  const listener = new RecordingListener();
-  const session = fixture.open(listener, GRACE_MS);
-  for (const id of [1, 2]) acquire(session, id);
-  session.execute({ id: 3, op: "releaseAll" });
-  session.execute({ id: 3, op: "releaseAll" });
-  session.execute({ id: 4, op: "verify", lock: 2 });
-  deepEqual(listener.effectTypes, ["granted", "released-all", "granted", "released-all", "verified"]);
-});
-
 for (const isQueryOnly of [false, true]) {
   Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, () => {
     using fixture = new SessionFixture();
@@ -692,7 +642,6 @@ for (const isQueryOnly of [false, true]) {
 
 const FINAL_RESPONSES = {
   "releases it": "released",
-  "releases all": "released-all",
   "cancels its acquire": "cancelled",
 };
 for (const [how, response] of Object.entries(FINAL_RESPONSES)) {

@@ -36,36 +36,8 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
 }
 
 for (const [what, open] of Object.entries(STORE_HARNESSES)) {
-  for (const [kind, eves, anas] of [["name", "x", "x"], ["directory", "repo/eve", "repo/ana"]] as const) {
-    Deno.test(`[P-93] the queue quota of a ${kind} leaves room for other clients on ${what}`, async () => {
-      // The fixture allows 1,000 waiters per queue.
-      await using harness = await open({ limits: { locksMax: 10_000 } });
-      const { store } = harness;
-      const [ana, ...others] = ["ana", "eve1", "eve2", "eve3", "eve4"] as SessionId[];
-      for (const id of others) store.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
-      store.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
-      const lock = (session: SessionId, request: number, name: string) => {
-        const params = kind === "name" ? { names: [name] } : { names: namesOfPaths([name]), paths: [name] };
-        store.acquire({ session, request, ...params, mode: "EX", waitMs: Infinity }, harness.nowMs);
-      };
-      lock(ana!, 1, anas);
-      for (let request = 1; request <= 260; request++) {
-        for (const id of others) lock(id, request, eves);
-        await harness.settle();
-      }
-      lock(ana!, 2, anas);
-      await harness.settle();
-      deepEqual(store.countsOf(ana!), { locks: 1, waits: 1 });
-      const refused = harness.effects.find((effect) => effect.type === "refused");
-      equal(refused?.code, "QUEUE_FULL");
-      match(refused.message, /eve has reached its quota \(75\d of 1000, limit: --queue-length-max/);
-    });
-  }
-}
-
-for (const [what, open] of Object.entries(STORE_HARNESSES)) {
   Deno.test(`[P-92] refused requests do not consume quota on ${what}`, async () => {
-    await using harness = await open({ limits: { locksMax: 8, lockFilesMax: 8, waitersPerSessionMax: 1 } });
+    await using harness = await open({ limits: { locksMax: 8, lockFilesMax: 8 } });
     const [store, session] = [harness.storeOf("a"), "a" as SessionId];
     let request = 0;
     const acquire = async (names: string[], more: { waitMs: number; owner?: string }) => {
@@ -77,7 +49,8 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
     equal(await acquire(["x"], { waitMs: 0, owner: "o" }), "granted");
     for (let round = 0; round < 10; round++) {
       equal(await acquire(["x", `y${round}`], { waitMs: 0 }), "BUSY");
-      equal(await acquire(["x", `y${round}`], { waitMs: 10 }), "LIMIT");
+      equal(await acquire(["x", `y${round}`], { waitMs: 10 }), "TIMEOUT");
+      equal(await acquire([..."abcdefgh"], { waitMs: 10 }), "LIMIT");
       equal(await acquire(["x"], { waitMs: 10, owner: "o" }), "DEADLOCK");
       equal(await acquire(["x"], { waitMs: 10 }), "TIMEOUT");
     }

@@ -29,7 +29,6 @@ const release = (store: Store, now: number) => store.release({ session: A, reque
 
 const ENDS: Readonly<Record<string, End>> = {
   "it is released": { end: ({ nowMs }, store) => release(store, nowMs) },
-  "all are released": { end: ({ nowMs }, store) => store.releaseAll(A, 9, nowMs) },
   "it is cancelled": { end: ({ nowMs }, store) => store.cancel(A, 9, 1, nowMs) },
   "its TTL expires": { params: { ttlMs: LIFETIME_MS }, end: (harness) => advanceToExpiry(harness) },
   "its maxHold expires": { params: { maxHoldMs: LIFETIME_MS }, end: (harness) => advanceToExpiry(harness) },
