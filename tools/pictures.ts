@@ -13,7 +13,7 @@ import { type Client, connect } from "../mod.ts";
 import type { Clock } from "../server/runtime/clock.ts";
 import { STATISTICS_STEP_MS } from "../server/observe/statistics.ts";
 import { findChromium, openBrowser } from "../tests/clients/typescript/runtimes/browser.ts";
-import { startDaemon, temporaryDirectory } from "../tests/support/daemon/daemon.ts";
+import { startDaemon } from "../tests/support/daemon/daemon.ts";
 import { eventually } from "../tests/support/eventually.ts";
 import { simulateIncident } from "../tests/support/faults/incident.ts";
 import { Visit } from "../tests/e2e/web/visit.ts";
@@ -87,13 +87,10 @@ if (import.meta.main) {
 }
 
 async function drawLocks(chromium: string): Promise<void> {
-  using directory = temporaryDirectory();
   await using stack = new AsyncDisposableStack();
   const clock = new SceneClock();
   const daemon = stack.use(
-    await startDaemon(directory.path, ["--heartbeat", "0ms", "--server-name", "locks.example.org"], {
-      clock,
-    }),
+    await startDaemon({ flags: ["--heartbeat", "0ms", "--server-name", "locks.example.org"], clock }),
   );
   const worker = stack.use(await connect(daemon.url, { name: "billing-3", host: "app3", pid: 1_977 }));
   let invoice = 60;

@@ -17,8 +17,7 @@ for (const module of ["client/go", "client/go/gocronlock"]) {
   const cwd = ROOT + module;
 
   Deno.test(`${module} passes its tests under the race detector`, { ignore }, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     const env = { DISTRILOCK_TEST_SERVER: `distrilock://127.0.0.1:${daemon.tcpPort}`, ...WITH_CGO };
     await runProgram("go", ["test", "-race", "-count=1", "-parallel=8"], { cwd, env });
   });
@@ -35,9 +34,8 @@ for (const module of ["client/go", "client/go/gocronlock"]) {
 }
 
 Deno.test("the Go guide's installation and first program work", { ignore }, async () => {
-  using directory = temporaryDirectory();
   using project = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const guide = await Deno.readTextFile(`${ROOT}docs/guides/go.md`);
   await Deno.writeTextFile(`${project.path}/main.go`, codeBlocks(guide, "go")[0]!.text);
   const install = codeBlocks(guide, "sh")[0]!.text.replace("/path/to/distrilock/", ROOT);

@@ -3,7 +3,7 @@
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../support/daemon/certificates.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { hasPython } from "../support/faults/foreign_locker.ts";
@@ -25,18 +25,20 @@ Deno.test({
 
 async function runPython(): Promise<void> {
   using directory = temporaryDirectory();
-  using locks = temporaryDirectory();
-  const keys = `${locks.path}/access-keys`;
-  writeAccessKeys(keys, { alice: "read,acquire:a/*" });
-  await using first = await startDaemonProcess(`${locks.path}/first`);
-  await using second = await startDaemonProcess(`${locks.path}/second`);
-  await using third = await startDaemonProcess(`${locks.path}/third`);
-  await using fourth = await startDaemonProcess(`${locks.path}/fourth`);
-  await using besidesFirst = await startDaemonProcess(`${locks.path}/first`);
-  const tls = makeCertificates(locks.path, "server");
-  const flags = ["--access-keys", keys, "--tls-cert", tls.cert, "--tls-key", tls.key];
-  const mayRead = `--allow-read=${locks.path}`;
-  await using guarded = await startDaemonProcess(`${locks.path}/guarded`, flags, {}, [mayRead]);
+  using files = temporaryDirectory();
+  await using first = await startDaemonProcess();
+  await using second = await startDaemonProcess();
+  await using third = await startDaemonProcess();
+  await using fourth = await startDaemonProcess();
+  await using besidesFirst = await startDaemonProcess({ directory: first.directory });
+  const tls = makeCertificates(files.path, "server");
+  const flags = ["--tls-cert", tls.cert, "--tls-key", tls.key];
+  const mayRead = `--allow-read=${files.path}`;
+  await using guarded = await startDaemonProcess({
+    flags,
+    accessKeys: { alice: "read,acquire:a/*" },
+    permissions: [mayRead],
+  });
   using relay = await Relay.open(first.tcpPort);
   const daemons = [first, second, third, fourth, besidesFirst];
   const [program = "", ...before] = [...DIE_WITH_PARENT, Deno.env.get("TEST_PYTHON") ?? "python3"];

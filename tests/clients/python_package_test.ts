@@ -29,7 +29,7 @@ Deno.test("all Python code passes ruff", { ignore }, async () => {
 Deno.test("the Python wheel installs, passes mypy and serves the FastAPI example", { ignore }, async () => {
   using directory = temporaryDirectory();
   const { path } = directory;
-  await using daemon = await startDaemonProcess(`${path}/locks`);
+  await using daemon = await startDaemonProcess();
   const python = async (...args: string[]) => {
     const env = [`PYTHONPATH=${path}/site:${path}/app`, `DISTRILOCK_SERVER=${daemon.url}`];
     const run = await runTool("env", ["-C", path, ...env, PYTHON, ...args]);

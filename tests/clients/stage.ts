@@ -63,7 +63,11 @@ export class Stage implements AsyncDisposable {
     const addresses = [`--address=127.0.0.1:${ports.tcpPort}`, `--http-address=127.0.0.1:${ports.httpPort}`];
     const permissions = [`--allow-read=${this.directory}`];
     return this.#resources.use(
-      await startDaemonProcess(`${this.directory}/locks`, [...addresses, ...flags], {}, permissions),
+      await startDaemonProcess({
+        directory: `${this.directory}/locks`,
+        flags: [...addresses, ...flags],
+        permissions,
+      }),
     );
   }
 

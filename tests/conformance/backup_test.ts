@@ -4,7 +4,7 @@ import { gunzipSync, gzipSync } from "node:zlib";
 import { connect } from "../../client/mod.ts";
 import { TOKENS_PER_SECOND } from "../../server/store/token_floor.ts";
 import { checkRestored, fillServer, nextToken } from "../support/daemon/backup.ts";
-import { ONE_SERVER, startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 
 const STORES = ["directory", "cluster"] as const;
@@ -15,7 +15,7 @@ async function openStore(kind: typeof STORES[number]) {
   const etcd = new FakeEtcd();
   const startServer = () => {
     if (kind === "cluster") return startBehindStandby({ etcd });
-    return startDaemon(directory.path, [ONE_SERVER]);
+    return startDaemon({ directory: directory.path, requires: "one server" });
   };
   let running: AsyncDisposableStack | undefined;
   async function restart() {

@@ -1,7 +1,7 @@
 // The quotas that bound the journal.
 import { equal, match, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../client/mod.ts";
-import { ONE_SERVER, scrape, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { scrape, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 
 /** One account can use three quarters: six values, or six locks, of about 1 KB. */
 const LIMIT = ["--data-bytes-max", "9000"];
@@ -16,8 +16,7 @@ async function fillValues(client: Client): Promise<void> {
 }
 
 Deno.test("[P-146] [I-11] values have a quota, which a deletion frees", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, LIMIT);
+  await using daemon = await startDaemon({ flags: LIMIT });
   await using client = await connect(daemon.url);
   await fillValues(client);
 
@@ -28,8 +27,7 @@ Deno.test("[P-146] [I-11] values have a quota, which a deletion frees", async ()
 });
 
 Deno.test("[P-146] a refused value is counted in the metrics", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [ONE_SERVER, "--data-bytes-max", "0"]);
+  await using daemon = await startDaemon({ requires: "one server", flags: ["--data-bytes-max", "0"] });
   await using client = await connect(daemon.url);
 
   await rejects(setValue(client, "doc", LONG), { code: "LIMIT" });
@@ -40,11 +38,11 @@ Deno.test("[P-146] a refused value is counted in the metrics", async () => {
 Deno.test("[P-146] [I-23] values still count against their account after a restart", async () => {
   using directory = temporaryDirectory();
   {
-    await using before = await startDaemon(directory.path, LIMIT);
+    await using before = await startDaemon({ directory: directory.path, flags: LIMIT });
     await using client = await connect(before.url);
     await fillValues(client);
   }
-  await using after = await startDaemon(directory.path, LIMIT);
+  await using after = await startDaemon({ directory: directory.path, flags: LIMIT });
   await using client = await connect(after.url);
 
   await rejects(setValue(client, "more", LONG), {
@@ -54,8 +52,7 @@ Deno.test("[P-146] [I-23] values still count against their account after a resta
 });
 
 Deno.test("[P-146] [I-11] long names and metadata have a quota, which ordinary locks do not need", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, LIMIT);
+  await using daemon = await startDaemon({ flags: LIMIT });
   await using client = await connect(daemon.url);
   const first = await client.acquire(`0${LONG}`);
   for (let index = 1; index < 7; index++) await client.acquire(`${index}${LONG}`);

@@ -1,11 +1,11 @@
 // The rules of docs/internals/compatibility.md section 3, over real sockets against real daemons.
 import { deepEqual, equal, match, notEqual } from "node:assert/strict";
 import {
-  ONE_SERVER,
+  type DaemonFixture,
+  type DaemonFixtureOptions,
   startDaemon,
   startDaemonProcess,
   steppingClock,
-  temporaryDirectory,
 } from "../support/daemon/daemon.ts";
 import { withLimit } from "../support/daemon/limits.ts";
 import { eventually } from "../support/eventually.ts";
@@ -17,17 +17,14 @@ import { testHttpScenarios } from "./http_scenario.ts";
 
 testHttpScenarios("double_dutch.json");
 
-type Daemon = Awaited<ReturnType<typeof startDaemon>>;
-
 function testDutch(
   name: string,
-  run: (peer: RestPeer, daemon: Daemon) => Promise<void>,
-  flags: string[] = [],
+  run: (peer: RestPeer, daemon: DaemonFixture) => Promise<void>,
+  options: DaemonFixtureOptions = {},
 ): void {
   Deno.test(name, async () => {
-    using directory = temporaryDirectory();
     using clock = steppingClock();
-    await using daemon = await startDaemon(directory.path, flags, { clock });
+    await using daemon = await startDaemon({ ...options, clock });
     await run(new RestPeer(daemon), daemon);
   });
 }
@@ -118,12 +115,11 @@ testDutch("[D-8] a draining daemon refuses acquires but accepts releases", async
   deepEqual([old.status, old.body, old.headers.get("retry-after")], [503, "false", "1"]);
   equal((await peer.request(`GET /releaseLock/a/${key}`)).body, "released");
   await daemon.daemon.drain();
-}, [ONE_SERVER]);
+}, { requires: "one server" });
 
 Deno.test("[D-8] daemons sharing a directory replace each other after a kill, and keep the lock", async () => {
-  using directory = temporaryDirectory();
-  await using one = await startDaemonProcess(directory.path);
-  await using two = await startDaemon(directory.path, [ONE_SERVER]);
+  await using one = await startDaemonProcess();
+  await using two = await startDaemon({ directory: one.directory, requires: "one server" });
   const [first, second] = [new RestPeer(one), new RestPeer(two)];
   const { body: key } = await first.request("GET /getLock/a/1209600");
   match(key, /^.{32}$/);
@@ -238,7 +234,7 @@ testDutch(
     await readToEnd(socket);
     equal((await peer.request("GET /v1/who?name=smuggle")).body.heldCount, 0);
   },
-  [withLimit("helloTimeoutMs", 300)],
+  { flags: [withLimit("helloTimeoutMs", 300)] },
 );
 
 testDutch("[D-4] a name in use as a semaphore is reported as not acquired, not as an error", async (peer) => {
@@ -273,4 +269,4 @@ testDutch("[D-9] a browser with the API key can acquire a lock, except by prefet
   const headers = { "user-agent": "Mozilla/5.0 (X11; rv:140.0) Gecko/20100101 Firefox/140.0" };
   equal((await peer.request(line, { headers: { ...headers, "sec-purpose": "prefetch" } })).status, 403);
   equal((await peer.request(line, { headers })).status, 200);
-}, ["--api-key", "a-long-enough-api-key"]);
+}, { flags: ["--api-key", "a-long-enough-api-key"] });

@@ -3,8 +3,8 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect, type ConnectOptions, type HistoryOptions } from "../../client/mod.ts";
 import { openHistory } from "../../server/history/open.ts";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
-import { ONE_SERVER, startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
+import { startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw } from "../support/daemon/raw_peer.ts";
 import { RestPeer } from "../support/daemon/rest_peer.ts";
@@ -21,18 +21,17 @@ interface Fixture {
 function test(name: string, body: (fixture: Fixture) => Promise<void>, flags: readonly string[] = []): void {
   Deno.test(name, async () => {
     await using stack = new AsyncDisposableStack();
-    const { path } = stack.use(temporaryDirectory());
-    writeAccessKeys(`${path}/keys`, {
+    const accessKeys = {
       anonymous: "read,acquire,break,admin:*",
       team: "read:team/* !read:team/secret",
-    });
+    };
     const losses: LogFields[] = [];
     const log = {
       ...SILENT_LOG,
       warn: (event: string, fields = {}) => event === "lock.lost" && losses.push(fields),
     };
     const daemon = stack.use(
-      await startDaemon(path, ["--access-keys", `${path}/keys`, ...flags], { openHistory, log }),
+      await startDaemon({ flags, accessKeys, openHistory, log }),
     );
     const open = async (options: ConnectOptions) => stack.use(await connect(daemon.url, options));
     const alice = await open({ name: "alice", host: "app1", pid: 1 });
@@ -190,7 +189,7 @@ test("[P-131] without a history, queries fail and losses are still logged", asyn
 
 Deno.test("[P-135] a lease is found after a restart for as long as it is held", async () => {
   using directory = temporaryDirectory();
-  const start = () => startDaemon(directory.path, [ONE_SERVER], { openHistory });
+  const start = () => startDaemon({ directory: directory.path, requires: "one server", openHistory });
   await using before = await start();
   const { key } = await new RestPeer(before).acquire({ name: "deploy", ttl: 600_000 });
   await before.daemon.stop();

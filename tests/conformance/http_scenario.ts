@@ -11,7 +11,7 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { startDaemon, steppingClock, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startDaemon, steppingClock } from "../support/daemon/daemon.ts";
 import { withLimits } from "../support/daemon/limits.ts";
 import { RestPeer } from "../support/daemon/rest_peer.ts";
 import { readVectors } from "./vectors.ts";
@@ -33,10 +33,9 @@ export function testHttpScenarios(file: string): void {
 }
 
 async function runScenario({ flags = [], limits, steps }: HttpVector): Promise<void> {
-  using directory = temporaryDirectory();
   // Responses contain the remaining seconds, which a stalled process must not change.
   using clock = steppingClock();
-  await using daemon = await startDaemon(directory.path, [...flags, withLimits(limits)], { clock });
+  await using daemon = await startDaemon({ flags: [...flags, withLimits(limits)], clock });
   const peer = new RestPeer(daemon);
   const known = new Map<string, string>();
   for (const step of steps) {

@@ -5,7 +5,7 @@ import { sendForLock } from "../../client/typescript/lock.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";
-import { ONE_SERVER, startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 import { DAY, HOUR } from "../support/job_calendar.ts";
@@ -40,7 +40,9 @@ class Site implements AsyncDisposable {
     if (this.#store === "etcd") {
       return this.#stack.use(await startOnEtcd({ etcd: this.#etcd, flags, ...options }));
     }
-    return this.#stack.use(await startDaemon(this.path, [ONE_SERVER, ...flags], options));
+    return this.#stack.use(
+      await startDaemon({ directory: this.path, requires: "one server", flags, ...options }),
+    );
   }
 
   async connect({ url }: { url: string }): Promise<Client> {

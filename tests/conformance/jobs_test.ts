@@ -3,8 +3,8 @@ import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
 import { finishJob, startJob } from "../../client/typescript/job.ts";
 import { type Client, connect, type JobContext, type Lock } from "../../client/mod.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
+import { startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { RestPeer } from "../support/daemon/rest_peer.ts";
 
@@ -19,7 +19,7 @@ function test(name: string, body: (one: Client, other: Client) => Promise<void>)
       const memory = store === "test server" && stack.use(await createTestServer());
       const open = async (host: string) => {
         if (memory) return await memory.connect({ host });
-        const { url } = stack.use(await startDaemon(path));
+        const { url } = stack.use(await startDaemon({ directory: path }));
         return stack.use(await connect(url, { host }));
       };
       await body(await open("app1"), await open("app2"));
@@ -172,8 +172,7 @@ test(
 );
 
 Deno.test("[H-60] [H-61] [H-62] a job runs over HTTP, shows its error, and can be paused", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const headers = {
     "content-type": "application/json",
     "distrilock-key": "0123456789abcdef0123456789abcdef",
@@ -196,8 +195,7 @@ Deno.test("[H-60] [H-61] [H-62] a job runs over HTTP, shows its error, and can b
 });
 
 Deno.test("[P-151] [H-47] delayed copies of an HTTP start and finish do not affect the next period", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const rest = new RestPeer(daemon);
   const thisPeriod = { every: "1m", now: Date.now() };
   const nextPeriod = { every: "1m", now: thisPeriod.now + 60_000 };
@@ -246,10 +244,11 @@ Deno.test("[P-108] jobs are listed in pages, under the client's prefix", async (
 });
 
 Deno.test("[P-101] [P-108] jobs have a quota, and permissions apply", async () => {
-  using directory = temporaryDirectory();
-  const keys = `${directory.path}/keys`;
-  writeAccessKeys(keys, { root: "read,acquire,break:*", anonymous: "read,acquire:a/*" });
-  await using daemon = await startDaemon(directory.path, [ONE_SERVER, "--access-keys", keys, "--jobs-max=2"]);
+  await using daemon = await startDaemon({
+    accessKeys: { root: "read,acquire,break:*", anonymous: "read,acquire:a/*" },
+    requires: "one server",
+    flags: ["--jobs-max=2"],
+  });
   await using root = await connect(daemon.url, { accessKey: testAccessKey("root") });
   await using guest = await connect(daemon.url);
   for (const name of ["a/1", "secret"]) await root.once(name, YEARLY, work);
@@ -270,10 +269,10 @@ Deno.test("[P-101] [P-108] jobs have a quota, and permissions apply", async () =
 Deno.test("the documented Prometheus key receives the metrics that the job alerts use", async () => {
   const reference = Deno.readTextFileSync(new URL("../../docs/reference/metrics.md", import.meta.url));
   const [, prometheus = ""] = /access-key new prometheus '(.+)'/.exec(reference) ?? [];
-  using directory = temporaryDirectory();
-  const keys = `${directory.path}/keys`;
-  writeAccessKeys(keys, { prometheus, anonymous: "acquire:*" });
-  await using daemon = await startDaemon(directory.path, [ONE_SERVER, "--access-keys", keys]);
+  await using daemon = await startDaemon({
+    accessKeys: { prometheus, anonymous: "acquire:*" },
+    requires: "one server",
+  });
   await using client = await connect(daemon.url);
   await client.once("nightly", YEARLY, work);
   const headers = { authorization: `Bearer ${testAccessKey("prometheus")}` };

@@ -135,11 +135,11 @@ testRest("[H-67] a conversion or value without a version is refused with the cur
 
 Deno.test("[P-147] [I-22] a version survives a restart", async () => {
   using directory = temporaryDirectory();
-  await using first = await startDaemon(directory.path);
+  await using first = await startDaemon({ directory: directory.path });
   const grant = await new RestPeer(first).acquire({ name: "a", ttl: HOUR_MS });
   const ignored = await requestsFor(new RestPeer(first), grant).renew({ ttl: MINUTE_MS });
   await first[Symbol.asyncDispose]();
-  await using second = await startDaemon(directory.path);
+  await using second = await startDaemon({ directory: directory.path });
   const lock = requestsFor(new RestPeer(second), grant);
   const late = await lock.renew({ ttl: 100, version: grant.version });
   deepEqual(codeOf(late), STALE_VERSION);
@@ -155,14 +155,14 @@ for (const ending of ["release", "break", "restart and break"]) {
     const now = () => (Date.now() - startMs) / 20;
     const options = { clock: { now, wallMs: () => startMs + now() } };
     await using daemons = new AsyncDisposableStack();
-    let daemon = daemons.use(await startDaemon(directory.path, [], options));
+    let daemon = daemons.use(await startDaemon({ directory: directory.path, ...options }));
     const grant = await new RestPeer(daemon).acquire({ name: "a", ttl: HOUR_MS }, CHOSEN_KEY);
     await using native = await connectRaw(daemon, "tcp");
     let { version } = grant;
     for (let id = 2; id < 500; id++) ({ version } = await native.request({ id, op: "renewLease", key: KEY }));
     if (ending === "restart and break") {
       await daemon[Symbol.asyncDispose]();
-      daemon = daemons.use(await startDaemon(directory.path, [], options));
+      daemon = daemons.use(await startDaemon({ directory: directory.path, ...options }));
     }
     const peer = new RestPeer(daemon);
     const { token } = await requestsFor(peer, grant).state();
@@ -189,7 +189,7 @@ for (const route of ["DELETE /v1/lease", "POST /v1/lease/cancel"]) {
     Deno.test(`[P-148] [H-66] [I-22] ${when}${route} needs the token only for a chosen key`, async () => {
       using directory = temporaryDirectory();
       await using daemons = new AsyncDisposableStack();
-      const first = daemons.use(await startDaemon(directory.path));
+      const first = daemons.use(await startDaemon({ directory: directory.path }));
       let peer = new RestPeer(first);
       await using native = await connectRaw(first, "tcp");
       const chosen = await peer.acquire({ name: "chosen" }, CHOSEN_KEY);
@@ -199,7 +199,7 @@ for (const route of ["DELETE /v1/lease", "POST /v1/lease/cancel"]) {
       await native.request({ id: 2, ...LEASE, ...declared, keyGenerated: true });
       if (restarts) {
         await first[Symbol.asyncDispose]();
-        peer = new RestPeer(daemons.use(await startDaemon(directory.path)));
+        peer = new RestPeer(daemons.use(await startDaemon({ directory: directory.path })));
       }
 
       const refused = await peer.request(route, CHOSEN_KEY);
@@ -297,7 +297,7 @@ testRest("[H-23] requests under /v1/lease are served at the connection limit", a
   equal(await statusOf("POST /v1/lease/renew"), 200);
   equal(await statusOf(`DELETE /v1/lease?token=${token}`), 200);
   equal(await statusOf("POST /v1/lease/cancel"), 404);
-}, ["--connections-max", "3"]);
+}, { flags: ["--connections-max", "3"] });
 
 // Several callers with one key
 

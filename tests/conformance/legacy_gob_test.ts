@@ -3,10 +3,9 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { Libc } from "../../ffi/libc.ts";
 import { GobDecoder, GobEncoder } from "../../server/api/compat/original.ts";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startDaemon } from "../support/daemon/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/daemon/raw_web_socket.ts";
-import { writeAccessKeys } from "../support/daemon/access_keys.ts";
 import { joinBytes, readVectors } from "./vectors.ts";
 import { withLimit } from "../support/daemon/limits.ts";
 
@@ -116,8 +115,7 @@ async function readCount(socket: Deno.TcpConn, count: number): Promise<Uint8Arra
 
 for (const feed of ["whole", "byte by byte"] as const) {
   Deno.test(`[L-13] a gob client can lock over TCP (${feed})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path);
+    await using daemon = await startDaemon();
     using socket = await Deno.connect({ port: daemon.tcpPort });
     socket.setNoDelay(true);
     const bytes = bytesOf(SESSION);
@@ -129,8 +127,7 @@ for (const feed of ["whole", "byte by byte"] as const) {
 }
 
 Deno.test("[L-13] gob is detected on TCP regardless of the Go release", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using socket = await Deno.connect({ port: daemon.tcpPort });
   const vector = VECTORS.find(({ name }) => name === "an acquire as Go 1.26 writes it")!;
   await socket.write(bytesOf(vector));
@@ -139,8 +136,7 @@ Deno.test("[L-13] gob is detected on TCP regardless of the Go release", async ()
 });
 
 Deno.test("[P-89] a gob client on the HTTP port gets a gob error naming the correct port", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [ONE_SERVER]);
+  await using daemon = await startDaemon({ requires: "one server" });
   using socket = await Deno.connect({ port: daemon.httpPort });
   await socket.write(bytesOf(SESSION));
   const Reason = `This port speaks HTTP/1.1. TCP clients are served on port ${daemon.tcpPort}.`;
@@ -150,8 +146,7 @@ Deno.test("[P-89] a gob client on the HTTP port gets a gob error naming the corr
 });
 
 Deno.test("[L-13] a WebSocket responds in the encoding of each request, gob or JSON", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using peer = await RawWebSocket.connect(daemon, "/distrilock");
   // Each message is a stream of its own.
   const payload = bytesOf(VECTORS.find(({ name }) => name === "the longest lock name")!);
@@ -169,8 +164,7 @@ Deno.test("[L-13] a WebSocket responds in the encoding of each request, gob or J
 });
 
 Deno.test("[L-14] a binary frame with several requests closes the connection without being executed", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const one = bytesOf(VECTORS.find(({ name }) => name === "the longest lock name")!);
   const definition = one.subarray(0, one[0]! + 1);
   const frames = {
@@ -187,8 +181,7 @@ Deno.test("[L-14] a binary frame with several requests closes the connection wit
 });
 
 Deno.test("[L-14] an invalid gob stream gets a bad request response and is closed", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using socket = await Deno.connect({ port: daemon.tcpPort });
   await socket.write(Uint8Array.of(3, 0xff, 0x82, 0));
   const Reason = "Invalid gob message: expected a distrilock 0.1 LockRequest.";
@@ -204,15 +197,7 @@ for (
   })
 ) {
   Deno.test(`[L-15] a gob client on TCP has anonymous permissions when ${who} may connect without an access key`, async () => {
-    using directory = temporaryDirectory();
-    using files = temporaryDirectory();
-    const path = `${files.path}/access-keys`;
-    writeAccessKeys(path, rules as Record<string, string>);
-    await using daemon = await startDaemon(directory.path, [
-      "--access-keys",
-      path,
-      withLimit("refusalPauseMs", 1),
-    ]);
+    await using daemon = await startDaemon({ accessKeys: rules as Record<string, string> });
     using socket = await Deno.connect({ port: daemon.tcpPort });
     await socket.write(bytesOf(SESSION));
     const expected = sessionResponses();
@@ -232,12 +217,8 @@ for (
   })
 ) {
   Deno.test(`[L-15] [P-12] an unauthenticated gob client cannot keep its TCP connection open by ${what}`, async () => {
-    using directory = temporaryDirectory();
-    using files = temporaryDirectory();
-    const path = `${files.path}/access-keys`;
-    writeAccessKeys(path, { app: "acquire:*" });
-    const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1), withLimit("helloTimeoutMs", 200)];
-    await using daemon = await startDaemon(directory.path, flags);
+    const flags = [withLimit("helloTimeoutMs", 200)];
+    await using daemon = await startDaemon({ accessKeys: { app: "acquire:*" }, flags });
     using socket = await Deno.connect({ port: daemon.tcpPort });
     await socket.write(sent);
     const bytes = await within("the end of the connection", readCount(socket, 4_096));
@@ -274,8 +255,7 @@ function userTimeouts(port: number): number[] {
 }
 
 Deno.test("[L-16] both ports send TCP keepalives within 30 s and drop unresponsive peers after 60 s", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using tcp = await Deno.connect({ port: daemon.tcpPort });
   await tcp.write(bytesOf(SESSION));
   await readCount(tcp, 1);
@@ -291,8 +271,7 @@ Deno.test("[L-16] both ports send TCP keepalives within 30 s and drop unresponsi
 });
 
 Deno.test("[L-10] [P-13] a WebSocket that disconnects while its upgrade is queued is closed", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const upgrade = new TextEncoder().encode(
     "GET /distrilock HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n" +
       "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n",

@@ -1,12 +1,7 @@
 // The rules of docs/internals/compatibility.md section 2, over real WebSockets against a real daemon.
 import { deepEqual, equal } from "node:assert/strict";
 import { COMMAND, REASON, RESULT } from "../../server/api/compat/original.ts";
-import {
-  type DaemonAddress,
-  startDaemon,
-  temporaryDirectory,
-  WITH_LOCK_FILES,
-} from "../support/daemon/daemon.ts";
+import { type DaemonAddress, startDaemon } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { lockedFiles } from "../support/daemon/kernel_locks.ts";
 import { connectRaw } from "../support/daemon/raw_peer.ts";
@@ -33,27 +28,23 @@ async function send(
 }
 
 Deno.test("[L-1] a binary frame closes the connection with 1003 and no response", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using peer = await connectTo(daemon);
   await peer.write(webSocketBytes({ opcode: OPCODE.binary, payload: Uint8Array.of(3, 1, 2, 3) }));
   deepEqual(await peer.receiveAll(), { messages: [], status: 1003 });
 });
 
 Deno.test("[L-1] /distrilock accepts only WebSockets", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/distrilock`);
   equal(response.status, 426);
   await response.body?.cancel();
 });
 
 Deno.test("[L-1] a peer may stay idle indefinitely, even before its first request", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [
-    withLimit("helloTimeoutMs", 50),
-    withLimit("textSilenceMs", 50),
-  ]);
+  await using daemon = await startDaemon({
+    flags: [withLimit("helloTimeoutMs", 50), withLimit("textSilenceMs", 50)],
+  });
   using peer = await connectTo(daemon);
   using unauthenticated = await RawWebSocket.connect(daemon);
   // Once a native peer that connected later is dropped, the timeout has passed for both.
@@ -62,12 +53,9 @@ Deno.test("[L-1] a peer may stay idle indefinitely, even before its first reques
 });
 
 Deno.test("[L-10] a busy peer that ignores pings keeps its lock", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [
-    "--heartbeat",
-    "200ms",
-    withLimit("requestTimeoutMs", 1_000),
-  ]);
+  await using daemon = await startDaemon({
+    flags: ["--heartbeat", "200ms", withLimit("requestTimeoutMs", 1_000)],
+  });
   using peer = await connectTo(daemon);
   equal((await send(peer, COMMAND.acquire, "a")).Result, RESULT.success);
   await using native = await connectRaw(daemon, "tcp");
@@ -79,12 +67,9 @@ Deno.test("[L-10] a busy peer that ignores pings keeps its lock", async () => {
 });
 
 Deno.test("a silent native WebSocket peer keeps its lock as long as --heartbeat allows", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [
-    "--heartbeat",
-    "1m",
-    withLimit("requestTimeoutMs", 1_000),
-  ]);
+  await using daemon = await startDaemon({
+    flags: ["--heartbeat", "1m", withLimit("requestTimeoutMs", 1_000)],
+  });
   using peer = await RawWebSocket.connect(daemon, "/v1/ws");
   const isDone = async (request: object) => {
     await peer.sendText(JSON.stringify(request));
@@ -98,25 +83,23 @@ Deno.test("a silent native WebSocket peer keeps its lock as long as --heartbeat 
 });
 
 Deno.test("[L-5] locks are stored in <name>.lck, including the names . and ..", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [WITH_LOCK_FILES]);
+  await using daemon = await startDaemon({ requires: "lock files" });
   using peer = await connectTo(daemon);
   for (const name of ["nightly", "A-b_c.9", ".", ".."]) {
     equal((await send(peer, COMMAND.acquire, name)).Result, RESULT.success);
   }
   const files = await eventually("four files are locked", () => {
-    const locked = lockedFiles(directory.path);
+    const locked = lockedFiles(daemon.directory);
     return locked.length === 4 && locked;
   });
   deepEqual(files.sort(), ["...lck", "..lck", "A-b_c.9.lck", "nightly.lck"]);
 });
 
 Deno.test("[L-6] a stale lock file is not a lock, whatever it contains", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using peer = await connectTo(daemon);
   for (const [name, text] of [["empty", ""], ["pid", "4711\n"], ["noise", "\0\xff".repeat(5_000)]] as const) {
-    Deno.writeTextFileSync(`${directory.path}/${name}.lck`, text);
+    Deno.writeTextFileSync(`${daemon.directory}/${name}.lck`, text);
     deepEqual(await send(peer, COMMAND.peek, name), { Result: RESULT.success, Reason: "", IsLocked: false });
     deepEqual(await send(peer, COMMAND.release, name), {
       Result: RESULT.failed,
@@ -132,9 +115,8 @@ Deno.test("[L-6] a stale lock file is not a lock, whatever it contains", async (
 });
 
 Deno.test("[L-7] a lock held at another daemon is reported as held by a different process", async () => {
-  using directory = temporaryDirectory();
-  await using one = await startDaemon(directory.path);
-  await using two = await startDaemon(directory.path);
+  await using one = await startDaemon();
+  await using two = await startDaemon({ directory: one.directory });
   using holder = await connectTo(one);
   using peer = await connectTo(two);
   equal((await send(holder, COMMAND.acquire, "a")).Result, RESULT.success);
@@ -149,11 +131,10 @@ Deno.test("[L-7] a lock held at another daemon is reported as held by a differen
 });
 
 Deno.test("[L-9] [L-10] verify fails after the lock file is removed, does not reacquire, and disconnects", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [WITH_LOCK_FILES]);
+  await using daemon = await startDaemon({ requires: "lock files" });
   using peer = await connectTo(daemon);
   equal((await send(peer, COMMAND.acquire, "a")).Result, RESULT.success);
-  Deno.removeSync(`${directory.path}/a.lck`);
+  Deno.removeSync(`${daemon.directory}/a.lck`);
   const lost = { Result: RESULT.failed, Reason: REASON.notFound, IsLocked: false };
   deepEqual(await send(peer, COMMAND.verify, "a"), lost);
   deepEqual(await peer.receiveAll(), { messages: [], status: 1008 });

@@ -3,26 +3,17 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import fc from "fast-check";
 import { type Client, connect } from "../../client/mod.ts";
 import { ANY_NAME, AWKWARD_NAMES } from "../support/any_text.ts";
-import {
-  startDaemon,
-  type StartedDaemon,
-  startOnEtcd,
-  temporaryDirectory,
-} from "../support/daemon/daemon.ts";
+import { startDaemon, startOnEtcd } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { RestPeer } from "../support/daemon/rest_peer.ts";
 
-const STORES: Record<string, (directory: string) => Promise<StartedDaemon>> = {
-  directory: (directory) => startDaemon(directory),
-  etcd: () => startOnEtcd(),
-};
+const STORES = { directory: startDaemon, etcd: startOnEtcd };
 
 const listed = (client: Client) => Array.fromAsync(client.list(), ({ name }) => name);
 
 for (const [store, start] of Object.entries(STORES)) {
   Deno.test(`[P-20] [H-12] names are locked, listed and inspected as given (${store})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await start(directory.path);
+    await using daemon = await start();
     await using client = await connect(daemon.url);
     const rest = new RestPeer(daemon);
     for (const name of AWKWARD_NAMES) {
@@ -43,8 +34,7 @@ for (const [store, start] of Object.entries(STORES)) {
   });
 
   Deno.test(`[P-20] a name conflicts only with itself, never with an internal name (${store})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await start(directory.path);
+    await using daemon = await start();
     await using client = await connect(daemon.url);
     await client.acquire("api", { slots: 2, take: 2 });
     deepEqual([...(await client.acquire("/srv/www", { tree: true })).tokens.keys()], ["/srv/www"]);
@@ -64,9 +54,8 @@ for (const [store, start] of Object.entries(STORES)) {
 }
 
 Deno.test("[P-20] daemons on one directory agree on names, and show the holder of a long path", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemon(directory.path);
-  await using second = await startDaemon(directory.path);
+  await using first = await startDaemon();
+  await using second = await startDaemon({ directory: first.directory });
   await using one = await connect(first.url);
   await using other = await connect(second.url);
   for (const name of AWKWARD_NAMES) {
@@ -79,8 +68,7 @@ Deno.test("[P-20] daemons on one directory agree on names, and show the holder o
 });
 
 Deno.test("a client's prefix is added to the names it sends and removed from those it receives", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using plain = await connect(daemon.url);
   await using shop = await connect(daemon.url, { prefix: "shop/", name: "shop/1" });
   await using events = shop.watch("");

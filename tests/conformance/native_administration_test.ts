@@ -3,7 +3,6 @@ import { deepEqual, doesNotMatch, equal, match, notEqual, ok } from "node:assert
 import { eventually } from "../support/eventually.ts";
 import { openResumable, resumeSession, untilDetached } from "../support/daemon/resumable_sessions.ts";
 import type { RawMessage, RawPeer } from "../support/daemon/raw_peer.ts";
-import { ONE_SERVER } from "../support/daemon/daemon.ts";
 import { rule } from "../support/daemon/protocol_fixture.ts";
 
 rule("[P-46] sessions returns a paginated list of sessions", async ({ connect, transport }) => {
@@ -89,7 +88,7 @@ rule("[P-48] status reports the daemon's state", async ({ connect, directory }) 
     draining: false,
     counts: { connections: 2, sessions: 2, detached: 0, locks: 1, waiters: 1 },
   });
-}, [ONE_SERVER]);
+}, { requires: "one server" });
 
 rule(
   "[P-49] [P-51] drain shuts the daemon down but lets a disconnected holder resume",
@@ -116,7 +115,7 @@ rule(
     for (const left of [admin, again.peer]) left.end();
     await eventually("the daemon has closed its TCP port", () => isRefused(address.tcpPort));
   },
-  [ONE_SERVER],
+  { requires: "one server" },
 );
 
 rule("[P-51] a waiter receives the drain notice before its request is refused", async ({ connect }) => {

@@ -1,8 +1,8 @@
 // The rules of docs/internals/protocol.md for leases, over real sockets.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
-import { GUARANTEE, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
+import { GUARANTEE, startDaemon } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw, type RawPeer } from "../support/daemon/raw_peer.ts";
 import { rule } from "../support/daemon/protocol_fixture.ts";
@@ -102,7 +102,7 @@ rule("[P-112] leases count towards locksMax", async ({ connect }) => {
   equal((await peer.request({ id: 2, ...LEASE })).ok, true);
   equal((await peer.request({ id: 3, ...LEASE, name: "b" })).error.code, "LIMIT");
   equal((await peer.request({ id: 4, ...LEASE })).ok, true, "a repeated request needs no capacity");
-}, ["--locks-max", "1"]);
+}, { flags: ["--locks-max", "1"] });
 
 rule("[P-112] a key is neither listed nor stored", async ({ connect, directory }) => {
   const peer = await connect();
@@ -115,7 +115,7 @@ rule("[P-112] a key is neither listed nor stored", async ({ connect, directory }
 });
 
 rule("[P-112] another daemon on the directory serves the lease", async (fixture) => {
-  await using other = await startDaemon(fixture.directory);
+  await using other = await startDaemon({ directory: fixture.directory });
   await using elsewhere = await connectRaw(other, "tcp");
   const { token } = await (await fixture.connect()).request({ id: 2, ...LEASE });
   equal((await elsewhere.request({ id: 2, op: "releaseLease", key: KEY, token })).ok, true);
@@ -123,10 +123,7 @@ rule("[P-112] another daemon on the directory serves the lease", async (fixture)
 });
 
 Deno.test("[P-81] [P-111] [P-112] permissions and subjects apply to leases and to supersede", async () => {
-  using directory = temporaryDirectory();
-  const keys = `${directory.path}/access-keys`;
-  writeAccessKeys(keys, { ana: "read,acquire:*", bob: "read,acquire:a" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", keys]);
+  await using daemon = await startDaemon({ accessKeys: { ana: "read,acquire:*", bob: "read,acquire:a" } });
   await using ana = await connectRaw(daemon, "tcp", { hello: false });
   await using bob = await connectRaw(daemon, "tcp", { hello: false });
   await ana.request({ id: 1, op: "hello", version: 1, accessKey: testAccessKey("ana") });

@@ -2,7 +2,7 @@
 // run against real daemons, over both transports or with one and two daemons.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { LOCK_NAME_BYTES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startDaemon, startOnEtcd } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../support/daemon/raw_peer.ts";
@@ -23,8 +23,7 @@ rule("[P-100] a minimum hold keeps the name locked, and others see its deadline"
 /** Runs a test with two peers on one daemon, and with one peer on each of two etcd daemons. */
 function testTwoPeers(title: string, run: (one: RawPeer, other: RawPeer) => Promise<void>): void {
   Deno.test(`${title} (one daemon)`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path);
+    await using daemon = await startDaemon();
     await using one = await connectRaw(daemon, "tcp");
     await using other = await connectRaw(daemon, "tcp");
     await run(one, other);
@@ -236,7 +235,7 @@ rule("[P-29] [P-104] a request for one of 1,000 slots counts once towards limits
   for (const id of [2, 3, 4, 5]) ok((await peer.request({ id, ...acquire, take: 250 })).ok);
   equal((await peer.request({ id: 6, ...acquire, wait: 1 })).error.code, "TIMEOUT");
   equal((await peer.request({ id: 7, op: "who", name: "api" })).held.length, 1_000);
-}, ["--locks-per-session-max", "5"]);
+}, { flags: ["--locks-per-session-max", "5"] });
 
 rule("[P-3] [P-32] a request can have 256 names of the maximum length", async ({ connect }) => {
   const names = Array.from({ length: 256 }, (_, index) => `${index}`.padEnd(LOCK_NAME_BYTES_MAX, "n"));

@@ -5,7 +5,6 @@ import { MODES } from "../../client/protocol/modes.ts";
 import { within } from "../support/eventually.ts";
 import type { RawMessage, RawPeer } from "../support/daemon/raw_peer.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
-import { WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
 import { LIBC } from "../support/daemon/store_fixture.ts";
 import { rule } from "../support/daemon/protocol_fixture.ts";
 
@@ -176,7 +175,7 @@ rule(
     ok((await other.request({ id: 3, op: "acquire", name: "a" })).token > token);
     equal((await other.request({ id: 4, op: "who", name: "b" })).heldCount, 1);
   },
-  [WITH_LOCK_FILES],
+  { requires: "lock files" },
 );
 
 rule("[P-70] every error has a documented code and a readable message", async ({ connect }) => {
@@ -197,4 +196,4 @@ rule("[P-70] every error has a documented code and a readable message", async ({
     equal(response.error.code, code);
     ok(isErrorCode(response.error.code) && /^[A-Z].+\.$/.test(response.error.message));
   }
-}, ["--locks-per-session-max", "1"]);
+}, { flags: ["--locks-per-session-max", "1"] });

@@ -132,7 +132,7 @@ rule("[P-15] a session without locks also expires after its grace period", async
     return sessions.length === 1;
   });
   // No other deadline wakes the daemon.
-}, [withLimit("helloTimeoutMs", 3_600_000), "--heartbeat", "0ms"]);
+}, { flags: [withLimit("helloTimeoutMs", 3_600_000), "--heartbeat", "0ms"] });
 
 rule(
   "[P-15] an unknown session and a wrong secret get the same error and change nothing",
@@ -191,7 +191,7 @@ rule(
     await untilDetached(watcher, two.hello.session, 200);
     equal((await resumeSession(connect, one.resume)).hello.resumed, true);
   },
-  [withLimit("detachedSessionsMax", 1)],
+  { flags: [withLimit("detachedSessionsMax", 1)] },
 );
 
 rule("[P-16] [P-54] a resume takes over from a connection that still appears open", async ({ connect }) => {
@@ -253,13 +253,13 @@ rule(
     // By [P-13], the lock passes to the waiter that kept sending heartbeats.
     equal((await alive)?.ok, true);
   },
-  ["--heartbeat", "100ms"],
+  { flags: ["--heartbeat", "100ms"] },
 );
 
 rule("[P-17] a silent peer is pinged within half of its grace period", async ({ connect }) => {
   const { peer } = await openResumable(connect, 200);
   deepEqual(await peer.receive(), { push: "ping" });
-}, ["--heartbeat", "1h"]);
+}, { flags: ["--heartbeat", "1h"] });
 
 rule(
   "[P-17] a silent peer with a grace period loses its connection but not its session",
@@ -269,7 +269,7 @@ rule(
     while (await peer.receive());
     equal((await resumeSession(connect, resume)).hello.locks.length, 1);
   },
-  ["--heartbeat", "50ms"],
+  { flags: ["--heartbeat", "50ms"] },
 );
 
 rule(

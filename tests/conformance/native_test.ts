@@ -61,7 +61,7 @@ rule("[P-12] a connection without hello is closed with TIMEOUT", async ({ connec
   const peer = await connect({ hello: false });
   equal((await peer.receive()).error.code, "TIMEOUT");
   equal(await peer.receive(), undefined);
-}, [withLimit("helloTimeoutMs", 50)]);
+}, { flags: [withLimit("helloTimeoutMs", 50)] });
 
 rule(
   "[P-13] a disconnect releases locks and cancels waits immediately",
@@ -221,7 +221,7 @@ rule("[P-61] a connection over the limit is closed with LIMIT", async ({ connect
   const peer = await connect({ hello: false });
   equal((await peer.request({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
   equal(await peer.receive(), undefined);
-}, ["--connections-max", "1"]);
+}, { flags: ["--connections-max", "1"] });
 
 rule(
   "[I-11] [P-29] locks and waits over the limits are refused without affecting existing ones",
@@ -245,5 +245,5 @@ rule(
     await holder.request({ id: 6, op: "release", lock: 2 });
     equal((await peer.receive()).lock, 2);
   },
-  ["--locks-per-session-max", "3"],
+  { flags: ["--locks-per-session-max", "3"] },
 );

@@ -1,6 +1,6 @@
 // Value blocks, verify, and holders at other daemons, over both transports, against real daemons.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { startDaemon, startOnEtcd, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
+import { startDaemon, startOnEtcd } from "../support/daemon/daemon.ts";
 import { connectRaw } from "../support/daemon/raw_peer.ts";
 import { rule } from "../support/daemon/protocol_fixture.ts";
 
@@ -14,7 +14,7 @@ rule(
     const value = { text: "\ufeffpage 7 – done", valid: true };
     deepEqual((await reader.request({ id: 2, op: "acquire", name: "a", mode: "CR" })).value, value);
     await reader.request({ id: 3, op: "release", lock: 2 });
-    await using other = await startDaemon(fixture.directory);
+    await using other = await startDaemon({ directory: fixture.directory });
     await using peer = await connectRaw(other, fixture.transport);
     const grant = await peer.request({ id: 2, op: "acquire", names: ["b", "a"], mode: "PR" });
     deepEqual([grant.value, grant.all[1]?.value], [value, undefined]);
@@ -69,7 +69,7 @@ rule(
     equal((await peer.request({ id: 5, op: "verify", lock: 2 })).error.code, "NOT_HELD");
     equal((await peer.request({ id: 6, op: "who", name: "a" })).heldCount, 0);
   },
-  [WITH_LOCK_FILES],
+  { requires: "lock files" },
 );
 
 rule(
@@ -89,7 +89,7 @@ rule(
 
 rule("[P-40] who and BUSY name a holder at another daemon", async (fixture) => {
   const peer = await fixture.connect();
-  await using other = await startDaemon(fixture.directory);
+  await using other = await startDaemon({ directory: fixture.directory });
   await using holder = await connectRaw(other, fixture.transport, { name: "elsewhere" });
   const { token } = await holder.request({ id: 2, op: "acquire", name: "a", reason: "rebill" });
   const { external, held: [party] } = await peer.request({ id: 2, op: "who", name: "a" });
@@ -112,8 +112,7 @@ const FINAL_REQUESTS = {
 for (const store of ["a directory", "etcd"]) {
   for (const [what, [params, requests, found]] of Object.entries(FINAL_REQUESTS)) {
     Deno.test(`[P-15] [P-30] a bye drops no request that was sent before it: ${what} (${store})`, async () => {
-      using directory = temporaryDirectory();
-      await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
+      await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon());
       await using first = await connectRaw(daemon, "tcp");
       await using next = await connectRaw(daemon, "tcp");
       await first.request({ id: 2, op: "acquire", name: "a", ...params });

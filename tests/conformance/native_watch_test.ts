@@ -93,7 +93,7 @@ rule(
     await watcher.request({ id: 11, op: "cancel", request: 9 });
     equal((await watcher.request({ id: 12, op: "watch", prefix: "y" })).ok, true);
   },
-  [withLimit("watchesPerSessionMax", 2)],
+  { flags: [withLimit("watchesPerSessionMax", 2)] },
 );
 
 rule(
@@ -123,7 +123,7 @@ rule(
     const after: RawMessage = await within("the first event after the resync", watcher.receive());
     deepEqual([after.seq, after.event, after.name], [seq + 1, "granted", "after"]);
   },
-  [withLimit("outputBytesMax", 65_536)],
+  { flags: [withLimit("outputBytesMax", 65_536)] },
 );
 
 rule("[P-87] a response follows the events that led to it", async ({ connect }) => {

@@ -1,10 +1,9 @@
 // Permissions over HTTP: REST, event streams and DoubleDutch against a daemon with an access key file.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startDaemon } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { type RestBody, type RestOptions, RestPeer, type RestResponse } from "../support/daemon/rest_peer.ts";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
-import { withLimit } from "../support/daemon/limits.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
 
 interface AuthFixture {
   readonly port: number;
@@ -27,12 +26,7 @@ function testWithAccessKeys(
   flags: readonly string[] = [],
 ): void {
   Deno.test(name, async () => {
-    using directory = temporaryDirectory();
-    using files = temporaryDirectory();
-    const path = `${files.path}/access-keys`;
-    writeAccessKeys(path, RULES);
-    const own = ["--access-keys", path, withLimit("refusalPauseMs", 1)];
-    await using daemon = await startDaemon(directory.path, [...own, ...flags]);
+    await using daemon = await startDaemon({ accessKeys: RULES, flags });
     const peer = new RestPeer(daemon);
     const headersOf = (subject?: string): Record<string, string> =>
       subject === undefined ? {} : { authorization: `Bearer ${testAccessKey(subject)}` };
@@ -45,8 +39,7 @@ function testWithAccessKeys(
       as: (subject) => (line, options) => peer.request(line, optionsOf(subject, options)),
       open: (subject, line, options) => peer.open(line, optionsOf(subject, options)),
       replace: async (rulesOf) => {
-        writeAccessKeys(path, rulesOf);
-        await daemon.daemon.reloads.get("access-keys")?.();
+        await daemon.replaceAccessKeys(rulesOf);
       },
     });
   });

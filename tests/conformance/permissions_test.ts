@@ -1,10 +1,10 @@
 // Permissions (docs/internals/protocol.md section 7) against a daemon with an access key file, over both
 // transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { type DaemonAddress, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { type DaemonAddress, startDaemon } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { connectRaw, type RawMessage, type RawPeer, TRANSPORTS } from "../support/daemon/raw_peer.ts";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { withLimit } from "../support/daemon/limits.ts";
 
 interface AuthFixture {
@@ -28,21 +28,12 @@ function testWithAccessKeys(
 ) {
   for (const transport of TRANSPORTS) {
     Deno.test(`${name} (${transport})`, async () => {
-      using directory = temporaryDirectory();
-      using files = temporaryDirectory();
-      const path = `${files.path}/access-keys`;
-      writeAccessKeys(path, rules);
-      await using daemon = await startDaemon(directory.path, [
-        "--access-keys",
-        path,
-        withLimit("refusalPauseMs", 5),
-      ]);
+      await using daemon = await startDaemon({ accessKeys: rules, flags: [withLimit("refusalPauseMs", 5)] });
       await using peers = new AsyncDisposableStack();
       await run({
         address: daemon,
         replace: async (rulesOf) => {
-          writeAccessKeys(path, rulesOf);
-          await daemon.daemon.reloads.get("access-keys")?.();
+          await daemon.replaceAccessKeys(rulesOf);
         },
         connectAs: async (subject, more = {}) => {
           const peer = peers.use(await connectRaw(daemon, transport, { hello: false }));

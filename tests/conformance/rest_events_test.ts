@@ -1,6 +1,5 @@
 // The rules of docs/internals/http.md section 5: events, over real sockets against a real daemon.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { ONE_SERVER } from "../support/daemon/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { readToEnd } from "../support/faults/hostile_input.ts";
 import { connectRaw } from "../support/daemon/raw_peer.ts";
@@ -180,7 +179,7 @@ testRest(
     await using events = await openEvents(peer, "?prefix=a", after(own.replace(/\d+$/, "1")));
     deepEqual([await events.nextLockEvent(), await events.nextLockEvent()], ["granted a2", "granted a3"]);
   },
-  [withLimit("eventReplayMax", 2)],
+  { flags: [withLimit("eventReplayMax", 2)] },
 );
 
 testRest("[H-16] events are retained no longer than eventReplayMs", async (peer) => {
@@ -195,7 +194,7 @@ testRest("[H-16] events are retained no longer than eventReplayMs", async (peer)
   });
   await using events = await openEvents(peer, "", after(last));
   equal(await events.nextLockEvent(), "resync");
-}, [withLimit("eventReplayMs", 20)]);
+}, { flags: [withLimit("eventReplayMs", 20)] });
 
 testRest(
   "[H-7] [H-16] clients that disconnect right after their request leak nothing",
@@ -216,13 +215,13 @@ testRest(
       return body.sessions.length === 0;
     });
   },
-  [withLimit("eventReplayMs", 0)],
+  { flags: [withLimit("eventReplayMs", 0)] },
 );
 
 testRest("[H-17] an idle stream sends periodic keepalive comments", async (peer) => {
   await using events = await openEvents(peer);
   for (let beat = 0; beat < 3; beat++) equal((await events.next())?.comment, "");
-}, ["--heartbeat", "20ms"]);
+}, { flags: ["--heartbeat", "20ms"] });
 
 testSlowRest("[H-17] a slow reader is notified of a gap and uses bounded memory", async (peer, daemon) => {
   const slow = await openEvents(peer, "?prefix=a");
@@ -245,7 +244,7 @@ testSlowRest("[H-17] a slow reader is notified of a gap and uses bounded memory"
     isOver = (await slow.nextLockEvent()).startsWith("granted a-end");
   }
   await slow[Symbol.asyncDispose]();
-}, [withLimit("outputBytesMax", 65_536)]);
+}, { flags: [withLimit("outputBytesMax", 65_536)] });
 
 testSlowRest(
   "[H-17] [I-11] resuming a stream leaks nothing for a lagging reader",
@@ -277,7 +276,7 @@ testRest("[H-17] a long replay is truncated with a resync", async (peer) => {
   await using again = await openEvents(peer, "", after(lastId));
   let reported = 0;
   while (await again.nextLockEvent() !== "resync") ok(++reported < 100);
-}, [withLimit("outputBytesMax", 65_536)]);
+}, { flags: [withLimit("outputBytesMax", 65_536)] });
 
 testRest("[H-17] a client that never reads is disconnected", async (peer, daemon) => {
   using nonReader = await Deno.connect({ port: daemon.httpPort });
@@ -294,7 +293,7 @@ testRest("[H-17] a client that never reads is disconnected", async (peer, daemon
     }
     return await count() === 1;
   }, 30_000);
-}, [withLimit("outputBytesMax", 65_536), "--heartbeat", "20ms", withLimit("eventReplayMs", 0)]);
+}, { flags: [withLimit("outputBytesMax", 65_536), "--heartbeat", "20ms", withLimit("eventReplayMs", 0)] });
 
 testRest(
   "[H-18] a drain closes streams with a notice, and a kick with its reason",
@@ -310,7 +309,7 @@ testRest(
     equal(await events.nextLockEvent(), "draining");
     equal(await events.next(), undefined);
   },
-  [ONE_SERVER],
+  { requires: "one server" },
 );
 
 testRest(
@@ -327,7 +326,7 @@ testRest(
     while (await events.nextLockEvent() !== "draining") count++;
     ok(count >= 100, `${count} events`);
   },
-  [ONE_SERVER],
+  { requires: "one server" },
 );
 
 testRest("[H-20] disconnected streams are evicted to make room for a new one", async (peer) => {
@@ -344,7 +343,7 @@ testRest("[H-20] disconnected streams are evicted to make room for a new one", a
   equal((await peer.request("GET /v1/events", after(last))).status, 429);
   await peer.acquire({ name: "a" });
   deepEqual([await one.nextLockEvent(), await two.nextLockEvent()], ["granted a", "granted a"]);
-}, [withLimit("eventStreamsMax", 2)]);
+}, { flags: [withLimit("eventStreamsMax", 2)] });
 
 testRest(
   "[H-20] each of many concurrent stream requests starts or is refused",
@@ -365,5 +364,5 @@ testRest(
     }));
     deepEqual(ends.filter((end) => end !== "LIMIT"), ["retry:", "retry:"]);
   },
-  [withLimit("eventStreamsMax", 2)],
+  { flags: [withLimit("eventStreamsMax", 2)] },
 );

@@ -3,18 +3,17 @@
  *
  * @module
  */
-import { startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { type DaemonFixture, type DaemonFixtureOptions, startDaemon } from "../support/daemon/daemon.ts";
 import { RestPeer, type RestResponse } from "../support/daemon/rest_peer.ts";
 
 /** Registers a test that has its own daemon, on the store that `--store` selects. */
 export function testRest(
   name: string,
-  run: (peer: RestPeer, daemon: StartedDaemon) => Promise<void>,
-  flags: readonly string[] = [],
+  run: (peer: RestPeer, daemon: DaemonFixture) => Promise<void>,
+  options: DaemonFixtureOptions = {},
 ): void {
   Deno.test(name, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path, flags);
+    await using daemon = await startDaemon(options);
     await run(new RestPeer(daemon), daemon);
   });
 }

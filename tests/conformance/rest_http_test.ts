@@ -83,7 +83,7 @@ testRest("[H-1] a body must be JSON, declare its content type and fit the frame 
     equal(response.status, status, JSON.stringify([options.headers, response.body]));
     equal(response.headers.get("cache-control"), "no-store");
   }
-}, [withLimit("frameBytesMax", 4_096)]);
+}, { flags: [withLimit("frameBytesMax", 4_096)] });
 
 async function sendRaw({ httpPort }: DaemonAddress, text: string): Promise<string> {
   using socket = await Deno.connect({ port: httpPort });
@@ -102,12 +102,12 @@ const HEAD = "POST /v1/locks HTTP/1.1\r\nhost: localhost\r\ncontent-type: applic
 
 testRest("[H-1] a body that never arrives times out", async (_peer, daemon) => {
   match(await sendRaw(daemon, `${HEAD}content-length: 12\r\n\r\n{"na`), /^HTTP\/1.1 408 /);
-}, [withLimit("helloTimeoutMs", 50)]);
+}, { flags: [withLimit("helloTimeoutMs", 50)] });
 
 testRest("[H-1] a body without Content-Length is rejected at the size limit", async (_peer, daemon) => {
   const chunks = `1000\r\n${" ".repeat(4_096)}\r\n`.repeat(2);
   match(await sendRaw(daemon, `${HEAD}transfer-encoding: chunked\r\n\r\n${chunks}`), /^HTTP\/1.1 413 /);
-}, [withLimit("frameBytesMax", 4_096)]);
+}, { flags: [withLimit("frameBytesMax", 4_096)] });
 
 Deno.test("[H-2] every error code has its documented status and a problem document", () => {
   const statuses: Record<ErrorCode, number> = {
@@ -144,7 +144,7 @@ testRest("[H-2] a request over a limit responds with Retry-After", async (peer) 
   const refused = await peer.request(LOCKS, { body: { name: "a", wait: 60_000 } });
   deepEqual(codeOf(refused), [429, "LIMIT"]);
   equal(refused.headers.get("retry-after"), "1");
-}, ["--locks-max", "1"]);
+}, { flags: ["--locks-max", "1"] });
 
 testRest("[H-3] HTTP-level errors have their own statuses", async (peer) => {
   const cases: readonly [line: string, headers: Record<string, string>, status: number, allow?: string][] = [

@@ -128,7 +128,7 @@ testRest("[H-7] a wait is limited to httpWaitMsMax", async (peer) => {
     deepEqual(codeOf(refused), [400, "BAD_REQUEST"], "an excessive wait is not a retryable error");
     match(refused.body.detail, /httpWaitMsMax/);
   }
-}, [withLimit("httpWaitMsMax", 50)]);
+}, { flags: [withLimit("httpWaitMsMax", 50)] });
 
 testRest("[H-7] a client that disconnects leaves no waiter", async (peer) => {
   const grant = await peer.acquire({ name: "a" });

@@ -14,7 +14,7 @@ import { openHistory } from "../../server/history/open.ts";
 import { STATUS_OF } from "../../server/api/rest/problem.ts";
 import type { HttpContext } from "../../server/api/rest/context.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
-import { ONE_SERVER, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startDaemon } from "../support/daemon/daemon.ts";
 import {
   type RestBody,
   type RestGrant,
@@ -131,12 +131,11 @@ class ResponseValidator {
 }
 
 Deno.test("[H-19] responses match the documented schemas and statuses", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [
-    ONE_SERVER,
-    withLimit("httpWaitMsMax", 60_000),
-    withLimit("frameBytesMax", 4_096),
-  ], { openHistory });
+  await using daemon = await startDaemon({
+    requires: "one server",
+    flags: [withLimit("httpWaitMsMax", 60_000), withLimit("frameBytesMax", 4_096)],
+    openHistory,
+  });
   const peer = new RestPeer(daemon);
   const validator = new ResponseValidator(peer);
   await exerciseLockRoutes(validator);
@@ -146,7 +145,7 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
   await requestMissingResources(validator);
   await exerciseDrain(validator, peer);
   await daemon.daemon.stopped;
-  await using withoutHistory = await startDaemon(directory.path);
+  await using withoutHistory = await startDaemon({ directory: daemon.directory });
   const others = new ResponseValidator(new RestPeer(withoutHistory));
   for (const [id, line] of [["getHistory", "GET /v1/history"], ["getTop", "GET /v1/top"]] as const) {
     validator.statuses.get(id)!.add((await others.call(id, line)).status);

@@ -3,7 +3,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { once } from "node:events";
 import { request } from "node:http";
 import { json } from "node:stream/consumers";
-import { ONE_SERVER, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
+import { startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { connectRaw } from "../support/daemon/raw_peer.ts";
 import { RestPeer, type RestResponse } from "../support/daemon/rest_peer.ts";
 import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
@@ -113,7 +113,7 @@ testRest("[H-9] idempotency keys of ended locks are evicted oldest first", async
       .status,
     404,
   );
-}, [withLimit("idempotencyKeysMax", 2)]);
+}, { flags: [withLimit("idempotencyKeysMax", 2)] });
 
 testRest("[H-10] locks with one key share a session, in which deadlocks are detected", async (peer) => {
   const a = await peer.acquire({ name: "a", owner: "task" });
@@ -217,14 +217,14 @@ testRest("[H-12] a semaphore with a held slot is not free", async (peer) => {
   equal((await peer.request("GET /v1/who?name=a")).body.free, false);
 });
 
-testRest("[H-12] a name held at another daemon is not free", async (peer) => {
-  await using other = await startDaemon((await peer.request("GET /v1/status")).body.directory, [ONE_SERVER]);
+testRest("[H-12] a name held at another daemon is not free", async (peer, daemon) => {
+  await using other = await startDaemon({ directory: daemon.directory, requires: "one server" });
   const grant = await new RestPeer(other).acquire({ name: "a" });
   const { body } = await peer.request("GET /v1/who?name=a");
   deepEqual([body.free, body.external, body.heldCount], [false, null, 1]);
   await new RestPeer(other).release(grant);
   equal((await peer.request("GET /v1/who?name=a")).body.free, true);
-}, [WITH_LOCK_FILES]);
+}, { requires: "lock files" });
 
 testRest("[H-12] list is paginated, and explain reports who waits for whom", async (peer) => {
   for (const name of ["x/1", "x/2", "x/3", "y"]) await peer.acquire({ name });
@@ -306,7 +306,7 @@ testRest("[H-15] a draining daemon refuses waits and waits for holders", async (
   equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key })).status, 200);
   await peer.release(holder);
   await daemon.daemon.stopped;
-}, [ONE_SERVER]);
+}, { requires: "one server" });
 
 testRest("[H-15] a pending response is still sent at shutdown", async (peer, daemon) => {
   await peer.acquire({ name: "a" });
@@ -314,7 +314,7 @@ testRest("[H-15] a pending response is still sent at shutdown", async (peer, dae
   await peer.untilWaiting("a", 1);
   await daemon.daemon.stop();
   deepEqual(codeOf(await waiting), [503, "DRAINING"]);
-}, [ONE_SERVER]);
+}, { requires: "one server" });
 
 testRest(
   "[H-20] locks and waits over locksMax are refused without affecting existing ones",
@@ -328,7 +328,7 @@ testRest(
     await peer.acquire({ name: "c" });
     equal((await peer.request(`GET /v1/locks/${two.lock}`, { key: two.key })).status, 200);
   },
-  ["--locks-max", "2"],
+  { flags: ["--locks-max", "2"] },
 );
 
 testRest(
@@ -343,7 +343,7 @@ testRest(
     await peer.acquire({ name: "b" });
     deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "c" } })), [429, "LIMIT"]);
   },
-  ["--locks-max", "2"],
+  { flags: ["--locks-max", "2"] },
 );
 
 testRest("[H-20] a request is refused while connectionsMax connections are busy", async (peer, daemon) => {
@@ -352,14 +352,14 @@ testRest("[H-20] a request is refused while connectionsMax connections are busy"
   deepEqual(codeOf(await peer.request("GET /v1/status")), [429, "LIMIT"]);
   second.end();
   equal((await first.request({ id: 2, op: "ping" })).ok, true);
-}, ["--connections-max", "2"]);
+}, { flags: ["--connections-max", "2"] });
 
 Deno.test("[H-30] each caller has its own quota of HTTP locks and streams", async () => {
-  using directory = temporaryDirectory();
-  const keysFile = `${directory.path}/access-keys`;
-  writeAccessKeys(keysFile, { eve: "read:* acquire:*", ana: "read:* acquire:*" });
-  const flags = ["--access-keys", keysFile, "--locks-max", "8", withLimit("eventStreamsMax", 8)];
-  await using daemon = await startDaemon(directory.path, flags);
+  const flags = ["--locks-max", "8", withLimit("eventStreamsMax", 8)];
+  await using daemon = await startDaemon({
+    accessKeys: { eve: "read:* acquire:*", ana: "read:* acquire:*" },
+    flags,
+  });
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();
   let names = 0;
@@ -403,7 +403,7 @@ testRest(
     match(await lock("127.0.0.2"), /127\.0\.0\.2 has reached its quota \(7 of 8, limit: --locks-max/);
     equal(await lock("127.0.0.3"), "ok");
   },
-  ["--locks-max", "8"],
+  { flags: ["--locks-max", "8"] },
 );
 
 Deno.test("[H-30] locks recovered after a restart count toward their own caller's quota", async () => {
@@ -414,10 +414,10 @@ Deno.test("[H-30] locks recovered after a restart count toward their own caller'
   const as = (subject: string) => ({ headers: { authorization: `Bearer ${testAccessKey(subject)}` } });
   const fillQuota = (peer: RestPeer, prefix: string) =>
     Array.fromAsync({ length: 7 }, (_, n) => peer.acquire({ name: prefix + n, ttl: 60_000 }, as("eve")));
-  await using first = await startDaemon(directory.path, [...flags]);
+  await using first = await startDaemon({ directory: directory.path, flags });
   const old = await fillQuota(new RestPeer(first), "old");
   await first.daemon.stop();
-  await using next = await startDaemon(directory.path, [...flags]);
+  await using next = await startDaemon({ directory: directory.path, flags });
   const peer = new RestPeer(next);
   deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "new" }, ...as("eve") })), [
     429,
@@ -430,11 +430,11 @@ Deno.test("[H-30] locks recovered after a restart count toward their own caller'
 });
 
 Deno.test("[H-30] a refused stream request does not evict another caller's resumable stream", async () => {
-  using directory = temporaryDirectory();
-  const keysFile = `${directory.path}/access-keys`;
-  writeAccessKeys(keysFile, { eve: "read:*", ana: "read:*", bob: "acquire:*" });
-  const flags = ["--access-keys", keysFile, withLimit("eventStreamsMax", 8)];
-  await using daemon = await startDaemon(directory.path, flags);
+  const flags = [withLimit("eventStreamsMax", 8)];
+  await using daemon = await startDaemon({
+    accessKeys: { eve: "read:*", ana: "read:*", bob: "acquire:*" },
+    flags,
+  });
   const peer = new RestPeer(daemon);
   await using streams = new AsyncDisposableStack();
   const listen = async (subject: string, more = {}) => {

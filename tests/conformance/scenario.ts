@@ -20,13 +20,12 @@
  * @module
  */
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { GUARANTEE, startDaemon, temporaryDirectory, WITH_LOCK_FILES } from "../support/daemon/daemon.ts";
+import { GUARANTEE, startDaemon } from "../support/daemon/daemon.ts";
 import { within } from "../support/eventually.ts";
 import { ForeignLocker, hasPython } from "../support/faults/foreign_locker.ts";
-import { writeAccessKeys } from "../support/daemon/access_keys.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/daemon/raw_web_socket.ts";
 import { joinBytes, type Part, readVectors } from "./vectors.ts";
-import { withLimit, withLimits } from "../support/daemon/limits.ts";
+import { withLimits } from "../support/daemon/limits.ts";
 import { sampleOf } from "../support/short_run.ts";
 
 /** A scenario from a vector file. */
@@ -75,16 +74,11 @@ function hasPrograms({ steps }: ScenarioVector): boolean {
 
 async function runScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
   const { flags = [], limits, accessKeys, steps } = vector;
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const accessKeysFile = `${files.path}/access-keys`;
-  if (accessKeys) writeAccessKeys(accessKeysFile, accessKeys);
-  await using daemon = await startDaemon(directory.path, [
-    ...flags,
-    ...(hasPrograms(vector) ? [WITH_LOCK_FILES] : []),
-    withLimits(limits),
-    ...(accessKeys ? ["--access-keys", accessKeysFile, withLimit("refusalPauseMs", 1)] : []),
-  ]);
+  await using daemon = await startDaemon({
+    flags: [...flags, withLimits(limits)],
+    accessKeys,
+    requires: hasPrograms(vector) ? "lock files" : undefined,
+  });
   await using resources = new AsyncDisposableStack();
   const peers = new Map<string, Peer>();
   const programs = new Map<string, ForeignLocker>();
@@ -105,7 +99,7 @@ async function runScenario(vector: ScenarioVector, feed: Feed): Promise<void> {
     if (name === "D") drained.push(daemon.daemon.drain());
     else if (name.startsWith("F")) {
       const program = programs.get(name) ??
-        resources.use(await ForeignLocker.open(`${directory.path}/${rest}.lck`));
+        resources.use(await ForeignLocker.open(`${daemon.directory}/${rest}.lck`));
       programs.set(name, program);
       if (verb === "dies") await program.kill();
       else equal(await program.lock(verb === "locks" ? "exclusive" : "none"), "locked", label);

@@ -2,11 +2,10 @@
 // OpenTofu 1.11.5. tests/e2e/server/terraform_test.ts runs the programs themselves.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
-import { startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
+import { startDaemon } from "../support/daemon/daemon.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { rawHttp } from "../support/daemon/raw_http.ts";
 import { RestPeer } from "../support/daemon/rest_peer.ts";
-import { withLimit } from "../support/daemon/limits.ts";
 import { testRest } from "./rest_fixture.ts";
 
 const APPLY = {
@@ -94,8 +93,7 @@ testRest(
 );
 
 Deno.test("[H-51] [H-52] concurrent duplicates of a LOCK are all refused while the name is held", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await new RestPeer(daemon).acquire({ name: "terraform/prod" });
   const head = ["LOCK /terraform/prod?wait=1 HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
   for (let round = 0; round < 10; round++) {
@@ -150,21 +148,14 @@ testRest("[H-53] force-unlock skips older NL locks", async (peer) => {
 });
 
 Deno.test("[H-53] [H-54] the password is the access key, and unlocking another's lock requires the break permission", async () => {
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, {
-    ana: "read,acquire:terraform/*",
-    ben: "read,acquire:terraform/*",
-    ops: "read,break:terraform/*",
-    tim: "acquire:terraform/*",
-  });
   const audited: string[] = [];
-  await using daemon = await startDaemon(directory.path, [
-    "--access-keys",
-    path,
-    withLimit("refusalPauseMs", 1),
-  ], {
+  await using daemon = await startDaemon({
+    accessKeys: {
+      ana: "read,acquire:terraform/*",
+      ben: "read,acquire:terraform/*",
+      ops: "read,break:terraform/*",
+      tim: "acquire:terraform/*",
+    },
     audit: {
       counts: { written: 0, failed: 0 },
       record: (event, { subject, name } = {}) => void audited.push(`${event} ${subject} ${name}`),

@@ -1,7 +1,7 @@
 // The rules of docs/internals/compatibility.md section 1, over real sockets against a real daemon.
 import { deepEqual, match } from "node:assert/strict";
-import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
+import { startDaemon, startOnEtcd } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
 import { sendOverTcp, testHostileInput } from "../support/faults/hostile_input.ts";
 import { randomFrom } from "../support/random.ts";
@@ -12,9 +12,8 @@ import { withLimit } from "../support/daemon/limits.ts";
 testScenarios("text_lines.json");
 
 Deno.test("[T-11] IS returns the fence of another daemon's lock once it is known", async () => {
-  using directory = temporaryDirectory();
-  await using one = await startDaemon(directory.path);
-  await using two = await startDaemon(directory.path);
+  await using one = await startDaemon();
+  await using two = await startDaemon({ directory: one.directory });
   using holder = new LinePeer(await Deno.connect({ port: one.tcpPort }));
   using other = new LinePeer(await Deno.connect({ port: two.tcpPort }));
   await holder.send(holder.encode("TRY a 60000 n"), "whole");
@@ -28,28 +27,21 @@ Deno.test("[T-11] IS returns the fence of another daemon's lock once it is known
 });
 
 Deno.test("[T-17] an access key revoked after AUTH opens no session", async () => {
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, { alice: "read:*" });
-  await using daemon = await startDaemon(directory.path, [
-    "--access-keys",
-    path,
-    withLimit("refusalPauseMs", 5),
-  ]);
+  await using daemon = await startDaemon({
+    accessKeys: { alice: "read:*" },
+    flags: [withLimit("refusalPauseMs", 5)],
+  });
   using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
   await peer.send(peer.encode(`AUTH ${testAccessKey("alice")} 1`), "whole");
   deepEqual(await peer.receive(), "OK 1 alice");
-  writeAccessKeys(path, { bob: "read:*" });
-  await daemon.daemon.reloads.get("access-keys")?.();
+  await daemon.replaceAccessKeys({ bob: "read:*" });
   await peer.send(peer.encode("HELLO 1 2"), "whole");
   deepEqual((await peer.receive())?.split(" ", 3), ["ERR", "2", "UNAUTHENTICATED"]);
 });
 
 for (const store of ["a directory", "etcd"]) {
   Deno.test(`[T-2] no command overtakes a TRY or an IS of its lock (${store})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon());
     using peer = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     const commands = ["IS a 1", "TRY a 60000 2", "IS a 3", "OFF a 4", "TRY b 60000 5", "OFF b 6"];
     await peer.send(peer.encode(commands.join("\n")), "whole");
@@ -62,8 +54,7 @@ for (const store of ["a directory", "etcd"]) {
   });
 
   Deno.test(`[T-8] [T-15] an ON or TRY pipelined after a TRY for the same lock does not queue twice (${store})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon());
     using one = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     using two = new LinePeer(await Deno.connect({ port: daemon.tcpPort }));
     await one.send(one.encode("TRY a 60000 n1\nTRY a 60000 n2\nON a 60000 n3"), "whole");

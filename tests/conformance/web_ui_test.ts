@@ -1,7 +1,7 @@
 // How the daemon serves the web UI's static files.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { ASSETS } from "../../server/web/assets.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../support/daemon/daemon.ts";
+import { startDaemon, startDaemonProcess } from "../support/daemon/daemon.ts";
 import { RestPeer } from "../support/daemon/rest_peer.ts";
 
 const POLICY: Readonly<Record<string, string>> = {
@@ -18,8 +18,7 @@ const POLICY: Readonly<Record<string, string>> = {
 };
 
 Deno.test("[H-22] web UI files have a strict content security policy, a content type and an ETag", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const peer = new RestPeer(daemon);
   ok(ASSETS.size > 10);
   for (const [path, { type, text }] of ASSETS) {
@@ -62,8 +61,7 @@ Deno.test("[H-22] the web UI has no inline code and references only existing fil
 });
 
 Deno.test("[H-22] the web UI is served even if the daemon can read only its lock directory", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const peer = new RestPeer(daemon);
   match((await peer.request("GET /")).body, /<title>distrilock<\/title>/);
   match((await peer.request("GET /web/app.js")).body, /new Page\(\)\.start\(\)/);

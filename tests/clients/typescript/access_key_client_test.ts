@@ -8,15 +8,9 @@ import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys
 import { withLimit } from "../../support/daemon/limits.ts";
 
 Deno.test("[P-80] [P-84] a client locks with its access key, and reports denial and revocation", async () => {
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, { alice: "read,acquire:a/*", bob: "read,acquire:*" });
-  await using daemon = await startDaemon(directory.path, [
-    "--access-keys",
-    path,
-    withLimit("refusalPauseMs", 1),
-  ]);
+  await using daemon = await startDaemon({
+    accessKeys: { alice: "read,acquire:a/*", bob: "read,acquire:*" },
+  });
   for (const url of [daemon.url, daemon.webSocketUrl]) {
     for (const accessKey of [undefined, testAccessKey("eve")]) {
       await rejects(connect(url, { accessKey }), (error) => {
@@ -31,13 +25,11 @@ Deno.test("[P-80] [P-84] a client locks with its access key, and reports denial 
     await rejects(client.acquire("b/1"), (error) => error instanceof LockError && error.code === "DENIED");
     await rejects(client.who("b/1"), (error) => error instanceof LockError && error.code === "DENIED");
     const lost = new Promise<void>((resolve) => lock.signal.addEventListener("abort", () => resolve()));
-    writeAccessKeys(path, { bob: "read,acquire:*" });
-    await daemon.daemon.reloads.get("access-keys")?.();
+    await daemon.replaceAccessKeys({ bob: "read,acquire:*" });
     await within("the client reports the loss", lost);
     await using other = await connect(url, { accessKey: testAccessKey("bob") });
     await (await other.acquire("a/1")).release();
-    writeAccessKeys(path, { alice: "read,acquire:a/*", bob: "read,acquire:*" });
-    await daemon.daemon.reloads.get("access-keys")?.();
+    await daemon.replaceAccessKeys({ alice: "read,acquire:a/*", bob: "read,acquire:*" });
   }
 });
 
@@ -46,7 +38,7 @@ Deno.test("a wrong, insufficient or revoked access key does not look like an out
   const path = `${directory.path}/access-keys`;
   writeAccessKeys(path, { alice: "read,acquire:a/*", bob: "read,acquire:a/*" });
   const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1)];
-  await using daemon = await startDaemon(`${directory.path}/locks`, flags);
+  await using daemon = await startDaemon({ flags });
   const open = (name: string) =>
     connect(daemon.url, { accessKey: testAccessKey(name), connectTimeoutMs: "2s" });
   const denied = { name: "AccessDeniedError" };
@@ -67,11 +59,8 @@ Deno.test("a wrong, insufficient or revoked access key does not look like an out
 });
 
 Deno.test("commands report a rejected access key even if another daemon is down", async () => {
-  using directory = temporaryDirectory();
   using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, { alice: "acquire:*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path]);
+  await using daemon = await startDaemon({ accessKeys: { alice: "acquire:*" } });
   const keyFile = `${files.path}/deploy.key`;
   Deno.writeTextFileSync(keyFile, "DISTRILOCK_KEY=session.secret\n");
   const release = ["release", "--connect-timeout", "2s", "--key-file", keyFile];
@@ -88,16 +77,11 @@ Deno.test("commands report a rejected access key even if another daemon is down"
 });
 
 Deno.test("waiting commands report a rejected access key regardless of -E", async () => {
-  using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const [path, keyFile] = [`${files.path}/access-keys`, `${files.path}/key`];
   writeAccessKeys(path, { alice: "read,acquire:*", bob: "read,acquire:*" });
   Deno.writeTextFileSync(keyFile, testAccessKey("alice"));
-  await using daemon = await startDaemon(directory.path, [
-    "--access-keys",
-    path,
-    withLimit("refusalPauseMs", 1),
-  ]);
+  await using daemon = await startDaemon({ flags: ["--access-keys", path, withLimit("refusalPauseMs", 1)] });
   await using holder = await connect(daemon.url, { accessKey: testAccessKey("bob") });
   await holder.acquire("a");
   const start = (...args: string[]) =>
@@ -120,7 +104,6 @@ Deno.test("waiting commands report a rejected access key regardless of -E", asyn
 });
 
 Deno.test("[P-84] a client with a grace period keeps its lock when its subject gets another access key", async () => {
-  using directory = temporaryDirectory();
   using files = temporaryDirectory();
   const path = `${files.path}/access-keys`;
   const lineOf = (name: string) => {
@@ -129,7 +112,7 @@ Deno.test("[P-84] a client with a grace period keeps its lock when its subject g
   };
   const [older, newer] = [lineOf("old"), lineOf("new")];
   Deno.writeTextFileSync(path, older + newer);
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path]);
+  await using daemon = await startDaemon({ flags: ["--access-keys", path] });
   let name = "old";
   const accessKey = () => Promise.resolve(testAccessKey(name));
   await using client = await connect(daemon.url, { accessKey, grace: 60_000 });
@@ -144,21 +127,12 @@ Deno.test("[P-84] a client with a grace period keeps its lock when its subject g
 });
 
 Deno.test("[P-84] a client reconnects with the new access key after rotation", async () => {
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, { old: "acquire:*" });
-  await using daemon = await startDaemon(directory.path, [
-    "--access-keys",
-    path,
-    withLimit("refusalPauseMs", 1),
-  ]);
+  await using daemon = await startDaemon({ accessKeys: { old: "acquire:*" } });
   let name = "old";
   await using client = await connect(daemon.url, { accessKey: () => Promise.resolve(testAccessKey(name)) });
   const lock = await client.acquire("a");
   const status = client.status();
-  writeAccessKeys(path, { new: "acquire:*" });
-  await daemon.daemon.reloads.get("access-keys")?.();
+  await daemon.replaceAccessKeys({ new: "acquire:*" });
   equal((await within("the client reports the disconnect", status.next())).value?.type, "disconnected");
   const refused = (await within("the client reports its rejected key", status.next())).value;
   ok(refused?.type === "retrying" && refused.error.code === "UNAUTHENTICATED");

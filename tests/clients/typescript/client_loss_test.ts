@@ -12,8 +12,7 @@ import { Relay } from "../../support/faults/relay.ts";
 const BUSY_PROGRAM = fileURLToPath(new URL("../../support/faults/busy_program.ts", import.meta.url));
 
 Deno.test("[P-15] a client with a grace period keeps its lock, wait and watch across disconnects", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   for (const port of [daemon.tcpPort, daemon.httpPort]) {
     using relay = await Relay.open(port);
     await using other = await connect(daemon.url);
@@ -47,8 +46,7 @@ Deno.test("[P-15] a client with a grace period keeps its lock, wait and watch ac
 });
 
 Deno.test("[I-12] a client with a grace period detects the loss before the next grant when packets are dropped", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "300ms"] });
   using relay = await Relay.open(daemon.tcpPort);
   await using successor = await connect(daemon.url);
   await using client = await connect(`distrilock://127.0.0.1:${relay.port}`, {
@@ -67,9 +65,8 @@ Deno.test("[I-12] a client with a grace period detects the loss before the next 
 });
 
 Deno.test("when its daemon is killed, a client loses its lock and its wait is granted at another daemon", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path);
-  await using second = await startDaemonProcess(directory.path);
+  await using first = await startDaemonProcess();
+  await using second = await startDaemonProcess({ directory: first.directory });
   await using other = await connect(second.url);
   await using client = await connect([first.url, second.url], { grace: 0, name: "mover" });
   const lock = await client.acquire("a");
@@ -86,10 +83,12 @@ Deno.test("when its daemon is killed, a client loses its lock and its wait is gr
 });
 
 Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock until release", async () => {
-  using directory = temporaryDirectory();
   // The draining daemon is the standby, because no daemon opens a session while the active one drains.
-  await using second = await startDaemonProcess(directory.path);
-  await using first = await startDaemonProcess(directory.path, ["--drain-timeout", "30s"]);
+  await using second = await startDaemonProcess();
+  await using first = await startDaemonProcess({
+    directory: second.directory,
+    flags: ["--drain-timeout", "30s"],
+  });
   await using client = await connect([first.url, second.url], { grace: 0 });
   await using other = await connect(second.url);
   const lock = await client.acquire("a");
@@ -109,14 +108,17 @@ Deno.test("[P-51] a client fails over from a draining daemon and keeps its lock 
 
 Deno.test("a client waits for a replacement daemon and reconnects", async () => {
   using directory = temporaryDirectory();
-  const first = await startDaemonProcess(directory.path);
+  const first = await startDaemonProcess({ directory: directory.path });
   const port = first.tcpPort;
   await using client = await connect(first.url, { grace: 0 });
   const lock = await client.acquire("a");
   first.kill("SIGKILL");
   await first[Symbol.asyncDispose]();
   const waiting = client.acquire("a");
-  await using _second = await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]);
+  await using _second = await startDaemonProcess({
+    directory: directory.path,
+    flags: ["--address", `127.0.0.1:${port}`],
+  });
   const next = await within("the lock is granted", waiting);
   ok(next.token > lock.token);
   ok(lock.signal.aborted);
@@ -151,8 +153,7 @@ async function startBusyProgram(...args: readonly string[]): Promise<BusyProgram
 for (const liveness of ["process", "event-loop"] as const) {
   const isKept = liveness === "process";
   Deno.test(`A program that is busy for 5 s with liveness ${liveness} ${isKept ? "keeps" : "loses"} its lock`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
+    await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "300ms"] });
     await using successor = await connect(daemon.url);
     const outcomes = [daemon.url, daemon.webSocketUrl].map(async (url, index) => {
       const { token, end } = await startBusyProgram(url, `job/${index}`, liveness, "5000");
@@ -165,8 +166,7 @@ for (const liveness of ["process", "event-loop"] as const) {
   });
 
   Deno.test(`a suspended program with liveness ${liveness} loses its lock and detects that on resume`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
+    await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "300ms"] });
     await using successor = await connect(daemon.url);
     const { token, pid, end } = await startBusyProgram(daemon.url, "job", liveness, "0");
     Deno.kill(pid, "SIGSTOP");
@@ -180,8 +180,7 @@ for (const liveness of ["process", "event-loop"] as const) {
 }
 
 Deno.test("[P-95] a program that stalls for over three heartbeats treats its lock as lost", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "300ms"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "300ms"] });
   await using client = await connect(daemon.url, { grace: 0 });
   const lock = await client.acquire("a");
   ok(lock.held);
@@ -193,8 +192,7 @@ Deno.test("[P-95] a program that stalls for over three heartbeats treats its loc
 });
 
 Deno.test("[P-95] a program treats its lock as lost after system sleep", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   for (const grace of [undefined, 60_000]) {
     await using client = await connect(daemon.url, { grace });
     const lock = await client.acquire("a");
@@ -213,8 +211,7 @@ Deno.test("[P-95] a program treats its lock as lost after system sleep", async (
 });
 
 Deno.test("[I-6] a client with a grace period keeps its lock across a proxy restart", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const before = await Relay.open(daemon.tcpPort);
   const { port } = before;
   await using client = await connect(`distrilock://127.0.0.1:${port}`, { grace: 30_000 });
@@ -232,7 +229,6 @@ Deno.test("[I-6] a client with a grace period keeps its lock across a proxy rest
 });
 
 Deno.test("connect and distrilock lock wait for a restarting daemon", async () => {
-  using directory = temporaryDirectory();
   using relay = await Relay.open(1);
   const { port } = relay;
   relay[Symbol.dispose]();
@@ -242,7 +238,7 @@ Deno.test("connect and distrilock lock wait for a restarting daemon", async () =
   const running = runCommand(url, args);
   // A client that does not retry would have failed by the end of this timeout.
   await rejects(connect(url, { connectTimeoutMs: 300 }), { code: "UNREACHABLE" });
-  await using _daemon = await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]);
+  await using _daemon = await startDaemonProcess({ flags: ["--address", `127.0.0.1:${port}`] });
   await using client = await within("the client connects", connecting);
   ok((await client.acquire("a")).held);
   equal((await within("the command exits", running)).code, 5);
@@ -258,7 +254,7 @@ async function nextConnected(status: StatusStream): Promise<ConnectedEvent> {
 
 Deno.test("[I-12] a wall clock step seen only by the worker does not extend a lock", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(`${directory.path}/locks`);
+  await using daemon = await startDaemonProcess();
   const worker = `${directory.path}/worker.mjs`;
   Deno.writeTextFileSync(
     worker,
@@ -277,8 +273,7 @@ Deno.test("[I-12] a wall clock step seen only by the worker does not extend a lo
 
 for (const when of ["before", "after"] as const) {
   Deno.test(`a try just ${when} a stall is not blocked by the session that the stall expired`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     await using client = await connect(daemon.url, { grace: 3_000 });
     const held = await client.acquire("held");
     const early = when === "before" ? client.tryAcquire("a") : undefined;
@@ -290,8 +285,7 @@ for (const when of ["before", "after"] as const) {
 }
 
 Deno.test("[P-61] a client keeps its lock at the connection limit while its dead connection still counts", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--connections-per-address-max", "1"]);
+  await using daemon = await startDaemonProcess({ flags: ["--connections-per-address-max", "1"] });
   using relay = await Relay.open(daemon.tcpPort);
   await using client = await connect(`distrilock://127.0.0.1:${relay.port}`, { grace: 4_000 });
   const lock = await client.acquire("a");
@@ -300,11 +294,9 @@ Deno.test("[P-61] a client keeps its lock at the connection limit while its dead
 });
 
 Deno.test("[P-61] a client reports that the connection limit prevented its resume", async () => {
-  using directory = temporaryDirectory();
-  using otherDirectory = temporaryDirectory();
-  await using home = await startDaemonProcess(directory.path);
+  await using home = await startDaemonProcess();
   // A daemon that knows the session would exempt the resume from the limit.
-  await using full = await startDaemonProcess(otherDirectory.path, ["--connections-per-address-max", "1"]);
+  await using full = await startDaemonProcess({ flags: ["--connections-per-address-max", "1"] });
   await using _other = await connect(full.url);
   await using client = await connect([home.url, full.url], { grace: 4_000 });
   const lock = await client.acquire("a");
@@ -314,9 +306,8 @@ Deno.test("[P-61] a client reports that the connection limit prevented its resum
 });
 
 Deno.test("[P-59] an upgrade reads a value that was set or cleared at another daemon", async () => {
-  using directory = temporaryDirectory();
-  await using one = await startDaemonProcess(directory.path);
-  await using two = await startDaemonProcess(directory.path);
+  await using one = await startDaemonProcess();
+  await using two = await startDaemonProcess({ directory: one.directory });
   await using client = await connect(one.url, { grace: 0 });
   await using writer = await connect(two.url, { grace: 0 });
   await using lock = await client.acquire("a", { mode: "CR" });
@@ -330,8 +321,7 @@ Deno.test("[P-59] an upgrade reads a value that was set or cleared at another da
 });
 
 Deno.test("[P-59] converting from NL to CR reads the value even if the token is unchanged", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url, { grace: 0 });
   await using writer = await client.acquire("a", { mode: "PW" });
   await using lock = await client.acquire("a", { mode: "NL" });

@@ -25,8 +25,7 @@ async function runScript(
 }
 
 Deno.test("busy, invalid and unavailable are distinct error classes", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
   await client.request("a", async () => {
     for (const wait of [0, "20ms"]) await rejects(client.acquire("a", { wait }), LockBusyError);
@@ -38,8 +37,7 @@ Deno.test("busy, invalid and unavailable are distinct error classes", async () =
 });
 
 Deno.test("the client and the REST API accept durations as strings", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url, { grace: "1m", connectTimeoutMs: "5s" });
   equal(client.grace, 60_000);
   const lock = await client.acquire("a", { ttl: "20s", maxHold: "1h", atLeast: "100ms" });
@@ -56,13 +54,15 @@ Deno.test("the client and the REST API accept durations as strings", async () =>
 });
 
 Deno.test("by default, a lock neither delays a restart nor is lost in it", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path);
+  await using first = await startDaemonProcess();
   await using client = await connect(first.url);
   const lock = await client.acquire("a");
   first.kill("SIGTERM");
   await first.status;
-  await using _second = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${first.tcpPort}`]);
+  await using _second = await startDaemonProcess({
+    directory: first.directory,
+    flags: [`--address=127.0.0.1:${first.tcpPort}`],
+  });
   ok(await lock.verify());
 });
 
@@ -71,7 +71,7 @@ Deno.test(
   async () => {
     using directory = temporaryDirectory();
     const { cert, key, ca } = makeCertificates(directory.path, "right");
-    await using daemon = await startDaemon(`${directory.path}/locks`, ["--tls-cert", cert, "--tls-key", key]);
+    await using daemon = await startDaemon({ flags: ["--tls-cert", cert, "--tls-key", key] });
     const env = { DISTRILOCK_SERVER: `distrilocks://localhost:${daemon.tcpPort}`, DISTRILOCK_CA_FILE: ca };
     const text = `const client = await connect();
     await client.acquire("a", { wait: "2s" });
@@ -112,7 +112,7 @@ for (
 ) {
   Deno.test(`${how} releases locks without waiting for the grace period`, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemon(`${directory.path}/locks`);
+    await using daemon = await startDaemon();
     const optionsJson = JSON.stringify({ grace: 60_000, ...options });
     const text = `const client = await connect("${daemon.url}", ${optionsJson});
       await client.acquire("a");
@@ -126,8 +126,7 @@ for (
 const REENTRANT = { reentrant: true, wait: 0 };
 
 Deno.test("a reentrant request shares only an enclosing lock that covers it", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   await using other = await connect(daemon.url);
   const nested = (names: string | string[], more = {}) =>
@@ -154,8 +153,7 @@ Deno.test("a reentrant request shares only an enclosing lock that covers it", as
 });
 
 Deno.test("a reentrant lock lasts until its last body ends, and is not shared after that or once lost", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   const ended = Promise.withResolvers<void>();
   const { token, unawaited, late } = await client.request("a", REENTRANT, ({ token }) => ({
@@ -176,7 +174,7 @@ Deno.test("a reentrant lock lasts until its last body ends, and is not shared af
 
 Deno.test("a reentrant request points out a missing flag on the outer call", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(`${directory.path}/locks`);
+  await using daemon = await startDaemon();
   const text = `const client = await connect();
     process.removeAllListeners("warning").on("warning", ({ message }) => { console.log(message); process.exit(0); });
     const inner = (wait) => client.request("a", { reentrant: true, wait }, () => {});
@@ -189,8 +187,7 @@ Deno.test("a reentrant request points out a missing flag on the outer call", asy
 });
 
 Deno.test("a nested distrilock lock fails at once, or shares the lock with --reentrant", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const nest = (outer: string[], inner: string[]) =>
     runCommand(daemon.url, ["lock", ...outer, "--", ...commandArgv(["lock", "-w", "2", ...inner])]);
   const stuck = await nest(["n"], ["n", "--", "true"]);
@@ -214,8 +211,7 @@ Deno.test("a nested distrilock lock fails at once, or shares the lock with --ree
 });
 
 Deno.test("--reentrant does not share the lock of a command that has exited", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const { output } = await runCommand(daemon.url, [
     "lock",
     "n",
@@ -233,8 +229,7 @@ Deno.test("--reentrant does not share the lock of a command that has exited", as
 });
 
 Deno.test("distrilock acquire reserves a lock for hours", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   equal((await runCommand(daemon.url, ["acquire", "staging", "--ttl", "4h"])).code, 0);
   const { since, expires } = (await client.who("staging")).held[0]!;

@@ -7,8 +7,7 @@ import { within } from "../../support/eventually.ts";
 import { startProgram } from "../../support/program.ts";
 
 Deno.test("createClient opens no session until it is used, and then only one", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const opened = async () => (await scrape(daemon.httpPort)).get("distrilock_sessions_opened_total");
   await using client = createClient(daemon.url);
   await sleep(100);
@@ -24,8 +23,9 @@ Deno.test("createClient rejects invalid arguments at once", () => {
 
 Deno.test("calls fail as unavailable while the server is down, and the client recovers by itself", async () => {
   using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path);
-  const start = () => startDaemonProcess(directory.path, [`--address=127.0.0.1:${first.tcpPort}`]);
+  await using first = await startDaemonProcess({ directory: directory.path });
+  const start = () =>
+    startDaemonProcess({ directory: directory.path, flags: [`--address=127.0.0.1:${first.tcpPort}`] });
   await first[Symbol.asyncDispose]();
   await using client = createClient(first.url, { connectTimeoutMs: 1_000, grace: 1_000 });
   const calls = [
@@ -53,8 +53,7 @@ Deno.test("a program whose client is unused, or has failed to connect, exits by 
 });
 
 Deno.test("a lock that is lost while its process is paused says so", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using program = startProgram(`
     const client = createClient("${daemon.url}", { grace: 2_000 });
     const { signal } = await client.acquire("a");

@@ -4,7 +4,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { createClient } from "../../../client/mod.ts";
 import { type Command, startCommand } from "../../support/daemon/command.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { hasPython } from "../../support/faults/foreign_locker.ts";
 import { startProgram, startPython } from "../../support/program.ts";
@@ -50,8 +50,7 @@ const ignore = !hasPython();
 
 for (const fault of ["frozen", "killed", "cut off"]) {
   Deno.test(`[I-12] [I-14] a leader that is ${fault} is replaced within 15 s`, { ignore }, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     using relay = await Relay.open(daemon.tcpPort);
     await using stack = new AsyncDisposableStack();
     const leaders = await startLeaders(stack, `distrilock://127.0.0.1:${relay.port}`);
@@ -67,8 +66,7 @@ for (const fault of ["frozen", "killed", "cut off"]) {
 
 for (const outage of ["freeze", "restart"]) {
   Deno.test(`leadership outlasts a server ${outage} of 8 s`, { ignore }, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     using relay = await Relay.open(daemon.tcpPort);
     await using stack = new AsyncDisposableStack();
     const leaders = await startLeaders(stack, `distrilock://127.0.0.1:${relay.port}`);
@@ -83,7 +81,12 @@ for (const outage of ["freeze", "restart"]) {
       relay.mute();
       daemon.kill("SIGKILL");
       await daemon.status;
-      stack.use(await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]));
+      stack.use(
+        await startDaemonProcess({
+          directory: daemon.directory,
+          flags: [`--address=127.0.0.1:${daemon.tcpPort}`],
+        }),
+      );
       await recovery;
       relay.mute(0);
       relay.cut();
@@ -94,8 +97,7 @@ for (const outage of ["freeze", "restart"]) {
 }
 
 Deno.test("the failover option sets the time until a takeover", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using leader = startCommand(daemon.url, ["lead", "a", "--failover", "6s", "--", "sh", "-c", SERVICE]);
   await eventually("the candidate leads", () => leader.output === "start\n");
   await using successor = createClient(daemon.url);

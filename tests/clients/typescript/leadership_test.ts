@@ -5,7 +5,7 @@ import { fileURLToPath } from "node:url";
 import { type Client, connect, type Leader, type Term } from "../../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
 import { type Command, runCommand, startCommand } from "../../support/daemon/command.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemon, startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { countCalls } from "../../support/count_calls.ts";
@@ -41,12 +41,11 @@ for (const store of ["directory", "etcd"]) {
     name: `the next candidate takes over from a lost leader, and observers are notified, ${store}`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
-      using directory = temporaryDirectory();
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
       const flags = cluster ? ["--etcd", cluster.urls] : [];
       // The observer and the candidates use different daemons.
-      await using daemon = await startDaemonProcess(directory.path, flags);
-      await using other = await startDaemonProcess(directory.path, flags);
+      await using daemon = await startDaemonProcess({ flags });
+      await using other = await startDaemonProcess({ directory: daemon.directory, flags });
       await using observer = await connect(other.url);
       const controller = new AbortController();
       const { leaders, end } = follow(observer, controller.signal);
@@ -95,9 +94,8 @@ for (const store of ["directory", "etcd"]) {
 }
 
 Deno.test("lead and leader fail over when their daemon dies", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
-  await using other = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
+  await using other = await startDaemonProcess({ directory: daemon.directory });
   const urls = [daemon.url, other.url];
   await using client = await connect(urls, { grace: 0, name: "app1" });
   await using observer = await connect(urls, { grace: 0 });
@@ -122,8 +120,7 @@ Deno.test("lead and leader fail over when their daemon dies", async () => {
 });
 
 Deno.test("release ends a term, and the candidate is re-elected", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   let terms = 0;
   const campaign = client.lead("scheduler", async ({ signal, lock }) => {
@@ -138,10 +135,9 @@ Deno.test("release ends a term, and the candidate is re-elected", async () => {
 });
 
 Deno.test("leader reports each term once, even across a server clock step", async () => {
-  using directory = temporaryDirectory();
   let stepMs = 0;
   const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + stepMs };
-  await using daemon = await startDaemon(directory.path, [], { clock });
+  await using daemon = await startDaemon({ clock });
   await using client = await connect(daemon.url, { name: "app1" });
   const lock = await client.acquire("scheduler");
   const stream = client.leader("scheduler");
@@ -157,8 +153,7 @@ Deno.test("leader reports each term once, even across a server clock step", asyn
 });
 
 Deno.test("lead rejects if its callback throws or the name cannot be locked", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   const failing = client.lead("scheduler", () => Promise.reject(new Error("disk full")));
   await rejects(within("the call settles", failing), { message: "disk full" });
@@ -168,8 +163,7 @@ Deno.test("lead rejects if its callback throws or the name cannot be locked", as
 });
 
 Deno.test("lead yields to other candidates when its callback returns", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using one = await connect(daemon.url);
   await using two = await connect(daemon.url);
   const order: number[] = [];
@@ -186,8 +180,7 @@ Deno.test("lead yields to other candidates when its callback returns", async () 
 });
 
 Deno.test("leader stops when its signal aborts or its client closes", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   const controller = new AbortController();
   const stream = client.leader("scheduler", { signal: controller.signal });
@@ -203,8 +196,7 @@ Deno.test("leader stops when its signal aborts or its client closes", async () =
 });
 
 Deno.test("examples/scheduler.ts: the second candidate takes over when the first is killed", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const { code, stdout } = await new Deno.Command(Deno.execPath(), {
     args: ["run", "--quiet", "-A", EXAMPLE],
     env: { DISTRILOCK_SERVER: daemon.url },
@@ -223,8 +215,7 @@ Deno.test("examples/scheduler.ts: the second candidate takes over when the first
 const SERVICE = `echo "start $DISTRILOCK_TOKEN"; trap 'echo end; exit 0' TERM; while :; do sleep 0.05; done`;
 
 Deno.test("distrilock lead runs the command on one host at a time, and again after a loss", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   const start = (name: string) =>
     startCommand(daemon.url, ["lead", "scheduler", "--value", `at ${name}`, "--", "sh", "-c", SERVICE]);
@@ -257,8 +248,7 @@ Deno.test("distrilock lead runs the command on one host at a time, and again aft
 });
 
 Deno.test("distrilock lead restarts a command that exits, and fails if the command cannot be run", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using crashing = startCommand(daemon.url, [
     "lead",
     "scheduler",
@@ -287,8 +277,7 @@ Deno.test("distrilock lead restarts a command that exits, and fails if the comma
 });
 
 Deno.test("distrilock lead does not report its own exit code as that of a command it terminated", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using leader = startCommand(daemon.url, ["lead", "a", "--failover", "8", "--", "sh", "-c", SERVICE]);
   await eventually("the command starts", () => leader.output.startsWith("start"));
   daemon.kill("SIGKILL");
@@ -301,8 +290,7 @@ Deno.test("distrilock lead does not report its own exit code as that of a comman
 });
 
 Deno.test("lead aborts promptly during an outage, and the lock is released when the daemon returns", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url, { grace: 60_000 });
   const controller = new AbortController();
   const campaign = client.lead("scheduler", { signal: controller.signal }, () => {
@@ -315,8 +303,7 @@ Deno.test("lead aborts promptly during an outage, and the lock is released when 
 });
 
 Deno.test("finished campaigns leak nothing, and a campaign on a closed client stops", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url);
   // Callbacks on this promise are retained for the client's lifetime.
   const waiting = await countCalls(client.closed, "then", async () => {

@@ -7,8 +7,7 @@ import { errorOf, hold, type Locks } from "../../support/web_locks/lock_case.ts"
 
 /** Runs `body` with the clients of one daemon. */
 async function withClients(body: (one: Client, two: Client) => Promise<void>): Promise<void> {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using one = await connect(daemon.url, { name: "one" });
   await using two = await connect(daemon.webSocketUrl, { name: "two" });
   await within("the case ends", body(one, two));
@@ -98,8 +97,7 @@ Deno.test("WebLocks.query includes other clients' locks, with holder details", (
   }));
 
 Deno.test("WebLocks.request rejects with AbortError on any loss, and includes the cause", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const client = await connect(daemon.url);
   const holder = await hold(untyped(new WebLocks(client)), "a");
   await client.close();
@@ -111,12 +109,11 @@ Deno.test("WebLocks.request rejects with AbortError on any loss, and includes th
 });
 
 Deno.test("WebLocks.request with steal breaks a holder that has not reconnected after a restart", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path);
+  await using first = await startDaemonProcess();
   await using away = await connect(first.url, { grace: 60_000 });
   await away.acquire("a");
   first.kill("SIGKILL");
-  await using second = await startDaemon(directory.path);
+  await using second = await startDaemon({ directory: first.directory });
   await using thief = await connect(second.url);
   equal(await new WebLocks(thief).request("a", { steal: true }, () => "mine"), "mine");
 });

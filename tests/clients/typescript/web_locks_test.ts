@@ -1,6 +1,6 @@
 // Runs the same Web Locks cases against the runtime's navigator.locks, as a reference, and against a daemon.
 import { connect, WebLocks } from "../../../client/mod.ts";
-import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemon } from "../../support/daemon/daemon.ts";
 import { within } from "../../support/eventually.ts";
 import { ARGUMENT_CASES } from "../../support/web_locks/argument_cases.ts";
 import { ENDING_CASES } from "../../support/web_locks/ending_cases.ts";
@@ -26,8 +26,7 @@ for (
 
   for (const transport of ["url", "webSocketUrl"] as const) {
     Deno.test(`WebLocks over ${transport === "url" ? "TCP" : "WebSocket"}: ${title}`, async () => {
-      using directory = temporaryDirectory();
-      await using daemon = await startDaemon(directory.path);
+      await using daemon = await startDaemon();
       await using client = await connect(daemon[transport]);
       await within("the case ends", run(new WebLocks(client) as unknown as Locks, "case"));
     });
@@ -36,8 +35,7 @@ for (
 
 for (const { title, run } of CLIENTS_CASES) {
   Deno.test(`WebLocks of several clients: ${title}`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path);
+    await using daemon = await startDaemon();
     await using one = await connect(daemon.url);
     await using two = await connect(daemon.webSocketUrl);
     await using three = await connect(daemon.url);

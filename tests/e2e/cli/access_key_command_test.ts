@@ -27,7 +27,10 @@ Deno.test("a daemon accepts generated access keys at startup and after SIGHUP", 
   equal(first.code, 0, first.errors);
   match(first.errors, /^\S+\n$/, "stderr contains only the key");
   Deno.writeTextFileSync(path, first.line, { mode: 0o600 });
-  await using daemon = await startDaemonProcess(directory.path, ["--access-keys", path]);
+  await using daemon = await startDaemonProcess({
+    directory: directory.path,
+    flags: ["--access-keys", path],
+  });
   const accessKeyOf = ({ errors }: { errors: string }) => errors.split("\n")[0];
   await using alice = await connect(daemon.url, { accessKey: accessKeyOf(first) });
   await alice.acquire("a/1");

@@ -19,13 +19,12 @@ import { runTool } from "../../support/tools.ts";
 
 /** Starts a daemon and provides a key file path. */
 async function setUp(
-  body: (daemon: DaemonProcess, keyFile: string, directory: string) => Promise<void>,
+  body: (daemon: DaemonProcess, keyFile: string) => Promise<void>,
   flags: readonly string[] = [],
 ): Promise<void> {
-  using directory = temporaryDirectory();
   using files = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, flags);
-  await body(daemon, `${files.path}/deploy.key`, directory.path);
+  await using daemon = await startDaemonProcess({ flags });
+  await body(daemon, `${files.path}/deploy.key`);
 }
 
 /** Runs a command and asserts its exit code. */
@@ -124,12 +123,12 @@ for (const store of ["directory", "etcd"]) {
 }
 
 Deno.test("a lock from acquire survives its daemon and is released at the next one", () =>
-  setUp(async (daemon, keyFile, directory) => {
+  setUp(async (daemon, keyFile) => {
     await run(daemon.url, `acquire deploy site --ttl 1m --key-file ${keyFile}`, 0);
     match(Deno.readTextFileSync(keyFile), /\nDISTRILOCK_NAME="deploy\tsite"\nDISTRILOCK_TOKEN="\d+ \d+"\n$/);
     daemon.kill("SIGKILL");
     await daemon.status;
-    await using next = await startDaemonProcess(directory);
+    await using next = await startDaemonProcess({ directory: daemon.directory });
     await run(next.url, "acquire deploy --ttl 1m -n", 75);
     // The first daemon in the list is down.
     await run(`${daemon.url},${next.url}`, `release --key-file ${keyFile}`, 0);
@@ -331,8 +330,7 @@ Deno.test("renew and release fail over when the first daemon is unresponsive", (
   }));
 
 Deno.test("acquire, renew and release reject invalid usage", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const cases: readonly (readonly [args: string, code: number, message: RegExp])[] = [
     ["acquire deploy", 64, /--ttl is required/],
     ["acquire deploy --ttl 0", 64, /--ttl is required and must not be 0/],
@@ -368,8 +366,8 @@ Deno.test("a special --key-file such as /dev/null or /dev/stdin is neither repla
   }));
 
 Deno.test("acquire writes its key even if the daemon starts draining at the grant", async () => {
-  await setUp(async (daemon, keyFile, directory) => {
-    await using other = await startDaemon(directory);
+  await setUp(async (daemon, keyFile) => {
+    await using other = await startDaemon({ directory: daemon.directory });
     await using holder = await connectRaw(daemon, "tcp");
     await holder.request({ id: 2, op: "acquire", name: "deploy" });
     const servers = `${daemon.url},${other.url}`;

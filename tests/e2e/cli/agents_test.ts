@@ -7,7 +7,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { connect } from "../../../mod.ts";
 import { context, denial, type McpAgent, Project } from "../../support/agents.ts";
 import { runCommand } from "../../support/daemon/command.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemon, startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 
 const FILE = "src/db/user.ts";
@@ -409,8 +409,7 @@ test("a second daemon exits without replacing the first", async (project, a) => 
 });
 
 test("an unresponsive server gives a warning, and claims resume when it recovers", async (project, a, b) => {
-  using locks = temporaryDirectory();
-  await using daemon = await startDaemonProcess(locks.path, []);
+  await using daemon = await startDaemonProcess();
   await project.run(`distrilock agents init claude --server ${daemon.url}`);
   Deno.kill(daemon.pid, "SIGSTOP");
   try {
@@ -424,8 +423,7 @@ test("an unresponsive server gives a warning, and claims resume when it recovers
 });
 
 test("clones share claims through a server", async (project, a) => {
-  using locks = temporaryDirectory();
-  await using daemon = await startDaemon(locks.path);
+  await using daemon = await startDaemon();
   await using clone = await Project.create();
   for (const each of [project, clone]) {
     await each.run(`distrilock agents init claude --server ${daemon.url} --repository 'my shöp'`);
@@ -455,8 +453,7 @@ test("clones share claims through a server", async (project, a) => {
 });
 
 test("git identifies the clones of a repository, whatever their folders are called", async (project, a) => {
-  using locks = temporaryDirectory();
-  await using daemon = await startDaemon(locks.path);
+  await using daemon = await startDaemon();
   const init = `distrilock agents init claude --server ${daemon.url}`;
   await project.run(`git clone -q . ../copy && git commit -q --allow-empty -m ahead && ${init}`);
   await project.run(`cd ../copy && ${init}`);
@@ -483,13 +480,15 @@ test("a shallow or empty clone needs --repository to use a server", async (proje
 });
 
 test("an agent keeps its claim across a server's drain and restart", async (project, a) => {
-  using locks = temporaryDirectory();
-  await using first = await startDaemonProcess(locks.path, ["--drain-timeout=1s"]);
+  await using first = await startDaemonProcess({ flags: ["--drain-timeout=1s"] });
   await project.run(`distrilock agents init claude --server ${first.url} --repository shop`);
   match(await a.claim(["a"]), GRANTED);
   equal((await runCommand(first.url, ["drain"])).code, 0);
   await first.status;
-  await using _next = await startDaemonProcess(locks.path, [`--address=127.0.0.1:${first.tcpPort}`]);
+  await using _next = await startDaemonProcess({
+    directory: first.directory,
+    flags: [`--address=127.0.0.1:${first.tcpPort}`],
+  });
   match(await a.claim(["b"]), GRANTED);
   match(await a.use("claims"), /^a, b: claimed by you .*$/);
   equal(await a.use("release"), "Released a, b.");

@@ -29,7 +29,7 @@ function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
-    const [a, b] = await Promise.all([1, 2].map(() => startDaemonProcess(directory.path)));
+    const [a, b] = await Promise.all([1, 2].map(() => startDaemonProcess({ directory: directory.path })));
     for (const daemon of [a, b]) stack.use(daemon);
     const client = stack.use(await connect(a!.url));
     const lock = ({ url }: DaemonProcess, ...args: readonly string[]) =>
@@ -213,8 +213,7 @@ testWithFixture("lock reports the blocker unless it is quiet", async ({ a, clien
 });
 
 Deno.test("lock reports a limit even with -E 0, with a different exit code than for a held lock", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--locks-max", "2"]);
+  await using daemon = await startDaemonProcess({ flags: ["--locks-max", "2"] });
   await using client = await connect(daemon.url);
   await using _held = await client.acquire("job");
   equal((await runCommand(daemon.url, ["lock", "job", "-n", "-E", "0", "--", "false"])).code, 0);
@@ -565,7 +564,9 @@ Deno.test("every command waits for a restarting daemon", async () => {
   );
   for (const _command of commands) (await early.accept()).close();
   early.close();
-  stack.use(await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${port}`]));
+  stack.use(
+    await startDaemonProcess({ directory: directory.path, flags: ["--address", `127.0.0.1:${port}`] }),
+  );
   const codes = await Promise.all(
     commands.map(async ({ status }) => (await within("the command exits", status, 60_000)).code),
   );
@@ -621,8 +622,7 @@ testWithFixture(
 testWithFixture(
   "lock warns only about daemons that do not share its lock's store",
   async ({ a, b }) => {
-    using directory = temporaryDirectory();
-    await using unrelated = await startDaemonProcess(directory.path);
+    await using unrelated = await startDaemonProcess();
     await using client = await connect(unrelated.url);
     await using _taken = await client.acquire("taken");
     const down = "distrilock://127.0.0.1:1";
@@ -714,8 +714,7 @@ Deno.test("without a terminal, a command reports an unreachable daemon unless cr
 });
 
 Deno.test("who and explain take no lock that could conflict with a semaphore request", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   for (const verb of ["who", "explain"]) {
     match((await runCommand(daemon.url, [verb, "a"])).errors, /Lock "a" has no holders or waiters\.\n$/);
   }
@@ -723,26 +722,24 @@ Deno.test("who and explain take no lock that could conflict with a semaphore req
 });
 
 Deno.test("lock reports why a lock file cannot be created instead of claiming to wait for a holder", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
-  Deno.symlinkSync("nowhere/x", `${directory.path}/job.lck`);
+  await using daemon = await startDaemonProcess();
+  Deno.symlinkSync("nowhere/x", `${daemon.directory}/job.lck`);
   await using command = startCommand(daemon.url, ["lock", "job", "--", "true"]);
   await eventually("the CLI prints a message", () => command.errors.endsWith("\n"));
   match(command.errors, /^distrilock: Cannot open .*job\.lck: .*\. Still trying\.\n$/);
 });
 
 Deno.test("lock retries store failures, however long it has already waited for a holder", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
   const held = await client.acquire("a");
-  Deno.symlinkSync("nowhere/x", `${directory.path}/b.lck`);
+  Deno.symlinkSync("nowhere/x", `${daemon.directory}/b.lck`);
   await using command = startCommand(daemon.url, "lock a b --connect-timeout 3 -- true".split(" "));
   await eventually("the request is queued", async () => (await client.who("a")).waitingCount === 1);
   await new Promise((resolve) => setTimeout(resolve, 3_000));
   await held.release();
   await eventually("the store refuses the request", async () => (await client.who("a")).waitingCount === 0);
-  Deno.removeSync(`${directory.path}/b.lck`);
+  Deno.removeSync(`${daemon.directory}/b.lck`);
   equal((await within("the command exits", command.status)).code, 0, command.errors);
 });
 

@@ -89,7 +89,7 @@ Deno.test("doctor warns about a world-accessible directory and suggests a workin
   Deno.mkdirSync(directory);
   Deno.chmodSync(directory, 0o755);
   {
-    await using daemon = await startDaemonProcess(directory);
+    await using daemon = await startDaemonProcess({ directory });
     const warning = daemon.log.find(({ event }) => event === "directory.exposed");
     match(String(warning?.advice), /^chmod -R o-rwx /);
   }
@@ -107,7 +107,7 @@ Deno.test("doctor suggests no recursive fix for a public directory such as /tmp"
 Deno.test("a directory created in a public one such as /tmp denies group access", async () => {
   using parent = temporaryDirectory();
   Deno.chmodSync(parent.path, 0o1777);
-  await using daemon = await startDaemonProcess(`${parent.path}/locks`);
+  await using daemon = await startDaemonProcess({ directory: `${parent.path}/locks` });
   await using client = await connect(daemon.url);
   await client.acquire("job");
   for (const file of ["", "job.lck"]) equal(Deno.statSync(`${parent.path}/locks/${file}`).mode! & 0o077, 0);
@@ -160,10 +160,13 @@ Deno.test(
     using directory = temporaryDirectory();
     Deno.writeTextFileSync(`${directory.path}/job.lck`, "", { mode: 0o600 });
     Deno.chownSync(`${directory.path}/job.lck`, NOBODY, NOBODY);
-    await using daemon = await startDaemonProcess(directory.path, [], {}, [], [
-      "setpriv",
-      "--bounding-set=-all",
-    ]);
+    await using daemon = await startDaemonProcess({
+      directory: directory.path,
+      through: [
+        "setpriv",
+        "--bounding-set=-all",
+      ],
+    });
     match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
     await using client = await connect(daemon.url);
     await rejects(client.acquire("job"), {
@@ -204,7 +207,7 @@ for (const mode of [0o700, 0o755, 0o777]) {
       using directory = temporaryDirectory();
       Deno.chmodSync(directory.path, mode);
       if (isUsed) {
-        await using daemon = await startDaemon(directory.path);
+        await using daemon = await startDaemon({ directory: directory.path });
         await using client = await connect(daemon.url);
         await client.acquire("job");
       }
@@ -229,7 +232,7 @@ Deno.test("root creates files for the directory's owner and detects files that t
   Deno.chownSync(home.path, NOBODY, NOBODY);
   const path = `${home.path}/new/locks/`;
   {
-    await using daemon = await startDaemonProcess(path);
+    await using daemon = await startDaemonProcess({ directory: path });
     await using client = await connect(daemon.url);
     await client.acquire("job");
     for (const file of ["..", "", "job.lck", ".distrilock", ".distrilock/journal", ".distrilock/tokens"]) {
@@ -263,7 +266,7 @@ Deno.test("root detects files that the directory's group cannot access", {
   const { path } = directory;
   Deno.chownSync(path, 0, NOBODY);
   Deno.chmodSync(path, 0o2770);
-  await (await startDaemon(path))[Symbol.asyncDispose]();
+  await (await startDaemon({ directory: path }))[Symbol.asyncDispose]();
   Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
   match(
     (await diagnoseAndFix(path, "owners")).text,
@@ -286,7 +289,7 @@ Deno.test("root detects entries that chmod made inaccessible to the directory's 
     const { path } = directory;
     Deno.chownSync(path, uid, NOBODY);
     Deno.chmodSync(path, open);
-    await (await startDaemon(path))[Symbol.asyncDispose]();
+    await (await startDaemon({ directory: path }))[Symbol.asyncDispose]();
     for (const [file, mode] of restrictions) {
       Deno.chmodSync(`${path}/${file}`, mode & open);
       equal((await diagnoseAndFix(path, "owners")).verdict, "fail", file);
@@ -311,7 +314,7 @@ for (const folder of [".distrilock", ".distrilock/terms"]) {
     Deno.removeSync(`${directory.path}/${folder}`);
     Deno.symlinkSync(target.path, `${directory.path}/${folder}`);
     await rejects(async () => {
-      await using _daemon = await startDaemon(directory.path);
+      await using _daemon = await startDaemon({ directory: directory.path });
     }, new RegExp(`${folder} is a symbolic link`));
     deepEqual([...Deno.readDirSync(target.path)], []);
   });
@@ -333,7 +336,7 @@ for (
   Deno.test(`doctor fails if and only if a daemon does not start, after: ${damage}`, async () => {
     using directory = temporaryDirectory();
     const { path } = directory;
-    const serve = async () => await (await startDaemon(path))[Symbol.asyncDispose]();
+    const serve = async () => await (await startDaemon({ directory: path }))[Symbol.asyncDispose]();
     await serve();
     ok(new Deno.Command("sh", { args: ["-c", damage], cwd: `${path}/.distrilock` }).outputSync().success);
     const { code, stdout } = await run(["-A"], ["doctor", "--directory", path]);
@@ -344,11 +347,10 @@ for (
 }
 
 Deno.test("doctor leaves the token limit unchanged and passes while a daemon without lock files runs", async () => {
-  using directory = temporaryDirectory();
-  await using _daemon = await startDaemonProcess(directory.path, ["--no-lock-files"]);
-  const read = () => Deno.readTextFileSync(`${directory.path}/.distrilock/tokens`);
+  await using daemon = await startDaemonProcess({ flags: ["--no-lock-files"] });
+  const read = () => Deno.readTextFileSync(`${daemon.directory}/.distrilock/tokens`);
   const before = read();
-  equal((await run(["-A"], ["doctor", "--directory", directory.path, "--no-lock-files"])).code, 0);
+  equal((await run(["-A"], ["doctor", "--directory", daemon.directory, "--no-lock-files"])).code, 0);
   equal(read(), before);
 });
 

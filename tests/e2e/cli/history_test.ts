@@ -72,12 +72,10 @@ Deno.test("[P-135] a cluster's history spans a failover, and names a daemon that
   await using etcd = await EtcdCluster.start({ members: 1 });
   using directory = temporaryDirectory();
   const start = (name: string) =>
-    startDaemonProcess(directory.path, [
-      "--etcd",
-      etcd.urls,
-      `--server-name=${name}`,
-      `--history-directory=${directory.path}/${name}`,
-    ]);
+    startDaemonProcess({
+      directory: directory.path,
+      flags: ["--etcd", etcd.urls, `--server-name=${name}`, `--history-directory=${directory.path}/${name}`],
+    });
   await using one = await start("one");
   await using two = await start("two");
   await using client = await connect(two.url, { grace: "1m" });
@@ -107,8 +105,7 @@ Deno.test("[P-135] a cluster's history spans a failover, and names a daemon that
 });
 
 Deno.test("a daemon serves locks although its history cannot start", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [], {}, ["--deny-read=server/history"]);
+  await using daemon = await startDaemonProcess({ permissions: ["--deny-read=server/history"] });
   await eventually(
     "the daemon logs a warning",
     () => daemon.log.some(({ event }) => event === "history.failed"),
@@ -124,7 +121,12 @@ Deno.test("the history pauses on an almost full disk, and then records the curre
   using directory = temporaryDirectory();
   const mount = 'mount -t tmpfs -o size=24m tmpfs "$0" && fallocate -l 20m "$0/ballast" && exec "$@"';
   const through = ["unshare", "--mount", "sh", "-c", mount, directory.path];
-  await using daemon = await startDaemonProcess(directory.path, ["--force"], {}, ["-A"], through);
+  await using daemon = await startDaemonProcess({
+    directory: directory.path,
+    flags: ["--force"],
+    permissions: ["-A"],
+    through,
+  });
   await using client = await connect(daemon.url);
   await client.acquire("deploy");
   const { entries, gaps } = await client.history();

@@ -63,7 +63,10 @@ function testLoss(
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
     const start = (...more: string[]) => {
-      return startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", heartbeat, ...flags, ...more]);
+      return startDaemonProcess({
+        directory: `${directory.path}/locks`,
+        flags: ["--heartbeat", heartbeat, ...flags, ...more],
+      });
     };
     const daemon = stack.use(await start());
     const successorDaemon = isElsewhere ? stack.use(await start()) : daemon;
@@ -290,10 +293,9 @@ prototype.unref = function () {
 
 for (const [verb, options] of [["lock", KINDS.grace.options], ["lead", ["--failover", "4s"]]] as const) {
   Deno.test(`[I-13] ${verb} does not start its command if the lock is already lost`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", KINDS.grace.heartbeat]);
-    Deno.writeTextFileSync(`${directory.path}/pause.cjs`, PAUSE);
-    const environment = { NODE_OPTIONS: `--require ${directory.path}/pause.cjs` };
+    await using daemon = await startDaemonProcess({ flags: ["--heartbeat", KINDS.grace.heartbeat] });
+    Deno.writeTextFileSync(`${daemon.directory}/pause.cjs`, PAUSE);
+    const environment = { NODE_OPTIONS: `--require ${daemon.directory}/pause.cjs` };
     // A spawn attempt is visible here, whereas a real command might be killed before leaving a trace.
     const args = [verb, "job", ...options, "--", "/nowhere"];
     await using command = startCommand(daemon.url, args, { environment });
@@ -325,10 +327,9 @@ prototype.write = function (frame, ...rest) {
 
 for (const start of ["lock --grace 1m", "lock --grace 10m --ttl 1m", "lead --failover 100s"]) {
   Deno.test(`${start} does not blame the server for a pause of its own`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
-    Deno.writeTextFileSync(`${directory.path}/jumps.cjs`, JUMPS);
-    const environment = { NODE_OPTIONS: `--require ${directory.path}/jumps.cjs` };
+    await using daemon = await startDaemonProcess();
+    Deno.writeTextFileSync(`${daemon.directory}/jumps.cjs`, JUMPS);
+    const environment = { NODE_OPTIONS: `--require ${daemon.directory}/jumps.cjs` };
     const args = [...start.split(" "), "job", "--kill-after", "25s", "--", "/nowhere"];
     await using command = startCommand(daemon.url, args, { environment });
     const { code } = await within("the command exits", command.status);
@@ -344,7 +345,7 @@ Deno.test("lock explains terminating its command when the remaining daemon rejec
   const start = async (subject: string) => {
     const keys = `${directory.path}/keys-of-${subject}`;
     writeAccessKeys(keys, { [subject]: "acquire:*" });
-    return stack.use(await startDaemonProcess(directory.path, ["--access-keys", keys]));
+    return stack.use(await startDaemonProcess({ directory: directory.path, flags: ["--access-keys", keys] }));
   };
   const [first, second] = [await start("alice"), await start("bob")];
   const keyFile = `${directory.path}/key`;
@@ -372,8 +373,11 @@ Deno.test("lock fails over even if its command has deleted the access key file",
   const [keys, keyFile] = [`${directory.path}/keys`, `${directory.path}/key`];
   writeAccessKeys(keys, { alice: "acquire:*" });
   Deno.writeTextFileSync(keyFile, testAccessKey("alice"));
-  await using first = await startDaemonProcess(directory.path, ["--access-keys", keys]);
-  await using second = await startDaemonProcess(directory.path, ["--access-keys", keys]);
+  await using first = await startDaemonProcess({ directory: directory.path, flags: ["--access-keys", keys] });
+  await using second = await startDaemonProcess({
+    directory: directory.path,
+    flags: ["--access-keys", keys],
+  });
   const script = `rm ${keyFile}; echo begun; exec cat`;
   const args = ["lock", "job", "--access-key-file", keyFile, "--", "sh", "-c", script];
   await using command = startCommand(`${first.url},${second.url}`, args);
@@ -386,7 +390,7 @@ Deno.test("lock fails over even if its command has deleted the access key file",
 
 Deno.test("with the daemon down, lock exits after its command, immediately if signalled", async () => {
   using directory = temporaryDirectory();
-  const daemon = await startDaemonProcess(directory.path);
+  const daemon = await startDaemonProcess({ directory: directory.path });
   const end = `${directory.path}/end`;
   const script = `trap '' TERM; echo begun; until [ -e ${end} ]; do sleep 0.05; done`;
   await using command = startCommand(daemon.url, ["lock", "job", "--grace", "1h", "--", "sh", "-c", script]);

@@ -46,7 +46,7 @@ interface Fixture {
 function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>): void {
   Deno.test(name, { ignore: missing !== undefined }, async () => {
     using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", "500ms"]);
+    await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "500ms"] });
     const program = await packed(directory.path);
     const clock = `${directory.path}/clock.cjs`;
     Deno.writeTextFileSync(clock, "const { now } = Date; Date.now = () => now() + 172_800_000;");
@@ -143,7 +143,7 @@ Deno.test("on Node, lock exits with 129 when its terminal closes", {
   ignore: missing !== undefined || !PYTHON,
 }, async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(`${directory.path}/locks`);
+  await using daemon = await startDaemonProcess();
   const script = `import os, pty, sys
 pid, terminal = pty.fork()
 if pid == 0: os.execvp("node", sys.argv[1:])

@@ -6,12 +6,7 @@ import { sendForLock } from "../../../client/typescript/lock.ts";
 import { connect, InvalidRequestError } from "../../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
 import { commandArgv, runCommand, startCommand } from "../../support/daemon/command.ts";
-import {
-  startDaemon,
-  startDaemonProcess,
-  startFillableDaemon,
-  temporaryDirectory,
-} from "../../support/daemon/daemon.ts";
+import { startDaemon, startDaemonProcess, startFillableDaemon } from "../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { DAY } from "../../support/job_calendar.ts";
@@ -43,20 +38,19 @@ for (const store of ["directory", "etcd"]) {
         `[P-100] [P-101] a short job runs once despite staggered starts and a ${signal} of the daemon, ${store}`,
       ignore: store === "etcd" && NO_ETCD !== undefined,
       async fn() {
-        using directory = temporaryDirectory();
         await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
         const flags = cluster ? ["--etcd", cluster.urls] : [];
-        await using daemon = await startDaemonProcess(directory.path, flags);
-        await runCronJobs(daemon.url, directory.path, 2);
+        await using daemon = await startDaemonProcess({ flags });
+        await runCronJobs(daemon.url, daemon.directory, 2);
         // Simulate hosts whose clocks are behind.
-        await runCronJobs(daemon.url, directory.path, 1);
+        await runCronJobs(daemon.url, daemon.directory, 1);
         daemon.kill(signal);
         // Shutdown does not wait for minimum holds.
         await within("the daemon exits", daemon.status, 20_000);
-        await using again = await startDaemonProcess(directory.path, flags);
-        await runCronJobs(again.url, directory.path, 1);
+        await using again = await startDaemonProcess({ directory: daemon.directory, flags });
+        await runCronJobs(again.url, daemon.directory, 1);
         for (const way of Object.keys(WAYS)) {
-          equal(Deno.readTextFileSync(`${directory.path}/${way}`), "ran\n", way);
+          equal(Deno.readTextFileSync(`${daemon.directory}/${way}`), "ran\n", way);
         }
       },
     });
@@ -64,7 +58,6 @@ for (const store of ["directory", "etcd"]) {
 }
 
 Deno.test("[P-101] a job is due at its command's start time, even if no daemon was running then", async () => {
-  using directory = temporaryDirectory();
   const placeholder = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const { port } = placeholder.addr;
   await using command = startCommand(`distrilock://127.0.0.1:${port}`, [
@@ -74,7 +67,7 @@ Deno.test("[P-101] a job is due at its command's start time, even if no daemon w
   (await placeholder.accept()).close();
   placeholder.close();
   const invokedMs = Date.now();
-  await using daemon = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${port}`]);
+  await using daemon = await startDaemonProcess({ flags: [`--address=127.0.0.1:${port}`] });
   equal((await command.status).code, 0, command.errors);
   await using client = await connect(daemon.url);
   const [job] = await client.jobs();
@@ -83,8 +76,7 @@ Deno.test("[P-101] a job is due at its command's start time, even if no daemon w
 });
 
 Deno.test("[P-101] a job retries an unavailable store for the configured time", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startFillableDaemon(directory.path);
+  await using daemon = await startFillableDaemon();
   await runCommand(daemon.url, ["lock", "known", "--", "true"]);
   daemon.setDiskFull(true);
   let count = 0;
@@ -104,8 +96,7 @@ Deno.test("[P-101] a job retries an unavailable store for the configured time", 
 });
 
 Deno.test("[P-102] [P-108] a failure shows on stderr, in the log, in metrics and in jobs", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const run = (...args: string[]) => runCommand(daemon.url, args);
   const once = (...args: string[]) => run("once", "nightly", "--schedule", "@yearly", ...args);
   const errors = 'distrilock: Job "nightly" failed with exit code 3.\n';
@@ -132,8 +123,7 @@ Deno.test("[P-102] [P-108] a failure shows on stderr, in the log, in metrics and
 });
 
 Deno.test("[P-102] a job that traps SIGTERM and exits with 0 is interrupted, and runs elsewhere", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const script = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done";
   await using command = startCommand(daemon.url, [...WAYS.once!, "--", "sh", "-c", script]);
   await eventually("the job runs", () => command.output === "ready\n", 60_000);
@@ -146,8 +136,7 @@ Deno.test("[P-102] a job that traps SIGTERM and exits with 0 is interrupted, and
 });
 
 Deno.test("[smoke:jobs] [P-101] once skips a completed job and waits for a running one", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url, { name: "app1" });
   await using other = await connect(daemon.url, { name: "app2" });
   const order: string[] = [];
@@ -179,12 +168,11 @@ Deno.test("[smoke:jobs] [P-101] once skips a completed job and waits for a runni
 /** A daemon, with shortcuts for the job "job". */
 async function openJob() {
   await using stack = new AsyncDisposableStack();
-  const { path } = stack.use(temporaryDirectory());
-  const daemon = stack.use(await startDaemonProcess(path));
+  const daemon = stack.use(await startDaemonProcess());
   const client = stack.use(await connect(daemon.url));
   const resources = stack.move();
   return {
-    path,
+    path: daemon.directory,
     daemon,
     client,
     once: (flags: readonly string[], script: string, environment: Record<string, string> = {}) =>
@@ -199,10 +187,9 @@ const YEARLY = ["--schedule", "@yearly"];
 const SILENT_SKIP = { code: 0, output: "", errors: "" };
 
 Deno.test("[P-150] once warns about a postdated job even without a terminal, and jobs --check fails", async () => {
-  using directory = temporaryDirectory();
   let wallOffsetMs = 366 * DAY;
   const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + wallOffsetMs };
-  await using daemon = await startDaemon(directory.path, [], { clock });
+  await using daemon = await startDaemon({ clock });
   await using client = await connect(daemon.url);
   const lock = await client.acquire("job");
   await sendForLock(lock, "startJob", () => ({ every: DAY }));
@@ -287,8 +274,7 @@ Deno.test("[P-126] jobs shows the end of stderr, all of which still reaches the 
 });
 
 Deno.test("[P-126] output keeps its order when stdout and stderr have one destination", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const script = "for n in $(seq 200); do echo $n; echo $n >&2; done";
   const before = ["sh", "-c", 'exec "$@" 2>&1', "sh"];
   await using command = startCommand(daemon.url, ["once", "job", ...YEARLY, "--", "sh", "-c", script], {

@@ -9,7 +9,7 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
   using directory = temporaryDirectory();
   const { path } = directory;
   const run = (...args: string[]) => runCommand("", [...args, "--directory", path]);
-  const before = await startDaemonProcess(path);
+  const before = await startDaemonProcess({ directory: path });
   const tokens = [];
   for (const name of "abc") tokens.push((await new RestPeer(before).acquire({ name, ttl: 600_000 })).token);
   await before[Symbol.asyncDispose]();
@@ -22,13 +22,17 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
   const refused = await run("serve", "--address=127.0.0.1:0", "--http-address=off");
   equal(refused.code, 69);
   match(refused.errors, /is damaged: bad checksum .* Run "distrilock repair"/);
-  await rejects(startDaemonProcess(path), /ended before it was ready/, "a second start fails too");
+  await rejects(
+    startDaemonProcess({ directory: path }),
+    /ended before it was ready/,
+    "a second start fails too",
+  );
 
   match((await run("doctor")).output, /fail +journal +the journal is damaged/);
 
   equal((await run("repair")).code, 0);
   deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
-  await using after = await startDaemonProcess(path);
+  await using after = await startDaemonProcess({ directory: path });
   const locked = [];
   for (const name of "abcd") {
     const { status, body } = await new RestPeer(after).request("POST /v1/locks", { body: { name } });
@@ -41,7 +45,7 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
 Deno.test("[I-21] a local journal with conflicting locks is reported, and repair keeps the newer lock", async () => {
   using directory = temporaryDirectory();
   const run = (...args: string[]) => runCommand("", [...args, "--directory", directory.path]);
-  const before = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  const before = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
   const older = await new RestPeer(before).acquire({ name: "a", ttl: "1h" });
   await new RestPeer(before).release(older);
   const newer = await new RestPeer(before).acquire({ name: "a", ttl: "1h" });
@@ -57,7 +61,7 @@ Deno.test("[I-21] a local journal with conflicting locks is reported, and repair
   match((await run("doctor", "--no-lock-files")).output, /fail +journal +the journal is damaged/);
   equal((await run("repair")).code, 0);
 
-  await using after = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  await using after = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
   const { body: { held } } = await new RestPeer(after).request("GET /v1/who?name=a");
   deepEqual(held.map(({ token }: { token: number }) => token), [newer.token]);
 });

@@ -24,7 +24,7 @@ function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>
   Deno.test(name, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
-    const daemon = stack.use(await startDaemonProcess(`${directory.path}/locks`));
+    const daemon = stack.use(await startDaemonProcess());
     const client = stack.use(await connect(daemon.url));
     const lock = (args: readonly string[], options?: StartOptions) =>
       stack.use(startCommand(daemon.url, ["lock", ...args], options));
@@ -231,7 +231,6 @@ testWithFixture(
 );
 
 Deno.test("lock reports a grace period that is too short for its command", async () => {
-  using directory = temporaryDirectory();
   const cases = [[
     "1s",
     69,
@@ -242,7 +241,7 @@ Deno.test("lock reports a grace period that is too short for its command", async
     /^distrilock: The server allows no grace period\. /,
   ]] as const;
   for (const [graceMax, expectedCode, message] of cases) {
-    await using daemon = await startDaemonProcess(`${directory.path}/locks`, ["--grace-max", graceMax]);
+    await using daemon = await startDaemonProcess({ flags: ["--grace-max", graceMax] });
     const lock = ["lock", "job", "--kill-after", "4s", "--", "sh", "-c", "exit 5"];
     const { code, errors } = await runCommand(daemon.url, lock);
     equal(code, expectedCode, errors);

@@ -23,7 +23,9 @@ function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>
   Deno.test(name, { ignore: missing !== undefined }, async () => {
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
-    const daemon = stack.use(await startDaemonProcess(`${directory.path}/locks`, ["--heartbeat", "500ms"]));
+    const daemon = stack.use(
+      await startDaemonProcess({ flags: ["--heartbeat", "500ms"] }),
+    );
     const client = stack.use(await connect(daemon.url));
     const terminal = stack.use(openTerminal({ DISTRILOCK_SERVER: daemon.url, NO_COLOR: "1" }));
     let matchedLength = 0;

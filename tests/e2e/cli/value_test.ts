@@ -2,12 +2,11 @@
 import { deepEqual, equal, match } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import { runCommand, startCommand } from "../../support/daemon/command.ts";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemon, startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 
 Deno.test("value prints the last holder's value, and sets one when the lock is free", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
   const value = (...args: string[]) => runCommand(daemon.url, ["value", "job", ...args]);
   deepEqual([(await value()).code, (await value()).output], [1, ""]);
@@ -29,8 +28,7 @@ Deno.test("value prints the last holder's value, and sets one when the lock is f
 });
 
 Deno.test("value with an empty string clears the value", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const value = (...args: string[]) => runCommand(daemon.url, ["value", "job", ...args]);
   equal((await value("page 7")).code, 0);
   equal((await value("")).code, 0);
@@ -39,8 +37,7 @@ Deno.test("value with an empty string clears the value", async () => {
 });
 
 Deno.test("value does not wait for the lock that it runs under", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const environment = { DISTRILOCK_NAME: "a\tjob", DISTRILOCK_MODE: "EX" };
   await using command = startCommand(daemon.url, ["value", "job", "x"], { environment });
   equal((await command.status).code, 64);
@@ -48,8 +45,7 @@ Deno.test("value does not wait for the lock that it runs under", async () => {
 });
 
 Deno.test("verify reports whether the same grant is still held", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
   await using lock = await client.acquire(["a", "b"]);
   const [a, b] = [...lock.tokens.values()];
@@ -73,8 +69,7 @@ Deno.test("verify reports whether the same grant is still held", async () => {
 });
 
 Deno.test("[P-104] verify and break with --slot reject another slot's token", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
   const { token } = await client.acquire("api", { slots: 2 });
   match((await runCommand(daemon.url, ["explain", "api"])).output, new RegExp(`token ${token}, slot 0`));
@@ -87,8 +82,7 @@ Deno.test("[P-104] verify and break with --slot reject another slot's token", as
 });
 
 Deno.test("break, kick and drain report their result in every output format", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url, {
     grace: 0,
     name: "victim",
@@ -110,9 +104,8 @@ Deno.test("break, kick and drain report their result in every output format", as
 });
 
 Deno.test("break and kick work at any daemon, and skip one that is down", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemon(directory.path);
-  await using home = await startDaemon(directory.path);
+  await using first = await startDaemon();
+  await using home = await startDaemon({ directory: first.directory });
   await using client = await connect(home.url, { grace: 0, reconnect: false });
   const lock = await client.acquire("job");
   const run = (...args: string[]) =>

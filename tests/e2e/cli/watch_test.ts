@@ -3,12 +3,11 @@ import { deepEqual, equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../../client/mod.ts";
 import { runCommand, startCommand } from "../../support/daemon/command.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 
 Deno.test("explain shows the wait chain in human- and machine-readable form", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using a = await connect(daemon.url, { name: "a", host: "one", pid: 1 });
   await using b = await connect(daemon.url, { name: "b", host: "two", pid: 2 });
   await a.owner("job").acquire("x");
@@ -52,9 +51,7 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
 });
 
 Deno.test("watch prints events until interrupted, across a daemon restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url, { grace: 0, name: "a", host: "app1" });
   await using table = startCommand(daemon.url, ["watch", "in/"]);
   await using lines = startCommand(daemon.url, ["watch", "-o", "jsonl"]);
@@ -75,9 +72,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
   deepEqual([["granted", "released"].includes(event), name, party.client.name], [true, "in/1", "a"]);
   table.kill("SIGINT");
   equal((await table.status).signal, "SIGINT");
-  const { tcpPort } = daemon;
-  await daemon[Symbol.asyncDispose]();
-  daemon = await startDaemonProcess(directory.path, ["--address", `127.0.0.1:${tcpPort}`]);
+  await daemon.restart();
   await eventually("the watch resumes", async () => {
     await (await client.acquire("later")).release();
     return lines.output.includes("later");
@@ -91,8 +86,7 @@ Deno.test("watch prints events until interrupted, across a daemon restart", asyn
 });
 
 Deno.test("watch exits when its output pipe closes", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
   const main = fileURLToPath(new URL("../../../server/main.ts", import.meta.url));
   const args = ["-c", '"$0" run -A --quiet "$1" watch | head -n 1', Deno.execPath(), main];

@@ -18,7 +18,8 @@ for (const store of ["directory", "local", "etcd"]) {
       if (store === "local") flags.push("--no-lock-files");
       await using stack = new AsyncDisposableStack();
       const daemons: DaemonProcess[] = [];
-      const start = async () => daemons.unshift(stack.use(await startDaemonProcess(directory.path, flags)));
+      const start = async () =>
+        daemons.unshift(stack.use(await startDaemonProcess({ directory: directory.path, flags })));
       await start();
       await using handler = startProgram(`
         const { key, token } = await createClient("${daemons[0]!.url}").lease("export", { ttl: "10m" });
@@ -47,8 +48,8 @@ for (const store of ["directory", "local", "etcd"]) {
 
 Deno.test("[P-112] any daemon of a directory serves a lease, also after the granting daemon has died", async () => {
   using directory = temporaryDirectory();
-  await using one = await startDaemonProcess(directory.path, ["--no-lock-files"]);
-  await using two = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  await using one = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
+  await using two = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
   await using handler = createClient(one.url);
   await using worker = createClient(two.url);
   const { key } = await handler.lease("a", { ttl: "10m" });
@@ -60,15 +61,17 @@ Deno.test("[P-112] any daemon of a directory serves a lease, also after the gran
 });
 
 Deno.test("a wait for a lease continues through a server restart", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path);
+  await using first = await startDaemonProcess();
   await using client = createClient(first.url);
   const holder = await client.lease("a", { ttl: "10m" });
   const waiting = client.lease("a", { ttl: "10m" });
   await eventually("the request is queued", async () => (await client.who("a")).waitingCount === 1);
   first.kill("SIGTERM");
   await first.status;
-  await using _second = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${first.tcpPort}`]);
+  await using _second = await startDaemonProcess({
+    directory: first.directory,
+    flags: [`--address=127.0.0.1:${first.tcpPort}`],
+  });
   await holder.release();
   const lease = await within("the lock is granted", waiting);
   ok(lease.remaining() > 500_000, "the lease has its whole TTL");
@@ -77,7 +80,7 @@ Deno.test("a wait for a lease continues through a server restart", async () => {
 Deno.test("100,000 leases fit the default limits and the memory budget, and survive a restart", async () => {
   const [count, batch] = [100_000, 500];
   using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path, ["--no-lock-files"]);
+  await using first = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
   await using producer = createClient(first.url);
   const keys = new Map<string, string>();
   const lease = async (name: string) => keys.set(name, (await producer.lease(name, { ttl: "1h" })).key);
@@ -90,7 +93,7 @@ Deno.test("100,000 leases fit the default limits and the memory budget, and surv
   // A restore needs the most memory. The default limit of this heap would leave no room for another lock.
   const heap = `--v8-flags=--max-old-space-size=${Math.floor(count * LOCK_BYTES / 2 ** 20)}`;
   const flags = ["--no-lock-files", `--locks-max=${2 * count}`];
-  await using second = await startDaemonProcess(directory.path, flags, {}, [heap]);
+  await using second = await startDaemonProcess({ directory: directory.path, flags, permissions: [heap] });
   await using worker = createClient(second.url);
   equal(await worker.tryAcquire("job/0"), null);
   equal((await worker.administrator.status()).counts.locks, count);

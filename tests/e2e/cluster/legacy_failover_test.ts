@@ -24,7 +24,7 @@ const NOT_FOUND = `failed: ${REASON.notFound}`;
 const UNAVAILABLE = /^internal error: STORE_UNAVAILABLE/;
 
 function start(directory: string, flags: readonly string[] = []): Promise<DaemonProcess> {
-  return startDaemonProcess(directory, ["--no-lock-files", ...flags], {}, WITHOUT_FFI);
+  return startDaemonProcess({ directory, flags: ["--no-lock-files", ...flags], permissions: WITHOUT_FFI });
 }
 
 function becomesActive({ log }: DaemonProcess): Promise<boolean> {
@@ -138,7 +138,7 @@ Deno.test("[L-17] [I-6] a final shutdown leaves the locks of a standby that has 
   frozen.kill("SIGSTOP");
   first.kill("SIGKILL");
   await first.status;
-  await using second = await startDaemon(directory.path, ["--no-lock-files"]);
+  await using second = await startDaemon({ directory: directory.path, flags: ["--no-lock-files"] });
   await within("the drain ends", second.daemon.drain(true));
   await using third = await start(directory.path);
   equal(await tryOnce(third, "a"), OTHER_PROCESS);

@@ -26,7 +26,7 @@ function testWithFixture(name: string, body: (fixture: Fixture) => Promise<void>
     using directory = temporaryDirectory();
     await using stack = new AsyncDisposableStack();
     const start = async (flags: readonly string[] = []) =>
-      stack.use(await startDaemonProcess(directory.path, flags));
+      stack.use(await startDaemonProcess({ directory: directory.path, flags }));
     const b = await start();
     const a = await start();
     const open = async (url: string) => stack.use(await connect(url, { grace: 0, reconnect: false }));

@@ -93,8 +93,7 @@ Deno.test("promtool accepts the alert rules, the configuration and the /metrics 
     const checked = await runTool("promtool", ["check", kind, ROOT + path]);
     equal(checked?.code, 0, checked?.text ?? "");
   }
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
   const linted = await runTool("promtool", ["check", "metrics"], metrics);
   deepEqual([linted?.code, linted?.text], [0, ""]);

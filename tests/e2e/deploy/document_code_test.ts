@@ -125,8 +125,7 @@ for (const { document, language, tool, expected } of EXAMPLES) {
   Deno.test(`the first ${language} example in ${document} runs unmodified and leaves no lock`, {
     ignore: !hasTool(tool),
   }, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path);
+    await using daemon = await startDaemon();
     const text = codeBlocks(read(document), language)[0]?.text
       .replaceAll("13123", `${daemon.tcpPort}`).replaceAll("13124", `${daemon.httpPort}`);
     const runners: Readonly<Record<string, readonly string[]>> = {

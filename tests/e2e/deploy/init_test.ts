@@ -41,7 +41,7 @@ async function serve(path: string) {
     `--tls-cert=${path}/servers/localhost/cert.pem`,
     `--tls-key=${path}/servers/localhost/key.pem`,
   ];
-  const daemon = await startDaemonProcess(`${path}/locks`, flags, {}, ["-A"]);
+  const daemon = await startDaemonProcess({ directory: `${path}/locks`, flags, permissions: ["-A"] });
   return Object.assign(daemon, { tlsUrl: `distrilocks://localhost:${new URL(daemon.url).port}` });
 }
 

@@ -43,7 +43,11 @@ for (const kind of ["a path", "an abstract name"] as const) {
     await eventually("the listener has bound its socket", () => listener.messages.includes("bound"));
     const environment = { NOTIFY_SOCKET: name, WATCHDOG_USEC: "100000" };
     const permission = "--allow-env=NOTIFY_SOCKET,WATCHDOG_USEC";
-    await using daemon = await startDaemonProcess(directory.path, [], environment, [permission]);
+    await using daemon = await startDaemonProcess({
+      directory: directory.path,
+      environment,
+      permissions: [permission],
+    });
     await eventually("the watchdog notification arrives", () => listener.messages.includes("WATCHDOG=1"));
     daemon.kill("SIGTERM");
     equal((await daemon.status).code, 0);
@@ -56,9 +60,13 @@ for (const kind of ["a path", "an abstract name"] as const) {
 Deno.test("an unreachable systemd socket is logged and otherwise ignored", async () => {
   using directory = temporaryDirectory();
   const environment = { NOTIFY_SOCKET: `${directory.path}/nobody` };
-  await using daemon = await startDaemonProcess(directory.path, [], environment, [
-    "--allow-env=NOTIFY_SOCKET,WATCHDOG_USEC",
-  ]);
+  await using daemon = await startDaemonProcess({
+    directory: directory.path,
+    environment,
+    permissions: [
+      "--allow-env=NOTIFY_SOCKET,WATCHDOG_USEC",
+    ],
+  });
   const failed = await eventually(
     "the daemon logs the failure",
     () => daemon.log.find(({ event }) => event === "systemd.failed"),

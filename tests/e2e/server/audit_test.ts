@@ -18,7 +18,6 @@ import {
 import { eventually, within } from "../../support/eventually.ts";
 import { hasPython } from "../../support/faults/foreign_locker.ts";
 import { connectRaw } from "../../support/daemon/raw_peer.ts";
-import { writeAccessKeys } from "../../support/daemon/access_keys.ts";
 
 function events(path: string): { event: string; [field: string]: unknown }[] {
   return Deno.readTextFileSync(path).trim().split("\n").map((line) => JSON.parse(line));
@@ -27,7 +26,7 @@ function events(path: string): { event: string; [field: string]: unknown }[] {
 Deno.test("the audit log records every break, kick, drain and reload, across rotation and until exit", async () => {
   using directory = temporaryDirectory();
   const path = `${directory.path}/audit.jsonl`;
-  await using daemon = await startDaemonProcess(directory.path, ["--audit-log", path]);
+  await using daemon = await startDaemonProcess({ directory: directory.path, flags: ["--audit-log", path] });
   await using holder = await connect(daemon.url, { grace: 0, name: "holder" });
   await using admin = await connect(daemon.url, { grace: 0, name: "admin" });
   const lock = await holder.acquire("a");
@@ -68,8 +67,7 @@ Deno.test("the audit log records every break, kick, drain and reload, across rot
 });
 
 Deno.test("without an audit file, audit records go to the main log", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   daemon.kill("SIGTERM");
   equal((await daemon.status).code, 0);
   await eventually(
@@ -111,9 +109,6 @@ Deno.test("a full disk for the audit log is logged and loses no lock", async () 
 });
 
 Deno.test("denied requests are audited once per second, with a count", async () => {
-  using directory = temporaryDirectory();
-  const accessKeysFile = `${directory.path}/access-keys`;
-  writeAccessKeys(accessKeysFile, { anonymous: "read:*" });
   const denied: LogFields[] = [];
   const audit = {
     counts: { written: 0, failed: 0 },
@@ -122,7 +117,7 @@ Deno.test("denied requests are audited once per second, with a count", async () 
   const count = 2_000;
   const auditedCount = () => denied.reduce((sum, { count = 1 }) => sum + Number(count), 0);
   {
-    await using daemon = await startDaemon(directory.path, ["--access-keys", accessKeysFile], { audit });
+    await using daemon = await startDaemon({ accessKeys: { anonymous: "read:*" }, audit });
     await using peer = await connectRaw(daemon, "tcp");
     const frame = (id: number) => JSON.stringify({ id, op: "break", name: "a", token: 1, reason: "no" });
     await peer.send(Array.from({ length: count - 1 }, (_, index) => frame(index + 2)).join("\n"));

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../client/mod.ts";
 import { writeAll } from "../../../server/runtime/write_all.ts";
 import { isDisconnect } from "../../../server/net/socket.ts";
-import { type DaemonAddress, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { type DaemonAddress, startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { startGreedy } from "../../support/faults/greedy.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../../support/daemon/raw_web_socket.ts";
 
@@ -74,8 +74,7 @@ function peakMb(pid: number): number {
 
 for (const [name, start] of Object.entries(MISBEHAVIOURS)) {
   Deno.test(`[P-86] [I-6] [I-11] holders keep their locks despite ${name}`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "100"]);
+    await using daemon = await startDaemonProcess({ flags: ["--connections-max", "100"] });
     await using tcp = await connect(daemon.url);
     await using webSocket = await connect(daemon.webSocketUrl);
     const locks = await Promise.all(

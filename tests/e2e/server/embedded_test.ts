@@ -69,7 +69,7 @@ Deno.test("openDirectory renews a lock with a TTL and reports an expired lock", 
 
 Deno.test("[smoke:embedded] [I-1] openDirectory and a daemon on the same directory exclude each other", async () => {
   await using directory = helperDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess({ directory: directory.path });
   await using client = await connect(daemon.url, { name: "at the daemon" });
   await using locks = await openDirectory(directory.path, { name: "embedded" });
   const mine = await locks.acquire("a");
@@ -87,7 +87,7 @@ Deno.test("[smoke:embedded] [I-1] openDirectory and a daemon on the same directo
 
 Deno.test("[I-14] [P-160] openDirectory's locks are released when its process exits", async () => {
   await using directory = helperDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon({ directory: directory.path });
   await using client = await connect(daemon.url);
   await using holder = await startHolderProcess(directory.path, { name: "a" });
   equal(await client.tryAcquire("a"), null);
@@ -113,7 +113,7 @@ Deno.test("[P-160] a holder keeps its lock when the daemon is killed, and still 
 
 Deno.test("[P-160] a blocked thread keeps its locks beyond the grace period and the heartbeat timeout", async () => {
   await using directory = helperDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat=200ms"]);
+  await using daemon = await startDaemonProcess({ directory: directory.path, flags: ["--heartbeat=200ms"] });
   await using locks = await openDirectory(directory.path, { grace: 1_000 });
   const lock = await locks.acquire("a");
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_500);
@@ -128,7 +128,7 @@ Deno.test("a helper hands over to a regular daemon and back, and the holder keep
   await using directory = helperDirectory();
   await using locks = await openDirectory(directory.path);
   const lock = await locks.acquire("a");
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess({ directory: directory.path });
   ok(daemon.log.some(({ event }) => event === "cluster.active"), "the daemon is active once it is ready");
   await eventually("the helper has exited", () => helpersOf(directory.path).length === 0);
   ok(await lock.verify());
@@ -181,7 +181,8 @@ Deno.test("[I-10] openDirectory needs an access key if the daemon does, and neve
   await using directory = helperDirectory();
   const [path, keys] = [`${directory.path}/locks`, `${directory.path}/keys`];
   writeAccessKeys(keys, { ana: "read,acquire:*" });
-  const start = () => startDaemonProcess(path, ["--access-keys", keys], {}, ["-A"]);
+  const start = () =>
+    startDaemonProcess({ directory: path, flags: ["--access-keys", keys], permissions: ["-A"] });
   await using first = await start();
   await rejects(openDirectory(path), AccessDeniedError);
   await using locks = await openDirectory(path, { accessKey: testAccessKey("ana") });

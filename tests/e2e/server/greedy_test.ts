@@ -63,8 +63,7 @@ async function assertNotStarved(
 
 for (const kind of Object.keys(RESPONSES_BETWEEN) as (keyof typeof RESPONSES_BETWEEN)[]) {
   Deno.test(`[P-86] eight pipelining clients do not starve others (${kind})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     await using client = await connect(daemon.url);
     const names = Array.from({ length: kind === "lists" ? 1_000 : 1 }, (_, index) => `held/${index}`);
     const locks = await Promise.all(names.map((name) => client.acquire(name)));
@@ -81,8 +80,7 @@ for (const kind of Object.keys(RESPONSES_BETWEEN) as (keyof typeof RESPONSES_BET
 }
 
 Deno.test("[P-86] a connection flood does not starve connected clients", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
   const lock = await client.acquire("polite", { ttl: 60_000 });
   using greedy = startGreedy(daemon, "connects");
@@ -138,9 +136,8 @@ for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [
       `[P-13] a busy daemon executes requests received before a disconnect (${transport}, TLS: ${hasTls})`,
     ignore: hasTls && !hasOpenssl(),
     async fn() {
-      using directory = temporaryDirectory();
       await using daemon: DaemonProcess & { ca?: string } =
-        await (hasTls ? startTlsDaemon() : startDaemonProcess(directory.path));
+        await (hasTls ? startTlsDaemon() : startDaemonProcess());
       const { url, ca } = daemon;
       await using client = await connect(url, { ca });
       const names = Array.from({ length: 40 }, (_, index) => `last/${index}`);
@@ -156,8 +153,7 @@ for (const [transport, hasTls] of TRANSPORTS.flatMap((each) => [[each, false], [
 }
 
 Deno.test("an event is encoded once for all watchers", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using stack = new AsyncDisposableStack();
   const peers: RawPeer[] = [];
   for (let count = 0; count < 10; count++) peers.push(stack.use(await connectRaw(daemon, "tcp")));
@@ -202,7 +198,7 @@ for (const [scheme, end] of DISCONNECTS) {
       const tls = scheme !== "ws" ? makeCertificates(directory.path, "right") : undefined;
       const ca = tls && Deno.readTextFileSync(tls.ca);
       const flags = tls ? ["--tls-cert", tls.cert, "--tls-key", tls.key] : [];
-      await using daemon = await startDaemon(`${directory.path}/locks`, flags);
+      await using daemon = await startDaemon({ flags });
       await using client = await connect(tls ? `distrilocks://localhost:${daemon.tcpPort}` : daemon.url, {
         ca,
       });

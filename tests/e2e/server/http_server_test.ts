@@ -4,14 +4,9 @@ import { once } from "node:events";
 import { Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
 import { connect } from "../../../client/mod.ts";
-import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { hasOpenssl, startTlsDaemon } from "../../support/daemon/certificates.ts";
-import {
-  type DaemonAddress,
-  startDaemon,
-  startDaemonProcess,
-  temporaryDirectory,
-} from "../../support/daemon/daemon.ts";
+import { type DaemonAddress, startDaemon, startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { openSockets, waitForSocketCount } from "../../support/daemon/descriptors.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { readToEnd } from "../../support/faults/hostile_input.ts";
@@ -46,12 +41,9 @@ async function lockOverHttp({ httpPort }: DaemonAddress, name: string) {
 }
 
 Deno.test("[P-88] [I-11] thousands of idle connections block no client, because the oldest are evicted", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [
-    "--connections-max",
-    "300",
-    withLimit("helloTimeoutMs", 3_600_000),
-  ]);
+  await using daemon = await startDaemonProcess({
+    flags: ["--connections-max", "300", withLimit("helloTimeoutMs", 3_600_000)],
+  });
   await using holder = await connectRaw(daemon, "tcp");
   await using page = await connectRaw(daemon, "websocket");
   await holder.request({ id: 2, op: "acquire", name: "held" });
@@ -116,8 +108,7 @@ Deno.test("[P-88] connections that never start or finish the TLS handshake block
 });
 
 Deno.test("[P-88] clients that request assets endlessly without reading are evicted", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "4"]);
+  await using daemon = await startDaemonProcess({ flags: ["--connections-max", "4"] });
   const nonReader = await Promise.all(
     Array.from({ length: 8 }, () => Deno.connect({ port: daemon.httpPort })),
   );
@@ -132,8 +123,7 @@ Deno.test("[P-88] clients that request assets endlessly without reading are evic
 });
 
 Deno.test("[H-23] a daemon at its connection limit still serves health checks, renewals and releases", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--connections-max", "3"]);
+  await using daemon = await startDaemon({ flags: ["--connections-max", "3"] });
   const http = await lockOverHttp(daemon, "a");
   const state = { body: { ID: "1" } };
   equal((await http.request("LOCK", "/terraform/prod", state)).status, 200);
@@ -152,8 +142,7 @@ Deno.test("[H-23] a daemon at its connection limit still serves health checks, r
 });
 
 Deno.test("[H-23] [P-88] waiting requests with lock keys cannot exceed the connection limit", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--connections-max", "3"]);
+  await using daemon = await startDaemonProcess({ flags: ["--connections-max", "3"] });
   const http = await lockOverHttp(daemon, "a");
   const locks: RestGrant[] = [];
   while (locks.length < 30) {
@@ -182,8 +171,7 @@ Deno.test("[H-23] [P-88] waiting requests with lock keys cannot exceed the conne
 });
 
 Deno.test("[P-3] an oversized WebSocket message is refused before its end, and the peer is disconnected", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using peer = await RawWebSocket.connect(daemon);
   // The header and the first 2.2 MB of a 60 MB message.
   await peer.write(Uint8Array.of(0x81, 0xff, 0, 0, 0, 0, 3, 0x93, 0x87, 0, 0, 0, 0, 0));
@@ -194,10 +182,9 @@ Deno.test("[P-3] an oversized WebSocket message is refused before its end, and t
 });
 
 Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message", async () => {
-  using directory = temporaryDirectory();
   let nowMs = 0;
   const clock = { now: () => nowMs, wallMs: () => Date.now() };
-  await using daemon = await startDaemon(directory.path, [withLimit("frameBytesMax", 65_536)], { clock });
+  await using daemon = await startDaemon({ flags: [withLimit("frameBytesMax", 65_536)], clock });
   using peer = await RawWebSocket.connect(daemon, "/distrilock");
   for (let count = 0; count < 1_200; count++, nowMs += 300_000) {
     await peer.write(webSocketBytes({ opcode: OPCODE.ping, payload: new Uint8Array(125) }));
@@ -208,8 +195,7 @@ Deno.test("[P-3] days of WebSocket pings do not add up to an oversized message",
 Deno.test("[I-10] the inner listener refuses direct connections, even from the source port of a relay", {
   ignore: !hasTool("ss"),
 }, async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using _relayed = await connectRaw(daemon, "websocket");
   const sockets = async (...args: string[]) =>
     (await runTool("ss", ["-Htnp", ...args]))!.text.split("\n")
@@ -227,8 +213,7 @@ Deno.test("[I-10] the inner listener refuses direct connections, even from the s
 });
 
 Deno.test("[I-10] a lock shows the client's address, whatever its headers claim", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const socket = new Socket().connect({
     host: "127.0.0.1",
     port: daemon.httpPort,
@@ -242,8 +227,7 @@ Deno.test("[I-10] a lock shows the client's address, whatever its headers claim"
 });
 
 Deno.test("HttpServer closes connections with incomplete requests, but not active ones", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 200)]);
+  await using daemon = await startDaemon({ flags: [withLimit("requestTimeoutMs", 200)] });
   await using inUse = await connectRaw(daemon, "websocket");
   const slow = await Promise.all(
     ["GET /", "GET /v1/status HTTP/1.1\r\nHost: loc", "POST /v1/status HTTP/1.1\r\n"].map(async (begun) => {
@@ -265,8 +249,7 @@ Deno.test("HttpServer closes connections with incomplete requests, but not activ
 });
 
 Deno.test("HttpServer closes connections that keep sending after a response without starting a request", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
+  await using daemon = await startDaemon({ flags: [withLimit("requestTimeoutMs", 1_000)] });
   using socket = await Deno.connect({ port: daemon.httpPort });
   const send = (text: string) => socket.write(new TextEncoder().encode(text));
   await send("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
@@ -296,8 +279,7 @@ for (const isTls of [false, true]) {
     }`,
     ignore: isTls && !hasOpenssl(),
     async fn() {
-      using directory = temporaryDirectory();
-      await using daemon = isTls ? await startTlsDaemon() : await startDaemonProcess(directory.path);
+      await using daemon = isTls ? await startTlsDaemon() : await startDaemonProcess();
       await using sockets = new AsyncDisposableStack();
       const open = () => {
         const options = { host: "127.0.0.1", port: daemon.httpPort, allowHalfOpen: true };
@@ -337,8 +319,7 @@ for (const isTls of [false, true]) {
 }
 
 Deno.test("[I-10] a disconnected peer's partial request never leaks into another client's request", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const request =
     "POST /nothing HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\nX: y\r\n";
   for (let length = 1; length <= request.length; length++) {
@@ -351,8 +332,7 @@ Deno.test("[I-10] a disconnected peer's partial request never leaks into another
 });
 
 Deno.test("[smoke:http] HttpServer relays small and large requests and responses unchanged", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const large = await rawHttp(daemon.httpPort, [
     "POST /nowhere HTTP/1.1",
     "Host: localhost",
@@ -372,8 +352,7 @@ Deno.test("[smoke:http] HttpServer relays small and large requests and responses
 });
 
 Deno.test("[P-61] a connection over connectionsPerAddressMax gets an error and is closed", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
+  await using daemon = await startDaemon({ flags: ["--connections-per-address-max", "2"] });
   for (const transport of ["tcp", "websocket"] as const) {
     await using first = await connectRaw(daemon, transport);
     await using second = await connectRaw(daemon, transport);
@@ -392,8 +371,7 @@ Deno.test("[P-61] a connection over connectionsPerAddressMax gets an error and i
 });
 
 Deno.test("[P-61] one address cannot use all connections, even with a low --connections-max", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--connections-max", "8"]);
+  await using daemon = await startDaemon({ flags: ["--connections-max", "8"] });
   await using peers = new AsyncDisposableStack();
   for (let count = 0; count < 6; count++) peers.use(await connectRaw(daemon, "tcp"));
   await using refused = await connectRaw(daemon, "tcp", { hello: false });
@@ -401,8 +379,7 @@ Deno.test("[P-61] one address cannot use all connections, even with a low --conn
 });
 
 Deno.test("[H-23] [P-88] an address at its connection quota can still renew and check health", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--connections-per-address-max", "2"]);
+  await using daemon = await startDaemon({ flags: ["--connections-per-address-max", "2"] });
   const http = await lockOverHttp(daemon, "a");
   await using _first = await connectRaw(daemon, "tcp");
   await using _second = await connectRaw(daemon, "tcp");
@@ -416,8 +393,7 @@ Deno.test("[H-23] [P-88] an address at its connection quota can still renew and 
 });
 
 Deno.test("[P-61] a full daemon accepts a resume, but not with a wrong secret", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--connections-max", "1"]);
+  await using daemon = await startDaemon({ flags: ["--connections-max", "1"] });
   await using stack = new AsyncDisposableStack();
   const open = async () => stack.use(await connectRaw(daemon, "tcp", { hello: false }));
   const holder = await open();
@@ -432,11 +408,11 @@ Deno.test("[P-61] a full daemon accepts a resume, but not with a wrong secret", 
 });
 
 Deno.test("[P-61] a subject's connection quota applies on every interface", async () => {
-  using directory = temporaryDirectory();
-  const keys = `${directory.path}/keys`;
-  writeAccessKeys(keys, { eve: "read,acquire:*", "eve+2": "read,acquire:*", ana: "read,acquire:*" });
   const limits = ["--connections-max", "8", "--connections-per-address-max", "8"];
-  await using daemon = await startDaemon(directory.path, [...limits, "--access-keys", keys]);
+  await using daemon = await startDaemon({
+    accessKeys: { eve: "read,acquire:*", "eve+2": "read,acquire:*", ana: "read,acquire:*" },
+    flags: limits,
+  });
   await using stack = new AsyncDisposableStack();
   const hello = async (subject: string, transport: Transport) => {
     const peer = stack.use(await connectRaw(daemon, transport, { hello: false }));
@@ -492,8 +468,7 @@ Deno.test("[P-61] a subject's connection quota applies on every interface", asyn
 });
 
 Deno.test("[H-7] a disconnect cancels a wait even with a WebSocket upgrade pipelined behind it", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const http = await lockOverHttp(daemon, "a");
   using socket = await Deno.connect({ port: daemon.httpPort });
   const body = JSON.stringify({ name: "a", wait: 600_000 });
@@ -511,8 +486,7 @@ Deno.test("[H-7] a disconnect cancels a wait even with a WebSocket upgrade pipel
 });
 
 Deno.test("[P-86] [H-20] thousands of pipelined requests do not block other clients", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const http = await lockOverHttp(daemon, "a");
   const request = "GET /x HTTP/1.1\r\nHost: localhost\r\n";
   const many = new TextEncoder().encode(
@@ -534,8 +508,7 @@ Deno.test("[P-86] [H-20] thousands of pipelined requests do not block other clie
 });
 
 Deno.test("an upgrade on an unknown path gets an error and leaks no file descriptor", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const before = openSockets(daemon.pid);
   using socket = await Deno.connect({ port: daemon.httpPort });
   const lines = ["GET /nowhere HTTP/1.1", "Host: localhost", ...UPGRADE, "", ""];
@@ -546,8 +519,7 @@ Deno.test("an upgrade on an unknown path gets an error and leaks no file descrip
 });
 
 Deno.test("a client that does not read its responses is disconnected and no longer counts as busy", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
+  await using daemon = await startDaemonProcess({ flags: [withLimit("requestTimeoutMs", 1_000)] });
   const before = openSockets(daemon.pid);
   using nonReader = await Deno.connect({ port: daemon.httpPort });
   // Overflow the kernel's socket buffers.
@@ -558,8 +530,7 @@ Deno.test("a client that does not read its responses is disconnected and no long
 });
 
 Deno.test("a request pipelined before a WebSocket upgrade gets its response first", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using socket = await Deno.connect({ port: daemon.httpPort });
   const lines = ["GET /v1/status HTTP/1.1", "Host: localhost", "", "GET /v1/ws HTTP/1.1", "Host: localhost"];
   const hello = webSocketBytes({
@@ -578,8 +549,7 @@ Deno.test("a request pipelined before a WebSocket upgrade gets its response firs
 });
 
 Deno.test("HttpServer serves a request that offers an upgrade to another protocol", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const offer = ["Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAEAAEAAAAIAAAAA"];
   const { status, text } = await rawHttp(daemon.httpPort, [
     "GET /livez HTTP/1.1",
@@ -590,8 +560,7 @@ Deno.test("HttpServer serves a request that offers an upgrade to another protoco
 });
 
 Deno.test("[I-10] [H-20] a request with ambiguous framing is the last on its connection", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const post = (path: string, body: string, more = "") =>
     `POST ${path} HTTP/1.1\r\nHost: localhost\r\n${more}Content-Type: application/json\r\n` +
     `Content-Length: ${body.length}\r\n\r\n${body}`;
@@ -624,8 +593,7 @@ Deno.test("[I-10] [H-20] a request with ambiguous framing is the last on its con
 });
 
 Deno.test("health checks that reset their connections log no warning", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const sockets = openSockets(daemon.pid);
   const checks = [
     [daemon.tcpPort, ""],
@@ -650,8 +618,7 @@ Deno.test("health checks that reset their connections log no warning", async () 
 });
 
 Deno.test("a wait outlasts the idle timeout, even after a completed request on its connection", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
+  await using daemon = await startDaemon({ flags: [withLimit("requestTimeoutMs", 1_000)] });
   const holder = await lockOverHttp(daemon, "a");
   const health = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
   const body = JSON.stringify({ name: "a", mode: "PR", wait: 600_000 });
@@ -677,17 +644,15 @@ Deno.test("a wait outlasts the idle timeout, even after a completed request on i
 });
 
 Deno.test("[P-61] one address cannot use all connections when the file descriptor limit lowers the maximum", async () => {
-  using directory = temporaryDirectory();
   const flags = ["--connections-max", "2000000000", "--connections-per-address-max", "1999999999"];
-  await using daemon = await startDaemon(directory.path, flags);
+  await using daemon = await startDaemon({ flags });
   await using peer = await connectRaw(daemon, "tcp");
   const { connectionsMax, connectionsPerAddressMax } = (await peer.request({ id: 2, op: "status" })).limits;
   equal(connectionsPerAddressMax, Math.ceil(connectionsMax * 3 / 4));
 });
 
 Deno.test("both ports recover from file descriptor exhaustion", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const limitFiles = async (softLimit: number) => {
     const args = [`--pid=${daemon.pid}`, `--nofile=${softLimit}:`];
     ok((await new Deno.Command("prlimit", { args }).output()).success);
@@ -710,8 +675,7 @@ Deno.test("both ports recover from file descriptor exhaustion", async () => {
 });
 
 Deno.test("the HTTP port recovers when the inner listener runs out of descriptors", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using holder = await connectRaw(daemon, "websocket");
   const limitFiles = (soft: number) => runTool("prlimit", [`--pid=${daemon.pid}`, `--nofile=${soft}:`]);
   const used = [...Deno.readDirSync(`/proc/${daemon.pid}/fd`)].map(({ name }) => Number(name));
@@ -730,8 +694,7 @@ Deno.test("the HTTP port recovers when the inner listener runs out of descriptor
 });
 
 Deno.test("[H-20] a POST that offers h2c, as Java's default client does, acquires its lock", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const body = '{"name":"a"}';
   const { status, text } = await rawHttp(daemon.httpPort, [
     "POST /v1/locks HTTP/1.1",
@@ -747,15 +710,13 @@ Deno.test("[H-20] a POST that offers h2c, as Java's default client does, acquire
 });
 
 Deno.test("[H-1] a body close to the size limit is not mistaken for pipelined requests", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const head = ["POST /v1/locks HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
   equal((await rawHttp(daemon.httpPort, head, '{"name":"a"}'.padEnd(1_000_000))).status, 201);
 });
 
 Deno.test("[H-20] repeated header lines on a keep-alive connection are not mistaken for pipelined requests", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using socket = await Deno.connect({ hostname: "127.0.0.1", port: daemon.httpPort });
   const forwarded = "X-Forwarded-For: 10.0.0.1\r\n".repeat(40);
   const request = new TextEncoder().encode(`HEAD /livez HTTP/1.1\r\nHost: localhost\r\n${forwarded}\r\n`);

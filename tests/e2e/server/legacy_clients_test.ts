@@ -98,7 +98,7 @@ Deno.test("[T-1] [L-13] [D-1] legacy clients of all protocols exclude each other
       }
     }));
   for (let round = 1; round <= 2; round++) {
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess({ directory: directory.path });
     await runAll(daemon);
     equal(turns, round * clients.length * TURNS);
     daemon.kill("SIGKILL");
@@ -108,8 +108,7 @@ Deno.test("[T-1] [L-13] [D-1] legacy clients of all protocols exclude each other
 Deno.test("[L-13] a Go client acquires locks and loses them on disconnect", {
   ignore: !hasTool("go"),
 }, async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const program = fileURLToPath(new URL("../../support/gob_client.go", import.meta.url));
   const requested = ["1 a", "2 a", "2 a", "2 b", "1 a", "4 a", "3 a", "3 a", "2 a/b", "9 a"];
   for (let round = 0; round < 2; round++) {

@@ -26,7 +26,7 @@ const WEEK_MS = 7 * 24 * 3_600_000;
 
 /** Starts a daemon whose minimal permissions rule out the Unix socket, unless `permissions` allow it. */
 function start(directory: string, permissions: readonly string[] = []): Promise<DaemonProcess> {
-  return startDaemonProcess(directory, NO_LOCK_FILES, {}, permissions);
+  return startDaemonProcess({ directory, flags: NO_LOCK_FILES, permissions });
 }
 
 function isActive({ log }: DaemonProcess): boolean {
@@ -86,10 +86,10 @@ Deno.test("[I-20] a week's lease and a held slot are unchanged after a restart",
 
   first.kill("SIGKILL");
   await first.status;
-  await using second = await startDaemonProcess(directory.path, [
-    ...NO_LOCK_FILES,
-    `--address=127.0.0.1:${first.tcpPort}`,
-  ]);
+  await using second = await startDaemonProcess({
+    directory: directory.path,
+    flags: [...NO_LOCK_FILES, `--address=127.0.0.1:${first.tcpPort}`],
+  });
 
   await using contender = await connect(second.url);
   const { counts } = await contender.administrator.status();
@@ -109,7 +109,7 @@ Deno.test("[I-12] with default options, a lease that a power failure has erased 
   const ttlMs = 3_000;
   using directory = temporaryDirectory();
   const journal = `${directory.path}/.distrilock/journal`;
-  await using first = await startDaemonProcess(directory.path);
+  await using first = await startDaemonProcess({ directory: directory.path });
   const linesBeforeLease = [...decodeLines(Deno.readFileSync(journal))];
   await using holder = await connect(first.url);
   const lease = await holder.lease("a", { ttl: ttlMs });
@@ -121,7 +121,7 @@ Deno.test("[I-12] with default options, a lease that a power failure has erased 
     "bootId" in record ? { ...record, bootId: "earlier" } : record
   );
   Deno.writeFileSync(journal, encodeLine(ofEarlierBoot));
-  await using second = await startDaemonProcess(directory.path);
+  await using second = await startDaemonProcess({ directory: directory.path });
 
   await using contender = await connect(second.url);
   const next = await contender.acquire("a", { wait: 3 * ttlMs });
@@ -184,9 +184,8 @@ Deno.test("daemons share a directory whose path is too long for a Unix socket", 
 });
 
 Deno.test("[I-6] a frozen standby keeps its clients' locks, and a killed one frees them at once", async () => {
-  using directory = temporaryDirectory();
-  await using active = await startDaemonProcess(directory.path, [...NO_LOCK_FILES, "--heartbeat=0s"]);
-  await using standby = await start(directory.path);
+  await using active = await startDaemonProcess({ flags: [...NO_LOCK_FILES, "--heartbeat=0s"] });
+  await using standby = await start(active.directory);
   await using holder = await connect(standby.url, { grace: 0 });
   await using contender = await connect(active.url);
   await holder.acquire("a");
@@ -219,7 +218,10 @@ Deno.test("[I-10] a standby with access keys does not forward to an active daemo
   const keys = `${directory.path}/access-keys`;
   writeAccessKeys(keys, { alice: "read,acquire:*" });
   await using _active = await start(directory.path);
-  await using standby = await startDaemonProcess(directory.path, [...NO_LOCK_FILES, "--access-keys", keys]);
+  await using standby = await startDaemonProcess({
+    directory: directory.path,
+    flags: [...NO_LOCK_FILES, "--access-keys", keys],
+  });
 
   const { status, body } = await new RestPeer(standby).request("POST /v1/locks", { body: { name: "a" } });
   equal(status, 503);
@@ -229,7 +231,10 @@ Deno.test("[I-10] a standby with access keys does not forward to an active daemo
 Deno.test("[I-10] a standby with an API key does not forward to an active daemon without one", async () => {
   using directory = temporaryDirectory();
   await using _active = await start(directory.path);
-  await using standby = await startDaemonProcess(directory.path, [...NO_LOCK_FILES, "--api-key=secret"]);
+  await using standby = await startDaemonProcess({
+    directory: directory.path,
+    flags: [...NO_LOCK_FILES, "--api-key=secret"],
+  });
 
   const { status } = await new RestPeer(standby).request("GET /getlock?lockname=a");
   ok(status >= 400);
@@ -238,17 +243,15 @@ Deno.test("[I-10] a standby with an API key does not forward to an active daemon
 });
 
 Deno.test("a standby's Host check applies although the active daemon has no HTTP port", async () => {
-  using directory = temporaryDirectory();
-  await using _active = await startDaemon(directory.path, ["--http-address=off"]);
-  await using standby = await startDaemon(directory.path);
+  await using active = await startDaemon({ flags: ["--http-address=off"] });
+  await using standby = await startDaemon({ directory: active.directory });
 
   const { status } = await rawHttp(standby.httpPort, ["GET /v1/names HTTP/1.1", "Host: evil.example"]);
   equal(status, 403);
 });
 
 Deno.test("[I-6] [I-20] a server that cannot write refuses new locks, and keeps connected holders", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startFillableDaemon(directory.path, NO_LOCK_FILES);
+  await using daemon = await startFillableDaemon({ flags: NO_LOCK_FILES });
   await using client = await connect(daemon.url, { grace: 2_000 });
   const lock = await client.acquire("held");
   const rest = new RestPeer(daemon);
@@ -311,24 +314,21 @@ Deno.test("[I-23] a directory of the other kind is refused and left intact", asy
   for (const hasLockFiles of [true, false]) {
     using directory = temporaryDirectory();
     const [own, other] = hasLockFiles ? [[], NO_LOCK_FILES] : [NO_LOCK_FILES, []];
-    await (await startDaemonProcess(directory.path, own))[Symbol.asyncDispose]();
+    await (await startDaemonProcess({ directory: directory.path, flags: own }))[Symbol.asyncDispose]();
     const journal = Deno.readFileSync(`${directory.path}/.distrilock/journal`);
     const flags = ["--directory", directory.path, "--address=127.0.0.1:0", "--http-address=off", ...other];
     const { errors } = await runCommand("", ["serve", ...flags]);
     match(errors, hasLockFiles ? /its servers have lock files/ : /Pass --no-lock-files/);
     deepEqual(Deno.readFileSync(`${directory.path}/.distrilock/journal`), journal);
-    await (await startDaemonProcess(directory.path, own))[Symbol.asyncDispose]();
+    await (await startDaemonProcess({ directory: directory.path, flags: own }))[Symbol.asyncDispose]();
   }
 });
 
 Deno.test("100,000 names leave five files, apart from the history", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(
-    directory.path,
-    ["--no-lock-files", "--history-size=off"],
-    {},
-    WITHOUT_FFI,
-  );
+  await using daemon = await startDaemonProcess({
+    flags: ["--no-lock-files", "--history-size=off"],
+    permissions: WITHOUT_FFI,
+  });
   await using client = await connect(daemon.url, { grace: 30_000 });
   for (let batch = 0; batch < 100; batch++) {
     const locks = await Promise.all(
@@ -339,8 +339,8 @@ Deno.test("100,000 names leave five files, apart from the history", async () => 
   daemon.kill("SIGTERM");
   equal((await daemon.status).code, 0);
   const namesIn = (path: string) => [...Deno.readDirSync(path)].map(({ name }) => name).sort();
-  deepEqual(namesIn(directory.path), [".distrilock"]);
-  deepEqual(namesIn(`${directory.path}/.distrilock`), ["active", "journal", "owner", "settings", "tokens"]);
+  deepEqual(namesIn(daemon.directory), [".distrilock"]);
+  deepEqual(namesIn(`${daemon.directory}/.distrilock`), ["active", "journal", "owner", "settings", "tokens"]);
 });
 
 for (const noLockFiles of [false, true]) {
@@ -350,7 +350,10 @@ for (const noLockFiles of [false, true]) {
     const raise = (token: number) => runCommand("", ["raise-tokens", `${token}`, ...flags]);
     equal((await raise(1.5)).code, 64);
     for (const token of [1e15, 1]) equal((await raise(token)).code, 0);
-    await using daemon = await startDaemonProcess(directory.path, noLockFiles ? NO_LOCK_FILES : []);
+    await using daemon = await startDaemonProcess({
+      directory: directory.path,
+      flags: noLockFiles ? NO_LOCK_FILES : [],
+    });
     await using client = await connect(daemon.url);
     ok((await client.acquire("a", { mode: "CR" })).token > 1e15);
     match((await raise(3e15)).errors, /another server is using it/);

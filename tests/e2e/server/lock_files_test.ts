@@ -26,7 +26,7 @@ class Fixture implements AsyncDisposable {
   readonly directory = this.#resources.use(temporaryDirectory()).path;
 
   async start(flags: readonly string[] = [], through: readonly string[] = []): Promise<DaemonProcess> {
-    return this.#resources.use(await startDaemonProcess(this.directory, flags, {}, [], through));
+    return this.#resources.use(await startDaemonProcess({ directory: this.directory, flags, through }));
   }
 
   /** Starts a daemon at the address of one that has exited, so that its clients reconnect. */
@@ -281,7 +281,7 @@ test("[I-6] a previous daemon's kernel lock revokes no holder, and is replaced o
 });
 
 test("while the journal cannot be written, neither a request nor a break changes a kernel lock", async (fixture) => {
-  await using daemon = await startFillableDaemon(fixture.directory);
+  await using daemon = await startFillableDaemon({ directory: fixture.directory });
   const rest = new RestPeer(daemon);
   const { token } = await rest.acquire({ name: "held" });
   const before = lockedFiles(fixture.directory);

@@ -1,6 +1,6 @@
 // With thousands of waits and locks, every request is served, in order.
 import { deepEqual, equal, ok } from "node:assert/strict";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { openSockets, waitForSocketCount } from "../../support/daemon/descriptors.ts";
 import { within } from "../../support/eventually.ts";
 import { connectRaw, type RawPeer, TRANSPORTS } from "../../support/daemon/raw_peer.ts";
@@ -67,8 +67,7 @@ async function cancel(peers: readonly RawPeer[], waits: readonly Wait[]): Promis
 }
 
 Deno.test("[I-16] [P-23] 10,000 waits are granted in FIFO order despite cancellations and disconnects", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, NO_HEARTBEAT);
+  await using daemon = await startDaemonProcess({ flags: NO_HEARTBEAT });
   await using stack = new AsyncDisposableStack();
   const peers = await Promise.all(
     range(PEERS).map(async (index) => {
@@ -111,9 +110,8 @@ Deno.test("[I-16] [P-23] 10,000 waits are granted in FIFO order despite cancella
 });
 
 Deno.test("[P-13] a disconnect releases 5,000 locks immediately", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, NO_HEARTBEAT);
-  await using other = await startDaemonProcess(directory.path, NO_HEARTBEAT);
+  await using daemon = await startDaemonProcess({ flags: NO_HEARTBEAT });
+  await using other = await startDaemonProcess({ directory: daemon.directory, flags: NO_HEARTBEAT });
   await using owner = await connectRaw(daemon, "tcp");
   await using successor = await connectRaw(daemon, "tcp");
   await using otherDaemonPeer = await connectRaw(other, "tcp");

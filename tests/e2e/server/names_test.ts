@@ -53,7 +53,7 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
   using root = temporaryDirectory();
   const directory = `${root.path}/a/b/locks`;
   Deno.mkdirSync(directory, { recursive: true });
-  await using daemon = await startDaemon(directory);
+  await using daemon = await startDaemon({ directory });
   const owner = () => Deno.statSync(`${directory}/.distrilock/owner`).ino;
   const before = {
     paths: below(root.path).filter((path) => !path.startsWith(directory)),
@@ -98,8 +98,7 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
 });
 
 Deno.test("the CLI passes any name to its command, and quotes it for the shell", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const names = ["-42", "Q3 \"Büro\" $(id) `id` 'x' \\"];
   const print = 'printf %s "$DISTRILOCK_NAME"';
   const script = ["sh", "-c", `"$@" >&2 && ${print}`, "sh", ...commandArgv(["verify"])];

@@ -14,7 +14,7 @@ import { EtcdCluster, NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
 import { eventually } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/daemon/raw_peer.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
-import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { withLimit } from "../../support/daemon/limits.ts";
 
 const DOCUMENT = new URL("../../../docs/reference/metrics.md", import.meta.url);
@@ -39,8 +39,7 @@ function documentedMetrics() {
 }
 
 Deno.test("/metrics has exactly the documented metrics", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const { status, text, type } = await get(daemon.httpPort, "/metrics");
   deepEqual([status, type], [200, "text/plain; version=0.0.4; charset=utf-8"]);
   const exposed = [...text.matchAll(/^# HELP (\S+) (.*)\n# TYPE \S+ (\S+)$/gm)].map((
@@ -54,8 +53,7 @@ Deno.test("/metrics has exactly the documented metrics", async () => {
 });
 
 Deno.test("every metric label is documented", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--metric-classes", "job/=jobs"]);
+  await using daemon = await startDaemon({ flags: ["--metric-classes", "job/=jobs"] });
   await using client = await connect(daemon.url);
   await using _lock = await client.acquire("job/1");
   const documented = new Map(documentedMetrics().map(({ name, labels }) => [name, labels]));
@@ -70,8 +68,7 @@ Deno.test("every metric label is documented", async () => {
 });
 
 Deno.test("/metrics reports locks, waits, sessions and connections, but no lock names", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--metric-classes", "job/=jobs"]);
+  await using daemon = await startDaemon({ flags: ["--metric-classes", "job/=jobs"] });
   await using client = await connect(daemon.url);
   await using socket = await connectRaw(daemon, "websocket");
   await client.request("plain", () => {});
@@ -103,9 +100,8 @@ Deno.test("/metrics reports locks, waits, sessions and connections, but no lock 
 });
 
 Deno.test("/metrics counts connections and watches rejected by a limit", async () => {
-  using directory = temporaryDirectory();
   const flags = ["--connections-max", "2", withLimit("watchesPerSessionMax", 0)];
-  await using daemon = await startDaemon(directory.path, flags);
+  await using daemon = await startDaemon({ flags });
   await using first = await connectRaw(daemon, "tcp");
   equal((await first.request({ id: 2, op: "watch", prefix: "" })).error.code, "LIMIT");
   await using second = await connectRaw(daemon, "tcp");
@@ -124,9 +120,8 @@ Deno.test("/metrics counts connections and watches rejected by a limit", async (
 });
 
 Deno.test("/metrics counts HTTP requests rejected by a limit", async () => {
-  using directory = temporaryDirectory();
   const flags = ["--locks-max", "1", withLimit("eventStreamsMax", 0)];
-  await using daemon = await startDaemon(directory.path, flags);
+  await using daemon = await startDaemon({ flags });
   const url = `http://127.0.0.1:${daemon.httpPort}`;
   const headers = { "content-type": "application/json" };
   await (await fetch(`${url}/getLock/only`)).text();
@@ -143,8 +138,7 @@ Deno.test("/metrics counts HTTP requests rejected by a limit", async () => {
 });
 
 Deno.test("/livez and /readyz return ok, and list each check when verbose", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   for (const path of ["/livez", "/readyz"]) {
     deepEqual(await get(daemon.httpPort, path), {
       status: 200,
@@ -158,8 +152,7 @@ Deno.test("/livez and /readyz return ok, and list each check when verbose", asyn
 });
 
 Deno.test("/readyz fails as soon as the daemon drains, while /livez still passes", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = await connect(daemon.url, { grace: 0 });
   await using lock = await client.acquire("a");
   const drained = daemon.daemon.drain();
@@ -173,8 +166,7 @@ Deno.test("/readyz fails as soon as the daemon drains, while /livez still passes
 });
 
 Deno.test("/readyz fails when the journal cannot be written", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startFillableDaemon(directory.path);
+  await using daemon = await startFillableDaemon();
   daemon.setDiskFull(true);
   await new RestPeer(daemon).request("POST /v1/locks", { body: { name: "refused" } });
   const { status, text } = await get(daemon.httpPort, "/readyz");
@@ -184,10 +176,9 @@ Deno.test("/readyz fails when the journal cannot be written", async () => {
 });
 
 Deno.test("a lock file that cannot be opened is logged, and the client does not learn its directory", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
-  Deno.mkdirSync(`${directory.path}/a.lck`);
+  Deno.mkdirSync(`${daemon.directory}/a.lck`);
   const message = "Cannot open a.lck: EISDIR.";
   await rejects(client.acquire("a"), { code: "STORE_UNAVAILABLE", message });
   const line = await eventually(
@@ -198,8 +189,7 @@ Deno.test("a lock file that cannot be opened is logged, and the client does not 
 });
 
 Deno.test("errors for a wrong port or a duration without a unit state what is expected", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const wrong = `distrilock://127.0.0.1:${daemon.httpPort}`;
   await rejects(connect(wrong), {
     message: `Cannot connect to ${wrong}: This port speaks HTTP/1.1. ` +
@@ -212,22 +202,14 @@ Deno.test("errors for a wrong port or a duration without a unit state what is ex
 });
 
 Deno.test("the event loop lag is measured while the daemon runs", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await eventually("the lag has been sampled", async () => {
     return ((await scrape(daemon.httpPort)).get("distrilock_event_loop_lag_seconds_count") ?? 0) > 0;
   });
 });
 
 Deno.test("/metrics requires a read permission, while health checks are public", async () => {
-  using directory = temporaryDirectory();
-  const file = `${directory.path}/access-keys`;
-  writeAccessKeys(file, { reader: "read:a/*", writer: "acquire:*" });
-  await using daemon = await startDaemon(directory.path, [
-    "--access-keys",
-    file,
-    withLimit("refusalPauseMs", 0),
-  ]);
+  await using daemon = await startDaemon({ accessKeys: { reader: "read:a/*", writer: "acquire:*" } });
   const statusFor = async (path: string, accessKey?: string) => {
     const headers = accessKey === undefined ? {} : { authorization: `Bearer ${accessKey}` };
     const response = await fetch(`http://127.0.0.1:${daemon.httpPort}${path}`, { headers });
@@ -279,12 +261,11 @@ for (const store of ["directory", "etcd"]) {
     name: `timestamps follow a wall clock step (${store})`,
     ignore: store === "etcd" && NO_ETCD !== undefined,
     async fn() {
-      using directory = temporaryDirectory();
       await using cluster = store === "etcd" ? await EtcdCluster.start({ members: 1 }) : undefined;
       let aheadMs = 0;
       const clock = { now: () => performance.now(), wallMs: () => Date.now() + aheadMs };
       const flags = cluster ? ["--etcd", cluster.urls] : [];
-      await using daemon = await startDaemon(directory.path, flags, { clock });
+      await using daemon = await startDaemon({ flags, clock });
       await using client = await connect(daemon.url, { grace: 60_000 });
       await using _lock = await client.acquire("job", { ttl: 600_000 });
       const timestamps = async () => {

@@ -1,17 +1,15 @@
 // Origin and Host checks on the HTTP port, and authentication of the original distrilock's WebSocket.
 import { equal, match, ok } from "node:assert/strict";
 import { type LogFields, SILENT_LOG } from "../../../server/runtime/log.ts";
-import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemon } from "../../support/daemon/daemon.ts";
 import { within } from "../../support/eventually.ts";
 import { rawHttp, UPGRADE } from "../../support/daemon/raw_http.ts";
-import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
-import { withLimit } from "../../support/daemon/limits.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
 
 const PATHS = ["/v1/ws", "/distrilock", "/v1/status", "/", "/nowhere"];
 
 Deno.test("[P-85] cross-origin requests are rejected on every path and method", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const host = `Host: 127.0.0.1:${daemon.httpPort}`;
   for (const path of PATHS) {
     for (const origin of ["https://evil.example", "null", "http://localhost:3000"]) {
@@ -39,10 +37,9 @@ Deno.test("[P-85] cross-origin requests are rejected on every path and method", 
 });
 
 Deno.test("[P-85] a rejected origin is logged, because the browser hides the reason", async () => {
-  using directory = temporaryDirectory();
   const logged: unknown[] = [];
   const warn = (event: string, fields?: LogFields) => void logged.push(event, fields?.["reason"]);
-  await using daemon = await startDaemon(directory.path, [], { log: { ...SILENT_LOG, warn } });
+  await using daemon = await startDaemon({ log: { ...SILENT_LOG, warn } });
   const request = ["GET /v1/ws HTTP/1.1", "Host: 127.0.0.1", "Origin: https://app.example", ...UPGRADE];
   equal((await rawHttp(daemon.httpPort, request)).status, 403);
   equal((await rawHttp(daemon.httpPort, ["GET /v1/names HTTP/1.1", ...request.slice(1, 3), ""])).status, 403);
@@ -52,8 +49,7 @@ Deno.test("[P-85] a rejected origin is logged, because the browser hides the rea
 });
 
 Deno.test("[P-85] DNS rebinding is rejected, and the daemon's own host names are accepted", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--allow-origin", "https://app.example"]);
+  await using daemon = await startDaemon({ flags: ["--allow-origin", "https://app.example"] });
   const { httpPort } = daemon;
   const status = async (...lines: string[]) =>
     (await rawHttp(httpPort, ["GET /v1/ws HTTP/1.1", ...lines, ...UPGRADE])).status;
@@ -68,15 +64,7 @@ Deno.test("[P-85] DNS rebinding is rejected, and the daemon's own host names are
 });
 
 Deno.test("[L-12] the legacy WebSocket authenticates with a header or a subprotocol", async () => {
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, { alice: "read,acquire:a*" });
-  await using daemon = await startDaemon(directory.path, [
-    "--access-keys",
-    path,
-    withLimit("refusalPauseMs", 1),
-  ]);
+  await using daemon = await startDaemon({ accessKeys: { alice: "read,acquire:a*" } });
   const request = (...lines: string[]) =>
     rawHttp(daemon.httpPort, ["GET /distrilock HTTP/1.1", "Host: localhost", ...lines, ...UPGRADE]);
   const [good, bad] = [testAccessKey("alice"), testAccessKey("eve")];
@@ -113,28 +101,19 @@ Deno.test("[L-12] the legacy WebSocket authenticates with a header or a subproto
 });
 
 Deno.test("[L-12] [P-84] an idle legacy WebSocket is closed when its access key is revoked", async () => {
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, { alice: "acquire:a*" });
-  await using daemon = await startDaemon(directory.path, ["--access-keys", path]);
+  await using daemon = await startDaemon({ accessKeys: { alice: "acquire:a*" } });
   const protocols = ["distrilock", `bearer.${testAccessKey("alice")}`];
   const idle = new WebSocket(`ws://127.0.0.1:${daemon.httpPort}/distrilock`, protocols);
   const closed = new Promise<CloseEvent>((resolve) => idle.onclose = resolve);
   await new Promise((resolve) => idle.onopen = resolve);
-  writeAccessKeys(path, { bob: "acquire:b*" });
-  await daemon.daemon.reloads.get("access-keys")?.();
+  await daemon.replaceAccessKeys({ bob: "acquire:b*" });
   equal((await within("the daemon closes the WebSocket", closed)).wasClean, true);
 });
 
 Deno.test("[P-85] an allowed origin can send requests and preflights, and read error responses", async () => {
-  using directory = temporaryDirectory();
-  using files = temporaryDirectory();
-  const path = `${files.path}/access-keys`;
-  writeAccessKeys(path, { alice: "read,acquire:a*" });
   const origin = "https://app.example";
-  const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1), "--allow-origin", origin];
-  await using daemon = await startDaemon(directory.path, flags);
+  const flags = ["--allow-origin", origin];
+  await using daemon = await startDaemon({ accessKeys: { alice: "read,acquire:a*" }, flags });
   const request = (line: string, ...lines: string[]) =>
     rawHttp(daemon.httpPort, [`${line} HTTP/1.1`, "Host: locks.example", `Origin: ${origin}`, ...lines]);
   const preflight = await request(

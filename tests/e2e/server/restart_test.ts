@@ -26,22 +26,6 @@ const CLIENTS = 8;
 const NAMES = ["a", "b", "c"] as const;
 const MODES = ["EX", "EX", "PW", "PR", "CW", "CR"] as const satisfies Mode[];
 
-/** Stops a daemon and starts another on the same ports. */
-async function restart(
-  daemon: DaemonProcess,
-  directory: string,
-  signal?: "SIGKILL" | "SIGTERM",
-  flags: readonly string[] = [],
-): Promise<DaemonProcess> {
-  if (signal) daemon.kill(signal);
-  await daemon[Symbol.asyncDispose]();
-  return await startDaemonProcess(directory, [
-    `--address=127.0.0.1:${daemon.tcpPort}`,
-    `--http-address=127.0.0.1:${daemon.httpPort}`,
-    ...flags,
-  ]);
-}
-
 /** Acquires, holds and releases locks until the test ends. */
 async function runWorkload(
   client: Client,
@@ -72,7 +56,7 @@ for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 
     console.log(`restarts with seed ${seed} (STORM_SEED=${seed} repeats its choices, not its timing)`);
     using directory = temporaryDirectory();
     const daemons = await Promise.all(
-      Array.from({ length: count }, () => startDaemonProcess(directory.path)),
+      Array.from({ length: count }, () => startDaemonProcess({ directory: directory.path })),
     );
     const history: History = { holds: [], requests: [] };
     let isOver = false;
@@ -89,12 +73,9 @@ for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 
       for (let restarts = 0; restarts < RESTARTS; restarts++) {
         const before = history.holds.length;
         await eventually("locks are granted again", () => history.holds.length > before + CLIENTS);
-        const index = restarts % count;
-        daemons[index] = await restart(
-          daemons[index]!,
-          directory.path,
-          restarts % 3 === 2 ? "SIGTERM" : "SIGKILL",
-        );
+        const daemon = daemons[restarts % count]!;
+        daemon.kill(restarts % 3 === 2 ? "SIGTERM" : "SIGKILL");
+        await daemon.restart();
       }
       isOver = true;
       await Promise.all(workloads);
@@ -106,12 +87,10 @@ for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 
 }
 
 Deno.test("[smoke:restart] [I-18] a job under distrilock lock keeps its fencing token across restarts, and waiters keep waiting", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  const path = `${directory.path}/../end-${crypto.randomUUID()}`;
+  await using daemon = await startDaemonProcess();
+  const path = `${daemon.directory}/../end-${crypto.randomUUID()}`;
   const script = `until [ -e ${path} ]; do sleep 0.05; done; echo $DISTRILOCK_TOKEN`;
   await using job = startCommand(daemon.url, ["lock", "job", "--", "sh", "-c", script]);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
   const holderOf = async () => {
     await using client = await connect(daemon.url);
     return await client.who("job");
@@ -120,7 +99,8 @@ Deno.test("[smoke:restart] [I-18] a job under distrilock lock keeps its fencing 
   await using next = startCommand(daemon.url, ["lock", "job", "--", "echo", "next"]);
   await eventually("the second command is queued", async () => (await holderOf()).waitingCount === 1);
   for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
-    daemon = await restart(daemon, directory.path, signal);
+    daemon.kill(signal);
+    await daemon.restart();
     const report = await eventually("the holder and the waiter have resumed", async () => {
       const report = await holderOf();
       return report.heldCount + report.waitingCount === 2 ? report : undefined;
@@ -137,10 +117,8 @@ Deno.test("[smoke:restart] [I-18] a job under distrilock lock keeps its fencing 
 });
 
 Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with only its key", async () => {
-  using directory = temporaryDirectory();
   // This must work even when the detached session limit is reached.
-  let daemon = await startDaemonProcess(directory.path, [withLimit("detachedSessionsMax", 0)]);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess({ flags: [withLimit("detachedSessionsMax", 0)] });
   const request = async (method: string, path: string, key = "", body?: object) => {
     const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks${path}`, {
       method,
@@ -151,7 +129,8 @@ Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with 
   };
   const { json: { lock, key, token } } = await request("POST", "", undefined, { name: "a", ttl: 60_000 });
   for (const signal of ["SIGKILL", "SIGTERM"] as const) {
-    daemon = await restart(daemon, directory.path, signal);
+    daemon.kill(signal);
+    await daemon.restart([]);
     const { status, json } = await request("POST", "", undefined, { name: "a", wait: 0 });
     deepEqual([status, json.code], [423, "BUSY"]);
     equal((await request("POST", `/${lock}/renew`, `${key}x`)).status, 403);
@@ -164,16 +143,14 @@ Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with 
   equal((await request("DELETE", `/${lock}`, key)).status, 200);
   equal((await request("POST", "", undefined, { name: "a", wait: 0 })).status, 201);
   const long = (await request("POST", "", undefined, { name: "long", ttl: 7_200_000 })).json;
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart([]);
   const more = await request("POST", "", long.key, { name: "more" });
   equal(more.status, 201);
   ok((await request("POST", `/${long.lock}/renew`, long.key)).json.expiresIn > 7_100_000);
 });
 
 Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   const peer = new RestPeer(daemon);
   const { key, lock } = await peer.acquire({ name: "first" });
   const released = await peer.acquire({ name: "released" }, { key });
@@ -184,21 +161,20 @@ Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart
   const body = { name: "awaited", wait: 60_000 };
   const wait = peer.request("POST /v1/locks", { key, body }).catch(() => undefined);
   await peer.untilWaiting("awaited", 1);
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   await wait;
   await peer.release(other);
   await peer.acquire(body, { key });
   await peer.release(released);
-  daemon = await restart(daemon, directory.path, "SIGTERM");
+  daemon.kill("SIGTERM");
+  await daemon.restart();
   const later = await peer.acquire({ name: "later" }, { key });
   equal((await peer.request(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
   equal((await peer.request(`GET /v1/locks/${later.lock}`, { key })).status, 200);
 });
 
 Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   const peer = new RestPeer(daemon);
   const valueOf = async ({ lock, key }: RestGrant) =>
     (await peer.request(`GET /v1/locks/${lock}`, { key })).body.value;
@@ -210,15 +186,14 @@ Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", a
   await peer.release(first);
   const found = await peer.acquire({ name: "found" });
   for (const signal of ["SIGKILL", "SIGTERM"] as const) {
-    daemon = await restart(daemon, directory.path, signal);
+    daemon.kill(signal);
+    await daemon.restart();
     for (const lock of [found, set]) deepEqual(await valueOf(lock), { text: "page 7", valid: true });
   }
 });
 
 Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal expires", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   const peer = new RestPeer(daemon);
   const [longer, shorter] = [
     await peer.acquire({ name: "longer", ttl: 2_000 }),
@@ -229,7 +204,7 @@ Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal
   for (const [{ lock, key, version }, ttl] of [[longer, 60_000], [shorter, 100]] as const) {
     equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl, version } })).status, 200);
   }
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   const codes = ["longer", "second", "brief", "shorter"].map(async (name) => {
     const wait = name === "longer" || name === "second" ? 3_000 : 8_000;
     return (await peer.request("POST /v1/locks", { body: { name, wait } })).status;
@@ -238,9 +213,7 @@ Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal
 });
 
 Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and is not reported as ended", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   await using peers = new AsyncDisposableStack();
   const hello = async (more: object) => {
     const peer = peers.use(await connectRaw(daemon, "tcp", { hello: false }));
@@ -256,7 +229,7 @@ Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and i
     return { status: response.status, json: await response.json() };
   };
   const { json: { lock, key } } = await request("POST", "", undefined, { name: "a", ttl: 60_000 });
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   const { peer: plain } = await hello({});
   await plain.request({ id: 2, op: "acquire", name: "plain" });
   daemon.kill("SIGTERM");
@@ -274,14 +247,12 @@ Deno.test("[P-15] [P-51] [H-15] a session resumed during a drain continues and i
   equal((await request("DELETE", `/${lock}`, key)).status, 200);
   plain.end();
   equal((await daemon.status).code, 0);
-  daemon = await startDaemonProcess(directory.path);
+  await daemon.restart();
   equal((await hello({ resume: { session, secret } })).json.locks.length, 1);
 });
 
 Deno.test("[I-12] an HTTP lock granted after another client disconnects survives an immediate crash", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   const request = (wait: number) =>
     fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks`, {
       method: "POST",
@@ -299,7 +270,7 @@ Deno.test("[I-12] an HTTP lock granted after another client disconnects survives
   });
   await holder[Symbol.asyncDispose]();
   equal(await over, 201);
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   const { status, body } = await request(0);
   await body?.cancel();
   equal(status, 423);
@@ -313,9 +284,7 @@ async function countLasting({ httpPort }: DaemonProcess): Promise<object> {
 
 for (const flags of [[], ["--no-lock-files"]]) {
   Deno.test(`[I-18] locks of every kind survive restarts ${flags.join()}`, async () => {
-    using directory = temporaryDirectory();
-    let daemon = await startDaemonProcess(directory.path, flags);
-    await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+    await using daemon = await startDaemonProcess({ flags });
     const grace = 30_000;
     await using one = await connect(daemon.url, { grace });
     await using other = await connect(daemon.webSocketUrl, { grace });
@@ -347,7 +316,8 @@ for (const flags of [[], ["--no-lock-files"]]) {
     const counted = await countLasting(daemon);
     const startedMs = performance.now();
     for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
-      daemon = await restart(daemon, directory.path, signal, flags);
+      daemon.kill(signal);
+      await daemon.restart();
       await Promise.all(all.map(async (lock) => ok(await lock.verify(), lock.signal.reason ?? lock.name)));
       deepEqual(all.map(({ token }) => token), tokens);
       deepEqual(await countLasting(daemon), counted);
@@ -385,9 +355,7 @@ for (const flags of [[], ["--no-lock-files"]]) {
 }
 
 Deno.test("[H-7] [H-15] an HTTP wait pending at shutdown is granted neither before nor after the restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path, ["--drain-timeout=0"]);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess({ flags: ["--drain-timeout=0"] });
   const peer = new RestPeer(daemon);
   // This session's lock does not survive the daemon.
   await using plain = await connectRaw(daemon, "tcp");
@@ -398,13 +366,12 @@ Deno.test("[H-7] [H-15] an HTTP wait pending at shutdown is granted neither befo
   const { status, body } = await waits;
   deepEqual([status, body.code], [503, "DRAINING"]);
   await daemon.status;
-  daemon = await startDaemonProcess(directory.path);
+  await daemon.restart();
   await new RestPeer(daemon).acquire({ name: "a", wait: 0 });
 });
 
 Deno.test("[H-15] a final drain refuses HTTP waits and acquires immediately, while HTTP locks can be renewed", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--drain-timeout=1h"]);
+  await using daemon = await startDaemonProcess({ flags: ["--drain-timeout=1h"] });
   const peer = new RestPeer(daemon);
   // The drain waits for this session's lock.
   await using plain = await connectRaw(daemon, "tcp");
@@ -431,9 +398,7 @@ Deno.test("[H-15] a final drain refuses HTTP waits and acquires immediately, whi
 });
 
 Deno.test("[H-52] [D-8] Terraform and DoubleDutch locks can be released after a restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   const request = async (method: string, path: string, body?: object) => {
     const url = `http://127.0.0.1:${daemon.httpPort}/${path}`;
     const headers = { "content-type": "application/json" };
@@ -443,7 +408,7 @@ Deno.test("[H-52] [D-8] Terraform and DoubleDutch locks can be released after a 
   const [ours, theirs] = [{ ID: "1", Who: "ana@app1" }, { ID: "2", Who: "bob@app2" }];
   equal((await request("LOCK", "terraform/prod", ours)).status, 200);
   const { text: key } = await request("GET", "getLock/a");
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   equal((await request("LOCK", "terraform/prod", theirs)).status, 423);
   equal((await request("GET", "getLock/a")).text, "false");
   equal((await request("GET", `releaseLock/a/${key}`)).text, "released");
@@ -454,15 +419,13 @@ Deno.test("[H-52] [D-8] Terraform and DoubleDutch locks can be released after a 
 });
 
 Deno.test("[H-52] [H-53] after a restart, a Terraform state stays locked by its job unless forced", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   const peer = new RestPeer(daemon);
   const [job, next] = [{ ID: "1", Who: "ci@runner" }, { ID: "2", Who: "ana@app1" }];
   for (const state of ["again", "terraform", "tofu"]) {
     await peer.request(`LOCK /terraform/${state}`, { body: job });
   }
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   equal((await peer.request("LOCK /terraform/again", { body: job })).status, 200);
   for (const state of ["terraform", "tofu"]) {
     const { status, body: { ID, Who } } = await peer.request(`LOCK /terraform/${state}`, { body: next });
@@ -477,14 +440,12 @@ Deno.test("[H-52] [H-53] after a restart, a Terraform state stays locked by its 
 
 for (const flags of [[], ["--no-lock-files"]]) {
   Deno.test(`[P-44] a lock can be broken after a restart before its client reconnects ${flags.join()}`, async () => {
-    using directory = temporaryDirectory();
-    let daemon = await startDaemonProcess(directory.path, flags);
-    await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+    await using daemon = await startDaemonProcess({ flags });
     await using client = await connectRaw(daemon, "tcp", { hello: false });
     const { session, secret } = await client.request({ id: 1, op: "hello", version: 1, grace: 600_000 });
     await client.request({ id: 2, op: "acquire", name: "broken" });
     await client.request({ id: 3, op: "acquire", name: "kept" });
-    daemon = await restart(daemon, directory.path, "SIGKILL", flags);
+    await daemon.restart();
     await using other = await connect(daemon.url);
     const token = (await other.who("broken")).held[0]!.token!;
     const breakIt = (token: number) => other.break("broken", { token, reason: "host is gone" });
@@ -506,15 +467,13 @@ for (const flags of [[], ["--no-lock-files"]]) {
 }
 
 Deno.test("[I-18] a minimum hold expires on time across a restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url, { grace: 30_000 });
   const [kept, held] = [await client.acquire("kept", { atLeast: 3_000 }), await client.acquire("held")];
   const sinceOf = async (each: Client) => (await each.who("kept")).held[0]?.since ?? NaN;
   const firstMs = await sinceOf(client);
   await kept.release();
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   ok(await held.verify());
   await using other = await connect(daemon.url);
   await other.acquire("kept", { wait: 8_000 });
@@ -524,14 +483,12 @@ Deno.test("[I-18] a minimum hold expires on time across a restart", async () => 
 });
 
 Deno.test("[P-15] a closed session is gone after a restart, although its minimum hold remains", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   await using client = await connectRaw(daemon, "tcp", { hello: false });
   const { session, secret } = await client.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
   await client.request({ id: 2, op: "acquire", name: "kept", atLeast: 60_000 });
   await client.request({ id: 3, op: "bye" });
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   await using again = await connectRaw(daemon, "tcp", { hello: false });
   const resume = { session, secret };
   equal((await again.request({ id: 4, op: "hello", version: 1, resume })).error?.code, "SESSION_GONE");
@@ -540,14 +497,12 @@ Deno.test("[P-15] a closed session is gone after a restart, although its minimum
 });
 
 Deno.test("[I-18] concurrent requests for one HTTP lock all get responses after a restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   const url = () => `http://127.0.0.1:${daemon.httpPort}/v1/locks`;
   const body = JSON.stringify({ name: "a", ttl: 60_000 });
   const headers = { "content-type": "application/json" };
   const { lock, key } = await (await fetch(url(), { method: "POST", headers, body })).json();
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   const own = { ...headers, "distrilock-key": key };
   const second = JSON.stringify({ name: "b" });
   const statuses = await Promise.all([
@@ -564,13 +519,11 @@ Deno.test("[I-18] concurrent requests for one HTTP lock all get responses after 
 });
 
 Deno.test("[I-18] a waiter keeps its queue position even if the daemon was idle before crashing", async () => {
-  using directory = temporaryDirectory();
   // Any response, even to a ping, makes the daemon journal all waits. Suppress pings for a minute.
   const flags = ["--heartbeat=0"];
-  let daemon = await startDaemonProcess(directory.path, flags);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess({ flags });
   const isWritten = (reason: string) =>
-    Deno.readTextFileSync(`${directory.path}/.distrilock/journal`).includes(reason);
+    Deno.readTextFileSync(`${daemon.directory}/.distrilock/journal`).includes(reason);
   const grace = 600_000;
   await using holder = await connect(daemon.url, { grace });
   await using one = await connect(daemon.url, { grace });
@@ -588,7 +541,7 @@ Deno.test("[I-18] a waiter keeps its queue position even if the daemon was idle 
     waits.push(wait);
     await eventually(`the ${reason} wait is in the journal`, () => isWritten(reason));
   }
-  daemon = await restart(daemon, directory.path, "SIGKILL", flags);
+  await daemon.restart();
   await eventually("both requests are queued", async () => (await holder.who("a")).waitingCount === 2);
   await held.release();
   await Promise.all(waits);
@@ -596,14 +549,12 @@ Deno.test("[I-18] a waiter keeps its queue position even if the daemon was idle 
 });
 
 Deno.test("[P-56] a watch stays within the client's prefix after a restart", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url, { grace: 30_000, prefix: "billing/" });
   await client.acquire("held");
   await using watch = client.watch("w/");
   await watch.ready;
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   deepEqual((await within("the watch reports the gap", watch.next())).value, { event: "resync" });
   await using other = await connect(daemon.url);
   await other.acquire("w/outside");
@@ -613,14 +564,12 @@ Deno.test("[P-56] a watch stays within the client's prefix after a restart", asy
 });
 
 Deno.test("[P-56] a watch continues across a restart and reports the gap", async () => {
-  using directory = temporaryDirectory();
-  let daemon = await startDaemonProcess(directory.path);
-  await using _daemon = { [Symbol.asyncDispose]: () => daemon[Symbol.asyncDispose]() };
+  await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url, { grace: 30_000 });
   const held = await client.acquire("held");
   await using watch = client.watch("w/");
   await watch.ready;
-  daemon = await restart(daemon, directory.path, "SIGKILL");
+  await daemon.restart();
   ok(await held.verify());
   deepEqual((await within("the watch reports the gap", watch.next())).value, { event: "resync" });
   await using other = await connect(daemon.url);
@@ -636,8 +585,7 @@ Deno.test(
     ignore: Deno.uid() !== 0,
   },
   async () => {
-    using directory = temporaryDirectory();
-    await using before = await startDaemonProcess(directory.path);
+    await using before = await startDaemonProcess();
     await using one = await connect(before.url, { grace: 30_000 });
     await using other = await connect(before.url, { grace: 30_000 });
     const held = await one.acquire("held", { maxHold: 600_000 });
@@ -648,7 +596,11 @@ Deno.test(
     // See time_namespaces(7).
     const contained = ["unshare", "--time", "--monotonic", "3600", "--boottime", "7200"];
     const address = `--address=127.0.0.1:${before.tcpPort}`;
-    await using _after = await startDaemonProcess(directory.path, [address], {}, [], contained);
+    await using _after = await startDaemonProcess({
+      directory: before.directory,
+      flags: [address],
+      through: contained,
+    });
     ok(await within("the client resumes its session", held.verify()));
     await held.release();
     ok((await within("the wait is granted", waiting)).held);
@@ -656,8 +608,7 @@ Deno.test(
 );
 
 Deno.test("[I-18] a stopping daemon keeps its address while it waits for clients and owns their sessions", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   using slow = await Deno.connect({ port: daemon.tcpPort });
   await slow.write(new TextEncoder().encode('{"id":1,"op":"hello","version":1}\n'));
   const buffer = new Uint8Array(4_096);
@@ -673,8 +624,7 @@ Deno.test("[I-18] a stopping daemon keeps its address while it waits for clients
 for (const transport of TRANSPORTS) {
   for (const how of ["stop", "drain"] as const) {
     Deno.test(`[P-15] [I-18] a resume during the ${how} of a daemon is left to the next one: ${transport}`, async () => {
-      using directory = temporaryDirectory();
-      await using daemon = await startDaemon(directory.path);
+      await using daemon = await startDaemon();
       const hello = { op: "hello", version: 1 };
       await using holder = await connectRaw(daemon, transport, { hello: false });
       const { session, secret } = await holder.request({ ...hello, id: 1, grace: 60_000 });
@@ -687,7 +637,7 @@ for (const transport of TRANSPORTS) {
       equal((await late.request({ ...resume, id: 3 })).error?.code, "DRAINING");
       equal(await late.receive(), undefined);
       await stopped;
-      await using next = await startDaemon(directory.path);
+      await using next = await startDaemon({ directory: daemon.directory });
       await using back = await connectRaw(next, transport, { hello: false });
       equal((await back.request({ ...resume, id: 4 })).locks[0].token, token);
     });
@@ -696,8 +646,7 @@ for (const transport of TRANSPORTS) {
 
 for (const store of ["a directory", "etcd"]) {
   Deno.test(`[P-51] commands that take no lock work during a drain and do not delay it (${store})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon());
     await using holder = await connectRaw(daemon, "tcp");
     const { token } = await holder.request({ id: 2, op: "acquire", name: "job" });
     const run = async (...args: string[]) => {
@@ -721,10 +670,8 @@ for (const store of ["a directory", "etcd"]) {
   });
 
   Deno.test(`[P-51] a command without a grace period is terminated before the drain removes its lock (${store})`, async () => {
-    using directory = temporaryDirectory();
     const flags = ["--drain-timeout=4s"];
-    await using daemon =
-      await (store === "etcd" ? startOnEtcd({ flags }) : startDaemon(directory.path, flags));
+    await using daemon = await (store === "etcd" ? startOnEtcd({ flags }) : startDaemon({ flags }));
     const script = ["sh", "-c", "echo runs; exec sleep 600"];
     await using job = startCommand(daemon.url, ["lock", "job", "--grace=0", "--", ...script]);
     await eventually("the command is running", () => job.output.includes("runs"));
@@ -734,8 +681,7 @@ for (const store of ["a directory", "etcd"]) {
   });
 
   Deno.test(`[P-47] [P-51] kicking the last holder during a drain gets a response (${store})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon(directory.path));
+    await using daemon = await (store === "etcd" ? startOnEtcd() : startDaemon());
     await using holder = await connectRaw(daemon, "tcp", { hello: false });
     const { session } = await holder.request({ id: 1, op: "hello", version: 1 });
     await holder.request({ id: 2, op: "acquire", name: "job" });
@@ -747,25 +693,24 @@ for (const store of ["a directory", "etcd"]) {
 }
 
 Deno.test("[I-18] verify waits for a restart and finds the lock of a client that has not reconnected", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using holder = await connectRaw(daemon, "tcp", { hello: false });
   const { session } = await holder.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
   const { token } = await holder.request({ id: 2, op: "acquire", name: "job" });
-  await daemon[Symbol.asyncDispose]();
+  daemon.kill("SIGKILL");
+  await daemon.status;
   const environment = { DISTRILOCK_NAME: "job", DISTRILOCK_TOKEN: `${token}`, DISTRILOCK_SESSION: session };
   await using verify = startCommand(daemon.url, ["verify"], { environment });
   // Exceed the connect timeout of read-only commands.
   await new Promise((resolve) => setTimeout(resolve, 3_000));
-  await using _next = await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]);
+  await daemon.restart();
   equal((await verify.status).code, 0, verify.errors);
 });
 
 for (const options of [{ mode: "PR" }, { slots: 3 }]) {
   Deno.test(`verify finds each of several holders at another daemon, even after it exits: ${JSON.stringify(options)}`, async () => {
-    using directory = temporaryDirectory();
-    await using first = await startDaemon(directory.path);
-    await using home = await startDaemon(directory.path);
+    await using first = await startDaemon();
+    await using home = await startDaemon({ directory: first.directory });
     await using peers = new AsyncDisposableStack();
     const holders = await Array.fromAsync(
       [1, 2, 3],
@@ -790,17 +735,16 @@ for (const options of [{ mode: "PR" }, { slots: 3 }]) {
 }
 
 Deno.test("Terraform's lock outlives a killed daemon for its ttl, even beyond --grace-max", async () => {
-  using directory = temporaryDirectory();
-  await using first = await startDaemonProcess(directory.path, ["--grace-max=20m"]);
+  await using daemon = await startDaemonProcess({ flags: ["--grace-max=20m"] });
   for (const state of ["short?ttl=600000", "long?ttl=1800000"]) {
     equal(
-      (await new RestPeer(first).request(`LOCK /terraform/${state}`, { body: { ID: state } })).status,
+      (await new RestPeer(daemon).request(`LOCK /terraform/${state}`, { body: { ID: state } })).status,
       200,
     );
   }
-  await using next = await restart(first, directory.path, "SIGKILL");
+  await daemon.restart();
   const minutes = async (state: string) => {
-    const { body } = await new RestPeer(next).request(`GET /v1/who?name=terraform/${state}`);
+    const { body } = await new RestPeer(daemon).request(`GET /v1/who?name=terraform/${state}`);
     return Math.round((body.held[0].expires - Date.now()) / 60_000);
   };
   deepEqual([await minutes("short"), await minutes("long")], [10, 30]);

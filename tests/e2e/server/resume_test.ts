@@ -3,7 +3,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../client/typescript/connect.ts";
 import { runCommand } from "../../support/daemon/command.ts";
-import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { type DaemonProcess, startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { startHolderProcess } from "../../support/daemon/holder_process.ts";
 import { connectRaw, type RawMessage, type RawPeer } from "../../support/daemon/raw_peer.ts";
@@ -30,8 +30,7 @@ async function keepAlive(peer: RawPeer, until: number): Promise<RawMessage> {
 }
 
 Deno.test("[P-17] a paused client is detected and its lock passes to the next waiter", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "200ms"] });
   await using holder = await startHolderProcess(daemon.url, { name: "a" });
   await using successor = await connect(daemon.url);
   Deno.kill(holder.pid, "SIGSTOP");
@@ -41,8 +40,7 @@ Deno.test("[P-17] a paused client is detected and its lock passes to the next wa
 });
 
 Deno.test("[P-15] [P-17] a session with a grace period survives a silent connection failure during a wait", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "100ms"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "100ms"] });
   using relay = await Relay.open(daemon.tcpPort);
   await using holder = await connect(daemon.url);
   const held = await holder.acquire("a");
@@ -73,8 +71,7 @@ Deno.test("[P-15] [P-17] a session with a grace period survives a silent connect
 });
 
 Deno.test("[P-15] a session resumes immediately, whether or not the daemon noticed the disconnect", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const acquire = { id: 2, op: "acquire", name: "a" };
   let resume: object | undefined;
   let token: number | undefined;
@@ -95,8 +92,7 @@ Deno.test("[P-15] a session resumes immediately, whether or not the daemon notic
 });
 
 Deno.test("[P-15] a paused client learns on waking that its lock is lost, and its token is stale", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "100ms"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "100ms"] });
   using relay = await Relay.open(daemon.tcpPort);
   await using successor = await connect(daemon.url);
   const { peer, resume } = await connectWithGrace(relay, daemon);
@@ -111,8 +107,7 @@ Deno.test("[P-15] a paused client learns on waking that its lock is lost, and it
 });
 
 Deno.test("[P-17] a client disconnects from a stalled daemon", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "200ms"] });
   await using client = await connect(daemon.url, { grace: 0, reconnect: false });
   const lock = await client.acquire("a");
   daemon.kill("SIGSTOP");
@@ -123,8 +118,7 @@ Deno.test("[P-17] a client disconnects from a stalled daemon", async () => {
 });
 
 Deno.test("[P-17] a daemon does not time out clients for its own stall", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat", "200ms"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat", "200ms"] });
   await using peer = await connectRaw(daemon, "tcp");
   await peer.request({ id: 2, op: "acquire", name: "a" });
   const released = keepAlive(peer, 3);
@@ -137,8 +131,7 @@ Deno.test("[P-17] a daemon does not time out clients for its own stall", async (
 });
 
 Deno.test("[P-49] a drain after SIGTERM also waits for holders with a grace period", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   await using plain = await connectRaw(daemon, "tcp");
   await using graced = await connectRaw(daemon, "tcp", { hello: false });
   await graced.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
@@ -153,8 +146,7 @@ Deno.test("[P-49] a drain after SIGTERM also waits for holders with a grace peri
 });
 
 Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without logging secrets", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--log-level", "debug"]);
+  await using daemon = await startDaemonProcess({ flags: ["--log-level", "debug"] });
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
   const { session, secret } = await peer.request({ id: 1, op: "hello", version: 1, grace: 500 });
   await peer.request({ id: 2, op: "acquire", name: "a" });

@@ -98,13 +98,10 @@ Deno.test("[P-80] access keys and secrets never appear in responses, logs or aud
   using directory = temporaryDirectory();
   const accessKeys = `${directory.path}/access-keys`;
   writeAccessKeys(accessKeys, { alice: "read,acquire,break,admin:*" });
-  await using daemon = await startDaemonProcess(directory.path, [
-    "--access-keys",
-    accessKeys,
-    withLimit("refusalPauseMs", 1),
-    "--log-level",
-    "debug",
-  ]);
+  await using daemon = await startDaemonProcess({
+    directory: directory.path,
+    flags: ["--access-keys", accessKeys, withLimit("refusalPauseMs", 1), "--log-level", "debug"],
+  });
   const { secret, responses } = await resumeOnce(daemon);
   responses.push(...await sendNative(daemon), ...await sendText(daemon), ...await sendHttp(daemon));
   Deno.writeTextFileSync(accessKeys, `alice ${GOOD} read:*\n`);
@@ -126,8 +123,7 @@ Deno.test("[P-80] access keys and secrets never appear in responses, logs or aud
 });
 
 Deno.test("peer input cannot inject fields or lines into logs or responses", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--log-level", "debug"]);
+  await using daemon = await startDaemonProcess({ flags: ["--log-level", "debug"] });
   const forged = '{"ts":"2027","level":"error","event":"forged"}';
   const endings = ["\n", "\r\n", "\u2028", "\u0085", "\0", "\u001b[2J", "%0a", "\\n"];
   await using admin = await connectRaw(daemon, "tcp");
@@ -158,9 +154,8 @@ Deno.test("peer input cannot inject fields or lines into logs or responses", asy
 });
 
 Deno.test("a client error names the failing file but not its directory", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
-  Deno.mkdirSync(`${directory.path}/a.lck`);
+  await using daemon = await startDaemon();
+  Deno.mkdirSync(`${daemon.directory}/a.lck`);
   await using peer = await connectRaw(daemon, "tcp");
   const { error } = await peer.request({ id: 2, op: "acquire", name: "a" });
   equal(error.code, "STORE_UNAVAILABLE");
@@ -170,8 +165,7 @@ Deno.test("a client error names the failing file but not its directory", async (
 
 Deno.test("[D-5] a daemon warns that an API key is visible in the process list, without logging it", async () => {
   const warningsOf = async (flags: readonly string[], environment = {}) => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, flags, environment, ["--allow-env"]);
+    await using daemon = await startDaemonProcess({ flags, environment, permissions: ["--allow-env"] });
     equal(
       (await rawHttp(daemon.httpPort, ["GET /status?auth=wrong HTTP/1.1", "Host: localhost"])).status,
       401,

@@ -8,7 +8,6 @@ import {
   startDaemonProcess,
   type StartedDaemon,
   startOnEtcd,
-  temporaryDirectory,
 } from "../../support/daemon/daemon.ts";
 import { openSockets, waitForSocketCount } from "../../support/daemon/descriptors.ts";
 import { eventually, within } from "../../support/eventually.ts";
@@ -93,16 +92,15 @@ const canFakeCgroup = (await runTool("unshare", [...SMALL_CONTAINER, "true"]))?.
 Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its container's memory", {
   ignore: !canFakeCgroup,
 }, async () => {
-  using directory = temporaryDirectory();
-  const start = (name: string, ...flags: string[]) =>
-    startDaemonProcess(`${directory.path}/${name}`, flags, {}, [], ["unshare", ...SMALL_CONTAINER]);
-  await using daemon = await start("default");
+  const start = (...flags: string[]) =>
+    startDaemonProcess({ flags, through: ["unshare", ...SMALL_CONTAINER] });
+  await using daemon = await start();
   await using client = await connect(daemon.url);
   const hoard = async () => {
     for (let count = 0; count < 1_024; count++) await client.acquire("a", { mode: "NL" });
   };
   await rejects(hoard, { code: "LIMIT", message: /reached its quota \(\d+ of 1024, limit: --locks-max/ });
-  await using configured = await start("configured", "--connections-max=200");
+  await using configured = await start("--connections-max=200");
   const limitsOf = async (server: DaemonProcess) => {
     const { body: { limits } } = await new RestPeer(server).request("GET /v1/status");
     return [limits.connectionsMax, limits.connectionsPerAddressMax];
@@ -112,8 +110,8 @@ Deno.test("[P-61] [P-92] a daemon limits connections and locks to fit its contai
 });
 
 /** Starts a daemon that crashes if its heap exceeds 100 MB. */
-function startWithSmallHeap(directory: string): Promise<DaemonProcess> {
-  return startDaemonProcess(directory, [], { DENO_V8_FLAGS: "--max-old-space-size=100" });
+function startWithSmallHeap(): Promise<DaemonProcess> {
+  return startDaemonProcess({ environment: { DENO_V8_FLAGS: "--max-old-space-size=100" } });
 }
 
 /** Sends a request and disconnects without waiting for the response. */
@@ -127,8 +125,7 @@ async function sendAndDisconnect({ httpPort }: Ports, line: string, header: stri
 const SLOW_ACCEPT = ",".repeat(15_000);
 
 Deno.test("a queued HTTP release is executed even if its client has disconnected", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const peer = new RestPeer(daemon);
   const { lock, key } = await peer.acquire({ name: "a", ttl: 600_000 });
   let responseCount = 0;
@@ -158,8 +155,7 @@ async function clogEvents({ httpPort }: DaemonProcess, client: Client): Promise<
 }
 
 Deno.test("[H-17] a client that does not read the end of its event stream is disconnected", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [withLimit("requestTimeoutMs", 1_000)]);
+  await using daemon = await startDaemonProcess({ flags: [withLimit("requestTimeoutMs", 1_000)] });
   await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
   const sockets = openSockets(daemon.pid);
   using _stream = await clogEvents(daemon, client);
@@ -170,8 +166,7 @@ Deno.test("[H-17] a client that does not read the end of its event stream is dis
 });
 
 Deno.test("[P-60] a text protocol wait does not retain its whole input line", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startWithSmallHeap(directory.path);
+  await using daemon = await startWithSmallHeap();
   await using client = await connect(daemon.url);
   const names = Array.from({ length: 2_500 }, (_, index) => `a-name-of-some-length-${index}`);
   await Promise.all(names.map((name) => client.acquire(name)));
@@ -188,8 +183,7 @@ Deno.test("[P-60] a text protocol wait does not retain its whole input line", as
 
 for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`[P-60] a client that does not read is disconnected, and its lock passes on (${transport})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
+    await using daemon = await startDaemonProcess({ flags: [withLimit("outputBytesMax", 65_536)] });
     await using client = await connect(daemon.url);
     using nonReader = await connectNonReader(daemon);
     await nonReader.send([HELLO, '{"id":2,"op":"acquire","name":"job"}']);
@@ -219,8 +213,7 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
 
 for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`others cannot take the lock of a client that does not read for a while (${transport})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
+    await using daemon = await startDaemonProcess({ flags: [withLimit("outputBytesMax", 65_536)] });
     await using _holders = await holdWithLongReasons(daemon, "busy");
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
     using nonReader = await connectNonReader(daemon);
@@ -242,8 +235,7 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   });
 
   Deno.test(`[P-62] unread events caused by others do not block a client's requests (${transport})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
     using nonReader = await connectNonReader(daemon);
     await nonReader.send([HELLO, '{"id":2,"op":"watch"}']);
@@ -258,8 +250,7 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   });
 
   Deno.test(`one response over outputBytesMax can be buffered along with others (${transport})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
     const labels = Object.fromEntries(
       [..."abcdefgh"].map((letter) => [letter.repeat(64), LONG_TEXT.slice(192)]),
@@ -293,8 +284,7 @@ async function beginManyWaits(client: Client, name: string): Promise<void> {
 }
 
 Deno.test("a WebSocket peer that resumes reading gets its buffered grant without retrying", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--heartbeat=1h"]);
+  await using daemon = await startDaemonProcess({ flags: ["--heartbeat=1h"] });
   await using _holders = await holdWithLongReasons(daemon, "long", 400);
   await using client = await connect(daemon.url);
   using peer = await RawWebSocket.connect(daemon);
@@ -309,8 +299,7 @@ Deno.test("a WebSocket peer that resumes reading gets its buffered grant without
 });
 
 Deno.test("a peer that does not read gets backpressure and loses no responses", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
+  await using daemon = await startDaemonProcess({ flags: [withLimit("outputBytesMax", 65_536)] });
   await using _holders = await holdWithLongReasons(daemon, "busy");
   await using client = await connect(daemon.url);
   const before = memoryOf(daemon.pid);
@@ -360,8 +349,7 @@ async function waitForIdleDaemon({ pid }: DaemonProcess): Promise<void> {
 
 for (const transport of ["tcp", "websocket"] as const) {
   Deno.test(`responses over outputBytesMax reach a peer that reads (${transport})`, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
+    await using daemon = await startDaemonProcess({ flags: [withLimit("outputBytesMax", 65_536)] });
     await using _holders = await holdWithLongReasons(daemon, "busy");
     await using client = await connect(daemon.url, { name: LONG_TEXT, host: LONG_TEXT });
     for (let count = 0; count < 100; count++) {
@@ -378,8 +366,7 @@ for (const transport of ["tcp", "websocket"] as const) {
 }
 
 Deno.test("[P-60] a pipelining WebSocket gets backpressure and receives all responses", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
+  await using daemon = await startDaemonProcess({ flags: [withLimit("outputBytesMax", 65_536)] });
   await using _holders = await holdWithLongReasons(daemon, "busy");
   using peer = await RawWebSocket.connect(daemon);
   const ids = Array.from({ length: 2_000 }, (_, index) => index + 2);
@@ -483,8 +470,7 @@ for (const transport of TRANSPORTS) {
 }
 
 Deno.test("a drain is not blocked by peers that neither read nor disconnect", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [withLimit("helloTimeoutMs", 3_600_000)]);
+  await using daemon = await startDaemonProcess({ flags: [withLimit("helloTimeoutMs", 3_600_000)] });
   const holders = await holdWithLongReasons(daemon, "busy");
   const whos = Array.from({ length: 3_000 }, (_, index) => `{"id":${index + 2},"op":"who","name":"busy"}`);
   using tcp = await Deno.connect({ port: daemon.tcpPort });
@@ -502,9 +488,8 @@ Deno.test("a drain is not blocked by peers that neither read nor disconnect", as
 });
 
 Deno.test("[P-61] closed connections leak nothing, whether or not their peers notice", async () => {
-  using directory = temporaryDirectory();
   const flags = ["--connections-max", "8", withLimit("outputBytesMax", 64 * 2 ** 20)];
-  await using daemon = await startDaemonProcess(directory.path, flags);
+  await using daemon = await startDaemonProcess({ flags });
   await using _holders = await holdWithLongReasons(daemon, "busy");
   await using client = await connect(daemon.url);
   const before = openSockets(daemon.pid);
@@ -532,8 +517,7 @@ Deno.test("[P-61] closed connections leak nothing, whether or not their peers no
 Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", {
   ignore: !hasTool("ss"),
 }, async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   for (const [scheme, port] of [["distrilock", daemon.tcpPort], ["ws", daemon.httpPort]]) {
     await using client = await connect(`${scheme}://127.0.0.1:${port}`);
     await Promise.all(Array.from({ length: 10_000 }, () => client.who("n".repeat(200))));
@@ -550,6 +534,6 @@ async function startWithSlowStore(
   const stack = new AsyncDisposableStack();
   stack.defer(() => void Object.assign(MemoryStore.prototype, { who: WHO, backlogOf: BACKLOG_OF }));
   Object.assign(MemoryStore.prototype, overrides);
-  const daemon = stack.use(await startDaemon(stack.use(temporaryDirectory()).path, flags));
+  const daemon = stack.use(await startDaemon({ flags }));
   return { ...daemon, [Symbol.asyncDispose]: () => stack.disposeAsync() };
 }

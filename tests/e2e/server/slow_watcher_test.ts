@@ -1,7 +1,7 @@
 // A watcher that stops reading misses events but stays connected.
 import { equal, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { within } from "../../support/eventually.ts";
 import { withLimit } from "../../support/daemon/limits.ts";
 
@@ -12,8 +12,7 @@ const LABELS = Object.fromEntries(
 const LOCKS = 10_000;
 
 Deno.test("[P-62] a stalled watcher stays connected and gets a resync when it reads again", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [withLimit("outputBytesMax", 65_536)]);
+  await using daemon = await startDaemonProcess({ flags: [withLimit("outputBytesMax", 65_536)] });
   await using client = await connect(daemon.url);
   const socket = await Deno.connect({ port: daemon.tcpPort });
   using _closed = { [Symbol.dispose]: () => socket.close() };

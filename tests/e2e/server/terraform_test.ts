@@ -2,7 +2,7 @@
 // storing its state on a separate server.
 import { deepEqual, equal, notEqual } from "node:assert/strict";
 import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
-import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { hasTool, runTool } from "../../support/tools.ts";
 
@@ -27,11 +27,8 @@ for (const program of ["terraform", "tofu"]) {
   }, async () => {
     // Disable the update check.
     Deno.env.set("CHECKPOINT_DISABLE", "1");
-    using directory = temporaryDirectory();
     using files = temporaryDirectory();
-    const keys = `${files.path}/access-keys`;
-    writeAccessKeys(keys, { ana: "read,acquire,break:terraform/*" });
-    await using daemon = await startDaemon(directory.path, ["--access-keys", keys]);
+    await using daemon = await startDaemon({ accessKeys: { ana: "read,acquire,break:terraform/*" } });
     const peer = new RestPeer(daemon);
     const headers = { authorization: `Bearer ${testAccessKey("ana")}` };
     const holders = async () =>

@@ -33,16 +33,15 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    using directory = temporaryDirectory();
     const { cert, key } = makeCertificates(files.path, "trusted");
-    await using daemon = await startDaemon(directory.path, ["--tls-cert", cert, "--tls-key", key]);
+    await using daemon = await startDaemon({ flags: ["--tls-cert", cert, "--tls-key", key] });
     const address = `localhost:${daemon.tcpPort}`;
     await rejects(
       connect(`distrilocks://${address}`),
       /provide the CA certificate \(--ca-file, ca\)\.$/,
     );
     await rejects(connect(`distrilock://${address}`), /requires TLS. Connect with distrilocks:\/\/\.$/);
-    await using plain = await startDaemon(`${directory.path}/plain`);
+    await using plain = await startDaemon();
     const wrong = [["ws", plain.tcpPort], ["ws", daemon.httpPort], ["wss", plain.httpPort]];
     const hint = /check that this is the server's HTTP port, and check the scheme \(ws or wss\)/;
     await Promise.all(wrong.map(([scheme, port]) => rejects(connect(`${scheme}://localhost:${port}`), hint)));
@@ -60,14 +59,13 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    using directory = temporaryDirectory();
     const { cert, key } = makeCertificates(files.path, "trusted");
     const logged: unknown[] = [];
     const warn = (event: string, fields?: LogFields) => void logged.push([event, fields?.["speaks"]]);
     const log = { ...SILENT_LOG, warn };
     const flags = ["--tls-cert", cert, "--tls-key", key];
-    await using withTls = await startDaemon(`${directory.path}/tls`, flags, { log });
-    await using plain = await startDaemon(`${directory.path}/plain`, [], { log });
+    await using withTls = await startDaemon({ flags, log });
+    await using plain = await startDaemon({ log });
     const tlsPorts = [
       [withTls.tcpPort, "distrilocks://", "TCP"],
       [withTls.httpPort, "https://", "HTTP"],
@@ -94,7 +92,7 @@ Deno.test({
       equal(response.trimEnd(), "\x15\x03\x01\x00\x02\x02\x46");
     }
     // The start of a gob stream. Gob clients cannot display the response.
-    await using other = await startDaemon(`${directory.path}/other`, [], { log });
+    await using other = await startDaemon({ log });
     await responseTo(other.httpPort, "\x4b\x7f\x03\x01");
     const kinds = new Set(logged.map((line) => JSON.stringify(line)));
     deepEqual([...kinds].sort(), [
@@ -117,7 +115,7 @@ Deno.test({
       const { ca, cert, key } = makeCertificates(files.path, name);
       Deno.copyFileSync(ca, `${files.path}/ca.pem`);
       const flags = ["--address", `127.0.0.1:${port}`, "--tls-cert", cert, "--tls-key", key];
-      return startDaemon(directory.path, flags);
+      return startDaemon({ directory: directory.path, flags });
     };
     const before = await start("before", 0);
     const ca = () => Deno.readTextFileSync(`${files.path}/ca.pem`);
@@ -162,12 +160,7 @@ Deno.test({
     using files = temporaryDirectory();
     const made = makeCertificates(files.path, "trusted");
     const cert = selfSigned(files.path, made);
-    await using daemon = await startDaemon(`${files.path}/locks`, [
-      "--tls-cert",
-      cert,
-      "--tls-key",
-      made.key,
-    ]);
+    await using daemon = await startDaemon({ flags: ["--tls-cert", cert, "--tls-key", made.key] });
     const connecting = connect(`distrilocks://localhost:${daemon.tcpPort}`, {
       ca: Deno.readTextFileSync(cert),
     });
@@ -184,9 +177,7 @@ Deno.test({
     Deno.writeTextFileSync(key, Deno.readTextFileSync(cert), { append: true });
     const errors: string[] = [];
     const log = { ...SILENT_LOG, error: (event: string) => void errors.push(event) };
-    await using daemon = await startDaemon(`${files.path}/locks`, ["--tls-cert", key, "--tls-key", key], {
-      log,
-    });
+    await using daemon = await startDaemon({ flags: ["--tls-cert", key, "--tls-key", key], log });
     deepEqual(errors, ["tls.out_of_date"]);
     const url = `distrilocks://localhost:${daemon.tcpPort}`;
     await rejects(connect(url, { ca: Deno.readTextFileSync(ca) }), /invalid peer certificate: .*[Ee]xpired/);
@@ -200,7 +191,7 @@ Deno.test({
     using files = temporaryDirectory();
     const { ca, cert, key } = makeCertificates(files.path, "trusted");
     const start = async (...flags: string[]) => {
-      await using _daemon = await startDaemon(`${files.path}/locks`, flags);
+      await using _daemon = await startDaemon({ flags });
     };
     const append = (text: string) => Deno.writeTextFileSync(cert, text, { append: true });
     append(Deno.readTextFileSync(ca));
@@ -268,17 +259,11 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    using directory = temporaryDirectory();
     const [trusted, wrong] = [
       makeCertificates(files.path, "trusted"),
       makeCertificates(files.path, "wrong"),
     ];
-    await using daemon = await startDaemon(directory.path, [
-      "--tls-cert",
-      trusted.cert,
-      "--tls-key",
-      trusted.key,
-    ]);
+    await using daemon = await startDaemon({ flags: ["--tls-cert", trusted.cert, "--tls-key", trusted.key] });
     for (const host of ["localhost", "127.0.0.1"]) {
       await using channel = await open(daemon.tcpPort, trusted.ca, host);
       equal((await channel.request(HELLO)).ok, true);
@@ -295,17 +280,11 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    using directory = temporaryDirectory();
     const [trusted, wrong] = [
       makeCertificates(files.path, "trusted"),
       makeCertificates(files.path, "wrong"),
     ];
-    await using daemon = await startDaemon(directory.path, [
-      "--tls-cert",
-      trusted.cert,
-      "--tls-key",
-      trusted.key,
-    ]);
+    await using daemon = await startDaemon({ flags: ["--tls-cert", trusted.cert, "--tls-key", trusted.key] });
     const url = `distrilocks://localhost:${daemon.tcpPort}`;
     for (const liveness of ["event-loop", "process"] as const) {
       // Allow time for Deno to type-check the worker script at startup.
@@ -333,11 +312,10 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    using directory = temporaryDirectory();
     const [old, renewed] = [makeCertificates(files.path, "old"), makeCertificates(files.path, "renewed")];
     const used = { ...old, cert: `${files.path}/cert.pem`, key: `${files.path}/key.pem` };
     copy(old, used);
-    await using daemon = await startDaemon(directory.path, ["--tls-cert", used.cert, "--tls-key", used.key]);
+    await using daemon = await startDaemon({ flags: ["--tls-cert", used.cert, "--tls-key", used.key] });
     await using before = await open(daemon.tcpPort, old.ca);
     await before.request(HELLO);
     equal((await before.request({ id: 2, op: "acquire", name: "a" })).ok, true);
@@ -386,10 +364,9 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    using directory = temporaryDirectory();
     const [good, other] = [makeCertificates(files.path, "good"), makeCertificates(files.path, "other")];
     const [cert, key] = [Deno.readTextFileSync(good.cert), Deno.readTextFileSync(good.key)];
-    await using daemon = await startDaemon(directory.path, ["--tls-cert", good.cert, "--tls-key", good.key]);
+    await using daemon = await startDaemon({ flags: ["--tls-cert", good.cert, "--tls-key", good.key] });
     const corruptions: (() => void)[] = [
       () => Deno.writeTextFileSync(good.cert, "no certificate"),
       () => Deno.copyFileSync(other.key, good.key),
@@ -423,7 +400,6 @@ Deno.test({
   ignore,
   async fn() {
     using files = temporaryDirectory();
-    using directory = temporaryDirectory();
     const { cert, key } = makeCertificates(files.path, "server");
     const flags = [
       "--tls-cert",
@@ -433,7 +409,7 @@ Deno.test({
       withLimit("helloTimeoutMs", 50),
       withLimit("requestTimeoutMs", 50),
     ];
-    await using daemon = await startDaemon(directory.path, flags);
+    await using daemon = await startDaemon({ flags });
     for (const port of [daemon.tcpPort, daemon.httpPort]) {
       using silent = await Deno.connect({ port });
       const count = await within(

@@ -1,7 +1,7 @@
 // Checks the spans that a daemon exports to a test collector, as OTLP/HTTP JSON.
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { startWebhook } from "../../support/daemon/webhook.ts";
 
@@ -49,12 +49,14 @@ function attributesOf(span: SpanMessage | undefined): Record<string, unknown> {
 
 Deno.test("tracing exports linked wait and hold spans without lock names", async () => {
   await using collector = startCollector();
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--metric-classes", "job/=jobs"], {
-    OTEL_DENO: "true",
-    OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
-    OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
-    OTEL_BSP_SCHEDULE_DELAY: "20",
+  await using daemon = await startDaemonProcess({
+    flags: ["--metric-classes", "job/=jobs"],
+    environment: {
+      OTEL_DENO: "true",
+      OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
+      OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
+      OTEL_BSP_SCHEDULE_DELAY: "20",
+    },
   });
   await using client = await connect(daemon.url);
   const lock = await client.acquire("job/secret");
@@ -87,12 +89,13 @@ Deno.test("tracing exports linked wait and hold spans without lock names", async
 
 Deno.test("an HTTP lock joins the trace of its request", async () => {
   await using collector = startCollector();
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, [], {
-    OTEL_DENO: "true",
-    OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
-    OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
-    OTEL_BSP_SCHEDULE_DELAY: "20",
+  await using daemon = await startDaemonProcess({
+    environment: {
+      OTEL_DENO: "true",
+      OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
+      OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
+      OTEL_BSP_SCHEDULE_DELAY: "20",
+    },
   });
   const traceId = "0af7651916cd43dd8448eb211c80319c";
   const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/locks`, {
@@ -112,12 +115,14 @@ Deno.test("traces do not contain the URL of --notify-url, even if a request fail
   await using collector = startCollector();
   const statuses = [503, 200];
   await using webhook = startWebhook(() => statuses.shift()!);
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path, ["--notify-url", webhook.url], {
-    OTEL_DENO: "true",
-    OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
-    OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
-    OTEL_BSP_SCHEDULE_DELAY: "20",
+  await using daemon = await startDaemonProcess({
+    flags: ["--notify-url", webhook.url],
+    environment: {
+      OTEL_DENO: "true",
+      OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
+      OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
+      OTEL_BSP_SCHEDULE_DELAY: "20",
+    },
   });
   await using client = await connect(daemon.url);
   await rejects(client.once("job", { every: "1h" }, () => Promise.reject(new Error("failed"))), /failed/);

@@ -2,10 +2,9 @@
 import { equal, ok } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
 import { openBrowser } from "../../clients/typescript/runtimes/browser.ts";
-import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
-import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
+import { startDaemon } from "../../support/daemon/daemon.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { chromium, Visit } from "./visit.ts";
-import { withLimit } from "../../support/daemon/limits.ts";
 
 const RULES = {
   admin: "read,acquire,break,admin:*",
@@ -17,15 +16,7 @@ Deno.test({
   name: "web UI: prompts for an access key, respects its permissions and stores it only as long as requested",
   ignore: chromium === undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    using files = temporaryDirectory();
-    const path = `${files.path}/access-keys`;
-    writeAccessKeys(path, RULES);
-    await using daemon = await startDaemon(directory.path, [
-      "--access-keys",
-      path,
-      withLimit("refusalPauseMs", 1),
-    ]);
+    await using daemon = await startDaemon({ accessKeys: RULES });
     await using client = await connect(daemon.url, { name: "billing-1", accessKey: testAccessKey("worker") });
     const lock = await client.acquire("invoice/42");
     await client.acquire("secret");

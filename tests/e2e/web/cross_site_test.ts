@@ -1,7 +1,7 @@
 // Cross-site requests from a real browser on the daemon's host.
 import { deepEqual, equal } from "node:assert/strict";
 import { findChromium, openBrowser } from "../../clients/typescript/runtimes/browser.ts";
-import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemon } from "../../support/daemon/daemon.ts";
 import { within } from "../../support/eventually.ts";
 import { connectRaw } from "../../support/daemon/raw_peer.ts";
 
@@ -56,8 +56,7 @@ Deno.test({
   name: "[P-85] a cross-site page in a local browser can neither lock nor read anything",
   ignore: chromium === undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemon(directory.path);
+    await using daemon = await startDaemon();
     await using peer = await connectRaw(daemon, "tcp");
     await peer.request({ id: 2, op: "acquire", name: "private" });
     const { posted, dutch, ...results } = await show(daemon.httpPort);

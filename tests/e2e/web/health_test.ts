@@ -11,8 +11,8 @@ Deno.test({
   async fn() {
     await using etcd = await EtcdCluster.start();
     const flags = ["--etcd", etcd.members.map(({ url }) => url).join()];
-    await using active = await startDaemon("", [...flags, "--server-name=lock1"]);
-    await using standby = await startDaemon("", [...flags, "--server-name=lock2"]);
+    await using active = await startDaemon({ flags: [...flags, "--server-name=lock1"] });
+    await using standby = await startDaemon({ flags: [...flags, "--server-name=lock2"] });
     await using browser = await openBrowser(chromium!);
     const tab = await Visit.open(browser, active.httpPort, { hash: "#view=server" });
     await tab.shows("#health", /Healthy: the cluster tolerates 1 more failure.*lock2 standby.*leader/);

@@ -2,7 +2,7 @@
 import { equal } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
 import { openBrowser } from "../../clients/typescript/runtimes/browser.ts";
-import { startDaemonProcess, startFillableDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemonProcess, startFillableDaemon } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { chromium, Visit } from "./visit.ts";
@@ -14,8 +14,7 @@ Deno.test({
   name: "web UI: shows that it is not live during an outage, and recovers afterwards",
   ignore,
   async fn() {
-    using directory = temporaryDirectory();
-    await using first = await startDaemonProcess(directory.path);
+    await using first = await startDaemonProcess();
     await using browser = await openBrowser(chromium!);
     const { httpPort } = first;
     const tab = await Visit.open(browser, httpPort);
@@ -34,10 +33,10 @@ Deno.test({
     const age = await tab.text("#lock-rows > tr");
     await tab.shows("#stale", /, ([3-9]|\d\d) s ago/);
     equal(await tab.text("#lock-rows > tr"), age);
-    await using daemon = await startDaemonProcess(directory.path, [
-      "--http-address",
-      `127.0.0.1:${httpPort}`,
-    ]);
+    await using daemon = await startDaemonProcess({
+      directory: first.directory,
+      flags: ["--http-address", `127.0.0.1:${httpPort}`],
+    });
     await using client = await connect(daemon.url, { name: "billing-2" });
     await client.acquire("after");
     await tab.live();
@@ -54,8 +53,7 @@ Deno.test({
   name: "web UI: reports a drain and keeps its last known state",
   ignore,
   async fn() {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     await using browser = await openBrowser(chromium!);
     await using client = await connect(daemon.url, { grace: 0, name: "billing-1" });
     await client.acquire("held");
@@ -73,8 +71,7 @@ Deno.test({
   name: "web UI: closes its session in the back/forward cache and reconnects when restored",
   ignore,
   async fn() {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, [withLimit("eventReplayMs", 0)]);
+    await using daemon = await startDaemonProcess({ flags: [withLimit("eventReplayMs", 0)] });
     await using browser = await openBrowser(chromium!);
     await using client = await connect(daemon.url);
     const tab = await Visit.open(browser, daemon.httpPort);
@@ -92,8 +89,7 @@ Deno.test({
   name: "web UI: does not show a healthy status while the store is unavailable",
   ignore: chromium === undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    await using daemon = await startFillableDaemon(directory.path);
+    await using daemon = await startFillableDaemon();
     await using browser = await openBrowser(chromium!);
     await using client = await connect(daemon.url);
     await client.acquire("job");

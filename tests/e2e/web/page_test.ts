@@ -2,7 +2,7 @@
 import { deepEqual, equal, fail, ok } from "node:assert/strict";
 import { type Client, connect } from "../../../mod.ts";
 import { shareBrowser, type SharedBrowser } from "../../clients/typescript/runtimes/browser.ts";
-import { startDaemon, type StartedDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { type DaemonFixture, startDaemon } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { openResumable } from "../../support/daemon/resumable_sessions.ts";
 import { connectRaw } from "../../support/daemon/raw_peer.ts";
@@ -13,9 +13,8 @@ const HOSTILE = `<img src=x onerror="violations.push('ran')"><script>violations.
 const ROWS = "#lock-rows > tr";
 
 interface Fixture extends AsyncDisposable {
-  readonly daemon: StartedDaemon;
+  readonly daemon: DaemonFixture;
   readonly client: Client;
-  readonly directory: string;
   readonly visit: (options?: VisitOptions) => Promise<Visit>;
 }
 
@@ -32,14 +31,12 @@ Deno.test.afterAll(async () => {
 /** A daemon, a client of it, and a browser. */
 async function openFixture(): Promise<Fixture> {
   const stack = new AsyncDisposableStack();
-  const directory = stack.use(temporaryDirectory());
-  const daemon = stack.use(await startDaemon(directory.path));
+  const daemon = stack.use(await startDaemon());
   const client = stack.use(await connect(daemon.url, { name: "billing-1", host: "app3", pid: 4711 }));
   const context = stack.use(await browser!.open());
   return {
     daemon,
     client,
-    directory: directory.path,
     visit: (options) => Visit.open(context, daemon.httpPort, options),
     [Symbol.asyncDispose]: () => stack.disposeAsync(),
   };
@@ -193,8 +190,8 @@ test("shows that a semaphore has too few free slots", async ({ daemon, client, v
   await tab.shows("#summary-list h2", /^build has 2 slots, with 1 request waiting$/);
 });
 
-test("names the blocker of a path lock or conversion", async ({ daemon, directory, client, visit }) => {
-  await using other = await startDaemon(directory);
+test("names the blocker of a path lock or conversion", async ({ daemon, client, visit }) => {
+  await using other = await startDaemon({ directory: daemon.directory });
   await using far = await connect(other.url, { name: "far-away", host: "db2" });
   await using near = await connect(daemon.url, { name: "near" });
   await far.acquire("docs", { tree: true });

@@ -63,7 +63,7 @@ export async function moveSingleServer(target: MoveTarget): Promise<void> {
   equal(raised.code, 0, raised.errors);
 
   await using source = new AsyncDisposableStack();
-  const { url } = source.use(await startDaemonProcess(directory.path));
+  const { url } = source.use(await startDaemonProcess({ directory: directory.path }));
   const client = source.use(await connect(url));
   const jobs = await fillServer(client);
   const saved = await runCommand(url, ["backup", file]);

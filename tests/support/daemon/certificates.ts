@@ -37,15 +37,14 @@ export async function startTlsDaemon(
   const { ca, cert, key } = makeCertificates(path, "right");
   const all = ["--tls-cert", cert, "--tls-key", key, ...flags];
   const daemon = started.use(
-    await startDaemonProcess(`${path}/locks`, all, environment, [`--allow-read=${path}`]),
+    await startDaemonProcess({ flags: all, environment, permissions: [`--allow-read=${path}`] }),
   );
   const resources = started.move();
-  return {
-    ...daemon,
+  return Object.assign(daemon, {
     url: `distrilocks://localhost:${daemon.tcpPort}`,
     ca: Deno.readTextFileSync(ca),
     [Symbol.asyncDispose]: () => resources.disposeAsync(),
-  };
+  });
 }
 
 /**

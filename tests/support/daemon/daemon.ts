@@ -15,7 +15,8 @@ import { createApp } from "../../../server/api/rest/routes.ts";
 import type { Statistics } from "../../../server/observe/statistics.ts";
 import { eventually } from "../eventually.ts";
 import { FakeEtcd } from "../etcd/fake_etcd.ts";
-import { isOverride, readTestConfig } from "./limits.ts";
+import { writeAccessKeys } from "./access_keys.ts";
+import { isOverride, readTestConfig, withLimit } from "./limits.ts";
 import { DIE_WITH_PARENT } from "../tools.ts";
 import { freePorts } from "../ports.ts";
 
@@ -30,10 +31,6 @@ export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "lone") as
   | "directory-standby"
   | "etcd-standby";
 
-/** A flag for {@link startDaemon}, in tests of lock files. It rules out etcd. */
-export const WITH_LOCK_FILES = "with lock files";
-/** A flag for {@link startDaemon}, in tests that need a lone daemon on a directory. */
-export const ONE_SERVER = "one server";
 /** The `guarantee` that a daemon reports on {@link TEST_STORE}. */
 export const GUARANTEE = TEST_STORE === "etcd-standby" ? "quorum" : "local";
 /** Daemons that would share a directory share an etcd instead. */
@@ -55,6 +52,28 @@ export interface DaemonAddress {
   readonly httpPort: number;
 }
 
+/** Access rules by subject. See {@link writeAccessKeys}. */
+type AccessRules = Readonly<Record<string, string>>;
+
+/** The options of every test daemon. */
+interface CommonOptions {
+  readonly flags?: readonly string[];
+  /**
+   * The lock directory, which the caller removes. By default, the daemon has its own until it is disposed.
+   */
+  readonly directory?: string;
+  /** Enables authentication, with the keys that `testAccessKey` returns for these subjects. */
+  readonly accessKeys?: AccessRules | undefined;
+}
+
+/** Writes the access key file, if there are rules, and returns the flags that refer to it. */
+function setUpAccessKeys(directory: string, rules: AccessRules | undefined): readonly string[] {
+  if (!rules) return [];
+  const path = `${directory}/access-keys`;
+  writeAccessKeys(path, rules);
+  return ["--access-keys", path];
+}
+
 /** Adds the lock directory to `flags`, if the store uses one. */
 function storeFlags(directory: string, flags: readonly string[]): readonly string[] {
   const isOnEtcd = flags.includes("--etcd") || flags.includes("--etcd-managed");
@@ -68,26 +87,54 @@ export interface StartedDaemon extends DaemonAddress, AsyncDisposable {
   readonly statistics: Pick<Statistics, "sample">;
 }
 
+export interface DaemonFixtureOptions extends CommonOptions, Partial<DaemonOptions> {
+  /** Restricts {@link TEST_STORE}: "lock files" rules out etcd, and "one server" also rules out a standby. */
+  readonly requires?: "lock files" | "one server" | undefined;
+}
+
+/** A daemon in this process, and its directory. */
+export interface DaemonFixture extends StartedDaemon {
+  readonly directory: string;
+  /** Rewrites the file of the `accessKeys` option, and reloads it. */
+  replaceAccessKeys(rules: AccessRules): Promise<void>;
+}
+
 /**
  * Starts an in-process daemon on the store that {@link TEST_STORE} selects, unless `flags` select one. A
  * failed assertion in the daemon fails the test as an uncaught error.
  */
-export function startDaemon(
+export async function startDaemon(
+  { directory, flags = [], accessKeys, ...options }: DaemonFixtureOptions = {},
+): Promise<DaemonFixture> {
+  await using stack = new AsyncDisposableStack();
+  const path = directory ?? stack.use(temporaryDirectory()).path;
+  // The pause after an invalid key would only slow the tests down.
+  const pause = accessKeys ? [withLimit("refusalPauseMs", 1)] : [];
+  const allFlags = [...setUpAccessKeys(path, accessKeys), ...pause, ...flags];
+  const started = stack.use(await startOnTestStore(path, allFlags, options));
+  const resources = stack.move();
+  return {
+    ...started,
+    directory: path,
+    async replaceAccessKeys(rules) {
+      setUpAccessKeys(path, rules);
+      await started.daemon.reloads.get("access-keys")!();
+    },
+    [Symbol.asyncDispose]: () => resources.disposeAsync(),
+  };
+}
+
+function startOnTestStore(
   directory: string,
-  flags: readonly string[] = [],
-  options: Partial<DaemonOptions> = {},
+  flags: readonly string[],
+  { requires, ...options }: Omit<DaemonFixtureOptions, keyof CommonOptions>,
 ): Promise<StartedDaemon> {
-  const isAlone = TEST_STORE === "lone" ||
-    flags.some((flag) => flag === ONE_SERVER || flag.startsWith("--etcd"));
-  const isOnDirectory = TEST_STORE === "directory-standby" || flags.includes(WITH_LOCK_FILES);
-  flags = flags.filter((flag) => flag !== WITH_LOCK_FILES && flag !== ONE_SERVER);
-  if (isAlone) return startOne(directory, flags, options);
-  if (isOnDirectory) return startPair(() => startOne(directory, flags, options));
-  return startBehindStandby({
-    ...options,
-    flags,
-    etcd: ETCD_BY_DIRECTORY.getOrInsert(directory, new FakeEtcd()),
-  });
+  const start = () => startOne(directory, flags, options);
+  const selectsEtcd = flags.some((flag) => flag.startsWith("--etcd"));
+  if (TEST_STORE === "lone" || requires === "one server" || selectsEtcd) return start();
+  if (TEST_STORE === "directory-standby" || requires === "lock files") return startPair(start);
+  const etcd = ETCD_BY_DIRECTORY.getOrInsert(directory, new FakeEtcd());
+  return startBehindStandby({ ...options, flags, etcd });
 }
 
 async function startOne(
@@ -165,13 +212,31 @@ async function startPair(start: () => Promise<StartedDaemon>): Promise<StartedDa
   return { ...standby, statistics: active.statistics, [Symbol.asyncDispose]: () => started.disposeAsync() };
 }
 
-/** A daemon subprocess. */
-export interface DaemonProcess extends DaemonAddress, AsyncDisposable {
+export interface DaemonProcessOptions extends CommonOptions {
+  readonly environment?: Readonly<Record<string, string>>;
+  /** Deno permissions to add to {@link daemonPermissions}. `-A` replaces those. */
+  readonly permissions?: readonly string[];
+  /** A wrapper such as `nsenter`, which must exec the daemon. */
+  readonly through?: readonly string[];
+}
+
+/** One run of a daemon subprocess. Disposal kills it. */
+interface DaemonRun extends DaemonAddress, AsyncDisposable {
   readonly pid: number;
   readonly status: Promise<Deno.CommandStatus>;
   /** The parsed log records so far. */
   readonly log: readonly { readonly event: string; readonly [field: string]: unknown }[];
   kill(signal: Deno.Signal): void;
+}
+
+/** A daemon subprocess, and its directory. */
+export interface DaemonProcess extends DaemonRun {
+  readonly directory: string;
+  /**
+   * Sends SIGKILL, unless the daemon has exited, and starts it again on the same directory and ports. `pid`,
+   * `status` and `log` then belong to the new process. `flags` replace the original flags.
+   */
+  restart(flags?: readonly string[]): Promise<void>;
 }
 
 /** Permissions under which a daemon behaves as on macOS and Windows: no libc, and no access to /proc. */
@@ -189,30 +254,48 @@ export function daemonPermissions(directory: string): string[] {
   ];
 }
 
-/**
- * Starts a daemon subprocess and waits until it is ready. `through` is a wrapper such as `nsenter`, which
- * must exec the daemon.
- */
-export async function startDaemonProcess(
-  directory: string,
-  flags: readonly string[] = [],
-  environment: Readonly<Record<string, string>> = {},
-  morePermissions: readonly string[] = [],
-  through: readonly string[] = [],
-): Promise<DaemonProcess> {
-  const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
+/** Starts a daemon subprocess and waits until it is ready. */
+export async function startDaemonProcess(options: DaemonProcessOptions = {}): Promise<DaemonProcess> {
+  await using stack = new AsyncDisposableStack();
+  const directory = options.directory ?? stack.use(temporaryDirectory()).path;
   const [tcpPort, httpPort] = freePorts(2);
-  const ports = [`--address=127.0.0.1:${tcpPort}`, `--http-address=127.0.0.1:${httpPort}`];
+  const fixedFlags = [
+    `--address=127.0.0.1:${tcpPort}`,
+    `--http-address=127.0.0.1:${httpPort}`,
+    ...setUpAccessKeys(directory, options.accessKeys),
+  ];
+  const start = (flags = options.flags ?? []) => spawnDaemon(directory, [...fixedFlags, ...flags], options);
+  let run = await start();
+  stack.defer(() => run[Symbol.asyncDispose]());
+  const resources = stack.move();
+  const daemon: DaemonProcess = {
+    ...run,
+    directory,
+    async restart(flags) {
+      await run[Symbol.asyncDispose]();
+      run = await start(flags);
+      Object.assign(daemon, { pid: run.pid, status: run.status, log: run.log, kill: run.kill });
+    },
+    [Symbol.asyncDispose]: () => resources.disposeAsync(),
+  };
+  return daemon;
+}
+
+async function spawnDaemon(
+  directory: string,
+  flags: readonly string[],
+  { environment = {}, permissions = [], through = [] }: DaemonProcessOptions,
+): Promise<DaemonRun> {
+  const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
   const child = new Deno.Command(program, {
     args: [
       ...before,
       "run",
       "--no-prompt",
       "--quiet",
-      ...morePermissions.includes("-A") ? [] : daemonPermissions(directory),
-      ...morePermissions,
+      ...permissions.includes("-A") ? [] : daemonPermissions(directory),
+      ...permissions,
       flags.some(isOverride) ? MAIN_WITH_OVERRIDES : MAIN,
-      ...ports,
       ...storeFlags(directory, flags),
     ],
     // Deno's update check opens sockets, which would disturb tests that count them.
@@ -256,15 +339,14 @@ export interface FillableDaemon extends DaemonProcess {
 
 /** Starts a daemon subprocess whose writes fail when they exceed its file size limit. */
 export async function startFillableDaemon(
-  directory: string,
-  flags: readonly string[] = [],
+  options: Omit<DaemonProcessOptions, "through"> = {},
 ): Promise<FillableDaemon> {
-  const daemon = await startDaemonProcess(directory, flags, {}, [], ["env", "--ignore-signal=XFSZ"]);
+  const daemon = await startDaemonProcess({ ...options, through: ["env", "--ignore-signal=XFSZ"] });
   const setDiskFull = (isFull: boolean) => {
     const args = [`--pid=${daemon.pid}`, `--fsize=${isFull ? 0 : "unlimited"}:`];
     ok(new Deno.Command("prlimit", { args }).outputSync().success);
   };
-  return { ...daemon, setDiskFull };
+  return Object.assign(daemon, { setDiskFull });
 }
 
 async function readLog(

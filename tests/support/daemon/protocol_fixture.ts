@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { type DaemonAddress, startDaemon, steppingClock, temporaryDirectory } from "./daemon.ts";
+import { type DaemonAddress, type DaemonFixtureOptions, startDaemon, steppingClock } from "./daemon.ts";
 import { connectRaw, type RawPeer, type Transport, TRANSPORTS } from "./raw_peer.ts";
 
 /** The context passed to a rule test. */
@@ -19,19 +19,20 @@ export interface ProtocolFixture {
 export function rule(
   name: string,
   run: (fixture: ProtocolFixture) => Promise<void>,
-  flags: readonly string[] = [],
+  options: DaemonFixtureOptions = {},
 ): void {
   for (const transport of TRANSPORTS) {
     Deno.test(`${name} (${transport})`, async () => {
-      using directory = temporaryDirectory();
       // With a real clock, short heartbeats would be flaky under load.
-      using clock = /--heartbeat [1-9]\d*ms/.test(flags.join(" ")) ? steppingClock() : undefined;
-      await using daemon = await startDaemon(directory.path, flags, clock && { clock });
+      using clock = /--heartbeat [1-9]\d*ms/.test(options.flags?.join(" ") ?? "")
+        ? steppingClock()
+        : undefined;
+      await using daemon = await startDaemon({ ...options, ...clock && { clock } });
       await using peers = new AsyncDisposableStack();
       await run({
         address: daemon,
         transport,
-        directory: directory.path,
+        directory: daemon.directory,
         connect: async (options) => peers.use(await connectRaw(daemon, transport, options)),
       });
     });

@@ -72,12 +72,12 @@ export class ManagedHost implements AsyncDisposable {
   async start(...flags: readonly string[]): Promise<DaemonProcess> {
     await this.#daemon?.[Symbol.asyncDispose]();
     const all = [...this.#flags, "--address", `127.0.0.1:${this.tcpPort}`, ...flags];
-    const starting = startDaemonProcess(
-      this.directory,
-      all,
-      this.isTuned ? ENVIRONMENT : {},
-      this.#permissions,
-    );
+    const starting = startDaemonProcess({
+      directory: this.directory,
+      flags: all,
+      environment: this.isTuned ? ENVIRONMENT : {},
+      permissions: this.#permissions,
+    });
     return this.#daemon = await within(`${this.self} is ready`, starting, START_MS);
   }
 

@@ -25,13 +25,16 @@ export interface ProxiedCluster extends AsyncDisposable {
   readonly urls: readonly string[];
 }
 
-export async function startProxiedCluster(directory: string): Promise<ProxiedCluster> {
+export async function startProxiedCluster(): Promise<ProxiedCluster> {
   await using stack = new AsyncDisposableStack();
   const etcd = stack.use(await EtcdCluster.start());
   const ports = etcd.members.map(({ url }) => Number(new URL(url).port));
   const start = async () => {
     const etcdProxies = await Promise.all(ports.map(async (port) => stack.use(await Relay.open(port))));
-    return { daemon: stack.use(await startDaemonProcess(directory, flagsFor(etcdProxies))), etcdProxies };
+    return {
+      daemon: stack.use(await startDaemonProcess({ flags: flagsFor(etcdProxies) })),
+      etcdProxies,
+    };
   };
   const daemons = [await start(), ...await Promise.all([start(), start()])];
   const started = stack.move();

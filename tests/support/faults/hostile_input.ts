@@ -6,7 +6,7 @@
  */
 import { deepEqual, equal } from "node:assert/strict";
 import { connect, type Lock } from "../../../client/mod.ts";
-import { type DaemonProcess, startDaemonProcess, temporaryDirectory, TEST_STORE } from "../daemon/daemon.ts";
+import { type DaemonProcess, startDaemonProcess, TEST_STORE } from "../daemon/daemon.ts";
 import { openSockets, waitForSocketCount } from "../daemon/descriptors.ts";
 import { within } from "../eventually.ts";
 
@@ -15,8 +15,7 @@ export function testHostileInput(name: string, send: (daemon: DaemonProcess) => 
   // `--store` does not apply to a daemon subprocess.
   if (TEST_STORE !== "lone") return;
   Deno.test(name, async () => {
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path);
+    await using daemon = await startDaemonProcess();
     await using owner = await connect(daemon.url, { name: "owner" });
     const lock = await owner.acquire("mine", { mode: "EX" });
     const before = openSockets(daemon.pid);

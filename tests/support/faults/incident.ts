@@ -32,7 +32,7 @@ export async function simulateIncident(stepMs: number): Promise<Incident> {
   await using stack = new AsyncDisposableStack();
   const { path } = stack.use(temporaryDirectory());
   const flags = [`--address=127.0.0.1:${freePorts(1)[0]}`, "--server-name=locks1"];
-  const first = stack.use(await startDaemonProcess(path, flags));
+  const first = stack.use(await startDaemonProcess({ directory: path, flags }));
   await using clients = new AsyncDisposableStack();
   const scenario: Scenario = {
     url: first.url,
@@ -50,7 +50,7 @@ export async function simulateIncident(stepMs: number): Promise<Incident> {
   await reports.history();
   await first[Symbol.asyncDispose]();
   await scenario.pause(1);
-  const daemon = stack.use(await startDaemonProcess(path, flags));
+  const daemon = stack.use(await startDaemonProcess({ directory: path, flags }));
   await scenario.pause(2);
   await survivor.release();
   const started = stack.move();

@@ -6,7 +6,7 @@
 import { equal, rejects } from "node:assert/strict";
 import { StaleTokenError } from "../../../examples/fencing/stale_token_error.ts";
 import { type Client, createClient, type Lock } from "../../../mod.ts";
-import { startDaemon, temporaryDirectory } from "../daemon/daemon.ts";
+import { startDaemon } from "../daemon/daemon.ts";
 
 /** Computes the new total from the total that was read, which is undefined if there is none. */
 export type Recalculate = (total: unknown) => Promise<string>;
@@ -97,8 +97,7 @@ async function takeOver(client: Client, { token }: Lock): Promise<Lock> {
 }
 
 async function withClient(body: (client: Client) => Promise<void>): Promise<void> {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using client = createClient(daemon.url);
   await body(client);
 }

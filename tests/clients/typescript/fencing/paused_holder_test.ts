@@ -16,7 +16,7 @@ async function runScenario(
   way: "fenced" | "unguarded",
 ): Promise<{ output: string; value: string | undefined }> {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemon(`${directory.path}/locks`);
+  await using daemon = await startDaemon();
   const path = `${directory.path}/invoices.db`;
   using database = openValue(path);
   database.exec("INSERT INTO invoice (total) VALUES ('before')");

@@ -1,7 +1,7 @@
 // Runs the Next.js recipe with `next build`, `next start` and `next dev`.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
-import { startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { startDaemon } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { freePorts } from "../../../support/ports.ts";
 import { startBilling } from "./billing.ts";
@@ -41,8 +41,7 @@ Deno.test("a Next.js application builds and starts without a lock server", async
   equal(await post(port, "/rebill"), "500 ");
   await server.printed(/No server was available/);
 
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--address", `127.0.0.1:${lockPort}`]);
+  await using daemon = await startDaemon({ flags: ["--address", `127.0.0.1:${lockPort}`] });
   await using observer = await connect(daemon.url);
 
   await t.step("the route works once the lock server is up", async () => {
@@ -70,8 +69,7 @@ Deno.test("a Next.js application builds and starts without a lock server", async
 
 Deno.test("next dev keeps one session across edits of the module that creates the client", async () => {
   await using billing = startBilling();
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   await using observer = await connect(daemon.url);
   const edited = (edit: number) => ({
     "lib/locks.js": `${RECIPE["lib/locks.js"]}export const edit = ${edit};\n`,

@@ -1,12 +1,11 @@
 // Runs the recipes for `node --watch` and node-cron.
 import { deepEqual, equal } from "node:assert/strict";
-import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { startDaemon, startDaemonProcess } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { createApplication, type Program, recipes, START_MS } from "./project.ts";
 
 Deno.test("after a restart by node --watch, the new process gets the lock of the old one", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path);
+  await using daemon = await startDaemon();
   const main = (edit: number) => ({
     "main.js": `import { locks } from "./locks.js";
     console.log("edit ${edit}:", await locks.tryAcquire("report") ? "acquired" : "busy");`,
@@ -42,8 +41,7 @@ function outcomes(schedulers: readonly Program[]): string[][] {
 }
 
 Deno.test("node-cron runs each execution in one of three processes, although one clock is behind", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   using app = await createApplication(SCHEDULER);
   const start = (...flags: string[]) =>
     app.start(["node", ...flags, "schedule.js"], { DISTRILOCK_SERVER: daemon.url });

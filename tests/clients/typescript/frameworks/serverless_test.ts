@@ -2,8 +2,8 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
-import { testAccessKey, writeAccessKeys } from "../../../support/daemon/access_keys.ts";
-import { startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { testAccessKey } from "../../../support/daemon/access_keys.ts";
+import { startDaemon } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { freePorts } from "../../../support/ports.ts";
 import { openToolbox } from "../runtimes/toolbox.ts";
@@ -41,12 +41,10 @@ for (const [date, flags] of [["2025-06-01", []], ["2026-12-01", ["nodejs_compat"
     { ignore: !node24 },
     async (t) => {
       await using billing = startBilling();
-      using directory = temporaryDirectory();
-      using secrets = temporaryDirectory();
-      writeAccessKeys(`${secrets.path}/keys`, { worker: "acquire:*", observer: "read,admin:*" });
-      await using daemon = await startDaemon(directory.path, [
-        ...["--access-keys", `${secrets.path}/keys`, "--heartbeat", "1s"],
-      ]);
+      await using daemon = await startDaemon({
+        flags: ["--heartbeat", "1s"],
+        accessKeys: { worker: "acquire:*", observer: "read,admin:*" },
+      });
       await using observer = await connect(daemon.url, { accessKey: testAccessKey("observer") });
       const vars = { DISTRILOCK_SERVER: daemon.webSocketUrl, DISTRILOCK_ACCESS_KEY: testAccessKey("worker") };
       const config = {
@@ -126,8 +124,7 @@ createServer(async (request, response) => {
 
 Deno.test("the Lambda recipe works in a process that is frozen between invocations", async (t) => {
   await using billing = startBilling();
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--heartbeat", "1s"]);
+  await using daemon = await startDaemon({ flags: ["--heartbeat", "1s"] });
   await using observer = await connect(daemon.url);
   using app = await createApplication({
     ...billing.files,

@@ -92,11 +92,16 @@ async function checkStore(server: string, restart?: () => Promise<void>): Promis
 
 Deno.test("the Verrou store passes Verrou's suite on one server", async () => {
   using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess({ directory: directory.path });
   await using stack = new AsyncDisposableStack();
   await checkStore(daemon.url, async () => {
     await daemon[Symbol.asyncDispose]();
-    stack.use(await startDaemonProcess(directory.path, [`--address=127.0.0.1:${daemon.tcpPort}`]));
+    stack.use(
+      await startDaemonProcess({
+        directory: directory.path,
+        flags: [`--address=127.0.0.1:${daemon.tcpPort}`],
+      }),
+    );
   });
 });
 
@@ -105,9 +110,8 @@ Deno.test(
   { ignore: NO_ETCD !== undefined },
   async () => {
     await using cluster = await EtcdCluster.start();
-    using directory = temporaryDirectory();
-    await using active = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
-    await using standby = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    await using active = await startDaemonProcess({ flags: ["--etcd", cluster.urls] });
+    await using standby = await startDaemonProcess({ flags: ["--etcd", cluster.urls] });
     await checkStore(`${standby.url},${active.url}`);
   },
 );

@@ -104,8 +104,7 @@ Deno.test({
   name: "the renewal worker starts regardless of Node's flags, including -e",
   ignore: node20 === undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    await using running = await startDaemon(directory.path);
+    await using running = await startDaemon();
     const program = `import { connect } from "@distrilock/client";
       const client = await connect("${running.url}", { liveness: "process" });
       console.log((await client.acquire("a")).held);
@@ -169,7 +168,7 @@ for (const tls of [false, true]) {
     using files = temporaryDirectory();
     const certificates = tls ? makeCertificates(files.path, "right") : undefined;
     const flags = certificates ? ["--tls-cert", certificates.cert, "--tls-key", certificates.key] : [];
-    await using running = await startDaemon(`${files.path}/locks`, flags);
+    await using running = await startDaemon({ flags });
     const url = certificates ? `distrilocks://localhost:${running.tcpPort}` : running.url;
     const ca = certificates && Deno.readTextFileSync(certificates.ca);
     await using holder = await connectWith(url, ca ? { ca } : {}, {});

@@ -57,7 +57,11 @@ export async function openHost(
   // The page is of another origin than the daemons.
   resources.flags = ["--allow-origin", origin, ...withoutFfi ? ["--no-lock-files"] : []];
   const daemon = resources.daemon = stack.use(
-    await startDaemonProcess(directory.path, resources.flags, {}, withoutFfi ? WITHOUT_FFI : []),
+    await startDaemonProcess({
+      directory: directory.path,
+      flags: resources.flags,
+      permissions: withoutFfi ? WITHOUT_FFI : [],
+    }),
   );
   const parts = stack.move();
   return {
@@ -128,7 +132,7 @@ class CaseResources implements AsyncDisposable {
   }
 
   async #startDaemon(transport: TransportName): Promise<{ readonly id: number; readonly url: string }> {
-    const daemon = await startDaemon(this.#directory, this.flags);
+    const daemon = await startDaemon({ directory: this.#directory, flags: this.flags });
     const id = ++this.#lastId;
     this.#daemons.set(id, daemon);
     return { id, url: urlOf(daemon, transport) };

@@ -117,8 +117,7 @@ Deno.test("every module of the package can be loaded by Node", async () => {
 });
 
 Deno.test("[smoke:npm] the example in the package's README runs unmodified", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const [, example = ""] = /^```ts.*\n([^]*?)^```/m.exec(await readInstalled("README.md")) ?? [];
   ok(example.includes(`from "@distrilock/client"`), "the first example imports the client");
   await Deno.writeTextFile(`${project!.path}/example.mjs`, example);
@@ -145,8 +144,7 @@ Deno.test("Deno type-checks a program against the package, installed as the READ
 });
 
 Deno.test("npx distrilock-client runs the commands of the client", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemonProcess(directory.path);
+  await using daemon = await startDaemonProcess();
   const env = { HOME: project!.home, DISTRILOCK_SERVER: daemon.url };
   const npx = async (...cliArgs: string[]) => {
     const args = ["--offline", "distrilock-client", ...cliArgs];
@@ -250,8 +248,7 @@ Deno.test("the consumer of the package uses everything that the package exports"
 /** A daemon on a directory of its own. */
 async function openDaemon(flags: readonly string[] = []) {
   await using stack = new AsyncDisposableStack();
-  const directory = stack.use(temporaryDirectory());
-  const { url, webSocketUrl } = stack.use(await startDaemonProcess(directory.path, flags));
+  const { url, webSocketUrl } = stack.use(await startDaemonProcess({ flags }));
   const parts = stack.move();
   return { url, webSocketUrl, [Symbol.asyncDispose]: () => parts.disposeAsync() };
 }

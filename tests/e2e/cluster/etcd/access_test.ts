@@ -98,7 +98,7 @@ async function enableUsers(cluster: EtcdCluster): Promise<void> {
 
 /** Starts a daemon as an etcd user, with a password file in `directory`. */
 function startAs({ urls }: EtcdCluster, directory: string, user: string) {
-  return startDaemonProcess(directory, ["--etcd", urls, ...userFlags(directory, user)]);
+  return startDaemonProcess({ directory, flags: ["--etcd", urls, ...userFlags(directory, user)] });
 }
 
 function userFlags(directory: string, user: string): string[] {
@@ -121,7 +121,7 @@ Deno.test({
     makeCertificates(path);
     const { cluster, flags } = await startSecured(path);
     await using _cluster = cluster;
-    await using daemon = await startDaemonProcess(path, flags);
+    await using daemon = await startDaemonProcess({ directory: path, flags });
     await using client = await connect(daemon.url);
     const lock = await client.acquire("x");
     equal(lock.guarantee, "quorum");
@@ -144,7 +144,7 @@ Deno.test({
     makeCertificates(path);
     const { cluster, flags } = await startSecured(path);
     await using _cluster = cluster;
-    await using daemon = await startDaemonProcess(path, flags.slice(0, 4));
+    await using daemon = await startDaemonProcess({ directory: path, flags: flags.slice(0, 4) });
     const hasLoggedFlags = () =>
       daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key$/.test(`${finding}`));
     await eventually("the log names the missing flags", hasLoggedFlags, 30_000);
@@ -208,7 +208,7 @@ Deno.test({
     makeCertificates(path);
     const { cluster, flags } = await startSecured(path);
     await using _cluster = cluster;
-    await using daemon = await startDaemonProcess(path, flags);
+    await using daemon = await startDaemonProcess({ directory: path, flags });
     await using client = await connect(daemon.url, { grace: 30_000 });
     const lock = await client.acquire("x");
     // Use a new CA, so that etcd rejects the old certificates.
@@ -237,7 +237,7 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ members: 1 });
     await enableUsers(cluster);
     const flags = ["--etcd", cluster.urls, "--etcd-user", "distrilock", "--etcd-password-file", file];
-    await using daemon = await startDaemonProcess(directory.path, flags);
+    await using daemon = await startDaemonProcess({ directory: directory.path, flags });
     await using client = await connect(daemon.url, { grace: 30_000 });
     const lock = await client.acquire("x");
     const { problems, etcdMembers } = await client.administrator.health();
@@ -379,7 +379,10 @@ Deno.test({
     makeCertificates(path);
     const { cluster, flags } = await startSecured(path);
     await using _cluster = cluster;
-    await using daemon = await startDaemonProcess(path, [...flags, ...userFlags(path, "root")]);
+    await using daemon = await startDaemonProcess({
+      directory: path,
+      flags: [...flags, ...userFlags(path, "root")],
+    });
     await using client = await connect(daemon.url);
     const held = await client.acquire("held");
     const files = [`--cacert=${path}/ca.pem`, `--cert=${path}/cert.pem`, `--key=${path}/key.pem`];
@@ -531,7 +534,7 @@ Deno.test({
     makeCertificates(directory.path);
     const { cluster, flags } = await startSecured(directory.path);
     await using _cluster = cluster;
-    await using daemon = await startDaemon(directory.path, flags);
+    await using daemon = await startDaemon({ directory: directory.path, flags });
     await using client = await connect(daemon.url);
     await client.acquire("x");
     deepEqual(new Set(noDelayTowards(Number(new URL(cluster.urls).port))), new Set([1]));

@@ -6,13 +6,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
 import { runCommand, startCommand } from "../../../support/daemon/command.ts";
-import {
-  scrape,
-  startDaemonProcess,
-  startOnEtcd,
-  temporaryDirectory,
-  WITHOUT_FFI,
-} from "../../../support/daemon/daemon.ts";
+import { scrape, startDaemonProcess, startOnEtcd, WITHOUT_FFI } from "../../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/etcd/fake_etcd.ts";
@@ -25,11 +19,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, [
-      ...["--etcd", cluster.urls],
+    await using daemon = await startDaemonProcess({
+      flags: ["--etcd", cluster.urls],
       ...["--cluster-validity", "4s"],
-    ]);
+    });
     // Longer than two validity periods.
     const args = ["lock", "job", "--grace", "0", "--kill-after", "2s", "--", "sleep", "9"];
     await using command = startCommand(daemon.url, args);
@@ -44,8 +37,7 @@ Deno.test({
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
     const [member] = cluster.members;
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls] });
     member!.signal("SIGSTOP");
     await using commands = new AsyncDisposableStack();
     const started = [
@@ -71,9 +63,8 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
-    const keyFile = `${directory.path}/job.key`;
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls] });
+    const keyFile = `${daemon.directory}/job.key`;
     Deno.writeTextFileSync(keyFile, "DISTRILOCK_KEY=ended.secret\n");
     const dead = "distrilock://127.0.0.1:1";
     const commands = [["renew"], ["acquire", "job", "--ttl", "1m"], ["release"]];
@@ -91,8 +82,7 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    const start = () => startDaemonProcess({ flags: ["--etcd", cluster.urls] });
     await using one = await start();
     await using other = await start();
     await using command = startCommand(`${one.url},${other.url}`, ["lock", "job", "--", "cat"]);
@@ -112,8 +102,7 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls] });
     const piped = async (...lines: string[]) => {
       const text = await sendOverTcp(daemon, [new TextEncoder().encode(`${lines.join("\n")}\n`)]);
       return text.trimEnd().split("\n");
@@ -162,7 +151,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    await using daemon = await startDaemonProcess("", ["--etcd", cluster.urls], {}, WITHOUT_FFI);
+    await using daemon = await startDaemonProcess({
+      flags: ["--etcd", cluster.urls],
+      permissions: WITHOUT_FFI,
+    });
     await using client = await connect(daemon.url);
     await using lock = await client.acquire("a");
     deepEqual([await lock.verify(), await client.tryAcquire("a")], [true, null]);

@@ -7,7 +7,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { finishJob, startJob } from "../../../../client/typescript/job.ts";
 import { connect } from "../../../../client/mod.ts";
 import { COMMAND, RESULT } from "../../../../server/api/compat/original.ts";
-import { scrapeLocks, startDaemonProcess, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { scrapeLocks, startDaemonProcess } from "../../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { connectRaw } from "../../../support/daemon/raw_peer.ts";
@@ -20,8 +20,7 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    const start = () => startDaemonProcess({ flags: ["--etcd", cluster.urls, ...FLAGS] });
     await using one = await start();
     await using two = await start();
     await using mover = await connect([one.url, two.url], { name: "mover", grace: 8_000 });
@@ -55,9 +54,8 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
     const flags = ["--etcd", cluster.urls, ...FLAGS, "--drain-timeout", "3s"];
-    await using before = await startDaemonProcess(directory.path, flags);
+    await using before = await startDaemonProcess({ flags });
     await using client = await connect(before.url, { grace: 8_000 });
     await using other = await connect(before.url, { grace: 0 });
     const held = await client.acquire("held");
@@ -67,7 +65,7 @@ Deno.test({
     ok(await client.tryAcquire("more"), "a session with a grace period is served during the drain");
     await within("the daemon exits", before.status);
     const address = `--address=127.0.0.1:${before.tcpPort}`;
-    await using _after = await startDaemonProcess(directory.path, [...flags, address]);
+    await using _after = await startDaemonProcess({ flags: [...flags, address] });
     ok(await within("the client resumes its session", held.verify()));
   },
 });
@@ -77,8 +75,7 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls, ...FLAGS] });
     await using other = await connect(daemon.url);
     for (let round = 0; round < 60; round++) {
       const client = await connect(daemon.url, { grace: 8_000 });
@@ -100,11 +97,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined || Deno.uid() !== 0,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
     // See time_namespaces(7).
     const contained = ["unshare", "--time", "--monotonic", "3600", "--boottime", "7200"];
     const start = (through: string[]) =>
-      startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS], {}, [], through);
+      startDaemonProcess({ flags: ["--etcd", cluster.urls, ...FLAGS], through });
     await using one = await start([]);
     await using two = await start(contained);
     await using mover = await connect([one.url, two.url], { grace: 8_000 });
@@ -126,8 +122,7 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, "--heartbeat", "0ms"]);
+    const start = () => startDaemonProcess({ flags: ["--etcd", cluster.urls, "--heartbeat", "0ms"] });
     await using one = await start();
     await using two = await start();
     await using first = await connectRaw(one, "tcp", { hello: false });
@@ -150,8 +145,7 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls, ...FLAGS] });
     using peer = await RawWebSocket.connect(daemon, "/distrilock");
     const { acquire, verify, release, peek } = COMMAND;
     const commands = [acquire, acquire, verify, release, peek];
@@ -179,8 +173,7 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls, ...FLAGS] });
     using original = await RawWebSocket.connect(daemon, "/distrilock");
     for (const LockName of ["a", "b"]) {
       await original.sendText(JSON.stringify({ VersionMinor: 1, Command: COMMAND.acquire, LockName }));

@@ -73,7 +73,7 @@ Deno.test({
     await using etcd = await EtcdCluster.start();
     await using webhook = startWebhook();
     const flags = ["--etcd", (await etcd.leader()).url, "--notify-url", webhook.url];
-    await using server = await startDaemon("", flags, { healthIntervalMs: 100 });
+    await using server = await startDaemon({ flags, healthIntervalMs: 100 });
     const metric = async (name: string) => {
       const samples = [...await scrape(server.httpPort)].filter(([series]) => series.startsWith(name));
       return samples.map(([, value]) => value).sort();

@@ -2,7 +2,7 @@
 import { equal, ok } from "node:assert/strict";
 import { connect as connectTcp, createServer } from "node:net";
 import { type Client, connect, LockError } from "../../../../client/mod.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { startDaemonProcess } from "../../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { freePorts } from "../../../support/ports.ts";
@@ -50,10 +50,9 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ members: 1 });
     const [port = 0] = await freePorts(1);
     await using _proxy = delayedProxy(port, Number(new URL(cluster.urls).port));
-    using directory = temporaryDirectory();
     const flags = ["--etcd", `http://127.0.0.1:${port}`];
-    await using old = await startDaemonProcess(directory.path, flags);
-    await using next = await startDaemonProcess(directory.path, flags);
+    await using old = await startDaemonProcess({ flags });
+    await using next = await startDaemonProcess({ flags });
     const rest = new RestPeer(next);
     await using writer = await connect(old.url, { grace: "2m" });
     const count = await fillValues(writer);

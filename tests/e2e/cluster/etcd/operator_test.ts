@@ -34,8 +34,7 @@ Deno.test({
   name: "[I-1] [I-2] [I-6] replacing each member in turn, including the leader, loses no lock or request",
   ignore: NO_ETCD !== undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    await using proxied = await startProxiedCluster(directory.path);
+    await using proxied = await startProxiedCluster();
     const { etcd: cluster, daemons, urls } = proxied;
     await using holder = await connect(urls, { grace: GRACE_MS });
     const kept = await holder.acquire("kept");
@@ -76,8 +75,7 @@ Deno.test({
       flags: ["--quota-backend-bytes", `${2 ** 20}`],
     });
     const [member] = cluster.members;
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls, ...FLAGS] });
     await using client = await connect(daemon.url, { grace: 15_000 });
     await using other = await connect(daemon.url, { grace: 15_000 });
     const [kept, contended] = [await client.acquire("kept"), await client.acquire("contended")];
@@ -122,7 +120,7 @@ for (const token of [undefined, "another"]) {
       await using cluster = await EtcdCluster.start({ members: 1 });
       const [member] = cluster.members;
       using directory = temporaryDirectory();
-      const start = () => startDaemonProcess(directory.path, ["--etcd", cluster.urls, ...FLAGS]);
+      const start = () => startDaemonProcess({ flags: ["--etcd", cluster.urls, ...FLAGS] });
       await using daemon = await start();
       await using client = await connect(daemon.url, { grace: 0, reconnect: false });
       const file = `${directory.path}/snapshot`;

@@ -8,7 +8,7 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect, type Lock, LockError } from "../../../../client/mod.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
 import { runCommand } from "../../../support/daemon/command.ts";
-import { startDaemonProcess, startOnEtcd, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { startDaemonProcess, startOnEtcd } from "../../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { eventually, pause, within } from "../../../support/eventually.ts";
 import { FakeEtcd } from "../../../support/etcd/fake_etcd.ts";
@@ -29,8 +29,7 @@ Deno.test({
     "[I-1] [I-17] without a quorum nothing is granted, and only sessions with a grace period keep their locks",
   ignore: NO_ETCD !== undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    await using cluster = await startProxiedCluster(directory.path);
+    await using cluster = await startProxiedCluster();
     const [first, second] = cluster.urls;
     await using withoutGrace = await connect(first!, { grace: 0, name: "bound", reconnect: false });
     await using withGrace = await connect(cluster.urls, { name: "lasting", grace: 15_000 });
@@ -75,8 +74,7 @@ Deno.test({
     "[I-1] [I-6] on a partitioned daemon, sessions with a grace period fail over and others lose their locks before the next grant",
   ignore: NO_ETCD !== undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    await using cluster = await startProxiedCluster(directory.path);
+    await using cluster = await startProxiedCluster();
     const [first, second] = cluster.urls;
     await using withoutGrace = await connect(first!, { grace: 0, name: "bound", reconnect: false });
     await using withGrace = await connect(cluster.urls, { name: "lasting", grace: 15_000 });
@@ -112,8 +110,7 @@ Deno.test({
   name: "[P-106] [I-15] waiters and new clients fail over from a daemon that is partitioned from etcd",
   ignore: NO_ETCD !== undefined,
   async fn() {
-    using directory = temporaryDirectory();
-    await using cluster = await startProxiedCluster(directory.path);
+    await using cluster = await startProxiedCluster();
     const servers = cluster.urls;
     await using holder = await connect(servers[1]!);
     await using waiter = await connect(servers, { grace: 0 });
@@ -142,9 +139,8 @@ Deno.test({
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
     const [member] = cluster.members;
-    using directory = temporaryDirectory();
     const flags = ["--etcd", cluster.urls, "--locks-max", "4"];
-    await using daemon = await startDaemonProcess(directory.path, flags);
+    await using daemon = await startDaemonProcess({ flags });
     const peer = new RestPeer(daemon);
     for (let round = 0; round < 3; round++) {
       const grants = [
@@ -171,8 +167,7 @@ Deno.test({
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
     const [member] = cluster.members;
-    using directory = temporaryDirectory();
-    await using daemon = await startDaemonProcess(directory.path, ["--etcd", cluster.urls]);
+    await using daemon = await startDaemonProcess({ flags: ["--etcd", cluster.urls] });
     const peer = new RestPeer(daemon);
     const options = { grace: 60_000, reconnect: false };
     await using one = await connect(daemon.url, options);

@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal } from "node:assert/strict";
 import { type Client, connect, LockError } from "../../../../client/mod.ts";
-import { startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { startDaemon } from "../../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { NetNamespaces, NO_NAMESPACES } from "../../../support/faults/net_namespaces.ts";
 import { eventually, pause, within } from "../../../support/eventually.ts";
@@ -66,7 +66,6 @@ Deno.test({
   async fn() {
     using network = new NetNamespaces(3);
     await using cluster = await EtcdCluster.start({ spaces: network.all });
-    using directory = temporaryDirectory();
     const flags = [
       "--etcd",
       cluster.urls,
@@ -76,8 +75,8 @@ Deno.test({
       "--heartbeat",
       "1s",
     ];
-    await using one = await startDaemon(directory.path, flags);
-    await using two = await startDaemon(directory.path, flags);
+    await using one = await startDaemon({ flags });
+    await using two = await startDaemon({ flags });
     const history: History = { holds: [], requests: [] };
     let isOver = false;
     await using holder = await connect([one.url, two.url], { grace: 15_000 });

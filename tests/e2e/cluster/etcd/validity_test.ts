@@ -5,7 +5,7 @@
  */
 import { equal, ok } from "node:assert/strict";
 import { connect, LockLostError } from "../../../../client/mod.ts";
-import { startDaemonProcess, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { startDaemonProcess } from "../../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { within } from "../../../support/eventually.ts";
 
@@ -17,11 +17,10 @@ Deno.test({
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });
-    using directory = temporaryDirectory();
     // Disable heartbeats, so that only the validity period can reveal the loss.
     const flags = ["--etcd", cluster.urls, "--cluster-validity", `${VALIDITY_MS}ms`, "--heartbeat", "0ms"];
-    await using one = await startDaemonProcess(directory.path, flags);
-    await using two = await startDaemonProcess(directory.path, flags);
+    await using one = await startDaemonProcess({ flags });
+    await using two = await startDaemonProcess({ flags });
     await using holder = await connect(one.url, { grace: 0, name: "bound", reconnect: false });
     await using other = await connect(two.url, { name: "other", reconnect: false });
     const held = await holder.acquire("x");

@@ -53,7 +53,13 @@ export function startOn(
     "--insecure",
   ];
   const network = [`--allow-net=${ADDRESSES.a},${ADDRESSES.b}`];
-  return startDaemonProcess(mountOf(host) + directory, flags, environment, network, [`on-${host}`]);
+  return startDaemonProcess({
+    directory: mountOf(host) + directory,
+    flags,
+    environment,
+    permissions: network,
+    through: [`on-${host}`],
+  });
 }
 
 /** Runs a command in the guest. */

@@ -27,7 +27,7 @@ function request(command: keyof typeof COMMAND, LockName: string) {
 async function startActive(flags: readonly string[] = []) {
   const resources = new AsyncDisposableStack();
   const { path } = resources.use(temporaryDirectory());
-  const { url } = resources.use(await startDaemon(path, ["--no-lock-files", ...flags]));
+  const { url } = resources.use(await startDaemon({ directory: path, flags: ["--no-lock-files", ...flags] }));
   resources.use(announce(path, "standby"));
   const [line] = decodeLines(Deno.readFileSync(`${path}/.distrilock/active`));
   const forwarder = new Forwarder({

@@ -4,10 +4,10 @@ import { startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.
 
 Deno.test("the startup error names a port that is in use", async () => {
   using directory = temporaryDirectory();
-  await using first = await startDaemon(`${directory.path}/locks`);
+  await using first = await startDaemon({ directory: `${directory.path}/locks` });
   for (const [option, port] of [["--address", first.tcpPort], ["--http-address", first.httpPort]] as const) {
     await rejects(
-      () => startDaemon(`${directory.path}/locks`, [option, `127.0.0.1:${port}`]),
+      () => startDaemon({ directory: `${directory.path}/locks`, flags: [option, `127.0.0.1:${port}`] }),
       { name: "AddrInUse", message: new RegExp(`^Cannot listen on 127\\.0\\.0\\.1:${port}: `) },
     );
   }
@@ -18,7 +18,8 @@ Deno.test("the startup error names an unavailable address and the flags to chang
   for (const option of ["--address", "--http-address"]) {
     // An address reserved for documentation (RFC 5737).
     await rejects(
-      () => startDaemon(`${directory.path}/locks`, [option, "192.0.2.1:7", "--insecure"]),
+      () =>
+        startDaemon({ directory: `${directory.path}/locks`, flags: [option, "192.0.2.1:7", "--insecure"] }),
       {
         name: "AddrNotAvailable",
         message: /^Cannot listen on 192\.0\.2\.1:7: .+\. Choose another with --address/,
@@ -29,6 +30,6 @@ Deno.test("the startup error names an unavailable address and the flags to chang
 
 Deno.test("the daemon creates its directory with owner-only permissions", async () => {
   using directory = temporaryDirectory();
-  await using _daemon = await startDaemon(`${directory.path}/locks`);
+  await using _daemon = await startDaemon({ directory: `${directory.path}/locks` });
   equal(Deno.statSync(`${directory.path}/locks`).mode! & 0o777, 0o700);
 });

@@ -1,7 +1,7 @@
 // Cross-site request protection and CORS.
 import { deepEqual, equal, match } from "node:assert/strict";
 import { OriginGuard } from "../../../../../server/api/rest/request.ts";
-import { startDaemon, temporaryDirectory } from "../../../../support/daemon/daemon.ts";
+import { startDaemon } from "../../../../support/daemon/daemon.ts";
 import { RestPeer } from "../../../../support/daemon/rest_peer.ts";
 
 const APP = "https://app.example";
@@ -140,8 +140,7 @@ Deno.test("[P-85] OriginGuard accepts any host on a non-loopback address, but st
 
 /** Runs `work` against a daemon that allows the origin {@link APP}. */
 async function withAllowedOrigin(work: (peer: RestPeer, ownOrigin: string) => Promise<void>): Promise<void> {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon(directory.path, ["--allow-origin", APP, "--api-key", "k3y"]);
+  await using daemon = await startDaemon({ flags: ["--allow-origin", APP, "--api-key", "k3y"] });
   await work(new RestPeer(daemon), `http://127.0.0.1:${daemon.httpPort}`);
 }
 
