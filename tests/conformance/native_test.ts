@@ -20,7 +20,7 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
     session: "",
     guarantee: GUARANTEE,
     server: "",
-    limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000, waitersPerSessionMax: 10_000 },
+    limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000 },
     heartbeatMs: 15_000,
     now: 0,
     ...GUARANTEE === "quorum" && { validFor: 10_000 },
@@ -61,7 +61,7 @@ rule("[P-12] a connection without hello is closed with TIMEOUT", async ({ connec
   const peer = await connect({ hello: false });
   equal((await peer.receive()).error.code, "TIMEOUT");
   equal(await peer.receive(), undefined);
-}, [withLimit("helloTimeoutMs", 50)]);
+}, { flags: [withLimit("helloTimeoutMs", 50)] });
 
 rule(
   "[P-13] a disconnect releases locks and cancels waits immediately",
@@ -221,7 +221,7 @@ rule("[P-61] a connection over the limit is closed with LIMIT", async ({ connect
   const peer = await connect({ hello: false });
   equal((await peer.request({ id: 1, op: "hello", version: 1 })).error.code, "LIMIT");
   equal(await peer.receive(), undefined);
-}, ["--connections-max", "1"]);
+}, { flags: ["--connections-max", "1"] });
 
 rule(
   "[I-11] [P-29] locks and waits over the limits are refused without affecting existing ones",
@@ -229,7 +229,6 @@ rule(
     const [holder, peer] = [await connect(), await connect()];
     await holder.request({ id: 2, op: "acquire", name: "a" });
     await peer.send({ id: 2, op: "acquire", name: "a" });
-    equal((await peer.request({ id: 3, op: "acquire", name: "a" })).error.code, "LIMIT");
     await holder.request({ id: 3, op: "acquire", name: "b" });
     await holder.request({ id: 4, op: "acquire", name: "c" });
     const { error } = await holder.request({ id: 5, op: "acquire", name: "d", slots: 2 });
@@ -240,10 +239,11 @@ rule(
       several.error.message,
       /--locks-per-session-max \(1 of 3 names in use, 4 requested\)\.$/,
     );
-    const waits = await peer.request({ id: 5, op: "acquire", names: ["b", "c"] });
-    match(waits.error.message, /--waiters-per-session-max \(1 of 1 in use, 2 requested\)\.$/);
+    await peer.send({ id: 5, op: "acquire", names: ["b", "c"] });
+    const waits = await peer.request({ id: 6, op: "acquire", name: "a" });
+    match(waits.error.message, /--locks-per-session-max \(3 of 3 names in use, 1 requested\)\.$/);
     await holder.request({ id: 6, op: "release", lock: 2 });
     equal((await peer.receive()).lock, 2);
   },
-  ["--locks-per-session-max", "3", "--waiters-per-session-max", "1"],
+  { flags: ["--locks-per-session-max", "3"] },
 );

@@ -25,6 +25,8 @@ import { Channel, Host, Killed, Process, type World } from "./world.ts";
 export const STORES = ["directory", "nfs", "local", "etcd"] as const;
 export type StoreKind = typeof STORES[number];
 
+const DRAIN_TIMEOUT_MS = 2_000;
+
 const FLAGS = {
   directory: ["--directory=/locks"],
   nfs: ["--directory=/locks"],
@@ -48,6 +50,7 @@ export class Cluster implements Deployment {
   /** Its process, and when that has become active. */
   term: { readonly process: Process; readonly sinceMs: number } | undefined;
   journal: Deployment["journal"] = "intact";
+  drainTimedOutAtMs = -Infinity;
 
   constructor(readonly world: World, readonly store: StoreKind) {
     this.network = new Network(world);
@@ -104,6 +107,7 @@ export class Server {
   terminate(onStopped = () => {}): void {
     const { process } = this;
     process.isTerminating = true;
+    process.after(DRAIN_TIMEOUT_MS, () => this.cluster.drainTimedOutAtMs = this.cluster.world.nowMs);
     process.after(0, async () => {
       await this.#daemon?.drain();
       onStopped();
@@ -135,7 +139,7 @@ export class Server {
       ...FLAGS[store],
       ...cluster.isLocal ? [] : [`--peer-address=${name}`],
       `--http-address=127.0.0.1:${HTTP_PORT}`,
-      "--drain-timeout=2s",
+      `--drain-timeout=${DRAIN_TIMEOUT_MS}ms`,
       "--notify-url=http://webhook",
       `--server-name=${name}`,
     ];

@@ -320,9 +320,10 @@ export class Checker {
 
   /** Whether the application may rely on the lock now [I-12]. */
   #isProtected(hold: Hold): boolean {
-    const { process, heldUntilMs, hasGrace } = hold;
-    return process.isAlive && heldUntilMs > this.#world.nowMs && !this.isRevoked(hold.lock) &&
-      (hasGrace || !this.cluster.isHalfOpen(process));
+    const { process, heldUntilMs, hasGrace, sentAtMs } = hold;
+    if (!process.isAlive || heldUntilMs <= this.#world.nowMs || this.isRevoked(hold.lock)) return false;
+    const { drainTimedOutAtMs = -Infinity } = this.cluster;
+    return hasGrace || (!this.cluster.isHalfOpen(process) && sentAtMs > drainTimedOutAtMs);
   }
 
   isRevoked(lock: ObservedLock): boolean {

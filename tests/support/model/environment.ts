@@ -43,6 +43,8 @@ export interface Deployment {
   readonly hasDiskFailed: boolean;
   /** Whether a daemon may have closed a connection that `process` still considers open. */
   isHalfOpen(process: Process): boolean;
+  /** When a drain has last timed out, which revokes the locks of sessions without a grace period [I-18]. */
+  readonly drainTimedOutAtMs?: number;
   /** Sends a request such as `POST /v1/locks`. Resolves to undefined if there is no response in time. */
   httpRequest(server: string, line: string, options: HttpOptions): Promise<HttpResult | undefined>;
 }
