@@ -2,10 +2,10 @@
  * A single connection to a server, and the request queue that outlives individual connections.
  *
  * ```text
- * OPENING → OPEN    [open]
- * OPENING → ENDED   [open]             the transport could not be opened
- * OPEN    → CLOSING [close, #fail]     input is ignored; queued frames are still sent
- * CLOSING → ENDED   [onClose]          the transport has ended
+ * OPENING → OPEN           [open]
+ * OPENING → ENDED          [open]          the transport could not be opened
+ * OPENING, OPEN → CLOSING  [close, #fail]  input is ignored; queued frames are still sent
+ * CLOSING → ENDED          [onClose]       the transport has ended
  * ```
  *
  * The listener is notified only of unexpected disconnects: a close by the server or network, a fatal protocol
@@ -14,6 +14,7 @@
  * @module
  */
 import { onAbort } from "./abort.ts";
+import { assert } from "./assert.ts";
 import type { Clock } from "./clock.ts";
 import { ConnectionError, errorFrom, rejection, sentence } from "./errors.ts";
 import { addPrefix } from "./prefix.ts";
@@ -47,8 +48,9 @@ export interface ConnectionListener {
 /** Reads and writes the messages of one connection, and detects a dead server. */
 export class Connection implements TransportEvents {
   readonly #listener: ConnectionListener;
+  #state: "opening" | "open" | "closing" | "ended" = "opening";
+  /** Outlives OPEN, because the session collects the worker's renewals after a failure. */
   #transport: Transport | undefined;
-  #isClosed = false;
   /** Why the connection failed. Undefined while it is healthy and after a deliberate `close`. */
   error: ConnectionError | undefined;
   #hasReceived = true;
@@ -65,14 +67,20 @@ export class Connection implements TransportEvents {
 
   /** Opens the transport. Throws the error of a failed attempt. */
   async open(openTransport: OpenTransport): Promise<void> {
+    assert(this.#state === "opening", "a connection is opened once");
     try {
       this.#transport = await openTransport(this);
     } catch (error) {
-      this.#isClosed = true;
+      this.#state = "ended";
       this.#resolveEnded();
       throw error;
     }
     if (this.#isClosed) this.#transport.close();
+    else this.#state = "open";
+  }
+
+  get #isClosed(): boolean {
+    return this.#state === "closing" || this.#state === "ended";
   }
 
   /** Whether the connection failed because of a heartbeat timeout. */
@@ -93,7 +101,8 @@ export class Connection implements TransportEvents {
   /** Sends a frame; returns false when the connection has ended. */
   send(frame: string): boolean {
     if (this.#isClosed) return false;
-    this.#transport!.send(frame);
+    assert(this.#transport, "nothing is sent while the connection is opening");
+    this.#transport.send(frame);
     return true;
   }
 
@@ -130,7 +139,7 @@ export class Connection implements TransportEvents {
 
   /** Flushes queued frames and closes the connection, with no further listener calls. Idempotent. */
   close(): void {
-    this.#isClosed = true;
+    if (this.#state !== "ended") this.#state = "closing";
     this.#stopBeats();
     this.#transport?.close();
   }
@@ -160,6 +169,7 @@ export class Connection implements TransportEvents {
 
   onClose(cause: Error | undefined): void {
     this.#fail(cause?.message ?? "the server closed the connection", { cause });
+    this.#state = "ended";
     this.#resolveEnded();
   }
 
@@ -299,14 +309,13 @@ export class Requests {
         },
       });
     });
-    if (connection === undefined) this.#enqueue(id);
+    if (connection === undefined) this.#enqueue(id, op);
     else connection.send(frame);
     return { id, response };
   }
 
   /** Sends a request, or queues it. */
-  #enqueue(id: number): void {
-    const { op } = this.#pending.get(id)!;
+  #enqueue(id: number, op: Operation): void {
     const hasRoom = !this.#hasQueued && this.#sentCount - this.#readCount < UNREAD_MAX;
     if (hasRoom || op === "ping" || op === "bye") return this.#sendNow(id);
     (op === "renew" ? this.#renewals : this.#others).add(id);
@@ -334,10 +343,11 @@ export class Requests {
     if (pending === undefined) return;
     // Do not resend a cancelled acquire: it could be granted, and a minimum hold would outlast the cancel.
     if (pending.isNew && pending.isWithdrawn) return this.fail(id);
+    const { frame, position } = pending;
+    assert(frame !== undefined && position === undefined, "a request is sent once per connection");
     pending.position = ++this.#sentCount;
     const lateMs = Math.floor(this.#clock.now() - pending.createdMs);
-    const frame = lateMs > 0 ? adjustForDelay(pending.frame!, lateMs) : pending.frame!;
-    if (this.#write(frame)) pending.wasWritten = true;
+    if (this.#write(lateMs > 0 ? adjustForDelay(frame, lateMs) : frame)) pending.wasWritten = true;
   }
 
   /** Pings to learn how far the server has read, since blocked acquires produce no responses. */
@@ -385,7 +395,7 @@ export class Requests {
 
   /** Registers pending acquires with a new connection's renewer, since their grants may arrive there. */
   announceTo(renewer: Renewer): void {
-    for (const { op, frame } of this.#pending.values()) if (op === "acquire") renewer.expect(frame!);
+    for (const { op, frame } of this.#pending.values()) if (op === "acquire" && frame) renewer.expect(frame);
   }
 
   /** Whether a conversion of this lock is pending. */
@@ -409,6 +419,7 @@ export class Requests {
    * - A cancelled acquire is rejected unless it is `held`.
    */
   resend(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
+    assert(this.#end === undefined, "an ended session is not resumed");
     this.#renewals.clear();
     this.#others.clear();
     this.#sentCount = this.#readCount;
@@ -426,8 +437,8 @@ export class Requests {
       // conversions.
       const later = conflictKey === undefined ? [] : [conflictKey, conflictKey.replace("set", "convert")];
       pending.isNew = op === "acquire" && !held.has(id);
-      const isSuperseded = later.some((key) => lastIds.get(key)! > id);
-      if (!isSuperseded) this.#enqueue(id);
+      const isSuperseded = later.some((key) => (lastIds.get(key) ?? 0) > id);
+      if (!isSuperseded) this.#enqueue(id, op);
       else {
         const message = `The ${op} request was superseded by a later request.`;
         this.fail(id, errorFrom({ code: "CANCELLED", message }, call));
@@ -436,14 +447,14 @@ export class Requests {
   }
 
   /** Dispatches a response. Returns false, leaving the request pending, if the response is malformed. */
-  onResponse(response: ServerResponse): boolean {
-    const id = response.id!;
+  onResponse(id: number, response: ServerResponse): boolean {
     const pending = this.#pending.get(id);
     if (pending === undefined) return true;
     if (response.ok && !pending.accept(response)) return false;
     this.#pending.delete(id);
     if (!response.ok) pending.reject(errorFrom(response.error, pending.call));
     this.#readCount = Math.max(this.#readCount, pending.position ?? 0);
+    assert(this.#readCount <= this.#sentCount, "the server reads only what was sent");
     this.#sendQueued();
     return true;
   }

@@ -4,27 +4,19 @@
  * and are never reacquired automatically.
  *
  * ```text
- * IDLE      → SEARCHING [session]      the first request needs a session
- * SEARCHING → IDLE      [#connectOnDemand] there has never been a session, and no request waits for one
- * CONNECTED → SEARCHING [onEnded]      the session ended and its locks are lost
- * CONNECTED → SEARCHING [onDraining]   the server is draining; the old session keeps its locks
- * CONNECTED → CONNECTED [#resume]      the connection dropped and the session was resumed
- * SEARCHING → CONNECTED [#search]      a server accepted a new session
- * SEARCHING → CLOSED    [#search]      no server supports this protocol version any more
- * IDLE, CONNECTED, SEARCHING → CLOSED [close]
+ * IDLE      → SEARCHING [open, session]     the first request needs a session
+ * SEARCHING → IDLE      [#connectOnDemand]  there has never been a session, and no request waits for one
+ * SEARCHING → CONNECTED [#openSession]      a server accepted a new session
+ * CONNECTED → CONNECTED [#resume]           the connection dropped and the session was resumed
+ * CONNECTED → SEARCHING [#failOver]         the session ended, or its server is draining
+ * any other → CLOSED    [#shutDown]         the application closed the client, or it cannot reconnect
  * ```
- *
- * - IDLE: there is no connection and no timer.
- * - CONNECTED: requests use the current session. During a resume, lock requests wait for the outcome and
- *   other requests wait up to `connectTimeoutMs`.
- * - SEARCHING: requests wait up to `connectTimeoutMs` for a new session. Servers are tried in order, with
- *   exponential backoff between rounds. If a server is slow to respond, the next is tried in parallel.
- * - CLOSED: requests are rejected, and no timers or connections remain.
  *
  * @module
  */
 import { childController, onAbort } from "./abort.ts";
 import type { Dial } from "./address.ts";
+import { assert } from "./assert.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { CONNECTION_LOST } from "./connection.ts";
 import {
@@ -109,6 +101,22 @@ interface LiveSession {
   sinceMs: number;
 }
 
+type State =
+  /** There is no connection and no timer. */
+  | { readonly name: "idle" }
+  /**
+   * Requests wait up to `connectTimeoutMs` for a new session. Servers are tried in order, with exponential
+   * backoff between rounds. If a server is slow to respond, the next is tried in parallel.
+   */
+  | { readonly name: "searching"; readonly search: AbortController }
+  /**
+   * Requests use the current session. During a resume, lock requests wait for the outcome and other requests
+   * wait up to `connectTimeoutMs`.
+   */
+  | { readonly name: "connected"; readonly current: LiveSession }
+  /** Requests are rejected with `error`. Once `closed` resolves, no timers or connections remain. */
+  | { readonly name: "closed"; readonly error: ConnectionError };
+
 /** The latest connection error for each server. */
 type Failures = Map<URL, ConnectionError>;
 
@@ -144,11 +152,10 @@ export class Failover implements SessionEvents {
   /** See {@link fork}. */
   readonly #forks = new Set<Failover>();
   readonly #parent: Failover | undefined;
-  #isConnectingOnDemand = false;
   readonly #closing = new AbortController();
   /** Aborted when the application calls `close`. */
   readonly #quitting = new AbortController();
-  #current: LiveSession | undefined;
+  #state: State = { name: "idle" };
   /** The most recent session, even if it has ended. */
   #last: Session | undefined;
   /** Index of the server to try first. */
@@ -158,8 +165,6 @@ export class Failover implements SessionEvents {
   #lastSequence = 0;
   /** Why the last round of the search failed. */
   #failure: ConnectionError | undefined;
-  #end: ConnectionError | undefined;
-  #shutdownPromise: Promise<void> | undefined;
   #resolveClosed!: (error: ConnectionError | null) => void;
 
   /** Resolves to null after `close`, or to the error that shut the client down. Never rejects. */
@@ -180,7 +185,7 @@ export class Failover implements SessionEvents {
    */
   static async open(options: FailoverOptions, signal: AbortSignal): Promise<Failover> {
     const failover = new Failover(options);
-    const search = childController(signal);
+    const search = failover.#startSearch(signal);
     const untilMs = options.clock.now() + options.connectTimeoutMs;
     try {
       await failover.#search(search, untilMs);
@@ -214,9 +219,12 @@ export class Failover implements SessionEvents {
     const helloFields = { ...this.#options.helloFields, graceMs };
     const onClosed = () => void this.#forks.delete(fork);
     const fork = new Failover({ ...this.#options, helloFields, onClosed }, this);
-    fork.#next = this.#current ? this.#options.servers.indexOf(this.#current.address) : this.#next;
+    const state = this.#state;
+    fork.#next = state.name === "connected"
+      ? this.#options.servers.indexOf(state.current.address)
+      : this.#next;
     this.#forks.add(fork);
-    if (this.#end) void this.closed.then((reason) => fork.#shutDownOnce(this.#end!, reason));
+    if (state.name === "closed") void this.closed.then((reason) => fork.#shutDown(state.error, reason));
     return fork;
   }
 
@@ -229,8 +237,8 @@ export class Failover implements SessionEvents {
   get current(): Session | undefined {
     // Expire the session if its time ran out during a stall. Otherwise the server would grant it locks that
     // no caller receives.
-    this.#current?.session.remainingMs();
-    return this.#current?.session;
+    if (this.#state.name === "connected") this.#state.current.session.remainingMs();
+    return this.#state.name === "connected" ? this.#state.current.session : undefined;
   }
 
   /** All live sessions: the current session, earlier sessions that still hold locks, and those of forks. */
@@ -246,23 +254,23 @@ export class Failover implements SessionEvents {
    */
   async session({ limitMs = Infinity, signal, sequence = Infinity }: SessionWait = {}): Promise<Session> {
     signal?.throwIfAborted();
-    if (this.#end !== undefined) throw this.#unreachable(0);
-    if (this.#current !== undefined) return this.#current.session;
+    if (this.#state.name === "closed") throw this.#unreachable(0);
+    if (this.#state.name === "connected") return this.#state.current.session;
     let waiter!: Waiter;
     const promise = new Promise<Session | undefined>((resolve, reject) =>
       waiter = { sequence, resolve, reject }
     );
     const ms = Math.min(limitMs, this.#options.connectTimeoutMs);
     const cancel = this.#startTimeout(ms, () => waiter.resolve(undefined));
-    const unlisten = onAbort(signal, () => waiter.reject(signal!.reason));
+    const unlisten = onAbort(signal, () => waiter.reject(signal?.reason));
     this.#waiters.add(waiter);
-    if (this.#last === undefined && !this.#isConnectingOnDemand) this.#run(this.#connectOnDemand());
+    if (this.#state.name === "idle") this.#run(this.#connectOnDemand());
     try {
       const session = await keepingAlive(this.clock, promise);
       if (session === undefined) throw this.#unreachable(ms);
       return session;
     } catch (error) {
-      throw error === this.#failure ? forCaller(this.#failure!) : error;
+      throw this.#failure && error === this.#failure ? forCaller(this.#failure) : error;
     } finally {
       cancel();
       unlisten();
@@ -320,7 +328,7 @@ export class Failover implements SessionEvents {
 
   /** Whether the client has moved on from `session`, so that its failed requests can be retried elsewhere. */
   hasLeft(session: Session): boolean {
-    return this.#options.reconnect && this.#end === undefined && this.current !== session;
+    return this.#options.reconnect && this.#state.name !== "closed" && this.current !== session;
   }
 
   /**
@@ -352,12 +360,12 @@ export class Failover implements SessionEvents {
    */
   close(): Promise<void> {
     for (const each of [this, ...this.#forks]) each.#quitting.abort();
-    return this.#shutDownOnce(new ConnectionError("Session ended: the client was closed."), null);
+    return this.#shutDown(new ConnectionError("Session ended: the client was closed."), null);
   }
 
   onDetached(session: Session, error: ConnectionError): void {
     const entry = this.#entries.get(session);
-    if (entry === undefined || this.#end !== undefined) return;
+    if (entry === undefined || this.#state.name === "closed") return;
     this.#emitDisconnected(entry, error, true);
     const search = childController(this.#closing.signal);
     this.#run(this.#resume(entry, search).finally(() => search.abort()));
@@ -365,15 +373,15 @@ export class Failover implements SessionEvents {
 
   onDraining(session: Session, closesInMs: number): void {
     const entry = this.#entries.get(session);
-    if (entry === undefined || this.#end !== undefined) return;
+    if (entry === undefined || this.#state.name === "closed") return;
     this.status.emit({ type: "draining", ...statusFields(entry), closesInMs });
-    if (entry === this.#current && this.#options.reconnect) this.#failOver(entry);
+    if (this.#options.reconnect) this.#failOver(entry);
   }
 
   onEnded(session: Session, error: ConnectionError): void {
     const entry = this.#entries.get(session);
     this.#entries.delete(session);
-    if (entry === undefined || this.#end !== undefined) return;
+    if (entry === undefined || this.#state.name === "closed") return;
     if (session.isConnected) {
       // The session expired locally (after a stall, say), but the server would keep the locks for the
       // grace period. End the session there too, after giving holders time to stop. `close` skips that delay.
@@ -381,20 +389,34 @@ export class Failover implements SessionEvents {
       this.#run(timeToStop.then(() => session.close(error)));
     }
     this.#emitDisconnected(entry, error, false);
-    if (!this.#options.reconnect) return void this.#shutDownOnce(error, error);
-    if (entry === this.#current) this.#failOver(entry);
+    if (!this.#options.reconnect) return void this.#shutDown(error, error);
+    this.#failOver(entry);
   }
 
   onReleaseFailed({ name }: Pick<Lock, "name">, error: LockError): void {
     this.status.emit({ type: "release-failed", name, error });
   }
 
-  /** Stops using the current session and searches for a new one, starting with the next server. */
-  #failOver({ address }: LiveSession): void {
+  /** If `entry` is the current session, searches for a new one, starting with the next server. */
+  #failOver(entry: LiveSession): void {
+    if (this.#state.name !== "connected" || this.#state.current !== entry) return;
     const { servers } = this.#options;
-    this.#next = (servers.indexOf(address) + 1) % servers.length;
-    this.#current = undefined;
+    this.#next = (servers.indexOf(entry.address) + 1) % servers.length;
     this.#run(this.#reconnect());
+  }
+
+  /** Enters SEARCHING. Aborting `signal` or the returned controller stops the search. */
+  #startSearch(signal: AbortSignal): AbortController {
+    assert(
+      this.#state.name === "idle" || this.#state.name === "connected",
+      "one search at a time, until closed",
+    );
+    this.#state = { name: "searching", search: childController(signal) };
+    return this.#state.search;
+  }
+
+  #isSearching(search: AbortController): boolean {
+    return this.#state.name === "searching" && this.#state.search === search;
   }
 
   /**
@@ -402,29 +424,29 @@ export class Failover implements SessionEvents {
    * down can still exit. Even a permanent error fails only the waiting requests.
    */
   async #connectOnDemand(): Promise<void> {
-    const search = childController(this.#closing.signal);
-    this.#isConnectingOnDemand = true;
+    assert(this.#last === undefined, "an idle client has never had a session");
+    const search = this.#startSearch(this.#closing.signal);
     try {
       await this.#search(search, Infinity, () => this.#waiters.size > 0);
     } catch (error) {
       if (!(error instanceof ConnectionError)) throw error;
-      if (this.#end !== undefined) return;
+      if (!this.#isSearching(search)) return;
+      this.#state = { name: "idle" };
       this.#failure = error;
       for (const waiter of this.#waiters) waiter.reject(error);
     } finally {
       search.abort();
-      this.#isConnectingOnDemand = false;
     }
   }
 
   async #reconnect(): Promise<void> {
-    const search = childController(this.#closing.signal);
+    const search = this.#startSearch(this.#closing.signal);
     try {
       if (this.#rounds > 0) await this.#backOff(this.#delayMs(this.#rounds), search.signal);
       await this.#search(search);
     } catch (error) {
       if (!(error instanceof ConnectionError)) throw error;
-      void this.#shutDownOnce(error, error);
+      void this.#shutDown(error, error);
     } finally {
       search.abort();
     }
@@ -444,9 +466,8 @@ export class Failover implements SessionEvents {
     // Only the first round skips servers whose store is unavailable.
     let needsStore = servers.length > 1;
     for (;;) {
-      const first = this.#next;
-      for (let index = 0; index < servers.length; index++) {
-        const address = servers[(first + index) % servers.length]!;
+      const addresses = [...servers.slice(this.#next), ...servers.slice(0, this.#next)];
+      for (const [index, address] of addresses.entries()) {
         const headStartMsMax = index < servers.length - 1 ? HEAD_START_MS : ROUND_MS;
         const headStartMs = Math.min(roundMs / servers.length, headStartMsMax);
         try {
@@ -478,31 +499,25 @@ export class Failover implements SessionEvents {
    * another server may be healthy ([P-106]).
    */
   async #openSession(
-    { address, search, needsStore }: {
-      readonly address: URL;
-      readonly search: AbortController;
-      readonly needsStore: boolean;
-    },
+    { address, search, needsStore }: { address: URL; search: AbortController; needsStore: boolean },
     openTransport: OpenTransport,
     signal: AbortSignal,
   ): Promise<void> {
-    const options = {
-      ...this.#options.helloFields,
-      prefix: this.#options.prefix,
-      clock: this.clock,
-      events: this,
-    };
+    const { helloFields, prefix, clock } = this.#options;
+    const options = { ...helloFields, prefix, clock, events: this };
     const session = await Session.open(openTransport, options, signal);
     if (signal.aborted || (needsStore && session.hello.storeUnavailable)) {
       this.#run(session.close(FOUND));
       signal.throwIfAborted();
       throw new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });
     }
+    assert(this.#isSearching(search), "only the current search opens a session");
     search.abort(FOUND);
     const entry = { session, address, sinceMs: this.clock.now() };
     this.#entries.set(session, entry);
-    this.#current = entry;
-    this.#emitConnected(entry, false);
+    this.#state = { name: "connected", current: entry };
+    this.#last = session;
+    this.status.emit({ type: "connected", ...statusFields(entry), resumed: false });
     for (const watch of this.#watches) void this.#moveWatch(watch, session);
     this.#failure = undefined;
     const waiters = [...this.#waiters].sort((one, other) => one.sequence < other.sequence ? -1 : 1);
@@ -549,7 +564,7 @@ export class Failover implements SessionEvents {
               search.abort(FOUND);
               entry.address = address;
               entry.sinceMs = this.clock.now();
-              this.#emitConnected(entry, true);
+              this.status.emit({ type: "connected", ...statusFields(entry), resumed: true });
             },
           );
         } catch (error) {
@@ -662,22 +677,19 @@ export class Failover implements SessionEvents {
   }
 
   /** Shuts the client down once. Requests fail with `error`, and `closed` resolves to `reason`. */
-  #shutDownOnce(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
-    return this.#shutdownPromise ??= this.#shutDown(error, reason);
-  }
-
   async #shutDown(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
-    this.#end = error;
-    this.#current = undefined;
+    if (this.#state.name === "closed") return void await this.closed;
+    this.#state = { name: "closed", error };
     const ended = [
       ...[...this.#entries.keys()].map((session) => session.close(error)),
-      ...[...this.#forks].map((fork) => fork.#shutDownOnce(error, reason)),
+      ...[...this.#forks].map((fork) => fork.#shutDown(error, reason)),
     ];
     this.#closing.abort(error);
     for (const waiter of this.#waiters) waiter.resolve(undefined);
     for (const { listener } of this.#watches) listener.end(error);
     this.#watches.clear();
     await Promise.all([...ended, ...this.#tasks]);
+    assert(this.#entries.size === 0, "a closed client has no sessions");
     this.#options.onClosed();
     this.#resolveClosed(reason);
     this.status.emit({ type: "closed", error: reason });
@@ -688,7 +700,7 @@ export class Failover implements SessionEvents {
     const watched = task.catch((cause: unknown) => {
       const message = "Internal client error. See the cause for details.";
       const error = new ConnectionError(message, { code: "INTERNAL", cause });
-      void this.#shutDownOnce(error, error);
+      void this.#shutDown(error, error);
     }).finally(() => this.#tasks.delete(watched));
     this.#tasks.add(watched);
   }
@@ -711,11 +723,6 @@ export class Failover implements SessionEvents {
     }
   }
 
-  #emitConnected(entry: LiveSession, resumed: boolean): void {
-    if (entry === this.#current) this.#last = entry.session;
-    this.status.emit({ type: "connected", ...statusFields(entry), resumed });
-  }
-
   #emitDisconnected(entry: LiveSession, error: ConnectionError, resumable: boolean): void {
     // Count a short-lived connection as a failure, so that a flapping server also triggers backoff.
     this.#rounds = this.clock.now() - entry.sinceMs >= BACKOFF_MS_MAX ? 0 : this.#rounds + 1;
@@ -724,7 +731,9 @@ export class Failover implements SessionEvents {
 
   /** Creates the "no session" error. Call it on the request path so the stack trace includes the caller. */
   #unreachable(ms: number): LockError {
-    if (this.#end !== undefined) return new ConnectionError(this.#end.message, this.#end);
+    if (this.#state.name === "closed") {
+      return new ConnectionError(this.#state.error.message, this.#state.error);
+    }
     const { code = "UNREACHABLE", message } = this.#failure ?? {};
     const why = message === undefined ? "" : ` ${message}`;
     const text = `No server was available within ${Math.round(ms)} ms.${why}`;

@@ -14,6 +14,7 @@
  * @module
  */
 import { checkWhenRead, onAbort } from "./abort.ts";
+import { assert } from "./assert.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import type { Requests, SentRequest } from "./connection.ts";
 import {
@@ -343,6 +344,13 @@ const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 const STORE_RETRY_MS = 30_000;
 const STORE_RETRY_INTERVAL_MS = 500;
 
+type State =
+  | { readonly name: "held" }
+  /** While the release is in flight, a loss for one of `lossReasons` means that the lock was lost before it. */
+  | { readonly name: "released"; lossReasons: readonly LossReason[] }
+  /** If the lock has expired only on the client's clock, the server may still consider it held. */
+  | { readonly name: "lost"; readonly error: LockLostError; isExpiredLocally: boolean };
+
 /** A {@link Lock}, with the methods that only its session may call. */
 class SessionLock implements Lock {
   readonly name: string;
@@ -353,8 +361,6 @@ class SessionLock implements Lock {
   readonly values: Map<string, ValueBlock> = new Map();
   readonly guarantee: Guarantee;
   readonly id: number;
-  /** While a release is in flight: the loss reasons that would mean the lock was lost before the release. */
-  readonly lossesBeforeRelease: Set<LossReason> = new Set();
   // Mutable state uses private fields so that the lock still works after `Object.freeze`.
   #mode: Mode;
   #expires: number | undefined;
@@ -365,10 +371,8 @@ class SessionLock implements Lock {
   #timer: ExpiryTimer | undefined;
   /** Created when {@link signal} is first read, because signals are expensive. */
   #controller: AbortController | undefined;
-  #loss: LockLostError | undefined;
-  #held = true;
-  /** True if the lock expired on the client's clock, in which case the server may still consider it held. */
-  #isExpiredLocally = false;
+  #state: State = { name: "held" };
+  /** The result of the pending or completed release. */
   #released: Promise<void> | undefined;
   /** Yield notices that arrived before the caller received the lock. Undefined after `handOver`. */
   #earlyYields: Party[] | undefined = [];
@@ -443,9 +447,13 @@ class SessionLock implements Lock {
   }
 
   get held(): boolean {
-    if (this.#held) this.#timer?.remainingMs();
-    if (this.#held && this.#sessionMs() === 0) this.lapse();
-    return this.#held;
+    if (this.#state.name === "held") this.#timer?.remainingMs();
+    if (this.#state.name === "held" && this.#sessionMs() === 0) this.lapse();
+    return this.#state.name === "held";
+  }
+
+  get #loss(): LockLostError | undefined {
+    return this.#state.name === "lost" ? this.#state.error : undefined;
   }
 
   get signal(): AbortSignal {
@@ -552,8 +560,7 @@ class SessionLock implements Lock {
   release(): Promise<void> {
     const loss = this.held ? undefined : this.#loss;
     if (loss) withCallerStack(loss);
-    if (this.#released === undefined) this.#markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
-    return this.#released!;
+    return this.#released ?? this.#markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
   }
 
   toJSON(): ReturnType<Lock["toJSON"]> {
@@ -588,7 +595,7 @@ class SessionLock implements Lock {
   delegateRenewal(): void {
     if (this.#timer === undefined) return;
     const { renewer } = this.#session;
-    const lifeMs = this.#held ? this.#timer.renewedLifeMs : undefined;
+    const lifeMs = this.#state.name === "held" ? this.#timer.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
     else renewer?.keep(this.id, lifeMs);
   }
@@ -598,6 +605,7 @@ class SessionLock implements Lock {
    * up the same.
    */
   resumed(now: Pick<Lock, "mode" | "token">): void {
+    assert(this.#state.name === "held", "only a held lock is reconciled");
     // A conversion may have succeeded without its response arriving, and the resent request may be rejected.
     if (now.mode === this.mode || this.#session.requests.isConverting(this.id)) this.#converted(now);
     // The daemon acknowledged a conversion that never reached its store, so repeat the conversion.
@@ -612,11 +620,17 @@ class SessionLock implements Lock {
   /** Marks the lock as lost and aborts its signal, unless the lock was released first. */
   lose(reason: LossReason, details: LossDetails = {}): void {
     this.#stopRelease();
-    this.#isExpiredLocally = false;
-    if (!this.#held && !this.lossesBeforeRelease.has(reason)) return;
-    this.#end();
-    this.#loss ??= new LockLostError(this, reason, details);
+    const state = this.#state;
+    if (state.name === "lost") return this.#endedOnServer();
+    if (state.name === "released" && !state.lossReasons.includes(reason)) return;
+    this.#end({ name: "lost", error: new LockLostError(this, reason, details), isExpiredLocally: false });
     this.#controller?.abort(this.#loss);
+  }
+
+  /** From now on, only `reasons` can turn a release that is in flight into a loss. */
+  limitLossReasons(reasons: readonly LossReason[]): void {
+    if (this.#state.name !== "released") return;
+    this.#state.lossReasons = this.#state.lossReasons.filter((reason) => reasons.includes(reason));
   }
 
   /**
@@ -624,19 +638,20 @@ class SessionLock implements Lock {
    * after giving the holder time to stop.
    */
   lapse(details: LossDetails = {}): void {
-    if (!this.#held) return;
+    if (this.#state.name !== "held") return;
     this.#expire("store", details);
     this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
   }
 
   /** Records that a release was sent. If the request fails, `release` can be called again. */
-  #markReleasing(response: Promise<unknown>): void {
+  #markReleasing(response: Promise<unknown>): Promise<void> {
     this.#stopRelease();
-    this.#end();
+    if (this.#state.name === "held") this.#end({ name: "released", lossReasons: [] });
     // The lock and any validity timer were unexpired at this point, so a later expiry is not a loss.
     const hasValidityTimer = this.#session.validMs() < Infinity;
-    this.lossesBeforeRelease.add("broken").add("session");
-    if (!hasValidityTimer) this.lossesBeforeRelease.add("store");
+    if (this.#state.name === "released") {
+      this.#state.lossReasons = hasValidityTimer ? ["broken", "session"] : ["broken", "session", "store"];
+    }
     const finish = (error: Error | undefined) => {
       if (error === undefined) return;
       // Avoid an unhandled rejection if the caller does not await the release. Adding this handler earlier
@@ -648,17 +663,18 @@ class SessionLock implements Lock {
       // The session has ended, which also releases the lock.
       if (isDisconnect(error)) return finish(this.#loss);
       this.#released = undefined;
-      this.lossesBeforeRelease.clear();
+      this.limitLossReasons([]);
       finish(error);
     });
     ON_RELEASE.get(this)?.();
+    return released;
   }
 
   /** Records that a cancel released the lock. */
   markCancelled(): void {
-    this.#isExpiredLocally = false;
-    if (!this.#held) return;
-    this.#end();
+    assert(this.#earlyYields, "a cancel releases only a lock that the caller has not received");
+    if (this.#state.name !== "held") return this.#endedOnServer();
+    this.#end({ name: "released", lossReasons: [] });
     this.#released = Promise.resolve();
   }
 
@@ -669,20 +685,20 @@ class SessionLock implements Lock {
 
   /** Handles an `expiring` push from the server. */
   expiring(): void {
-    if (this.#held) this.#timer?.expiring();
+    if (this.#state.name === "held") this.#timer?.expiring();
   }
 
   /** Warns the holder that the lock, or its session, will end soon. */
   warn(): void {
     const { onExpiring } = this.#options;
-    if (this.#held && onExpiring) queueMicrotask(() => onExpiring(this));
+    if (this.#state.name === "held" && onExpiring) queueMicrotask(() => onExpiring(this));
   }
 
   /** Delivers a yield notice: `by` is waiting for this lock. */
   yieldTo(by: Party): void {
     const { onYield } = this.#options;
     if (this.#earlyYields !== undefined) this.#earlyYields.push(by);
-    else if (this.#held && onYield) queueMicrotask(() => onYield(this, by));
+    else if (this.#state.name === "held" && onYield) queueMicrotask(() => onYield(this, by));
   }
 
   /**
@@ -690,7 +706,8 @@ class SessionLock implements Lock {
    * caller has not received yet.
    */
   handOver(): this {
-    for (const by of this.#earlyYields!) this.#session.clock.after(0, () => this.yieldTo(by));
+    assert(this.#earlyYields, "a lock is handed over once");
+    for (const by of this.#earlyYields) this.#session.clock.after(0, () => this.yieldTo(by));
     this.#earlyYields = undefined;
     return this;
   }
@@ -699,16 +716,25 @@ class SessionLock implements Lock {
     return Math.min(this.#session.remainingMs(), this.#session.validMs());
   }
 
-  #end(): void {
-    this.#held = false;
+  #end(state: Exclude<State, { name: "held" }>): void {
+    assert(
+      this.#state.name !== "lost" && this.#state.name !== state.name,
+      "a lock ends once, and stays lost",
+    );
+    this.#state = state;
     this.#timer?.stop();
     this.delegateRenewal();
+  }
+
+  /** Records that the server no longer holds the lock, so a lost lock needs no release. */
+  #endedOnServer(): void {
+    if (this.#state.name === "lost") this.#state.isExpiredLocally = false;
   }
 
   /** Marks the lock as lost because it expired on the client's clock. */
   #expire(reason: LossReason, details: LossDetails): void {
     this.lose(reason, details);
-    this.#isExpiredLocally = true;
+    if (this.#state.name === "lost") this.#state.isExpiredLocally = true;
   }
 
   /** Sends a request about the lock. */
@@ -742,7 +768,7 @@ class SessionLock implements Lock {
     if (timer.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
     try {
       await this.#request("renew", { ttl, atLeast }, ({ expires, expiresIn }) => {
-        if (!this.#held) return;
+        if (this.#state.name !== "held") return;
         this.#expires = expires;
         if (this.#options.renewEveryMs) this.#session.confirm(sentMs);
         timer.renewed(sentMs, pending, expiresIn);
@@ -756,8 +782,9 @@ class SessionLock implements Lock {
   }
 
   async #releaseLost(): Promise<void> {
+    assert(this.#state.name === "lost", "the lock is lost");
     // The server may still consider the lock held. Release it so that waiters need not wait for expiry.
-    if (this.#isExpiredLocally) {
+    if (this.#state.isExpiredLocally) {
       await this.#sendRelease().catch((error) => {
         if (!(error instanceof LockError)) throw error;
       });
@@ -768,7 +795,7 @@ class SessionLock implements Lock {
   async #sendRelease(): Promise<void> {
     // Runs synchronously on the response, so that a disconnect right afterwards is not reported as a loss.
     const end = () => {
-      this.#isExpiredLocally = false;
+      this.#endedOnServer();
       this.#locks.forget(this.id);
     };
     try {

@@ -2,19 +2,12 @@
  * The client side of a session, which can span several consecutive connections.
  *
  * ```text
- * OPENING  → OPEN      [open]              the server accepted the hello
- * OPENING  → ENDED     [open]              the hello was rejected, or the connection dropped
- * OPEN     → DETACHED  [onBroken]          the connection dropped, and there is a grace period
- * DETACHED → OPEN      [resume]            the session was resumed on a new connection
- * OPEN     → ENDED     [onBroken]          the connection dropped, and there is no grace period
- * OPEN     → ENDED     [#endLocally]       no response for the grace period or three heartbeats
- * DETACHED → ENDED     [#endLocally, terminate]  the grace period expired, or resuming is impossible
- * OPEN, DETACHED → ENDED [close]           the application closed the client
+ * OPENING  → OPEN      [#onHello]      the server accepted the hello; if not, `open` discards the session
+ * OPEN     → DETACHED  [onBroken]      the connection dropped, and there is a grace period
+ * DETACHED → OPEN      [#onHello]      the session was resumed on a new connection
+ * any other → ENDED    [terminate]     the server ended the session, or resuming is impossible
+ * OPEN, DETACHED → ENDED [#endLocally] the session timer expired, or the application closed the client
  * ```
- *
- * - OPEN: requests are sent immediately.
- * - DETACHED: requests are queued for the resume. Locks count as held until they expire.
- * - ENDED: all locks are lost, and pending and future requests are rejected.
  *
  * Pings restart two timers. The _session timer_ runs for the grace period, or for three heartbeats if there
  * is none, after which the server also ends the session ([P-17] in `docs/internals/protocol.md`). The
@@ -24,6 +17,7 @@
  * @module
  */
 import { onAbort } from "./abort.ts";
+import { assert } from "./assert.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "./connection.ts";
 import { ConnectionError, isDisconnect, LockError, type LossDetails, rejection, sentence } from "./errors.ts";
@@ -70,6 +64,20 @@ export interface SessionEvents {
   onReleaseFailed(lock: Lock, error: LockError): void;
 }
 
+/** The session receives messages only from the `connection` of its state. */
+type State =
+  /** `connection` is waiting for the response to the first hello. */
+  | { readonly name: "opening"; connection: Connection | undefined }
+  /** Requests are sent immediately. */
+  | { readonly name: "open"; readonly connection: Connection }
+  /**
+   * Requests are queued, and locks count as held until they expire. `connection` is waiting for the response
+   * to a resume. `wasSilent` means that a heartbeat timeout ended the previous connection.
+   */
+  | { readonly name: "detached"; connection: Connection | undefined; readonly wasSilent: boolean }
+  /** All locks are lost, and requests are rejected. After a local expiry, `connection` remains for the `bye`. */
+  | { readonly name: "ended"; connection: Connection | undefined; readonly error: ConnectionError };
+
 /** A session with its requests, locks and watches. */
 export class Session implements ConnectionListener, LockSession {
   readonly clock: Clock;
@@ -79,9 +87,7 @@ export class Session implements ConnectionListener, LockSession {
   readonly #watches = new Map<number, { readonly prefix: string; readonly listener: WatchListener }>();
   /** The connections that have not ended yet. */
   readonly #connections = new Set<Connection>();
-  #connection: Connection | undefined;
-  /** The connection that is waiting for its hello response. */
-  #handshaking: Connection | undefined;
+  #state: State = { name: "opening", connection: undefined };
   #helloId = 0;
   #hello: HelloResponse | undefined;
   /** Server time minus the client's monotonic time. */
@@ -94,9 +100,6 @@ export class Session implements ConnectionListener, LockSession {
   /** The error from the most recent rejected resume. */
   refusal: LockError | undefined;
   isDraining = false;
-  /** Whether the last connection was closed because of a heartbeat timeout. */
-  wasSilent = false;
-  #end: ConnectionError | undefined;
 
   private constructor(options: SessionOptions) {
     this.#options = options;
@@ -132,12 +135,14 @@ export class Session implements ConnectionListener, LockSession {
    * @throws `signal.reason` if `signal` aborts.
    */
   async resume(openTransport: OpenTransport, signal: AbortSignal): Promise<void> {
-    await this.#handshake(openTransport, { resume: this.#identity! }, signal);
+    assert(this.#identity, "only a session with a secret is resumed");
+    await this.#handshake(openTransport, { resume: this.#identity }, signal);
   }
 
   /** The most recent hello response. */
   get hello(): HelloResponse {
-    return this.#hello!;
+    assert(this.#hello, "the session has opened");
+    return this.#hello;
   }
 
   /** Estimated server time in Unix milliseconds, or undefined if the server does not report its time. */
@@ -149,21 +154,25 @@ export class Session implements ConnectionListener, LockSession {
 
   /** The error that ended the session, or undefined while it is alive. */
   get end(): ConnectionError | undefined {
-    return this.#end;
+    return this.#state.name === "ended" ? this.#state.error : undefined;
+  }
+
+  /** The connection on which the server has accepted the session. */
+  get #connection(): Connection | undefined {
+    return this.#state.name === "open" || this.#state.name === "ended" ? this.#state.connection : undefined;
   }
 
   get isConnected(): boolean {
     return this.#connection !== undefined;
   }
 
-  /** Whether a hello is awaiting its response. */
+  /** Whether a resume is awaiting its response. */
   get isHandshaking(): boolean {
-    return this.#handshaking !== undefined;
+    return this.#state.name === "detached" && this.#state.connection !== undefined;
   }
 
-  /** Whether there are no locks and no pending requests, which the server might already have granted. */
-  get isIdle(): boolean {
-    return this.locks.size === 0 && !this.requests.isWaiting;
+  get wasSilent(): boolean {
+    return this.#state.name === "detached" && this.#state.wasSilent;
   }
 
   get renewer(): Renewer | undefined {
@@ -176,13 +185,13 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   remainingMs(): number {
-    return this.#end === undefined ? this.#timer?.remainingMs() ?? Infinity : 0;
+    return this.#state.name === "ended" ? 0 : this.#timer?.remainingMs() ?? Infinity;
   }
 
   validMs(): number {
     const validMs = this.#validity?.remainingMs() ?? Infinity;
     // The timer stops when it expires. Restart it once the server has confirmed validity again.
-    if (validMs > 0 && this.#end === undefined) this.#validity?.resume();
+    if (validMs > 0 && this.#state.name !== "ended") this.#validity?.resume();
     return validMs;
   }
 
@@ -203,7 +212,7 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   abandon(request: number): void {
-    if (this.#end) this.#cancel(request);
+    if (this.#state.name === "ended") this.#cancel(request);
   }
 
   /** Sends a fire-and-forget cancel, bypassing the request queue. */
@@ -235,9 +244,9 @@ export class Session implements ConnectionListener, LockSession {
   /** Ends the session locally and on the server. Resolves once all its connections have closed. */
   async close(error: ConnectionError): Promise<void> {
     const connection = this.#connection;
-    this.#connection = undefined;
     // Notify holders first, because the `bye` lets other clients acquire their locks.
-    this.#endLocally(error);
+    if (this.#state.name === "ended") this.#state.connection = undefined;
+    else this.#endLocally(error);
     if (connection !== undefined) {
       connection.send(JSON.stringify({ id: this.#helloId, op: "bye" }));
       // The process may be exiting, in which case no more microtasks run.
@@ -252,43 +261,43 @@ export class Session implements ConnectionListener, LockSession {
 
   /** Ends the session and closes its connection without a `bye`. `why` appears in each `LockLostError`. */
   terminate(error: ConnectionError, why?: string): void {
-    if (this.#end !== undefined) return;
+    if (this.#state.name === "ended") return;
     this.#connection?.close();
-    this.#connection = undefined;
-    this.#lose(error, why);
+    this.#end(error, why);
   }
 
   /**
    * Ends the session on the client's initiative. The server may keep the session until {@link close}, so
    * locks with a release in flight count as released rather than lost.
    */
-  #endLocally(error: ConnectionError, why?: string): void {
-    if (this.#end !== undefined) return;
-    this.locks.forEach(({ lossesBeforeRelease }) => lossesBeforeRelease.clear());
+  #endLocally(error: ConnectionError, why?: string, keptForBye?: Connection): void {
+    this.locks.forEach((lock) => lock.limitLossReasons([]));
     // No more pings will be sent, so silence no longer indicates a dead server.
-    this.#connection?.stopHeartbeat();
-    this.#lose(error, why);
+    keptForBye?.stopHeartbeat();
+    this.#end(error, why, keptForBye);
   }
 
-  #lose(error: ConnectionError, why: string | undefined): void {
-    this.#end = error;
+  #end(error: ConnectionError, why: string | undefined, keptForBye?: Connection): void {
+    const previous = this.#state;
+    assert(previous.name !== "ended", "a session ends once");
+    this.#state = { name: "ended", connection: keptForBye, error };
     this.#timer?.stop();
     this.#validity?.stop();
     this.locks.loseAll({ cause: error, why });
     this.#watches.clear();
     this.requests.end(error);
-    this.#handshaking?.close();
-    this.#handshaking = undefined;
-    if (this.#hello !== undefined) this.#options.events.onEnded(this, error);
+    if (previous.name !== "open") previous.connection?.close();
+    if (previous.name !== "opening") this.#options.events.onEnded(this, error);
   }
 
   onMessage(connection: Connection, message: ServerMessage): void {
-    if (connection !== this.#connection && connection !== this.#handshaking) return;
+    if (connection !== this.#state.connection) return;
     if (this.#options.prefix) removePrefix(this.#options.prefix, message);
     if ("push" in message) return this.#onPush(message);
+    assert(message.id !== null, "the connection handles errors without a request id");
     // The server may reject a watch that was resent after a resume.
-    if (!message.ok) this.#watches.get(message.id!)?.listener.end(rejection(message.error));
-    if (this.requests.onResponse(message)) {
+    if (!message.ok) this.#watches.get(message.id)?.listener.end(rejection(message.error));
+    if (this.requests.onResponse(message.id, message)) {
       // Browsers throttle timers in hidden tabs, and the server does not ping an active client. Use each
       // response as a chance to renew.
       this.#timer?.renewIfDue();
@@ -299,29 +308,24 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   onBroken(connection: Connection, error: ConnectionError): void {
-    if (connection === this.#handshaking) {
-      this.#handshaking = undefined;
+    if (connection !== this.#state.connection) return;
+    if (this.#state.name !== "open") {
+      this.#state.connection = undefined;
       return this.requests.fail(this.#helloId, error);
     }
-    if (connection !== this.#connection) return;
     // Collect the worker's renewals now, because they are discarded with the connection.
     this.#timer?.syncRenewals();
     this.#validity?.syncRenewals();
     this.locks.forEach((lock) => lock.syncRenewals());
-    this.#connection = undefined;
-    this.wasSilent = connection.wasSilent;
-    // Resuming is pointless after a protocol mismatch, or for an idle session on a draining server.
-    const isDone = error.code === "UNSUPPORTED" || (this.isDraining && this.isIdle);
-    if (this.#identity === undefined || isDone) this.terminate(error);
-    else {
-      // An in-flight release may already have succeeded. From now on, only a break proves that the lock was
-      // lost first.
-      this.locks.forEach(({ lossesBeforeRelease }) => {
-        lossesBeforeRelease.delete("session");
-        lossesBeforeRelease.delete("store");
-      });
-      this.#options.events.onDetached(this, error);
-    }
+    // Resuming is pointless after a protocol mismatch, or for an idle session on a draining server. A session
+    // with a pending request is not idle, because the server might already have granted it.
+    const isDone = error.code === "UNSUPPORTED" ||
+      (this.isDraining && this.locks.size === 0 && !this.requests.isWaiting);
+    if (this.#identity === undefined || isDone) return this.#end(error, undefined);
+    this.#state = { name: "detached", connection: undefined, wasSilent: connection.wasSilent };
+    // An in-flight release may already have succeeded. Only a break now proves that the lock was lost first.
+    this.locks.forEach((lock) => lock.limitLossReasons(["broken"]));
+    this.#options.events.onDetached(this, error);
   }
 
   /** Sends the hello over a new connection. */
@@ -341,12 +345,14 @@ export class Session implements ConnectionListener, LockSession {
       signal.throwIfAborted();
       // If the connection has already failed, the hello would never get a response.
       if (connection.error !== undefined) throw connection.error;
+      const state = this.#state;
+      if (state.name === "ended") throw state.error;
       // Only one concurrent resume attempt may win, and the server honours the newest hello ([P-16]).
       const supersededError = sessionEnded("it was resumed on another connection");
-      if (this.#connection !== undefined) throw supersededError;
-      this.#handshaking?.close();
+      if (state.name === "open") throw supersededError;
+      state.connection?.close();
       this.requests.fail(this.#helloId, supersededError);
-      this.#handshaking = connection;
+      state.connection = connection;
       // Register pending acquires before the hello, because a grant can immediately follow its response.
       if (connection.renewer) this.requests.announceTo(connection.renewer);
       const sentMs = this.clock.now();
@@ -357,7 +363,9 @@ export class Session implements ConnectionListener, LockSession {
       await response;
     } catch (error) {
       if (error instanceof LockError && !isDisconnect(error)) this.refusal = error;
-      if (this.#handshaking === connection) this.#handshaking = undefined;
+      if (this.#state.name !== "open" && this.#state.connection === connection) {
+        this.#state.connection = undefined;
+      }
       connection.close();
       await connection.ended;
       throw error;
@@ -368,11 +376,14 @@ export class Session implements ConnectionListener, LockSession {
 
   /** Handles a successful hello response and makes `connection` the active connection. */
   #onHello(connection: Connection, hello: HelloResponse, sentMs: number): void {
-    const isNew = this.#hello === undefined;
-    this.#handshaking = undefined;
+    const previous = this.#state;
+    assert(
+      previous.name === "opening" || previous.name === "detached",
+      "a hello opens or resumes the session",
+    );
+    assert(previous.connection === connection, "only the newest hello is pending");
+    this.#state = { name: "open", connection };
     this.refusal = undefined;
-    this.#connection?.close();
-    this.#connection = connection;
     this.#hello = hello;
     this.#syncServerTime(hello);
     const { session, secret, grace, heartbeatMs, validFor } = hello;
@@ -382,7 +393,7 @@ export class Session implements ConnectionListener, LockSession {
       const beatMs = Math.min(heartbeatMs || Infinity, grace / MISSED_BEATS_MAX ** 2, RESUMABLE_BEAT_MS_MAX);
       connection.startHeartbeat(this.clock, beatMs, () => this.#sendHeartbeat());
     }
-    if (isNew) {
+    if (previous.name === "opening") {
       if (secret !== undefined) this.#identity = { session, secret };
       this.#startTimers(hello, sentMs);
     } else {
@@ -426,7 +437,7 @@ export class Session implements ConnectionListener, LockSession {
     const lifeMs = grace ?? (heartbeatMs ? MISSED_BEATS_MAX * heartbeatMs : undefined);
     this.#timer = begin("session", lifeMs, ({ why: pause }) => {
       const why = pause ?? this.refusal?.message ?? `no response from the server for ${lifeMs} ms`;
-      this.#endLocally(sessionEnded(why), why);
+      this.#endLocally(sessionEnded(why), why, this.#connection);
     });
     this.#validity = begin(
       "validity",
