@@ -84,8 +84,8 @@ export function parseObject(text: string): Fields | undefined {
 }
 
 /**
- * Validates a request and applies defaults. Mutates `fields`, so do not pass a shared object. Undefined
- * fields count as absent.
+ * Validates a request and applies defaults. Normalizes `fields` in place, so do not pass a shared
+ * object. Undefined fields count as absent.
  *
  * The client runs the same validation as the server, so it never sends a malformed request.
  *
@@ -135,37 +135,21 @@ function badRequest(id: number | null, message: string): RequestFault {
 /** A JSON object that has not been validated. */
 export type Fields = { readonly [name: string]: unknown };
 
-/** Encodes an already validated request as one frame. */
-export function encodeRequest(request: CheckedRequest): string {
-  if (request.op !== "acquire" || request.names.length > 1) return JSON.stringify(request);
-  const { id, op, names } = request;
-  const fields: Draft = { id, op, name: names[0] };
-  // Most fields are undefined, and `JSON.stringify` is slow to skip them.
-  for (const field in request) {
-    const value = request[field as keyof typeof request];
-    if (value !== undefined && field !== "names") fields[field] = value;
-  }
-  return JSON.stringify(fields);
-}
-
 /** The compiled schema of a request or of a nested object. */
 interface Reader {
   readonly op: string;
-  readonly checks: ReadonlyMap<string, { readonly check: Validator; readonly isRequired: boolean }>;
-  readonly requiredCount: number;
+  readonly checks: ReadonlyMap<string, Validator>;
+  readonly required: readonly string[];
   readonly defaults: Fields;
 }
 
 function readerOf(op: string, fields: FieldSchema, defaults: Fields = {}): Reader {
-  const checks = Object.entries(fields).map(([name, typeName]) => {
-    const isRequired = !typeName.endsWith("?") && !(name in defaults);
-    return [name, {
-      check: VALIDATORS[typeName.replace("?", "") as keyof typeof VALIDATORS],
-      isRequired,
-    }] as const;
-  });
-  const requiredCount = checks.filter(([, { isRequired }]) => isRequired).length;
-  return { op, checks: new Map(checks), requiredCount, defaults };
+  const checks = new Map<string, Validator>();
+  for (const [name, typeName] of Object.entries(fields)) {
+    checks.set(name, VALIDATORS[typeName.replace("?", "") as keyof typeof VALIDATORS]);
+  }
+  const required = Object.keys(fields).filter((name) => !fields[name]?.endsWith("?") && !(name in defaults));
+  return { op, checks, required, defaults };
 }
 
 /** An object that is being validated and normalized in place. */
@@ -210,22 +194,17 @@ function readRequest(reader: Reader, fields: Draft): object {
 }
 
 /** Validates each field. For a nested object, `path` is the prefix of field names in error messages. */
-function readFields({ op, checks, requiredCount }: Reader, fields: Draft, path = ""): Draft {
-  let missing = requiredCount;
+function readFields({ op, checks, required }: Reader, fields: Draft, path = ""): Draft {
   for (const name in fields) {
     if ((name === "id" || name === "op") && path === "") continue;
-    const known = checks.get(name);
-    if (known === undefined) throw new FieldFault(path + formatUnquoted(name), "no such field");
+    const check = checks.get(name);
+    if (check === undefined) throw new FieldFault(path + formatUnquoted(name), "no such field");
     const value = fields[name];
     if (value === undefined) continue;
-    if (known.isRequired) missing--;
-    const read = known.check(value, path + name, op);
+    const read = check(value, path + name, op);
     if (read !== value) fields[name] = read;
   }
-  if (missing === 0) return fields;
-  for (const [name, { check, isRequired }] of checks) {
-    if (isRequired && fields[name] === undefined) check(undefined, path + name, op);
-  }
+  for (const name of required) if (fields[name] === undefined) checks.get(name)?.(undefined, path + name, op);
   return fields;
 }
 

@@ -15,9 +15,7 @@ import type { Fault } from "./codes.ts";
 import { FRAME_BYTES_MAX_DEFAULT } from "./limits.ts";
 
 const LF = 0x0a;
-const CR = 0x0d;
 const NO_BYTES = new Uint8Array(0);
-const NO_LINES: readonly string[] = [];
 const TAIL_BYTES_MIN = 256;
 /**
  * A tail buffer larger than this is freed after use, so that idle connections do not retain memory for the
@@ -75,41 +73,39 @@ export class LineFrames {
 
   /** Consumes a chunk and returns the lines that it completes, without terminators. */
   push(bytes: Uint8Array): readonly string[] {
-    if (this.#fault !== undefined) return NO_LINES;
-    const last = bytes.lastIndexOf(LF);
-    if (last < 0) {
-      this.#appendTail(bytes);
-      return NO_LINES;
-    }
     const lines: string[] = [];
+    if (this.#fault !== undefined) return lines;
+    // Most chunks are whole lines. Searching and slicing a Node `Buffer` costs more than decoding it.
+    if (this.#tailBytes === 0 && bytes[bytes.length - 1] === LF) {
+      this.#read(bytes, lines);
+      return lines;
+    }
+    const last = bytes.lastIndexOf(LF);
     let start = 0;
-    if (this.#tailBytes > 0) {
+    if (this.#tailBytes > 0 && last >= 0) {
       start = bytes.indexOf(LF) + 1;
       if (!this.#appendTail(bytes.subarray(0, start - 1))) return lines;
       this.#readEach(this.#tail.subarray(0, this.#tailBytes), lines);
       this.#tailBytes = 0;
       if (this.#tail.length > TAIL_BYTES_KEPT) this.#tail = NO_BYTES;
     }
-    // Exclude the final LF, so that a block with no LF in it is exactly one line.
-    if (start <= last && this.#fault === undefined) this.#read(bytes.subarray(start, last), lines);
+    if (start <= last && this.#fault === undefined) this.#read(bytes.subarray(start, last + 1), lines);
     if (last + 1 < bytes.length && this.#fault === undefined) this.#appendTail(bytes.subarray(last + 1));
     return lines;
   }
 
   /**
-   * Fast path: decodes several complete lines in one call. This is safe because LF never occurs inside a
+   * Fast path: decodes a block that ends with LF in one call. This is safe because LF never occurs inside a
    * multi-byte UTF-8 sequence.
    */
   #read(block: Uint8Array, lines: string[]): void {
-    if (block.length >= this.#frameBytesMax) return this.#readEach(block, lines);
-    const text = LENIENT.decode(block);
-    if (text.includes("\uFFFD")) return this.#readEach(block, lines);
-    let start = 0;
-    for (let end = text.indexOf("\n"); end >= 0; end = text.indexOf("\n", start)) {
-      this.#addLine(text, { start, end }, lines);
+    const text = block.length > this.#frameBytesMax ? undefined : LENIENT.decode(block);
+    if (text === undefined || text.includes("\uFFFD")) return this.#readEach(block.subarray(0, -1), lines);
+    for (let start = 0; start < text.length;) {
+      const end = text.indexOf("\n", start);
+      this.#addLine(text.slice(start, end), lines);
       start = end + 1;
     }
-    this.#addLine(text, { start, end: text.length }, lines);
   }
 
   /** Slow path: decodes lines one at a time and stops at the first invalid line. */
@@ -122,12 +118,10 @@ export class LineFrames {
       try {
         text = STRICT.decode(block.subarray(start, end));
       } catch (error) {
-        if (error instanceof TypeError) {
-          return this.#fail("BAD_REQUEST", "Invalid frame: not valid UTF-8.");
-        }
+        if (error instanceof TypeError) return this.#fail("BAD_REQUEST", "Invalid frame: not valid UTF-8.");
         throw error;
       }
-      this.#addLine(text, { start: 0, end: text.length }, lines);
+      this.#addLine(text, lines);
       start = end + 1;
     }
   }
@@ -151,10 +145,7 @@ export class LineFrames {
   }
 
   #failTooLong(): void {
-    this.#fail(
-      "LIMIT",
-      `Frame too large: the limit is ${this.#frameBytesMax} bytes (frameBytesMax).`,
-    );
+    this.#fail("LIMIT", `Frame too large: the limit is ${this.#frameBytesMax} bytes (frameBytesMax).`);
   }
 
   #fail(code: FrameFault["code"], message: string): void {
@@ -163,8 +154,8 @@ export class LineFrames {
     this.#tailBytes = 0;
   }
 
-  #addLine(text: string, { start, end }: { start: number; end: number }, lines: string[]): void {
-    const cut = end > start && text.charCodeAt(end - 1) === CR ? end - 1 : end;
-    if (cut - start >= this.#lengthMin) lines.push(text.slice(start, cut));
+  #addLine(text: string, lines: string[]): void {
+    const line = text.endsWith("\r") ? text.slice(0, -1) : text;
+    if (line.length >= this.#lengthMin) lines.push(line);
   }
 }

@@ -64,7 +64,6 @@ import type {
   JobSkipReason,
   JobStart,
   Labels,
-  ListResponse,
   NameReport,
   NameState,
   Party,
@@ -237,7 +236,7 @@ export class Requester {
    * later than 2 s after `wait`.
    */
   acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
-    return this.#acquire(names, options, arguments[2], acquireInSession);
+    return this.#acquire(names, options, arguments[2], ({ locks }, ...request) => locks.acquire(...request));
   }
 
   /**
@@ -372,17 +371,10 @@ export class Requester {
     body: unknown,
   ): Record<string, unknown> {
     // The remaining options become request fields, and validation rejects unknown fields.
-    const {
-      signal: _signal,
-      onYield,
-      onExpiring,
-      renew: _renews,
-      renewEveryMs: _interval,
-      ...requestFields
-    } = params;
+    const { onYield, onExpiring, signal: _signal, renew: _renew, renewEveryMs: _interval, ...rest } = params;
     checkCallbacks({ onYield, onExpiring }, body);
     // Assign the fields one by one, because spreading into a larger object is slow in V8.
-    const fields: Record<string, unknown> = requestFields;
+    const fields: Record<string, unknown> = rest;
     if (typeof names !== "object") fields.name = names;
     else fields.names = Array.isArray(names) ? [...names] : names;
     fields.reason ??= this.#defaults.reason;
@@ -524,12 +516,14 @@ function skippedResult({ skipped, lastSuccess, next }: JobStart): OnceResult<nev
   return { ran: false, skipped: skipped!, lastSuccess, nextDue: next };
 }
 
-function acquireInSession(
-  session: Session,
-  fields: InMs<LockParams>,
-  options: InMs<AcquireOptions>,
-): Promise<Lock> {
-  return session.locks.acquire(fields, options);
+/** Yields the pages of a paginated operation. */
+async function* pages<O extends "list" | "jobs" | "sessions">(failover: Failover, op: O, fields: object) {
+  let after: string | null | undefined;
+  do {
+    const page = await failover.request(op, { ...fields, after });
+    yield page;
+    after = (page as ResponseByOperation["list" | "jobs" | "sessions"]).next;
+  } while (after !== null);
 }
 
 /** Whether `error` came from this request. An abort reason can also be a LockError, from another request. */
@@ -746,12 +740,7 @@ export class Client extends Requester implements AsyncDisposable {
    */
   async *list(options: ListOptions = {}): AsyncGenerator<NameState, void, undefined> {
     const { prefix } = checkedOptions(options, ["prefix"]);
-    let after: string | null | undefined;
-    do {
-      const page: ListResponse = await this.#failover.request("list", { prefix, after });
-      yield* page.names;
-      after = page.next;
-    } while (after !== null);
+    for await (const page of pages(this.#failover, "list", { prefix })) yield* page.names;
   }
 
   /**
@@ -766,12 +755,7 @@ export class Client extends Requester implements AsyncDisposable {
   async jobs(options: ListOptions = {}): Promise<Job[]> {
     const { prefix } = checkedOptions(options, ["prefix"]);
     const jobs: Job[] = [];
-    let after: string | null | undefined;
-    do {
-      const page: ResponseByOperation["jobs"] = await this.#failover.request("jobs", { prefix, after });
-      jobs.push(...page.jobs);
-      after = page.next;
-    } while (after !== null);
+    for await (const page of pages(this.#failover, "jobs", { prefix })) jobs.push(...page.jobs);
     return jobs;
   }
 
@@ -971,12 +955,7 @@ export class Administrator {
    * Iterates over the server's sessions by id. Results are paginated, so concurrent changes may be missed.
    */
   async *sessions(): AsyncGenerator<SessionState, void, undefined> {
-    let after: string | null | undefined;
-    do {
-      const page: ResponseByOperation["sessions"] = await this.#failover.request("sessions", { after });
-      yield* page.sessions;
-      after = page.next;
-    } while (after !== null);
+    for await (const page of pages(this.#failover, "sessions", {})) yield* page.sessions;
   }
 
   /**

@@ -37,11 +37,10 @@ export function suspendAwareClock(monotonic: () => number, wall: () => number): 
   let sleptMs = 0;
   let aheadMs = wall() - monotonic();
   return () => {
-    // Read the monotonic clock before and after the wall clock, so a stall here is not mistaken for a
-    // suspend.
     const beforeMs = monotonic();
     const wallMs = wall();
-    const nowMs = monotonic();
+    // A stall between the two readings looks like a suspend, so read the monotonic clock again.
+    const nowMs = wallMs - beforeMs > aheadMs + AHEAD_MS_MAX ? monotonic() : beforeMs;
     const jumpMs = Math.max(0, wallMs - nowMs - aheadMs - AHEAD_MS_MAX);
     sleptMs += jumpMs;
     // Lower the offset immediately, but raise it only by the jump just counted, so no time is counted twice.

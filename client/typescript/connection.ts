@@ -18,7 +18,7 @@ import { assert } from "./assert.ts";
 import type { Clock } from "./clock.ts";
 import { ConnectionError, errorFrom, rejection, sentence } from "./errors.ts";
 import { addPrefix } from "./prefix.ts";
-import { checkRequest, decodeServerMessage, encodeRequest, isResponseTo } from "../protocol/codec.ts";
+import { checkRequest, decodeServerMessage, isResponseTo } from "../protocol/codec.ts";
 import type { ErrorCode } from "../protocol/codes.ts";
 import { DURATION_FIELDS } from "../protocol/duration.ts";
 import { MISSED_BEATS_MAX } from "../protocol/limits.ts";
@@ -279,13 +279,15 @@ export class Requests {
     const id = ++this.#lastId;
     const call = op === "acquire" || op === "release" ? undefined : new Error();
     if (this.#end !== undefined) return { id, response: Promise.reject(errorFrom(this.#end, call)) };
-    let request = checkRequest(inWholeMs({ id, op, ...fields }));
+    const request = inWholeMs({ id, op, ...fields });
+    let checked = checkRequest(request);
     // Validate both forms: the prefix would hide an empty name, and can make a name too long.
-    if (this.#prefix !== "" && !("fault" in request)) {
-      request = checkRequest(addPrefix(this.#prefix, request));
+    if (this.#prefix !== "" && !("fault" in checked)) {
+      checked = checkRequest(addPrefix(this.#prefix, request));
     }
-    if ("fault" in request) return { id, response: Promise.reject(rejection(request)) };
-    const frame = encodeRequest(request);
+    if ("fault" in checked) return { id, response: Promise.reject(rejection(checked)) };
+    // Validation has normalized `request`, which is much faster to encode than `checked` with all its fields.
+    const frame = JSON.stringify(request);
     const releaseHold = BACKGROUND_OPERATIONS.has(op) ? undefined : this.#clock.hold?.();
     const response = new Promise<T>((resolve, reject) => {
       this.#pending.set(id, {

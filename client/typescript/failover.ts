@@ -33,7 +33,7 @@ import { type ErrorCode, isErrorCode } from "../protocol/codes.ts";
 import type { HelloResponse, Operation, ResponseByOperation } from "../protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
 import type { OpenTransport } from "./transport/transport.ts";
-import { StatusEmitter, type WatchListener } from "./watch.ts";
+import { type ConnectedEvent, StatusEmitter, type WatchListener } from "./watch.ts";
 
 /** Minimum remaining time that justifies another round of connection attempts. */
 const ROUND_MS_MIN = 100;
@@ -210,19 +210,14 @@ export class Failover implements SessionEvents {
     return this.#options.helloFields.graceMs;
   }
 
-  get connectTimeoutMs(): number {
-    return this.#options.connectTimeoutMs;
-  }
-
   /** Returns a second client for the same servers with another grace period. It closes with this one. */
   fork(graceMs: number): Failover {
     const helloFields = { ...this.#options.helloFields, graceMs };
     const onClosed = () => void this.#forks.delete(fork);
     const fork = new Failover({ ...this.#options, helloFields, onClosed }, this);
     const state = this.#state;
-    fork.#next = state.name === "connected"
-      ? this.#options.servers.indexOf(state.current.address)
-      : this.#next;
+    const { servers } = this.#options;
+    fork.#next = state.name === "connected" ? servers.indexOf(state.current.address) : this.#next;
     this.#forks.add(fork);
     if (state.name === "closed") void this.closed.then((reason) => fork.#shutDown(state.error, reason));
     return fork;
@@ -407,10 +402,8 @@ export class Failover implements SessionEvents {
 
   /** Enters SEARCHING. Aborting `signal` or the returned controller stops the search. */
   #startSearch(signal: AbortSignal): AbortController {
-    assert(
-      this.#state.name === "idle" || this.#state.name === "connected",
-      "one search at a time, until closed",
-    );
+    const { name } = this.#state;
+    assert(name === "idle" || name === "connected", "a search starts from IDLE or CONNECTED");
     this.#state = { name: "searching", search: childController(signal) };
     return this.#state.search;
   }
@@ -621,10 +614,8 @@ export class Failover implements SessionEvents {
       })
     );
     // After a pause of this process, this timer can be the first to fire, and its reason is then thrown.
-    const cancel = this.clock.after(
-      headStartMs + BACKGROUND_ATTEMPT_MS,
-      () => controller.abort(isSilent ? undefined : timedOut()),
-    );
+    const abandon = () => controller.abort(isSilent ? undefined : timedOut());
+    const cancel = this.clock.after(headStartMs + BACKGROUND_ATTEMPT_MS, abandon);
     const attempt = (async () => {
       try {
         const open = await this.#options.dial(address, signal);
@@ -661,11 +652,8 @@ export class Failover implements SessionEvents {
     // The old session may still be open if its server is draining.
     if (idBefore !== undefined) before.unwatch(idBefore);
     try {
-      const id = await session.watch(
-        prefix,
-        listener,
-        () => listener.onPush({ push: "resync", watch: 0, seq: 0 }),
-      );
+      const resync = () => listener.onPush({ push: "resync", watch: 0, seq: 0 });
+      const id = await session.watch(prefix, listener, resync);
       if (watch.session !== session) return;
       watch.id = id;
       if (!this.#watches.has(watch)) session.unwatch(id);
@@ -731,9 +719,8 @@ export class Failover implements SessionEvents {
 
   /** Creates the "no session" error. Call it on the request path so the stack trace includes the caller. */
   #unreachable(ms: number): LockError {
-    if (this.#state.name === "closed") {
-      return new ConnectionError(this.#state.error.message, this.#state.error);
-    }
+    const state = this.#state;
+    if (state.name === "closed") return new ConnectionError(state.error.message, state.error);
     const { code = "UNREACHABLE", message } = this.#failure ?? {};
     const why = message === undefined ? "" : ` ${message}`;
     const text = `No server was available within ${Math.round(ms)} ms.${why}`;
@@ -813,9 +800,7 @@ function forCaller(error: ConnectionError): LockError {
 }
 
 /** Returns the fields that identify a session in status events. */
-function statusFields(
-  { address, session }: LiveSession,
-): { readonly server: string; readonly session: string } {
+function statusFields({ address, session }: LiveSession): Pick<ConnectedEvent, "server" | "session"> {
   return { server: formatAddress(address), session: session.hello.session };
 }
 

@@ -32,9 +32,7 @@ export interface JobCall {
 }
 
 /** The part of a client that {@link acquireInPeriod} needs. */
-export interface JobClient {
-  request: Failover["request"];
-}
+export type JobClient = Pick<Failover, "request">;
 
 /**
  * Calls `acquire` with the time to wait for the job's lock. Unless the caller has set a limit or forces the

@@ -161,12 +161,12 @@ const CLOSED = new WeakMap<ElectionClient, AbortSignal>();
  * Exposes `client.closed` as a signal. Promise callbacks cannot be removed, so they would leak per campaign.
  */
 function closedSignal(client: ElectionClient): AbortSignal {
-  if (!CLOSED.has(client)) {
-    const controller = new AbortController();
-    CLOSED.set(client, controller.signal);
-    void client.closed.then((error) => controller.abort(error));
-  }
-  return CLOSED.get(client)!;
+  const known = CLOSED.get(client);
+  if (known) return known;
+  const controller = new AbortController();
+  CLOSED.set(client, controller.signal);
+  void client.closed.then((error) => controller.abort(error));
+  return controller.signal;
 }
 
 /** Waits for the lock, retrying through outages. Resolves to undefined if `signal` aborts. */

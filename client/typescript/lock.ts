@@ -344,9 +344,11 @@ const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 const STORE_RETRY_MS = 30_000;
 const STORE_RETRY_INTERVAL_MS = 500;
 
+type GrantTimes = Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">;
+
 type State =
   | { readonly name: "held" }
-  /** While the release is in flight, a loss for one of `lossReasons` means that the lock was lost before it. */
+  /** While the release is in flight, one of `lossReasons` can show that the lock was lost first. */
   | { readonly name: "released"; lossReasons: readonly LossReason[] }
   /** If the lock has expired only on the client's clock, the server may still consider it held. */
   | { readonly name: "lost"; readonly error: LockLostError; isExpiredLocally: boolean };
@@ -379,12 +381,7 @@ class SessionLock implements Lock {
   /** Cancels the delayed release scheduled by {@link lapse}. */
   #stopRelease = () => {};
 
-  constructor(
-    grant: GrantResponse,
-    locks: Locks,
-    options: InMs<AcquireOptions>,
-    times: Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">,
-  ) {
+  constructor(grant: GrantResponse, locks: Locks, options: InMs<AcquireOptions>, times: GrantTimes) {
     this.name = grant.name;
     for (const { name, token, slot, value } of grant.all ?? [grant]) {
       if (!this.tokens.has(name)) this.tokens.set(name, token);
@@ -403,9 +400,7 @@ class SessionLock implements Lock {
     if ((options.ttl ?? options.maxHold) !== undefined) this.#timer = this.#newTimer(times);
   }
 
-  #newTimer(
-    { sinceMs, requestedMs = sinceMs }: Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">,
-  ): ExpiryTimer {
+  #newTimer({ sinceMs, requestedMs = sinceMs }: GrantTimes): ExpiryTimer {
     return new ExpiryTimer({
       clock: this.#session.clock,
       sinceMs,
@@ -548,10 +543,8 @@ class SessionLock implements Lock {
       } catch (error) {
         const isTransient = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
         if (!isTransient || clock.now() >= untilMs) throw error;
-        await keepingAlive(
-          clock,
-          new Promise<void>((resolve) => clock.after(STORE_RETRY_INTERVAL_MS, resolve)),
-        );
+        const interval = new Promise<void>((resolve) => clock.after(STORE_RETRY_INTERVAL_MS, resolve));
+        await keepingAlive(clock, interval);
         if (!this.held) throw error;
       }
     }
@@ -717,10 +710,8 @@ class SessionLock implements Lock {
   }
 
   #end(state: Exclude<State, { name: "held" }>): void {
-    assert(
-      this.#state.name !== "lost" && this.#state.name !== state.name,
-      "a lock ends once, and stays lost",
-    );
+    const { name } = this.#state;
+    assert(name === "held" || (name === "released" && state.name === "lost"), "a lock never moves back");
     this.#state = state;
     this.#timer?.stop();
     this.delegateRenewal();
@@ -1046,7 +1037,8 @@ export function checkedOptions<T>(options: T, known?: readonly (keyof T & string
 export function rejectGenerators<A, T>(body: (held: A) => T): (held: A) => T {
   return (held) => {
     const result = body(held);
-    if (!/ (Async)?Generator]$/.test(Object.prototype.toString.call(result))) return result;
+    const tag = Object(result)[Symbol.toStringTag];
+    if (tag !== "Generator" && tag !== "AsyncGenerator") return result;
     throw new TypeError(
       "Cannot run a generator under a lock: it would run after the release. Pass a function.",
     );

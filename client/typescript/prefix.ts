@@ -5,18 +5,14 @@
  * @module
  */
 import { type Fields, isFields } from "../protocol/codec.ts";
-import type { CheckedRequest } from "../protocol/messages.ts";
 
-/** Returns a copy of a request with `prefix` prepended to each lock name, name prefix and cursor. */
-export function addPrefix(prefix: string, request: CheckedRequest): Fields {
-  const fields: Record<string, unknown> = { ...request };
-  if ("names" in request) fields.names = request.names.map((name) => prefix + name);
-  else if ("name" in request && request.name !== undefined) fields.name = prefix + request.name;
-  if ("prefix" in request) fields.prefix = prefix + request.prefix;
-  if ("prefix" in request && "after" in request && request.after !== undefined) {
-    fields.after = prefix + request.after;
+/** Prepends `prefix` to each lock name, name prefix and cursor of a valid request, in place. */
+export function addPrefix(prefix: string, request: Record<string, unknown>): Fields {
+  if (Array.isArray(request.names)) request.names = request.names.map((name) => prefix + name);
+  for (const field of request.prefix === undefined ? ["name"] : ["prefix", "after"]) {
+    if (request[field] !== undefined) request[field] = prefix + request[field];
   }
-  return fields;
+  return request;
 }
 
 /** The objects in which `name` and `path` are not lock names. */

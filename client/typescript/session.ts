@@ -2,11 +2,12 @@
  * The client side of a session, which can span several consecutive connections.
  *
  * ```text
- * OPENING  → OPEN      [#onHello]      the server accepted the hello; if not, `open` discards the session
- * OPEN     → DETACHED  [onBroken]      the connection dropped, and there is a grace period
- * DETACHED → OPEN      [#onHello]      the session was resumed on a new connection
- * any other → ENDED    [terminate]     the server ended the session, or resuming is impossible
- * OPEN, DETACHED → ENDED [#endLocally] the session timer expired, or the application closed the client
+ * OPENING   → OPEN      [#onHello]     the server accepted the hello; if not, `open` discards the session
+ * OPEN      → DETACHED  [onBroken]     the connection dropped, and there is a grace period
+ * DETACHED  → OPEN      [#onHello]     the session was resumed on a new connection
+ * OPEN      → ENDED     [onBroken]     the connection dropped, and the session cannot be resumed
+ * any other → ENDED     [terminate]    the server ended the session, or broke the protocol
+ * any other → ENDED     [#endLocally]  the session timer expired, or the application closed the client
  * ```
  *
  * Pings restart two timers. The _session timer_ runs for the grace period, or for three heartbeats if there
@@ -75,7 +76,7 @@ type State =
    * to a resume. `wasSilent` means that a heartbeat timeout ended the previous connection.
    */
   | { readonly name: "detached"; connection: Connection | undefined; readonly wasSilent: boolean }
-  /** All locks are lost, and requests are rejected. After a local expiry, `connection` remains for the `bye`. */
+  /** Locks are lost and requests are rejected. After a local expiry, `connection` stays for the `bye`. */
   | { readonly name: "ended"; connection: Connection | undefined; readonly error: ConnectionError };
 
 /** A session with its requests, locks and watches. */
@@ -377,10 +378,7 @@ export class Session implements ConnectionListener, LockSession {
   /** Handles a successful hello response and makes `connection` the active connection. */
   #onHello(connection: Connection, hello: HelloResponse, sentMs: number): void {
     const previous = this.#state;
-    assert(
-      previous.name === "opening" || previous.name === "detached",
-      "a hello opens or resumes the session",
-    );
+    assert(previous.name === "opening" || previous.name === "detached", "OPEN follows OPENING or DETACHED");
     assert(previous.connection === connection, "only the newest hello is pending");
     this.#state = { name: "open", connection };
     this.refusal = undefined;

@@ -9,7 +9,6 @@ import {
   decodeRequest,
   decodeServerMessage,
   encodeMessage,
-  encodeRequest,
   isResponseTo,
 } from "../../client/protocol/codec.ts";
 import type { Operation, Request, ServerMessage, ServerResponse } from "../../client/protocol/messages.ts";
@@ -253,7 +252,7 @@ const request: fc.Arbitrary<Request> = fc.oneof(
   }, { requiredKeys: ["id", "op"] }),
 );
 
-Deno.test("decodeRequest decodes every valid request and round-trips with encodeRequest", () => {
+Deno.test("decodeRequest decodes every valid request and accepts its own result", () => {
   fc.assert(fc.property(request, (written) => {
     const expected: Record<string, unknown> = { ...written };
     if (written.op === "acquire" || written.op === "convert") {
@@ -272,7 +271,7 @@ Deno.test("decodeRequest decodes every valid request and round-trips with encode
     const read = decodeRequest(JSON.stringify(written));
     ok(!("fault" in read), JSON.stringify(read));
     deepEqual(withoutUndefined(read), withoutUndefined(expected));
-    deepEqual(decodeRequest(encodeRequest(read)), read);
+    deepEqual(decodeRequest(JSON.stringify(read)), read);
   }));
 });
 

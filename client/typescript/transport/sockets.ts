@@ -5,7 +5,7 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { connect, isIP, type Socket } from "node:net";
+import { connect, isIP, type Socket, type TcpNetConnectOpts } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
 import { LineFrames } from "../../protocol/frames.ts";
@@ -18,6 +18,7 @@ const CLOSE_MS_MAX = 1_000;
 const KEEP_ALIVE_MS = 15_000;
 /** Maximum response size. Large enough for a list of 1,000 names, while still bounding memory use. */
 const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
+const READ_BYTES = 64 * 2 ** 10;
 /** A batch of this many frames is written early, so that the server can work while the client continues. */
 const BATCH_FRAMES_MAX = 32;
 /**
@@ -51,7 +52,7 @@ export function socketOpener(
   const address = { host, port: Number(port), ...SOCKET_OPTIONS };
   const applyUnref = (socket: Socket) => unref ? socket.unref() : socket;
   if (protocol === "distrilock:") {
-    return (events) => open(applyUnref(connect(address)), "connect", events, signal);
+    return (events) => open(applyUnref(connectPlain(address)), "connect", events, signal);
   }
   // Unlike Node, Deno accepts neither a Buffer nor a byte order mark. Also reject an empty string, which Node
   // treats as "trust all public CAs".
@@ -78,6 +79,15 @@ export function socketOpener(
   // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED=0 would switch the check off.
   const tlsOptions = { ...address, ...name, ...(ca === undefined ? {} : { ca }), rejectUnauthorized: true };
   return (events) => open(applyUnref(connectTls(tlsOptions)), "secureConnect", events, signal);
+}
+
+/** On Node, reads into a reused buffer, which saves an allocation and the stream layer on every read. */
+function connectPlain(address: TcpNetConnectOpts): Socket {
+  if ("Deno" in globalThis || "Bun" in globalThis) return connect(address);
+  const buffer = new Uint8Array(READ_BYTES);
+  const callback = (length: number) => socket.emit("data", buffer.subarray(0, length));
+  const socket: Socket = connect({ ...address, onread: { buffer, callback } });
+  return socket;
 }
 
 /** Waits for a socket to connect and wraps it in a transport. See {@link OpenTransport}. */
@@ -136,13 +146,17 @@ export class TcpTransport implements Transport {
   readonly #socket: Duplex;
   readonly #frames = new LineFrames(RESPONSE_BYTES_MAX);
   #batch: string[] = [];
+  /** A read with a single response wakes a single task, whose request need not wait for others. */
+  #batchMicrotasks = BATCH_MICROTASKS;
   #closing: ReturnType<typeof setTimeout> | undefined;
 
   constructor(socket: Duplex, events: TransportEvents) {
     this.#socket = socket;
     let cause: Error | undefined;
     socket.on("data", (bytes: Uint8Array) => {
-      for (const line of this.#frames.push(bytes)) events.onMessage(line);
+      const lines = this.#frames.push(bytes);
+      this.#batchMicrotasks = lines.length === 1 ? 1 : BATCH_MICROTASKS;
+      for (const line of lines) events.onMessage(line);
       if (this.#frames.fault !== undefined) socket.destroy(new Error(this.#frames.fault.message));
     });
     socket.on("error", (error) => cause = error);
@@ -161,7 +175,7 @@ export class TcpTransport implements Transport {
   }
 
   async #flushSoon(): Promise<void> {
-    for (let round = 0; round < BATCH_MICROTASKS; round++) await undefined;
+    for (let round = 0; round < this.#batchMicrotasks; round++) await undefined;
     this.flush();
   }
 

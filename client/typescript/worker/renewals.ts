@@ -6,7 +6,7 @@
  */
 import type { Dial, DialOptions } from "../address.ts";
 import type { Clock } from "../clock.ts";
-import { decodeServerMessage, encodeRequest } from "../../protocol/codec.ts";
+import { decodeServerMessage } from "../../protocol/codec.ts";
 import type { PingResponse, ResponseByOperation } from "../../protocol/messages.ts";
 import type { RenewalId, Transport } from "../transport/transport.ts";
 import type { ConnectionId, PlainError, Port, WorkerCommand, WorkerReport } from "./messages.ts";
@@ -244,7 +244,7 @@ export class Renewals {
         this.unacknowledgedLosses++;
       }
       if (message.push !== "ping") return false;
-      this.#send({ id: ++this.#lastId, op: "ping" });
+      this.#options.send(JSON.stringify({ id: ++this.#lastId, op: "ping" }));
       return true;
     }
     if (message.id === null) return false;
@@ -257,8 +257,8 @@ export class Renewals {
     const sent = this.#sent.get(message.id);
     this.#sent.delete(message.id);
     const renewal = sent && this.#renewals.get(sent.target);
-    if (renewal === undefined) return true;
-    const { target, sentMs } = sent!;
+    if (sent === undefined || renewal === undefined) return true;
+    const { target, sentMs } = sent;
     const isOverdue = renewal.state === "overdue";
     renewal.state = "idle";
     if (isOverdue) this.#renew(target, renewal);
@@ -285,12 +285,8 @@ export class Renewals {
     this.#arm(target, renewal);
     const id = ++this.#lastId;
     this.#sent.set(id, { target, sentMs: this.#options.clock.now() });
-    if (typeof target !== "number") return this.#send({ id, op: "ping" });
+    if (typeof target !== "number") return this.#options.send(JSON.stringify({ id, op: "ping" }));
     renewal.state = "pending";
-    this.#send({ id, op: "renew", lock: target });
-  }
-
-  #send(request: Parameters<typeof encodeRequest>[0]): void {
-    this.#options.send(encodeRequest(request));
+    this.#options.send(JSON.stringify({ id, op: "renew", lock: target }));
   }
 }
