@@ -7,5 +7,5 @@
 
 /** Throws when `condition` does not hold. The message says what should have been true. */
 export function assert(condition: unknown, message: string): asserts condition {
-  if (!condition) throw new Error(`Internal error in the distrilock client. Expected: ${message}.`);
+  if (!condition) throw new Error(`Internal client error: expected that ${message}.`);
 }

@@ -101,7 +101,7 @@ export class Connection implements TransportEvents {
   /** Sends a frame; returns false when the connection has ended. */
   send(frame: string): boolean {
     if (this.#isClosed) return false;
-    assert(this.#transport, "nothing is sent while the connection is opening");
+    assert(this.#transport, "the connection is open");
     this.#transport.send(frame);
     return true;
   }
@@ -421,7 +421,7 @@ export class Requests {
    * - A cancelled acquire is rejected unless it is `held`.
    */
   resend(waiting: ReadonlySet<number>, held: ReadonlySet<number>): void {
-    assert(this.#end === undefined, "an ended session is not resumed");
+    assert(this.#end === undefined, "the session has not ended");
     this.#renewals.clear();
     this.#others.clear();
     this.#sentCount = this.#readCount;
@@ -456,7 +456,7 @@ export class Requests {
     this.#pending.delete(id);
     if (!response.ok) pending.reject(errorFrom(response.error, pending.call));
     this.#readCount = Math.max(this.#readCount, pending.position ?? 0);
-    assert(this.#readCount <= this.#sentCount, "the server reads only what was sent");
+    assert(this.#readCount <= this.#sentCount, "the request was sent");
     this.#sendQueued();
     return true;
   }

@@ -403,7 +403,7 @@ export class Failover implements SessionEvents {
   /** Enters SEARCHING. Aborting `signal` or the returned controller stops the search. */
   #startSearch(signal: AbortSignal): AbortController {
     const { name } = this.#state;
-    assert(name === "idle" || name === "connected", "a search starts from IDLE or CONNECTED");
+    assert(name === "idle" || name === "connected", "the client is idle or connected");
     this.#state = { name: "searching", search: childController(signal) };
     return this.#state.search;
   }
@@ -417,7 +417,7 @@ export class Failover implements SessionEvents {
    * down can still exit. Even a permanent error fails only the waiting requests.
    */
   async #connectOnDemand(): Promise<void> {
-    assert(this.#last === undefined, "an idle client has never had a session");
+    assert(this.#last === undefined, "an idle client has no session");
     const search = this.#startSearch(this.#closing.signal);
     try {
       await this.#search(search, Infinity, () => this.#waiters.size > 0);
@@ -504,7 +504,7 @@ export class Failover implements SessionEvents {
       signal.throwIfAborted();
       throw new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });
     }
-    assert(this.#isSearching(search), "only the current search opens a session");
+    assert(this.#isSearching(search), "the search is current");
     search.abort(FOUND);
     const entry = { session, address, sinceMs: this.clock.now() };
     this.#entries.set(session, entry);

@@ -598,7 +598,7 @@ class SessionLock implements Lock {
    * up the same.
    */
   resumed(now: Pick<Lock, "mode" | "token">): void {
-    assert(this.#state.name === "held", "only a held lock is reconciled");
+    assert(this.#state.name === "held", "the lock is held");
     // A conversion may have succeeded without its response arriving, and the resent request may be rejected.
     if (now.mode === this.mode || this.#session.requests.isConverting(this.id)) this.#converted(now);
     // The daemon acknowledged a conversion that never reached its store, so repeat the conversion.
@@ -665,7 +665,7 @@ class SessionLock implements Lock {
 
   /** Records that a cancel released the lock. */
   markCancelled(): void {
-    assert(this.#earlyYields, "a cancel releases only a lock that the caller has not received");
+    assert(this.#earlyYields, "the lock was not handed over");
     if (this.#state.name !== "held") return this.#endedOnServer();
     this.#end({ name: "released", lossReasons: [] });
     this.#released = Promise.resolve();
@@ -699,7 +699,7 @@ class SessionLock implements Lock {
    * caller has not received yet.
    */
   handOver(): this {
-    assert(this.#earlyYields, "a lock is handed over once");
+    assert(this.#earlyYields, "the lock was not handed over");
     for (const by of this.#earlyYields) this.#session.clock.after(0, () => this.yieldTo(by));
     this.#earlyYields = undefined;
     return this;
@@ -711,7 +711,7 @@ class SessionLock implements Lock {
 
   #end(state: Exclude<State, { name: "held" }>): void {
     const { name } = this.#state;
-    assert(name === "held" || (name === "released" && state.name === "lost"), "a lock never moves back");
+    assert(name === "held" || (name === "released" && state.name === "lost"), "the lock is held or released");
     this.#state = state;
     this.#timer?.stop();
     this.delegateRenewal();

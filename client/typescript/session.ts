@@ -136,7 +136,7 @@ export class Session implements ConnectionListener, LockSession {
    * @throws `signal.reason` if `signal` aborts.
    */
   async resume(openTransport: OpenTransport, signal: AbortSignal): Promise<void> {
-    assert(this.#identity, "only a session with a secret is resumed");
+    assert(this.#identity, "the session has a secret");
     await this.#handshake(openTransport, { resume: this.#identity }, signal);
   }
 
@@ -295,7 +295,7 @@ export class Session implements ConnectionListener, LockSession {
     if (connection !== this.#state.connection) return;
     if (this.#options.prefix) removePrefix(this.#options.prefix, message);
     if ("push" in message) return this.#onPush(message);
-    assert(message.id !== null, "the connection handles errors without a request id");
+    assert(message.id !== null, "a response has an id");
     // The server may reject a watch that was resent after a resume.
     if (!message.ok) this.#watches.get(message.id)?.listener.end(rejection(message.error));
     if (this.requests.onResponse(message.id, message)) {
@@ -378,8 +378,8 @@ export class Session implements ConnectionListener, LockSession {
   /** Handles a successful hello response and makes `connection` the active connection. */
   #onHello(connection: Connection, hello: HelloResponse, sentMs: number): void {
     const previous = this.#state;
-    assert(previous.name === "opening" || previous.name === "detached", "OPEN follows OPENING or DETACHED");
-    assert(previous.connection === connection, "only the newest hello is pending");
+    assert(previous.name === "opening" || previous.name === "detached", "the session is opening or detached");
+    assert(previous.connection === connection, "the hello is the latest");
     this.#state = { name: "open", connection };
     this.refusal = undefined;
     this.#hello = hello;
