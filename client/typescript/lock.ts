@@ -14,6 +14,7 @@
  * @module
  */
 import { checkWhenRead, onAbort } from "./abort.ts";
+import { assert } from "./assert.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import type { Requests, SentRequest } from "./connection.ts";
 import {
@@ -343,6 +344,15 @@ const INSPECT = Symbol.for("nodejs.util.inspect.custom");
 const STORE_RETRY_MS = 30_000;
 const STORE_RETRY_INTERVAL_MS = 500;
 
+type GrantTimes = Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">;
+
+type State =
+  | { readonly name: "held" }
+  /** While the release is in flight, one of `lossReasons` can show that the lock was lost first. */
+  | { readonly name: "released"; lossReasons: readonly LossReason[] }
+  /** If the lock has expired only on the client's clock, the server may still consider it held. */
+  | { readonly name: "lost"; readonly error: LockLostError; isExpiredLocally: boolean };
+
 /** A {@link Lock}, with the methods that only its session may call. */
 class SessionLock implements Lock {
   readonly name: string;
@@ -353,8 +363,6 @@ class SessionLock implements Lock {
   readonly values: Map<string, ValueBlock> = new Map();
   readonly guarantee: Guarantee;
   readonly id: number;
-  /** While a release is in flight: the loss reasons that would mean the lock was lost before the release. */
-  readonly lossesBeforeRelease: Set<LossReason> = new Set();
   // Mutable state uses private fields so that the lock still works after `Object.freeze`.
   #mode: Mode;
   #expires: number | undefined;
@@ -365,22 +373,15 @@ class SessionLock implements Lock {
   #timer: ExpiryTimer | undefined;
   /** Created when {@link signal} is first read, because signals are expensive. */
   #controller: AbortController | undefined;
-  #loss: LockLostError | undefined;
-  #held = true;
-  /** True if the lock expired on the client's clock, in which case the server may still consider it held. */
-  #isExpiredLocally = false;
+  #state: State = { name: "held" };
+  /** The result of the pending or completed release. */
   #released: Promise<void> | undefined;
   /** Yield notices that arrived before the caller received the lock. Undefined after `handOver`. */
   #earlyYields: Party[] | undefined = [];
   /** Cancels the delayed release scheduled by {@link lapse}. */
   #stopRelease = () => {};
 
-  constructor(
-    grant: GrantResponse,
-    locks: Locks,
-    options: InMs<AcquireOptions>,
-    times: Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">,
-  ) {
+  constructor(grant: GrantResponse, locks: Locks, options: InMs<AcquireOptions>, times: GrantTimes) {
     this.name = grant.name;
     for (const { name, token, slot, value } of grant.all ?? [grant]) {
       if (!this.tokens.has(name)) this.tokens.set(name, token);
@@ -399,9 +400,7 @@ class SessionLock implements Lock {
     if ((options.ttl ?? options.maxHold) !== undefined) this.#timer = this.#newTimer(times);
   }
 
-  #newTimer(
-    { sinceMs, requestedMs = sinceMs }: Pick<ExpiryTimerOptions, "sinceMs" | "requestedMs">,
-  ): ExpiryTimer {
+  #newTimer({ sinceMs, requestedMs = sinceMs }: GrantTimes): ExpiryTimer {
     return new ExpiryTimer({
       clock: this.#session.clock,
       sinceMs,
@@ -443,9 +442,13 @@ class SessionLock implements Lock {
   }
 
   get held(): boolean {
-    if (this.#held) this.#timer?.remainingMs();
-    if (this.#held && this.#sessionMs() === 0) this.lapse();
-    return this.#held;
+    if (this.#state.name === "held") this.#timer?.remainingMs();
+    if (this.#state.name === "held" && this.#sessionMs() === 0) this.lapse();
+    return this.#state.name === "held";
+  }
+
+  get #loss(): LockLostError | undefined {
+    return this.#state.name === "lost" ? this.#state.error : undefined;
   }
 
   get signal(): AbortSignal {
@@ -540,10 +543,8 @@ class SessionLock implements Lock {
       } catch (error) {
         const isTransient = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
         if (!isTransient || clock.now() >= untilMs) throw error;
-        await keepingAlive(
-          clock,
-          new Promise<void>((resolve) => clock.after(STORE_RETRY_INTERVAL_MS, resolve)),
-        );
+        const interval = new Promise<void>((resolve) => clock.after(STORE_RETRY_INTERVAL_MS, resolve));
+        await keepingAlive(clock, interval);
         if (!this.held) throw error;
       }
     }
@@ -552,8 +553,7 @@ class SessionLock implements Lock {
   release(): Promise<void> {
     const loss = this.held ? undefined : this.#loss;
     if (loss) withCallerStack(loss);
-    if (this.#released === undefined) this.#markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
-    return this.#released!;
+    return this.#released ?? this.#markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
   }
 
   toJSON(): ReturnType<Lock["toJSON"]> {
@@ -588,7 +588,7 @@ class SessionLock implements Lock {
   delegateRenewal(): void {
     if (this.#timer === undefined) return;
     const { renewer } = this.#session;
-    const lifeMs = this.#held ? this.#timer.renewedLifeMs : undefined;
+    const lifeMs = this.#state.name === "held" ? this.#timer.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
     else renewer?.keep(this.id, lifeMs);
   }
@@ -598,6 +598,7 @@ class SessionLock implements Lock {
    * up the same.
    */
   resumed(now: Pick<Lock, "mode" | "token">): void {
+    assert(this.#state.name === "held", "the lock is held");
     // A conversion may have succeeded without its response arriving, and the resent request may be rejected.
     if (now.mode === this.mode || this.#session.requests.isConverting(this.id)) this.#converted(now);
     // The daemon acknowledged a conversion that never reached its store, so repeat the conversion.
@@ -612,11 +613,17 @@ class SessionLock implements Lock {
   /** Marks the lock as lost and aborts its signal, unless the lock was released first. */
   lose(reason: LossReason, details: LossDetails = {}): void {
     this.#stopRelease();
-    this.#isExpiredLocally = false;
-    if (!this.#held && !this.lossesBeforeRelease.has(reason)) return;
-    this.#end();
-    this.#loss ??= new LockLostError(this, reason, details);
+    const state = this.#state;
+    if (state.name === "lost") return this.#endedOnServer();
+    if (state.name === "released" && !state.lossReasons.includes(reason)) return;
+    this.#end({ name: "lost", error: new LockLostError(this, reason, details), isExpiredLocally: false });
     this.#controller?.abort(this.#loss);
+  }
+
+  /** From now on, only `reasons` can turn a release that is in flight into a loss. */
+  limitLossReasons(reasons: readonly LossReason[]): void {
+    if (this.#state.name !== "released") return;
+    this.#state.lossReasons = this.#state.lossReasons.filter((reason) => reasons.includes(reason));
   }
 
   /**
@@ -624,19 +631,20 @@ class SessionLock implements Lock {
    * after giving the holder time to stop.
    */
   lapse(details: LossDetails = {}): void {
-    if (!this.#held) return;
+    if (this.#state.name !== "held") return;
     this.#expire("store", details);
     this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
   }
 
   /** Records that a release was sent. If the request fails, `release` can be called again. */
-  #markReleasing(response: Promise<unknown>): void {
+  #markReleasing(response: Promise<unknown>): Promise<void> {
     this.#stopRelease();
-    this.#end();
+    if (this.#state.name === "held") this.#end({ name: "released", lossReasons: [] });
     // The lock and any validity timer were unexpired at this point, so a later expiry is not a loss.
     const hasValidityTimer = this.#session.validMs() < Infinity;
-    this.lossesBeforeRelease.add("broken").add("session");
-    if (!hasValidityTimer) this.lossesBeforeRelease.add("store");
+    if (this.#state.name === "released") {
+      this.#state.lossReasons = hasValidityTimer ? ["broken", "session"] : ["broken", "session", "store"];
+    }
     const finish = (error: Error | undefined) => {
       if (error === undefined) return;
       // Avoid an unhandled rejection if the caller does not await the release. Adding this handler earlier
@@ -648,17 +656,18 @@ class SessionLock implements Lock {
       // The session has ended, which also releases the lock.
       if (isDisconnect(error)) return finish(this.#loss);
       this.#released = undefined;
-      this.lossesBeforeRelease.clear();
+      this.limitLossReasons([]);
       finish(error);
     });
     ON_RELEASE.get(this)?.();
+    return released;
   }
 
   /** Records that a cancel released the lock. */
   markCancelled(): void {
-    this.#isExpiredLocally = false;
-    if (!this.#held) return;
-    this.#end();
+    assert(this.#earlyYields, "the lock was not handed over");
+    if (this.#state.name !== "held") return this.#endedOnServer();
+    this.#end({ name: "released", lossReasons: [] });
     this.#released = Promise.resolve();
   }
 
@@ -669,20 +678,20 @@ class SessionLock implements Lock {
 
   /** Handles an `expiring` push from the server. */
   expiring(): void {
-    if (this.#held) this.#timer?.expiring();
+    if (this.#state.name === "held") this.#timer?.expiring();
   }
 
   /** Warns the holder that the lock, or its session, will end soon. */
   warn(): void {
     const { onExpiring } = this.#options;
-    if (this.#held && onExpiring) queueMicrotask(() => onExpiring(this));
+    if (this.#state.name === "held" && onExpiring) queueMicrotask(() => onExpiring(this));
   }
 
   /** Delivers a yield notice: `by` is waiting for this lock. */
   yieldTo(by: Party): void {
     const { onYield } = this.#options;
     if (this.#earlyYields !== undefined) this.#earlyYields.push(by);
-    else if (this.#held && onYield) queueMicrotask(() => onYield(this, by));
+    else if (this.#state.name === "held" && onYield) queueMicrotask(() => onYield(this, by));
   }
 
   /**
@@ -690,7 +699,8 @@ class SessionLock implements Lock {
    * caller has not received yet.
    */
   handOver(): this {
-    for (const by of this.#earlyYields!) this.#session.clock.after(0, () => this.yieldTo(by));
+    assert(this.#earlyYields, "the lock was not handed over");
+    for (const by of this.#earlyYields) this.#session.clock.after(0, () => this.yieldTo(by));
     this.#earlyYields = undefined;
     return this;
   }
@@ -699,16 +709,23 @@ class SessionLock implements Lock {
     return Math.min(this.#session.remainingMs(), this.#session.validMs());
   }
 
-  #end(): void {
-    this.#held = false;
+  #end(state: Exclude<State, { name: "held" }>): void {
+    const { name } = this.#state;
+    assert(name === "held" || (name === "released" && state.name === "lost"), "the lock is held or released");
+    this.#state = state;
     this.#timer?.stop();
     this.delegateRenewal();
+  }
+
+  /** Records that the server no longer holds the lock, so a lost lock needs no release. */
+  #endedOnServer(): void {
+    if (this.#state.name === "lost") this.#state.isExpiredLocally = false;
   }
 
   /** Marks the lock as lost because it expired on the client's clock. */
   #expire(reason: LossReason, details: LossDetails): void {
     this.lose(reason, details);
-    this.#isExpiredLocally = true;
+    if (this.#state.name === "lost") this.#state.isExpiredLocally = true;
   }
 
   /** Sends a request about the lock. */
@@ -742,7 +759,7 @@ class SessionLock implements Lock {
     if (timer.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
     try {
       await this.#request("renew", { ttl, atLeast }, ({ expires, expiresIn }) => {
-        if (!this.#held) return;
+        if (this.#state.name !== "held") return;
         this.#expires = expires;
         if (this.#options.renewEveryMs) this.#session.confirm(sentMs);
         timer.renewed(sentMs, pending, expiresIn);
@@ -756,8 +773,9 @@ class SessionLock implements Lock {
   }
 
   async #releaseLost(): Promise<void> {
+    assert(this.#state.name === "lost", "the lock is lost");
     // The server may still consider the lock held. Release it so that waiters need not wait for expiry.
-    if (this.#isExpiredLocally) {
+    if (this.#state.isExpiredLocally) {
       await this.#sendRelease().catch((error) => {
         if (!(error instanceof LockError)) throw error;
       });
@@ -768,7 +786,7 @@ class SessionLock implements Lock {
   async #sendRelease(): Promise<void> {
     // Runs synchronously on the response, so that a disconnect right afterwards is not reported as a loss.
     const end = () => {
-      this.#isExpiredLocally = false;
+      this.#endedOnServer();
       this.#locks.forget(this.id);
     };
     try {
@@ -1019,7 +1037,8 @@ export function checkedOptions<T>(options: T, known?: readonly (keyof T & string
 export function rejectGenerators<A, T>(body: (held: A) => T): (held: A) => T {
   return (held) => {
     const result = body(held);
-    if (!/ (Async)?Generator]$/.test(Object.prototype.toString.call(result))) return result;
+    const tag = Object(result)[Symbol.toStringTag];
+    if (tag !== "Generator" && tag !== "AsyncGenerator") return result;
     throw new TypeError(
       "Cannot run a generator under a lock: it would run after the release. Pass a function.",
     );
