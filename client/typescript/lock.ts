@@ -4,7 +4,7 @@
  * ```text
  * HELD → RELEASED [#markReleasing]         a release request was sent
  * HELD → RELEASED [markCancelled]          a cancel released the lock before the caller received it
- * HELD → LOST     [lose, #expire, lapse]   the lock, its session or its validity ended; the signal aborts
+ * HELD → LOST     [lose, lapse]            the lock, its session or its validity ended; the signal aborts
  * RELEASED → LOST [lose]                   the server ended the lock before it received the release
  * ```
  *
@@ -412,7 +412,7 @@ class SessionLock implements Lock {
       renew: () => this.#renew(),
       warn: () => this.warn(),
       confirmedMs: () => this.#session.renewer?.confirmedMs(this.id) ?? -Infinity,
-      lose: (reason, details) => this.#expire(reason, details),
+      lose: (reason, details) => this.lose(reason, details, { isExpiredLocally: true }),
     });
   }
 
@@ -611,12 +611,12 @@ class SessionLock implements Lock {
   }
 
   /** Marks the lock as lost and aborts its signal, unless the lock was released first. */
-  lose(reason: LossReason, details: LossDetails = {}): void {
+  lose(reason: LossReason, details: LossDetails = {}, { isExpiredLocally = false } = {}): void {
     this.#stopRelease();
     const state = this.#state;
-    if (state.name === "lost") return this.#endedOnServer();
+    if (state.name === "lost") return isExpiredLocally ? undefined : this.#endedOnServer();
     if (state.name === "released" && !state.lossReasons.includes(reason)) return;
-    this.#end({ name: "lost", error: new LockLostError(this, reason, details), isExpiredLocally: false });
+    this.#end({ name: "lost", error: new LockLostError(this, reason, details), isExpiredLocally });
     this.#controller?.abort(this.#loss);
   }
 
@@ -632,7 +632,8 @@ class SessionLock implements Lock {
    */
   lapse(details: LossDetails = {}): void {
     if (this.#state.name !== "held") return;
-    this.#expire("store", details);
+    this.lose("store", details, { isExpiredLocally: true });
+    if (this.#released) return;
     this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
   }
 
@@ -720,12 +721,6 @@ class SessionLock implements Lock {
   /** Records that the server no longer holds the lock, so a lost lock needs no release. */
   #endedOnServer(): void {
     if (this.#state.name === "lost") this.#state.isExpiredLocally = false;
-  }
-
-  /** Marks the lock as lost because it expired on the client's clock. */
-  #expire(reason: LossReason, details: LossDetails): void {
-    this.lose(reason, details);
-    if (this.#state.name === "lost") this.#state.isExpiredLocally = true;
   }
 
   /** Sends a request about the lock. */

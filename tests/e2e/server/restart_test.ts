@@ -75,6 +75,7 @@ for (const [title, count] of [["one daemon", 1], ["two daemons of a directory", 
         await eventually("locks are granted again", () => history.holds.length > before + CLIENTS);
         const daemon = daemons[restarts % count]!;
         daemon.kill(restarts % 3 === 2 ? "SIGTERM" : "SIGKILL");
+        await daemon.status;
         await daemon.restart();
       }
       isOver = true;
@@ -100,6 +101,7 @@ Deno.test("[smoke:restart] [I-18] a job under distrilock lock keeps its fencing 
   await eventually("the second command is queued", async () => (await holderOf()).waitingCount === 1);
   for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
     daemon.kill(signal);
+    await daemon.status;
     await daemon.restart();
     const report = await eventually("the holder and the waiter have resumed", async () => {
       const report = await holderOf();
@@ -130,6 +132,7 @@ Deno.test("[I-18] an HTTP lock can be renewed and released after a restart with 
   const { json: { lock, key, token } } = await request("POST", "", undefined, { name: "a", ttl: 60_000 });
   for (const signal of ["SIGKILL", "SIGTERM"] as const) {
     daemon.kill(signal);
+    await daemon.status;
     await daemon.restart([]);
     const { status, json } = await request("POST", "", undefined, { name: "a", wait: 0 });
     deepEqual([status, json.code], [423, "BUSY"]);
@@ -167,6 +170,7 @@ Deno.test("[P-30] [H-10] an HTTP session does not reuse lock ids after a restart
   await peer.acquire(body, { key });
   await peer.release(released);
   daemon.kill("SIGTERM");
+  await daemon.status;
   await daemon.restart();
   const later = await peer.acquire({ name: "later" }, { key });
   equal((await peer.request(`DELETE /v1/locks/${released.lock}`, { key })).status, 404);
@@ -187,6 +191,7 @@ Deno.test("[H-11] GET on an HTTP lock returns the same value after a restart", a
   const found = await peer.acquire({ name: "found" });
   for (const signal of ["SIGKILL", "SIGTERM"] as const) {
     daemon.kill(signal);
+    await daemon.status;
     await daemon.restart();
     for (const lock of [found, set]) deepEqual(await valueOf(lock), { text: "page 7", valid: true });
   }
@@ -317,6 +322,7 @@ for (const flags of [[], ["--no-lock-files"]]) {
     const startedMs = performance.now();
     for (const signal of ["SIGKILL", "SIGTERM", "SIGKILL"] as const) {
       daemon.kill(signal);
+      await daemon.status;
       await daemon.restart();
       await Promise.all(all.map(async (lock) => ok(await lock.verify(), lock.signal.reason ?? lock.name)));
       deepEqual(all.map(({ token }) => token), tokens);

@@ -47,6 +47,16 @@ Deno.test("Lock.signal aborts before expiry if renewals get no response", async 
   await rejects(lock.convert("PR"), reason);
 });
 
+Deno.test("Lock.release in the abort listener of a locally expired lock reaches the server", async () => {
+  const { server, clock, lock } = await openLock("a", { ttl: 30_000, renew: false });
+  let releasing: Promise<void> | undefined;
+  lock.signal.addEventListener("abort", () => releasing = lock.release());
+  await clock.advance(28_500);
+  const { id } = server.take("release");
+  server.deliver({ id, ok: true, lock: lock.id });
+  await rejects(releasing!, LockLostError);
+});
+
 Deno.test("Lock TTL counts from when the renewal was sent", async () => {
   const { server, clock, lock } = await openLock("a", { ttl: 30_000 });
   await clock.advance(10_000);
