@@ -64,7 +64,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   /** Created by the first lease request. */
   #leases: NativeLeases | undefined;
   #isClosed = false;
-  /** In a cluster: when the wait of each pending acquire and convert ends. */
+  /** When the wait of each pending acquire and convert ends, unless it has no limit. */
   readonly #waitEndsMs = new Map<number, number>();
   /**
    * In a cluster: the locks whose grant is waiting for etcd, and that no other response mentions. Only such a
@@ -311,7 +311,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
         return this.#send({ id, ok: true, request: request.request, was: "waiting" });
       case "acquire":
       case "convert":
-        if (this.#channel.isGated) this.#waitEndsMs.set(id, this.#now + (request.wait ?? Infinity));
+        if (this.#channel.isGated && request.wait !== undefined) {
+          this.#waitEndsMs.set(id, this.#now + request.wait);
+        }
         return session.execute(request);
       default:
         session.execute(request);

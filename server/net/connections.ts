@@ -199,10 +199,11 @@ export class Connections {
     // A flush can close a connection, whose locks then go to other connections, which need a flush in turn.
     while (this.#unflushed.length > 0) {
       const connections = this.#unflushed;
+      const now = this.clock.now();
       this.#unflushed = [];
       for (const connection of connections) {
         connection.flush();
-        this.#monitor.sent(connection.liveness, this.clock.now());
+        this.#monitor.sent(connection.liveness, now);
       }
     }
   }

@@ -10,6 +10,8 @@ import { Buffer } from "node:buffer";
 import http2, { type ClientHttp2Session, type IncomingHttpHeaders } from "node:http2";
 import net from "node:net";
 import { unescape } from "node:querystring";
+import type { Duplex } from "node:stream";
+import { setImmediate } from "node:timers";
 import {
   create,
   type DescMessage,
@@ -58,10 +60,15 @@ export interface CallOptions {
   readonly headers?: Readonly<Record<string, string>>;
 }
 
+interface Connection {
+  readonly session: ClientHttp2Session;
+  readonly socket: Duplex;
+}
+
 /** One HTTP/2 connection, opened on demand. */
 export class GrpcChannel {
   readonly #connectTls: (url: URL) => Promise<Deno.TlsConn>;
-  #session: ClientHttp2Session | undefined;
+  #connection: Connection | undefined;
   #isClosed = false;
 
   constructor(readonly url: string, connectTls: (url: URL) => Promise<Deno.TlsConn>) {
@@ -86,8 +93,8 @@ export class GrpcChannel {
 
   /** Fails all calls. Later calls reconnect. */
   disconnect(): void {
-    this.#session?.destroy();
-    this.#session = undefined;
+    this.#connection?.session.destroy();
+    this.#connection = undefined;
   }
 
   close(): void {
@@ -97,7 +104,10 @@ export class GrpcChannel {
 
   #post(path: string, body: Buffer, { timeoutMs, headers }: CallOptions): Promise<Buffer> {
     const { promise, resolve, reject } = Promise.withResolvers<Buffer>();
-    const stream = this.#connect().request({
+    const { session, socket } = this.#connect();
+    // Otherwise the headers and the body are separate writes, and each of them wakes etcd.
+    socket.cork();
+    const stream = session.request({
       ":method": "POST",
       ":path": path,
       "content-type": "application/grpc",
@@ -120,31 +130,32 @@ export class GrpcChannel {
       else reject(errorOf(status, cause));
     });
     stream.end(body);
+    setImmediate(() => socket.uncork());
     return promise;
   }
 
-  #connect(): ClientHttp2Session {
-    if (this.#session && !this.#session.closed && !this.#session.destroyed) return this.#session;
-    const createConnection = (url: URL) => {
-      const socket = url.protocol === "https:"
-        ? new DenoTlsStream(() => this.#connectTls(url))
-        : net.connect({
-          host: url.hostname.replace(/^\[|\]$/g, ""),
-          port: Number(url.port || 80),
-          noDelay: true,
-        });
-      // Errors reach the callers through their streams. One that comes later must not end the process.
-      return socket.on("error", () => {});
-    };
-    const session = http2.connect(this.url, {
-      createConnection,
+  #connect(): Connection {
+    const current = this.#connection;
+    if (current && !current.session.closed && !current.session.destroyed) return current;
+    const url = new URL(this.url);
+    const socket: Duplex = url.protocol === "https:"
+      ? new DenoTlsStream(() => this.#connectTls(url))
+      : net.connect({
+        host: url.hostname.replace(/^\[|\]$/g, ""),
+        port: Number(url.port || 80),
+        noDelay: true,
+      });
+    // Errors reach the callers through their streams. One that comes later must not end the process.
+    socket.on("error", () => {});
+    const session = http2.connect(url, {
+      createConnection: () => socket,
       settings: { initialWindowSize: WINDOW_BYTES },
     });
     session.on("error", () => {}).on(
       "connect",
       () => session.destroyed || session.setLocalWindowSize(WINDOW_BYTES),
     );
-    return this.#session = session;
+    return this.#connection = { session, socket };
   }
 }
 

@@ -11,7 +11,7 @@
  * @module
  */
 import type { ClientProfile } from "../../../client/protocol/messages.ts";
-import type { SessionId, SessionParams } from "../../lock/commands.ts";
+import type { Acquire, SessionId, SessionParams } from "../../lock/commands.ts";
 import type { LockRequest } from "../../lock/request.ts";
 import type { TableJournal } from "../../lock/table.ts";
 import { assert } from "../../runtime/assert.ts";
@@ -307,12 +307,10 @@ export class JournalWriter implements TableJournal {
 
 function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
   const { state, entries } = request;
-  // The entry has both ids already. Overwriting them is many times faster than a rest pattern.
-  const command = { ...request.command, session: undefined, request: undefined };
   const journalMs = (ms: number) => ms === Infinity ? null : Math.round(epochMs + ms);
   const isHeld = state === "held";
   return {
-    command,
+    command: savedCommand(request.command),
     entries: entries.map(({ resource: { name }, mode, token, valueOpen }) => {
       return { name, mode, token: isHeld ? token : 0, valueOpen };
     }),
@@ -322,4 +320,14 @@ function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
     ttlMs: request.ttlMs === Infinity ? null : request.ttlMs,
     version: request.session.isConnectionless && request.version > request.id ? request.version : undefined,
   };
+}
+
+/** Omits the ids, which the entry has, and the many undefined fields, which `JSON.stringify` is slow to skip. */
+function savedCommand(command: Acquire): SavedRequest["command"] {
+  const saved: Record<string, unknown> = {};
+  for (const field in command) {
+    const value = command[field as keyof Acquire];
+    if (value !== undefined && field !== "session" && field !== "request") saved[field] = value;
+  }
+  return saved as SavedRequest["command"];
 }
