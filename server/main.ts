@@ -104,7 +104,7 @@ function storeCommands(options: readonly OptionSpec[], outputOption: OptionSpec)
       description:
         `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions, free space and compaction, and writes a test key. Exits with 1 if a check fails.
 
-The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
+The server checks its directory in the same way at startup, without the second process, and "status" shows the state of etcd's members. Accepts all options of "serve", including from the environment and --config.`,
       options: [outputOption, ...showingOnly(/^(directory|no-lock-files|etcd|config)/)],
       examples: [["distrilock doctor --directory /srv/locks", "Check a directory before deploying"]],
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).doctor(args),

@@ -14,7 +14,7 @@ import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { isSystemError } from "../runtime/system_error.ts";
 import { type Config, configOf, type ReadVariable } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
-import { checkCluster } from "../observe/checks/etcd.ts";
+import { checkAccess, checkMembers } from "../observe/checks/etcd.ts";
 import { checkDirectory, type SecondProcessResult } from "../observe/checks/directory.ts";
 import { type Finding, formatReport, worstOf } from "../observe/checks/finding.ts";
 import { checkContents, checkLocalDirectory } from "../observe/checks/local.ts";
@@ -52,9 +52,11 @@ export async function runDoctor(
 async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   // Import lazily, because loading gRPC takes longer than a whole directory check.
   const { openCluster } = await import("../cluster/etcd_client.ts");
+  const { EtcdProbe } = await import("../observe/etcd_probe.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
-    const found = await checkCluster(calls, config.etcdPrefix);
+    using probe = new EtcdProbe(calls.options);
+    const found = [...checkMembers(await probe.read()), ...await checkAccess(calls, config.etcdPrefix)];
     if (worstOf(found) === "fail") return found;
     const keys = new Keys(config.etcdPrefix);
     return [...found, ...await checkJournal(() => isEtcdDamaged(calls, keys, SYSTEM_CLOCK))];

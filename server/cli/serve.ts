@@ -352,8 +352,8 @@ async function startMember(
     peers: new Peers(cluster),
     membership: new GrpcMembership({ ...options, endpoints: others }),
     async status() {
-      const [memberStatus] = await own.status();
-      return memberStatus && "hasLeader" in memberStatus ? memberStatus : undefined;
+      const status = await own.status();
+      return "hasLeader" in status ? status : undefined;
     },
     log,
     onBroken,

@@ -21,7 +21,7 @@ export function openCluster(
   { log, ...more }: { readonly log?: Log } & Pick<ClusterOptions, "tune"> = {},
 ): GrpcCalls {
   return new GrpcCalls({ ...clusterOptions(config, callMs, log), ...more }, ({ message }) => {
-    log?.error("etcd.check_failed", { finding: message });
+    log?.error("etcd.replaced", { finding: message });
   });
 }
 
@@ -96,7 +96,7 @@ function reloadable<T>(read: () => T, log: Log | undefined): () => T {
       if (!(error instanceof Error)) throw error;
       const finding =
         `Cannot reload the etcd credentials, so the previous ones stay in use. ${error.message}`;
-      if (finding !== problem) log?.warn("etcd.check_warning", { finding });
+      if (finding !== problem) log?.warn("etcd.reload_failed", { finding });
       problem = finding;
     }
     return last;

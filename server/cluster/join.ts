@@ -7,24 +7,23 @@ import type { Libc } from "../../ffi/libc.ts";
 import { type Config, peerAddressOf } from "../config/config.ts";
 import { PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { ServiceContext } from "../service.ts";
-import { watchCluster } from "../observe/checks/etcd.ts";
 import { EtcdElection, type EtcdElectionOptions } from "../store/etcd/election.ts";
 import { Keys } from "../store/etcd/keys.ts";
-import { MemberProbe } from "../observe/etcd_probe.ts";
+import { EtcdProbe } from "../observe/etcd_probe.ts";
 import { openCluster } from "./etcd_client.ts";
 import { ClusterNode, stepDownMsOf } from "./node.ts";
 
 /** The connection to etcd, which the node closes when it stops. */
 export interface EtcdConnection extends Pick<EtcdElectionOptions, "calls" | "sizes"> {
   /** Absent with a simulated etcd, which has no members. */
-  readonly probe?: MemberProbe;
+  readonly probe?: EtcdProbe;
 }
 
 /** See `ClusterNode.start`. Also rejects if a credential file cannot be read. */
 export async function joinCluster(context: ServiceContext, libc: Libc | undefined): Promise<ClusterNode> {
   const { config, limits, log } = context;
   const calls = openCluster(config, limits.etcdCallMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
-  const probe = new MemberProbe({ ...calls.options, callMs: PROBE_TIMEOUT_MS });
+  const probe = new EtcdProbe({ ...calls.options, callMs: PROBE_TIMEOUT_MS });
   return await joinThrough(context, { calls, probe });
 }
 
@@ -38,17 +37,15 @@ export async function joinThrough(
   const keys = new Keys(config.etcdPrefix);
   const stepDownMs = stepDownMsOf(limits.clusterValidityMs);
   const election = new EtcdElection({ ...connection, keys, clock, limits, log, stepDownMs });
-  election.resources.defer(() => probe?.close());
+  election.resources.use(probe);
   const certificateExpires = () =>
     Math.min(context.certificateExpires(), probe?.certificateExpires() ?? Infinity);
-  const node = await ClusterNode.start({ ...context, certificateExpires }, {
+  return await ClusterNode.start({ ...context, certificateExpires }, {
     election,
     peer: peerAddressOf(config),
     tls,
-    etcdMembers: async () => await probe?.members() ?? [],
+    readEtcd: probe && (() => probe.read()),
   });
-  election.resources.use(watchCluster(connection.calls, keys.prefix, log));
-  return node;
 }
 
 /** Forwarded traffic is encrypted if the traffic to clients or to etcd is. */

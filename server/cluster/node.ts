@@ -18,7 +18,7 @@
  * @module
  */
 import { createSecureContext } from "node:tls";
-import type { EtcdMemberHealth, ServerHealth } from "../../client/protocol/messages.ts";
+import type { ServerHealth } from "../../client/protocol/messages.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
@@ -34,6 +34,7 @@ import {
   type Socket,
   whileIdle,
 } from "../net/socket.ts";
+import type { EtcdState } from "../observe/etcd_health.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
@@ -82,7 +83,7 @@ export interface NodeOptions {
   readonly peer: { readonly host: string; readonly listenHost: string; readonly port: number };
   readonly tls?: NonNullable<ActiveDaemon["tls"]> & { readonly key: string } | undefined;
   /** Checks etcd's members for the health report. */
-  readonly etcdMembers?: () => Promise<readonly EtcdMemberHealth[]>;
+  readonly readEtcd?: (() => Promise<EtcdState>) | undefined;
   /** If set, this daemon serves no standby. This is called when one joins, and must stop the daemon. */
   readonly handOver?: (() => void) | undefined;
 }
@@ -495,7 +496,7 @@ export class ClusterNode {
       role: "active",
       hostCount: this.#context.config.etcdManaged?.length,
       standbys: () => standbys.call("health", null, PROBE_TIMEOUT_MS),
-      etcdMembers: async () => await this.#options.etcdMembers?.(),
+      readEtcd: this.#options.readEtcd,
     };
   }
 

@@ -1,14 +1,14 @@
 /**
- * Checks each member of an etcd cluster. It has its own connections, so that a check that times out cannot
- * disturb the journal.
+ * Reads the status of each member of an etcd cluster. It has its own connections, so that a call that times
+ * out cannot disturb the journal.
  *
  * @module
  */
 import { X509Certificate } from "node:crypto";
-import type { EtcdMemberHealth } from "../../client/protocol/messages.ts";
 import { type EndpointStatus, EtcdFault } from "../store/etcd/calls.ts";
 import type { Member } from "../store/etcd/gen/etcd_pb.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
+import type { EtcdState } from "./etcd_health.ts";
 
 interface Probed {
   readonly status: EndpointStatus;
@@ -16,8 +16,8 @@ interface Probed {
   readonly members: readonly Member[];
 }
 
-/** Reports the health of etcd's members, with one client per endpoint. */
-export class MemberProbe {
+/** Has one client per endpoint. */
+export class EtcdProbe implements Disposable {
   readonly #options: ClusterOptions;
   readonly #clients = new Map<string, GrpcCalls>();
   #isClosed = false;
@@ -26,18 +26,25 @@ export class MemberProbe {
     this.#options = options;
   }
 
-  /** Resolves to every member, including those that are not among the configured endpoints. */
-  async members(): Promise<EtcdMemberHealth[]> {
+  /** Also reads the members that are not among the configured endpoints. */
+  async read(): Promise<EtcdState> {
     const probed = await Promise.all(this.#options.endpoints.map((url) => this.#probe(url)));
-    const statuses = probed.map(({ status }) => status);
+    const endpoints = probed.map(({ status }) => status);
     // The list of a member without a leader may be outdated.
     const listing = probed.filter(({ members }) => members.length > 0);
     const source = listing.find(({ status }) => "hasLeader" in status && status.hasLeader) ?? listing[0];
-    if (!source) return statuses.map((status) => describe(new URL(status.endpoint).host, status));
-    return await Promise.all(source.members.map(async (member) => {
-      const health = await this.#check(member, statuses);
-      return member.isLearner ? { ...health, role: "learner" } : health;
+    if (!source) {
+      return {
+        endpoints,
+        members: endpoints.map((status) => ({ name: new URL(status.endpoint).host, status })),
+      };
+    }
+    const members = source.members.map(async (member) => ({
+      name: member.name || member.peerURLs.join(),
+      isLearner: member.isLearner,
+      status: await this.#statusOf(member, endpoints),
     }));
+    return { endpoints, members: await Promise.all(members) };
   }
 
   /** Returns when the client certificate or its CA expires, in Unix milliseconds, or Infinity. */
@@ -48,13 +55,12 @@ export class MemberProbe {
     return Math.min(caExpires, ...expiryTimes(cert ?? ""));
   }
 
-  close(): void {
+  [Symbol.dispose](): void {
     this.#isClosed = true;
     for (const client of this.#clients.values()) client.close();
   }
 
-  async #check(member: Member, statuses: readonly EndpointStatus[]): Promise<EtcdMemberHealth> {
-    const name = member.name || member.peerURLs.join();
+  async #statusOf(member: Member, statuses: readonly EndpointStatus[]): Promise<EndpointStatus | undefined> {
     const isOwn = (status: EndpointStatus) =>
       "memberId" in status && status.memberId === member.ID.toString(16);
     let status = statuses.find(isOwn) ??
@@ -63,8 +69,7 @@ export class MemberProbe {
     const { protocol } = new URL(this.#options.endpoints[0]!);
     const advertised = member.clientURLs.find((url) => url.startsWith(protocol));
     if (!status && advertised) ({ status } = await this.#probe(advertised));
-    if (status && ("fault" in status || isOwn(status))) return describe(name, status);
-    return { name, role: "down", error: "it has not started, or its address is missing from --etcd" };
+    return status && ("fault" in status || isOwn(status)) ? status : undefined;
   }
 
   async #probe(url: string): Promise<Probed> {
@@ -78,18 +83,9 @@ export class MemberProbe {
       if (error instanceof EtcdFault) return [];
       throw error;
     });
-    const [[status], members] = await Promise.all([client.status(), listing]);
-    return { status: status!, members };
+    const [status, members] = await Promise.all([client.status(), listing]);
+    return { status, members };
   }
-}
-
-function describe(name: string, status: EndpointStatus): EtcdMemberHealth {
-  if ("fault" in status) return { name, role: "down", error: status.fault.message };
-  if (!status.hasLeader) return { name, role: "down", error: "it has no leader" };
-  if (!("version" in status)) return { name, role: "voter" };
-  const { isLeader, version, dbBytes, quotaBytes, errors } = status;
-  const error = errors.length > 0 ? errors.join(", ").trim() : undefined;
-  return { name, role: isLeader ? "leader" : "follower", version, dbBytes, quotaBytes, error };
 }
 
 /** A certificate that cannot be parsed has no known expiry. */

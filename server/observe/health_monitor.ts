@@ -4,10 +4,11 @@
  *
  * @module
  */
-import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts";
+import type { Health, ServerHealth } from "../../client/protocol/messages.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
+import type { EtcdState } from "./etcd_health.ts";
 import type { Notifier } from "./notifier.ts";
 import { assessHealth, lastingFindings, missingServers, WINDOW_CHECKS } from "./health_report.ts";
 
@@ -23,8 +24,8 @@ export type ClusterView =
     readonly hostCount: number | undefined;
     /** Resolves to the standbys that respond. */
     standbys(): Promise<readonly ServerHealth[]>;
-    /** Resolves to undefined on a directory. */
-    etcdMembers(): Promise<readonly EtcdMemberHealth[] | undefined>;
+    /** Undefined on a directory. */
+    readonly readEtcd: (() => Promise<EtcdState>) | undefined;
   }
   | {
     /** It reports only its own outage, which matters when no daemon is active to report anything. */
@@ -98,13 +99,13 @@ export class HealthMonitor {
     const { self, cluster, saved, clock } = this.#options;
     const wallMs = clock.wallMs();
     const servers = [self()];
-    if (cluster?.role !== "active") return assessHealth({ servers, etcdMembers: undefined, wallMs });
-    const [standbys, etcdMembers] = await Promise.all([cluster.standbys(), cluster.etcdMembers()]);
+    if (cluster?.role !== "active") return assessHealth({ servers, wallMs });
+    const [standbys, etcd] = await Promise.all([cluster.standbys(), cluster.readEtcd?.()]);
     servers.push(...standbys);
     const missing = missingServers(saved.get("servers") ?? [], servers.map(({ name }) => name));
     for (const name of missing) servers.push({ name, role: "down" });
     this.#save("servers", servers.map(({ name }) => name));
-    return this.#latest = assessHealth({ servers, etcdMembers, hostCount: cluster.hostCount, wallMs });
+    return this.#latest = assessHealth({ servers, etcd, hostCount: cluster.hostCount, wallMs });
   }
 
   async #watch(): Promise<void> {

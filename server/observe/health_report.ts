@@ -4,7 +4,7 @@
  * @module
  */
 import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts";
-import { QUOTA_BYTES, QUOTA_FRACTION } from "../store/etcd/calls.ts";
+import { assessEtcd, type EtcdState } from "./etcd_health.ts";
 
 const CERTIFICATE_WARNING_MS = 14 * 24 * 3_600_000;
 /** How many recent checks decide on a notification, and how many of them must have a finding. */
@@ -14,14 +14,14 @@ const CONFIRMING_CHECKS = 4;
 export interface Observation {
   readonly servers: readonly ServerHealth[];
   /** Undefined without etcd. */
-  readonly etcdMembers: readonly EtcdMemberHealth[] | undefined;
+  readonly etcd?: EtcdState | undefined;
   /** With managed etcd, the number of hosts. It reveals a daemon that has never reached the active one. */
   readonly hostCount?: number | undefined;
   readonly wallMs: number;
 }
 
 /** Findings are compared between checks, so their texts contain no figures that keep changing. */
-export function assessHealth({ servers, etcdMembers, hostCount = 0, wallMs }: Observation): Health {
+export function assessHealth({ servers, etcd, hostCount = 0, wallMs }: Observation): Health {
   const problems: string[] = [];
   const warnings: string[] = [];
   if (servers.length < hostCount) {
@@ -35,29 +35,17 @@ export function assessHealth({ servers, etcdMembers, hostCount = 0, wallMs }: Ob
     if (certificateExpires <= wallMs) problems.push(`A certificate of server ${name} expired on ${date}.`);
     else warnings.push(`A certificate of server ${name} expires on ${date}.`);
   }
-  for (const member of etcdMembers ?? []) {
-    const { name, role, error } = member;
-    if (role === "learner") continue;
-    if (role === "down") problems.push(`etcd member ${name} is down.`);
-    else if (error !== undefined) problems.push(`etcd member ${name} reports: ${error}.`);
-    if (!isNearlyFull(member)) continue;
-    const quota = member.quotaBytes === undefined ? "the default quota" : "its quota";
-    warnings.push(`etcd member ${name} uses over ${100 * QUOTA_FRACTION}% of ${quota}.`);
-  }
+  const { members, issues } = etcd ? assessEtcd(etcd) : { members: [], issues: [] };
+  for (const { severity, text } of issues) (severity === "warning" ? warnings : problems).push(`${text}.`);
   const byName = (one: { name: string }, other: { name: string }) => one.name.localeCompare(other.name);
   return {
     state: problems.length > 0 ? "degraded" : "healthy",
     problems,
     warnings,
-    failuresTolerated: etcdMembers && failuresTolerated(servers, etcdMembers),
+    failuresTolerated: etcd && failuresTolerated(servers, members),
     servers: servers.toSorted(byName),
-    etcdMembers: etcdMembers?.toSorted(byName) ?? [],
+    etcdMembers: members.toSorted(byName),
   };
-}
-
-/** A database that has outgrown the default quota evidently has a larger one. */
-function isNearlyFull({ dbBytes = 0, quotaBytes = QUOTA_BYTES }: EtcdMemberHealth): boolean {
-  return dbBytes > QUOTA_FRACTION * quotaBytes && dbBytes <= quotaBytes;
 }
 
 /** Whether a daemon or etcd member can be relied on. */

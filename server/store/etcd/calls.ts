@@ -63,11 +63,6 @@ export interface PageQuery {
   readonly limit: number;
 }
 
-/** etcd's default quota for the database, in bytes. */
-export const QUOTA_BYTES = 2 ** 31;
-/** Warn when the database exceeds this fraction of the quota. */
-export const QUOTA_FRACTION = 0.8;
-
 /** What any etcd user can learn about a member. */
 export interface MemberHealth {
   readonly endpoint: string;
@@ -86,7 +81,7 @@ export interface MemberStatus extends MemberHealth {
   /** Reported from etcd 3.6. */
   readonly quotaBytes?: number | undefined;
   readonly isLeader?: boolean;
-  readonly revision: number;
+  /** Includes the alarms of the cluster, such as NOSPACE. */
   readonly errors: readonly string[];
 }
 
@@ -101,10 +96,6 @@ export interface EtcdCalls {
   /** Executes a transaction, without retrying. After a timeout, the next call goes to another member. */
   transact(transaction: Transaction, timeoutMs?: number): Promise<Outcome>;
   list(query: PageQuery): Promise<Page>;
-  /** Returns the member status, or the error, for each endpoint. */
-  status(): Promise<readonly EndpointStatus[]>;
-  /** Whether the cluster has raised the NOSPACE alarm. */
-  isFull(): Promise<boolean>;
   /** Aborts all calls. */
   close(): void;
 }

@@ -25,7 +25,6 @@ import {
   type Transaction,
 } from "./calls.ts";
 import {
-  AlarmType,
   Auth,
   Cluster,
   Compare_CompareTarget as Target,
@@ -99,38 +98,29 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
-  async status(): ReturnType<EtcdCalls["status"]> {
-    // Log in through any reachable member. If there is none, each endpoint's error is reported below.
-    await this.#callAnyMember(() => Promise.resolve()).catch(() => {});
-    return await Promise.all(this.#endpoints.all.map(async (endpoint) => {
-      const { url } = endpoint;
-      try {
-        this.#identity.check();
-        const status = await this.#endpoints.callAuthenticated((options) =>
-          endpoint.call(Maintenance.method.status, {}, options)
-        );
-        const { header, version, dbSize, dbSizeInUse, dbSizeQuota, leader, errors } = status;
-        return {
-          endpoint: url,
-          clusterId: (header?.clusterId ?? 0n).toString(16),
-          version,
-          dbBytes: Number(dbSize),
-          dbBytesInUse: Number(dbSizeInUse),
-          revision: Number(header?.revision ?? 0n),
-          hasLeader: leader !== 0n,
-          memberId: header?.memberId.toString(16),
-          isLeader: leader === header?.memberId,
-          quotaBytes: dbSizeQuota > 0n ? Number(dbSizeQuota) : undefined,
-          errors,
-        } satisfies MemberStatus;
-      } catch (error) {
-        const fault = faultOf(error, url);
-        return fault.reason === "denied" ? await this.#probe(endpoint) : { endpoint: url, fault };
-      } finally {
-        // An idle connection may die unnoticed, which would slow down a later failover.
-        if (endpoint !== this.#endpoints.current) endpoint.disconnect();
-      }
-    }));
+  /** Resolves to the status of the member in use, or to its error. */
+  async status(): Promise<EndpointStatus> {
+    const channel = this.#endpoints.current;
+    const { url } = channel;
+    try {
+      const { header, version, dbSize, dbSizeInUse, dbSizeQuota, leader, errors } = await this.#endpoints
+        .callAuthenticated((options) => channel.call(Maintenance.method.status, {}, options));
+      return {
+        endpoint: url,
+        clusterId: (header?.clusterId ?? 0n).toString(16),
+        version,
+        dbBytes: Number(dbSize),
+        dbBytesInUse: Number(dbSizeInUse),
+        hasLeader: leader !== 0n,
+        memberId: header?.memberId.toString(16),
+        isLeader: leader === header?.memberId,
+        quotaBytes: dbSizeQuota > 0n ? Number(dbSizeQuota) : undefined,
+        errors,
+      } satisfies MemberStatus;
+    } catch (error) {
+      const fault = faultOf(error, url);
+      return fault.reason === "denied" ? await this.#probe(channel) : { endpoint: url, fault };
+    }
   }
 
   /**
@@ -164,13 +154,6 @@ export class GrpcCalls implements EtcdCalls {
   members(): Promise<readonly Member[]> {
     return this.#callAnyMember(async (channel, options) => {
       return (await channel.call(Cluster.method.memberList, {}, options)).members;
-    });
-  }
-
-  isFull(): Promise<boolean> {
-    return this.#callAnyMember(async (channel, options) => {
-      const { alarms } = await channel.call(Maintenance.method.alarm, {}, options);
-      return alarms.some(({ alarm }) => alarm === AlarmType.NOSPACE);
     });
   }
 

@@ -57,8 +57,6 @@ export class FakeEtcd {
         await this.#travel();
         return this.list(query);
       },
-      status: () => Promise.resolve([]),
-      isFull: () => Promise.resolve(this.space === "full"),
       close() {},
     };
   }

@@ -261,10 +261,10 @@ Deno.test({
     const calls = login(cluster, "distrilock");
     equal((await calls.transact(WRITE)).succeeded, true);
     const idle = login(cluster, "distrilock");
-    await idle.isFull();
+    await idle.members();
     // Wait for the auth token to expire.
     await new Promise((resolve) => setTimeout(resolve, 2_500));
-    equal(await idle.isFull().finally(() => idle.close()), false);
+    equal((await idle.members().finally(() => idle.close())).length, 1);
     equal((await calls.transact(WRITE)).succeeded, true);
     calls.close();
     const unauthorized = login(cluster, "other");
@@ -431,7 +431,7 @@ Deno.test({
       return { exitCode, of };
     };
     const whole = await examine();
-    deepEqual([whole.of("members"), whole.of("alarm"), whole.exitCode], [["ok"], ["ok"], 0]);
+    deepEqual([whole.of("members"), whole.of("errors"), whole.exitCode], [["ok"], ["ok"], 0]);
     // On a busy machine this check may be a latency warning.
     equal(whole.of("trial").length, 1);
     await cluster.members[0]!.kill();
@@ -471,13 +471,13 @@ Deno.test({
     const flags = ["--etcd", cluster.urls, ...userFlags(directory.path, "distrilock")];
     const { text, exitCode } = await runDoctor(flags, () => undefined);
     equal(exitCode, 0, text);
-    match(text, /ok\s+members\s+3 of 3 endpoints/);
+    match(text, /ok\s+members\s+3 members respond/);
 
     using stack = new DisposableStack();
     const calls = stack.adopt(login(cluster, "distrilock"), (calls) => calls.close());
     const hasLeader = async () => {
-      const [member] = await calls.status();
-      return member && "hasLeader" in member ? member.hasLeader : undefined;
+      const member = await calls.status();
+      return "hasLeader" in member ? member.hasLeader : undefined;
     };
     await eventually("the member reports a leader", hasLeader);
     await Promise.all(cluster.members.slice(1).map((member) => member.kill()));
@@ -492,7 +492,10 @@ Deno.test({
     using directory = temporaryDirectory();
     await using cluster = await EtcdCluster.start({ members: 1 });
     const flags = ["--etcd", `http://127.0.0.1:1,${cluster.urls}`, ...userFlags(directory.path, "root")];
-    match((await runDoctor(flags, () => undefined)).text, /1 of 2 endpoints/);
+    const { text } = await runDoctor(flags, () => undefined);
+    deepEqual(text.match(/^\w+ +members .*/gm)?.map((line) => line.replace(/ +/g, " ")), [
+      "warn members etcd endpoint http://127.0.0.1:1 does not respond",
+    ]);
   },
 });
 
@@ -504,7 +507,7 @@ Deno.test({
     await using other = await EtcdCluster.start({ members: 1 });
     const { text, exitCode } = await runDoctor(["--etcd", `${one.urls},${other.urls}`], () => undefined);
     equal(exitCode, 1);
-    match(text, /fail\s+members\s+the endpoints belong to different clusters/);
+    match(text, /fail\s+members\s+The etcd endpoints belong to different clusters/);
   },
 });
 

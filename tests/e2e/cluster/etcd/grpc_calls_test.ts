@@ -1,5 +1,6 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
+import { EtcdProbe } from "../../../../server/observe/etcd_probe.ts";
 import { EtcdFault, get, put } from "../../../../server/store/etcd/calls.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
@@ -53,8 +54,9 @@ Deno.test({
       return false;
     }
   });
-  const states = await calls.status();
-  deepEqual(states.map((state) => "fault" in state), [true, false, false]);
+  using probe = new EtcdProbe(calls.options);
+  const { endpoints } = await probe.read();
+  deepEqual(endpoints.map((status) => "fault" in status), [true, false, false]);
   await rejects(
     calls.transact({ when: [], then: [put("k", new Uint8Array(1_600_000))], otherwise: [] }),
     (error) => {

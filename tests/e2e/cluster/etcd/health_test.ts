@@ -79,11 +79,13 @@ Deno.test({
       return samples.map(([, value]) => value).sort();
     };
     await untilCheckExits(server.url, 0);
+    const [warning] = await webhook.received(1);
+    match(warning!.text, /Only one etcd endpoint is configured/);
     deepEqual(await metric("distrilock_etcd_member_up"), [1, 1, 1]);
 
     await (await etcd.follower()).kill();
-    const messages = await webhook.received(1);
-    match(messages[0]!.text, /etcd member \S+ is down/);
+    const messages = await webhook.received(2);
+    match(messages[1]!.text, /etcd member \S+ is down/);
     deepEqual(await metric("distrilock_etcd_member_up"), [0, 1, 1]);
     deepEqual(await metric("distrilock_degraded"), [1]);
 

@@ -156,7 +156,7 @@ async function serves(url: string): Promise<boolean> {
 }
 
 function findings({ log }: DaemonProcess): string[] {
-  return log.filter(({ event }) => event === "etcd.check_failed").map(({ finding }) => String(finding));
+  return log.filter(({ event }) => event === "etcd.replaced").map(({ finding }) => String(finding));
 }
 
 /** Acquires a lock repeatedly until the request is refused. */

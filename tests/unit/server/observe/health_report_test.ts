@@ -1,20 +1,19 @@
 import { deepEqual, equal } from "node:assert/strict";
-import type { EtcdMemberHealth } from "../../../../client/mod.ts";
 import { assessHealth, lastingFindings, missingServers } from "../../../../server/observe/health_report.ts";
+import { DOWN, etcdState, HIDDEN } from "../../../support/etcd/etcd_state.ts";
 
 const DAY_MS = 86_400_000;
 
 Deno.test("[P-143] the scarcer of daemons and etcd voters decides how many failures are tolerated", () => {
-  const tolerated = (daemons: number, ...roles: EtcdMemberHealth["role"][]) => {
+  const tolerated = (daemons: number, ...members: Parameters<typeof etcdState>) => {
     const servers = Array(daemons).fill({ name: "a", role: "standby" });
-    return assessHealth({ servers, etcdMembers: roles.map((role) => ({ name: "e", role })), wallMs: 0 })
-      .failuresTolerated;
+    return assessHealth({ servers, etcd: etcdState(...members), wallMs: 0 }).failuresTolerated;
   };
-  equal(tolerated(3, "leader", "follower", "follower"), 1);
-  equal(tolerated(1, "leader", "follower", "follower"), 0);
-  equal(tolerated(3, "leader", "follower", "learner"), 0);
-  equal(tolerated(3, "voter", "voter", "voter", "down"), 0);
-  equal(tolerated(3, "voter", "voter", "voter", "voter", "voter"), 2);
+  equal(tolerated(3, {}, {}, {}), 1);
+  equal(tolerated(1, {}, {}, {}), 0);
+  equal(tolerated(3, {}, {}, { isLearner: true }), 0);
+  equal(tolerated(3, HIDDEN, HIDDEN, HIDDEN, DOWN), 0);
+  equal(tolerated(3, HIDDEN, HIDDEN, HIDDEN, HIDDEN, HIDDEN), 2);
 });
 
 Deno.test("[P-143] certificates and etcd's disk are warnings before they are problems", () => {
@@ -24,20 +23,20 @@ Deno.test("[P-143] certificates and etcd's disk are warnings before they are pro
       { name: "b", role: "standby", certificateExpires: 14 * DAY_MS },
       { name: "c", role: "standby", certificateExpires: 16 * DAY_MS },
     ],
-    etcdMembers: [
-      { name: "d", role: "leader", dbBytes: 2e9 },
-      { name: "e", role: "follower", dbBytes: 2e9, quotaBytes: 8e9 },
-      { name: "f", role: "follower", error: "NOSPACE" },
-    ],
+    etcd: etcdState(
+      { dbBytes: 2e9, dbBytesInUse: 2e9 },
+      { dbBytes: 2e9, dbBytesInUse: 2e9, quotaBytes: 8e9 },
+      { errors: ["NOSPACE"] },
+    ),
     wallMs: DAY_MS,
   });
   deepEqual(problems, [
     "A certificate of server a expired on 1970-01-01.",
-    "etcd member f reports: NOSPACE.",
+    "etcd member m2 reports: NOSPACE.",
   ]);
   deepEqual(warnings, [
     "A certificate of server b expires on 1970-01-15.",
-    "etcd member d uses over 80% of the default quota.",
+    "etcd member m0 uses over 80% of the default quota.",
   ]);
 });
 
@@ -57,7 +56,7 @@ Deno.test("[P-145] a restart is not announced, and a crash loop stays announced"
 Deno.test("[P-144] a managed cluster is degraded until every host's daemon has joined", () => {
   const { problems } = assessHealth({
     servers: [{ name: "a", role: "active" }],
-    etcdMembers: [],
+    etcd: etcdState({}, {}, {}),
     hostCount: 3,
     wallMs: 0,
   });

@@ -1,90 +1,51 @@
 import { deepEqual, equal, match } from "node:assert/strict";
-import { assessCluster, type ClusterState } from "../../../../../server/observe/checks/etcd.ts";
-import { EtcdFault, type MemberStatus } from "../../../../../server/store/etcd/calls.ts";
-
-const MB = 2 ** 20;
-const HEALTHY: MemberStatus = {
-  endpoint: "http://one:2379",
-  clusterId: "abc",
-  version: "3.5.23",
-  dbBytes: 20 * MB,
-  dbBytesInUse: 10 * MB,
-  revision: 7,
-  hasLeader: true,
-  errors: [],
-};
-const DOWN = new EtcdFault("connection refused", { ambiguous: true, reason: "failed" });
+import { setTimeout as sleep } from "node:timers/promises";
+import { checkAccess, checkMembers } from "../../../../../server/observe/checks/etcd.ts";
+import type { EtcdState } from "../../../../../server/observe/etcd_health.ts";
+import { DOWN, etcdState, HIDDEN } from "../../../../support/etcd/etcd_state.ts";
+import { FakeEtcd } from "../../../../support/etcd/fake_etcd.ts";
 
 /** Returns the findings that are not `ok`, formatted as `check verdict`. */
-function problems({ members = [{}, {}, {}], isFull = false, trial = 5 }: {
-  members?: readonly (Partial<MemberStatus> | EtcdFault)[];
-  isFull?: boolean | undefined;
-  trial?: ClusterState["trial"];
-} = {}): string[] {
-  const state: ClusterState = {
-    members: members.map((one) =>
-      one instanceof EtcdFault ? { endpoint: "e", fault: one } : { ...HEALTHY, ...one }
-    ),
-    isFull,
-    trial,
-  };
-  return assessCluster(state).filter(({ verdict }) => verdict !== "ok").map(({ check, verdict }) =>
-    `${check} ${verdict}`
-  );
+function problems(state: EtcdState): string[] {
+  const found = checkMembers(state).filter(({ verdict }) => verdict !== "ok");
+  return found.map(({ check, verdict }) => `${check} ${verdict}`);
 }
 
-Deno.test("assessCluster accepts three healthy members", () => {
-  deepEqual(problems(), []);
+Deno.test("doctor accepts three healthy members, and warns about a single one", () => {
+  deepEqual(problems(etcdState({}, {}, {})), []);
+  deepEqual(problems(etcdState({})), ["members warn"]);
 });
 
-Deno.test("assessCluster counts the responding members", () => {
-  deepEqual(problems({ members: [{}, {}, DOWN] }), ["members warn"]);
-  deepEqual(problems({ members: [DOWN, DOWN] }), ["members fail"]);
-  deepEqual(problems({ members: [{}] }), ["members warn"]);
-  deepEqual(problems({ members: [{ hasLeader: false }, DOWN, DOWN] }), ["members fail"]);
-  const silent = assessCluster({ members: [{ endpoint: "e", fault: DOWN }], isFull: undefined, trial: DOWN });
-  match(
-    silent[0]?.advice ?? "",
-    /https.*--etcd-cert/,
-    "the advice mentions TLS, since a rejected certificate looks like an outage",
-  );
+Deno.test("doctor warns about a degraded cluster, and fails an unusable one", () => {
+  deepEqual(problems(etcdState({}, {}, DOWN)), ["members warn"]);
+  deepEqual(problems(etcdState({}, {}, { errors: ["memberID:1 alarm:NOSPACE"] })), ["errors warn"]);
+  deepEqual(problems(etcdState({}, {}, { clusterId: "other" })), ["members fail"]);
+  deepEqual(problems(etcdState({}, {}, { version: "3.3.27" })), ["version fail"]);
 });
 
-Deno.test("assessCluster detects an endpoint of another cluster, even if others are down", () => {
-  deepEqual(problems({ members: [{}, {}, { clusterId: "abd" }] }), ["members fail"]);
-  deepEqual(problems({ members: [{}, { clusterId: "abd" }, DOWN] }), ["members fail"]);
+Deno.test("doctor lists the checks that it skips when etcd restricts Status to root", () => {
+  deepEqual(problems(etcdState(HIDDEN, HIDDEN, HIDDEN)), ["version skip", "space skip", "errors skip"]);
 });
 
-Deno.test("assessCluster flags unsupported and unknown versions", () => {
-  const verdicts = ["3.3.27", "3.4.23", "3.5.23", "3.6.5", "4.0.1", "dev"].map(
-    (version) => {
-      return problems({ members: [{ version }, {}, {}] }).join();
-    },
-  );
-  deepEqual(verdicts, ["version fail", "", "", "", "", "version warn"]);
+Deno.test("the write test fails without permission, and says what to grant", async () => {
+  const etcd = new FakeEtcd();
+  etcd.faultFor = () => "denied";
+  const [trial] = await checkAccess(etcd.calls(), "distrilock/");
+  equal(trial?.verdict, "fail");
+  equal(trial.advice, "grant the user read and write permission on --etcd-prefix");
 });
 
-Deno.test("assessCluster lists the checks that it skips when etcd restricts Status to root", () => {
-  const members = ["a", "b", "c"].map((endpoint) => ({ endpoint, clusterId: "abc", hasLeader: true }));
-  deepEqual(
-    assessCluster({ members, isFull: false, trial: 5 }).map(({ check, verdict }) => `${check} ${verdict}`),
-    ["members ok", "version skip", "space skip", "errors skip", "alarm ok", "trial ok"],
-  );
+Deno.test("the write test fails on a full database, and says how to clear the alarm", async () => {
+  const etcd = new FakeEtcd();
+  etcd.space = "full";
+  const [trial] = await checkAccess(etcd.calls(), "distrilock/");
+  equal(trial?.verdict, "fail");
+  match(trial.advice!, /etcdctl alarm disarm/);
 });
 
-Deno.test("assessCluster checks the database size", () => {
-  deepEqual(problems({ members: [{ dbBytes: 1_900 * MB, dbBytesInUse: 1_900 * MB }, {}, {}] }), [
-    "space warn",
-  ]);
-  deepEqual(problems({ members: [{ dbBytes: 600 * MB }, {}, {}] }), ["space warn"]);
-  deepEqual(problems({ isFull: true }), ["alarm fail"]);
-  deepEqual(problems({ members: [{ errors: ["memberID:1 alarm:NOSPACE"] }, {}, {}] }), ["errors warn"]);
-});
-
-Deno.test("assessCluster reports the write test and missing permissions", () => {
-  deepEqual(problems({ trial: DOWN }), ["trial fail"]);
-  deepEqual(problems({ trial: 900 }), ["trial warn"]);
-  const denied = new EtcdFault("permission denied", { ambiguous: false, reason: "denied" });
-  const [finding] = assessCluster({ members: [], isFull: undefined, trial: denied }).slice(-1);
-  equal(finding?.advice, "grant the user read and write permission on --etcd-prefix");
+Deno.test("the write test warns about slow writes", async () => {
+  const calls = new FakeEtcd().calls();
+  const transact: typeof calls.transact = (transaction) => sleep(260).then(() => calls.transact(transaction));
+  const [trial] = await checkAccess({ ...calls, transact }, "distrilock/");
+  equal(trial?.verdict, "warn");
 });

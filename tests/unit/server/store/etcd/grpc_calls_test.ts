@@ -1,6 +1,5 @@
-import { equal, ok, throws } from "node:assert/strict";
-import { ClusterIdentity, GrpcCalls } from "../../../../../server/store/etcd/grpc_calls.ts";
-import { within } from "../../../../support/eventually.ts";
+import { equal, throws } from "node:assert/strict";
+import { ClusterIdentity } from "../../../../../server/store/etcd/grpc_calls.ts";
 
 const header = (clusterId: bigint, revision: number) => ({ clusterId, revision: BigInt(revision) });
 
@@ -33,24 +32,4 @@ Deno.test("ClusterIdentity reports a changed id or a revision rollback once, and
     throws(() => identity.check(), expected);
     equal(reports, 1);
   }
-});
-
-/** An empty SETTINGS frame, which each side of HTTP/2 sends first (RFC 9113 section 3.4). */
-const SETTINGS = Uint8Array.of(0, 0, 0, 4, 0, 0, 0, 0, 0);
-
-Deno.test("a status call leaves no connection to a member that is not in use", async () => {
-  using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
-  const { port } = listener.addr as Deno.NetAddr;
-  const calls = new GrpcCalls({ endpoints: ["http://127.0.0.1:1", `http://127.0.0.1:${port}`], callMs: 200 });
-  const pending = calls.status();
-  using connection = await listener.accept();
-  await connection.write(SETTINGS);
-  const ended = (async () => {
-    const buffer = new Uint8Array(4_096);
-    while (await connection.read(buffer) !== null);
-  })();
-  const [, response] = await pending;
-  ok(response && "fault" in response, "the unresponsive member is reported as a fault");
-  equal(await within("the connection ends", ended), undefined);
-  calls.close();
 });
