@@ -110,28 +110,25 @@ The server checks its directory in the same way at startup, without the second p
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).doctor(args),
     },
     {
-      name: "raise-tokens",
-      group: "recovery",
-      operands: "TOKEN",
-      summary: "Make all future fencing tokens exceed TOKEN",
-      description:
-        `Raises the fencing tokens of a store above TOKEN, and never lowers them. If a store was lost without a backup, pass the highest token that your resources have seen. Stop the servers of a local directory first. With etcd, restart the active server afterwards.`,
-      options: showingOnly(/^(directory|etcd|config)$/),
-      examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After losing a store"]],
-      run: async (_parsed, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
-    },
-    {
       name: "repair",
       group: "recovery",
       operands: "",
-      summary: "Make a store with a damaged journal usable again",
+      summary: "Repair a damaged journal, or raise the fencing tokens",
       description:
         `A server grants no locks while its journal is damaged, because the damaged part may record locks that are still held. This command discards that part. First stop the clients that may hold locks, or wait until their locks have expired.
 
-Pass the options of "serve" that select the store. With NFS or etcd, leave the servers running.`,
-      options: showingOnly(/^(directory|etcd|config)$/),
-      examples: [["distrilock repair --directory /srv/locks", "After the server has reported damage"]],
-      run: async (_parsed, args) => await (await import("./cli/serve.ts")).repair(args),
+If a store was lost without a backup, pass the highest token that your resources have seen as --tokens-above. That also works on an intact or empty store, and never lowers the tokens. With etcd, restart the active server afterwards.
+
+Pass the options of "serve" that select the store. Stop the servers of a local directory first. With NFS or etcd, leave them running.`,
+      options: [
+        { name: "tokens-above", value: "TOKEN", help: "Make all future fencing tokens exceed TOKEN" },
+        ...showingOnly(/^(directory|etcd|config)$/),
+      ],
+      examples: [
+        ["distrilock repair --directory /srv/locks", "After the server has reported damage"],
+        ["distrilock repair --directory /srv/locks --tokens-above 2100000000000", "After losing a store"],
+      ],
+      run: async (args) => await (await import("./cli/serve.ts")).repair(args),
     },
   ];
 }

@@ -25,7 +25,6 @@ export const DAEMON_COMMANDS: readonly string[] = [
   "serve",
   "init",
   "doctor",
-  "raise-tokens",
   "repair",
   "access-key",
   "agents",

@@ -8,7 +8,7 @@
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
-import { EXIT_CODES } from "../../client/cli/command.ts";
+import { EXIT_CODES, type ParsedArgs } from "../../client/cli/command.ts";
 import { durationText, printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { errnoName } from "../../ffi/errno.ts";
@@ -24,7 +24,7 @@ import {
   type LogOptions,
 } from "../runtime/log.ts";
 import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/system_error.ts";
-import { type Config, managedCluster, peerAddressOf, readConfig } from "../config/config.ts";
+import { type Config, configOf, managedCluster, peerAddressOf, readConfig } from "../config/config.ts";
 import { FileWatch } from "../config/file_watch.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnsupportedDirectoryError } from "../observe/checks/directory.ts";
@@ -140,20 +140,12 @@ export async function doctor(argv: readonly string[]): Promise<number> {
   });
 }
 
-/** Runs `distrilock raise-tokens`. Resolves to the exit code. */
-export async function raiseTokens(argv: readonly string[]): Promise<number> {
-  return await reportStartErrors(async () => {
-    const { runRaiseTokens } = await import("./raise_tokens.ts");
-    await printData(await runRaiseTokens(argv, readEnvironment));
-    return EXIT_CODES.ok;
-  });
-}
-
 /** Runs `distrilock repair`. Resolves to the exit code. */
-export async function repair(argv: readonly string[]): Promise<number> {
+export async function repair(args: ParsedArgs): Promise<number> {
   return await reportStartErrors(async () => {
-    const { runRepair } = await import("./repair.ts");
-    await printData(await runRepair(readConfig(argv, readEnvironment, Deno.readTextFileSync)));
+    const { parseToken, runRepair } = await import("./repair.ts");
+    const config = configOf(args, readEnvironment, Deno.readTextFileSync);
+    await printData(await runRepair(config, parseToken(args.text("tokens-above"))));
     return EXIT_CODES.ok;
   });
 }

@@ -6,7 +6,7 @@
  * | `head` | the {@link Head}, which every write replaces |
  * | `active` | the {@link ActiveDaemon}, written once per term |
  * | `log/POSITION` | a chunk of the journal; the committed chunks, concatenated, are its lines |
- * | `floor` | a lower bound for fencing tokens, from `distrilock raise-tokens` |
+ * | `floor` | a lower bound for fencing tokens, from `distrilock repair --tokens-above` |
  *
  * A chunk's position is the previous chunk's position plus that chunk's {@link weightOf weight}. A range of
  * positions therefore bounds the size of a read, which etcd's own limit on the number of keys does not.

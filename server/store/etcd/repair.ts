@@ -1,5 +1,5 @@
 /**
- * Operator commands that change a cluster's keys directly.
+ * Inspects and changes a cluster's keys from outside the daemons.
  *
  * @module
  */
@@ -26,24 +26,25 @@ import {
 
 const REPAIR_TIMEOUT_MS = 10_000;
 
-/** Makes the tokens of all later terms exceed `token`. Resolves to the new floor. */
-export async function raiseEtcdTokens(calls: EtcdCalls, keys: Keys, token: number): Promise<number> {
-  const floor = Math.max(token, (await new Terms(calls, keys).read()).tokenFloor);
-  await calls.transact({ when: [], then: [put(keys.floor, encodeValue({ token: floor }))], otherwise: [] });
-  return floor;
-}
-
 /**
- * Replaces a damaged journal by a snapshot of its intact lines, in a term of its own. Resolves to the number
- * of locks and waiters that it has kept, or to undefined if the journal is not damaged. Rejects with an
- * EtcdFault.
+ * Replaces a damaged journal by a snapshot of its intact lines, in a term of its own, and makes the tokens of
+ * all later terms exceed `tokensAbove`. Resolves to the number of locks and waiters that it has kept, or to
+ * undefined if the journal is not damaged. Rejects with an EtcdFault.
  */
-export async function repairEtcd(calls: EtcdCalls, keys: Keys, clock: Clock): Promise<number | undefined> {
+export async function repairEtcd(
+  calls: EtcdCalls,
+  keys: Keys,
+  clock: Clock,
+  tokensAbove?: number,
+): Promise<number | undefined> {
   const repair = new Repair(calls, keys, clock);
-  return await repair.isNeeded() ? await repair.run() : undefined;
+  const isNeeded = await repair.isNeeded();
+  // The floor comes first, because a daemon takes over as soon as the journal is repaired.
+  if (isNeeded || tokensAbove !== undefined) await repair.raiseFloor(tokensAbove ?? 0);
+  return isNeeded ? await repair.run() : undefined;
 }
 
-/** Whether {@link repairEtcd} would change anything. Rejects with an EtcdFault. */
+/** Whether the next daemon would refuse the journal. Rejects with an EtcdFault. */
 export function isEtcdDamaged(calls: EtcdCalls, keys: Keys, clock: Clock): Promise<boolean> {
   return new Repair(calls, keys, clock).isNeeded();
 }
@@ -73,12 +74,16 @@ class Repair {
     }
   }
 
+  /** Also replaces a damaged floor. */
+  async raiseFloor(token: number): Promise<void> {
+    const key = this.#keys.floor;
+    const bytes = await this.#read(key);
+    const floor = { token: Math.max(token, (bytes && decodeValue<{ token: number }>(bytes)?.token) ?? 0) };
+    await this.#calls.transact({ when: [], then: [put(key, encodeValue(floor))], otherwise: [] });
+  }
+
   async run(): Promise<number> {
     const [calls, keys, clock] = [this.#calls, this.#keys, this.#clock];
-    const floor = await this.#read(keys.floor);
-    if (floor && !decodeValue(floor)) {
-      await calls.transact({ when: [], then: [{ do: "delete", key: keys.floor }], otherwise: [] });
-    }
     const won = await this.#takeOver();
     // Read only now, because an active daemon that has not noticed the damage commits until it is fenced.
     const replay = replayIntactLines(await this.#readChunks(won.head));

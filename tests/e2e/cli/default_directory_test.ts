@@ -39,7 +39,7 @@ Deno.test("leases, jobs and the history survive a restart from another working d
   equal(second.directory, Deno.realPathSync(`${home.path}/distrilock`));
 });
 
-Deno.test("doctor, repair and raise-tokens use the same default directory as serve", async () => {
+Deno.test("doctor and repair use the same default directory as serve", async () => {
   using home = temporaryDirectory();
   const options = { environment: { XDG_STATE_HOME: home.path } };
   const run = async (...args: string[]) =>
@@ -47,11 +47,11 @@ Deno.test("doctor, repair and raise-tokens use the same default directory as ser
   await (await serve(options))[Symbol.asyncDispose]();
   equal(JSON.parse(await run("doctor", "-o", "json")).directory, `${home.path}/distrilock`);
   match(await run("repair"), /not damaged/);
-  match(await run("raise-tokens", "5"), new RegExp(`in ${home.path}/distrilock now start`));
+  match(await run("repair", "--tokens-above=5"), new RegExp(`in ${home.path}/distrilock now start`));
 });
 
 Deno.test("without a home directory, every command that opens a store asks for --directory", async () => {
-  for (const args of [["serve"], ["doctor"], ["repair"], ["raise-tokens", "5"]]) {
+  for (const args of [["serve"], ["doctor"], ["repair"]]) {
     const { code, errors } = await runCommand("", args, { environment: { HOME: "", XDG_STATE_HOME: "" } });
     equal(code, 64, errors);
     match(errors, /Pass --directory/);

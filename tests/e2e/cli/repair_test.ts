@@ -59,11 +59,12 @@ Deno.test("[I-21] a local journal with conflicting locks is reported, and repair
   equal(refused.code, 69);
   match(refused.errors, /is damaged: two of its locks conflict.* Run "distrilock repair"/);
   match((await run("doctor", "--no-lock-files")).output, /fail +journal +the journal is damaged/);
-  equal((await run("repair")).code, 0);
+  equal((await run("repair", `--tokens-above=${2 ** 50}`)).code, 0);
 
   await using after = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
   const { body: { held } } = await new RestPeer(after).request("GET /v1/who?name=a");
   deepEqual(held.map(({ token }: { token: number }) => token), [newer.token]);
+  ok((await new RestPeer(after).acquire({ name: "b" })).token > 2 ** 50);
 });
 
 Deno.test("repair explains that managed etcd needs running servers", async () => {

@@ -40,7 +40,7 @@ distrilock drain
 wait
 distrilock doctor
 distrilock repair
-distrilock raise-tokens 5
+distrilock repair --tokens-above 5
 
 distrilock init /tmp/secrets --servers localhost
 distrilock access-key check /tmp/secrets/access-keys

@@ -1,4 +1,4 @@
-// Daemon processes that share a local directory, and `raise-tokens`. For lock files, see lock_files_test.ts.
+// Daemon processes that share a local directory. For lock files, see lock_files_test.ts.
 import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { dirname } from "node:path";
@@ -275,10 +275,10 @@ Deno.test("a directory in the old format is refused with instructions, and left 
   Deno.mkdirSync(dirname(ledger));
   Deno.writeTextFileSync(ledger, "old tokens");
   Deno.writeTextFileSync(`${directory.path}/a.lck`, "old value");
-  const instructions = /an earlier version .* "distrilock backup" .* "distrilock restore"/;
+  const instructions = /an earlier version .* "distrilock backup FILE" .* "distrilock restore FILE"/;
   const serve = ["serve", "--address=127.0.0.1:0", "--http-address=off"];
 
-  for (const args of [serve, [...serve, ...NO_LOCK_FILES], ["repair"], ["raise-tokens", "5"]]) {
+  for (const args of [serve, [...serve, ...NO_LOCK_FILES], ["repair"], ["repair", "--tokens-above=5"]]) {
     await using command = startCommand("", [...args, "--directory", directory.path]);
     const { success } = await within(`${args.join(" ")} exits`, command.status);
     equal(success, false);
@@ -344,10 +344,10 @@ Deno.test("100,000 names leave five files, apart from the history", async () => 
 });
 
 for (const noLockFiles of [false, true]) {
-  Deno.test(`[I-2] raise-tokens never lowers tokens, and needs a stopped server (no lock files: ${noLockFiles})`, async () => {
+  Deno.test(`[I-2] repair --tokens-above never lowers tokens, and needs a stopped server (no lock files: ${noLockFiles})`, async () => {
     using directory = temporaryDirectory();
     const flags = ["--directory", directory.path, ...noLockFiles ? NO_LOCK_FILES : []];
-    const raise = (token: number) => runCommand("", ["raise-tokens", `${token}`, ...flags]);
+    const raise = (token: number) => runCommand("", ["repair", `--tokens-above=${token}`, ...flags]);
     equal((await raise(1.5)).code, 64);
     for (const token of [1e15, 1]) equal((await raise(token)).code, 0);
     await using daemon = await startDaemonProcess({

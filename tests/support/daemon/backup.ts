@@ -59,7 +59,12 @@ export interface MoveTarget {
 export async function moveSingleServer(target: MoveTarget): Promise<void> {
   using directory = temporaryDirectory();
   const file = `${directory.path}/locks.backup`;
-  const raised = await runCommand("", ["raise-tokens", `${HIGH_TOKEN}`, "--directory", directory.path]);
+  const raised = await runCommand("", [
+    "repair",
+    `--tokens-above=${HIGH_TOKEN}`,
+    "--directory",
+    directory.path,
+  ]);
   equal(raised.code, 0, raised.errors);
 
   await using source = new AsyncDisposableStack();

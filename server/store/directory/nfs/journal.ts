@@ -141,8 +141,8 @@ export class NfsJournal implements Term, JournalSink {
     }
   }
 
-  /** Writes the term's first snapshot, and resolves to its token floor. Rejects with a ClosedError. */
-  async begin({ replay, atMs, token, predecessor }: Inheritance): Promise<number> {
+  /** Writes the term's first snapshot. Rejects with a ClosedError. */
+  async begin({ replay, atMs, token, predecessor }: Inheritance): Promise<void> {
     const { clock } = this.#options;
     this.predecessor = predecessor;
     this.#epochMs = (atMs ?? clock.wallMs()) - clock.now();
@@ -153,7 +153,6 @@ export class NfsJournal implements Term, JournalSink {
       await this.#retry(() => this.#append(segment, chunk));
     }
     await this.#switchTo(segment);
-    return this.#token;
   }
 
   #nextToken(): number | Fault {

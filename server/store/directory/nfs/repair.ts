@@ -13,7 +13,7 @@ import { LIMIT_STEP } from "../local/token_counter.ts";
 import { JournalDamagedError } from "../../journal/codec.ts";
 import { ClosedError, type NfsFile, NfsFiles } from "./files.ts";
 import { NfsJournal } from "./journal.ts";
-import { type Inheritance, Terms } from "./terms.ts";
+import { Terms } from "./terms.ts";
 import type { JournalThreads } from "./threads.ts";
 
 /** How long a command keeps trying while it cannot confirm its term. */
@@ -38,35 +38,17 @@ export async function isNfsDamaged(threads: JournalThreads, directory: string): 
   return true;
 }
 
-/** Rewrites a damaged journal, and resolves to its number of requests, or to undefined if it is intact. */
-export async function repairNfs(threads: JournalThreads, directory: string): Promise<number | undefined> {
-  if (!await isNfsDamaged(threads, directory)) return undefined;
-  let kept = 0;
-  await rewrite(threads, directory, async (terms, term) => {
-    const found = await terms.salvage(term);
-    // The last tokens may have been recorded only in the damaged lines.
-    found.token += LIMIT_STEP;
-    kept = [...found.replay.requests()].length;
-    return found;
-  });
-  return kept;
-}
-
-/** Makes later tokens exceed `token`, and resolves to the new floor. Rejects with a JournalDamagedError. */
-export function raiseNfsTokens(threads: JournalThreads, directory: string, token: number): Promise<number> {
-  return rewrite(threads, directory, async (terms, term) => {
-    const found = await terms.inherit(term, { pause: NO_PAUSE });
-    found.advance({ token });
-    return found;
-  });
-}
-
-/** Wins a term, writes what `load` returns as its journal, and hands over. Resolves to the token floor. */
-async function rewrite(
+/**
+ * Rewrites a damaged journal in a term of its own, and makes later tokens exceed `tokensAbove`. Resolves to
+ * the number of requests that it has kept, or to undefined if the journal is intact.
+ */
+export async function repairNfs(
   threads: JournalThreads,
   directory: string,
-  load: (terms: Terms, term: number) => Promise<Inheritance>,
-): Promise<number> {
+  tokensAbove?: number,
+): Promise<number | undefined> {
+  const isDamaged = await isNfsDamaged(threads, directory);
+  if (!isDamaged && tokensAbove === undefined) return undefined;
   using files = new NfsFiles(threads);
   const terms = new Terms(files, directory);
   let term = await terms.latest();
@@ -83,9 +65,13 @@ async function rewrite(
     ...times,
   });
   try {
-    const floor = await journal.begin(await load(terms, term));
+    const found = isDamaged ? await terms.salvage(term) : await terms.inherit(term, { pause: NO_PAUSE });
+    // The last tokens may have been recorded only in the damaged lines.
+    if (isDamaged) found.token += LIMIT_STEP;
+    found.advance({ token: tokensAbove ?? 0 });
+    await journal.begin(found);
     await journal.release();
-    return floor;
+    return isDamaged ? [...found.replay.requests()].length : undefined;
   } catch (error) {
     if (!(error instanceof ClosedError)) throw error;
     throw new DirectoryError("A server has taken over before the command finished. Run it again.");

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
 import { writeJson } from "../../../../server/cluster/wire.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
-import { raiseEtcdTokens, repairEtcd } from "../../../../server/store/etcd/repair.ts";
+import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/daemon/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/daemon/certificates.ts";
 import { scrape, temporaryDirectory } from "../../../support/daemon/daemon.ts";
@@ -399,12 +399,20 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
   });
 }
 
-Deno.test("[I-2] raise-tokens applies from the next term", async () => {
+Deno.test("[I-2] repair --tokens-above applies from the next term, and never lowers the floor", async () => {
   await using cluster = new TestCluster();
   const [old, next] = [await cluster.start(), await cluster.start()];
-  await raiseEtcdTokens(cluster.etcd.calls(), KEYS, 2 ** 50);
+  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, 2 ** 50);
+  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, 1);
   await old.daemon.drain();
   equal((await next.rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
+});
+
+Deno.test("[I-2] repair --tokens-above works on an empty etcd", async () => {
+  await using cluster = new TestCluster();
+  equal(await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, 2 ** 50), undefined);
+  const { rest } = await cluster.start();
+  equal((await rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
 });
 
 Deno.test("[I-21] a repair keeps the locks that the active daemon grants meanwhile", async () => {

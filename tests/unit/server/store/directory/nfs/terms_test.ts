@@ -1,7 +1,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { setImmediate } from "node:timers/promises";
 import { JournalDamagedError } from "../../../../../../server/store/journal/codec.ts";
-import { raiseNfsTokens, repairNfs } from "../../../../../../server/store/directory/nfs/repair.ts";
+import { repairNfs } from "../../../../../../server/store/directory/nfs/repair.ts";
 import { DIRECTORY, FakeNfs, FakeTerm } from "../../../../../support/faults/fake_nfs.ts";
 
 /** Enough for a takeover and two compactions. */
@@ -144,17 +144,30 @@ Deno.test("repair keeps the intact batches, and leaves an intact journal alone",
   deepEqual(await trimmedKeys(nfs), ["old", "two"]);
 });
 
-Deno.test("[I-2] raise-tokens keeps the journal, and fences the running daemon", async () => {
+Deno.test("[I-2] repair --tokens-above keeps the journal, and fences the running daemon", async () => {
   const nfs = new FakeNfs();
   using running = new FakeTerm(nfs, 1);
   await running.takeOver();
   await running.write("before");
   const floor = 2 ** 52;
 
-  await raiseNfsTokens(nfs.threads(), DIRECTORY, floor);
+  await repairNfs(nfs.threads(), DIRECTORY, floor);
   await running.write("after");
 
   deepEqual(running.confirmed, ["before"]);
   deepEqual(await nfs.keys(), ["before"]);
   ok((await nfs.inspect()).token >= floor);
+});
+
+Deno.test("[I-2] repair --tokens-above works on an empty directory and on a damaged journal", async () => {
+  const floor = 2 ** 52;
+  const empty = new FakeNfs();
+  equal(await repairNfs(empty.threads(), DIRECTORY, floor), undefined);
+  ok((await empty.inspect()).token >= floor);
+
+  const { nfs: damaged, segment } = await writeJournal("two");
+  punchHole(segment, "one");
+  await repairNfs(damaged.threads(), DIRECTORY, floor);
+  deepEqual(await trimmedKeys(damaged), ["old", "two"]);
+  ok((await damaged.inspect()).token >= floor);
 });
