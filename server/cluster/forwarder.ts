@@ -21,6 +21,7 @@ import {
   type Socket,
   unixSocket,
 } from "../net/socket.ts";
+import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
@@ -195,6 +196,7 @@ export class Forwarder {
   /** Connects the link, and reads from it until it fails. */
   async #follow(): Promise<void> {
     const { active: { key }, name, daemon, clock, onChange } = this.#options;
+    assert(!this.#link && !this.#status, "a standby has one link, and a status only while that is up");
     try {
       const link = this.#link = await this.#dial(
         { key, link: this.#id, kind: "link", name, daemon },

@@ -88,14 +88,23 @@ export interface NodeOptions {
   readonly handOver?: (() => void) | undefined;
 }
 
-/** This daemon's own term, and what runs in it. */
+/** This daemon's own term, and the standbys that follow it. */
 interface OwnTerm {
   readonly term: Term;
-  readonly id: string;
   readonly standbys: Standbys;
-  /** Undefined while RESTORING. */
-  service?: Service;
 }
+
+/** See the diagram above. A standby has a forwarder while it knows of an active daemon. */
+type Role =
+  | { readonly name: "standby"; readonly forwarder?: Forwarder }
+  | { readonly name: "restoring" } & OwnTerm
+  | { readonly name: "active"; readonly service: Service } & OwnTerm;
+
+const NEXT_ROLES: Readonly<Record<Role["name"], readonly Role["name"][]>> = {
+  standby: ["standby", "restoring"],
+  restoring: ["active", "standby"],
+  active: ["standby"],
+};
 
 export class ClusterNode {
   readonly #context: ServiceContext;
@@ -112,8 +121,7 @@ export class ClusterNode {
   readonly #id = randomString(DAEMON_ID_BYTES);
   readonly #proxies: Proxies;
   #idle!: Service;
-  #own: OwnTerm | undefined;
-  #forwarder: Forwarder | undefined;
+  #role: Role = { name: "standby" };
   /** Why the last poll failed, if it did. */
   #pollFailure: string | undefined;
   #drainEndsMs: number | undefined;
@@ -140,8 +148,10 @@ export class ClusterNode {
       validForMs: this.#isLocal ? Infinity : stepDownMsOf(validityMs),
       validityMs,
       connect: (peer, events) => this.#connectProxy(peer, events),
-      unavailable: () =>
-        unavailable((this.#own?.service ? this.#own.term.outage : this.#outage) ?? ACTIVE_SILENT),
+      unavailable: () => {
+        const outage = this.#role.name === "active" ? this.#role.term.outage : this.#outage;
+        return unavailable(outage ?? ACTIVE_SILENT);
+      },
       batch: (work) => this.#idle.connections.batch(work),
       onEmpty: () => this.#notify(),
     });
@@ -164,6 +174,25 @@ export class ClusterNode {
     }
     node.#background(running);
     return node;
+  }
+
+  #become(role: Role): void {
+    const { name } = this.#role;
+    assert(NEXT_ROLES[name].includes(role.name), `a daemon does not go from ${name} to ${role.name}`);
+    this.#role = role;
+  }
+
+  /** Undefined on a standby. */
+  get #own(): OwnTerm | undefined {
+    return this.#role.name === "standby" ? undefined : this.#role;
+  }
+
+  get #activeService(): Service | undefined {
+    return this.#role.name === "active" ? this.#role.service : undefined;
+  }
+
+  get #forwarder(): Forwarder | undefined {
+    return this.#role.name === "standby" ? this.#role.forwarder : undefined;
   }
 
   /** Whether the kernel decides the role. It needs no timeouts, because it knows when a daemon has exited. */
@@ -199,7 +228,7 @@ export class ClusterNode {
 
   /** Whether this daemon has restored the lock table, or can forward to a daemon that has. */
   get canServe(): boolean {
-    return this.#own?.service !== undefined || this.#forwarder?.status?.isServing === true;
+    return this.#role.name === "active" || this.#forwarder?.status?.isServing === true;
   }
 
   /**
@@ -213,12 +242,12 @@ export class ClusterNode {
   }
 
   get isActive(): boolean {
-    return this.#own !== undefined;
+    return this.#role.name !== "standby";
   }
 
   /** The service that currently serves this daemon's own health checks. */
   get service(): Service {
-    return this.#own?.service ?? this.#idle;
+    return this.#activeService ?? this.#idle;
   }
 
   /** The service that accounts for this daemon's listeners. */
@@ -228,7 +257,7 @@ export class ClusterNode {
 
   /** Serves or forwards a client until its connection is closed. Never rejects. */
   async serve(kind: PortKind, accepted: Socket): Promise<void> {
-    if (this.#own?.service) return await this.#own.service.serve(kind, accepted);
+    if (this.#role.name === "active") return await this.#role.service.serve(kind, accepted);
     const { connections: { limiter, limits } } = this.#idle;
     const routing = whileIdle(
       accepted,
@@ -266,7 +295,7 @@ export class ClusterNode {
 
   #connectProxy(peer: string, events: TransportEvents): Transport | undefined {
     if (!this.canServe || this.#options.election.announce?.(this.#id) === false) return undefined;
-    return this.#own?.service?.joinProxy(peer, events) ?? this.#forwarder?.connectProxy(peer, events);
+    return this.#activeService?.joinProxy(peer, events) ?? this.#forwarder?.connectProxy(peer, events);
   }
 
   /**
@@ -277,7 +306,7 @@ export class ClusterNode {
     const { clock, limits: { drainTimeoutMs } } = this.#context;
     this.#drainEndsMs ??= clock.now() + drainTimeoutMs;
     this.#proxies.drain();
-    if (this.#own?.service) await this.#own.service.drain(isFinal && this.#isAlone);
+    if (this.#role.name === "active") await this.#role.service.drain(isFinal && this.#isAlone);
     else await this.#drainStandby(this.#drainEndsMs);
     await this.#until(() => this.#isStopping || this.#proxies.isEmpty, this.#drainEndsMs - clock.now());
   }
@@ -299,8 +328,8 @@ export class ClusterNode {
     this.#proxies.disconnect();
     if (!this.#proxies.isEmpty) await this.#until(() => this.#proxies.isEmpty, RESPONSE_WAIT_MS);
     this.#proxies.close();
-    const { term, service } = this.#own ?? {};
-    const finished = service?.finish();
+    const term = this.#own?.term;
+    const finished = this.#activeService?.finish();
     // No more output is confirmed after the handover, but a standby's clients must not wait for a slow
     // reader.
     if (this.#isAlone) await finished;
@@ -382,9 +411,8 @@ export class ClusterNode {
     // Connections of an earlier term must end, because their clients may believe that they hold locks.
     this.#unfollow();
     if (!active) return;
-    assert(!this.#own, "an active daemon forwards no clients");
     log.info("cluster.standby", { active: active.name, term: active.term });
-    this.#forwarder = new Forwarder({
+    const forwarder = new Forwarder({
       active,
       name,
       daemon: this.#id,
@@ -404,11 +432,13 @@ export class ClusterNode {
         this.#notify();
       },
     });
+    this.#become({ name: "standby", forwarder });
   }
 
   #unfollow(): void {
-    if (this.#forwarder) this.#background(this.#forwarder.close());
-    this.#forwarder = undefined;
+    assert(this.#role.name === "standby", "only a standby follows another daemon, or wins a term");
+    if (this.#role.forwarder) this.#background(this.#role.forwarder.close());
+    this.#become({ name: "standby" });
     this.#notify();
   }
 
@@ -416,34 +446,35 @@ export class ClusterNode {
   async #runTerm(term: Term, { key, term: id }: ActiveDaemon): Promise<void> {
     const { clock, log, limits } = this.#context;
     this.#unfollow();
-    assert(this.#own === undefined, "the previous term has ended");
     this.#lastKey = key;
     this.#pollFailure = undefined;
     // A local standby that is frozen still has its clients, who have been promised no time limit.
     const silenceMsMax = this.#isLocal ? Infinity : limits.clusterValidityMs;
     const { handOver } = this.#options;
     const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax, handOver });
-    const own: OwnTerm = this.#own = { term, id, standbys };
+    this.#become({ name: "restoring", term, standbys });
     const listener = this.#listenAt(term.socket);
     const ending = new AbortController();
-    const restoring = this.#restore(own, ending.signal);
+    const restoring = this.#restore(id, ending.signal);
+    let service: Service | undefined;
     try {
       const reason = await Promise.race([term.ended, restoring.then(() => term.ended)]);
       if (reason === "released") log.info("cluster.handed_over", { term: id });
       else if (!this.#isStopping) log.warn("cluster.stepped_down", { term: id, reason });
     } finally {
       term.close();
-      this.#own = undefined;
+      service = this.#activeService;
+      this.#become({ name: "standby" });
       ending.abort();
-      own.service?.fence();
+      service?.fence();
       listener?.close();
       standbys.close();
     }
-    assert(!term.isConfirmed && own.service?.gate.isClosed !== false, "an ended term confirms no output");
+    assert(!term.isConfirmed && service?.gate.isClosed !== false, "an ended term confirms no output");
     this.#notify();
     this.#background(restoring.then(async () => {
-      await own.service?.finish();
-      await own.service?.close();
+      await service?.finish();
+      await service?.close();
     }));
   }
 
@@ -464,18 +495,18 @@ export class ClusterNode {
   }
 
   /** Builds the term's service from the journal. `signal` is aborted when the term ends. */
-  async #restore(own: OwnTerm, signal: AbortSignal): Promise<void> {
+  async #restore(id: string, signal: AbortSignal): Promise<void> {
     const { clock, log } = this.#context;
-    const { term, id, standbys } = own;
+    assert(this.#role.name === "restoring", "a term is restored once");
+    const { term, standbys } = this.#role;
     const sinceMs = clock.now();
     try {
       const queryStandbys: QueryStandbys = (query, timeoutMs) => standbys.call("history", query, timeoutMs);
       const view = { queryStandbys, cluster: this.#viewThrough(standbys) };
       const service = await Service.restore(this.#context, term, { ...view, signal, daemonId: this.#id });
-      if (this.#own !== own || this.#isStopping) return await service.close();
-      assert(!own.service, "a term is restored once");
+      if (signal.aborted || this.#isStopping) return await service.close();
       term.serve(service);
-      own.service = service;
+      this.#become({ name: "active", term, standbys, service });
       standbys.serve(service);
       this.#proxies.tick();
       const restoreMs = Math.round(clock.now() - sinceMs);
@@ -524,7 +555,7 @@ export class ClusterNode {
       }),
       keySecret: new Uint8Array(),
       replication,
-      cluster: { role: "standby", outage: () => this.#own?.service ? undefined : outage() },
+      cluster: { role: "standby", outage: () => this.#role.name === "active" ? undefined : outage() },
       createProxy: (channel, upgrade) => this.#proxies.create(channel, upgrade),
       forwardedCount: () => this.#forwarder?.connectionCount ?? 0,
     }));

@@ -5,6 +5,7 @@
  *
  * ```text
  *   NEW ──▶ SERVING ──▶ ENDING ──▶ ENDED
+ *    └─────────┴────────────────────▲      [no session, or it has ended]
  * ```
  *
  * - NEW: a TCP client has not sent its first request.
@@ -39,7 +40,7 @@ import {
   RESPONSE_TIMEOUT_MS,
   type Upgrade,
 } from "../api/protocol_handler.ts";
-import { assertNever } from "../runtime/assert.ts";
+import { assert, assertNever } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { SHUTTING_DOWN } from "../runtime/refusal.ts";
@@ -128,6 +129,16 @@ export class Proxies {
   }
 }
 
+/** See the diagram above. */
+type State = "new" | "serving" | "ending" | "ended";
+
+const NEXT_STATES: Readonly<Record<State, readonly State[]>> = {
+  new: ["serving", "ended"],
+  serving: ["ending", "ended"],
+  ending: ["ended"],
+  ended: [],
+};
+
 /** The request that the client is waiting for. */
 interface Pending {
   readonly request: LegacyRequest;
@@ -156,7 +167,7 @@ class Proxy implements ProtocolHandler {
   readonly #session = randomString(SESSION_ID_BYTES);
   /** The locks that the client has been granted. */
   readonly #held = new Set<string>();
-  #state: "new" | "serving" | "ending" | "ended" = "new";
+  #state: State = "new";
   #upstream: Upstream | undefined;
   #pending: Pending | undefined;
   #lastId = 0;
@@ -184,11 +195,17 @@ class Proxy implements ProtocolHandler {
     return this.#pending?.done.promise;
   }
 
+  #enter(state: State): void {
+    assert(NEXT_STATES[this.#state].includes(state), `a proxy does not go from ${this.#state} to ${state}`);
+    this.#state = state;
+  }
+
   onOpen(): void {
     if (this.#upgrade) this.#start();
   }
 
   receive(frame: string): void {
+    assert(!this.#pending, "the backlog holds back a request until the previous one has its response");
     const receivedMs = this.#options.clock.now();
     this.#pending = { ...parseLegacyRequest(frame), receivedMs, done: Promise.withResolvers() };
     if (this.#state === "new") this.#start();
@@ -197,7 +214,7 @@ class Proxy implements ProtocolHandler {
 
   #start(): void {
     if (this.#proxies.isDraining) return this.#reject(SHUTTING_DOWN, CLOSE.goingAway);
-    this.#state = "serving";
+    this.#enter("serving");
     this.#proxies.add(this);
     this.#connect();
   }
@@ -224,13 +241,13 @@ class Proxy implements ProtocolHandler {
     if (this.#state === "ending" || this.#state === "ended") return;
     // A session without locks ends with its connection to the active daemon.
     if (!this.#isAdmitted) return this.finish();
-    this.#state = "ending";
+    this.#enter("ending");
     if (this.#upstream) this.#send({ op: "bye", session: this.#session });
     else this.#connect();
   }
 
   finish(): void {
-    this.#state = "ended";
+    this.#enter("ended");
     this.#dropUpstream();
     this.#proxies.remove(this);
   }
@@ -279,6 +296,7 @@ class Proxy implements ProtocolHandler {
   }
 
   #connect(): void {
+    assert(!this.#upstream, "a proxy has one connection to the active daemon");
     const { connect, batch, clock, daemon, hasAccessKeys, validityMs } = this.#options;
     const isCurrent = () => this.#upstream?.transport === transport;
     const transport: Transport | undefined = connect(this.#channel.peer, {

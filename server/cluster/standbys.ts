@@ -160,6 +160,7 @@ export class Standbys {
 
   /** Closes the links, which makes the standbys look for the next active daemon. */
   close(): void {
+    assert(!this.#isClosed, "a term ends once");
     this.#isClosed = true;
     clearInterval(this.#timer);
     for (const { socket } of this.#links.values()) closeQuietly(socket);

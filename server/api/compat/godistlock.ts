@@ -26,6 +26,7 @@ import { formatValue } from "../../../client/protocol/codec.ts";
 import { isAccessKeyText } from "../../../client/protocol/text.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { denialOf } from "../../auth/permissions.ts";
+import { assert } from "../../runtime/assert.ts";
 import { ChurnMap } from "../../runtime/churn_map.ts";
 import { faultOf } from "../../runtime/refusal.ts";
 import type { Command, Forwarding, Session, SessionListener } from "../../session/session.ts";
@@ -72,6 +73,15 @@ interface Held {
 /** For a renewal, `fence` is the fence to echo. */
 type PendingCommand = Pick<TextCommand, "verb" | "nonce" | "lock" | "fence" | "timeoutMs">;
 
+/**
+ * See the diagram above. `accessKey` is set by AUTH, and checked again when the session opens, in case the
+ * key was revoked in between.
+ */
+type State =
+  | { readonly name: "new"; readonly accessKey?: string }
+  | { readonly name: "open"; readonly session: Session }
+  | { readonly name: "ended" };
+
 export class TextHandler implements ProtocolHandler, SessionListener {
   readonly idleTimeoutMs: number;
   readonly #sessions: Sessions;
@@ -94,9 +104,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   #blocked:
     | (PromiseWithResolvers<void> & { readonly request: number; readonly command: TextCommand })
     | undefined;
-  /** Set by AUTH, and checked again when the session opens in case the key was revoked in between. */
-  #accessKey: string | undefined;
-  #session: Session | undefined;
+  #state: State = { name: "new" };
   #lastId = 0;
   /** Whether a lock was lost since the idle timeout last fired. The protocol has no message for a loss. */
   #hasLost = false;
@@ -108,7 +116,11 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   }
 
   get isHandshakeDone(): boolean {
-    return this.#session !== undefined;
+    return this.#state.name === "open";
+  }
+
+  get #session(): Session | undefined {
+    return this.#state.name === "open" ? this.#state.session : undefined;
   }
 
   get backlog(): Promise<void> | undefined {
@@ -116,6 +128,8 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   }
 
   receive(line: string): void {
+    const state = this.#state;
+    assert(state.name !== "ended", "a closed connection delivers no lines");
     const command = parseTextLine(line);
     if ("fault" in command) {
       return this.#closeWithError(
@@ -124,18 +138,20 @@ export class TextHandler implements ProtocolHandler, SessionListener {
         CLOSE.protocol,
       );
     }
-    if (this.#session) return this.#execute(this.#session, command);
+    if (state.name === "open") return this.#execute(state.session, command);
     if (command.verb === "AUTH") return this.#authenticate(command);
-    const session = this.#open(command.nonce);
+    const session = this.#open(command.nonce, state.accessKey);
     if (session) this.#execute(session, command);
   }
 
   /** Opens the session. On failure, sends the error and closes the connection. */
-  #open(nonce: string): Session | undefined {
+  #open(nonce: string, accessKey: string | undefined): Session | undefined {
     const [sessions, channel] = [this.#sessions, this.#channel];
     try {
-      const access = sessions.authenticator.authenticate(this.#accessKey, channel.peer);
-      return this.#session = openSession(sessions, { listener: this, channel, client: CLIENT, access });
+      const access = sessions.authenticator.authenticate(accessKey, channel.peer);
+      const session = openSession(sessions, { listener: this, channel, client: CLIENT, access });
+      this.#state = { name: "open", session };
+      return session;
     } catch (error) {
       const fault = faultOf(error);
       sendAndClose(channel, errorLine(nonce, fault), fault);
@@ -162,7 +178,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
 
   onClose(): void {
     this.#session?.detach(this);
-    this.#session = undefined;
+    this.#state = { name: "ended" };
     this.#blocked?.resolve();
   }
 
@@ -235,13 +251,13 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   }
 
   #authenticate({ nonce, accessKey }: TextCommand): void {
-    if (this.#session) {
+    if (this.#state.name !== "new") {
       const message = "AUTH must be the first command on a connection.";
       return this.#closeWithError(nonce, { code: "BAD_REQUEST", message }, CLOSE.protocol);
     }
     try {
       const { subject } = this.#sessions.authenticator.authenticate(accessKey, this.#channel.peer);
-      this.#accessKey = accessKey;
+      this.#state = { name: "new", accessKey };
       this.#channel.send(`OK ${nonce} ${subject}`);
     } catch (error) {
       const fault = faultOf(error);
@@ -256,6 +272,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
       ? undefined
       : this.#reacquires.get(lock)?.request ?? this.#pendingChecks.get(lock);
     if (request !== undefined) {
+      assert(!this.#blocked, "the backlog holds back the lines after a blocked command");
       this.#blocked = { ...Promise.withResolvers<void>(), request, command };
       return;
     }
@@ -287,6 +304,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
 
   #acquire(session: Session, command: TextCommand): void {
     const { verb, nonce, lock, timeoutMs: ttl } = command;
+    assert(!this.#held.has(lock), "a connection does not wait for a name that it holds");
     if (this.#waits.has(lock)) {
       const message = `This connection is already waiting for lock "${lock}".`;
       return this.#channel.send(

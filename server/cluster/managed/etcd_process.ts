@@ -65,6 +65,10 @@ export class EtcdProcess {
     this.exited = this.#run();
   }
 
+  get hasExited(): boolean {
+    return this.#hasExited;
+  }
+
   /** Sends SIGTERM, then SIGKILL after a timeout. */
   async stop(): Promise<ExitStatus> {
     this.#signal("SIGTERM");

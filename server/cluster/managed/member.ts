@@ -9,11 +9,13 @@
  *               throws      STOPPED ◀───────┘
  * ```
  *
- * A disk can be lost at any time, so every start inspects the data directory again.
+ * The states are the steps of one loop. A disk can be lost at any time, so every start inspects the data
+ * directory again.
  *
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
+import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
@@ -103,6 +105,7 @@ export class Member {
     this.#stopping.abort();
     const exit = await this.#process?.stop();
     await this.#supervision;
+    assert(this.#process?.hasExited !== false, "a stopped member has not restarted etcd");
     if (exit) this.#dependencies.log.info("etcd.stopped", { code: exit.code, signal: exit.signal });
   }
 
@@ -145,6 +148,7 @@ export class Member {
 
   async #spawn(): Promise<EtcdProcess> {
     const { directory, log } = this.#dependencies;
+    assert(this.#process?.hasExited !== false, "a member runs one etcd process at a time");
     checkPorts(this.#cluster);
     await this.#checkSelf();
     const start = await this.#plan();
