@@ -9,8 +9,6 @@ import { assert } from "./assert.ts";
 
 /** How long interruptible work may run before it yields to the event loop, in milliseconds. */
 export const WORK_BUDGET_MS = 3;
-/** The time budget for one queue of file operations. A batch may process several queues. */
-const QUEUE_BUDGET_MS = 15;
 
 /** An entry with a deadline. `heapIndex` is -1 while the entry is not in a heap. */
 export interface Timed {
@@ -117,14 +115,14 @@ export class Heap<T extends Timed> {
  */
 export class Timers extends Heap<Task> {
   /** Reads the real monotonic time, which keeps advancing during a batch. */
-  readonly runningMs: () => number;
+  readonly #runningMs: () => number;
   /** When the running task's work budget is spent. */
   #taskEndsMs = 0;
 
   /** The default clock never advances, so work is never interrupted. */
   constructor(runningMs: () => number = () => 0) {
     super();
-    this.runningMs = runningMs;
+    this.#runningMs = runningMs;
   }
 
   /** Schedules or reschedules a task. Infinity cancels it. */
@@ -140,26 +138,14 @@ export class Timers extends Heap<Task> {
     const due: Task[] = [];
     for (let task = this.takeDue(now); task; task = this.takeDue(now)) due.push(task);
     for (const task of due) {
-      this.#taskEndsMs = this.runningMs() + WORK_BUDGET_MS;
+      this.#taskEndsMs = this.#runningMs() + WORK_BUDGET_MS;
       task.run(now);
     }
   }
 
   /** Whether both the batch that started at `now` and the running task have spent their work budget. */
   isOverBudget(now: number): boolean {
-    return this.runningMs() >= Math.max(now + WORK_BUDGET_MS, this.#taskEndsMs);
-  }
-
-  /**
-   * Yields up to `limit` entries from the front of a queue, then removes them. Stops early if the time budget
-   * runs out, for example on a slow disk. Entries added during iteration stay queued.
-   */
-  *takeBatch<T>(queue: T[], limit = Infinity): Iterable<T> {
-    const end = Math.min(limit, queue.length);
-    const endMs = this.runningMs() + QUEUE_BUDGET_MS;
-    let count = 0;
-    while (count < end && this.runningMs() < endMs) yield queue[count++] as T;
-    queue.splice(0, count);
+    return this.#runningMs() >= Math.max(now + WORK_BUDGET_MS, this.#taskEndsMs);
   }
 }
 
