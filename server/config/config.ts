@@ -6,14 +6,7 @@
  */
 import { posix, win32 } from "node:path";
 import { ParsedArgs, UsageError } from "../../client/cli/command.ts";
-import {
-  addressQuota,
-  checkLimits,
-  completeLimits,
-  LIMIT_NAMES,
-  type Limits,
-  LimitsError,
-} from "../runtime/limits.ts";
+import { addressQuota, completeLimits, LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
 import { clientUrl, hostName, listenHost, type ManagedCluster, otherHosts } from "./managed_cluster.ts";
 import {
   configOptions,
@@ -101,7 +94,6 @@ export function configOf(args: ParsedArgs, env: ReadVariable, readText: (path: s
   checkPairs(config);
   checkStore(config);
   checkListening(config);
-  checkRelations(config.limits);
   const cluster = managedCluster(config);
   const etcd = cluster
     ? [cluster.self, ...otherHosts(cluster)].map((host) => clientUrl(cluster, host))
@@ -261,15 +253,6 @@ function checkListening({ address, httpAddress, insecure, accessKeys }: Config):
     throw new UsageError(
       `Both --address and --http-address use port ${address.port}. Choose different ports.`,
     );
-  }
-}
-
-function checkRelations(limits: Limits): void {
-  try {
-    checkLimits(limits, (limit) => flagOf(LIMIT_KEYS[limit]));
-  } catch (cause) {
-    if (!(cause instanceof LimitsError)) throw cause;
-    throw new UsageError(cause.message, { cause });
   }
 }
 

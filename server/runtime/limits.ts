@@ -115,34 +115,9 @@ export const DEFAULT_LIMITS: Limits = Object.freeze(
   completeLimits(Object.fromEntries(LIMIT_NAMES.map((name) => [name, LIMIT_RULES[name][0]])) as Limits),
 );
 
-/** The limits are out of range, or more than the host can provide. */
+/** The limits are more than the host can provide. */
 export class LimitsError extends Error {
   override readonly name = "LimitsError";
-}
-
-/**
- * Throws a {@link LimitsError} if a limit is out of range. `nameOf` supplies the
- * user-facing name of a limit, such as its flag.
- *
- * ```ts
- * import { throws } from "node:assert/strict";
- *
- * checkLimits(DEFAULT_LIMITS);
- * throws(() => checkLimits({ ...DEFAULT_LIMITS, locksPerSessionMax: 0 }), LimitsError);
- * ```
- */
-export function checkLimits(
-  limits: Limits,
-  nameOf: (limit: ConfigurableLimit) => string = (limit) => limit,
-): void {
-  for (const limit of LIMIT_NAMES) {
-    const value = limits[limit];
-    const [, min, max] = LIMIT_RULES[limit];
-    if (Number.isSafeInteger(value) && value >= min && value <= max) continue;
-    throw new LimitsError(
-      `Cannot set ${nameOf(limit)} to ${value}: expected an integer from ${min} to ${max}.`,
-    );
-  }
 }
 
 /** How the file descriptor budget is split between connections and lock files. */

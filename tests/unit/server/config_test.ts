@@ -5,7 +5,7 @@
  */
 import { deepEqual, doesNotThrow, equal, match, ok, throws } from "node:assert/strict";
 import { UsageError } from "../../../client/cli/command.ts";
-import { completeLimits, DEFAULT_LIMITS, LIMIT_NAMES } from "../../../server/runtime/limits.ts";
+import { completeLimits, DEFAULT_LIMITS, LIMIT_NAMES, LIMIT_RULES } from "../../../server/runtime/limits.ts";
 import {
   type Config,
   defaultDirectory,
@@ -13,7 +13,7 @@ import {
   managedCluster,
   readConfig,
 } from "../../../server/config/config.ts";
-import { configOptions } from "../../../server/config/options.ts";
+import { configOptions, flagOf, LIMIT_KEYS } from "../../../server/config/options.ts";
 
 interface Sources {
   readonly argv?: readonly string[];
@@ -666,4 +666,17 @@ Deno.test("managed etcd without TLS is allowed on loopback and causes a warning 
     "Anyone who can reach etcd can modify locks without an access key. Set --etcd-ca, --etcd-cert and --etcd-key.",
   ]);
   deepEqual(listeningWarnings(read({ argv: [...HOSTS, ...SELF, ...TLS] })), []);
+});
+
+Deno.test("every limit accepts its minimum and maximum, and nothing outside them", () => {
+  for (const limit of LIMIT_NAMES) {
+    const [, min, max] = LIMIT_RULES[limit];
+    const unit = limit.includes("Ms") ? "ms" : "";
+    const parse = (value: number) => {
+      const flags = ["--directory=/srv/locks", `${flagOf(LIMIT_KEYS[limit])}=${value}${unit}`];
+      return readConfig(flags, () => undefined, () => "").limits[limit];
+    };
+    deepEqual([parse(min), parse(max)], [min, max]);
+    for (const value of [min - 1, max + 1, NaN, Infinity]) throws(() => parse(value), { name: "UsageError" });
+  }
 });

@@ -2,12 +2,8 @@ import fc from "fast-check";
 import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import { assert, AssertionError, assertNever } from "../../../../server/runtime/assert.ts";
 import {
-  checkLimits,
   DEFAULT_LIMITS,
   DESCRIPTORS_MIN,
-  LIMIT_NAMES,
-  LIMIT_RULES,
-  type Limits,
   LimitsError,
   planDescriptors,
   RESERVED_DESCRIPTORS,
@@ -42,33 +38,6 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     clusterValidityMs: 10_000,
     etcdCallMs: 2_000,
   });
-});
-
-Deno.test("checkLimits accepts the defaults and every minimum", () => {
-  checkLimits(DEFAULT_LIMITS);
-  const min = Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, LIMIT_RULES[limit][1]]));
-  checkLimits(min as unknown as Limits);
-});
-
-Deno.test("checkLimits rejects out-of-range and fractional values", async (t) => {
-  for (const limit of LIMIT_NAMES) {
-    const [, min, max] = LIMIT_RULES[limit];
-    for (const value of [min - 1, max + 1, min + 0.5, NaN, Infinity]) {
-      await t.step(`${limit} = ${value}`, () => {
-        throws(() => checkLimits({ ...DEFAULT_LIMITS, [limit]: value }), {
-          name: "LimitsError",
-          message: `Cannot set ${limit} to ${value}: expected an integer from ${min} to ${max}.`,
-        });
-      });
-    }
-  }
-});
-
-Deno.test("checkLimits uses the caller's names for limits", () => {
-  throws(
-    () => checkLimits({ ...DEFAULT_LIMITS, locksPerSessionMax: 0 }, (limit) => `<${limit}>`),
-    /Cannot set <locksPerSessionMax> to 0/,
-  );
 });
 
 const PLANS: readonly [softLimit: number, requested: number, connectionsMax: number, lockFilesMax: number][] =
