@@ -38,9 +38,8 @@ export const LOCK_TO_END = 0;
  * - `existing`: it must exist (else ENOENT)
  * - `create-new`: it must not exist (else EEXIST)
  * - `create-sticky`: likewise, and the new file has the sticky bit
- * - `open-or-create`: either way
  */
-export type OpenMode = "existing" | "create-new" | "create-sticky" | "open-or-create";
+export type OpenMode = "existing" | "create-new" | "create-sticky";
 
 /** The properties of a file, written by {@link FileCalls.status}. The caller owns and reuses the object. */
 export interface FileStatus {

@@ -94,8 +94,6 @@ const S_IFMT = 0o170000;
 const S_IFREG = 0o100000;
 /** For `fchown`: keeps the owner. */
 const SAME_USER = 2 ** 32 - 1;
-/** Maximum attempts to open a file that other processes keep creating and removing. */
-const CREATE_TRIES = 100;
 /** `PATH_MAX`, including the terminating NUL. */
 const PATH_BYTES_MAX = 4096;
 
@@ -123,7 +121,7 @@ const STATX_CHANGED = 0x40;
 /** `STATX_MODE`, `STATX_UID` and `STATX_GID`. */
 const STATX_OWNER = 0x2 | 0x8 | 0x10;
 
-/** System-wide clocks since boot, excluding and including suspend. */
+/** The system-wide clock since boot, including suspend. */
 const CLOCK_BOOTTIME = 7;
 const POLLOUT = 4;
 const TWO_32 = 2 ** 32;
@@ -501,15 +499,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   #openOrCreate(path: string, mode: OpenMode, flags: number): number {
-    if (mode === "create-new") return this.#create(path, flags | CREATE_NEW, FILE_MODE);
-    if (mode === "create-sticky") return this.#create(path, flags | CREATE_NEW, FILE_MODE | S_ISVTX);
-    for (let tries = 0; tries < CREATE_TRIES; tries++) {
-      const existing = this.#open(path, flags);
-      if (existing !== -ERRNO.ENOENT || mode === "existing") return existing;
-      const created = this.#create(path, flags | CREATE_NEW, FILE_MODE);
-      if (created !== -ERRNO.EEXIST) return created;
-    }
-    return -ERRNO.EEXIST;
+    if (mode === "existing") return this.#open(path, flags);
+    return this.#create(path, flags | CREATE_NEW, mode === "create-sticky" ? FILE_MODE | S_ISVTX : FILE_MODE);
   }
 
   /**

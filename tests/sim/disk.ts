@@ -64,7 +64,7 @@ export class Disk implements FileCalls {
     return this.fullUntilMs + this.flakyUntilMs > 0;
   }
 
-  open = (path: string, mode: OpenMode): number =>
+  open = (path: string, mode: OpenMode | "open-or-create"): number =>
     this.#call(`open ${path} ${mode}`, ERRNO.EMFILE, () => {
       const isNew = mode === "open-or-create" ? !this.paths.has(path) : mode !== "existing";
       const isSticky = mode === "create-sticky";

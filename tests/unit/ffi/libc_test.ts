@@ -130,8 +130,6 @@ Deno.test("open creates or requires the file according to its mode", () => {
   scratch.open("a", "create-new");
   equal(libc.open(scratch.path("a"), "create-new"), -ERRNO.EEXIST);
   scratch.open("a", "existing");
-  scratch.open("a", "open-or-create");
-  scratch.open("b", "open-or-create");
 });
 
 Deno.test("open does not truncate", () => {
@@ -147,8 +145,7 @@ Deno.test("new files get the directory's owner, and its group if it is group-wri
   for (const [directory, file] of [[0o755, 0o600], [0o777, 0o660], [0o2770, 0o660]] as const) {
     Deno.chmodSync(scratch.path("."), directory);
     scratch.open(`new-${directory}`, "create-new");
-    scratch.open(`either-${directory}`, "open-or-create");
-    deepEqual([modeOf(`new-${directory}`), modeOf(`either-${directory}`)], [file, file]);
+    equal(modeOf(`new-${directory}`), file);
   }
 });
 
@@ -159,11 +156,11 @@ Deno.test("open returns the system's errno", () => {
   Deno.symlinkSync(scratch.path("nowhere"), scratch.path("dangling"));
   Deno.writeTextFileSync(scratch.path("file"), "");
   equal(libc.open(scratch.path("link"), "existing"), -ERRNO.ELOOP);
-  equal(libc.open(scratch.path("dangling"), "open-or-create"), -ERRNO.ELOOP);
+  equal(libc.open(scratch.path("dangling"), "existing"), -ERRNO.ELOOP);
   equal(libc.open(scratch.path("dangling"), "create-new"), -ERRNO.EEXIST);
   equal(libc.open(scratch.directory, "existing"), -ERRNO.EISDIR);
-  equal(libc.open(scratch.path("file/below"), "open-or-create"), -ERRNO.ENOTDIR);
-  equal(libc.open(scratch.path("x".repeat(256)), "open-or-create"), -ERRNO.ENAMETOOLONG);
+  equal(libc.open(scratch.path("file/below"), "create-new"), -ERRNO.ENOTDIR);
+  equal(libc.open(scratch.path("x".repeat(256)), "create-new"), -ERRNO.ENAMETOOLONG);
   throws(() => libc.open("/tmp/a\0b", "existing"), AssertionError);
 });
 
@@ -173,7 +170,7 @@ Deno.test("open and unlink accept the longest path and return ENAMETOOLONG beyon
   const padded = (bytes: number, end: string) =>
     scratch.directory + "/".repeat(bytes - scratch.directory.length - end.length) + end;
   for (const path of [padded(4096, "a"), padded(5000, "a"), padded(4095, "a") + "é"]) {
-    equal(libc.open(path, "open-or-create"), -ERRNO.ENAMETOOLONG);
+    equal(libc.open(path, "create-new"), -ERRNO.ENAMETOOLONG);
     equal(libc.unlink(path), -ERRNO.ENAMETOOLONG);
   }
   deepEqual([...Deno.readDirSync(scratch.directory)], []);

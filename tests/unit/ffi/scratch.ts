@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { existsSync } from "node:fs";
 import { Libc } from "../../../ffi/libc.ts";
 import { equal, ok } from "node:assert/strict";
 import type { OpenMode } from "../../../ffi/file_calls.ts";
@@ -21,8 +22,8 @@ export class Scratch implements Disposable {
     return `${this.directory}/${name}`;
   }
 
-  /** Opens a file in the directory, and asserts success. */
-  open(name: string, mode: OpenMode = "open-or-create"): number {
+  /** Opens a file in the directory, and asserts success. By default, creates it if it is missing. */
+  open(name: string, mode: OpenMode = existsSync(this.path(name)) ? "existing" : "create-new"): number {
     const fd = this.libc.open(this.path(name), mode);
     ok(fd >= 0, `open ${name}: ${fd}`);
     this.#descriptors.add(fd);
