@@ -11,76 +11,57 @@
 /**
  * The errno categories that callers act on:
  *
- * - `busy`: in use by another process; retry later
- * - `interrupted`: a signal arrived; retry immediately
  * - `descriptors`: the process or host has too many open files
  * - `space`: out of disk space, quota, file size, memory or kernel lock records
  * - `permission`: access denied, or a read-only file system
  * - `gone`: the file does not exist
- * - `io`: the device or NFS server failed; locks may be lost
- * - `unsupported`: not supported by the kernel or file system
- * - `bug`: a programming error, or a file of the wrong type at one of our paths
  */
-export type ErrnoClass =
-  | "busy"
-  | "interrupted"
-  | "descriptors"
-  | "space"
-  | "permission"
-  | "gone"
-  | "io"
-  | "unsupported"
-  | "bug";
+export type ErrnoClass = "descriptors" | "space" | "permission" | "gone";
 
 const TABLE = {
   EPERM: [1, "permission"],
   ENOENT: [2, "gone"],
-  EINTR: [4, "interrupted"],
-  EIO: [5, "io"],
-  EBADF: [9, "bug"],
-  EAGAIN: [11, "busy"],
+  EINTR: [4],
+  EIO: [5],
+  EBADF: [9],
+  EAGAIN: [11],
   ENOMEM: [12, "space"],
   EACCES: [13, "permission"],
-  EBUSY: [16, "busy"],
-  EEXIST: [17, "busy"], // another process created the file first: open it with `existing`
+  EBUSY: [16],
+  EEXIST: [17], // another process created the file first: open it with `existing`
   ENOTDIR: [20, "gone"],
-  EISDIR: [21, "bug"],
-  EINVAL: [22, "bug"],
+  EISDIR: [21],
+  EINVAL: [22],
   ENFILE: [23, "descriptors"],
   EMFILE: [24, "descriptors"],
   EFBIG: [27, "space"],
   ENOSPC: [28, "space"],
   EROFS: [30, "permission"],
-  EDEADLK: [35, "bug"], // only returned by blocking lock calls, which we never make
-  ENAMETOOLONG: [36, "bug"],
+  EDEADLK: [35], // only returned by blocking lock calls, which we never make
+  ENAMETOOLONG: [36],
   ENOLCK: [37, "space"],
-  ENOSYS: [38, "unsupported"],
-  ELOOP: [40, "bug"], // a symbolic link in place of one of our files
-  EOVERFLOW: [75, "bug"],
-  EOPNOTSUPP: [95, "unsupported"],
-  ETIMEDOUT: [110, "io"], // a soft NFS mount without its server
+  ENOSYS: [38],
+  ELOOP: [40], // a symbolic link in place of one of our files
+  EOVERFLOW: [75],
+  EOPNOTSUPP: [95],
+  ETIMEDOUT: [110], // a soft NFS mount without its server
   ESTALE: [116, "gone"], // the NFS server no longer knows the file
   EDQUOT: [122, "space"],
-} as const satisfies Record<string, readonly [number, ErrnoClass]>;
+} as const satisfies Record<string, readonly [number, ErrnoClass?]>;
 
 /** The name of an error number of {@link ERRNO}. */
 export type ErrnoName = keyof typeof TABLE;
 
-const ROWS = Object.entries(TABLE);
+const ROWS: [string, readonly [number, ErrnoClass?]][] = Object.entries(TABLE);
 
 /** Error numbers by name. */
 export const ERRNO = Object.fromEntries(ROWS.map(([name, [number]]) => [name, number])) as {
   readonly [Name in ErrnoName]: typeof TABLE[Name][0];
 };
 
-/**
- * Classifies a (positive) error number. One that is not in {@link ERRNO} is `io`: the failure is unknown, so
- * the result of the call must not be relied on.
- *
- * For a lock call check {@link lockRefused} first, because there EACCES means busy.
- */
-export function errnoClass(errno: number): ErrnoClass {
-  return ROWS.find(([, [number]]) => number === errno)?.[1][1] ?? "io";
+/** Classifies a positive errno. For a lock call check {@link lockRefused} first, where EACCES means busy. */
+export function errnoClass(errno: number): ErrnoClass | undefined {
+  return ROWS.find(([, [number]]) => number === errno)?.[1][1];
 }
 
 /**

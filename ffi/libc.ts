@@ -169,27 +169,27 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   /**
    * Loads the C library from `path`, or from the first standard location that `--allow-ffi` permits. Never
-   * prompts for a permission. Throws {@link LibcUnavailableError}, or {@link UnsupportedPlatformError} on
-   * anything but Linux on x86-64 or arm64.
+   * prompts for a permission. Throws a {@link LibcUnavailableError}.
    */
   static open(path?: string): Libc {
     const { arch } = platform();
-    const tried: { path: string; state: string }[] = [];
-    for (const candidate of path === undefined ? libcCandidates(arch) : [path]) {
-      if (Deno.permissions.querySync({ name: "ffi", path: candidate }).state !== "granted") {
-        tried.push({ path: candidate, state: NOT_GRANTED });
-        continue;
-      }
+    const candidates = path === undefined ? libcCandidates(arch) : [path];
+    let cause: unknown;
+    for (const candidate of candidates) {
+      if (Deno.permissions.querySync({ name: "ffi", path: candidate }).state !== "granted") continue;
       try {
         return new Libc(candidate, Deno.dlopen(candidate, SYMBOLS));
       } catch (error) {
         // There is no such file, it is not a library, or it lacks one of the functions: Deno has no classes
         // for these errors.
-        if (!(error instanceof Error)) throw error;
-        tried.push({ path: candidate, state: error.message });
+        cause ??= error;
       }
     }
-    throw new LibcUnavailableError(tried);
+    throw new LibcUnavailableError(
+      `Cannot open the C library: ${cause ? "tried" : "no permission for"} ${candidates.join(", ")}. ` +
+        `Pass --allow-ffi with the path of this system's C library, such as --allow-ffi=${candidates[0]}.`,
+      { cause },
+    );
   }
 
   /** Like {@link open}, but returns undefined if FFI is unavailable and no `path` is given. */
@@ -197,9 +197,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     try {
       return Libc.open(path ?? undefined);
     } catch (error) {
-      const isUnavailable = error instanceof LibcUnavailableError ||
-        error instanceof UnsupportedPlatformError;
-      if (isUnavailable && path === null) return undefined;
+      if (error instanceof LibcUnavailableError && path === null) return undefined;
       throw error;
     }
   }
@@ -584,38 +582,9 @@ function milliseconds([seconds = 0, secondsHigh = 0, nanoseconds = 0]: Uint32Arr
   return (seconds + secondsHigh * TWO_32) * 1_000 + nanoseconds / 1e6;
 }
 
-const NOT_GRANTED = "permission not granted";
-
-/** The C library cannot be opened; {@link LibcUnavailableError.tried} says why, path by path. */
+/** The C library cannot be opened, or our bindings do not match this platform's ABI. */
 export class LibcUnavailableError extends Error {
   override readonly name = "LibcUnavailableError";
-  /** The paths that were tried, in order. */
-  readonly tried: readonly { readonly path: string; readonly state: string }[];
-
-  constructor(tried: readonly { readonly path: string; readonly state: string }[]) {
-    const forbidden = tried.every((attempt) => attempt.state === NOT_GRANTED);
-    const paths = tried.map((attempt) => attempt.path).join(", ");
-    super(
-      `Cannot open the C library: ${forbidden ? "no permission for" : "tried"} ${paths}. ` +
-        `Pass --allow-ffi with the path of this system's C library, such as --allow-ffi=${tried[0]?.path}.`,
-    );
-    this.tried = tried;
-  }
-}
-
-/** Our C library bindings do not match this platform's ABI. */
-export class UnsupportedPlatformError extends Error {
-  override readonly name = "UnsupportedPlatformError";
-  /** The operating system and architecture, as reported by `Deno.build`. */
-  readonly found: { readonly os: string; readonly arch: string };
-
-  constructor(found: { readonly os: string; readonly arch: string }) {
-    super(
-      `Cannot lock files on ${found.os} ${found.arch}: ` +
-        "the directory store requires Linux on x86_64 or aarch64.",
-    );
-    this.found = found;
-  }
 }
 
 /** The flags of open(2) that have other values on arm64. */
@@ -625,14 +594,14 @@ const PLATFORMS = [
 ] as const;
 
 /**
- * Returns the constants for an operating system and architecture, by default the present one. Throws {@link
- * UnsupportedPlatformError} when there are none.
+ * Returns the constants for an operating system and architecture, by default the present one. Throws a
+ * {@link LibcUnavailableError} when there are none.
  *
  * ```ts
  * import { equal, throws } from "node:assert/strict";
  *
  * equal(platform("linux", "aarch64").openNoFollow, 0o100000);
- * throws(() => platform("darwin", "aarch64"), UnsupportedPlatformError);
+ * throws(() => platform("darwin", "aarch64"), LibcUnavailableError);
  * ```
  */
 export function platform(
@@ -640,8 +609,10 @@ export function platform(
   arch: string = Deno.build.arch,
 ): typeof PLATFORMS[number] {
   const constants = PLATFORMS.find((platform) => platform.arch === arch);
-  if (os !== "linux" || constants === undefined) throw new UnsupportedPlatformError({ os, arch });
-  return constants;
+  if (os === "linux" && constants) return constants;
+  throw new LibcUnavailableError(
+    `Cannot use --libc on ${os} ${arch}: it requires Linux on x86_64 or aarch64.`,
+  );
 }
 
 /**

@@ -12,7 +12,7 @@ import { EXIT_CODES, type ParsedArgs } from "../../client/cli/command.ts";
 import { durationText, printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { errnoName } from "../../ffi/errno.ts";
-import { Libc, LibcUnavailableError, unixAddress, UnsupportedPlatformError } from "../../ffi/libc.ts";
+import { Libc, LibcUnavailableError, unixAddress } from "../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { LimitsError } from "../runtime/limits.ts";
 import {
@@ -188,7 +188,6 @@ async function reportStartErrors(start: () => Promise<number>): Promise<number> 
 function isStartError(error: unknown): error is Error {
   const kinds = [
     LibcUnavailableError,
-    UnsupportedPlatformError,
     DirectoryError,
     JournalDamagedError,
     KeyLayoutError,

@@ -64,8 +64,6 @@ export type SecondProcessResult =
 /** The lock directory is unusable, or may not provide mutual exclusion. */
 export class UnsupportedDirectoryError extends Error {
   override readonly name = "UnsupportedDirectoryError";
-  /** The results of all checks, including those that passed. */
-  readonly findings: readonly Finding[];
 
   constructor(directory: string, results: readonly Finding[]) {
     const faults = results.filter(({ verdict }) => verdict === "fail");
@@ -73,7 +71,6 @@ export class UnsupportedDirectoryError extends Error {
     const isInaccessible = faults.some(({ check }) => check === "directory" || check === "writing");
     const force = isInaccessible ? "" : " To accept the risk and start anyway, pass --force.";
     super(`Cannot serve ${directory}: ${faults.map(formatFinding).join("; ")}.${force}`);
-    this.findings = results;
   }
 }
 
@@ -154,7 +151,7 @@ const CHOWN_ADVICE = "make the daemon's user its owner";
 const PERMISSION_ADVICE =
   `${CHOWN_ADVICE}: chown -R USER DIRECTORY/ && chmod u+rwx DIRECTORY; if a group shares it: usermod -aG GROUP USER`;
 const PATH_ADVICE = "pass a valid directory to --directory";
-const ADVICE: { readonly [C in ErrnoClass]?: string } = {
+const ADVICE: Readonly<Record<ErrnoClass, string>> = {
   permission: PERMISSION_ADVICE,
   space: "free up disk space or inodes, or raise the disk quota",
   gone: "create the directory, and do not move or delete it while it is in use",
@@ -162,7 +159,8 @@ const ADVICE: { readonly [C in ErrnoClass]?: string } = {
 };
 
 function adviceOn(errno: number): string {
-  return ADVICE[errnoClass(errno)] ?? "check the kernel log for disk errors";
+  const kind = errnoClass(errno);
+  return kind ? ADVICE[kind] : "check the kernel log for disk errors";
 }
 
 function cannotOpen(directory: string, errno: number): Finding {

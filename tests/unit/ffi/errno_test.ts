@@ -14,17 +14,12 @@ import {
 import { constants } from "node:os";
 import { deepEqual, equal } from "node:assert/strict";
 
-/** Every errno, grouped by its expected class. */
+/** The errnos of each class. */
 const EXPECTED: Record<ErrnoClass, (keyof typeof ERRNO)[]> = {
-  busy: ["EAGAIN", "EBUSY", "EEXIST"],
-  interrupted: ["EINTR"],
   descriptors: ["ENFILE", "EMFILE"],
   space: ["ENOMEM", "EFBIG", "ENOSPC", "ENOLCK", "EDQUOT"],
   permission: ["EPERM", "EACCES", "EROFS"],
   gone: ["ENOENT", "ENOTDIR", "ESTALE"],
-  io: ["EIO", "ETIMEDOUT"],
-  unsupported: ["ENOSYS", "EOPNOTSUPP"],
-  bug: ["EBADF", "EISDIR", "EINVAL", "EDEADLK", "ENAMETOOLONG", "ELOOP", "EOVERFLOW"],
 };
 
 Deno.test("ERRNO matches this system's values", () => {
@@ -32,20 +27,13 @@ Deno.test("ERRNO matches this system's values", () => {
   for (const [name, number] of Object.entries(ERRNO)) equal(number, system[name], name);
 });
 
-Deno.test("errnoClass assigns each known errno to one class", () => {
-  const classified: string[] = [];
-  for (const [kind, names] of Object.entries(EXPECTED)) {
-    for (const name of names) {
-      equal(errnoClass(ERRNO[name]), kind, name);
-      classified.push(name);
-    }
+Deno.test("errnoClass classifies the errnos that callers act on, and no others", () => {
+  for (const [name, errno] of Object.entries(ERRNO)) {
+    const [kind] = Object.entries<string[]>(EXPECTED).find(([, names]) => names.includes(name)) ?? [];
+    equal(errnoClass(errno), kind, name);
   }
-  deepEqual(classified.toSorted(), Object.keys(ERRNO).toSorted());
-});
-
-Deno.test("errnoClass treats an unknown errno as an I/O error", () => {
-  equal(errnoClass(999), "io");
-  equal(errnoClass(0), "io");
+  equal(errnoClass(999), undefined);
+  equal(errnoClass(0), undefined);
 });
 
 Deno.test("errnoName returns the name, or the number if unknown", () => {

@@ -16,7 +16,6 @@ import {
   raiseDescriptorLimit,
   readKernelText,
   readStatfs,
-  UnsupportedPlatformError,
 } from "../../../ffi/libc.ts";
 import { AssertionError } from "../../../server/runtime/assert.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
@@ -53,9 +52,7 @@ Deno.test("Libc.open does not fall back from an explicit path", () => {
   equal(given.path, found.path);
   throws(() => Libc.open("/nonexistent/libc.so"), (error) => {
     ok(error instanceof LibcUnavailableError);
-    equal(error.tried.length, 1);
-    equal(error.tried[0]?.path, "/nonexistent/libc.so");
-    match(error.tried[0]?.state ?? "", /No such file/);
+    match(String(error.cause), /No such file/);
     equal(
       error.message,
       "Cannot open the C library: tried /nonexistent/libc.so. " +
@@ -582,11 +579,10 @@ Deno.test("platform rejects other systems with a clear error", () => {
   ]] as const;
   for (const [os, arch] of unsupported) {
     throws(() => platform(os, arch), (error) => {
-      ok(error instanceof UnsupportedPlatformError);
-      deepEqual(error.found, { os, arch });
+      ok(error instanceof LibcUnavailableError);
       equal(
         error.message,
-        `Cannot lock files on ${os} ${arch}: the directory store requires Linux on x86_64 or aarch64.`,
+        `Cannot use --libc on ${os} ${arch}: it requires Linux on x86_64 or aarch64.`,
       );
       return true;
     });
