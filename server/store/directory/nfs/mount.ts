@@ -117,9 +117,9 @@ export function mountOf(calls: KernelTextCalls, fd: number): Mount | undefined {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * const mountInfo = "36 35 98:0 / /mnt/my\\040disk rw,noatime master:1 - ext4 /dev/sda1
- * rw,errors=continue\n"; equal(findMount(mountInfo, 36)?.point, "/mnt/my disk"); equal(findMount(mountInfo,
- * 35), undefined);
+ * const mountInfo = "36 35 98:0 / /mnt/my\\040disk rw,noatime master:1 - ext4 /dev/sda1 rw\n";
+ * equal(findMount(mountInfo, 36)?.point, "/mnt/my disk");
+ * equal(findMount(mountInfo, 35), undefined);
  * ```
  */
 export function findMount(mountInfo: string, id: number): Mount | undefined {
