@@ -43,8 +43,6 @@ export type OpenMode = "existing" | "create-new" | "create-sticky";
 
 /** The properties of a file, written by {@link FileCalls.status}. The caller owns and reuses the object. */
 export interface FileStatus {
-  /** The hard link count, which is 0 once the file has been unlinked. */
-  links: number;
   /** True for a regular file, false for directories, pipes, devices and the like. */
   regular: boolean;
   /** Whether the file has the sticky bit. */
@@ -122,20 +120,16 @@ export interface FileCalls {
   /** Reads the properties of the file at a path, without following a symlink in its last component. */
   statusAt(path: string, into: FileStatus): number;
 
-  /**
-   * Returns an open file's hard link count, which is 0 once it is unlinked. Cheaper than {@link
-   * FileCalls.status}.
-   */
-  links(fd: number): number;
-
   /** Removes a directory entry. */
   unlink(path: string): number;
 }
 
+/** The calls on lock files, which have no content. */
+export type LockFileCalls = Omit<FileCalls, "read" | "write" | "sync">;
+
 /** Returns an object for {@link FileCalls.status}. */
 export function emptyStatus(): FileStatus {
   return {
-    links: 0,
     regular: false,
     isSticky: false,
     size: 0,

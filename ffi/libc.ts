@@ -115,8 +115,8 @@ const NO_PATH = new Uint8Array(1);
 const STATX_WORDS = 64;
 const STATX_LINKS = 0x4;
 const STATX_INODE = 0x100;
-/** `STATX_TYPE`, `STATX_MODE`, `STATX_NLINK`, `STATX_INO` and `STATX_SIZE`. */
-const STATX_STATUS = 0x1 | 0x2 | STATX_LINKS | STATX_INODE | 0x200;
+/** `STATX_TYPE`, `STATX_MODE`, `STATX_INO` and `STATX_SIZE`. */
+const STATX_STATUS = 0x1 | 0x2 | STATX_INODE | 0x200;
 const STATX_CHANGED = 0x40;
 /** `STATX_MODE`, `STATX_UID` and `STATX_GID`. */
 const STATX_OWNER = 0x2 | 0x8 | 0x10;
@@ -242,11 +242,6 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return this.#retrying(() => this.#call.fsync(fd));
   }
 
-  links(fd: number): number {
-    const failure = this.#statFile(fd, STATX_LINKS);
-    return failure < 0 ? failure : this.#statx[4] as number;
-  }
-
   status(fd: number, into: FileStatus): number {
     return this.#statFile(fd, STATX_STATUS) || this.#copyStatus(into);
   }
@@ -257,7 +252,6 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   #copyStatus(into: FileStatus): 0 {
     const words = this.#statx;
-    into.links = words[4] as number;
     into.regular = ((words[7] as number) & S_IFMT) === S_IFREG;
     into.isSticky = ((words[7] as number) & S_ISVTX) !== 0;
     into.inodeLow = words[8] as number;
@@ -469,7 +463,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   /**
    * Calls statx(2) on a descriptor. Fails unless the file system provides all requested fields, because a
-   * missing link count would read as 0, meaning unlinked.
+   * missing inode number would make different files look the same.
    */
   #statFile(fd: number, mask: number): number {
     if (this.#call.statx(fd, NO_PATH, AT_EMPTY_PATH, mask, this.#statx) === -1) return this.#failure();

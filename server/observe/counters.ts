@@ -7,7 +7,7 @@ import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
 import type { LossReason } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { ERRNO, lockRefused } from "../../ffi/errno.ts";
-import type { FileCalls, FileStatus, LockType, OpenMode } from "../../ffi/file_calls.ts";
+import type { FileStatus, LockFileCalls, LockType, OpenMode } from "../../ffi/file_calls.ts";
 import type { RefusedCommand, TableObserver } from "../lock/observer.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -265,7 +265,7 @@ export interface TimedOperation {
 }
 
 /**
- * Counters for a small, fixed set of store operations such as `sync`. A store looks up each operation's
+ * Counters for a small, fixed set of store operations such as `open`. A store looks up each operation's
  * counters once and increments them directly.
  */
 export class StoreCounters {
@@ -291,18 +291,18 @@ export class StoreCounters {
 }
 
 /** The values of the `operation` label. */
-const CALLS = ["open", "close", "lock", "query", "read", "write", "sync", "status", "unlink"] as const;
+const CALLS = ["open", "close", "lock", "query", "status", "unlink"] as const;
 
 /**
- * Wraps a directory store's system calls to count them. Only calls that may block on the disk are timed. For
+ * Wraps the system calls on lock files to count them. Only calls that may block on the disk are timed. For
  * the rest, reading the clock twice would cost as much as the call.
  */
-export class CountedCalls implements FileCalls {
-  readonly #calls: FileCalls;
+export class CountedCalls implements LockFileCalls {
+  readonly #calls: LockFileCalls;
   readonly #clock: Clock;
   readonly #counts: Readonly<Record<typeof CALLS[number], OperationCounters>>;
 
-  constructor(calls: FileCalls, counters: StoreCounters, clock: Clock) {
+  constructor(calls: LockFileCalls, counters: StoreCounters, clock: Clock) {
     this.#calls = calls;
     this.#clock = clock;
     const counts = CALLS.map((call) => [call, counters.operation(call)]);
@@ -329,22 +329,8 @@ export class CountedCalls implements FileCalls {
     return result;
   }
 
-  conflicting(...args: Parameters<FileCalls["conflicting"]>): number {
+  conflicting(...args: Parameters<LockFileCalls["conflicting"]>): number {
     return count(this.#counts.query, this.#calls.conflicting(...args));
-  }
-
-  read(fd: number, into: Uint8Array<ArrayBuffer>, offset: number): number {
-    return count(this.#counts.read, this.#calls.read(fd, into, offset));
-  }
-
-  write(fd: number, from: Uint8Array<ArrayBuffer>, offset: number): number {
-    return count(this.#counts.write, this.#calls.write(fd, from, offset));
-  }
-
-  sync(fd: number): number {
-    const startMs = this.#clock.now();
-    const result = this.#calls.sync(fd);
-    return this.#timed(this.#counts.sync, startMs, result, result);
   }
 
   statusAt(path: string, into: FileStatus): number {
@@ -355,10 +341,6 @@ export class CountedCalls implements FileCalls {
 
   status(fd: number, into: FileStatus): number {
     return count(this.#counts.status, this.#calls.status(fd, into));
-  }
-
-  links(fd: number): number {
-    return count(this.#counts.status, this.#calls.links(fd));
   }
 
   unlink(path: string): number {

@@ -29,7 +29,6 @@ export class Inode {
   /** The content that is certain to survive a power failure. */
   synced = new Uint8Array();
   locks: RangeLock[] = [];
-  links = 1;
   isSticky = false;
 
   constructor(readonly ino: number, readonly isDirectory = false) {}
@@ -136,8 +135,6 @@ export class Disk implements FileCalls {
   statusAt = (path: string, into: FileStatus): number =>
     this.#call("", 0, () => this.paths.has(path) ? copyStatus(this.paths.get(path)!, into) : -ERRNO.ENOENT);
 
-  links = (fd: number): number => this.#use(fd, "", 0, ({ inode }) => inode.links);
-
   linksAt = (fd: number, path: string): number =>
     this.#use(fd, "", 0, ({ inode }) => Number(this.paths.get(path) === inode));
 
@@ -200,8 +197,6 @@ export class Disk implements FileCalls {
   }
 
   #unlink(path: string): number {
-    const inode = this.paths.get(path);
-    if (inode) inode.links--;
     return this.paths.delete(path) ? 0 : -ERRNO.ENOENT;
   }
 
@@ -225,8 +220,8 @@ export class Disk implements FileCalls {
   }
 }
 
-function copyStatus({ links, isDirectory, isSticky, bytes, ino }: Inode, into: FileStatus): number {
-  Object.assign(into, { links, regular: !isDirectory, isSticky, size: bytes.length, inodeLow: ino });
+function copyStatus({ isDirectory, isSticky, bytes, ino }: Inode, into: FileStatus): number {
+  Object.assign(into, { regular: !isDirectory, isSticky, size: bytes.length, inodeLow: ino });
   return 0;
 }
 

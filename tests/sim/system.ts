@@ -148,10 +148,7 @@ function fileApiOf(disk: Disk): object {
     readDirSync: (path: string) => disk.list(path).map((name) => ({ name, ...statSync(`${path}/${name}`) })),
     removeSync: (path: string) => orThrow(disk.unlink(path)),
     renameSync: (from: string, to: string) => orThrow(disk.rename(from, to)),
-    linkSync(from: string, to: string) {
-      orThrow(disk.link(to, disk.paths.get(from)!));
-      disk.paths.get(to)!.links++;
-    },
+    linkSync: (from: string, to: string) => orThrow(disk.link(to, disk.paths.get(from)!)),
     openSync: (path: string, { create, createNew }: Deno.OpenOptions = {}) =>
       fileOf(
         disk,

@@ -20,7 +20,7 @@ import {
 import { AssertionError } from "../../../server/runtime/assert.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { Scratch } from "./scratch.ts";
-import { deepEqual, equal, match, notEqual, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { execFileSync, spawnSync } from "node:child_process";
 import { constants } from "node:fs";
 
@@ -264,7 +264,7 @@ Deno.test("read and write assert that offsets are non-negative safe integers", (
   }
 });
 
-Deno.test("read, write, sync, status and links return the errno", () => {
+Deno.test("read, write, sync and status return the errno", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const byte = new Uint8Array(1);
@@ -274,20 +274,16 @@ Deno.test("read, write, sync, status and links return the errno", () => {
   equal(libc.close(reading), 0);
   equal(libc.sync(-1), -ERRNO.EBADF);
   equal(libc.status(-1, emptyStatus()), -ERRNO.EBADF);
-  equal(libc.links(-1), -ERRNO.EBADF);
 });
 
 Deno.test("status agrees with Deno's stat", () => {
   using scratch = new Scratch();
   const fd = scratch.open("a");
   equal(scratch.libc.write(fd, text("four"), 0), 4);
-  Deno.linkSync(scratch.path("a"), scratch.path("b"));
   const status = emptyStatus();
   equal(scratch.libc.status(fd, status), 0);
   const expected = Deno.statSync(scratch.path("a"));
   equal(status.regular, true);
-  equal(status.links, expected.nlink);
-  equal(status.links, 2);
   equal(status.size, 4);
   equal(status.inodeHigh * 2 ** 32 + status.inodeLow, expected.ino);
 });
@@ -318,14 +314,12 @@ Deno.test("sameFile compares all inode and device fields", () => {
   }
 });
 
-Deno.test("links goes to 0 when the file is unlinked, while its lock is still held", () => {
+Deno.test("a locked file can be unlinked, and its successor is a different file", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const fd = scratch.open("a");
   equal(libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END), 0);
-  equal(libc.links(fd), 1);
   equal(libc.unlink(scratch.path("a")), 0);
-  equal(libc.links(fd), 0);
   equal(libc.unlink(scratch.path("a")), -ERRNO.ENOENT);
   // The unlink race: a new file with the same name is a different inode, and is not locked.
   const successor = scratch.open("a");
@@ -334,7 +328,6 @@ Deno.test("links goes to 0 when the file is unlinked, while its lock is still he
   equal(libc.status(fd, old), 0);
   equal(libc.status(successor, fresh), 0);
   equal(sameFile(old, fresh), false);
-  notEqual(fresh.links, old.links);
 });
 
 // The boot clock, direct I/O and modification times.
@@ -600,7 +593,7 @@ Deno.test("libcCandidates lists unique absolute paths for glibc and musl", () =>
 });
 
 // A small C shim in front of the real library simulates rare conditions: EINTR, and a file system that does
-// not report link counts.
+// not report the requested fields.
 
 const HAS_COMPILER = spawnSync("cc", ["--version"]).status === 0;
 
@@ -644,7 +637,6 @@ Deno.test({
         write: libc.write(40, bytes, 0),
         sync: libc.sync(40),
         close: libc.close(40),
-        links: libc.links(40),
         status: libc.status(40, emptyStatus()),
       }, {
         open: 40,
@@ -655,7 +647,6 @@ Deno.test({
         write: 3,
         sync: 0,
         close: -ERRNO.EINTR,
-        links: -ERRNO.EOPNOTSUPP,
         status: -ERRNO.EOPNOTSUPP,
       });
     } finally {

@@ -7,7 +7,7 @@ import { LOCK_READ, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE, type LockType } from "
 import { ERRNO } from "../../../ffi/errno.ts";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { deepEqual, equal, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, throws } from "node:assert/strict";
 import fc from "fast-check";
 import { AssertionError } from "../../../server/runtime/assert.ts";
 import { Libc } from "../../../ffi/libc.ts";
@@ -171,7 +171,7 @@ Deno.test("tryLock excludes a thread of the same process that has its own C libr
       worker.postMessage(scratch.path("a.lck"));
     });
     equal(result, REFUSED, "errno belongs to the thread that made the call");
-    ok(scratch.libc.links(fd) === 1);
+    equal(scratch.libc.linksAt(fd, scratch.path("a.lck")), 1);
   } finally {
     worker.terminate();
   }

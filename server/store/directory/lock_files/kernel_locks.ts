@@ -19,11 +19,11 @@ import type { Fault } from "../../../../client/protocol/codes.ts";
 import { ERRNO, errnoClass, errnoText, lockRefused } from "../../../../ffi/errno.ts";
 import {
   emptyStatus,
-  type FileCalls,
   LOCK_READ,
   LOCK_TO_END,
   LOCK_UNLOCK,
   LOCK_WRITE,
+  type LockFileCalls,
   type OpenMode,
   sameFile,
 } from "../../../../ffi/file_calls.ts";
@@ -63,7 +63,7 @@ export type RivalLock = { readonly rival: Rival; readonly isShared: boolean } | 
 
 /** Options of {@link KernelLocks}. */
 export interface KernelLocksOptions {
-  readonly calls: FileCalls;
+  readonly calls: LockFileCalls;
   readonly directory: string;
   /** The maximum number of open files, and of unused ones among them. */
   readonly lockFilesMax: number;
@@ -71,7 +71,7 @@ export interface KernelLocksOptions {
   /** Never delete a file. */
   readonly keepFiles: boolean;
   /** These replace the plain calls, which on NFS would use cached names. */
-  readonly open?: FileCalls["open"];
+  readonly open?: LockFileCalls["open"];
   readonly isIntact?: (fd: number, path: string) => boolean;
   /** The directory's entries, from which the files that a crash has left behind are deleted. */
   readonly entries?: Iterator<string> | undefined;
@@ -89,7 +89,7 @@ interface OpenFile {
 /** The open lock files of one term. Faults name no directory, because clients see them. */
 export class KernelLocks {
   readonly #options: KernelLocksOptions;
-  readonly #calls: FileCalls;
+  readonly #calls: LockFileCalls;
   readonly #files = new ChurnMap<string, OpenFile>();
   /** The unlocked files, least recently used first. */
   readonly #idle = new Set<OpenFile>();
