@@ -94,8 +94,6 @@ const S_IFMT = 0o170000;
 const S_IFREG = 0o100000;
 /** For `fchown`: keeps the owner. */
 const SAME_USER = 2 ** 32 - 1;
-/** Maximum attempts to open a file that other processes keep creating and removing. */
-const CREATE_TRIES = 100;
 /** `PATH_MAX`, including the terminating NUL. */
 const PATH_BYTES_MAX = 4096;
 
@@ -117,13 +115,13 @@ const NO_PATH = new Uint8Array(1);
 const STATX_WORDS = 64;
 const STATX_LINKS = 0x4;
 const STATX_INODE = 0x100;
-/** `STATX_TYPE`, `STATX_MODE`, `STATX_NLINK`, `STATX_INO` and `STATX_SIZE`. */
-const STATX_STATUS = 0x1 | 0x2 | STATX_LINKS | STATX_INODE | 0x200;
+/** `STATX_TYPE`, `STATX_MODE`, `STATX_INO` and `STATX_SIZE`. */
+const STATX_STATUS = 0x1 | 0x2 | STATX_INODE | 0x200;
 const STATX_CHANGED = 0x40;
 /** `STATX_MODE`, `STATX_UID` and `STATX_GID`. */
 const STATX_OWNER = 0x2 | 0x8 | 0x10;
 
-/** System-wide clocks since boot, excluding and including suspend. */
+/** The system-wide clock since boot, including suspend. */
 const CLOCK_BOOTTIME = 7;
 const POLLOUT = 4;
 const TWO_32 = 2 ** 32;
@@ -171,27 +169,27 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   /**
    * Loads the C library from `path`, or from the first standard location that `--allow-ffi` permits. Never
-   * prompts for a permission. Throws {@link LibcUnavailableError}, or {@link UnsupportedPlatformError} on
-   * anything but Linux on x86-64 or arm64.
+   * prompts for a permission. Throws a {@link LibcUnavailableError}.
    */
   static open(path?: string): Libc {
     const { arch } = platform();
-    const tried: { path: string; state: string }[] = [];
-    for (const candidate of path === undefined ? libcCandidates(arch) : [path]) {
-      if (Deno.permissions.querySync({ name: "ffi", path: candidate }).state !== "granted") {
-        tried.push({ path: candidate, state: NOT_GRANTED });
-        continue;
-      }
+    const candidates = path === undefined ? libcCandidates(arch) : [path];
+    let cause: unknown;
+    for (const candidate of candidates) {
+      if (Deno.permissions.querySync({ name: "ffi", path: candidate }).state !== "granted") continue;
       try {
         return new Libc(candidate, Deno.dlopen(candidate, SYMBOLS));
       } catch (error) {
         // There is no such file, it is not a library, or it lacks one of the functions: Deno has no classes
         // for these errors.
-        if (!(error instanceof Error)) throw error;
-        tried.push({ path: candidate, state: error.message });
+        cause ??= error;
       }
     }
-    throw new LibcUnavailableError(tried);
+    throw new LibcUnavailableError(
+      `Cannot open the C library: ${cause ? "tried" : "no permission for"} ${candidates.join(", ")}. ` +
+        `Pass --allow-ffi with the path of this system's C library, such as --allow-ffi=${candidates[0]}.`,
+      { cause },
+    );
   }
 
   /** Like {@link open}, but returns undefined if FFI is unavailable and no `path` is given. */
@@ -199,9 +197,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     try {
       return Libc.open(path ?? undefined);
     } catch (error) {
-      const isUnavailable = error instanceof LibcUnavailableError ||
-        error instanceof UnsupportedPlatformError;
-      if (isUnavailable && path === null) return undefined;
+      if (error instanceof LibcUnavailableError && path === null) return undefined;
       throw error;
     }
   }
@@ -246,11 +242,6 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
     return this.#retrying(() => this.#call.fsync(fd));
   }
 
-  links(fd: number): number {
-    const failure = this.#statFile(fd, STATX_LINKS);
-    return failure < 0 ? failure : this.#statx[4] as number;
-  }
-
   status(fd: number, into: FileStatus): number {
     return this.#statFile(fd, STATX_STATUS) || this.#copyStatus(into);
   }
@@ -261,7 +252,6 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   #copyStatus(into: FileStatus): 0 {
     const words = this.#statx;
-    into.links = words[4] as number;
     into.regular = ((words[7] as number) & S_IFMT) === S_IFREG;
     into.isSticky = ((words[7] as number) & S_ISVTX) !== 0;
     into.inodeLow = words[8] as number;
@@ -473,7 +463,7 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
 
   /**
    * Calls statx(2) on a descriptor. Fails unless the file system provides all requested fields, because a
-   * missing link count would read as 0, meaning unlinked.
+   * missing inode number would make different files look the same.
    */
   #statFile(fd: number, mask: number): number {
     if (this.#call.statx(fd, NO_PATH, AT_EMPTY_PATH, mask, this.#statx) === -1) return this.#failure();
@@ -501,15 +491,8 @@ export class Libc implements FileCalls, OutputCalls, Disposable {
   }
 
   #openOrCreate(path: string, mode: OpenMode, flags: number): number {
-    if (mode === "create-new") return this.#create(path, flags | CREATE_NEW, FILE_MODE);
-    if (mode === "create-sticky") return this.#create(path, flags | CREATE_NEW, FILE_MODE | S_ISVTX);
-    for (let tries = 0; tries < CREATE_TRIES; tries++) {
-      const existing = this.#open(path, flags);
-      if (existing !== -ERRNO.ENOENT || mode === "existing") return existing;
-      const created = this.#create(path, flags | CREATE_NEW, FILE_MODE);
-      if (created !== -ERRNO.EEXIST) return created;
-    }
-    return -ERRNO.EEXIST;
+    if (mode === "existing") return this.#open(path, flags);
+    return this.#create(path, flags | CREATE_NEW, mode === "create-sticky" ? FILE_MODE | S_ISVTX : FILE_MODE);
   }
 
   /**
@@ -593,38 +576,9 @@ function milliseconds([seconds = 0, secondsHigh = 0, nanoseconds = 0]: Uint32Arr
   return (seconds + secondsHigh * TWO_32) * 1_000 + nanoseconds / 1e6;
 }
 
-const NOT_GRANTED = "permission not granted";
-
-/** The C library cannot be opened; {@link LibcUnavailableError.tried} says why, path by path. */
+/** The C library cannot be opened, or our bindings do not match this platform's ABI. */
 export class LibcUnavailableError extends Error {
   override readonly name = "LibcUnavailableError";
-  /** The paths that were tried, in order. */
-  readonly tried: readonly { readonly path: string; readonly state: string }[];
-
-  constructor(tried: readonly { readonly path: string; readonly state: string }[]) {
-    const forbidden = tried.every((attempt) => attempt.state === NOT_GRANTED);
-    const paths = tried.map((attempt) => attempt.path).join(", ");
-    super(
-      `Cannot open the C library: ${forbidden ? "no permission for" : "tried"} ${paths}. ` +
-        `Pass --allow-ffi with the path of this system's C library, such as --allow-ffi=${tried[0]?.path}.`,
-    );
-    this.tried = tried;
-  }
-}
-
-/** Our C library bindings do not match this platform's ABI. */
-export class UnsupportedPlatformError extends Error {
-  override readonly name = "UnsupportedPlatformError";
-  /** The operating system and architecture, as reported by `Deno.build`. */
-  readonly found: { readonly os: string; readonly arch: string };
-
-  constructor(found: { readonly os: string; readonly arch: string }) {
-    super(
-      `Cannot lock files on ${found.os} ${found.arch}: ` +
-        "the directory store requires Linux on x86_64 or aarch64.",
-    );
-    this.found = found;
-  }
 }
 
 /** The flags of open(2) that have other values on arm64. */
@@ -634,14 +588,14 @@ const PLATFORMS = [
 ] as const;
 
 /**
- * Returns the constants for an operating system and architecture, by default the present one. Throws {@link
- * UnsupportedPlatformError} when there are none.
+ * Returns the constants for an operating system and architecture, by default the present one. Throws a
+ * {@link LibcUnavailableError} when there are none.
  *
  * ```ts
  * import { equal, throws } from "node:assert/strict";
  *
  * equal(platform("linux", "aarch64").openNoFollow, 0o100000);
- * throws(() => platform("darwin", "aarch64"), UnsupportedPlatformError);
+ * throws(() => platform("darwin", "aarch64"), LibcUnavailableError);
  * ```
  */
 export function platform(
@@ -649,8 +603,10 @@ export function platform(
   arch: string = Deno.build.arch,
 ): typeof PLATFORMS[number] {
   const constants = PLATFORMS.find((platform) => platform.arch === arch);
-  if (os !== "linux" || constants === undefined) throw new UnsupportedPlatformError({ os, arch });
-  return constants;
+  if (os === "linux" && constants) return constants;
+  throw new LibcUnavailableError(
+    `Cannot use --libc on ${os} ${arch}: it requires Linux on x86_64 or aarch64.`,
+  );
 }
 
 /**

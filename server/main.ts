@@ -104,34 +104,31 @@ function storeCommands(options: readonly OptionSpec[], outputOption: OptionSpec)
       description:
         `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions, free space and compaction, and writes a test key. Exits with 1 if a check fails.
 
-The server runs the same checks at startup, except for the test with a second process. Accepts all options of "serve", including from the environment and --config.`,
+The server checks its directory in the same way at startup, without the second process, and "status" shows the state of etcd's members. Accepts all options of "serve", including from the environment and --config.`,
       options: [outputOption, ...showingOnly(/^(directory|no-lock-files|etcd|config)/)],
       examples: [["distrilock doctor --directory /srv/locks", "Check a directory before deploying"]],
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).doctor(args),
     },
     {
-      name: "raise-tokens",
-      group: "recovery",
-      operands: "TOKEN",
-      summary: "Make all future fencing tokens exceed TOKEN",
-      description:
-        `Raises the fencing tokens of a store above TOKEN, and never lowers them. If a store was lost without a backup, pass the highest token that your resources have seen. Stop the servers of a local directory first. With etcd, restart the active server afterwards.`,
-      options: showingOnly(/^(directory|etcd|config)$/),
-      examples: [["distrilock raise-tokens 2100000000000 --directory /srv/locks", "After losing a store"]],
-      run: async (_parsed, args) => await (await import("./cli/serve.ts")).raiseTokens(args),
-    },
-    {
       name: "repair",
       group: "recovery",
       operands: "",
-      summary: "Make a store with a damaged journal usable again",
+      summary: "Repair a damaged journal, or raise the fencing tokens",
       description:
         `A server grants no locks while its journal is damaged, because the damaged part may record locks that are still held. This command discards that part. First stop the clients that may hold locks, or wait until their locks have expired.
 
-Pass the options of "serve" that select the store. With NFS or etcd, leave the servers running.`,
-      options: showingOnly(/^(directory|etcd|config)$/),
-      examples: [["distrilock repair --directory /srv/locks", "After the server has reported damage"]],
-      run: async (_parsed, args) => await (await import("./cli/serve.ts")).repair(args),
+If a store was lost without a backup, pass the highest token that your resources have seen as --tokens-above. That also works on an intact or empty store, and never lowers the tokens. With etcd, restart the active server afterwards.
+
+Pass the options of "serve" that select the store. Stop the servers of a local directory first. With NFS or etcd, leave them running.`,
+      options: [
+        { name: "tokens-above", value: "TOKEN", help: "Make all future fencing tokens exceed TOKEN" },
+        ...showingOnly(/^(directory|etcd|config)$/),
+      ],
+      examples: [
+        ["distrilock repair --directory /srv/locks", "After the server has reported damage"],
+        ["distrilock repair --directory /srv/locks --tokens-above 2100000000000", "After losing a store"],
+      ],
+      run: async (args) => await (await import("./cli/serve.ts")).repair(args),
     },
   ];
 }

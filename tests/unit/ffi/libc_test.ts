@@ -16,12 +16,11 @@ import {
   raiseDescriptorLimit,
   readKernelText,
   readStatfs,
-  UnsupportedPlatformError,
 } from "../../../ffi/libc.ts";
 import { AssertionError } from "../../../server/runtime/assert.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { Scratch } from "./scratch.ts";
-import { deepEqual, equal, match, notEqual, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { execFileSync, spawnSync } from "node:child_process";
 import { constants } from "node:fs";
 
@@ -53,9 +52,7 @@ Deno.test("Libc.open does not fall back from an explicit path", () => {
   equal(given.path, found.path);
   throws(() => Libc.open("/nonexistent/libc.so"), (error) => {
     ok(error instanceof LibcUnavailableError);
-    equal(error.tried.length, 1);
-    equal(error.tried[0]?.path, "/nonexistent/libc.so");
-    match(error.tried[0]?.state ?? "", /No such file/);
+    match(String(error.cause), /No such file/);
     equal(
       error.message,
       "Cannot open the C library: tried /nonexistent/libc.so. " +
@@ -130,8 +127,6 @@ Deno.test("open creates or requires the file according to its mode", () => {
   scratch.open("a", "create-new");
   equal(libc.open(scratch.path("a"), "create-new"), -ERRNO.EEXIST);
   scratch.open("a", "existing");
-  scratch.open("a", "open-or-create");
-  scratch.open("b", "open-or-create");
 });
 
 Deno.test("open does not truncate", () => {
@@ -147,8 +142,7 @@ Deno.test("new files get the directory's owner, and its group if it is group-wri
   for (const [directory, file] of [[0o755, 0o600], [0o777, 0o660], [0o2770, 0o660]] as const) {
     Deno.chmodSync(scratch.path("."), directory);
     scratch.open(`new-${directory}`, "create-new");
-    scratch.open(`either-${directory}`, "open-or-create");
-    deepEqual([modeOf(`new-${directory}`), modeOf(`either-${directory}`)], [file, file]);
+    equal(modeOf(`new-${directory}`), file);
   }
 });
 
@@ -159,11 +153,11 @@ Deno.test("open returns the system's errno", () => {
   Deno.symlinkSync(scratch.path("nowhere"), scratch.path("dangling"));
   Deno.writeTextFileSync(scratch.path("file"), "");
   equal(libc.open(scratch.path("link"), "existing"), -ERRNO.ELOOP);
-  equal(libc.open(scratch.path("dangling"), "open-or-create"), -ERRNO.ELOOP);
+  equal(libc.open(scratch.path("dangling"), "existing"), -ERRNO.ELOOP);
   equal(libc.open(scratch.path("dangling"), "create-new"), -ERRNO.EEXIST);
   equal(libc.open(scratch.directory, "existing"), -ERRNO.EISDIR);
-  equal(libc.open(scratch.path("file/below"), "open-or-create"), -ERRNO.ENOTDIR);
-  equal(libc.open(scratch.path("x".repeat(256)), "open-or-create"), -ERRNO.ENAMETOOLONG);
+  equal(libc.open(scratch.path("file/below"), "create-new"), -ERRNO.ENOTDIR);
+  equal(libc.open(scratch.path("x".repeat(256)), "create-new"), -ERRNO.ENAMETOOLONG);
   throws(() => libc.open("/tmp/a\0b", "existing"), AssertionError);
 });
 
@@ -173,7 +167,7 @@ Deno.test("open and unlink accept the longest path and return ENAMETOOLONG beyon
   const padded = (bytes: number, end: string) =>
     scratch.directory + "/".repeat(bytes - scratch.directory.length - end.length) + end;
   for (const path of [padded(4096, "a"), padded(5000, "a"), padded(4095, "a") + "é"]) {
-    equal(libc.open(path, "open-or-create"), -ERRNO.ENAMETOOLONG);
+    equal(libc.open(path, "create-new"), -ERRNO.ENAMETOOLONG);
     equal(libc.unlink(path), -ERRNO.ENAMETOOLONG);
   }
   deepEqual([...Deno.readDirSync(scratch.directory)], []);
@@ -270,7 +264,7 @@ Deno.test("read and write assert that offsets are non-negative safe integers", (
   }
 });
 
-Deno.test("read, write, sync, status and links return the errno", () => {
+Deno.test("read, write, sync and status return the errno", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const byte = new Uint8Array(1);
@@ -280,20 +274,16 @@ Deno.test("read, write, sync, status and links return the errno", () => {
   equal(libc.close(reading), 0);
   equal(libc.sync(-1), -ERRNO.EBADF);
   equal(libc.status(-1, emptyStatus()), -ERRNO.EBADF);
-  equal(libc.links(-1), -ERRNO.EBADF);
 });
 
 Deno.test("status agrees with Deno's stat", () => {
   using scratch = new Scratch();
   const fd = scratch.open("a");
   equal(scratch.libc.write(fd, text("four"), 0), 4);
-  Deno.linkSync(scratch.path("a"), scratch.path("b"));
   const status = emptyStatus();
   equal(scratch.libc.status(fd, status), 0);
   const expected = Deno.statSync(scratch.path("a"));
   equal(status.regular, true);
-  equal(status.links, expected.nlink);
-  equal(status.links, 2);
   equal(status.size, 4);
   equal(status.inodeHigh * 2 ** 32 + status.inodeLow, expected.ino);
 });
@@ -324,14 +314,12 @@ Deno.test("sameFile compares all inode and device fields", () => {
   }
 });
 
-Deno.test("links goes to 0 when the file is unlinked, while its lock is still held", () => {
+Deno.test("a locked file can be unlinked, and its successor is a different file", () => {
   using scratch = new Scratch();
   const { libc } = scratch;
   const fd = scratch.open("a");
   equal(libc.tryLock(fd, LOCK_WRITE, 0, LOCK_TO_END), 0);
-  equal(libc.links(fd), 1);
   equal(libc.unlink(scratch.path("a")), 0);
-  equal(libc.links(fd), 0);
   equal(libc.unlink(scratch.path("a")), -ERRNO.ENOENT);
   // The unlink race: a new file with the same name is a different inode, and is not locked.
   const successor = scratch.open("a");
@@ -340,7 +328,6 @@ Deno.test("links goes to 0 when the file is unlinked, while its lock is still he
   equal(libc.status(fd, old), 0);
   equal(libc.status(successor, fresh), 0);
   equal(sameFile(old, fresh), false);
-  notEqual(fresh.links, old.links);
 });
 
 // The boot clock, direct I/O and modification times.
@@ -585,11 +572,10 @@ Deno.test("platform rejects other systems with a clear error", () => {
   ]] as const;
   for (const [os, arch] of unsupported) {
     throws(() => platform(os, arch), (error) => {
-      ok(error instanceof UnsupportedPlatformError);
-      deepEqual(error.found, { os, arch });
+      ok(error instanceof LibcUnavailableError);
       equal(
         error.message,
-        `Cannot lock files on ${os} ${arch}: the directory store requires Linux on x86_64 or aarch64.`,
+        `Cannot use --libc on ${os} ${arch}: it requires Linux on x86_64 or aarch64.`,
       );
       return true;
     });
@@ -607,7 +593,7 @@ Deno.test("libcCandidates lists unique absolute paths for glibc and musl", () =>
 });
 
 // A small C shim in front of the real library simulates rare conditions: EINTR, and a file system that does
-// not report link counts.
+// not report the requested fields.
 
 const HAS_COMPILER = spawnSync("cc", ["--version"]).status === 0;
 
@@ -651,7 +637,6 @@ Deno.test({
         write: libc.write(40, bytes, 0),
         sync: libc.sync(40),
         close: libc.close(40),
-        links: libc.links(40),
         status: libc.status(40, emptyStatus()),
       }, {
         open: 40,
@@ -662,7 +647,6 @@ Deno.test({
         write: 3,
         sync: 0,
         close: -ERRNO.EINTR,
-        links: -ERRNO.EOPNOTSUPP,
         status: -ERRNO.EOPNOTSUPP,
       });
     } finally {
