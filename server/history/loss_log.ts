@@ -8,7 +8,7 @@ import { clientText } from "../../client/protocol/text.ts";
 import type { Ending } from "../lock/commands.ts";
 import { RELEASED, type TableObserver } from "../lock/observer.ts";
 import { requestOf, type Waiter } from "../lock/request.ts";
-import { withoutSlot } from "../lock/slot_names.ts";
+import { withoutSlot } from "../lock/internal_names.ts";
 import { type Log, Throttle } from "../runtime/log.ts";
 
 export class LossLog implements TableObserver, Disposable {

@@ -13,7 +13,7 @@ import { publicSessionId } from "../lock/minimum_hold.ts";
 import type { TableObserver } from "../lock/observer.ts";
 import { isSubtreeName } from "../lock/paths.ts";
 import { Conversion, type LockRequest, requestOf, type Waiter } from "../lock/request.ts";
-import { withoutSlot } from "../lock/slot_names.ts";
+import { withoutSlot } from "../lock/internal_names.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import {

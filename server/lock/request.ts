@@ -27,7 +27,7 @@ import type { Acquire, SessionId, SessionParams } from "./commands.ts";
 import { isKeptSession } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
-import { slotOf, withoutSlot } from "./slot_names.ts";
+import { slotOf, withoutSlot } from "./internal_names.ts";
 
 /** See the diagram above. */
 export type RequestState = "waiting" | "held" | "ended";

@@ -52,7 +52,7 @@ import {
   publicGrants,
   withoutSubtreeSuffix,
 } from "./paths.ts";
-import { slotOf, withoutSlot } from "./slot_names.ts";
+import { slotOf, withoutSlot } from "./internal_names.ts";
 import { publicName, slotsOf } from "./slots.ts";
 import {
   Conversion,

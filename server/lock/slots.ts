@@ -10,7 +10,7 @@ import type { Acquire, Break } from "./commands.ts";
 import { CONFLICTS } from "../../client/protocol/modes.ts";
 import { isAhead, type Rank } from "./queue.ts";
 import type { LockRequest, QueueEntry, Resource, Resources } from "./request.ts";
-import { slotName, slotOf, withoutSlot } from "./slot_names.ts";
+import { slotName, slotOf, withoutSlot } from "./internal_names.ts";
 
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
 export function publicName(

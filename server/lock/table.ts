@@ -68,7 +68,7 @@ import {
   waitEntriesOf,
   type Waiter,
 } from "./request.ts";
-import { withoutSlot } from "./slot_names.ts";
+import { withoutSlot } from "./internal_names.ts";
 import {
   describeBreak,
   findBreakTargets,

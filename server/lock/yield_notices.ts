@@ -16,7 +16,7 @@ import {
   type Waiter,
 } from "./request.ts";
 import { partyOf } from "./responses.ts";
-import { withoutSlot } from "./slot_names.ts";
+import { withoutSlot } from "./internal_names.ts";
 
 /** Sends the yield notices of one store. */
 export class YieldNotices {

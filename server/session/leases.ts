@@ -27,7 +27,7 @@ import { covers, type Mode } from "../../client/protocol/modes.ts";
 import { isSubtreeName, publicGrants } from "../lock/paths.ts";
 import type { LockRequest } from "../lock/request.ts";
 import { heldLock } from "../lock/responses.ts";
-import { withoutSlot } from "../lock/slot_names.ts";
+import { withoutSlot } from "../lock/internal_names.ts";
 import { assert } from "../runtime/assert.ts";
 import { deferred, find } from "../runtime/portable.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
