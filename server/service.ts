@@ -506,7 +506,7 @@ export class Service {
   #endSpans(): void {
     const { tracing } = this.#context;
     if (!tracing) return;
-    for (const request of this.#opened.store.table.allRequests()) tracing.onEnd(request, SERVER_STOPPED);
+    for (const request of this.#opened.store.table.allRequests()) tracing.onEnd?.(request, SERVER_STOPPED);
   }
 
   readonly #batch = (work: () => void): void => this.connections.batch(work);

@@ -11,9 +11,9 @@ import { createHash, createHmac, randomBytes } from "node:crypto";
 import { ACCESS_KEY_BYTES_MAX } from "../../client/protocol/limits.ts";
 import { lockNameFault } from "../../client/protocol/names.ts";
 import { isAccessKeyText } from "../../client/protocol/text.ts";
+import { isSubtreeName } from "../lock/internal_names.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
-import { isSubtreeName } from "../lock/paths.ts";
 import { refuse } from "../runtime/refusal.ts";
 import {
   type Access,

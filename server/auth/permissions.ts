@@ -7,7 +7,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Operation } from "../../client/protocol/messages.ts";
 import { OPERATIONS, type OperationSchema } from "../../client/protocol/operations.ts";
-import { displayName, subtreeName } from "../lock/paths.ts";
+import { displayName, subtreeName } from "../lock/internal_names.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Access, OPEN_ACCESS, type Permission, WHOLE_DAEMON } from "./access.ts";
 

@@ -6,7 +6,7 @@
  */
 import type { ExplainedHolder, ExplainedName, Party, PartyRef } from "../../client/protocol/messages.ts";
 import type { Effect, Refused } from "../lock/commands.ts";
-import { isSubtreeName, withoutSubtreeSuffix } from "../lock/paths.ts";
+import { isSubtreeName, withoutSubtreeSuffix } from "../lock/internal_names.ts";
 import { type Access, OPEN_ACCESS, type Rule } from "./access.ts";
 
 /** Whether a client may see a name. Lists, events and metrics treat other names as if they did not exist. */

@@ -6,8 +6,7 @@
 import { Buffer } from "node:buffer";
 import { BACKUP_CHUNK_BYTES } from "../../client/protocol/limits.ts";
 import type { BackupSummary, Checked, ResponseByOperation } from "../../client/protocol/messages.ts";
-import { isSubtreeName } from "../lock/paths.ts";
-import { withoutSlot } from "../lock/internal_names.ts";
+import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import type { LockTable } from "../lock/table.ts";
 import type { Log } from "../runtime/log.ts";
 import { Refusal, refuse } from "../runtime/refusal.ts";

@@ -3,7 +3,6 @@
  *
  * @module
  */
-import type { HistoryOutcome } from "../../client/protocol/history.ts";
 import type { HistoryEntry, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
 import type { Rule } from "../auth/access.ts";
 
@@ -17,15 +16,6 @@ export const DROPPED_ENTRIES: Readonly<Record<Importance, string>> = {
   [IMPORTANCE.contended]: "Holds and waits of under a second",
   [IMPORTANCE.notable]: "Entries of all kinds",
 };
-
-/** A request that takes this long, from its arrival to its end, is notable. */
-const NOTABLE_MS = 1_000;
-const ORDINARY_OUTCOMES: readonly HistoryOutcome[] = ["released", "converted", "closed", "busy", "cancelled"];
-
-export function importanceOf(outcome: HistoryOutcome, durationMs: number, wasBlocked: boolean): Importance {
-  if (durationMs >= NOTABLE_MS || !ORDINARY_OUTCOMES.includes(outcome)) return IMPORTANCE.notable;
-  return wasBlocked ? IMPORTANCE.contended : IMPORTANCE.routine;
-}
 
 /** An entry without the fields that are derived from its times. */
 export type RecordedEntry = Omit<HistoryEntry, "waited" | "held">;

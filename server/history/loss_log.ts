@@ -3,11 +3,10 @@
  *
  * @module
  */
-import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import type { Ending } from "../lock/commands.ts";
-import { RELEASED, type TableObserver } from "../lock/observer.ts";
-import { requestOf, type Waiter } from "../lock/request.ts";
+import type { TableObserver } from "../lock/observer.ts";
+import type { LockRequest } from "../lock/request.ts";
 import { withoutSlot } from "../lock/internal_names.ts";
 import { type Log, Throttle } from "../runtime/log.ts";
 
@@ -19,9 +18,7 @@ export class LossLog implements TableObserver, Disposable {
     this.#log = log;
   }
 
-  onEnd(waiter: Waiter, ending: Ending): void {
-    if (ending === RELEASED || waiter.state !== "held" || !LOSS_OUTCOMES.includes(ending.outcome)) return;
-    const { session, entry: { resource, token } } = requestOf(waiter);
+  onLoss({ session, entry: { resource, token } }: LockRequest, ending: Ending): void {
     const name = withoutSlot(resource.name);
     this.#throttle.write("lock.lost", name, (repeated) => {
       const client = clientText(session.client, `session ${session.id}`);

@@ -6,25 +6,20 @@
  *
  * @module
  */
+import type { HistoryOutcome } from "../../client/protocol/history.ts";
 import type { HistoryBlocker, HistoryGap } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Ending } from "../lock/commands.ts";
-import { publicSessionId } from "../lock/minimum_hold.ts";
 import type { TableObserver } from "../lock/observer.ts";
-import { isSubtreeName } from "../lock/paths.ts";
 import { Conversion, type LockRequest, requestOf, type Waiter } from "../lock/request.ts";
-import { withoutSlot } from "../lock/internal_names.ts";
+import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
-import {
-  DROPPED_ENTRIES,
-  type HistoryStorage,
-  IMPORTANCE,
-  type Importance,
-  importanceOf,
-  type RecordedEntry,
-  type RequestRecord,
-} from "./entries.ts";
+import { DROPPED_ENTRIES, type HistoryStorage, IMPORTANCE, type Importance, type RecordedEntry, type RequestRecord } from "./entries.ts";
+
+/** A request that takes this long, from its arrival to its end, is notable. */
+const NOTABLE_MS = 1_000;
+const ORDINARY_OUTCOMES: readonly HistoryOutcome[] = ["released", "converted", "closed", "busy", "cancelled"];
 
 const FLUSH_INTERVAL_MS = 500;
 /** How often an idle daemon records that it is running, which dates a crash. */
@@ -226,7 +221,7 @@ export class HistoryRecorder implements TableObserver {
         mode,
         token: isGranted ? entry.token : undefined,
         slot: isGranted && command.slots !== undefined ? entry.resource.slot : undefined,
-        session: publicSessionId(session.id),
+        session: session.publicId,
         request: id,
         client: session.client,
         reason: command.reason,
@@ -260,4 +255,9 @@ function newProgress(requestedMs: number): Progress {
     behind: undefined,
     key: undefined,
   };
+}
+
+function importanceOf(outcome: HistoryOutcome, durationMs: number, wasBlocked: boolean): Importance {
+  if (durationMs >= NOTABLE_MS || !ORDINARY_OUTCOMES.includes(outcome)) return IMPORTANCE.notable;
+  return wasBlocked ? IMPORTANCE.contended : IMPORTANCE.routine;
 }

@@ -17,7 +17,7 @@ import { clientText } from "../../client/protocol/text.ts";
 import type { Visibility } from "../auth/redaction.ts";
 import type { Ending, SessionId } from "../lock/commands.ts";
 import type { TableObserver } from "../lock/observer.ts";
-import { requestOf, type Waiter } from "../lock/request.ts";
+import type { LockRequest } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
@@ -105,9 +105,8 @@ export class Jobs implements TableObserver {
   }
 
   /** Records a run as timed out when its lock reaches `maxHold`, after which its holder no longer can. */
-  onEnd(waiter: Waiter, { outcome }: Ending): void {
+  onLoss({ session, id, entry }: LockRequest, { outcome }: Ending): void {
     if (outcome !== "max-hold") return;
-    const { session, id, entry } = requestOf(waiter);
     const holder = { name: entry.resource.name, id: `${session.id}.${id}` };
     const record = this.records.read(holder.name)?.record;
     if (record?.holder === holder.id && isRunning(record)) {

@@ -4,7 +4,7 @@
  * @module
  */
 import type { Heap } from "../runtime/deadlines.ts";
-import type { Acquire, EffectSink } from "./commands.ts";
+import type { EffectSink } from "./commands.ts";
 import type { LockRequest } from "./request.ts";
 
 /** A holder gets an expiry warning when this fraction of its TTL or maximum hold remains. */
@@ -63,11 +63,11 @@ export class Expiry {
 }
 
 /** Returns when a lock reaches its maximum hold, or Infinity. */
-export function maxHoldEndMs(
-  { sinceMs, command: { maxHoldMs = Infinity } }: {
-    readonly sinceMs: number;
-    readonly command: Pick<Acquire, "maxHoldMs">;
-  },
-): number {
+export function maxHoldEndMs({ sinceMs, command: { maxHoldMs = Infinity } }: LockRequest): number {
   return sinceMs + maxHoldMs;
+}
+
+/** Returns when a lock's minimum hold ends, or -Infinity. */
+export function minimumHoldEndMs({ sinceMs, command: { atLeastMs, atLeastFromMs = 0 } }: LockRequest): number {
+  return atLeastMs ? sinceMs + atLeastFromMs + atLeastMs : -Infinity;
 }

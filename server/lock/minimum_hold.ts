@@ -5,17 +5,7 @@
  *
  * @module
  */
-import type { Acquire, SessionId } from "./commands.ts";
-
-/** Returns when a lock's minimum hold ends, on the clock of `sinceMs`, which is the time of the grant. */
-export function minimumHoldEndMs(
-  { sinceMs, command: { atLeastMs, atLeastFromMs = 0 } }: {
-    readonly sinceMs: number;
-    readonly command: Pick<Acquire, "atLeastMs" | "atLeastFromMs">;
-  },
-): number {
-  return atLeastMs ? sinceMs + atLeastFromMs + atLeastMs : -Infinity;
-}
+import type { SessionId } from "./commands.ts";
 
 /** Returns the id of a kept lock's session. `serial` must be unique within the lock table. */
 export function keptSessionId(former: SessionId, serial: number): SessionId {

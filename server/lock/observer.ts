@@ -6,10 +6,11 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
+import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import type { HistoryBlocker } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Acquire, Convert, Ending } from "./commands.ts";
-import type { Conversion, LockRequest, Waiter } from "./request.ts";
+import { type Conversion, type LockRequest, requestOf, type Waiter } from "./request.ts";
 
 export type RefusedCommand = Pick<Acquire, "names" | "mode"> | Convert;
 
@@ -28,7 +29,9 @@ export interface TableObserver {
   /** A lock is about to change to `mode`. Only an upward change has a `conversion`. */
   onConvert?(lock: LockRequest, mode: Mode, conversion?: Conversion): void;
   /** A lock is about to end, or a request has failed. */
-  onEnd(waiter: Waiter, ending: Ending): void;
+  onEnd?(waiter: Waiter, ending: Ending): void;
+  /** Follows `onEnd` if the holder has lost the lock. */
+  onLoss?(lock: LockRequest, ending: Ending): void;
 }
 
 /** Passes each call on to several observers, in the order in which they were added. */
@@ -62,7 +65,9 @@ export class Observers implements TableObserver {
   }
 
   onEnd(waiter: Waiter, ending: Ending): void {
-    for (const observer of this.#all) observer.onEnd(waiter, ending);
+    for (const observer of this.#all) observer.onEnd?.(waiter, ending);
+    if (ending === RELEASED || waiter.state !== "held" || !LOSS_OUTCOMES.includes(ending.outcome)) return;
+    for (const observer of this.#all) observer.onLoss?.(requestOf(waiter), ending);
   }
 }
 

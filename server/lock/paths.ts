@@ -20,8 +20,8 @@
 import { NAMES_PER_REQUEST_MAX } from "../../client/protocol/limits.ts";
 import type { ExplainedName, Fenced } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import { INTERNAL_SEPARATOR } from "../../client/protocol/names.ts";
 import type { Acquire } from "./commands.ts";
+import { isSubtreeName, subtreeName, withoutSubtreeSuffix } from "./internal_names.ts";
 
 /** The mode that a path lock takes on its own subtree. CR and CW remain intention modes. */
 const SUBTREE_MODE: Readonly<Record<Mode, Mode>> = {
@@ -41,28 +41,6 @@ const ANCESTOR_MODE: Readonly<Record<Mode, Mode>> = {
   PW: "CW",
   EX: "CW",
 };
-
-const SUBTREE_SUFFIX = "/\x1e";
-
-/** Returns the internal name that represents a path's subtree. */
-export function subtreeName(path: string): string {
-  return path + SUBTREE_SUFFIX;
-}
-
-/** Whether `name` is an internal subtree name rather than a client's lock name. */
-export function isSubtreeName(name: string): boolean {
-  return name.endsWith(SUBTREE_SUFFIX);
-}
-
-/** Returns the path of a subtree name. Other names are returned unchanged. */
-export function withoutSubtreeSuffix(name: string): string {
-  return isSubtreeName(name) ? name.slice(0, -SUBTREE_SUFFIX.length) : name;
-}
-
-/** Formats a name for a message: a subtree name becomes `PATH/*`, and a slot name `NAME*SLOT`. */
-export function displayName(name: string): string {
-  return isSubtreeName(name) ? `${withoutSubtreeSuffix(name)}/*` : name.replace(INTERNAL_SEPARATOR, "*");
-}
 
 /** Returns the `all` field of a grant: the names that the client requested, if there are several. */
 export function publicGrants(fenced: readonly Fenced[]): readonly Fenced[] | undefined {
@@ -117,7 +95,7 @@ type ModeRequest = Pick<Acquire, "mode" | "paths">;
 /** Returns the mode in which a request acquires `name`. */
 export function modeAt({ mode, paths }: ModeRequest, name: string): Mode {
   if (paths === undefined || !isSubtreeName(name)) return mode;
-  return paths.includes(name.slice(0, -SUBTREE_SUFFIX.length)) ? SUBTREE_MODE[mode] : ANCESTOR_MODE[mode];
+  return paths.includes(withoutSubtreeSuffix(name)) ? SUBTREE_MODE[mode] : ANCESTOR_MODE[mode];
 }
 
 /** Returns the requested path that `name` was derived from, or undefined for an ordinary lock. */

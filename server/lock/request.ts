@@ -24,7 +24,7 @@ import type { Timed } from "../runtime/deadlines.ts";
 import type { Quotas } from "../runtime/quotas.ts";
 import { getOrCreate } from "../runtime/portable.ts";
 import type { Acquire, SessionId, SessionParams } from "./commands.ts";
-import { isKeptSession } from "./minimum_hold.ts";
+import { isKeptSession, publicSessionId } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
 import { slotOf, withoutSlot } from "./internal_names.ts";
@@ -117,7 +117,7 @@ export class LockRequest implements Timed {
 
   /** Whether the holder is gone, and the lock only remains for its minimum hold. */
   get isKept(): boolean {
-    return isKeptSession(this.session.id);
+    return this.session.isKept;
   }
 
   /** The owner for deadlock detection. */
@@ -236,6 +236,10 @@ export class SessionLocks {
   names = 0;
   /** The highest acquire id so far. Any id up to this one that is not in `requests` counts as finished. */
   highestId = 0;
+  /** Whether this is the session of a lock that only remains for its minimum hold. */
+  readonly isKept: boolean;
+  /** The id that clients see. For a kept lock it is that of its former holder. */
+  readonly publicId: string;
   /** See {@link SessionParams}. */
   readonly graceMs: number;
   readonly subject: string;
@@ -251,6 +255,8 @@ export class SessionLocks {
     /** Counts the {@link metadataBytes} of all sessions. */
     readonly usedBytes?: Quotas,
   ) {
+    this.isKept = isKeptSession(id);
+    this.publicId = publicSessionId(id);
     this.graceMs = graceMs;
     this.subject = subject;
     this.account = account;

@@ -41,18 +41,10 @@ import type {
   Renewed,
   SessionId,
 } from "./commands.ts";
-import { maxHoldEndMs } from "./expiry.ts";
-import { minimumHoldEndMs, publicSessionId } from "./minimum_hold.ts";
+import { maxHoldEndMs, minimumHoldEndMs } from "./expiry.ts";
 import { endingOf } from "./observer.ts";
-import {
-  enclosingSubtrees,
-  isRelated,
-  isSubtreeName,
-  pathAt,
-  publicGrants,
-  withoutSubtreeSuffix,
-} from "./paths.ts";
-import { slotOf, withoutSlot } from "./internal_names.ts";
+import { enclosingSubtrees, isRelated, pathAt, publicGrants } from "./paths.ts";
+import { isSubtreeName, slotOf, withoutSlot, withoutSubtreeSuffix } from "./internal_names.ts";
 import { publicName, slotsOf } from "./slots.ts";
 import {
   Conversion,
@@ -157,7 +149,7 @@ export class Responder {
       const name = pathAt(command, resource.name) ?? withoutSlot(resource.name);
       return {
         name,
-        session: publicSessionId(session.id),
+        session: session.publicId,
         client: session.client,
         token: token || undefined,
       };
@@ -247,20 +239,9 @@ function errorPrefix(waiter: Waiter): string {
   return `Cannot convert "${resource.name}" from ${from} to ${mode}`;
 }
 
-/** The fields of a {@link QueueEntry} that {@link partyOf} reports. */
-type ReportedEntry = Pick<QueueEntry, "mode" | "token"> & { readonly resource: Pick<Resource, "name"> };
-
-/** The fields of a {@link LockRequest} that {@link partyOf} reports. */
-interface ReportedRequest extends Pick<LockRequest, "id" | "sinceMs" | "endsMs"> {
-  readonly session: { readonly id: string } & Partial<Pick<SessionLocks, "client">>;
-  readonly command: Omit<Acquire, "session" | "request">;
-  readonly entries: readonly ReportedEntry[];
-  readonly conversion?: Pick<Conversion, "mode"> | undefined;
-}
-
 /** Describes a holder or waiter. `epochMs` is the Unix time in milliseconds at monotonic zero. */
 export function partyOf(
-  entry: ReportedEntry & { readonly request: ReportedRequest },
+  entry: Pick<QueueEntry, "request" | "mode" | "token"> & { readonly resource: Pick<Resource, "name"> },
   epochMs: number,
 ): Party {
   const { request, resource } = entry;
@@ -274,7 +255,7 @@ export function partyOf(
   const isAtMaxHold = expires !== undefined && request.endsMs === maxHoldEndMs(request);
   const keptUntil = token > 0 ? keptUntilOf(request, epochMs) : undefined;
   return {
-    session: publicSessionId(session.id),
+    session: session.publicId,
     request: id,
     mode,
     since: Math.round(epochMs + request.sinceMs),
@@ -314,10 +295,7 @@ export function heldLock(lock: LockRequest, epochMs: number): HeldLock {
 }
 
 /** Returns the end of a lock's minimum hold in Unix milliseconds, or undefined if it has none. */
-export function keptUntilOf(
-  lock: Pick<ReportedRequest, "sinceMs" | "command">,
-  epochMs: number,
-): number | undefined {
+function keptUntilOf(lock: LockRequest, epochMs: number): number | undefined {
   return lock.command.atLeastMs ? Math.round(epochMs + minimumHoldEndMs(lock)) : undefined;
 }
 
@@ -651,7 +629,7 @@ function* heldEntries(found: readonly Resource[]): Generator<QueueEntry> {
 function refs(entries: Iterable<QueueEntry>): PartyRef[] {
   const found = new Set<LockRequest>();
   for (const { request } of entries) if (found.add(request).size === BLOCKED_BY_MAX) break;
-  return [...found].map(({ session, id }) => ({ session: publicSessionId(session.id), request: id }));
+  return [...found].map(({ session, id }) => ({ session: session.publicId, request: id }));
 }
 
 /**

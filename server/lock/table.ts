@@ -45,8 +45,8 @@ import {
   type SessionParams,
   type SetValue,
 } from "./commands.ts";
-import { Expiry } from "./expiry.ts";
-import { keptSessionId, minimumHoldEndMs } from "./minimum_hold.ts";
+import { Expiry, minimumHoldEndMs } from "./expiry.ts";
+import { keptSessionId } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
 import {
   CANCELLED,

@@ -6,7 +6,7 @@
 import { compatible, CONFLICTS, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { getOrCreate, take } from "../runtime/portable.ts";
 import type { EffectSink } from "./commands.ts";
-import { isSubtreeName, pathAt } from "./paths.ts";
+import { pathAt } from "./paths.ts";
 import {
   Conversion,
   type LockRequest,
@@ -16,7 +16,7 @@ import {
   type Waiter,
 } from "./request.ts";
 import { partyOf } from "./responses.ts";
-import { withoutSlot } from "./internal_names.ts";
+import { isSubtreeName, withoutSlot } from "./internal_names.ts";
 
 /** Sends the yield notices of one store. */
 export class YieldNotices {

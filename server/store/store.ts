@@ -31,10 +31,9 @@ import type {
 } from "../lock/commands.ts";
 import { isKeptSession } from "../lock/minimum_hold.ts";
 import { union } from "../lock/mode.ts";
-import { isSubtreeName } from "../lock/paths.ts";
 import type { QueueEntry, Resources, SessionLocks } from "../lock/request.ts";
 import { explain, type LockTableLimits, nameState, pathHolders, stateOf } from "../lock/responses.ts";
-import { withoutSlot } from "../lock/internal_names.ts";
+import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import { LockTable } from "../lock/table.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";

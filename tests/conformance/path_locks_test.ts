@@ -2,7 +2,8 @@
 // `docs/internals/protocol.md`, and random histories of several daemons.
 import { deepEqual, equal } from "node:assert/strict";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
-import { namesOfPaths, subtreeName } from "../../server/lock/paths.ts";
+import { subtreeName } from "../../server/lock/internal_names.ts";
+import { namesOfPaths } from "../../server/lock/paths.ts";
 import type { SessionId } from "../../server/lock/commands.ts";
 import { COMPATIBLE_MODES } from "../support/model/compatible_modes.ts";
 import { oneOf, randomFrom } from "../support/random.ts";

@@ -8,7 +8,7 @@ import {
 } from "../../../../server/auth/access_keys.ts";
 import type { Rule } from "../../../../server/auth/access.ts";
 import { type Permission, PERMISSIONS } from "../../../../server/auth/access.ts";
-import { subtreeName } from "../../../../server/lock/paths.ts";
+import { subtreeName } from "../../../../server/lock/internal_names.ts";
 import { ANY_NAME } from "../../../support/any_text.ts";
 
 function rules(...texts: string[]): Rule[] {
