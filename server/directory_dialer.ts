@@ -1,6 +1,6 @@
 /**
  * Connects a client to the active daemon of a directory, and starts a helper daemon if there is none. See
- * `docs/internals/design/0012-packaging-and-embedding.md`.
+ * `docs/internals/design/packaging.md#embedded-mode`.
  *
  * @module
  */

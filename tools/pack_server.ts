@@ -1,6 +1,6 @@
 /**
  * Builds the npm package `distrilock`: the daemon, the whole CLI and `startServer()`. See
- * `docs/internals/design/0033-server-package.md`.
+ * `docs/internals/design/packaging.md#the-server-package`.
  *
  * ```sh
  * deno task pack      # dist/distrilock-VERSION.tgz

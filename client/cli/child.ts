@@ -4,7 +4,7 @@
  * With a controlling terminal, the command stays in the CLI's process group so that job control (Ctrl-C,
  * Ctrl-Z) and password prompts work. Without a terminal, the command gets its own session, which lets the CLI
  * signal the whole tree at once. On Windows, the command always shares the CLI's console. See
- * `docs/internals/design/0011`.
+ * `docs/internals/design/jobs-and-agents.md#process-supervision`.
  *
  * Sources: proc_pid_stat(5), proc_pid_environ(5), signal(7), nohup(1), ps(1).
  *

@@ -1,6 +1,6 @@
 /**
  * Nested locks: decides how a request relates to the locks that enclose it, and implements `reentrant` for
- * `Client.request`. The server is not involved. See `docs/internals/design/0035-client-defaults.md`.
+ * `Client.request`. The server is not involved. See `docs/internals/design/clients.md#nested-locks`.
  *
  * @module
  */

@@ -1,6 +1,7 @@
 /**
  * The rules of claims, without I/O. Unlike path locks, an agent's claims never conflict with each other, and
- * a blocked waiter does not hold up free files. See `docs/internals/design/0039-agent-claims.md`.
+ * a blocked waiter does not hold up free files. See
+ * `docs/internals/design/jobs-and-agents.md#claims-for-coding-agents`.
  *
  * @module
  */

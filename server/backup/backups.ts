@@ -1,5 +1,5 @@
 /**
- * Executes `backup` and `restore`. See `docs/internals/design/0052-backup.md`.
+ * Executes `backup` and `restore`. See `docs/internals/design/journal.md#backup-and-restore`.
  *
  * @module
  */

@@ -1,6 +1,6 @@
 /**
  * One daemon's role among those that share a store, and the routing of its clients. An {@link Election}
- * decides the role. See `docs/internals/design/0017-etcd-store.md`.
+ * decides the role. See `docs/internals/design/journal.md`.
  *
  * ```text
  *   STANDBY ──▶ RESTORING ──▶ ACTIVE

@@ -1,7 +1,7 @@
 /**
  * Serves the original distrilock's clients at a standby. They cannot reconnect, so a proxy keeps the client's
  * connection, and holds its locks in a session that it resumes at each new active daemon. The other side is
- * `server/api/compat/original_proxied.ts`. See `docs/internals/design/0031-forwarding.md`.
+ * `server/api/compat/original_proxied.ts`. See `docs/internals/design/cluster.md#proxies`.
  *
  * ```text
  *   NEW ──▶ SERVING ──▶ ENDING ──▶ ENDED

@@ -1,6 +1,6 @@
 /**
  * Executes `history` and `top`: queries this daemon and its standbys, and merges the
- * results. See `docs/internals/design/0048-history.md`.
+ * results. See `docs/internals/design/observability.md#the-history`.
  *
  * @module
  */

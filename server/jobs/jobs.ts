@@ -1,6 +1,6 @@
 /**
  * Executes the job operations. A job's lock is an ordinary lock, whose holder reads and updates the job's
- * record here. See `docs/internals/design/0038-scheduled-jobs.md`.
+ * record here. See `docs/internals/design/jobs-and-agents.md#scheduled-jobs`.
  *
  * @module
  */

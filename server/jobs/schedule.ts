@@ -2,7 +2,7 @@
  * Reads a job's schedule, and divides time into its periods [P-107] [P-122]. Times are Unix milliseconds.
  *
  * Croner parses and evaluates the expressions. This file selects the options that match the dialect in which
- * an expression is written. See `docs/internals/design/0046-schedule-dialects.md`.
+ * an expression is written. See `docs/internals/design/jobs-and-agents.md#schedule-dialects`.
  *
  * @module
  */

@@ -3,7 +3,7 @@
  * transports pass their output through {@link OutputGate.hold}. The journal takes a {@link OutputGate.mark}
  * before each commit, and releases up to that mark once the commit has succeeded. In etcd a commit is a
  * transaction, which also confirms the term, and in a local directory it is a write. See
- * `docs/internals/design/0017-etcd-store.md`.
+ * `docs/internals/design/journal.md#the-output-gate`.
  *
  * @module
  */

@@ -1,7 +1,7 @@
 /**
  * Copies bytes between a client of the HTTP port and the inner `Deno.serve` listener, without parsing them.
  * Owning the client's socket lets us do what `Deno.serve` cannot: limit connections, time them out, pause
- * their input and reload certificates. See `docs/internals/design/0021-http-server.md`.
+ * their input and reload certificates. See `docs/internals/design/request-path.md#the-http-relay`.
  *
  * @module
  */

@@ -1,6 +1,6 @@
 /**
  * Checks the health of a service on request and periodically, and announces lasting changes. See
- * `docs/internals/design/0053-cluster-health.md`.
+ * `docs/internals/design/observability.md#health`.
  *
  * @module
  */

@@ -1,6 +1,6 @@
 /**
  * Posts notifications to the webhook of `--notify-url` [H-63] [H-64]. Delivery is best effort, and callers
- * never wait for it. See `docs/internals/design/0047-notifications.md`.
+ * never wait for it. See `docs/internals/design/observability.md#notifications`.
  *
  * The URL is a secret, because a Slack or Mattermost webhook has no other credential. The runtime's error
  * messages quote the URL, so they are never logged.

@@ -3,7 +3,7 @@
  * then waits in a FIFO queue until the runtime has polled its sockets, which renews the budget.
  *
  * A connection waits for its queued work before it submits more, so the FIFO order is a round-robin over
- * connections. See `docs/internals/design/0022-scheduler.md`.
+ * connections. See `docs/internals/design/request-path.md#scheduling`.
  *
  * @module
  */

@@ -1,6 +1,7 @@
 /**
  * Leases: locks that belong to a secret key rather than to a connection, and last for their TTL. The native
- * protocol, REST, Terraform and DoubleDutch all use this module. See `docs/internals/design/0013-leases.md`.
+ * protocol, REST, Terraform and DoubleDutch all use this module. See
+ * `docs/internals/design/request-path.md#leases`.
  *
  * A key has one session, whose id is a keyed hash of the key and its subject. That id is all that is stored,
  * so no key can leak, and any daemon that has the session finds it without a table.

@@ -1,6 +1,6 @@
 /**
  * Implements `@distrilock/client/testing`, which `types.d.ts` documents. Clients come from the public
- * `connect()`, with an in-memory WebSocket. See `docs/internals/design/0037-test-server.md`.
+ * `connect()`, with an in-memory WebSocket. See `docs/internals/design/test-strategy.md#the-test-server`.
  *
  * @module
  */

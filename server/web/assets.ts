@@ -1,7 +1,7 @@
 /**
  * The web UI's static files. Importing them as text embeds them in the binary, so the daemon needs no read
  * permission for them. They are served unchanged, with no build step
- * (`docs/internals/design/0018-web-ui.md`).
+ * (`docs/internals/design/observability.md#the-web-ui`).
  *
  * @module
  */

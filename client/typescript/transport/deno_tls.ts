@@ -1,6 +1,6 @@
 /**
  * TLS client for Deno, built on its native TLS API because `node:tls` in Deno 2.9.6 accepts forged
- * certificates. See `docs/internals/design/0029-tls-on-deno.md`.
+ * certificates. See `docs/internals/design/access-control.md#tls-on-deno`.
  *
  * @module
  */

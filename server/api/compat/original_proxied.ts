@@ -1,7 +1,7 @@
 /**
  * The active daemon's side of a *proxied session*, which holds the locks of an original distrilock client
  * that is connected to a standby. `server/cluster/proxy.ts` is the other side. See
- * `docs/internals/design/0031-forwarding.md`.
+ * `docs/internals/design/cluster.md#proxies`.
  *
  * Messages are lines of JSON. They are not validated, because only daemons can send them.
  *

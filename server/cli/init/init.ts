@@ -1,6 +1,6 @@
 /**
  * `distrilock init`: creates or updates the credentials and settings of an installation. Works offline. See
- * `docs/internals/design/0050-init.md`.
+ * `docs/internals/design/packaging.md#provisioning-with-init`.
  *
  * @module
  */

@@ -1,6 +1,6 @@
 /**
  * Decides when a standby takes over a cluster. A wrong decision costs only a failover, because the takeover
- * fences the previous daemon. See `docs/internals/design/0017-etcd-store.md`.
+ * fences the previous daemon. See `docs/internals/design/cluster.md#failure-detection`.
  *
  * @module
  */

@@ -1,7 +1,7 @@
 /**
  * The active daemon's journal in etcd, for one term. It sends one transaction at a time, each conditional on
  * the head that the previous one wrote, and releases the output that each transaction confirms. The safety
- * argument is in `docs/internals/design/0017-etcd-store.md`.
+ * argument is in `docs/internals/design/cluster.md#the-journal-in-etcd`.
  *
  * ```text
  *   WRITING ◀──▶ FULL

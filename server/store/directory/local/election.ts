@@ -1,7 +1,7 @@
 /**
  * The election on a local directory: the daemon that holds the owner file's lock is active. The kernel
  * releases that lock only when the daemon exits or hands over, so a term needs no timeout and no fencing. See
- * `docs/internals/design/0032-local-directory.md`.
+ * `docs/internals/design/directories.md#a-local-directory`.
  *
  * @module
  */

@@ -1,7 +1,7 @@
 /**
  * Keeps the kernel locks on lock files in step with the lock table, so that external programs and our clients
  * exclude each other. Only the table decides between our own clients. See
- * `docs/internals/design/0002-lock-files.md`.
+ * `docs/internals/design/directories.md#lock-files`.
  *
  * @module
  */

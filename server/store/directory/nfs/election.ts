@@ -1,6 +1,6 @@
 /**
  * Decides when a standby takes over a directory on NFS. A wrong decision costs only a failover, because the
- * takeover seals the previous term. See `docs/internals/design/0016-nfs.md`.
+ * takeover seals the previous term. See `docs/internals/design/directories.md#failure-detection`.
  *
  * @module
  */

@@ -1,7 +1,8 @@
 /**
  * The active daemon's journal on NFS, for one term. It writes one batch at a time, *then* reads its seal, and
  * releases the batch's output only if the term is still unsealed. The seal rejects no write: either the next
- * daemon has a record, or no client was told about it. See `docs/internals/design/0016-nfs.md`.
+ * daemon has a record, or no client was told about it. See
+ * `docs/internals/design/directories.md#safety-argument`.
  *
  * An unreachable NFS server does not end the term, because a restarted server makes a new term wait for its
  * grace period. The daemon withholds its output, and continues if it turns out to be unsealed.

@@ -1,6 +1,6 @@
 /**
- * The files of the terms on NFS, and the steps that read or change them. `docs/internals/design/0016-nfs.md`
- * has the protocol and its safety argument.
+ * The files of the terms on NFS, and the steps that read or change them.
+ * `docs/internals/design/directories.md#terms-on-nfs` has the protocol and its safety argument.
  *
  * - `terms/T` is the *term file* of term T. It has three blocks: the *seal*, which only later terms write,
  *   the *pointer* to the current segment, and the daemon's *status*. It is never deleted or renamed.
