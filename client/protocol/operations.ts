@@ -2,7 +2,7 @@
  * The schema of each native protocol operation: its request fields, required permission and response fields.
  * `docs/internals/protocol.md` is normative.
  *
- * To add an operation, add an entry here and a handler in `server/session/session.ts`. The TypeScript types
+ * To add an operation, add an entry here and a handler in `server/api/dispatcher.ts`. The TypeScript types
  * (`messages.ts`), validation on both sides and the OpenAPI document are derived from the entry. Field types
  * are written as strings:
  *

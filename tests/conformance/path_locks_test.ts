@@ -43,14 +43,17 @@ function acquire(
 ): void {
   const { path, mode, tree } = spec;
   const requested = tree ? { names: namesOfPaths([path]), paths: [path] } : { names: [path] };
-  harness.storeOf(session).acquire(
+  harness.storeOf(session).table.acquire(
     { session: session as SessionId, request, mode, waitMs, ...requested },
     harness.nowMs,
   );
 }
 
 function release(harness: StoreHarness, session: string, lock: number): void {
-  harness.storeOf(session).release({ session: session as SessionId, request: lock, lock }, harness.nowMs);
+  harness.storeOf(session).table.release(
+    { session: session as SessionId, request: lock, lock },
+    harness.nowMs,
+  );
 }
 
 const PATHS = ["a", "a/b", "a/b/c", "a/d", "ab"] as const;
@@ -153,7 +156,10 @@ for (const [title, open] of Object.entries(STORE_HARNESSES)) {
       if (areCompatible({ path, tree, mode: held }, { path, tree, mode })) continue;
       const request = index + 1;
       const requested = { session: "a" as SessionId, request, names: namesOfPaths([path]), paths: [path] };
-      harness.storeOf("a").acquire({ ...requested, mode: held, waitMs: 0, yieldNotice: true }, harness.nowMs);
+      harness.storeOf("a").table.acquire(
+        { ...requested, mode: held, waitMs: 0, yieldNotice: true },
+        harness.nowMs,
+      );
       await harness.settle();
       harness.effects = [];
       acquire(harness, "b", request, { path, tree, mode }, Infinity);

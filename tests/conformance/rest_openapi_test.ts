@@ -37,7 +37,7 @@ Deno.test("[H-19] routes and OpenAPI operations correspond one to one", () => {
   const parts = {
     limits: {},
     keySecret: new Uint8Array(32),
-    sessions: { clock: SYSTEM_CLOCK, store: { table: () => new Map() }, all: () => [] },
+    sessions: { clock: SYSTEM_CLOCK, store: { map: () => new Map() }, all: () => [] },
     batch: (work: () => void) => work(),
   } as unknown as HttpContext;
   const routes = createApp(parts).routes

@@ -29,7 +29,7 @@ class Requesters {
   ): Promise<[string, Effect | undefined, readonly Effect[]]> {
     const request = ++this.#request;
     const command = { session: session as SessionId, request, names, slots, waitMs, ...spec };
-    this.harness.storeOf(session).acquire(command, this.harness.nowMs);
+    this.harness.storeOf(session).table.acquire(command, this.harness.nowMs);
     await this.harness.settle();
     const id = `${session} ${request}`;
     const effects = this.effects();
@@ -39,7 +39,7 @@ class Requesters {
   async release(id: string): Promise<readonly Effect[]> {
     const [session = "", lock] = id.split(" ");
     const command = { session: session as SessionId, request: Number(lock), lock: Number(lock) };
-    this.harness.storeOf(session).release(command, this.harness.nowMs);
+    this.harness.storeOf(session).table.release(command, this.harness.nowMs);
     await this.harness.settle();
     return this.effects();
   }
@@ -163,7 +163,7 @@ for (const [title, open] of Object.entries(STORE_HARNESSES)) {
       token: granted.fenced[0].token,
       reason: "x",
     };
-    requesters.harness.storeOf("a").break(command, requesters.harness.nowMs);
+    requesters.harness.storeOf("a").table.break(command, requesters.harness.nowMs);
     await requesters.harness.settle();
     const effects = requesters.effects();
     equal(effects.filter(({ type }) => type === "lost").length, 1);

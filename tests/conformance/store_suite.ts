@@ -322,7 +322,7 @@ export function storeSuite(what: string, openHarness: () => StoreHarness | Promi
     await using harness = await openHarness();
     await runStoreScenario(harness, "a 1 EX x ttl 3000 hold 60000 -> +a1");
     for (let request = 2; request < 22; request++) {
-      harness.storeOf("a").renew(
+      harness.storeOf("a").table.renew(
         { session: "a" as SessionId, request, lock: 1, ttlMs: undefined },
         harness.nowMs,
       );

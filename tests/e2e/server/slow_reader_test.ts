@@ -1,7 +1,7 @@
 // Peers that do not read use bounded memory and do not affect other clients.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../../client/mod.ts";
-import { MemoryStore } from "../../../server/store/memory_store.ts";
+import { Store } from "../../../server/store/store.ts";
 import {
   type DaemonProcess,
   startDaemon,
@@ -17,7 +17,7 @@ import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { hasTool, runTool } from "../../support/tools.ts";
 import { withLimit } from "../../support/daemon/limits.ts";
 
-const { who: WHO, backlogOf: BACKLOG_OF } = MemoryStore.prototype;
+const { who: WHO, backlogOf: BACKLOG_OF } = Store.prototype;
 const ENCODER = new TextEncoder();
 const HELLO = '{"id":1,"op":"hello","version":1}';
 const RESUME = {
@@ -386,8 +386,8 @@ for (const transport of TRANSPORTS) {
     const backlogCleared = Promise.withResolvers<void>();
     const whoCallers: string[] = [];
     let isThrottled = true;
-    const overrides: Partial<MemoryStore> = {
-      who(this: MemoryStore, ...args) {
+    const overrides: Partial<Store> = {
+      who(this: Store, ...args) {
         whoCallers.push(args[0]);
         WHO.apply(this, args);
       },
@@ -414,8 +414,8 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`[P-17] a paused client loses its lock even while under backpressure (${transport})`, async () => {
     const whoCallers: string[] = [];
     const delayed: (() => void)[] = [];
-    const overrides: Partial<MemoryStore> = {
-      who(this: MemoryStore, ...args) {
+    const overrides: Partial<Store> = {
+      who(this: Store, ...args) {
         whoCallers.push(args[0]);
         // The store responds only after all requests have been read.
         delayed.push(() => WHO.apply(this, args));
@@ -528,12 +528,12 @@ Deno.test("[P-60] a peer cannot grow its connection's kernel buffers", {
 
 /** Starts a daemon whose store has some methods replaced, to imitate an NFS server that responds slowly. */
 async function startWithSlowStore(
-  overrides: Partial<MemoryStore>,
+  overrides: Partial<Store>,
   flags: readonly string[] = [],
 ): Promise<StartedDaemon> {
   const stack = new AsyncDisposableStack();
-  stack.defer(() => void Object.assign(MemoryStore.prototype, { who: WHO, backlogOf: BACKLOG_OF }));
-  Object.assign(MemoryStore.prototype, overrides);
+  stack.defer(() => void Object.assign(Store.prototype, { who: WHO, backlogOf: BACKLOG_OF }));
+  Object.assign(Store.prototype, overrides);
   const daemon = stack.use(await startDaemon({ flags }));
   return { ...daemon, [Symbol.asyncDispose]: () => stack.disposeAsync() };
 }

@@ -11,12 +11,13 @@ import {
   NO_AUTHENTICATION,
   OPEN_ACCESS,
 } from "../../../server/auth/access.ts";
-import {
-  type Observer,
-  observers,
-  Sessions,
-  type SessionsOptions,
-} from "../../../server/session/sessions.ts";
+import { Dispatcher } from "../../../server/api/dispatcher.ts";
+import { Jobs } from "../../../server/jobs/jobs.ts";
+import { SILENT_LOG } from "../../../server/runtime/log.ts";
+import { faultOf } from "../../../server/runtime/refusal.ts";
+import { Administration } from "../../../server/session/administration.ts";
+import { Leases } from "../../../server/session/leases.ts";
+import { Sessions, type SessionsOptions } from "../../../server/session/sessions.ts";
 import type { Session, SessionListener } from "../../../server/session/session.ts";
 import { LockCounters } from "../../../server/observe/counters.ts";
 import { NameClasses } from "../../../server/observe/name_classes.ts";
@@ -32,6 +33,8 @@ const HIGH_LIMITS = {
   lossesPerSessionMax: 3,
   watchesPerSessionMax: 10,
   outputBytesMax: 1_048_576,
+  idempotencyKeysMax: 10,
+  jobsMax: 10,
 };
 
 export class SessionFixture implements Disposable {
@@ -43,18 +46,22 @@ export class SessionFixture implements Disposable {
   readonly store: Store;
   /** What was written to the audit log. */
   readonly audited: (readonly [event: string, fields: object])[] = [];
+  readonly leases: Leases;
+  readonly dispatcher: Dispatcher;
   /** Collects lock metrics. */
-  readonly counters = new LockCounters(new NameClasses([{ prefix: "job/", className: "jobs" }]));
+  readonly counters: LockCounters;
+  /** How often an administrator has requested a drain. */
+  drainRequests = 0;
   nowMs = 1_000;
   /** The wall clock when `nowMs` is 0. */
   epochMs = FIXTURE_START_MS;
   #ids = 0;
 
   constructor(
-    { locksMax, ...limits }: Partial<SessionsOptions["limits"] & { locksMax: number }> = {},
-    readonly gate: Authenticator = NO_AUTHENTICATION,
-    extraObservers: readonly Observer[] = [],
+    { locksMax, ...overrides }: Partial<SessionsOptions["limits"] & { locksMax: number }> = {},
+    authenticator: Authenticator = NO_AUTHENTICATION,
   ) {
+    const limits = { ...HIGH_LIMITS, ...overrides };
     const clock = { now: () => this.nowMs, wallMs: () => this.epochMs + this.nowMs };
     this.store = new Store({
       effects: (effect) => this.sessions.deliver(effect),
@@ -66,25 +73,45 @@ export class SessionFixture implements Disposable {
       store: this.store,
       clock,
       timers: this.timers,
-      gate,
+      authenticator,
+      dispatch: (session, command) => this.dispatcher.execute(session, command),
       newId: () => `s${++this.#ids}`,
       newSecret: () => `secret of s${this.#ids + 1}`,
-      limits: { ...HIGH_LIMITS, ...limits },
+      limits,
       audit: (event, fields) => this.audited.push([event, fields]),
-      observer: observers(this.counters, ...extraObservers),
     });
+    const context = { sessions: this.sessions, batch: (work: () => void) => work(), limits };
+    this.leases = new Leases({ ...context, keySecret: new Uint8Array(32).fill(7) });
+    this.dispatcher = new Dispatcher({
+      ...context,
+      leases: this.leases,
+      jobs: new Jobs({ ...context, timers: this.timers, log: SILENT_LOG }),
+      administration: new Administration({
+        ...context,
+        daemon: { version: "1", server: "test", store: "memory", limits },
+        health: { check: () => Promise.reject(new Error("not used")), forget: () => Promise.resolve(false) },
+        connectionCount: () => 0,
+        drain: () => this.drainRequests++,
+        drainTimeoutMs: 1,
+      }),
+    });
+    this.counters = new LockCounters(clock, new NameClasses([{ prefix: "job/", className: "jobs" }]));
+    this.store.table.observe(this.counters);
   }
 
-  /** Opens a session and asserts success. */
+  /** Opens a session, or throws a `Refusal`. */
   open(listener: SessionListener, graceMs = 0, access: Access = OPEN_ACCESS): Session {
-    const session = this.sessions.open(listener, { name: "bench" }, { access, graceMs });
-    if (!session) throw new Error("the session was refused");
-    return session;
+    return this.sessions.open(listener, { name: "bench" }, { access, graceMs });
   }
 
   /** Returns why a session with these parameters cannot be opened, if that is the case. */
   refusal(graceMs = 0, account = OPEN_ACCESS.account): Fault | undefined {
-    return this.sessions.refusal(new RecordingListener(), { access: { ...OPEN_ACCESS, account }, graceMs });
+    try {
+      this.open(new RecordingListener(), graceMs, { ...OPEN_ACCESS, account }).end();
+      return undefined;
+    } catch (error) {
+      return faultOf(error);
+    }
   }
 
   /** Requests `x` in EX mode. */
@@ -108,8 +135,7 @@ export class SessionFixture implements Disposable {
   /** Checks the invariants of sessions and locks. */
   check(): void {
     this.sessions.checkInvariants();
-    checkInvariants(this.store);
-    this.counters.checkInvariants();
+    checkInvariants(this.store.table);
   }
 
   [Symbol.dispose](): void {

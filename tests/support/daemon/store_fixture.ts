@@ -179,7 +179,8 @@ export class FixtureDaemon {
       store,
       timers,
       clock,
-      gate: NO_AUTHENTICATION,
+      authenticator: NO_AUTHENTICATION,
+      dispatch() {},
       limits,
       audit() {},
       ...ids,
@@ -198,10 +199,12 @@ export class FixtureDaemon {
   resume(session = "s"): boolean {
     const options = { attempt: ++lastAttempt, access: OPEN_ACCESS, transport: "tcp" };
     const listener = { unsentBytes: 0, onEffect() {}, disconnect() {} };
-    const isResumed = !!this.#restored.resume(listener, { session, secret: SECRET }, options);
-    if (isResumed) this.#sessions.add(session);
+    const resume = { session, secret: SECRET };
+    if (!this.#restored.resumable(resume, options)) return false;
+    this.#restored.resume(listener, resume, options);
+    this.#sessions.add(session);
     this.store.commit();
-    return isResumed;
+    return true;
   }
 
   /** Requests a lock. Returns the resulting effect, or undefined if the request is waiting. */
@@ -216,7 +219,7 @@ export class FixtureDaemon {
       waitMs,
       ...overrides.params,
     };
-    this.store.acquire(command, this.#fixture.nowMs);
+    this.store.table.acquire(command, this.#fixture.nowMs);
     this.store.commit();
     return this.responseTo(request, session);
   }
@@ -241,7 +244,7 @@ export class FixtureDaemon {
   }
 
   release(lock: number, session = "s"): void {
-    this.store.release(
+    this.store.table.release(
       { session: session as SessionId, request: 1_000_000 + lock, lock },
       this.#fixture.nowMs,
     );
@@ -251,7 +254,7 @@ export class FixtureDaemon {
 
   setValue(lock: number, value: string, session = "s"): void {
     const request = 2_000_000 + lock;
-    this.store.setValue({ session: session as SessionId, request, lock, value });
+    this.store.table.setValue({ session: session as SessionId, request, lock, value });
     this.store.commit();
     const response = this.effects.findLast((one) => "request" in one && one.request === request);
     equal(response?.type, "value-set");
@@ -269,7 +272,7 @@ export class FixtureDaemon {
 
   end(session = "s"): void {
     this.#sessions.delete(session);
-    this.store.endSession(session as SessionId, this.#fixture.nowMs);
+    this.store.table.endSession(session as SessionId, this.#fixture.nowMs);
     this.store.commit();
   }
 
@@ -282,7 +285,7 @@ export class FixtureDaemon {
 
   /** Whether the store considers the lock held. */
   holds(request: number, session = "s"): boolean {
-    return this.store.sessions.get(session as SessionId)?.requests.get(request)?.state === "held";
+    return this.store.table.sessions.get(session as SessionId)?.requests.get(request)?.state === "held";
   }
 
   tick(): void {
@@ -311,7 +314,7 @@ export class FixtureDaemon {
     if (this.#sessions.has(session)) return;
     this.#sessions.add(session);
     const credentials = graceMs > 0 && { digest: new Secret(SECRET).digest, subject: OPEN_ACCESS.subject };
-    this.store.openSession(session as SessionId, { name: session }, this.#fixture.nowMs, {
+    this.store.table.openSession(session as SessionId, { name: session }, this.#fixture.nowMs, {
       graceMs,
       ...credentials,
     });

@@ -11,7 +11,7 @@ import { EtcdJournal } from "../../../server/store/etcd/journal.ts";
 import { Keys } from "../../../server/store/etcd/keys.ts";
 import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
 import type { Effect, SessionId } from "../../../server/lock/commands.ts";
-import { Store, type Store } from "../../../server/store/store.ts";
+import { Store } from "../../../server/store/store.ts";
 import { FakeEtcd } from "../etcd/fake_etcd.ts";
 import { FIXTURE_START_MS, LIBC, StoreFixture } from "./store_fixture.ts";
 
@@ -39,7 +39,7 @@ export abstract class StoreHarness implements AsyncDisposable {
   /** Returns the store, opening the session on first use. */
   storeOf(session: string): Store {
     if (!this.#sessions.has(session)) {
-      this.store.openSession(session as SessionId, { name: session }, this.nowMs, this.sessionParams);
+      this.store.table.openSession(session as SessionId, { name: session }, this.nowMs, this.sessionParams);
     }
     this.#sessions.add(session);
     return this.store;
@@ -180,7 +180,7 @@ export class EtcdHarness extends StoreHarness {
       this.#journal.wake();
     });
     // Clients resend pending conversions and cancels, and tolerate repeated notices, so none are journaled.
-    const hasUnsavedState = this.store.resources.values().some(({ convertingModes, held }) =>
+    const hasUnsavedState = this.store.table.resources.values().some(({ convertingModes, held }) =>
       convertingModes !== 0 ||
       [...held].some(({ request, valueOpen }) => request.command.yieldNotice || valueOpen)
     );

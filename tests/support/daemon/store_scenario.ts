@@ -44,20 +44,23 @@ async function execute(harness: StoreHarness, args: string[], tokens: Map<string
   const request = Number(optionValue(rest, "as") ?? number);
   switch (verb) {
     case "off":
-      return store.release({ session, request, lock: number }, now);
+      return store.table.release({ session, request, lock: number }, now);
     case "end":
-      store.endSession(session, now);
+      store.table.endSession(session, now);
       return harness.forget(who);
     case "cancel":
-      return store.cancel(session, 99, number, now);
+      return store.table.cancel(session, 99, number, now);
     case "conv": {
       const waitMs = Number(optionValue(rest, "wait") ?? Infinity);
-      return store.convert({ session, request, lock: number, mode: rest[1] as Mode, waitMs }, now);
+      return store.table.convert({ session, request, lock: number, mode: rest[1] as Mode, waitMs }, now);
     }
     case "renew":
-      return store.renew({ session, request, lock: number, ttlMs: Number(optionValue(rest, "ttl")) }, now);
+      return store.table.renew(
+        { session, request, lock: number, ttlMs: Number(optionValue(rest, "ttl")) },
+        now,
+      );
     case "set":
-      return store.setValue({ session, request, lock: number, value: rest[1] ?? "" });
+      return store.table.setValue({ session, request, lock: number, value: rest[1] ?? "" });
     case "verify":
       return store.verify({ session, request, lock: number });
     case "break": {
@@ -67,7 +70,7 @@ async function execute(harness: StoreHarness, args: string[], tokens: Map<string
       return store.break({ session, request: 0, name, token, reason }, now);
     }
     default:
-      return store.acquire({
+      return store.table.acquire({
         session,
         request: Number(verb),
         mode: rest[0] as Mode,

@@ -6,14 +6,15 @@
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { equal, ok } from "node:assert/strict";
 import type { ErrorCode } from "../../../client/protocol/codes.ts";
-import type { CancelledState, ValueBlock } from "../../../client/protocol/messages.ts";
+import type { CancelledState } from "../../../client/protocol/messages.ts";
 import { covers, type Mode, MODE_BIT, MODES } from "../../../client/protocol/modes.ts";
-import type { Admission, Admitter, Candidate } from "../../../server/lock/admission.ts";
+import type { Admission, Admitter, Candidate, ValueStore } from "../../../server/lock/admission.ts";
 import type { Acquire, Convert, Effect, LockEvent, SessionId } from "../../../server/lock/commands.ts";
 import { union } from "../../../server/lock/mode.ts";
 import type { LockTableLimits } from "../../../server/lock/responses.ts";
 import { LockTable } from "../../../server/lock/table.ts";
 import { checkInvariants } from "../../../server/lock/table_check.ts";
+import { SHUTTING_DOWN } from "../../../server/runtime/refusal.ts";
 
 /** The scripted result of an admission. "pending" is "external" while an NFS worker has not reported. */
 export type ScriptedResult = "yes" | "external" | "pending" | ErrorCode;
@@ -21,6 +22,7 @@ export type ScriptedResult = "yes" | "external" | "pending" | ErrorCode;
 /** A fake `Admitter` that returns scripted results and validates its calls. */
 export class ScriptedAdmitter implements Admitter {
   readonly outage = undefined;
+  readonly values: ValueStore = { get: () => undefined, set: () => undefined, close() {} };
   /** Chooses the result of each admission. */
   resultFor: (candidate: Candidate) => ScriptedResult = () => "yes";
   /** The admitted mode per name, excluding NL. */
@@ -62,14 +64,6 @@ export class ScriptedAdmitter implements Admitter {
   isPending(name: string): boolean {
     return this.awaited.get(name) === "pending";
   }
-
-  value(): ValueBlock | undefined {
-    return undefined;
-  }
-
-  setValue(): undefined {}
-
-  closeValue(): void {}
 }
 
 /** Limits that no test reaches by accident. */
@@ -158,6 +152,11 @@ export class LockFixture {
   }): void {
     const command: Convert = { session: session as SessionId, request, lock, mode, waitMs };
     this.table.convert(command, this.now);
+  }
+
+  /** Refuses every wait, as a shutdown does. */
+  drain(): void {
+    this.table.refuseWaits(this.table.sessions.values(), SHUTTING_DOWN, this.now);
   }
 
   /** Tells the table that the state of a name's lock file may have changed. */

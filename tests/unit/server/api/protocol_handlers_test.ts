@@ -268,13 +268,15 @@ function connectNative(fixture: SessionFixture) {
     close() {},
     closeLater() {},
   };
-  const options: Omit<NativeOptions, "administration" | "jobs" | "leases" | "history"> = {
+  const options: NativeOptions = {
+    dispatcher: fixture.dispatcher,
+    leases: fixture.leases,
     sessions: fixture.sessions,
     server: { name: "test", version: "0" },
     limits: { frameBytesMax: 1_000, locksPerSessionMax: 1 },
     heartbeatMs: 0,
   };
-  const handler = new NativeHandler(options as NativeOptions, channel);
+  const handler = new NativeHandler(options, channel);
   const send = (request: object): HelloResponse & PingResponse => {
     handler.receive(JSON.stringify({ id: 1, ...request }));
     return JSON.parse(last);

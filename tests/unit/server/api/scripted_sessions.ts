@@ -8,6 +8,7 @@ import { type Authenticator, NO_AUTHENTICATION } from "../../../../server/auth/a
 import type { Command, Session, SessionListener } from "../../../../server/session/session.ts";
 import type { Sessions } from "../../../../server/session/sessions.ts";
 import type { Effect } from "../../../../server/lock/commands.ts";
+import { Refusal, SHUTTING_DOWN } from "../../../../server/runtime/refusal.ts";
 
 /** An effect without its session id. */
 type SessionEffect = Effect extends infer E ? E extends Effect ? Omit<E, "session"> : never : never;
@@ -21,7 +22,7 @@ export class ScriptedSessions {
   /** Whether new sessions are rejected. */
   isDraining = false;
   /** Authenticates clients. */
-  gate: Authenticator = NO_AUTHENTICATION;
+  readonly authenticator: Authenticator = NO_AUTHENTICATION;
   #listener: SessionListener | undefined;
 
   /** Implements only the subset that protocol handlers use. */
@@ -39,8 +40,8 @@ export class ScriptedSessions {
     return channel as unknown as Channel;
   }
 
-  open(listener: SessionListener): Session | undefined {
-    if (this.isDraining) return undefined;
+  open(listener: SessionListener): Session {
+    if (this.isDraining) throw new Refusal(SHUTTING_DOWN);
     this.#listener = listener;
     const session = {
       id: "s",

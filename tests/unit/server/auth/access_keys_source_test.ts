@@ -2,7 +2,7 @@ import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { AccessKeysFileError, openAccessKeys } from "../../../../server/auth/access_keys.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { createLog } from "../../../../server/runtime/log.ts";
-import { isAccess } from "../../../../server/auth/access.ts";
+import { Refusal } from "../../../../server/runtime/refusal.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/daemon/access_keys.ts";
 
@@ -23,7 +23,7 @@ Deno.test("loading the file logs the key count and warns about loose file permis
   for (const [mode, warned] of cases) {
     Deno.chmodSync(path, mode);
     const before = events().length;
-    equal(isAccess(open().gate.authenticate(testAccessKey("alice"))), true);
+    equal(open().authenticator.authenticate(testAccessKey("alice")).subject, "alice");
     const logged = events().slice(before);
     deepEqual(
       logged.map(({ event }) => event),
@@ -43,14 +43,14 @@ Deno.test("errors name the file, and a failed reload keeps the old keys", () => 
     return true;
   });
   writeAccessKeys(path, { alice: "read:*" });
-  const { gate, reload } = open();
+  const { authenticator, reload } = open();
   Deno.writeTextFileSync(path, `alice ${testAccessKey("alice")} read:*\n`);
   throws(reload, (error) => error instanceof AccessKeysFileError && !error.message.includes("xxxx"));
   Deno.removeSync(path);
   throws(reload, AccessKeysFileError);
-  equal(isAccess(gate.authenticate(testAccessKey("alice"))), true);
+  equal(authenticator.authenticate(testAccessKey("alice")).subject, "alice");
   writeAccessKeys(path, { bob: "read:*" });
   reload();
-  equal(isAccess(gate.authenticate(testAccessKey("alice"))), false);
-  equal(isAccess(gate.authenticate(testAccessKey("bob"))), true);
+  throws(() => authenticator.authenticate(testAccessKey("alice")), Refusal);
+  equal(authenticator.authenticate(testAccessKey("bob")).subject, "bob");
 });

@@ -64,7 +64,7 @@ function headOf(etcd: FakeEtcd): Head {
 
 function valueRecords(count: number): JournalRecord[] {
   const value = { text: "v".repeat(1_000), isReleased: true };
-  return Array.from({ length: count }, (_, index) => ({ table: "values", key: `doc/${index}`, value }));
+  return Array.from({ length: count }, (_, index) => ({ map: "values", key: `doc/${index}`, value }));
 }
 
 Deno.test("[I-1] [I-23] a lock that expires during a restore ends in the journal too", async () => {

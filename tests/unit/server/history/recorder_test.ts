@@ -20,19 +20,19 @@ function openFixture({ isStalled = false } = {}) {
     endPeriod() {},
   };
   const store = new Store({ clock, timers: new Timers(), limits, effects() {} });
-  const options = { storage, clock, serverName: "a", restoresLazily: false, lossLog: { onEnd() {} } };
+  const options = { storage, clock, serverName: "a", restoresLazily: false };
   const recorder = new HistoryRecorder({ ...options, whenConfirmed: (write) => write() });
-  store.observe(recorder);
-  store.openSession(session);
+  store.table.observe(recorder);
+  store.table.openSession(session);
   return {
     batches,
     /** Acquires a name `count` times at once, and then releases each lock in turn. */
     lock(name: string, count = 1) {
       const ids = Array.from({ length: count }, () => ++lastId);
       for (const request of ids) {
-        store.acquire({ session, request, names: [name], mode: "EX", waitMs: 9 }, nowMs);
+        store.table.acquire({ session, request, names: [name], mode: "EX", waitMs: 9 }, nowMs);
       }
-      for (const lock of ids) store.release({ session, request: ++lastId, lock }, nowMs);
+      for (const lock of ids) store.table.release({ session, request: ++lastId, lock }, nowMs);
     },
     nextSecond() {
       nowMs += 1_000;

@@ -1,8 +1,9 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
-import { JobError } from "../../../../server/jobs/errors.ts";
 import { periodAt } from "../../../../server/jobs/schedule.ts";
+import { Refusal } from "../../../../server/runtime/refusal.ts";
 import { berlin, DAY, HOUR, MINUTE, SimulatedJob } from "../../../support/job_calendar.ts";
 import { oneOf, type Random, randomFrom } from "../../../support/random.ts";
+import { refusedAs } from "../../../support/refusals.ts";
 
 const NIGHT = berlin("2027-03-15T03:00");
 const nightly = () => new SimulatedJob({ schedule: "0 3 * * *" });
@@ -72,10 +73,7 @@ Deno.test("[P-107] the period is that of the invocation, by the caller's clock",
 
 Deno.test("[P-107] a caller whose clock differs from the server's is refused", () => {
   const job = nightly();
-  throws(() => job.invoke(NIGHT, { now: NIGHT + HOUR }), {
-    code: "BAD_REQUEST",
-    message: /60 minutes ahead/,
-  });
+  throws(() => job.invoke(NIGHT, { now: NIGHT + HOUR }), refusedAs("BAD_REQUEST", /60 minutes ahead/));
   throws(() => job.invoke(NIGHT, { now: 0 }), /behind/);
   ok(job.invoke(NIGHT));
 });
@@ -212,7 +210,7 @@ Deno.test("[P-101] no period succeeds twice, whatever the clocks do and whicheve
         try {
           return job.sendStart(holder, wallMs, { ...edit, ...callerClock });
         } catch (error) {
-          if (!(error instanceof JobError)) throw error;
+          if (!(error instanceof Refusal)) throw error;
           return undefined;
         }
       };

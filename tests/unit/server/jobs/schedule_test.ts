@@ -3,6 +3,7 @@ import { CronTime } from "cron";
 import { periodAt, readSchedule } from "../../../../server/jobs/schedule.ts";
 import { berlin, HOUR, MINUTE } from "../../../support/job_calendar.ts";
 import { NESTJS_SCHEDULES } from "../../../support/nestjs_schedules.ts";
+import { refusedAs } from "../../../support/refusals.ts";
 
 /** A Tuesday. */
 const START = Date.parse("2027-03-02T00:00:01Z");
@@ -91,7 +92,7 @@ Deno.test("[P-122] an invalid or ambiguous schedule is refused with the reason",
     "CRON_TZ=UTC 0 3 * * *; CRON_TZ=Asia/Tokyo 0 4 * * *": /two time zones/,
   };
   for (const [schedule, message] of Object.entries(reasons)) {
-    throws(() => readSchedule({ schedule }, START), { code: "BAD_REQUEST", message }, schedule);
+    throws(() => readSchedule({ schedule }, START), refusedAs("BAD_REQUEST", message), schedule);
   }
 });
 
@@ -104,7 +105,7 @@ Deno.test("[P-122] a named zone overrides the host's, and a zone that cannot be 
   throws(() => zoneOf({ tz: "UTC", schedule: "CRON_TZ=Asia/Tokyo @daily" }), /two time zones/);
   throws(() => zoneOf({ localTz: "CET-1CEST,M3.5.0,M10.5.0/3" }), /this host's time zone/);
   for (const tz of ["Mars/Olympus", "", "BST", "IST", "EST"]) {
-    throws(() => zoneOf({ tz }), { code: "BAD_REQUEST" }, tz);
+    throws(() => zoneOf({ tz }), refusedAs("BAD_REQUEST"), tz);
   }
 });
 

@@ -261,7 +261,7 @@ Deno.test("[P-38] all 36 × 36 conversion cases keep the old mode on failure", (
         if (ending === "cancel") pair.cancel("a", 7);
         if (ending === "drain" && waits) {
           pair.step("drain", (fixture, model) => {
-            fixture.table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, fixture.now);
+            fixture.drain();
             model.drain();
           });
         }

@@ -85,7 +85,7 @@ class Run {
         });
       case "drain":
         return pair.step("drain", (fixture, model) => {
-          fixture.table.refuseWaiters({ code: "DRAINING", message: "Cannot wait" }, fixture.now);
+          fixture.drain();
           model.drain();
         });
       case "renew":

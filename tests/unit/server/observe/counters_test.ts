@@ -10,8 +10,8 @@ import {
   RESULTS,
   StoreCounters,
 } from "../../../../server/observe/counters.ts";
-import { observers } from "../../../../server/session/sessions.ts";
-import type { Acquire, SessionId } from "../../../../server/lock/commands.ts";
+import { Observers, RELEASED } from "../../../../server/lock/observer.ts";
+import type { LockRequest } from "../../../../server/lock/request.ts";
 import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 import { AssertionError } from "../../../../server/runtime/assert.ts";
 import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/statistics.ts";
@@ -28,12 +28,16 @@ function sum(counters: LockCounters, read: (cell: number) => number): number {
   return counters.cells.reduce((total, _, cell) => total + read(cell), 0);
 }
 
-function held(counters: LockCounters): number {
-  return sum(counters, (cell) => counters.heldIn(cell));
+function census({ counters, store }: SessionFixture) {
+  return counters.census(store.table.allRequests());
 }
 
-function waiting(counters: LockCounters): number {
-  return sum(counters, (cell) => counters.waitingIn(cell));
+function held(fixture: SessionFixture): number {
+  return census(fixture).held.counts.reduce((total, count) => total + count);
+}
+
+function waiting(fixture: SessionFixture): number {
+  return census(fixture).waiting.counts.reduce((total, count) => total + count);
 }
 
 /** All results that are not 0. */
@@ -45,20 +49,20 @@ function results(counters: LockCounters): Partial<Record<Result, number>> {
 }
 
 /** The labels of the only cell with a held lock. */
-function heldCell(counters: LockCounters): string[] {
-  return counters.cells.filter((_, cell) => counters.heldIn(cell) > 0).map(({ mode, className }) =>
-    `${mode} ${className}`
-  );
+function heldCell(fixture: SessionFixture): string[] {
+  return fixture.counters.cells.filter((_, cell) => census(fixture).held.counts[cell]).map((
+    { mode, className },
+  ) => `${mode} ${className}`);
 }
 
 Deno.test("LockCounters counts a held lock by mode and class, and records its hold time", () => {
   using fixture = new SessionFixture();
   const session = fixture.open(new RecordingListener());
   fixture.acquire(session, 1, { name: JOB });
-  deepEqual(heldCell(fixture.counters), ["EX jobs"]);
+  deepEqual(heldCell(fixture), ["EX jobs"]);
   fixture.pass(2_000);
   session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([held(fixture.counters), waiting(fixture.counters)], [0, 0]);
+  deepEqual([held(fixture), waiting(fixture)], [0, 0]);
   const [cell = -1] = fixture.counters.holds.cells();
   deepEqual([fixture.counters.cells[cell], fixture.counters.holds.of(cell)?.sum], [
     { mode: "EX", className: "jobs" },
@@ -76,12 +80,12 @@ Deno.test("LockCounters counts waiters and wait times by class", () => {
   fixture.acquire(session, 4);
   fixture.pass(500);
   deepEqual(fixture.counters.classNames, ["other", "jobs"]);
-  deepEqual(fixture.counters.oldestMs("waiting", fixture.nowMs), [500, 2_000]);
-  deepEqual(fixture.counters.oldestMs("held", fixture.nowMs), [2_000, 2_000]);
-  equal(waiting(fixture.counters), 2);
+  deepEqual(census(fixture).waiting.oldestMs, [500, 2_000]);
+  deepEqual(census(fixture).held.oldestMs, [2_000, 2_000]);
+  equal(waiting(fixture), 2);
   session.execute({ id: 5, op: "release", lock: 2 });
-  deepEqual(fixture.counters.oldestMs("waiting", fixture.nowMs), [500, 0]);
-  deepEqual(fixture.counters.oldestMs("held", fixture.nowMs), [2_000, 0]);
+  deepEqual(census(fixture).waiting.oldestMs, [500, 0]);
+  deepEqual(census(fixture).held.oldestMs, [2_000, 0]);
   equal(sum(fixture.counters, (cell) => fixture.counters.waits.of(cell)?.sum ?? 0), 2);
 });
 
@@ -98,7 +102,7 @@ Deno.test("LockCounters counts each request once, by result", () => {
   other.execute({ id: 4, op: "cancel", request: 3 });
   deepEqual(results(fixture.counters), { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
   fixture.acquire(other, 5);
-  fixture.sessions.drain(1_000);
+  fixture.sessions.drain.begin(1_000, { isFinal: false });
   fixture.acquire(other, 6);
   deepEqual(results(fixture.counters), { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
   fixture.check();
@@ -113,7 +117,7 @@ Deno.test("LockCounters counts the waits and lost locks of a closed session", ()
   holder.end();
   deepEqual(results(fixture.counters), { granted: 1, session_ended: 1 });
   equal(fixture.counters.losses.session, 1);
-  deepEqual([held(fixture.counters), waiting(fixture.counters)], [0, 0]);
+  deepEqual([held(fixture), waiting(fixture)], [0, 0]);
 });
 
 Deno.test("LockCounters counts the pending conversions of a closed session", () => {
@@ -127,7 +131,7 @@ Deno.test("LockCounters counts the pending conversions of a closed session", () 
   deepEqual([
     fixture.counters.conversions.session_ended,
     fixture.counters.losses.session,
-    waiting(fixture.counters),
+    waiting(fixture),
   ], [
     1,
     1,
@@ -146,8 +150,8 @@ Deno.test("LockCounters counts breaks, and losses by cause", () => {
   admin.execute({ id: 1, op: "break", name: "x", token: granted?.fenced[0].token ?? 0, reason: "test" });
   admin.execute({ id: 2, op: "break", name: "x", token: 1, reason: "nobody holds it" });
   deepEqual(fixture.counters.losses, { "store": 0, "broken": 1, "expired": 1, "max-hold": 0, "session": 0 });
-  equal(fixture.counters.breaks, 1);
-  equal(held(fixture.counters), 0);
+  equal(fixture.sessions.counts.breaks, 1);
+  equal(held(fixture), 0);
 });
 
 Deno.test("LockCounters moves a converted lock to its new mode and counts the result", () => {
@@ -158,12 +162,12 @@ Deno.test("LockCounters moves a converted lock to its new mode and counts the re
   }
   one.execute({ id: 2, op: "convert", lock: 1, mode: "EX", wait: 0 });
   one.execute({ id: 3, op: "convert", lock: 1, mode: "EX" });
-  deepEqual([heldCell(fixture.counters), waiting(fixture.counters)], [["PR other"], 1]);
+  deepEqual([heldCell(fixture), waiting(fixture)], [["PR other"], 1]);
   two.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([heldCell(fixture.counters), waiting(fixture.counters)], [["EX other"], 0]);
+  deepEqual([heldCell(fixture), waiting(fixture)], [["EX other"], 0]);
   one.execute({ id: 4, op: "convert", lock: 1, mode: "NL", wait: 0 });
   one.execute({ id: 5, op: "convert", lock: 9, mode: "NL", wait: 0 });
-  deepEqual(heldCell(fixture.counters), ["NL other"]);
+  deepEqual(heldCell(fixture), ["NL other"]);
   deepEqual([fixture.counters.conversions.granted, fixture.counters.conversions.busy], [2, 1]);
   fixture.check();
 });
@@ -197,8 +201,8 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
           session.end();
           sessions[who] = fixture.open(new RecordingListener());
         }
-        equal(held(fixture.counters), fixture.store.lockCount);
-        equal(waiting(fixture.counters), fixture.store.waiterCount);
+        equal(held(fixture), fixture.store.table.lockCount);
+        equal(waiting(fixture), fixture.store.table.waiterCount);
         fixture.check();
       }
     }),
@@ -206,29 +210,17 @@ Deno.test("LockCounters agrees with the store after random operations", () => {
   );
 });
 
-Deno.test("observers notifies every observer in order", () => {
+Deno.test("observers are notified in the order in which they were added, until they are removed", () => {
   const calls: string[] = [];
-  const each = (name: string) => ({
-    onAcquire: () => calls.push(`${name} onAcquire`),
-    onConvert: () => calls.push(`${name} onConvert`),
-    onEffect: () => calls.push(`${name} onEffect`),
-    onRestore: () => calls.push(`${name} onRestore`),
-    onSessionEnd: () => calls.push(`${name} onSessionEnd`),
-  });
-  const both = observers(each("a"), each("b"));
-  both.onAcquire({ session: "s" as SessionId } as Acquire, 0);
-  both.onRestore("s" as SessionId, []);
-  both.onSessionEnd("s" as SessionId, 0, false);
-  deepEqual(calls, [
-    "a onAcquire",
-    "b onAcquire",
-    "a onRestore",
-    "b onRestore",
-    "a onSessionEnd",
-    "b onSessionEnd",
-  ]);
-  const alone = each("c");
-  equal(observers(alone), alone);
+  const observers = new Observers();
+  const removeFirst = observers.add({ onEnd: () => calls.push("first") });
+  observers.add({ onEnd: () => calls.push("second") });
+
+  observers.onEnd({} as LockRequest, RELEASED);
+  removeFirst();
+  observers.onEnd({} as LockRequest, RELEASED);
+
+  deepEqual(calls, ["first", "second", "second"]);
 });
 
 Deno.test("Histogram has inclusive bounds and an overflow bucket", () => {

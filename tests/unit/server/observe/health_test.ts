@@ -3,14 +3,14 @@ import { deepEqual, equal, match } from "node:assert/strict";
 import { describeChecks, isHealthy, readinessChecks } from "../../../../server/observe/health.ts";
 import { Statistics, STATISTICS_SAMPLES_MAX } from "../../../../server/observe/statistics.ts";
 
-const HEALTHY = { store: { available: true }, sessions: { draining: false }, refusal: () => undefined };
+const HEALTHY = { store: { available: true }, isDraining: false, refusal: () => undefined };
 
 Deno.test("readinessChecks reports each check with its failure reason", () => {
   const faults = (sources: Parameters<typeof readinessChecks>[0]) =>
     readinessChecks(sources).flatMap(({ name, fault }) => fault === undefined ? [] : [`${name}: ${fault}`]);
   deepEqual(faults(HEALTHY), []);
   deepEqual(faults({ ...HEALTHY, store: { available: false } }), ["store: the store is unavailable"]);
-  deepEqual(faults({ ...HEALTHY, sessions: { draining: true } }), ["draining: the server is shutting down"]);
+  deepEqual(faults({ ...HEALTHY, isDraining: true }), ["draining: the server is shutting down"]);
   deepEqual(faults({ ...HEALTHY, refusal: () => ({ message: "10 are open" }) }), ["accepting: 10 are open"]);
 });
 

@@ -53,7 +53,8 @@ class RecordingTracer {
 
 function setUp(): { recorder: RecordingTracer; fixture: SessionFixture; dispose: () => void } {
   const recorder = new RecordingTracer();
-  const fixture = new SessionFixture({}, undefined, [recorder.tracing]);
+  const fixture = new SessionFixture();
+  fixture.store.table.observe(recorder.tracing);
   return { recorder, fixture, dispose: () => fixture[Symbol.dispose]() };
 }
 
@@ -110,7 +111,7 @@ Deno.test("Tracing ends every span with its outcome", () => {
     "lock.wait EX granted",
     "lock.hold PR released",
     "lock.wait EX granted",
-    "lock.hold EX cancelled",
+    "lock.hold EX released",
     "lock.wait EX granted",
     "lock.hold EX session failed",
     "lock.wait EX granted",

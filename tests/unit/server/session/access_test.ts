@@ -1,6 +1,5 @@
 // Permission checks in the session layer, which all APIs share. See docs/internals/protocol.md, section 7.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
-import { Administration } from "../../../../server/session/administration.ts";
+import { deepEqual, equal, match, rejects, throws } from "node:assert/strict";
 import { type Authenticator, OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import type { WatchEvent } from "../../../../server/session/watches.ts";
 import type { Session } from "../../../../server/session/session.ts";
@@ -39,7 +38,7 @@ Deno.test("[P-81] a denied command never reaches the store", () => {
     (listener.effects[0] as { message: string }).message,
     /^Cannot lock "a1": eve lacks the acquire permission for this name\.$/,
   );
-  equal(fixture.store.lockCount, 1);
+  equal(fixture.store.table.lockCount, 1);
   deepEqual(fixture.audited.map(([event]) => event), ["denied.break"]);
   session.execute({ id: 8, op: "acquire", names: ["b1"], mode: "EX", wait: 0 });
   session.execute({ id: 9, op: "list", prefix: "", after: "", limit: 10 });
@@ -275,18 +274,17 @@ Deno.test("[P-83] a resume requires the same subject, and applies the new key's 
   session.detach(listener);
   // Other subjects cannot resume, even with the secret and every permission.
   const eve = new PartialAccess("eve", "read,acquire,break,admin:*");
-  equal(
-    fixture.sessions.resume(new RecordingListener(), resume, { attempt: 1, access: eve, transport: "tcp" }),
-    undefined,
+  throws(
+    () =>
+      fixture.sessions.resume(new RecordingListener(), resume, { attempt: 1, access: eve, transport: "tcp" }),
+    /Session not found/,
   );
-  equal(
+  throws(() =>
     fixture.sessions.resume(new RecordingListener(), resume, {
       attempt: 2,
       access: OPEN_ACCESS,
       transport: "tcp",
-    }),
-    undefined,
-  );
+    }), /Session not found/);
   equal(session.state, "detached");
   const newAccess = new PartialAccess("alice", "acquire:b*");
   const resumed = new RecordingListener();
@@ -319,7 +317,7 @@ Deno.test("[P-84] revoking a key terminates its open and detached sessions, with
     undefined,
     undefined,
   ]);
-  equal(fixture.store.lockCount, 1);
+  equal(fixture.store.table.lockCount, 1);
   deepEqual(fixture.audited.map(([event]) => event), ["session.revoked", "session.revoked"]);
   fixture.check();
 });
@@ -338,7 +336,7 @@ Deno.test("[P-84] a session with a grace period survives key rotation, but must 
   // A second pass must not terminate the session that the first one detached.
   for (let round = 0; round < 2; round++) {
     fixture.sessions.terminateRevoked();
-    deepEqual([withoutGrace.state, withGrace.state, fixture.store.lockCount], ["ended", "detached", 1]);
+    deepEqual([withoutGrace.state, withGrace.state, fixture.store.table.lockCount], ["ended", "detached", 1]);
   }
   equal(listeners[1].disconnectReason, null);
   fixture.check();
@@ -360,7 +358,7 @@ Deno.test("[P-84] key rotation closes an event stream, which cannot reauthentica
 Deno.test("[P-84] a session is terminated automatically when its key expires", () => {
   const access = new PartialAccess("a", "acquire:*");
   const expiry = { wallMs: Infinity };
-  const gate: Authenticator = {
+  const authenticator: Authenticator = {
     allowsAnonymous: false,
     knows: () => true,
     get nextExpiryWallMs() {
@@ -371,7 +369,7 @@ Deno.test("[P-84] a session is terminated automatically when its key expires", (
   // A throwaway fixture supplies the start time, because the expiry must be set in advance.
   using probe = new SessionFixture();
   expiry.wallMs = probe.sessions.clock.wallMs() + 500;
-  using fixture = new SessionFixture({}, gate);
+  using fixture = new SessionFixture({}, authenticator);
   const session = fixture.open(new RecordingListener(), 0, access);
   equal(fixture.timers.nextMs(), fixture.nowMs + 500);
   fixture.pass(499);
@@ -383,24 +381,19 @@ Deno.test("[P-84] a session is terminated automatically when its key expires", (
   equal(fixture.timers.nextMs(), Infinity);
 });
 
-Deno.test("[P-81] administration requires the admin permission, and denials are audited", () => {
+Deno.test("[P-81] administration requires the admin permission, and denials are audited", async () => {
   using fixture = new SessionFixture();
-  const { sessions } = fixture;
-  const drains: number[] = [];
-  const administration = new Administration({
-    health: { check: () => Promise.reject(new Error("not used")), forget: () => Promise.resolve(false) },
-    sessions,
-    clock: sessions.clock,
-    daemon: { version: "1", server: "s", store: "directory", directory: "d", limits: {} },
-    connectionCount: () => 0,
-    drain: () => drains.push(1),
-    drainTimeoutMs: 1,
-  });
+  const { dispatcher } = fixture;
   const eve = fixture.open(new RecordingListener(), 0, new PartialAccess("eve", "read,acquire,break:*"));
-  for (const verb of ["sessions", "kick", "status", "drain"] as const) {
-    const denied = administration.authorize(eve, verb);
-    ok("code" in denied);
-    equal(denied.message, `Cannot run "${verb}": eve lacks the admin permission.`);
+  const requests = [
+    { id: 1, op: "sessions", limit: 1 },
+    { id: 1, op: "kick", session: eve.id, reason: "test" },
+    { id: 1, op: "status" },
+    { id: 1, op: "drain" },
+  ] as const;
+  for (const request of requests) {
+    const message = `Cannot run "${request.op}": eve lacks the admin permission.`;
+    await rejects(dispatcher.call(eve, request), { message });
   }
   deepEqual(fixture.audited.map(([event, fields]) => [event, (fields as { subject: string }).subject]), [
     ["denied.sessions", "eve"],
@@ -408,9 +401,8 @@ Deno.test("[P-81] administration requires the admin permission, and denials are 
     ["denied.status", "eve"],
     ["denied.drain", "eve"],
   ]);
-  const ops = administration.authorize({ access: new PartialAccess("ops", "admin:*") }, "drain");
-  ok(!("code" in ops));
-  equal(ops.list({ after: "", limit: 1 }).sessions[0]?.subject, "eve");
-  ops.drain();
-  equal(drains.length, 1);
+  const ops = { access: new PartialAccess("ops", "admin:*") };
+  match(JSON.stringify(await dispatcher.call(ops, requests[0])), /"subject":"eve"/);
+  await dispatcher.call(ops, { id: 1, op: "drain" });
+  equal(fixture.drainRequests, 1);
 });

@@ -7,14 +7,13 @@ import { Refusal } from "../../../../server/runtime/refusal.ts";
 import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
 import { type Lease, type LeaseCommand, Leases, type Requester } from "../../../../server/session/leases.ts";
 import { eventually, within } from "../../../support/eventually.ts";
+import { refusedAs } from "../../../support/refusals.ts";
 import { PartialAccess } from "../../../support/daemon/partial_access.ts";
 import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 const HOLDER = { access: OPEN_ACCESS, key: "key" };
 
 class LeaseFixture extends SessionFixture {
-  readonly leases = this.createLeases(new Uint8Array(32).fill(7));
-
   createLeases(keySecret: Uint8Array): Leases {
     const limits = { idempotencyKeysMax: 10 };
     return new Leases({ sessions: this.sessions, batch: (work) => work(), keySecret, limits });
@@ -45,13 +44,9 @@ class LeaseFixture extends SessionFixture {
     await Promise.resolve();
     await Promise.resolve();
     this.check();
-    const { lockCount, waiterCount } = this.store;
+    const { lockCount, waiterCount } = this.store.table;
     deepEqual([this.leases.size, this.sessions.size, lockCount, waiterCount], [0, 0, 0, 0]);
   }
-}
-
-function refusedAs(code: string): (error: unknown) => boolean {
-  return (error) => error instanceof Refusal && error.error.code === code;
 }
 
 Deno.test("[H-7] acquire releases a lock whose client disconnects as it is granted", async () => {
@@ -61,7 +56,7 @@ Deno.test("[H-7] acquire releases a lock whose client disconnects as it is grant
   const { lock, disconnect } = fixture.request();
   // The grant and the disconnect happen in the same event loop iteration.
   holder.execute({ id: 2, op: "release", lock: 1 });
-  equal(fixture.store.lockCount, 1);
+  equal(fixture.store.table.lockCount, 1);
   disconnect();
   await rejects(lock, refusedAs("CANCELLED"));
   holder.end();
@@ -114,7 +109,7 @@ for (const atLeast of [undefined, 10_000]) {
     // Disconnect between the grant and the response.
     queueMicrotask(() => queueMicrotask(disconnect));
     await Promise.allSettled([lock]);
-    equal(fixture.store.lockCount, 0);
+    equal(fixture.store.table.lockCount, 0);
     const again = await within("the retry is granted", fixture.request(params).lock);
     // Once a response has been sent, the client may be relying on the lock.
     await Promise.allSettled([fixture.request({ ...params, signal: AbortSignal.abort() }).lock]);
@@ -125,7 +120,7 @@ for (const atLeast of [undefined, 10_000]) {
 Deno.test("[H-9] [H-52] a retry from another host with reordered labels and a shorter wait finds its lock", async () => {
   using fixture = new LeaseFixture();
   const request = (host: string, wait: number, labels: Record<string, string>) =>
-    fixture.request({ profile: { host }, wait, labels, idempotencyKey: "k" }).lock;
+    fixture.request({ client: { host }, wait, labels, idempotencyKey: "k" }).lock;
   equal(
     await request("192.0.2.1", 900, { a: "1", b: "2" }),
     await request("192.0.2.2", 400, { b: "2", a: "1" }),
@@ -156,7 +151,7 @@ Deno.test("[H-9] a wait continues while any of its retries is connected", async 
   requests[2]?.disconnect();
   // Otherwise disconnected requests would accumulate in memory.
   await rejects(within("the disconnected request is cancelled", requests[0]!.lock), refusedAs("CANCELLED"));
-  equal(fixture.store.waiterCount, 1);
+  equal(fixture.store.table.waiterCount, 1);
   holder.execute({ id: 2, op: "release", lock: 1 });
   const lock = await requests[1]?.lock;
   equal(fixture.leases.size, 1);
@@ -175,7 +170,7 @@ Deno.test("[H-9] immediate retries of an abandoned wait share one new wait", asy
   const again = fixture.request({ idempotencyKey: "k" });
   await rejects(abandoned.lock, refusedAs("CANCELLED"));
   const third = fixture.request({ idempotencyKey: "k" });
-  equal(fixture.store.waiterCount, 1);
+  equal(fixture.store.table.waiterCount, 1);
   holder.end();
   const lock = await again.lock;
   equal(await third.lock, lock);
@@ -254,7 +249,7 @@ Deno.test("[H-15] acquire fails with DRAINING if the session is closed right aft
   fixture.acquire(holder, 1);
   const { lock } = fixture.request();
   holder.end();
-  fixture.sessions.disconnect("all");
+  fixture.sessions.drain.disconnect("all");
   await rejects(lock, refusedAs("DRAINING"));
   await fixture.checkEmpty();
 });
@@ -264,8 +259,8 @@ Deno.test("[H-15] a persistent lock can be released during a drain, and is not g
   Object.defineProperty(fixture.store, "isJournaled", { value: true });
   const lock = await fixture.request().lock;
   const { lock: wait } = fixture.request({ key: "other" });
-  await eventually("the request is queued", () => fixture.store.waiterCount === 1);
-  fixture.sessions.disconnect("connected");
+  await eventually("the request is queued", () => fixture.store.table.waiterCount === 1);
+  fixture.sessions.drain.disconnect("connected");
   await rejects(wait, refusedAs("DRAINING"));
   await fixture.leases.release(fixture.leases.findById(HOLDER, lock.id));
   await fixture.checkEmpty();
@@ -296,7 +291,7 @@ Deno.test("[I-22] a lease that a request has found by its id is not withdrawn", 
 
   fixture.leases.withdraw(lease);
 
-  equal(fixture.store.lockCount, 1);
+  equal(fixture.store.table.lockCount, 1);
 });
 
 Deno.test("[I-22] [P-113] a lease that a second caller has seen keeps its whole TTL after a long wait", async () => {
@@ -320,5 +315,5 @@ Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disco
   disconnect();
 
   await rejects(lock, refusedAs("CANCELLED"));
-  equal(fixture.store.lockCount, 1);
+  equal(fixture.store.table.lockCount, 1);
 });

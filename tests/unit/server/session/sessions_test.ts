@@ -79,10 +79,6 @@ Deno.test("[P-15] the detached session limit only refuses sessions that request 
   equal(fixture.refusal(GRACE_MS), undefined);
   session.detach(first);
   equal(fixture.refusal(GRACE_MS)?.code, "LIMIT");
-  equal(
-    fixture.sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, graceMs: GRACE_MS }),
-    undefined,
-  );
   equal(fixture.refusal(0), undefined);
   // A grace period that was already granted is honored.
   late.detach(second);
@@ -204,13 +200,12 @@ Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for the
   fixture.acquire(waiter, 1);
   holder.detach(listener);
   waiter.detach(listener);
-  fixture.sessions.drain(30_000);
-  // `disconnect` returns the number of sessions that remain.
-  equal(fixture.sessions.disconnect("idle"), 1);
+  fixture.sessions.drain.begin(30_000, { isFinal: false });
+  equal(fixture.sessions.drain.isComplete(), false);
   deepEqual([holder.state, waiter.state], ["detached", "ended"]);
   equal(fixture.refusal()?.code, "DRAINING");
   fixture.pass(4_000);
-  equal(fixture.sessions.drainsInMs, 26_000);
+  equal(fixture.sessions.drain.remainingMs(), 26_000);
   equal(
     fixture.sessions.resume(resumed, { session: holder.id, secret }, {
       attempt: 5,
@@ -221,25 +216,25 @@ Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for the
   );
   holder.detach(resumed);
   fixture.pass(GRACE_MS);
-  equal(fixture.sessions.disconnect("idle"), 0);
+  equal(fixture.sessions.drain.isComplete(), true);
 });
 
 Deno.test("[P-86] a drain does not scan thousands of sessions after every request", () => {
   using fixture = new SessionFixture();
   const holders = Array.from({ length: 500 }, () => fixture.open(new RecordingListener()));
   for (const holder of holders) holder.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR" });
-  fixture.sessions.drain(30_000);
-  const locksOf = fixture.store.locksOf.bind(fixture.store);
-  let visits = 0;
-  fixture.store.locksOf = (id) => (visits++, locksOf(id));
+  fixture.sessions.drain.begin(30_000, { isFinal: false });
+  const all = fixture.sessions.all.bind(fixture.sessions);
+  let scans = 0;
+  fixture.sessions.all = () => (scans++, all());
   for (const holder of holders) {
-    equal(fixture.sessions.isDrained(), false);
+    equal(fixture.sessions.drain.isComplete(), false);
     holder.execute({ id: 2, op: "release", lock: 1 });
   }
-  ok(visits <= 2 * holders.length, `${visits} sessions were visited`);
+  ok(scans <= 2, `the sessions were scanned ${scans} times`);
   // The daemon checks again when the timer fires.
   fixture.pass(fixture.timers.nextMs() - fixture.nowMs);
-  deepEqual([fixture.sessions.isDrained(), fixture.sessions.size], [true, 0]);
+  deepEqual([fixture.sessions.drain.isComplete(), fixture.sessions.size], [true, 0]);
 });
 
 Deno.test("[P-53] a slow or detached holder later gets a yield notice for each lock", () => {
@@ -290,12 +285,12 @@ Deno.test("[P-53] [I-11] a slow holder's buffered yield notices are dropped once
     fixture.acquire(waiter, id, { name: `x${id}` });
     if (id < 10) holder.execute({ id: 2 * id + 1, op: "release", lock: 2 * id });
   }
-  const { store } = fixture;
-  const holdingOf = store.holdingOf.bind(store);
+  const { table } = fixture.store;
+  const lockOf = table.lockOf.bind(table);
   const lastLockId = 20;
   fixture.pass(CATCH_UP_INTERVAL_MS);
   // Any notice that is still buffered would be delivered now.
-  store.holdingOf = (session) => holdingOf(session, lastLockId);
+  table.lockOf = ({ session }) => lockOf({ session, lock: lastLockId });
   listener.effects.length = listener.unsentBytes = 0;
   fixture.pass(CATCH_UP_INTERVAL_MS);
   deepEqual(listener.effects.map((effect) => effect.type === "yield" && effect.name), ["x10"]);
@@ -366,7 +361,7 @@ function acquire(
 
 /** Counts the sessions that exist only for a minimum hold. */
 function keptCount({ store }: SessionFixture): number {
-  return [...store.sessions.keys()].filter(isKeptSession).length;
+  return [...store.table.sessions.keys()].filter(isKeptSession).length;
 }
 
 /** Summarizes the last effect received. */
@@ -399,7 +394,7 @@ for (const [how, end] of Object.entries(ENDS)) {
     fixture.pass(1);
     const [grant] = successor.effects;
     deepEqual(grant?.type === "granted" && grant.fenced[0].value, { text: "page 7", valid: isReleased });
-    deepEqual([keptCount(fixture), fixture.store.lockCount], [0, 1]);
+    deepEqual([keptCount(fixture), fixture.store.table.lockCount], [0, 1]);
   });
 }
 
@@ -448,7 +443,7 @@ Deno.test("[P-100] a kept lock appears released to its former holder", () => {
     equal(last(listener), "NOT_HELD");
   }
   fixture.pass(MINIMUM_HOLD_MS);
-  equal(fixture.store.lockCount, 0);
+  equal(fixture.store.table.lockCount, 0);
   equal(listener.effects.length, 2 + commands.length);
 });
 
@@ -491,7 +486,7 @@ Deno.test("[P-100] a session with a kept lock loses its other locks and waits wh
   session.detach(listener);
   acquire(holder, 5, { names: ["y"], wait: 0 });
   equal(last(other), "granted");
-  deepEqual(fixture.store.waiterCount, 0);
+  deepEqual(fixture.store.table.waiterCount, 0);
   fixture.pass(MINIMUM_HOLD_MS);
   acquire(fixture.open(successor), 1);
   const [grant] = successor.effects;
@@ -525,11 +520,11 @@ Deno.test("[P-100] a drain does not wait for kept locks", () => {
   const listener = new RecordingListener();
   const session = fixture.open(listener, 10_000);
   acquire(session, 1, { atLeast: MINIMUM_HOLD_MS });
-  fixture.sessions.drain(30_000);
-  equal(fixture.sessions.disconnect("idle"), 1);
+  fixture.sessions.drain.begin(30_000, { isFinal: false });
+  equal(fixture.sessions.drain.isComplete(), false);
   session.execute({ id: 2, op: "release", lock: 1 });
-  equal(fixture.sessions.disconnect("idle"), 0);
-  equal(fixture.store.lockCount, 1);
+  equal(fixture.sessions.drain.isComplete(), true);
+  equal(fixture.store.table.lockCount, 1);
 });
 
 Deno.test("[P-100] a drain still waits for a held lock after the session's kept lock is broken", () => {
@@ -544,9 +539,9 @@ Deno.test("[P-100] a drain still waits for a held lock after the session's kept 
   const breaker = fixture.open(other);
   breaker.execute({ id: 1, op: "break", name: "x", token, reason: "now" });
   breaker.end();
-  fixture.sessions.drain(30_000);
-  equal(fixture.sessions.disconnect("idle"), 1);
-  deepEqual([keptCount(fixture), fixture.store.lockCount], [0, 1]);
+  fixture.sessions.drain.begin(30_000, { isFinal: false });
+  equal(fixture.sessions.drain.isComplete(), false);
+  deepEqual([keptCount(fixture), fixture.store.table.lockCount], [0, 1]);
 });
 
 Deno.test("[P-100] minimum holds are limited by graceMsMax, also in a renewal", () => {
@@ -570,10 +565,10 @@ for (const atLeast of [0, 1_000, MINIMUM_HOLD_MS]) {
     session.execute({ id: 3, op: "release", lock: 1 });
     if (atLeast > 0) {
       fixture.pass(atLeast - 1);
-      equal(fixture.store.lockCount, 1, "the name is locked until the new minimum hold ends");
+      equal(fixture.store.table.lockCount, 1, "the name is locked until the new minimum hold ends");
       fixture.pass(1);
     }
-    deepEqual([keptCount(fixture), fixture.store.lockCount], [0, 0]);
+    deepEqual([keptCount(fixture), fixture.store.table.lockCount], [0, 0]);
   });
 }
 
@@ -610,33 +605,33 @@ for (const isQueryOnly of [false, true]) {
   Deno.test(`[P-51] a ${isQueryOnly ? "query session" : "client"} cannot prolong a drain with new requests`, () => {
     using fixture = new SessionFixture();
     const [{ sessions }, respond] = [fixture, delayQueries(fixture)];
-    if (isQueryOnly) sessions.drain(30_000);
+    if (isQueryOnly) sessions.drain.begin(30_000, { isFinal: false });
     const session = sessions.open(new RecordingListener(), undefined, {
       access: OPEN_ACCESS,
       isQueryOnly,
     })!;
     // The drain waits for the first query, but not for the one sent later.
     session.execute({ id: 1, op: "who", name: "x" });
-    sessions.drain(30_000);
-    equal(sessions.isDrained(), false);
+    sessions.drain.begin(30_000, { isFinal: false });
+    equal(sessions.drain.isComplete(), false);
     respond();
     session.execute({ id: 2, op: "who", name: "x" });
-    equal(sessions.isDrained(), true);
+    equal(sessions.drain.isComplete(), true);
   });
 
   Deno.test(`[P-51] a drain waits 7 s for a ${isQueryOnly ? "query session" : "client"} that does not read`, () => {
     using fixture = new SessionFixture();
     const { sessions, timers } = fixture;
-    if (isQueryOnly) sessions.drain(30_000);
+    if (isQueryOnly) sessions.drain.begin(30_000, { isFinal: false });
     // The session has one response that is never delivered.
     sessions.open(new RecordingListener(), undefined, { access: OPEN_ACCESS, isQueryOnly })!
       .trackResponse(1);
-    sessions.drain(30_000);
-    equal(sessions.isDrained(), false);
+    sessions.drain.begin(30_000, { isFinal: false });
+    equal(sessions.drain.isComplete(), false);
     fixture.pass(6_999);
-    deepEqual([sessions.isDrained(), timers.nextMs()], [false, fixture.nowMs + 1]);
+    deepEqual([sessions.drain.isComplete(), timers.nextMs()], [false, fixture.nowMs + 1]);
     fixture.pass(1);
-    equal(sessions.isDrained(), true);
+    equal(sessions.drain.isComplete(), true);
   });
 }
 
@@ -655,13 +650,13 @@ for (const [how, response] of Object.entries(FINAL_RESPONSES)) {
       // A cancelled watch must not count as a pending response.
       session.execute({ id: 8, op: "watch", prefix: "y" });
       session.execute({ id: 9, op: "cancel", request: 8 });
-      sessions.drain(30_000);
+      sessions.drain.begin(30_000, { isFinal: false });
       const before = listener.effects.length;
       ENDS[how]!(session, listener);
       session.execute({ id: 4, op: "who", name: "x" });
-      equal(sessions.isDrained(), false);
+      equal(sessions.drain.isComplete(), false);
       respond();
-      equal(sessions.isDrained(), true);
+      equal(sessions.drain.isComplete(), true);
       deepEqual(
         new Set(listener.effects.slice(before).map(({ type }) => type)),
         new Set([response, "described"]),

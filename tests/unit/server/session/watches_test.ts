@@ -30,10 +30,14 @@ class Fixture {
       limits: { watchesPerSessionMax, outputBytesMax: OUTPUT_BYTES_MAX },
       emit: (effect) => effect.type !== "yield" && this.effects.push(summarize(effect)),
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
-      accessOf: (session) => this.accesses.get(session) ?? OPEN_ACCESS,
-      resendYieldNotices: () => {},
-      store: { holdingOf: () => undefined, locksOf: () => 0 },
-      listen: (isEnabled) => this.listenCalls.push(isEnabled),
+      mayRead: (session, name) => (this.accesses.get(session) ?? OPEN_ACCESS).allows("read", name),
+      clock: { now: () => 0, wallMs: () => 0 },
+      table: {
+        sessions: new Map(),
+        lockOf: () => undefined,
+        resendYieldNotices() {},
+        watch: (watcher) => this.listenCalls.push(watcher !== undefined),
+      },
     });
   }
 
@@ -337,7 +341,7 @@ Deno.test("[P-31] cancel ends both a watch and an acquire that share an id", () 
   // Sharing an id violates the protocol, but a confirmed cancel must still rule out a grant.
   fixture.acquire(session, 5);
   session.execute({ id: 6, op: "cancel", request: 5 });
-  deepEqual([fixture.sessions.watches.size, fixture.store.lockCount], [0, 0]);
+  deepEqual([fixture.sessions.watches.size, fixture.store.table.lockCount], [0, 0]);
   session.execute({ id: 7, op: "watch", prefix: "" });
   session.execute({ id: 8, op: "cancel", request: 7 });
   session.execute({ id: 9, op: "cancel", request: 7 });

@@ -1,4 +1,4 @@
-import { deepEqual, equal, match } from "node:assert/strict";
+import { equal, match } from "node:assert/strict";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { EtcdHarness, MemoryHarness, type StoreHarness } from "../../../support/daemon/store_harness.ts";
@@ -14,24 +14,25 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
     await using harness = await open();
     const { store } = harness;
     const [ana, ...eves] = ["ana", "eve1", "eve2", "eve3"] as SessionId[];
-    for (const id of eves) store.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
-    store.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
+    for (const id of eves) store.table.openSession(id, undefined, 0, { graceMs: 0, account: "eve" });
+    store.table.openSession(ana!, undefined, 0, { graceMs: 0, account: "ana" });
     const lock = (session: SessionId, request: number) => {
-      store.acquire({ session, request, names: ["x"], mode: "PR", waitMs: 0 }, harness.nowMs);
+      store.table.acquire({ session, request, names: ["x"], mode: "PR", waitMs: 0 }, harness.nowMs);
     };
     for (const id of eves) for (let request = 1; request <= 600; request++) lock(id, request);
     await harness.settle();
-    equal(store.lockCount, 1_501);
+    equal(store.table.lockCount, 1_501);
     const refused = harness.effects.filter((effect) => effect.type === "refused");
     match(refused[0]?.message ?? "", /eve has reached its quota \(1501 of 2000, limit: --locks-max/);
     lock(ana!, 1);
     await harness.settle();
-    deepEqual(store.countsOf(ana!), { locks: 1, waits: 0 });
-    store.endSession(eves[0]!, harness.nowMs);
+    equal(store.table.sessions.get(ana!)?.lockCount, 1);
+    equal(store.table.waiterCount, 0);
+    store.table.endSession(eves[0]!, harness.nowMs);
     await harness.settle();
     lock(eves[2]!, 601);
     await harness.settle();
-    equal(store.countsOf(eves[2]!).locks, 302);
+    equal(store.table.sessions.get(eves[2]!)?.lockCount, 302);
   });
 }
 
@@ -41,7 +42,7 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
     const [store, session] = [harness.storeOf("a"), "a" as SessionId];
     let request = 0;
     const acquire = async (names: string[], more: { waitMs: number; owner?: string }) => {
-      store.acquire({ session, request: ++request, names, mode: "EX", ...more }, harness.nowMs);
+      store.table.acquire({ session, request: ++request, names, mode: "EX", ...more }, harness.nowMs);
       await harness.settle();
       await harness.at(harness.nowMs + more.waitMs);
       return harness.effects.splice(0).map((effect) => "code" in effect ? effect.code : effect.type).join();
@@ -63,18 +64,20 @@ Deno.test("[P-91] the lock file quota spans an account's sessions and leaves roo
   await using harness = STORE_HARNESSES["a directory"]();
   const { store, effects } = harness;
   const [ana, first, second] = ["ana", "eve1", "eve2"] as [SessionId, SessionId, SessionId];
-  for (const id of [ana, first, second]) store.openSession(id, undefined, 0, { account: id.slice(0, 3) });
+  for (const id of [ana, first, second]) {
+    store.table.openSession(id, undefined, 0, { account: id.slice(0, 3) });
+  }
   let request = 0;
   const lock = (session: SessionId, name: string) => {
-    store.acquire({ session, request: ++request, names: [name], mode: "PR", waitMs: 0 }, 0);
+    store.table.acquire({ session, request: ++request, names: [name], mode: "PR", waitMs: 0 }, 0);
     return effects.at(-1)?.type;
   };
   for (let index = 0; index < 50; index++) for (const id of [first, second]) lock(id, `${id}-${index}`);
-  equal(store.lockCount, 76);
+  equal(store.table.lockCount, 76);
   match(JSON.stringify(effects.at(-1)), /eve has reached its quota \(76 of 100, limit: lockFilesMax/);
   equal(lock(second, "eve1-0"), "granted", "a name that is in use needs no additional file");
   equal(lock(ana, "ana-0"), "granted");
-  store.endSession(first, 0);
+  store.table.endSession(first, 0);
   equal(lock(second, "another"), "granted");
 });
 
@@ -84,11 +87,11 @@ async function withYieldingHolders(harness: StoreHarness): Promise<(request: num
   const session = "holder" as SessionId;
   for (let request = 1; request <= 320; request++) {
     const params = { session, request, names: [names[request % 32]!], waitMs: 0, yieldNotice: true };
-    harness.storeOf(session).acquire({ ...params, mode: "PR" }, 0);
+    harness.storeOf(session).table.acquire({ ...params, mode: "PR" }, 0);
   }
   await harness.settle();
   const wait = { session: "eve" as SessionId, names, mode: "EX", waitMs: Infinity } as const;
-  return (request) => harness.storeOf("eve").acquire({ ...wait, request }, harness.nowMs);
+  return (request) => harness.storeOf("eve").table.acquire({ ...wait, request }, harness.nowMs);
 }
 
 function countYields({ effects }: StoreHarness): number {
@@ -101,7 +104,7 @@ for (const [what, open] of Object.entries(STORE_HARNESSES)) {
     await withYieldingHolders(harness);
     const wait = { session: "eve" as SessionId, mode: "EX", waitMs: Infinity } as const;
     for (let index = 0; index < 32; index++) {
-      harness.storeOf("eve").acquire({ ...wait, request: 1 + index, names: [`y${index}`] }, 0);
+      harness.storeOf("eve").table.acquire({ ...wait, request: 1 + index, names: [`y${index}`] }, 0);
       await harness.settle();
       for (let turn = 0; turn < 10; turn++) harness.tick();
     }
@@ -122,7 +125,7 @@ Deno.test("[P-53] path lock holders get no yield notices for other paths", async
         waitMs: Infinity,
         yieldNotice: true,
       };
-      harness.storeOf(session).acquire({ ...params, mode: "EX" }, 0);
+      harness.storeOf(session).table.acquire({ ...params, mode: "EX" }, 0);
       harness.tick();
     }
   }

@@ -30,7 +30,7 @@ function waitedMs(fixture: StoreFixture, daemon: FixtureDaemon, name = "x"): num
 
 function valueOf(daemon: FixtureDaemon, request: number, name = "x") {
   daemon.grant(request, "NL", { name });
-  return daemon.store.restoredRequestsOf("s" as SessionId).find((each) => each.request === request)?.value;
+  return daemon.store.table.lockOf({ session: "s" as SessionId, lock: request })?.entry.value;
 }
 
 function systemError(code: string): Error {
@@ -174,14 +174,14 @@ Deno.test("[I-20] a long lock is synced although a timestamp is written between 
   const daemon = await restart(fixture, disk);
   const session = "long" as SessionId;
   daemon.serve();
-  daemon.store.openSession(session, undefined, fixture.nowMs, { graceMs: 3_600_000, digest: "00" });
-  daemon.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
+  daemon.store.table.openSession(session, undefined, fixture.nowMs, { graceMs: 3_600_000, digest: "00" });
+  daemon.store.table.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
   fixture.nowMs += 1_000;
   daemon.tick();
   disk.losePower(fixture);
 
   const next = await restart(fixture);
-  ok(next.store.holdingOf(session, 1));
+  ok(next.holds(1, session));
 });
 
 Deno.test("[I-12] a lock that a power failure may have ended stays dropped after the next restart", async () => {
@@ -199,8 +199,11 @@ Deno.test("[I-12] the pause after a power failure covers a lease that the last d
   using fixture = new StoreFixture();
   const first = await restart(fixture);
   const session = "lease" as SessionId;
-  first.store.openSession(session, undefined, fixture.nowMs, { graceMs: GRACE_MS, isConnectionless: true });
-  first.store.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
+  first.store.table.openSession(session, undefined, fixture.nowMs, {
+    graceMs: GRACE_MS,
+    isConnectionless: true,
+  });
+  first.store.table.acquire({ session, request: 1, names: ["x"], mode: "EX", waitMs: 0 }, fixture.nowMs);
   first.store.commit();
   (await restart(fixture)).grant(1, "EX", { name: "short", session: "short", graceMs: GRACE_MS / 2 });
   fixture.boot = "second";
@@ -374,7 +377,7 @@ Deno.test("[I-11] the number of values is limited", async () => {
   const daemon = await fixture.restart({ locksMax: 4 });
   for (let id = 1; id <= 5; id++) {
     daemon.grant(id, "EX", { name: `${id}` });
-    daemon.store.setValue({ session: "s" as SessionId, request: 100 + id, lock: id, value: "v" });
+    daemon.store.table.setValue({ session: "s" as SessionId, request: 100 + id, lock: id, value: "v" });
     daemon.release(id);
   }
   deepEqual(daemon.effects.flatMap((one) => one.type === "refused" ? [one.request, one.code] : []), [

@@ -9,6 +9,7 @@
  */
 import { deepEqual } from "node:assert/strict";
 import type { SessionId } from "../../../../server/lock/commands.ts";
+import { SHUTTING_DOWN } from "../../../../server/runtime/refusal.ts";
 import type { Store } from "../../../../server/store/store.ts";
 import { MemoryHarness, type StoreHarness } from "../../../support/daemon/store_harness.ts";
 
@@ -25,23 +26,23 @@ interface End {
   end(harness: StoreHarness, store: Store): void;
 }
 
-const release = (store: Store, now: number) => store.release({ session: A, request: 9, lock: 1 }, now);
+const release = (store: Store, now: number) => store.table.release({ session: A, request: 9, lock: 1 }, now);
 
 const ENDS: Readonly<Record<string, End>> = {
   "it is released": { end: ({ nowMs }, store) => release(store, nowMs) },
-  "it is cancelled": { end: ({ nowMs }, store) => store.cancel(A, 9, 1, nowMs) },
+  "it is cancelled": { end: ({ nowMs }, store) => store.table.cancel(A, 9, 1, nowMs) },
   "its TTL expires": { params: { ttlMs: LIFETIME_MS }, end: (harness) => advanceToExpiry(harness) },
   "its maxHold expires": { params: { maxHoldMs: LIFETIME_MS }, end: (harness) => advanceToExpiry(harness) },
   "it is broken": {
     end({ nowMs }, store) {
-      const token = store.holdingsOf(A).locks[0]!.token;
+      const token = store.table.lockOf({ session: A, lock: 1 })!.entry.token;
       store.break({ session: Z, request: 8, name: "x", reason: "hangs", token }, nowMs);
     },
   },
-  "its session ends": { endsSession: true, end: ({ nowMs }, store) => store.endSession(A, nowMs) },
+  "its session ends": { endsSession: true, end: ({ nowMs }, store) => store.table.endSession(A, nowMs) },
   "it is released in a drain": {
     end({ nowMs }, store) {
-      store.drain(nowMs);
+      store.table.refuseWaits(store.table.sessions.values(), SHUTTING_DOWN, nowMs);
       release(store, nowMs);
     },
   },
@@ -50,12 +51,12 @@ const ENDS: Readonly<Record<string, End>> = {
 /** The commands sent before the lock ends. */
 const COMMANDS: Readonly<Record<string, (store: Store, now: number) => void>> = {
   "converted up": (store, now) =>
-    store.convert({ session: A, request: 7, lock: 1, mode: "EX", waitMs: Infinity }, now),
+    store.table.convert({ session: A, request: 7, lock: 1, mode: "EX", waitMs: Infinity }, now),
   "converted down": (store, now) =>
-    store.convert({ session: A, request: 7, lock: 1, mode: "CR", waitMs: Infinity }, now),
+    store.table.convert({ session: A, request: 7, lock: 1, mode: "CR", waitMs: Infinity }, now),
   "converted up with a timeout": (store, now) =>
-    store.convert({ session: A, request: 7, lock: 1, mode: "EX", waitMs: LIFETIME_MS }, now),
-  "renewed": (store, now) => store.renew({ session: A, request: 7, lock: 1, ttlMs: undefined }, now),
+    store.table.convert({ session: A, request: 7, lock: 1, mode: "EX", waitMs: LIFETIME_MS }, now),
+  "renewed": (store, now) => store.table.renew({ session: A, request: 7, lock: 1, ttlMs: undefined }, now),
 };
 
 /** Whether another session shares the lock, and whether it releases at the same moment. */
@@ -75,24 +76,24 @@ async function runCase(
 ): Promise<string[]> {
   await using harness = new MemoryHarness({ hasLockFiles: true });
   const { store, effects } = harness;
-  for (const session of [A, B, Z]) store.openSession(session);
+  for (const session of [A, B, Z]) store.table.openSession(session);
   const plain = { names: ["x"], waitMs: Infinity } as const;
-  store.acquire({ session: A, request: 1, mode: "PR", ...plain, ...params }, 0);
-  if (others !== "alone") store.acquire({ session: B, request: 1, mode: "PR", ...plain }, 0);
-  store.acquire({ session: Z, request: 1, mode: "EX", ...plain }, 0);
-  const releaseSharer = () => store.release({ session: B, request: 2, lock: 1 }, harness.nowMs);
+  store.table.acquire({ session: A, request: 1, mode: "PR", ...plain, ...params }, 0);
+  if (others !== "alone") store.table.acquire({ session: B, request: 1, mode: "PR", ...plain }, 0);
+  store.table.acquire({ session: Z, request: 1, mode: "EX", ...plain }, 0);
+  const releaseSharer = () => store.table.release({ session: B, request: 2, lock: 1 }, harness.nowMs);
   send(store, harness.nowMs);
   if (others === "shared until then") releaseSharer();
   end(harness, store);
   if (others === "shared") releaseSharer();
   // A drain refuses waiters.
   if (effects.some((effect) => effect.type === "refused" && effect.code === "DRAINING")) {
-    store.acquire({ session: Z, request: 5, mode: "EX", ...plain, waitMs: 0 }, harness.nowMs);
+    store.table.acquire({ session: Z, request: 5, mode: "EX", ...plain, waitMs: 0 }, harness.nowMs);
   }
   const responses = effects.filter((one) => one.session === A && "request" in one && one.request === 7);
   const hasOneResponse = responses.length === 1 || (endsSession && responses.length === 0);
   return [
-    ...(store.holdingsOf(Z).locks.length === 1 ? [] : ["z waits"]),
+    ...(store.table.sessions.get(Z)?.lockCount === 1 ? [] : ["z waits"]),
     ...(hasOneResponse ? [] : [`${responses.length} responses`]),
   ];
 }

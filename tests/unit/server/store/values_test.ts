@@ -1,11 +1,11 @@
 import { equal } from "node:assert/strict";
-import { Values } from "../../../../server/store/values.ts";
+import { type StoredValue, Values } from "../../../../server/store/values.ts";
 
 const LONG = "x".repeat(1_000);
 
 /** Returns values of which one account can store six, and Ana has. */
-function filledByAna(): Values {
-  const values = new Values(new Map(), 9_000);
+function filledByAna(rows = new Map<string, StoredValue>()): Values {
+  const values = new Values(rows, { dataBytesMax: 9_000 });
   for (let index = 0; index < 6; index++) values.set(`doc/${index}`, LONG, "ana");
   return values;
 }
@@ -18,23 +18,25 @@ Deno.test("[P-146] an account at its quota leaves room for others", () => {
 });
 
 Deno.test("[P-146] overwriting a value does not move it to another account", () => {
-  const values = filledByAna();
+  const rows = new Map<string, StoredValue>();
+  const values = filledByAna(rows);
 
   equal(values.set("doc/0", LONG, "bob"), undefined);
 
-  equal(values.get("doc/0")?.account, "ana");
+  equal(rows.get("doc/0")?.account, "ana");
 });
 
 Deno.test("[P-146] a value counts for the account that has made it longer", () => {
-  const values = filledByAna();
+  const rows = new Map<string, StoredValue>();
+  const values = filledByAna(rows);
 
   equal(values.set("doc/0", `${LONG}x`, "bob"), undefined);
 
-  equal(values.get("doc/0")?.account, "bob");
+  equal(rows.get("doc/0")?.account, "bob");
 });
 
 Deno.test("[P-146] a value counts with the size that it has in the journal", () => {
-  const values = new Values(new Map(), 9_000);
+  const values = new Values(new Map(), { dataBytesMax: 9_000 });
   const controlCharacters = "\u0001".repeat(1_000);
 
   equal(values.set("a", controlCharacters, "ana"), undefined);

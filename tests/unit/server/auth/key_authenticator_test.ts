@@ -1,4 +1,4 @@
-import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
+import { deepEqual, equal, match, notEqual, ok, throws } from "node:assert/strict";
 import {
   ACCESS_KEY_BYTES_MIN,
   accessKeyDigest,
@@ -8,13 +8,19 @@ import {
   parseAccessKeys,
 } from "../../../../server/auth/access_keys.ts";
 import { createLog } from "../../../../server/runtime/log.ts";
-import { type Access, isAccess } from "../../../../server/auth/access.ts";
 
 const [ALICE, BOB, WEAK] = [
   "alice-".padEnd(30, "a"),
   "bob-".padEnd(30, "b"),
   "w".repeat(ACCESS_KEY_BYTES_MIN - 1),
 ];
+
+const INVALID_KEY = {
+  error: {
+    code: "UNAUTHENTICATED",
+    message: "Authentication failed: the access key is unknown or has expired.",
+  },
+};
 
 function line(subject: string, accessKey: string, ...rules: string[]): string {
   return `${subject} sha256:${accessKeyDigest(accessKey).toString("hex")} ${rules.join(" ")}`;
@@ -24,13 +30,9 @@ function setUp(...lines: string[]) {
   const clock = { ms: 0, now: () => clock.ms, wallMs: () => Date.UTC(2027, 0, 1) + clock.ms };
   let logged = "";
   const log = createLog({ level: "debug", clock, write: (text) => logged += text });
-  const gate = new KeyAuthenticator(parseAccessKeys(lines.join("\n")), { clock, log });
-  const access = (accessKey?: string): Access => {
-    const found = gate.authenticate(accessKey);
-    ok(isAccess(found));
-    return found;
-  };
-  return { gate, clock, access, logged: () => logged };
+  const authenticator = new KeyAuthenticator(parseAccessKeys(lines.join("\n")), { clock, log });
+  const access = (accessKey?: string) => authenticator.authenticate(accessKey);
+  return { authenticator, clock, access, logged: () => logged };
 }
 
 Deno.test("KeyAuthenticator maps a key to its subject and permissions", () => {
@@ -46,90 +48,92 @@ Deno.test("KeyAuthenticator maps a key to its subject and permissions", () => {
 });
 
 Deno.test("[P-80] all invalid keys get the same error, and anonymous clients need an entry", () => {
-  const { gate, clock } = setUp(line("alice", ALICE, "read:*", "expires:2027-01-02"));
-  const wrong = gate.authenticate(BOB);
-  deepEqual(wrong, {
-    code: "UNAUTHENTICATED",
-    message: "Authentication failed: the access key is unknown or has expired.",
-  });
-  deepEqual(gate.authenticate(""), wrong);
-  deepEqual(gate.authenticate(ALICE.slice(1)), wrong);
-  equal(isAccess(gate.authenticate(undefined)), false);
-  equal(gate.allowsAnonymous, false);
+  const { authenticator, clock } = setUp(line("alice", ALICE, "read:*", "expires:2027-01-02"));
+  throws(() => authenticator.authenticate(BOB), INVALID_KEY);
+  throws(() => authenticator.authenticate(""), INVALID_KEY);
+  throws(() => authenticator.authenticate(ALICE.slice(1)), INVALID_KEY);
+  throws(() => authenticator.authenticate(undefined), /Authentication required/);
+  equal(authenticator.allowsAnonymous, false);
   clock.ms = 24 * 3_600_000;
-  deepEqual(gate.authenticate(ALICE), wrong);
+  throws(() => authenticator.authenticate(ALICE), INVALID_KEY);
   const open = setUp("guests anonymous read:status/*");
-  equal(open.gate.allowsAnonymous, true);
+  equal(open.authenticator.allowsAnonymous, true);
   equal(open.access().subject, "guests");
   equal(open.access().allows("read", "status/x"), true);
-  equal(isAccess(open.gate.authenticate("")), false);
+  throws(() => open.authenticator.authenticate(""), INVALID_KEY);
 });
 
 Deno.test("a short key is rejected even if its digest is in the file", () => {
-  const { gate } = setUp(line("weak", WEAK, "read:*"));
-  equal(isAccess(gate.authenticate(WEAK)), false);
+  const { authenticator } = setUp(line("weak", WEAK, "read:*"));
+  throws(() => authenticator.authenticate(WEAK), INVALID_KEY);
   match(accessKeyFault(WEAK) ?? "", /could be guessed/);
 });
 
 Deno.test("[P-84] a reload updates or revokes the permissions of authenticated clients", () => {
-  const { gate, access } = setUp(line("alice", ALICE, "read:a*"), line("bob", BOB, "read:*"));
+  const { authenticator, access } = setUp(line("alice", ALICE, "read:a*"), line("bob", BOB, "read:*"));
   const [alice, bob] = [access(ALICE), access(BOB)];
-  gate.load(parseAccessKeys(line("alice", ALICE, "acquire:a*")));
+  authenticator.load(parseAccessKeys(line("alice", ALICE, "acquire:a*")));
   deepEqual([alice.allows("read", "a"), alice.allows("acquire", "a"), alice.ended], [false, true, undefined]);
   deepEqual([bob.allows("read", "a"), bob.allowsUnderPrefix("read", "")], [false, false]);
   match(bob.ended ?? "", /revoked/);
   // Reassigning a key to another subject revokes it for the original subject.
-  gate.load(parseAccessKeys(line("carol", ALICE, "read:*")));
+  authenticator.load(parseAccessKeys(line("carol", ALICE, "read:*")));
   match(alice.ended ?? "", /revoked/);
   equal(alice.allows("read", "a"), false);
 });
 
 Deno.test("[P-84] isReplaced reports whether a revoked key's subject has another valid key", () => {
-  const { gate, access } = setUp(line("alice", ALICE, "read:*"));
+  const { authenticator, access } = setUp(line("alice", ALICE, "read:*"));
   const alice = access(ALICE);
-  gate.load(parseAccessKeys(line("alice", BOB, "read:*")));
+  authenticator.load(parseAccessKeys(line("alice", BOB, "read:*")));
   deepEqual([alice.ended === undefined, alice.isReplaced], [false, true]);
-  gate.load(parseAccessKeys(line("bob", BOB, "read:*")));
+  authenticator.load(parseAccessKeys(line("bob", BOB, "read:*")));
   equal(alice.isReplaced, false);
 });
 
 Deno.test("[I-6] isReplaced does not scan every key", () => {
-  const { gate, access, clock } = setUp(line("alice", ALICE, "read:*"));
+  const { authenticator, access, clock } = setUp(line("alice", ALICE, "read:*"));
   const alice = access(ALICE);
   const expired = Array.from(
     { length: 100 },
     (_, n) => line("alice", BOB + n, "read:*", "expires:2020-01-01"),
   );
-  gate.load(parseAccessKeys(expired.toSpliced(50, 0, line("alice", BOB, "read:*")).join("\n")));
+  authenticator.load(parseAccessKeys(expired.toSpliced(50, 0, line("alice", BOB, "read:*")).join("\n")));
   let clockReads = 0;
   clock.wallMs = () => Date.UTC(2027, 0, 1) + clockReads++;
   deepEqual([alice.isReplaced, clockReads], [true, 1]);
 });
 
 Deno.test("[P-84] KeyAuthenticator reports and enforces the next key expiry", () => {
-  const { gate, clock, access } = setUp(
+  const { authenticator, clock, access } = setUp(
     line("alice", ALICE, "read:*", "expires:2027-01-03"),
     line("bob", BOB, "read:*", "expires:2027-01-02"),
   );
   const [alice, bob] = [access(ALICE), access(BOB)];
-  equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 2));
+  equal(authenticator.nextExpiryWallMs, Date.UTC(2027, 0, 2));
   clock.ms = 24 * 3_600_000;
   deepEqual([alice.ended, bob.allows("read", "a")], [undefined, false]);
   notEqual(bob.ended, undefined);
-  equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 3));
+  equal(authenticator.nextExpiryWallMs, Date.UTC(2027, 0, 3));
   clock.ms *= 2;
-  equal(gate.nextExpiryWallMs, Number.MAX_VALUE, "expiry is still checked, in case the clock is set back");
+  equal(
+    authenticator.nextExpiryWallMs,
+    Number.MAX_VALUE,
+    "expiry is still checked, in case the clock is set back",
+  );
   clock.ms = 0;
-  equal(gate.nextExpiryWallMs, Date.UTC(2027, 0, 2));
-  equal(setUp(line("alice", ALICE, "read:*")).gate.nextExpiryWallMs, Infinity);
+  equal(authenticator.nextExpiryWallMs, Date.UTC(2027, 0, 2));
+  equal(setUp(line("alice", ALICE, "read:*")).authenticator.nextExpiryWallMs, Infinity);
 });
 
 Deno.test("failures are logged once per second, with the address but not the key", () => {
-  const { gate, clock, logged } = setUp(line("alice", ALICE, "read:*"));
-  for (let count = 0; count < 5; count++) gate.authenticate(BOB, "192.0.2.7");
+  const { authenticator, clock, logged } = setUp(line("alice", ALICE, "read:*"));
+  for (let count = 0; count < 5; count++) {
+    throws(() => authenticator.authenticate(BOB, "192.0.2.7"), INVALID_KEY);
+  }
   clock.ms = 1_000;
-  gate.authenticate(BOB, "192.0.2.8");
-  gate.authenticate(ALICE, "192.0.2.9");
+  throws(() => authenticator.authenticate(BOB, "192.0.2.8"), INVALID_KEY);
+  authenticator.authenticate(ALICE, "192.0.2.9");
   const lines = logged().trimEnd().split("\n").map((text) => JSON.parse(text));
   deepEqual(lines.map(({ event, peer, count }) => [event, peer, count]), [
     ["access.refused", "192.0.2.7", 1],
