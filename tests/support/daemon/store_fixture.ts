@@ -3,12 +3,13 @@
  *
  * @module
  */
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { equal, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
+import type { ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { Libc } from "../../../ffi/libc.ts";
-import type { Acquire, Effect, SessionId } from "../../../server/lock/commands.ts";
+import type { Effect, Refused, SessionId } from "../../../server/lock/commands.ts";
 import { BatchClock } from "../../../server/runtime/clock.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { DEFAULT_LIMITS } from "../../../server/runtime/limits.ts";
@@ -34,14 +35,32 @@ export interface FixtureOptions {
   readonly openRecordFile?: (path: string) => Deno.FsFile;
 }
 
-/** Overrides for the default acquire: name `x`, no waiting, session `s`. */
-export interface FixtureAcquire {
-  readonly name?: string;
-  readonly waitMs?: number;
-  readonly session?: string;
-  /** The grace period, if the session is new. Default: none. */
+/** A session, which is opened on its first acquire. */
+export interface FixtureSession {
+  readonly id: string;
   readonly graceMs?: number;
-  readonly params?: Partial<Pick<Acquire, "reason">>;
+  readonly isConnectionless?: boolean;
+}
+
+/** Overrides for the default acquire: mode EX, no waiting, in a session without a grace period. */
+export interface FixtureAcquire {
+  readonly mode?: Mode;
+  readonly waitMs?: number;
+  readonly session?: FixtureSession;
+  readonly reason?: string;
+  /** Reuses a request id. */
+  readonly id?: number;
+}
+
+/** Identifies a lock or wait, at any daemon of the directory. */
+export interface LockId {
+  readonly session: SessionId;
+  readonly lock: number;
+}
+
+export interface Grant extends LockId {
+  readonly token: number;
+  readonly value?: ValueBlock | undefined;
 }
 
 /** The initial wall clock time: 2026-06-01T00:00:00Z. */
@@ -113,14 +132,14 @@ export class StoreFixture implements Disposable {
 
 /** The secret of every session. */
 const SECRET = "secret";
-let lastAttempt = 0;
+let lastRequestId = 0;
 
 /** A simulated daemon: a store with its journal and lock files, and its recorded effects. */
 export class FixtureDaemon {
   store!: Store;
-  readonly effects: Effect[] = [];
   /** Recorded log events. */
   readonly reports: string[] = [];
+  readonly #effects: Effect[] = [];
   readonly #timers = new Timers();
   readonly #fixture: StoreFixture;
   readonly #sessions = new Set<string>();
@@ -159,7 +178,7 @@ export class FixtureDaemon {
       owner: ownDirectory(directory),
     });
     const store = this.store = new Store({
-      effects: (effect) => this.effects.push(effect),
+      effects: (effect) => this.#effects.push(effect),
       clock,
       timers,
       limits,
@@ -196,8 +215,8 @@ export class FixtureDaemon {
   }
 
   /** Resumes a session that the daemon has restored, and returns whether it still exists. */
-  resume(session = "s"): boolean {
-    const options = { attempt: ++lastAttempt, access: OPEN_ACCESS, transport: "tcp" };
+  resume({ id: session }: FixtureSession): boolean {
+    const options = { attempt: ++lastRequestId, access: OPEN_ACCESS, transport: "tcp" };
     const listener = { unsentBytes: 0, onEffect() {}, disconnect() {} };
     const resume = { session, secret: SECRET };
     if (!this.#restored.resumable(resume, options)) return false;
@@ -207,85 +226,79 @@ export class FixtureDaemon {
     return true;
   }
 
-  /** Requests a lock. Returns the resulting effect, or undefined if the request is waiting. */
-  acquire(request: number, mode: Mode, overrides: FixtureAcquire = {}): Effect | undefined {
-    const { name = "x", waitMs = 0, session = "s", graceMs = 0 } = overrides;
-    this.#open(session, graceMs);
-    const command = {
-      session: session as SessionId,
-      request,
-      names: [name],
-      mode,
-      waitMs,
-      ...overrides.params,
-    };
-    this.store.table.acquire(command, this.#fixture.nowMs);
-    this.store.commit();
-    return this.responseTo(request, session);
+  /** Requests a lock, without writing to the journal yet. */
+  submit(name: string, options: FixtureAcquire = {}): LockId {
+    const { mode = "EX", waitMs = 0, reason, id: request = ++lastRequestId } = options;
+    const session = this.#open(options.session ?? { id: "default" });
+    this.store.table.acquire({ session, request, names: [name], mode, waitMs, reason }, this.#fixture.nowMs);
+    return { session, lock: request };
   }
 
-  /** Requests a lock, asserts a grant, and returns the token. */
-  grant(request: number, mode: Mode, overrides: FixtureAcquire = {}): number {
-    const response = this.acquire(request, mode, overrides);
-    ok(response?.type === "granted", `request ${request} in ${mode} is granted: ${JSON.stringify(response)}`);
-    return response.fenced[0].token;
+  /** Requests a lock, and asserts that it is granted. */
+  grant(name: string, options?: FixtureAcquire): Grant {
+    const id = this.submit(name, options);
+    const response = this.#commit(id.lock);
+    ok(response?.type === "granted", `"${name}" is granted: ${JSON.stringify(response)}`);
+    const [{ token, value }] = response.fenced;
+    return { ...id, token, value };
   }
 
-  /** Requests a lock, asserts a refusal, and returns the error code. */
-  refusal(request: number, mode: Mode, overrides: FixtureAcquire = {}): string {
-    const response = this.acquire(request, mode, overrides);
-    ok(response?.type === "refused", `request ${request} in ${mode} is refused: ${JSON.stringify(response)}`);
-    return response.code;
+  /** Requests a lock, and asserts that it is refused. */
+  refusal(name: string, options?: FixtureAcquire): Refused {
+    const response = this.#commit(this.submit(name, options).lock);
+    ok(response?.type === "refused", `"${name}" is refused: ${JSON.stringify(response)}`);
+    return response;
   }
 
-  /** Requests a lock and asserts that the request waits. */
-  wait(request: number, mode: Mode, overrides: FixtureAcquire = {}): void {
-    deepEqual(this.acquire(request, mode, { waitMs: Infinity, ...overrides }), undefined);
+  /** Requests a lock, and asserts that the request waits. */
+  wait(name: string, options?: FixtureAcquire): LockId {
+    const id = this.submit(name, { waitMs: Infinity, ...options });
+    equal(this.#commit(id.lock), undefined);
+    return id;
   }
 
-  release(lock: number, session = "s"): void {
-    this.store.table.release(
-      { session: session as SessionId, request: 1_000_000 + lock, lock },
-      this.#fixture.nowMs,
-    );
-    this.store.commit();
-    ok(this.effects.findLast((one) => one.type === "released" && one.lock === lock));
+  release({ session, lock }: LockId): void {
+    const request = ++lastRequestId;
+    this.store.table.release({ session, request, lock }, this.#fixture.nowMs);
+    equal(this.#commit(request)?.type, "released");
   }
 
-  setValue(lock: number, value: string, session = "s"): void {
-    const request = 2_000_000 + lock;
-    this.store.table.setValue({ session: session as SessionId, request, lock, value });
-    this.store.commit();
-    const response = this.effects.findLast((one) => "request" in one && one.request === request);
-    equal(response?.type, "value-set");
+  /** Sets a value, and asserts the response: "value-set" or an error code. */
+  setValue({ session, lock }: LockId, value: string, { expected = "value-set" } = {}): void {
+    const request = ++lastRequestId;
+    this.store.table.setValue({ session, request, lock, value });
+    const response = this.#commit(request);
+    equal(response?.type === "refused" ? response.code : response?.type, expected);
   }
 
-  /** Verifies a lock. Returns its token, or undefined on failure. */
-  verified(lock: number, session = "s"): number | undefined {
-    const request = 3_000_000 + lock;
-    this.store.verify({ session: session as SessionId, request, lock });
-    this.store.commit();
-    const response = this.effects.findLast((one) => "request" in one && one.request === request);
-    ok(response?.type === "verified" || response?.type === "refused");
-    return response.type === "verified" ? response.token : undefined;
+  /** Returns the value that a new holder of the name receives. */
+  readValue(name: string): ValueBlock | undefined {
+    return this.grant(name, { mode: "NL" }).value;
   }
 
-  end(session = "s"): void {
-    this.#sessions.delete(session);
-    this.store.table.endSession(session as SessionId, this.#fixture.nowMs);
+  /** Verifies a lock, and returns its token. */
+  verify({ session, lock }: LockId): number {
+    const request = ++lastRequestId;
+    this.store.verify({ session, request, lock });
+    const response = this.#commit(request);
+    ok(response?.type === "verified", JSON.stringify(response));
+    return response.token;
+  }
+
+  end({ id }: FixtureSession): void {
+    this.#sessions.delete(id);
+    this.store.table.endSession(id as SessionId, this.#fixture.nowMs);
     this.store.commit();
   }
 
-  /** Finds the response to an acquire. */
-  responseTo(request: number, session = "s"): Effect | undefined {
-    return this.effects.findLast((one) =>
-      (one.type === "granted" || one.type === "refused") && one.session === session && one.request === request
-    );
+  holds(id: LockId): boolean {
+    return this.store.table.lockOf(id) !== undefined;
   }
 
-  /** Whether the store considers the lock held. */
-  holds(request: number, session = "s"): boolean {
-    return this.store.table.sessions.get(session as SessionId)?.requests.get(request)?.state === "held";
+  /** Writes the changes to the journal, and returns the response to a request if there is one. */
+  #commit(request: number): Effect | undefined {
+    this.store.commit();
+    return this.#effects.findLast((effect) => "request" in effect && effect.request === request);
   }
 
   tick(): void {
@@ -310,13 +323,13 @@ export class FixtureDaemon {
     for (const [path, bytes] of files) Deno.writeFileSync(path, bytes);
   }
 
-  #open(session: string, graceMs: number): void {
-    if (this.#sessions.has(session)) return;
-    this.#sessions.add(session);
+  #open({ id, graceMs = 0, isConnectionless = false }: FixtureSession): SessionId {
+    const session = id as SessionId;
+    if (this.#sessions.has(id)) return session;
+    this.#sessions.add(id);
     const credentials = graceMs > 0 && { digest: new Secret(SECRET).digest, subject: OPEN_ACCESS.subject };
-    this.store.table.openSession(session as SessionId, { name: session }, this.#fixture.nowMs, {
-      graceMs,
-      ...credentials,
-    });
+    const params = { graceMs, isConnectionless, ...credentials };
+    this.store.table.openSession(session, { name: id }, this.#fixture.nowMs, params);
+    return session;
   }
 }

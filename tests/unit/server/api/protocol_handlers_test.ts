@@ -4,8 +4,8 @@ import fc from "fast-check";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { HelloResponse, PingResponse } from "../../../../client/protocol/messages.ts";
 import type { Channel } from "../../../../server/api/protocol_handler.ts";
-import { COMMAND, LegacyHandler } from "../../../../server/api/compat/original.ts";
-import { NativeHandler, type NativeOptions } from "../../../../server/api/native.ts";
+import { COMMAND, LegacyHandler, RESULT } from "../../../../server/api/compat/original.ts";
+import { NativeHandler } from "../../../../server/api/native.ts";
 import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/compat/godistlock.ts";
 import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { startOnEtcd } from "../../../support/daemon/daemon.ts";
@@ -14,145 +14,158 @@ import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 import { ScriptedSessions } from "./scripted_sessions.ts";
 import { ANY_TEXT } from "../../../support/any_text.ts";
 
-function connectText(): { handler: TextHandler; script: ScriptedSessions } {
+function connectText() {
   const script = new ScriptedSessions();
-  return {
-    script,
-    handler: new TextHandler({ sessions: script.sessions, textSilenceMs: 50 }, script.channel),
-  };
+  const handler = new TextHandler({ sessions: script.sessions, textSilenceMs: 50 }, script.channel);
+  return { script, handler, send: (line: string) => script.send(handler, line) };
 }
 
-Deno.test("TextHandler responds in completion order", () => {
-  const { handler, script } = connectText();
-  for (const line of ["ON a 500 n1", "TRY b 600 n2"]) handler.receive(line);
-  script.grant(2, "b", 7);
-  script.grant(1, "a", 8);
+Deno.test("GoDistLock: responses are sent in the order in which the commands complete", () => {
+  const { script, send } = connectText();
+  const first = send("ON a 500 n1");
+  const second = send("TRY b 600 n2");
+
+  script.grant(second, { token: 7 });
+  script.grant(first, { token: 8 });
+
   deepEqual(script.frames, ["GIVE n2 7", "GIVE n1 8"]);
 });
 
-Deno.test("[T-9] TextHandler forgets a lock that was granted while its OFF was pending", () => {
-  const { handler, script } = connectText();
-  for (const line of ["ON a 500 n1", "OFF a n2"]) handler.receive(line);
-  equal(script.commands.at(-1), "cancel 2 1");
-  script.grant(1, "a", 8);
-  script.deliver({ type: "cancelled", request: 2, target: 1, was: "held" });
+Deno.test("[T-9] GoDistLock: a lock that is granted while its OFF is pending is forgotten", () => {
+  const { handler, script, send } = connectText();
+  const on = send("ON a 500 n1");
+  const off = send("OFF a n2");
+  deepEqual(off, { id: off.id, op: "cancel", request: on.id });
+
+  script.grant(on, { token: 8 });
+  script.deliver({ type: "cancelled", request: off.id, target: on.id, was: "held" });
   deepEqual(script.takeFrames(), ["GIVE n1 8", "NO n2"]);
+
   handler.receive("REFRESH a 8 500 n3");
   deepEqual(script.takeFrames(), ["NO n3"]);
 });
 
-Deno.test("[T-8] TextHandler starts a new acquire while an OFF is pending", () => {
-  const { handler, script } = connectText();
-  handler.receive("ON a 500 n1");
-  script.grant(1, "a", 8);
-  for (const line of ["OFF a n2", "ON a 500 n3"]) handler.receive(line);
-  equal(script.commands.at(-2), "release 2 1");
-  equal(script.commands.at(-1)?.slice(0, 9), "acquire 3");
-  script.deliver({ type: "released", request: 2, lock: 1 });
-  script.grant(3, "a", 9);
+Deno.test("[T-8] GoDistLock: an ON starts a new acquire while an OFF is pending", () => {
+  const { script, send } = connectText();
+  const firstOn = send("ON a 500 n1");
+  script.grant(firstOn, { token: 8 });
+  const off = send("OFF a n2");
+  deepEqual(off, { id: off.id, op: "release", lock: firstOn.id });
+
+  const secondOn = send("ON a 500 n3");
+  equal(secondOn.op, "acquire");
+  script.deliver({ type: "released", request: off.id, lock: firstOn.id });
+  script.grant(secondOn, { token: 9 });
   deepEqual(script.takeFrames(), ["GIVE n1 8", "NO n2", "GIVE n3 9"]);
-  handler.receive("REFRESH a 9 500 n4");
-  equal(script.commands.at(-1), "renew 4 3 500");
+
+  const refresh = send("REFRESH a 9 500 n4");
+  deepEqual(refresh, { id: refresh.id, op: "renew", lock: secondOn.id, ttl: 500 });
 });
 
-Deno.test("[T-9] [T-15] TextHandler keeps a cancelled wait separate from a new wait for the same name", () => {
-  const { handler, script } = connectText();
-  for (const line of ["ON a 500 n1", "OFF a n2", "ON a 500 n3"]) handler.receive(line);
-  script.deliver({ type: "refused", request: 1, code: "CANCELLED", message: "" });
-  script.deliver({ type: "cancelled", request: 2, target: 1, was: "waiting" });
+Deno.test("[T-9] [T-15] GoDistLock: a cancelled wait stays separate from a new wait for the same name", () => {
+  const { handler, script, send } = connectText();
+  const cancelled = send("ON a 500 n1");
+  const off = send("OFF a n2");
+  const waiting = send("ON a 500 n3");
+
+  script.refuse(cancelled, "CANCELLED");
+  script.deliver({ type: "cancelled", request: off.id, target: cancelled.id, was: "waiting" });
+  deepEqual(script.takeFrames(), ["NO n1", "NO n2"]);
+
   handler.receive("ON a 500 n4");
-  deepEqual(script.takeFrames().map((line) => line.split(" ").slice(0, 3).join(" ")), [
-    "NO n1",
-    "NO n2",
-    "ERR n4 DEADLOCK",
-  ]);
-  script.grant(3, "a", 9);
+  deepEqual(script.takeFrames(), ['ERR n4 DEADLOCK This connection is already waiting for lock "a".']);
+  script.grant(waiting, { token: 9 });
   deepEqual(script.takeFrames(), ["GIVE n3 9"]);
 });
 
-Deno.test("[T-10] TextHandler responds NO when the store no longer has the lock", () => {
-  const { handler, script } = connectText();
-  handler.receive("ON a 500 n1");
-  script.grant(1, "a", 8);
-  handler.receive("REFRESH a 8 500 n2");
-  script.deliver({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
+Deno.test("[T-10] GoDistLock: REFRESH gets NO when the store no longer has the lock", () => {
+  const { script, send } = connectText();
+  const on = send("ON a 500 n1");
+  script.grant(on, { token: 8 });
+
+  const refresh = send("REFRESH a 8 500 n2");
+  script.refuse(refresh, "NOT_HELD");
+
   deepEqual(script.takeFrames(), ["GIVE n1 8", "NO n2"]);
 });
 
-Deno.test("[T-14] TextHandler silently forgets a lost lock and keeps the others", () => {
-  const { handler, script } = connectText();
-  handler.receive("ON a 500 n1");
-  script.grant(1, "a", 8);
-  script.deliver({ type: "lost", lock: 99, name: "a", token: 1, reason: "expired" });
-  handler.receive("REFRESH a 8 500 n2");
-  equal(script.commands.at(-1), "renew 2 1 500");
-  script.deliver({ type: "renewed", request: 2, lock: 1 });
-  script.deliver({ type: "expiring", lock: 1, expiresInMs: 5 });
-  script.deliver({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+Deno.test("[T-14] GoDistLock: a lost lock is forgotten silently, and the others are kept", () => {
+  const { handler, script, send } = connectText();
+  const on = send("ON a 500 n1");
+  script.grant(on, { token: 8 });
+
+  const otherLock = on.id + 100;
+  script.deliver({ type: "lost", lock: otherLock, name: "a", token: 1, reason: "expired" });
+  const refresh = send("REFRESH a 8 500 n2");
+  deepEqual(refresh, { id: refresh.id, op: "renew", lock: on.id, ttl: 500 });
+  script.deliver({ type: "renewed", request: refresh.id, lock: on.id });
+
+  script.deliver({ type: "expiring", lock: on.id, expiresInMs: 5 });
+  script.deliver({ type: "lost", lock: on.id, name: "a", token: 8, reason: "expired" });
   handler.receive("REFRESH a 8 500 n3");
   deepEqual(script.takeFrames(), ["GIVE n1 8", "GIVE n2 8", "NO n3"]);
 });
 
-Deno.test("[T-13] TextHandler ignores the idle timeout while a request is pending or a lock is held", () => {
-  const { handler, script } = connectText();
-  handler.receive("ON a 500 n1");
+Deno.test("[T-13] GoDistLock: the idle timeout is ignored while a request is pending or a lock is held", () => {
+  const { handler, script, send } = connectText();
+  const on = send("ON a 500 n1");
   handler.onTimeout(50);
   deepEqual(script.takeFrames(), []);
-  script.grant(1, "a", 8);
+  script.grant(on, { token: 8 });
   handler.onTimeout(50);
-  script.deliver({ type: "lost", lock: 1, name: "a", token: 8, reason: "expired" });
+  // After a loss, the client gets one more full timeout.
+  script.deliver({ type: "lost", lock: on.id, name: "a", token: 8, reason: "expired" });
   handler.onTimeout(50);
   deepEqual(script.takeFrames(), ["GIVE n1 8"]);
+
   handler.onTimeout(50);
   deepEqual(script.takeFrames(), [
     "ERR - TIMEOUT Connection timed out: no command within 50 ms.",
     "close 1008",
   ]);
   handler.onClose();
-  equal(script.commands.at(-1), "end");
+  ok(script.hasEnded);
 });
 
-Deno.test("[T-16] TextHandler reports DRAINING and closes the connection", () => {
+Deno.test("[T-16] GoDistLock: a draining server reports DRAINING and closes the connection", () => {
   const { handler, script } = connectText();
   script.isDraining = true;
+
   handler.receive("TRY a 500 n1");
+
   deepEqual(script.frames, [
     "ERR n1 DRAINING The server is shutting down. Retry, or use another server.",
     "close 1001",
   ]);
 });
 
-/** Valid lines and their parsed commands. */
-const COMMANDS: readonly [line: string, fields: Record<string, unknown>][] = [
-  ["HELLO 1 n", { verb: "HELLO" }],
-  ["ON a 100 n", { verb: "ON", lock: "a", timeoutMs: 100 }],
-  ["TRY a/b:c@d~e+f=g 31622400000 n", { verb: "TRY", lock: "a/b:c@d~e+f=g", timeoutMs: 31_622_400_000 }],
-  ["OFF a n", { verb: "OFF", lock: "a" }],
-  ["REFRESH a 9007199254740991 00100 n", { verb: "REFRESH", lock: "a", fence: 2 ** 53 - 1, timeoutMs: 100 }],
-  ["IS a n", { verb: "IS", lock: "a" }],
-  ["STATS n", { verb: "STATS" }],
+const VALID_LINES = [
+  "HELLO 1 n",
+  "ON a 100 n",
+  "TRY a/b:c@d~e+f=g 31622400000 n",
+  "OFF a n",
+  "REFRESH a 9007199254740991 00100 n",
+  "IS a n",
+  "STATS n",
 ];
 
-Deno.test("[T-3] parseTextLine rejects the wrong number of fields", () => {
-  for (const [line] of COMMANDS) {
-    const fields = line.split(" ");
-    for (
-      const wrong of [
-        `${line} x`,
-        `${line} `,
-        ` ${line}`,
-        line.replace(" ", "  "),
-        fields.slice(0, -1).join(" "),
-      ]
-    ) {
-      const fault = parseTextLine(wrong);
-      ok("fault" in fault, wrong);
-      equal(fault.nonce, NO_NONCE, wrong);
-    }
+function assertInvalid(line: string): void {
+  const parsed = parseTextLine(line);
+  ok("fault" in parsed, line);
+  equal(parsed.nonce, NO_NONCE, line);
+}
+
+Deno.test("[T-3] GoDistLock: a line with the wrong number of fields is invalid", () => {
+  for (const line of VALID_LINES) {
+    assertInvalid(`${line} x`);
+    assertInvalid(`${line} `);
+    assertInvalid(` ${line}`);
+    assertInvalid(line.replace(" ", "  "));
+    assertInvalid(line.slice(0, line.lastIndexOf(" ")));
   }
 });
 
-Deno.test("[T-3] parseTextLine errors are one printable line for any input", () => {
+Deno.test("[T-3] GoDistLock: the error for any invalid input is one printable line", () => {
   const word = fc.oneof(
     fc.constantFrom("ON", "TRY", "REFRESH", "STATS", "a", "100", "1", "", "\x7f", "\x9b2J", "\u2028"),
     ANY_TEXT,
@@ -164,129 +177,122 @@ Deno.test("[T-3] parseTextLine errors are one printable line for any input", () 
   }));
 });
 
-function connectLegacy(): {
-  send: (command: number, name: string) => void;
-  handler: LegacyHandler;
-  script: ScriptedSessions;
-} {
+function connectLegacy() {
   const script = new ScriptedSessions();
-  const handler = new LegacyHandler(
-    { sessions: script.sessions, access: OPEN_ACCESS },
-    script.channel,
-  );
-  const send = (Command: number, LockName: string) => {
-    handler.receive(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command, LockName }));
-  };
+  const handler = new LegacyHandler({ sessions: script.sessions, access: OPEN_ACCESS }, script.channel);
+  const send = (command: keyof typeof COMMAND, name: string) =>
+    script.send(handler, legacyFrame(command, name));
   return { send, handler, script };
 }
 
-/** Extracts the command, name, result and reason from each response. */
-function summarize(frames: readonly string[]): unknown[] {
+function legacyFrame(command: keyof typeof COMMAND, LockName: string): string {
+  return JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command: COMMAND[command], LockName });
+}
+
+/** Describes each response as `COMMAND NAME: RESULT (REASON), locked` or `…, free`. */
+function describeResponses({ frames }: ScriptedSessions): string[] {
+  const nameIn = (names: object, value: number) =>
+    Object.entries(names).find(([, one]) => one === value)?.[0];
   return frames.map((frame) => {
+    if (frame.startsWith("close")) return frame;
     const { Command, LockName, Result, Reason, IsLocked } = JSON.parse(frame);
-    return [Command, LockName, Result, Reason, IsLocked];
+    const result = nameIn(RESULT, Result) + (Reason && ` (${Reason})`);
+    return `${nameIn(COMMAND, Command)} ${LockName}: ${result}, ${IsLocked ? "locked" : "free"}`;
   });
 }
 
-Deno.test("LegacyHandler matches delayed responses to their requests", () => {
+Deno.test("original protocol: delayed responses are matched to their requests", () => {
   const { send, script } = connectLegacy();
-  send(COMMAND.acquire, "a");
-  send(COMMAND.acquire, "b");
-  script.deliver({ type: "refused", request: 2, code: "BUSY", message: "", blockedBy: [] });
-  script.grant(1, "a", 8);
-  deepEqual(summarize(script.takeFrames()), [
-    [2, "b", 1, "resource acquired by different process", true],
-    [2, "a", 2, "", true],
+  const first = send("acquire", "a");
+  const second = send("acquire", "b");
+
+  script.refuse(second, "BUSY");
+  script.grant(first, { token: 8 });
+
+  deepEqual(describeResponses(script), [
+    "acquire b: failed (resource acquired by different process), locked",
+    "acquire a: success, locked",
   ]);
 });
 
-Deno.test("[L-8] LegacyHandler starts a new acquire while a release is pending", () => {
+Deno.test("[L-8] original protocol: a new acquire starts while a release is pending", () => {
   const { send, script } = connectLegacy();
-  send(COMMAND.acquire, "a");
-  script.grant(1, "a", 8);
-  send(COMMAND.release, "a");
-  send(COMMAND.acquire, "a");
-  equal(script.commands.at(-1)?.slice(0, 9), "acquire 3");
+  const first = send("acquire", "a");
+  script.grant(first, { token: 8 });
+  send("release", "a");
+
+  const second = send("acquire", "a");
+
+  equal(second.op, "acquire");
+  ok(second.id > first.id);
 });
 
-Deno.test("[L-9] LegacyHandler responds to a verify that discovers a loss, and then disconnects", () => {
+Deno.test("[L-9] original protocol: a verify that discovers a loss gets its response before the disconnect", () => {
   const { send, script } = connectLegacy();
-  send(COMMAND.acquire, "a");
-  script.grant(1, "a", 8);
-  send(COMMAND.verify, "a");
-  script.deliver({ type: "lost", lock: 1, name: "a", token: 8, reason: "store" });
-  script.deliver({ type: "refused", request: 2, code: "NOT_HELD", message: "" });
-  const frames = script.takeFrames();
-  equal(frames.pop(), "close 1008");
-  deepEqual(summarize(frames), [[2, "a", 2, "", true], [4, "a", 1, "lock not found", false]]);
+  const acquire = send("acquire", "a");
+  script.grant(acquire, { token: 8 });
+
+  const verify = send("verify", "a");
+  script.deliver({ type: "lost", lock: acquire.id, name: "a", token: 8, reason: "store" });
+  script.refuse(verify, "NOT_HELD");
+
+  deepEqual(describeResponses(script), [
+    "acquire a: success, locked",
+    "verify a: failed (lock not found), free",
+    "close 1008",
+  ]);
 });
 
-Deno.test("[L-11] LegacyHandler reports store errors", () => {
+Deno.test("[L-11] original protocol: a failure of the store is an internal error", () => {
   const { send, script } = connectLegacy();
-  send(COMMAND.acquire, "a");
-  script.deliver({
-    type: "refused",
-    request: 1,
-    code: "STORE_UNAVAILABLE",
-    message: "Cannot lock a.lck: EIO",
-  });
+  const acquire = send("acquire", "a");
+
+  script.refuse(acquire, "STORE_UNAVAILABLE", "Cannot lock a.lck: EIO");
+
+  deepEqual(describeResponses(script), [
+    "acquire a: internalError (STORE_UNAVAILABLE: Cannot lock a.lck: EIO), free",
+  ]);
+});
+
+Deno.test("[L-11] original protocol: a draining server reports DRAINING and closes the connection", () => {
+  const { handler, script } = connectLegacy();
   script.isDraining = true;
-  deepEqual(summarize(script.takeFrames()), [[
-    2,
-    "a",
-    4,
-    "STORE_UNAVAILABLE: Cannot lock a.lck: EIO",
-    false,
-  ]]);
+
+  handler.receive(legacyFrame("peek", "a"));
+
+  deepEqual(describeResponses(script), [
+    "peek a: internalError (DRAINING: The server is shutting down. Retry, or use another server.), free",
+    "close 1001",
+  ]);
 });
 
-Deno.test("[L-11] LegacyHandler reports DRAINING and closes the connection", () => {
-  const { send, script } = connectLegacy();
-  script.isDraining = true;
-  send(COMMAND.peek, "a");
-  const [response = "", close] = script.takeFrames();
-  deepEqual(summarize([response]), [[
-    1,
-    "a",
-    4,
-    "DRAINING: The server is shutting down. Retry, or use another server.",
-    false,
-  ]]);
-  equal(close, "close 1001");
-});
-
-/** Connects a native handler to the fixture. `send` returns the latest response. */
-function connectNative(fixture: SessionFixture) {
-  let last = "null";
+/**
+ * Connects a native handler to the fixture. Returns a function that sends a request and returns its response.
+ */
+function connectNative({ sessions, dispatcher, leases }: SessionFixture) {
+  let lastFrame = "null";
   const channel: Channel = {
     transport: "tcp",
     peer: "127.0.0.1",
     unsentBytes: 0,
-    send: (frame) => last = frame,
+    send: (frame) => lastFrame = frame,
     admit: () => undefined,
     defer: (work) => Promise.resolve(work()),
     close() {},
     closeLater() {},
   };
-  const options: NativeOptions = {
-    dispatcher: fixture.dispatcher,
-    leases: fixture.leases,
-    sessions: fixture.sessions,
+  const handler = new NativeHandler({
+    sessions,
+    dispatcher,
+    leases,
     server: { name: "test", version: "0" },
     limits: { frameBytesMax: 1_000, locksPerSessionMax: 1 },
     heartbeatMs: 0,
-  };
-  const handler = new NativeHandler(options, channel);
-  const send = (request: object): HelloResponse & PingResponse => {
+  }, channel);
+  return (request: object): HelloResponse & PingResponse => {
     handler.receive(JSON.stringify({ id: 1, ...request }));
-    return JSON.parse(last);
+    return JSON.parse(lastFrame);
   };
-  return { handler, send };
-}
-
-/** Returns a function that sends a request and returns the latest response. */
-function nativeClient(fixture: SessionFixture): (request: object) => HelloResponse & PingResponse {
-  return connectNative(fixture).send;
 }
 
 for (const transport of TRANSPORTS) {
@@ -294,37 +300,44 @@ for (const transport of TRANSPORTS) {
     await using daemon = await startOnEtcd();
     await using peer = await connectRaw(daemon, transport);
     const names = ["a", "b", "c"];
-    let id = 1;
+    let lastId = 1;
     for (const name of names) {
-      const { lock } = await peer.request({ id: ++id, op: "acquire", name });
-      await peer.request({ id: ++id, op: "set", lock, value: "v".repeat(1_024) });
-      await peer.request({ id: ++id, op: "release", lock });
+      const { lock } = await peer.request({ id: ++lastId, op: "acquire", name });
+      await peer.request({ id: ++lastId, op: "set", lock, value: "v".repeat(1_024) });
+      await peer.request({ id: ++lastId, op: "release", lock });
     }
-    await peer.send({ id: 20, op: "acquire", names, wait: 0 });
-    await peer.send({ id: 21, op: "bye" });
-    equal((await peer.receive()).all[2].value.text.length, 1_024);
-    deepEqual([await peer.receive(), await peer.receive()], [{ id: 21, ok: true }, undefined]);
+
+    await peer.send({ id: ++lastId, op: "acquire", names, wait: 0 });
+    await peer.send({ id: ++lastId, op: "bye" });
+
+    const grant = await peer.receive();
+    equal(grant.all[2].value.text.length, 1_024);
+    deepEqual(await peer.receive(), { id: lastId, ok: true });
+    equal(await peer.receive(), undefined);
   });
 }
 
-Deno.test("[P-18] NativeHandler reports the validity period in hello and ping responses", () => {
+Deno.test("[P-18] the responses to hello and ping report the validity period", () => {
   using fixture = new SessionFixture();
-  let validForMs = 57_500;
-  fixture.store.validForMs = () => validForMs;
-  const send = nativeClient(fixture);
+  const send = connectNative(fixture);
+
+  fixture.store.validForMs = () => 57_500;
   const { secret, session, validFor } = send({ op: "hello", version: 1, grace: 1_000 });
   equal(validFor, 57_500);
-  validForMs = 1_234.9;
+  fixture.store.validForMs = () => 1_234.9;
   equal(send({ op: "ping" }).validFor, 1_234);
-  validForMs = -5;
+  fixture.store.validForMs = () => -5;
   equal(send({ op: "ping" }).validFor, 0);
-  validForMs = 7;
-  equal(nativeClient(fixture)({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
+
+  fixture.store.validForMs = () => 7;
+  const sendOnNewConnection = connectNative(fixture);
+  equal(sendOnNewConnection({ op: "hello", version: 1, resume: { session, secret } }).validFor, 7);
 });
 
-Deno.test("[P-18] NativeHandler omits the validity period on a store whose locks stay valid", () => {
+Deno.test("[P-18] the validity period is omitted on a store whose locks stay valid", () => {
   using fixture = new SessionFixture();
-  const send = nativeClient(fixture);
+  const send = connectNative(fixture);
+
   equal("validFor" in send({ op: "hello", version: 1 }), false);
   equal("validFor" in send({ op: "ping" }), false);
 });

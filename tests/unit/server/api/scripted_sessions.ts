@@ -3,7 +3,9 @@
  *
  * @module
  */
-import type { Channel, CloseCode } from "../../../../server/api/protocol_handler.ts";
+import { equal, ok } from "node:assert/strict";
+import type { ErrorCode } from "../../../../client/protocol/codes.ts";
+import type { Channel, CloseCode, ProtocolHandler } from "../../../../server/api/protocol_handler.ts";
 import { type Authenticator, NO_AUTHENTICATION } from "../../../../server/auth/access.ts";
 import type { Command, Session, SessionListener } from "../../../../server/session/session.ts";
 import type { Sessions } from "../../../../server/session/sessions.ts";
@@ -15,8 +17,9 @@ type SessionEffect = Effect extends infer E ? E extends Effect ? Omit<E, "sessio
 
 /** A recording fake for both the sessions and the channel. */
 export class ScriptedSessions {
-  /** The commands received, each with its id and arguments. */
-  readonly commands: string[] = [];
+  readonly commands: Command[] = [];
+  /** Whether the handler has ended or detached its session. */
+  hasEnded = false;
   /** The frames sent. Closing is recorded as `close` and the code. */
   readonly frames: string[] = [];
   /** Whether new sessions are rejected. */
@@ -46,13 +49,9 @@ export class ScriptedSessions {
     const session = {
       id: "s",
       validForMs: 1_000,
-      execute: ({ op, id, ...fields }: Command) => {
-        // Except for acquire, record only the argument values.
-        const shown = op === "acquire" ? [fields] : Object.values(fields);
-        this.commands.push([op, id, ...shown.map(text)].join(" "));
-      },
-      end: () => void this.commands.push("end"),
-      detach: () => void this.commands.push("end"),
+      execute: (command: Command) => this.commands.push(command),
+      end: () => this.hasEnded = true,
+      detach: () => this.hasEnded = true,
     };
     return session as unknown as Session;
   }
@@ -62,17 +61,26 @@ export class ScriptedSessions {
     this.#listener?.onEffect({ session: "s", ...effect } as Effect);
   }
 
-  /** Delivers an exclusive grant for one name. */
-  grant(request: number, name: string, token: number): void {
-    this.deliver({ type: "granted", request, mode: "EX", fenced: [{ name, token }] });
+  /** Passes a frame to a handler, and returns the command that it causes. Asserts that there is one. */
+  send(handler: ProtocolHandler, frame: string): Command {
+    const { length } = this.commands;
+    handler.receive(frame);
+    equal(this.commands.length, length + 1, `${frame} causes one command`);
+    return this.commands[length]!;
+  }
+
+  refuse({ id: request }: Command, code: ErrorCode, message = ""): void {
+    this.deliver({ type: "refused", request, code, message, blockedBy: [] });
+  }
+
+  grant(acquire: Command, { token }: { readonly token: number }): void {
+    ok(acquire.op === "acquire");
+    const { id: request, names: [name] } = acquire;
+    this.deliver({ type: "granted", request, mode: "EX", fenced: [{ name: name!, token }] });
   }
 
   /** Returns the frames sent since the last call. */
   takeFrames(): string[] {
     return this.frames.splice(0);
   }
-}
-
-function text(value: unknown): string {
-  return typeof value === "object" ? JSON.stringify(value) : String(value);
 }

@@ -10,7 +10,8 @@ import { Store } from "../../../../server/store/store.ts";
 function openFixture({ isStalled = false } = {}) {
   const session = "s" as SessionId;
   const batches: Batch[] = [];
-  let [nowMs, lastId] = [0, 0];
+  let nowMs = 0;
+  let lastId = 0;
   const clock = { now: () => nowMs, wallMs: () => nowMs };
   const storage = {
     write(batch: Batch) {
@@ -50,7 +51,8 @@ Deno.test("[P-134] the history is complete at 1,000 locks per second", async () 
     for (let count = 0; count < 1_000; count++) fixture.lock("a");
     await fixture.nextSecond();
   }
-  deepEqual([fixture.entries().length, fixture.gaps()], [30_000, []]);
+  equal(fixture.entries().length, 30_000);
+  deepEqual(fixture.gaps(), []);
 });
 
 Deno.test("[P-134] under load, uncontended holds are dropped before contended ones", async () => {

@@ -1,20 +1,20 @@
 // Metric counters, on a real store and real files.
-import { deepEqual, equal, throws } from "node:assert/strict";
+import { deepEqual, equal, ok, throws } from "node:assert/strict";
 import fc from "fast-check";
 import { MODES } from "../../../../client/protocol/modes.ts";
 import {
   CountedCalls,
   Histogram,
-  type LockCounters,
   type Result,
   RESULTS,
   StoreCounters,
 } from "../../../../server/observe/counters.ts";
 import { Observers, RELEASED } from "../../../../server/lock/observer.ts";
 import type { LockRequest } from "../../../../server/lock/request.ts";
-import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
+import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 import { AssertionError } from "../../../../server/runtime/assert.ts";
 import { EventLoopLag, LAG_INTERVAL_MS } from "../../../../server/observe/statistics.ts";
+import { ERRNO } from "../../../../ffi/errno.ts";
 import { Libc } from "../../../../ffi/libc.ts";
 import { emptyStatus, LOCK_TO_END, LOCK_UNLOCK, LOCK_WRITE } from "../../../../ffi/file_calls.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
@@ -23,191 +23,199 @@ import { runsOf } from "../../../support/short_run.ts";
 
 const JOB = "job/7";
 
-/** The sum over modes and classes. */
-function sum(counters: LockCounters, read: (cell: number) => number): number {
-  return counters.cells.reduce((total, _, cell) => total + read(cell), 0);
+function sum(counts: readonly number[]): number {
+  return counts.reduce((total, count) => total + count, 0);
 }
 
-function census({ counters, store }: SessionFixture) {
-  return counters.census(store.table.allRequests());
-}
-
-function held(fixture: SessionFixture): number {
-  return census(fixture).held.counts.reduce((total, count) => total + count);
-}
-
-function waiting(fixture: SessionFixture): number {
-  return census(fixture).waiting.counts.reduce((total, count) => total + count);
-}
-
-/** All results that are not 0. */
-function results(counters: LockCounters): Partial<Record<Result, number>> {
-  const counts = RESULTS.map((result) =>
-    [result, sum(counters, (cell) => counters.resultsIn(cell, result))] as const
-  );
+function withoutZeros(counts: readonly (readonly [label: string, count: number])[]): Record<string, number> {
   return Object.fromEntries(counts.filter(([, count]) => count > 0));
 }
 
-/** The labels of the only cell with a held lock. */
-function heldCell(fixture: SessionFixture): string[] {
-  return fixture.counters.cells.filter((_, cell) => census(fixture).held.counts[cell]).map((
-    { mode, className },
-  ) => `${mode} ${className}`);
+/** Reads the metrics of a fixture. Counts are labelled by mode and class, or by result. */
+function metrics({ counters, table }: SessionFixture) {
+  const { held, waiting } = counters.census(table.allRequests());
+  const byCell = (read: (cell: number) => number | undefined) =>
+    withoutZeros(
+      counters.cells.map(({ mode, className }, cell) => [`${mode} ${className}`, read(cell) ?? 0]),
+    );
+  const byClass = (ages: number[]) =>
+    withoutZeros(counters.classNames.map((name, index) => [name, ages[index]!]));
+  const countOf = (result: Result) => sum(counters.cells.map((_, cell) => counters.resultsIn(cell, result)));
+  return {
+    held: byCell((cell) => held.counts[cell]),
+    waiting: byCell((cell) => waiting.counts[cell]),
+    oldestHoldMs: byClass(held.oldestMs),
+    oldestWaitMs: byClass(waiting.oldestMs),
+    holdSeconds: byCell((cell) => counters.holds.of(cell)?.sum),
+    waitSeconds: byCell((cell) => counters.waits.of(cell)?.sum),
+    acquires: withoutZeros(RESULTS.map((result) => [result, countOf(result)])),
+    conversions: withoutZeros(Object.entries(counters.conversions)),
+    losses: withoutZeros(Object.entries(counters.losses)),
+  };
 }
 
-Deno.test("LockCounters counts a held lock by mode and class, and records its hold time", () => {
+Deno.test("a held lock is counted by mode and class, and its hold time is recorded", () => {
   using fixture = new SessionFixture();
-  const session = fixture.open(new RecordingListener());
-  fixture.acquire(session, 1, { name: JOB });
-  deepEqual(heldCell(fixture), ["EX jobs"]);
+  const client = fixture.connect();
+  const lock = client.acquire(JOB);
+  deepEqual(metrics(fixture).held, { "EX jobs": 1 });
+
   fixture.pass(2_000);
-  session.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([held(fixture), waiting(fixture)], [0, 0]);
-  const [cell = -1] = fixture.counters.holds.cells();
-  deepEqual([fixture.counters.cells[cell], fixture.counters.holds.of(cell)?.sum], [
-    { mode: "EX", className: "jobs" },
-    2,
-  ]);
+  client.release(lock);
+
+  deepEqual(metrics(fixture).held, {});
+  deepEqual(metrics(fixture).waiting, {});
+  deepEqual(metrics(fixture).holdSeconds, { "EX jobs": 2 });
 });
 
-Deno.test("LockCounters counts waiters and wait times by class", () => {
+Deno.test("waiters and wait times are counted by class", () => {
   using fixture = new SessionFixture();
-  const session = fixture.open(new RecordingListener());
-  fixture.acquire(session, 1, { name: "x" });
-  fixture.acquire(session, 2, { name: JOB });
-  fixture.acquire(session, 3, { name: JOB });
+  const holder = fixture.connect();
+  const waiter = fixture.connect();
+  holder.acquire("x");
+  const job = holder.acquire(JOB);
+  waiter.acquire(JOB);
   fixture.pass(1_500);
-  fixture.acquire(session, 4);
+  waiter.acquire("x");
   fixture.pass(500);
   deepEqual(fixture.counters.classNames, ["other", "jobs"]);
-  deepEqual(census(fixture).waiting.oldestMs, [500, 2_000]);
-  deepEqual(census(fixture).held.oldestMs, [2_000, 2_000]);
-  equal(waiting(fixture), 2);
-  session.execute({ id: 5, op: "release", lock: 2 });
-  deepEqual(census(fixture).waiting.oldestMs, [500, 0]);
-  deepEqual(census(fixture).held.oldestMs, [2_000, 0]);
-  equal(sum(fixture.counters, (cell) => fixture.counters.waits.of(cell)?.sum ?? 0), 2);
+  deepEqual(metrics(fixture).oldestWaitMs, { other: 500, jobs: 2_000 });
+  deepEqual(metrics(fixture).oldestHoldMs, { other: 2_000, jobs: 2_000 });
+  deepEqual(metrics(fixture).waiting, { "EX other": 1, "EX jobs": 1 });
+
+  holder.release(job);
+
+  deepEqual(metrics(fixture).oldestWaitMs, { other: 500 });
+  deepEqual(metrics(fixture).oldestHoldMs, { other: 2_000 });
+  deepEqual(metrics(fixture).waitSeconds, { "EX jobs": 2 });
 });
 
-Deno.test("LockCounters counts each request once, by result", () => {
-  using fixture = new SessionFixture({});
-  const [holder, other] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
-  fixture.acquire(holder, 1);
-  fixture.acquire(holder, 1);
-  fixture.acquire(other, 1, { waitMs: 0 });
-  fixture.acquire(other, 2, { waitMs: 100 });
-  fixture.acquire(other, 2, { waitMs: 100 });
-  fixture.acquire(other, 3);
+Deno.test("each acquire is counted once by its result, even if it is retried", () => {
+  using fixture = new SessionFixture();
+  const holder = fixture.connect();
+  const other = fixture.connect();
+  const granted = holder.acquire("x");
+  holder.acquire("x", { id: granted });
+  other.acquire("x", { wait: 0 });
+  const timingOut = other.acquire("x", { wait: 100 });
+  other.acquire("x", { wait: 100, id: timingOut });
+  const cancelled = other.acquire("x");
   fixture.pass(100);
-  other.execute({ id: 4, op: "cancel", request: 3 });
-  deepEqual(results(fixture.counters), { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
-  fixture.acquire(other, 5);
-  fixture.sessions.drain.begin(1_000, { isFinal: false });
-  fixture.acquire(other, 6);
-  deepEqual(results(fixture.counters), { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
+  other.cancel(cancelled);
+  deepEqual(metrics(fixture).acquires, { granted: 1, busy: 1, timeout: 1, cancelled: 1 });
+
+  other.acquire("x");
+  fixture.beginDrain();
+  other.acquire("x");
+  deepEqual(metrics(fixture).acquires, { granted: 1, busy: 1, timeout: 1, cancelled: 1, draining: 2 });
   fixture.check();
 });
 
-Deno.test("LockCounters counts the waits and lost locks of a closed session", () => {
+Deno.test("the waits and lost locks of a closed session are counted", () => {
   using fixture = new SessionFixture();
-  const [holder, other] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
-  fixture.acquire(holder, 1);
-  fixture.acquire(other, 1);
-  other.end();
-  holder.end();
-  deepEqual(results(fixture.counters), { granted: 1, session_ended: 1 });
-  equal(fixture.counters.losses.session, 1);
-  deepEqual([held(fixture), waiting(fixture)], [0, 0]);
+  const holder = fixture.connect();
+  const waiter = fixture.connect();
+  holder.acquire("x");
+  waiter.acquire("x");
+
+  waiter.session.end();
+  holder.session.end();
+
+  deepEqual(metrics(fixture).acquires, { granted: 1, session_ended: 1 });
+  deepEqual(metrics(fixture).losses, { session: 1 });
+  deepEqual(metrics(fixture).held, {});
+  deepEqual(metrics(fixture).waiting, {});
 });
 
-Deno.test("LockCounters counts the pending conversions of a closed session", () => {
+Deno.test("the pending conversion of a closed session is counted", () => {
   using fixture = new SessionFixture();
-  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
-  for (const session of [one, two]) {
-    session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
-  }
-  one.execute({ id: 2, op: "convert", lock: 1, mode: "EX" });
-  one.end();
-  deepEqual([
-    fixture.counters.conversions.session_ended,
-    fixture.counters.losses.session,
-    waiting(fixture),
-  ], [
-    1,
-    1,
-    0,
-  ]);
+  const client = fixture.connect();
+  const lock = client.acquire("x", { mode: "PR" });
+  fixture.connect().acquire("x", { mode: "PR" });
+  client.convert(lock, "EX");
+
+  client.session.end();
+
+  deepEqual(metrics(fixture).conversions, { session_ended: 1 });
+  deepEqual(metrics(fixture).losses, { session: 1 });
+  deepEqual(metrics(fixture).waiting, {});
 });
 
-Deno.test("LockCounters counts breaks, and losses by cause", () => {
+Deno.test("losses are counted by cause, and only successful breaks are counted", () => {
   using fixture = new SessionFixture();
-  const [listener, admin] = [new RecordingListener(), fixture.open(new RecordingListener())];
-  const session = fixture.open(listener);
-  fixture.acquire(session, 1, { ttlMs: 1_000 });
+  const holder = fixture.connect();
+  const operator = fixture.connect();
+  holder.acquire("x", { ttl: 1_000 });
   fixture.pass(1_000);
-  fixture.acquire(session, 2);
-  const [, granted] = listener.effects.filter((effect) => effect.type === "granted");
-  admin.execute({ id: 1, op: "break", name: "x", token: granted?.fenced[0].token ?? 0, reason: "test" });
-  admin.execute({ id: 2, op: "break", name: "x", token: 1, reason: "nobody holds it" });
-  deepEqual(fixture.counters.losses, { "store": 0, "broken": 1, "expired": 1, "max-hold": 0, "session": 0 });
+  const { token } = holder.grantOf(holder.acquire("x"));
+
+  operator.break("x", token);
+  operator.break("x", token);
+
+  deepEqual(metrics(fixture).losses, { broken: 1, expired: 1 });
   equal(fixture.sessions.counts.breaks, 1);
-  equal(held(fixture), 0);
+  deepEqual(metrics(fixture).held, {});
 });
 
-Deno.test("LockCounters moves a converted lock to its new mode and counts the result", () => {
+Deno.test("a converted lock moves to its new mode, and conversions are counted by result", () => {
   using fixture = new SessionFixture();
-  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
-  for (const session of [one, two]) {
-    session.execute({ id: 1, op: "acquire", names: ["x"], mode: "PR", wait: 0 });
-  }
-  one.execute({ id: 2, op: "convert", lock: 1, mode: "EX", wait: 0 });
-  one.execute({ id: 3, op: "convert", lock: 1, mode: "EX" });
-  deepEqual([heldCell(fixture), waiting(fixture)], [["PR other"], 1]);
-  two.execute({ id: 2, op: "release", lock: 1 });
-  deepEqual([heldCell(fixture), waiting(fixture)], [["EX other"], 0]);
-  one.execute({ id: 4, op: "convert", lock: 1, mode: "NL", wait: 0 });
-  one.execute({ id: 5, op: "convert", lock: 9, mode: "NL", wait: 0 });
-  deepEqual(heldCell(fixture), ["NL other"]);
-  deepEqual([fixture.counters.conversions.granted, fixture.counters.conversions.busy], [2, 1]);
+  const client = fixture.connect();
+  const other = fixture.connect();
+  const lock = client.acquire("x", { mode: "PR" });
+  const blocking = other.acquire("x", { mode: "PR" });
+
+  client.convert(lock, "EX", { wait: 0 });
+  client.convert(lock, "EX");
+  deepEqual(metrics(fixture).held, { "PR other": 2 });
+  deepEqual(metrics(fixture).waiting, { "EX other": 1 });
+  other.release(blocking);
+  deepEqual(metrics(fixture).held, { "EX other": 1 });
+  deepEqual(metrics(fixture).waiting, {});
+  client.convert(lock, "NL");
+  deepEqual(metrics(fixture).held, { "NL other": 1 });
+
+  // Neither a conversion to the same mode nor one of a released lock counts.
+  client.convert(lock, "NL");
+  other.convert(blocking, "NL");
+  deepEqual(metrics(fixture).conversions, { granted: 2, busy: 1 });
   fixture.check();
 });
 
-/** Actions for the random walk below. Numbers select the session, name and mode. */
+/** A step of the random walk below. `target` selects one of the client's earlier acquires. */
 const STEP = fc.record({
-  what: fc.constantFrom("acquire", "try", "release", "convert", "cancel", "end", "pass"),
-  who: fc.nat(2),
-  id: fc.nat(30),
+  action: fc.constantFrom("acquire", "try", "release", "convert", "cancel", "end", "pass"),
+  clientIndex: fc.nat(2),
+  target: fc.nat(),
   name: fc.constantFrom("x", "y", JOB),
   mode: fc.constantFrom(...MODES),
+  ms: fc.integer({ min: 1, max: 300 }),
 });
 
-Deno.test("LockCounters agrees with the store after random operations", () => {
-  fc.assert(
-    fc.property(fc.array(STEP, { maxLength: 60 }), (steps) => {
-      using fixture = new SessionFixture();
-      const sessions = [0, 1, 2].map(() => fixture.open(new RecordingListener()));
-      let lastId = 30;
-      for (const { what, who, id, name, mode } of steps) {
-        const session = sessions[who] ?? fixture.open(new RecordingListener());
-        const params = { names: [name], mode, ttlMs: 40 * (id + 1) };
-        if (what === "acquire") session.execute({ id: lastId++, op: "acquire", ...params, wait: 50 });
-        else if (what === "try") session.execute({ id: lastId++, op: "acquire", ...params, wait: 0 });
-        else if (what === "release") session.execute({ id: lastId++, op: "release", lock: 30 + id });
-        else if (what === "convert") {
-          session.execute({ id: lastId++, op: "convert", lock: 30 + id, mode, wait: 30 });
-        } else if (what === "cancel") session.execute({ id: lastId++, op: "cancel", request: 30 + id });
-        else if (what === "pass") fixture.pass(10 * id);
-        else {
-          session.end();
-          sessions[who] = fixture.open(new RecordingListener());
-        }
-        equal(held(fixture), fixture.store.table.lockCount);
-        equal(waiting(fixture), fixture.store.table.waiterCount);
-        fixture.check();
+Deno.test("the numbers of locks and waiters agree with the table after random operations", () => {
+  const property = fc.property(fc.array(STEP, { maxLength: 60 }), (steps) => {
+    using fixture = new SessionFixture();
+    const connect = () => ({ client: fixture.connect(), acquires: [] as number[] });
+    const clients = Array.from({ length: 3 }, connect);
+    for (const { action, clientIndex, target, name, mode, ms } of steps) {
+      const { client, acquires } = clients[clientIndex]!;
+      const lock = acquires[target % acquires.length] ?? 0;
+      if (action === "acquire") acquires.push(client.acquire(name, { mode, ttl: 4 * ms, wait: 50 }));
+      else if (action === "try") acquires.push(client.acquire(name, { mode, ttl: 4 * ms, wait: 0 }));
+      else if (action === "release") client.release(lock);
+      else if (action === "convert") client.convert(lock, mode, { wait: 30 });
+      else if (action === "cancel") client.cancel(lock);
+      else if (action === "pass") fixture.pass(ms);
+      else {
+        client.session.end();
+        clients[clientIndex] = connect();
       }
-    }),
-    { numRuns: runsOf(150) },
-  );
+      const { held, waiting } = metrics(fixture);
+      equal(sum(Object.values(held)), fixture.table.lockCount);
+      equal(sum(Object.values(waiting)), fixture.table.waiterCount);
+      fixture.check();
+    }
+  });
+  fc.assert(property, { numRuns: runsOf(150) });
 });
 
 Deno.test("observers are notified in the order in which they were added, until they are removed", () => {
@@ -223,18 +231,19 @@ Deno.test("observers are notified in the order in which they were added, until t
   deepEqual(calls, ["first", "second", "second"]);
 });
 
-Deno.test("Histogram has inclusive bounds and an overflow bucket", () => {
+Deno.test("a histogram has inclusive bounds and an overflow bucket", () => {
   const distribution = new Histogram([1, 2]);
   for (const seconds of [1, 1.5, 2, 3]) distribution.record(4, seconds);
   deepEqual(distribution.of(4), { cumulated: [1, 3, 4], sum: 7.5, count: 4 });
-  deepEqual([distribution.of(0), [...distribution.cells()]], [undefined, [4]]);
+  equal(distribution.of(0), undefined);
+  deepEqual([...distribution.cells()], [4]);
 });
 
-Deno.test("Histogram requires ascending bounds", () => {
+Deno.test("a histogram requires ascending bounds", () => {
   throws(() => new Histogram([1, 1]), AssertionError);
 });
 
-Deno.test("EventLoopLag records the timer's delay, which is never negative", () => {
+Deno.test("the event loop's lag is the delay of a timer, and is never negative", () => {
   let nowMs = 0;
   using lag = new EventLoopLag({ now: () => nowMs, wallMs: () => 0 });
   for (const lateMs of [0, 200, -3]) {
@@ -245,24 +254,26 @@ Deno.test("EventLoopLag records the timer's delay, which is never negative", () 
   equal(lag.lags.of(0)?.count, 3);
 });
 
-function counts(counters: StoreCounters): Record<string, readonly number[]> {
+/** Returns the outcomes that each kind of operation has had. */
+function counts(counters: StoreCounters): Record<string, Record<string, number>> {
   const all = [...counters.all].map(([kind, { ok, refused, failed }]) =>
-    [kind, [ok, refused, failed]] as const
+    [kind, withoutZeros(Object.entries({ ok, refused, failed }))] as const
   );
-  return Object.fromEntries(all.filter(([, numbers]) => numbers.some((number) => number > 0)));
+  return Object.fromEntries(all.filter(([, outcomes]) => Object.keys(outcomes).length > 0));
 }
 
-Deno.test("CountedCalls counts calls by outcome and returns their results", () => {
+Deno.test("system calls are counted by outcome, and return their results", () => {
   using directory = temporaryDirectory();
   using libc = Libc.open();
   const counters = new StoreCounters();
   let nowMs = 0;
   const calls = new CountedCalls(libc, counters, { now: () => nowMs += 2, wallMs: () => 0 });
   const path = `${directory.path}/a`;
-  equal(calls.open(path, "existing"), -2);
-  const [one, two] = [calls.open(path, "create-new"), calls.open(path, "existing")];
+  equal(calls.open(path, "existing"), -ERRNO.ENOENT);
+  const one = calls.open(path, "create-new");
+  const two = calls.open(path, "existing");
   equal(calls.tryLock(one, LOCK_WRITE, 0, LOCK_TO_END), 0);
-  equal(calls.tryLock(two, LOCK_WRITE, 0, LOCK_TO_END) < 0, true);
+  ok(calls.tryLock(two, LOCK_WRITE, 0, LOCK_TO_END) < 0);
   equal(calls.tryLock(two, LOCK_UNLOCK, 0, LOCK_TO_END), 0);
   equal(calls.conflicting(two, LOCK_WRITE, 0, 1), LOCK_WRITE);
   equal(calls.write(one, new Uint8Array(3), 0), 3);
@@ -271,33 +282,34 @@ Deno.test("CountedCalls counts calls by outcome and returns their results", () =
   equal(calls.status(one, emptyStatus()), 0);
   equal(calls.links(one), 1);
   equal(calls.unlink(path), 0);
-  equal(calls.unlink(path), -2);
-  deepEqual([calls.close(one), calls.close(two)], [0, 0]);
-  equal(calls.read(-1, new Uint8Array(9), 0) < 0, true);
+  equal(calls.unlink(path), -ERRNO.ENOENT);
+  equal(calls.close(one), 0);
+  equal(calls.close(two), 0);
+  ok(calls.read(-1, new Uint8Array(9), 0) < 0);
   deepEqual(counts(counters), {
-    open: [3, 0, 0],
-    close: [2, 0, 0],
-    lock: [2, 1, 0],
-    query: [1, 0, 0],
-    read: [1, 0, 1],
-    write: [1, 0, 0],
-    sync: [1, 0, 0],
-    status: [2, 0, 0],
-    unlink: [2, 0, 0],
+    open: { ok: 3 },
+    close: { ok: 2 },
+    lock: { ok: 2, refused: 1 },
+    query: { ok: 1 },
+    read: { ok: 1, failed: 1 },
+    write: { ok: 1 },
+    sync: { ok: 1 },
+    status: { ok: 2 },
+    unlink: { ok: 2 },
   });
   deepEqual(counters.operation("sync").durations.of(0)?.sum, 0.002);
   equal(counters.operation("lock").durations.of(0), undefined);
 });
 
-Deno.test("StoreCounters records externally timed operations", () => {
+Deno.test("store operations that their caller has timed are counted", () => {
   const counters = new StoreCounters();
   counters.record({ operation: "lock", outcome: "refused", seconds: 0.25 });
   counters.record({ operation: "lock", outcome: "ok", seconds: 0.5 });
-  deepEqual(counts(counters), { lock: [1, 1, 0] });
+  deepEqual(counts(counters), { lock: { ok: 1, refused: 1 } });
   deepEqual(counters.operation("lock").durations.of(0)?.sum, 0.75);
 });
 
-Deno.test("CountedCalls counts a call on an invalid descriptor as failed", () => {
+Deno.test("a system call that fails unexpectedly is counted as failed", () => {
   using libc = Libc.open();
   const counters = new StoreCounters();
   const calls = new CountedCalls(libc, counters, { now: () => 0, wallMs: () => 0 });
@@ -306,34 +318,39 @@ Deno.test("CountedCalls counts a call on an invalid descriptor as failed", () =>
   calls.open("/dev/null/x", "create-new");
   calls.sync(-1);
   calls.unlink("/proc/version");
-  deepEqual(counts(counters), { open: [1, 0, 1], lock: [0, 0, 1], sync: [0, 0, 1], unlink: [0, 0, 1] });
+  deepEqual(counts(counters), {
+    open: { ok: 1, failed: 1 },
+    lock: { failed: 1 },
+    sync: { failed: 1 },
+    unlink: { failed: 1 },
+  });
 });
 
-Deno.test("NameClasses uses the longest matching prefix, regardless of rule order", () => {
+Deno.test("the longest matching prefix decides a name's class, regardless of rule order", () => {
   const rules = parseNameClasses("a/=short,a/b/=long,x=short") ?? [];
   for (const given of [rules, [...rules].reverse()]) {
     const classes = new NameClasses(given);
     const classOf = (name: string) => classes.names[classes.of(name)];
-    deepEqual(["a/c", "a/b/c", "xyz", "b"].map(classOf), ["short", "long", "short", "other"]);
+    equal(classOf("a/c"), "short");
+    equal(classOf("a/b/c"), "long");
+    equal(classOf("xyz"), "short");
+    equal(classOf("b"), "other");
   }
 });
 
-Deno.test("NameClasses lets a rule map to the default class", () => {
+Deno.test("a class rule can map to the default class", () => {
   const classes = new NameClasses([{ prefix: "a/b/", className: "other" }, { prefix: "a/", className: "a" }]);
   deepEqual(classes.names, ["other", "a"]);
   equal(classes.of("a/b/c"), 0);
 });
 
-Deno.test("parseNameClasses allows = in a prefix and rejects invalid rules", () => {
+Deno.test("a class prefix may contain =, and invalid rules are rejected", () => {
   deepEqual(parseNameClasses("ü k=v/=kv"), [{ prefix: "ü k=v/", className: "kv" }]);
-  for (
-    const text of ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a\tb=x", "a*=x", `a=${"x".repeat(33)}`]
-  ) {
-    equal(parseNameClasses(text), undefined, text);
-  }
+  const invalid = ["", "a", "=x", "a=", "a=B", "a=x,", "a=x,a=y", "a\tb=x", "a*=x", `a=${"x".repeat(33)}`];
+  for (const text of invalid) equal(parseNameClasses(text), undefined, text);
 });
 
-Deno.test("parseNameClasses limits the number of classes", () => {
+Deno.test("the number of classes is limited", () => {
   const rules = (count: number) => Array.from({ length: count }, (_, index) => `p${index}/=c${index}`).join();
   equal(parseNameClasses(rules(NAME_CLASSES_MAX))?.length, NAME_CLASSES_MAX);
   equal(parseNameClasses(rules(NAME_CLASSES_MAX + 1)), undefined);

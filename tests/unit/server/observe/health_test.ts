@@ -5,7 +5,7 @@ import { Statistics, STATISTICS_SAMPLES_MAX } from "../../../../server/observe/s
 
 const HEALTHY = { store: { available: true }, isDraining: false, refusal: () => undefined };
 
-Deno.test("readinessChecks reports each check with its failure reason", () => {
+Deno.test("each failed readiness check is reported with its reason", () => {
   const faults = (sources: Parameters<typeof readinessChecks>[0]) =>
     readinessChecks(sources).flatMap(({ name, fault }) => fault === undefined ? [] : [`${name}: ${fault}`]);
   deepEqual(faults(HEALTHY), []);
@@ -14,13 +14,13 @@ Deno.test("readinessChecks reports each check with its failure reason", () => {
   deepEqual(faults({ ...HEALTHY, refusal: () => ({ message: "10 are open" }) }), ["accepting: 10 are open"]);
 });
 
-Deno.test("readinessChecks warns about a degraded but available store", () => {
+Deno.test("a degraded but available store is ready, with a warning", () => {
   const checks = readinessChecks({ ...HEALTHY, store: { available: true, problem: "a file is locked" } });
   equal(isHealthy(checks), true);
   match(describeChecks("readyz", checks), /^\[\+\]store ok, but a file is locked$/m);
 });
 
-Deno.test("describeChecks reports failure if any check fails", () => {
+Deno.test("a server is not ready if any check fails", () => {
   const checks = readinessChecks({ ...HEALTHY, store: { available: false } });
   equal(isHealthy(checks), false);
   equal(
@@ -29,7 +29,7 @@ Deno.test("describeChecks reports failure if any check fails", () => {
   );
 });
 
-Deno.test("Statistics records grants per interval and keeps ten minutes", () => {
+Deno.test("the statistics have the grants per interval, for ten minutes", () => {
   let grants = 5;
   using statistics = new Statistics(() => ({ locks: 1, waiters: 2, grants }));
   equal(statistics.samples.length, 0);

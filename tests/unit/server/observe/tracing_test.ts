@@ -3,9 +3,10 @@ import { deepEqual, equal } from "node:assert/strict";
 import type { AttributeValue, Context, Link, Span, SpanOptions } from "@opentelemetry/api";
 import { NameClasses } from "../../../../server/observe/name_classes.ts";
 import { Tracing } from "../../../../server/observe/tracing.ts";
-import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
+import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 interface RecordedSpan {
+  readonly id: string;
   readonly name: string;
   readonly parent: Context | undefined;
   readonly links: readonly string[];
@@ -24,9 +25,23 @@ class RecordingTracer {
     within: (_parent, work) => work(),
   }, new NameClasses([{ prefix: "job/", className: "jobs" }]));
 
+  constructor({ table }: SessionFixture) {
+    table.observe(this.tracing);
+  }
+
+  /** Describes each span by its name, mode and outcome. */
+  summaries(): string[] {
+    return this.spans.map(({ name, attributes, failed, ended }) => {
+      const outcome = attributes["lock.result"] ?? attributes["lock.end"];
+      return `${name} ${attributes["lock.mode"]} ${outcome}${failed ? " failed" : ""}${ended ? "" : " open"}`;
+    });
+  }
+
   #start(name: string, { attributes = {}, links = [] }: SpanOptions = {}, parent?: Context): Span {
     const linked = links.map(({ context }: Link) => context.spanId);
+    const spanId = `span ${this.spans.length}`;
     const recorded = {
+      id: spanId,
       name,
       parent,
       links: linked,
@@ -34,7 +49,7 @@ class RecordingTracer {
       failed: false,
       ended: false,
     };
-    const spanId = String(this.spans.push(recorded));
+    this.spans.push(recorded);
     const span = {
       spanContext: () => ({ traceId: "t", spanId, traceFlags: 1 }),
       setAttribute(key: string, value: AttributeValue) {
@@ -51,72 +66,93 @@ class RecordingTracer {
   }
 }
 
-function setUp(): { recorder: RecordingTracer; fixture: SessionFixture; dispose: () => void } {
-  const recorder = new RecordingTracer();
-  const fixture = new SessionFixture();
-  fixture.store.table.observe(recorder.tracing);
-  return { recorder, fixture, dispose: () => fixture[Symbol.dispose]() };
-}
+Deno.test("a request's context is the parent of its spans, which link to what preceded them", () => {
+  using fixture = new SessionFixture();
+  const tracer = new RecordingTracer(fixture);
+  const holder = fixture.connect();
+  const waiter = fixture.connect();
+  const lock = holder.acquire("job/7");
+  const blockingHold = tracer.spans.at(-1)!;
 
-Deno.test("Tracing parents both spans to the context of the request", () => {
-  const { recorder, fixture, dispose } = setUp();
-  const [one, two] = [fixture.open(new RecordingListener()), fixture.open(new RecordingListener())];
-  fixture.acquire(one, 1, { name: "job/7" });
-  const parent = recorder.active = { name: "a request with a traceparent" } as unknown as Context;
-  fixture.acquire(two, 1, { name: "job/7" });
-  recorder.active = { name: "something else" } as unknown as Context;
-  one.execute({ id: 2, op: "release", lock: 1 });
-  const [wait, hold] = recorder.spans.slice(2);
-  deepEqual([wait?.name, wait?.parent, hold?.name, hold?.parent], ["lock.wait", parent, "lock.hold", parent]);
-  deepEqual([wait?.links, hold?.links], [["2"], ["3"]]);
-  deepEqual(wait?.attributes, {
+  const parent = tracer.active = { name: "a request with a traceparent" } as unknown as Context;
+  waiter.acquire("job/7");
+  const wait = tracer.spans.at(-1)!;
+  tracer.active = { name: "something else" } as unknown as Context;
+  holder.release(lock);
+  const hold = tracer.spans.at(-1)!;
+
+  equal(wait.name, "lock.wait");
+  equal(wait.parent, parent);
+  deepEqual(wait.links, [blockingHold.id]);
+  deepEqual(wait.attributes, {
     "lock.class": "jobs",
     "lock.names": 1,
     "lock.mode": "EX",
     "lock.result": "granted",
   });
-  dispose();
+  equal(hold.name, "lock.hold");
+  equal(hold.parent, parent);
+  deepEqual(hold.links, [wait.id]);
 });
 
-Deno.test("Tracing ends every span with its outcome", () => {
-  const { recorder, fixture, dispose } = setUp();
-  const [one, two, admin] = [
-    fixture.open(new RecordingListener()),
-    fixture.open(new RecordingListener()),
-    fixture.open(new RecordingListener()),
-  ];
-  fixture.acquire(one, 1, { ttlMs: 1_000 });
-  fixture.acquire(two, 1, { waitMs: 0 });
-  fixture.acquire(two, 2, { waitMs: 500 });
+Deno.test("the spans of refused waits and expired locks end as failed", () => {
+  using fixture = new SessionFixture();
+  const tracer = new RecordingTracer(fixture);
+  const holder = fixture.connect();
+  const waiter = fixture.connect();
+
+  holder.acquire("x", { ttl: 1_000 });
+  waiter.acquire("x", { wait: 0 });
+  waiter.acquire("x", { wait: 500 });
   fixture.pass(500);
   fixture.pass(500);
-  fixture.acquire(two, 3);
-  fixture.acquire(admin, 1);
-  two.execute({ id: 4, op: "convert", lock: 3, mode: "PR", wait: 0 });
-  two.execute({ id: 5, op: "release", lock: 3 });
-  admin.execute({ id: 2, op: "cancel", request: 1 });
-  fixture.acquire(one, 2);
-  fixture.acquire(two, 6);
-  one.end();
-  two.end();
-  const summaries = recorder.spans.map(({ name, attributes, failed, ended }) => {
-    const end = attributes["lock.result"] ?? attributes["lock.end"];
-    return `${name} ${attributes["lock.mode"]} ${end}${failed ? " failed" : ""}${ended ? "" : " open"}`;
-  });
-  deepEqual(summaries, [
+
+  deepEqual(tracer.summaries(), [
     "lock.wait EX granted",
     "lock.hold EX expired failed",
     "lock.wait EX busy failed",
     "lock.wait EX timeout failed",
+  ]);
+  equal(tracer.tracing.size, 0);
+});
+
+Deno.test("a released or cancelled lock's span ends as released, in its final mode", () => {
+  using fixture = new SessionFixture();
+  const tracer = new RecordingTracer(fixture);
+  const holder = fixture.connect();
+  const waiter = fixture.connect();
+
+  const converted = holder.acquire("x");
+  const cancelled = waiter.acquire("x");
+  holder.convert(converted, "PR");
+  holder.release(converted);
+  waiter.cancel(cancelled);
+
+  deepEqual(tracer.summaries(), [
     "lock.wait EX granted",
     "lock.hold PR released",
     "lock.wait EX granted",
     "lock.hold EX released",
+  ]);
+  equal(tracer.tracing.size, 0);
+});
+
+Deno.test("the span of a lock that ends with its session ends as failed", () => {
+  using fixture = new SessionFixture();
+  const tracer = new RecordingTracer(fixture);
+  const holder = fixture.connect();
+  const waiter = fixture.connect();
+
+  holder.acquire("x");
+  waiter.acquire("x");
+  holder.session.end();
+  waiter.session.end();
+
+  deepEqual(tracer.summaries(), [
     "lock.wait EX granted",
     "lock.hold EX session failed",
     "lock.wait EX granted",
     "lock.hold EX session failed",
   ]);
-  equal(recorder.tracing.size, 0);
-  dispose();
+  equal(tracer.tracing.size, 0);
 });

@@ -1,17 +1,17 @@
 // Lease races that cannot be triggered reliably over a socket, keys and idempotent retries. The clock is
 // manual, and abort signals simulate disconnects.
-import { deepEqual, equal, match, notEqual, rejects, throws } from "node:assert/strict";
+import { doesNotMatch, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
-import { Refusal } from "../../../../server/runtime/refusal.ts";
 import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
 import { type Lease, type LeaseCommand, Leases, type Requester } from "../../../../server/session/leases.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { refusedAs } from "../../../support/refusals.ts";
 import { PartialAccess } from "../../../support/daemon/partial_access.ts";
-import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
+import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 const HOLDER = { access: OPEN_ACCESS, key: "key" };
+const RETRYABLE = { idempotencyKey: "one call" };
 
 class LeaseFixture extends SessionFixture {
   createLeases(keySecret: Uint8Array): Leases {
@@ -20,22 +20,34 @@ class LeaseFixture extends SessionFixture {
   }
 
   /** Requests an exclusive lease on `x` as a client that the test can disconnect. */
-  request(
-    { ttl = 30_000, wait = 60_000, atLeast, labels, ...requester }: Partial<Requester & LeaseCommand> = {},
-  ): { readonly lock: Promise<Lease>; readonly isNew: Promise<boolean>; disconnect(): void } {
-    const client = new AbortController();
+  request(options: Partial<Requester & LeaseCommand> = {}) {
+    const { ttl = 30_000, wait = 60_000, atLeast, labels, ...requester } = options;
+    const connection = new AbortController();
+    const pollConnection = () => new Promise<void>((resolve) => setTimeout(resolve, 0));
     const grant = this.leases.acquire(
       { op: "acquire", names: ["x"], mode: "EX", wait, ttl, atLeast, labels },
-      {
-        ...HOLDER,
-        signal: client.signal,
-        pollConnection: () => new Promise((resolve) => setTimeout(resolve, 0)),
-        ...requester,
-      },
+      { ...HOLDER, signal: connection.signal, pollConnection, ...requester },
     );
-    const [lock, isNew] = [grant.then(({ lease }) => lease), grant.then(({ isNew }) => isNew)];
-    for (const result of [lock, isNew]) result.catch(() => {});
-    return { lock, isNew, disconnect: () => client.abort() };
+    // A test may never await a request that fails.
+    grant.catch(() => {});
+    return { grant, disconnect: () => connection.abort() };
+  }
+
+  /** Like {@link request}, for a client that stays connected. */
+  async acquire(options?: Partial<Requester & LeaseCommand>): Promise<Lease> {
+    return (await this.request(options).grant).lease;
+  }
+
+  /** Locks `x` in another session, until that releases the lock and ends. */
+  block(): { release(): void } {
+    const holder = this.connect();
+    const lock = holder.acquire("x");
+    return {
+      release() {
+        holder.release(lock);
+        holder.session.end();
+      },
+    };
   }
 
   /** Asserts that no lock, waiter or session remains. */
@@ -44,260 +56,288 @@ class LeaseFixture extends SessionFixture {
     await Promise.resolve();
     await Promise.resolve();
     this.check();
-    const { lockCount, waiterCount } = this.store.table;
-    deepEqual([this.leases.size, this.sessions.size, lockCount, waiterCount], [0, 0, 0, 0]);
+    equal(this.leases.size, 0);
+    equal(this.sessions.size, 0);
+    equal(this.table.lockCount, 0);
+    equal(this.table.waiterCount, 0);
   }
 }
 
-Deno.test("[H-7] acquire releases a lock whose client disconnects as it is granted", async () => {
+/** Runs `work` two microtasks from now: after a grant has been processed, but before its response. */
+function beforeResponse(work: () => void): void {
+  queueMicrotask(() => queueMicrotask(work));
+}
+
+Deno.test("[H-7] a lease is released if its client disconnects as it is granted", async () => {
   using fixture = new LeaseFixture();
-  const holder = fixture.open(new RecordingListener());
-  fixture.acquire(holder, 1);
-  const { lock, disconnect } = fixture.request();
-  // The grant and the disconnect happen in the same event loop iteration.
-  holder.execute({ id: 2, op: "release", lock: 1 });
-  equal(fixture.store.table.lockCount, 1);
-  disconnect();
-  await rejects(lock, refusedAs("CANCELLED"));
-  holder.end();
+  const blocker = fixture.block();
+  const request = fixture.request();
+
+  blocker.release();
+  equal(fixture.table.lockCount, 1);
+  request.disconnect();
+
+  await rejects(request.grant, refusedAs("CANCELLED"));
   await fixture.checkEmpty();
 });
 
-Deno.test("[H-7] acquire detects a disconnect between the grant and the response", async () => {
+Deno.test("[H-7] a lease is released if its client disconnects between the grant and the response", async () => {
   using fixture = new LeaseFixture();
-  const holder = fixture.open(new RecordingListener());
-  fixture.acquire(holder, 1);
-  const { lock, disconnect } = fixture.request();
-  holder.execute({ id: 2, op: "release", lock: 1 });
-  // Disconnect two microtasks later, after the grant is processed but before the response.
-  queueMicrotask(() => queueMicrotask(disconnect));
-  await rejects(lock, refusedAs("CANCELLED"));
-  holder.end();
+  const blocker = fixture.block();
+  const request = fixture.request();
+
+  blocker.release();
+  beforeResponse(request.disconnect);
+
+  await rejects(request.grant, refusedAs("CANCELLED"));
   await fixture.checkEmpty();
 });
 
-Deno.test("[H-7] acquire takes no lock for a client that has already disconnected", async () => {
+Deno.test("[H-7] a client that has already disconnected gets no lease", async () => {
   using fixture = new LeaseFixture();
-  const aborted = AbortSignal.abort();
-  const { lock } = fixture.request({ signal: aborted });
-  await rejects(lock, Refusal);
+  await rejects(fixture.acquire({ signal: AbortSignal.abort() }), refusedAs("CANCELLED"));
   await fixture.checkEmpty();
 });
 
 Deno.test("[H-7] an undelivered grant is released", async () => {
   using fixture = new LeaseFixture();
-  fixture.leases.withdraw(await fixture.request().lock);
+  const lease = await fixture.acquire();
+
+  fixture.leases.withdraw(lease);
+
   await fixture.checkEmpty();
 });
 
 Deno.test("[H-9] a withdrawn response does not release a lease that another response has reported", async () => {
   using fixture = new LeaseFixture();
-  const lock = await fixture.request().lock;
-  // A second request with the same key returns the same lease, but its response is not delivered.
-  fixture.leases.withdraw(await fixture.request().lock);
-  equal(await fixture.leases.find(HOLDER, {}), lock);
+  const reported = await fixture.acquire();
+  const undelivered = await fixture.acquire();
+
+  fixture.leases.withdraw(undelivered);
+
+  equal(fixture.leases.find(HOLDER, {}), reported);
 });
 
 for (const atLeast of [undefined, 10_000]) {
-  Deno.test(`[H-7] [H-9] a grant to a disconnected client is released and can be retried, atLeast ${atLeast}`, async () => {
+  const suffix = atLeast ? ", despite its minimum hold" : "";
+  Deno.test(`[H-7] [H-9] a grant to a disconnected client is released and can be retried${suffix}`, async () => {
     using fixture = new LeaseFixture();
-    const holder = fixture.open(new RecordingListener());
-    fixture.acquire(holder, 1);
-    const params = { idempotencyKey: "k", atLeast };
-    const { lock, disconnect } = fixture.request(params);
-    holder.execute({ id: 2, op: "release", lock: 1 });
-    // Disconnect between the grant and the response.
-    queueMicrotask(() => queueMicrotask(disconnect));
-    await Promise.allSettled([lock]);
-    equal(fixture.store.table.lockCount, 0);
-    const again = await within("the retry is granted", fixture.request(params).lock);
+    const blocker = fixture.block();
+    const options = { ...RETRYABLE, atLeast };
+    const request = fixture.request(options);
+    blocker.release();
+    beforeResponse(request.disconnect);
+    await rejects(request.grant, refusedAs("CANCELLED"));
+    equal(fixture.table.lockCount, 0);
+
+    const retried = await within("the retry is granted", fixture.acquire(options));
+
     // Once a response has been sent, the client may be relying on the lock.
-    await Promise.allSettled([fixture.request({ ...params, signal: AbortSignal.abort() }).lock]);
-    equal(await fixture.request(params).lock, again);
+    await rejects(fixture.acquire({ ...options, signal: AbortSignal.abort() }), refusedAs("CANCELLED"));
+    equal(await fixture.acquire(options), retried);
   });
 }
 
-Deno.test("[H-9] [H-52] a retry from another host with reordered labels and a shorter wait finds its lock", async () => {
+Deno.test("[H-9] [H-52] a retry from another host with reordered labels and a shorter wait finds its lease", async () => {
   using fixture = new LeaseFixture();
-  const request = (host: string, wait: number, labels: Record<string, string>) =>
-    fixture.request({ client: { host }, wait, labels, idempotencyKey: "k" }).lock;
-  equal(
-    await request("192.0.2.1", 900, { a: "1", b: "2" }),
-    await request("192.0.2.2", 400, { b: "2", a: "1" }),
-  );
-  await rejects(request("192.0.2.1", 900, { a: "2", b: "1" }), refusedAs("BAD_REQUEST"));
+  const original = { ...RETRYABLE, client: { host: "192.0.2.1" }, wait: 900, labels: { a: "1", b: "2" } };
+  const retry = { ...RETRYABLE, client: { host: "192.0.2.2" }, wait: 400, labels: { b: "2", a: "1" } };
+  const lease = await fixture.acquire(original);
+
+  equal(await fixture.acquire(retry), lease);
+  await rejects(fixture.acquire({ ...original, labels: { a: "2", b: "1" } }), refusedAs("BAD_REQUEST"));
 });
 
 Deno.test("[P-112] of several calls that share a key, only the first and its retries report the lease as new", async () => {
   using fixture = new LeaseFixture();
-  const holder = fixture.open(new RecordingListener());
-  fixture.acquire(holder, 1);
-  // Three calls wait. The earliest disconnects, so "first" is the first to receive the lease.
-  const calls = ["left", "first", "second"].map((idempotencyKey) => fixture.request({ idempotencyKey }));
-  calls.shift()!.disconnect();
-  holder.end();
-  deepEqual(await Promise.all(calls.map(({ isNew }) => isNew)), [true, false]);
-  for (const idempotencyKey of ["left", "first", "second", undefined]) {
-    equal(await fixture.request({ idempotencyKey }).isNew, idempotencyKey === "first", idempotencyKey);
-  }
+  const blocker = fixture.block();
+  const disconnected = fixture.request({ idempotencyKey: "disconnected" });
+  const first = fixture.request({ idempotencyKey: "first" });
+  const second = fixture.request({ idempotencyKey: "second" });
+  const isNew = async ({ grant }: typeof first) => (await grant).isNew;
+
+  disconnected.disconnect();
+  blocker.release();
+
+  equal(await isNew(first), true);
+  equal(await isNew(second), false);
+  equal(await isNew(fixture.request({ idempotencyKey: "disconnected" })), false);
+  equal(await isNew(fixture.request({ idempotencyKey: "first" })), true);
+  equal(await isNew(fixture.request({ idempotencyKey: "second" })), false);
+  equal(await isNew(fixture.request()), false);
 });
 
 Deno.test("[H-9] a wait continues while any of its retries is connected", async () => {
   using fixture = new LeaseFixture();
-  const holder = fixture.open(new RecordingListener());
-  fixture.acquire(holder, 1);
-  const requests = ["one", "two", "three"].map(() => fixture.request({ idempotencyKey: "k" }));
-  requests[0]?.disconnect();
-  requests[2]?.disconnect();
+  const blocker = fixture.block();
+  const original = fixture.request(RETRYABLE);
+  const connected = fixture.request(RETRYABLE);
+  const latest = fixture.request(RETRYABLE);
+
+  original.disconnect();
+  latest.disconnect();
   // Otherwise disconnected requests would accumulate in memory.
-  await rejects(within("the disconnected request is cancelled", requests[0]!.lock), refusedAs("CANCELLED"));
-  equal(fixture.store.table.waiterCount, 1);
-  holder.execute({ id: 2, op: "release", lock: 1 });
-  const lock = await requests[1]?.lock;
+  await rejects(within("the disconnected request is cancelled", original.grant), refusedAs("CANCELLED"));
+  equal(fixture.table.waiterCount, 1);
+
+  blocker.release();
+  const { lease } = await connected.grant;
   equal(fixture.leases.size, 1);
-  if (lock) await fixture.leases.release(lock);
-  holder.end();
+  await fixture.leases.release(lease);
   await fixture.checkEmpty();
 });
 
 Deno.test("[H-9] immediate retries of an abandoned wait share one new wait", async () => {
   using fixture = new LeaseFixture();
-  const holder = fixture.open(new RecordingListener());
-  fixture.acquire(holder, 1);
-  const abandoned = fixture.request({ idempotencyKey: "k" });
+  const blocker = fixture.block();
+  const abandoned = fixture.request(RETRYABLE);
   abandoned.disconnect();
-  // Before the end of the first wait is reported.
-  const again = fixture.request({ idempotencyKey: "k" });
-  await rejects(abandoned.lock, refusedAs("CANCELLED"));
-  const third = fixture.request({ idempotencyKey: "k" });
-  equal(fixture.store.table.waiterCount, 1);
-  holder.end();
-  const lock = await again.lock;
-  equal(await third.lock, lock);
-  await fixture.leases.release(lock);
+
+  // The first retry arrives before the end of the abandoned wait is reported.
+  const firstRetry = fixture.acquire(RETRYABLE);
+  await rejects(abandoned.grant, refusedAs("CANCELLED"));
+  const secondRetry = fixture.acquire(RETRYABLE);
+  equal(fixture.table.waiterCount, 1);
+
+  blocker.release();
+  const lease = await firstRetry;
+  equal(await secondRetry, lease);
+  await fixture.leases.release(lease);
   await fixture.checkEmpty();
 });
 
 Deno.test("[H-9] idempotency keys are scoped to their subject", async () => {
   using fixture = new LeaseFixture();
-  const lock = await fixture.request({ idempotencyKey: "k" }).lock;
-  const other = fixture.request({
-    idempotencyKey: "k",
-    access: new PartialAccess("other", "acquire:*"),
-    wait: 0,
-  });
-  await rejects(other.lock, refusedAs("BUSY"));
-  await fixture.leases.release(lock);
+  const access = new PartialAccess("other", "acquire:*");
+  await fixture.acquire(RETRYABLE);
+
+  await rejects(fixture.acquire({ ...RETRYABLE, access, wait: 0 }), refusedAs("BUSY"));
 });
 
-Deno.test("[H-9] an idempotency key is remembered for the retention period after a release", async () => {
+Deno.test("[H-9] an idempotency key is remembered for the retention period after its lease has ended", async () => {
   using fixture = new LeaseFixture();
-  const lock = await fixture.request({ idempotencyKey: "k", ttl: 1_000 }).lock;
+  const options = { ...RETRYABLE, ttl: 1_000 };
+  const expired = await fixture.acquire(options);
   fixture.pass(1_000);
   equal(fixture.leases.size, 0);
   await Promise.resolve();
+
   fixture.pass(RETENTION_MS - 1);
-  await rejects(fixture.request({ idempotencyKey: "k", ttl: 1_000 }).lock, refusedAs("NOT_HELD"));
+  await rejects(fixture.acquire(options), refusedAs("NOT_HELD"));
   fixture.pass(1);
-  const later = await fixture.request({ idempotencyKey: "k", ttl: 1_000 }).lock;
-  equal(later.id === lock.id, false);
+  const later = await fixture.acquire(options);
+
+  notEqual(later.id, expired.id);
   await fixture.leases.release(later);
   await fixture.checkEmpty();
 });
 
-Deno.test("[H-6] an expired lock closes its session", async () => {
+Deno.test("[H-6] an expired lease closes its session", async () => {
   using fixture = new LeaseFixture();
-  const lock = await fixture.request({ ttl: 1_000 }).lock;
-  equal(fixture.leases.findById(HOLDER, lock.id), lock);
+  const lease = await fixture.acquire({ ttl: 1_000 });
+  equal(fixture.leases.findById(HOLDER, lease.id), lease);
   fixture.pass(999);
-  equal(fixture.leases.findById(HOLDER, lock.id), lock);
+  equal(fixture.leases.findById(HOLDER, lease.id), lease);
+
   fixture.pass(1);
-  throws(() => fixture.leases.findById(HOLDER, lock.id), refusedAs("NOT_HELD"));
+
+  throws(() => fixture.leases.findById(HOLDER, lease.id), refusedAs("NOT_HELD"));
   await fixture.checkEmpty();
 });
 
-Deno.test("[H-6] a request fails with NOT_HELD if its lock is released first", async () => {
+Deno.test("[H-6] a request fails with NOT_HELD if its lease is released first", async () => {
   using fixture = new LeaseFixture();
-  const lock = await fixture.request().lock;
-  await fixture.leases.release(lock);
+  const lease = await fixture.acquire();
+  await fixture.leases.release(lease);
   await fixture.checkEmpty();
-  await rejects(fixture.leases.renew(lock, {}), refusedAs("NOT_HELD"));
+
+  await rejects(fixture.leases.renew(lease, {}), refusedAs("NOT_HELD"));
 });
 
-Deno.test("[H-8] findById distinguishes a wrong key from an unknown lock", async () => {
+Deno.test("[H-8] a wrong key and an unknown lease id get different errors", async () => {
   using fixture = new LeaseFixture();
-  const lock = await fixture.request().lock;
-  throws(() => fixture.leases.findById({ ...HOLDER, key: "wrong" }, lock.id), refusedAs("DENIED"));
-  throws(() => fixture.leases.findById(HOLDER, "other.1"), refusedAs("NOT_HELD"));
-  throws(() => fixture.leases.findById(HOLDER, `${lock.sessionId}.2`), refusedAs("NOT_HELD"));
+  const { id, sessionId, request } = await fixture.acquire();
+
+  throws(() => fixture.leases.findById({ ...HOLDER, key: "wrong" }, id), refusedAs("DENIED"));
+  throws(() => fixture.leases.findById(HOLDER, `other.${request}`), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.findById(HOLDER, `${sessionId}.${request + 1}`), refusedAs("NOT_HELD"));
 });
 
 Deno.test("[H-8] a lease that is still awaited cannot be found", async () => {
   using fixture = new LeaseFixture();
-  fixture.acquire(fixture.open(new RecordingListener()), 1);
-  const { lock, disconnect } = fixture.request();
-  const awaited = fixture.leases.lookUp(HOLDER, "x");
-  throws(() => fixture.leases.findById(HOLDER, awaited!.id), refusedAs("NOT_HELD"));
+  fixture.block();
+  const request = fixture.request();
+  const awaited = fixture.leases.lookUp(HOLDER, "x")!;
+
+  throws(() => fixture.leases.findById(HOLDER, awaited.id), refusedAs("NOT_HELD"));
   throws(() => fixture.leases.find(HOLDER, { name: "x" }), refusedAs("NOT_HELD"));
-  disconnect();
-  await rejects(lock, Refusal);
+  request.disconnect();
+  await rejects(request.grant, refusedAs("CANCELLED"));
 });
 
-Deno.test("[H-15] acquire fails with DRAINING if the session is closed right after the grant", async () => {
+Deno.test("[H-15] an acquire fails with DRAINING if its session is closed right after the grant", async () => {
   using fixture = new LeaseFixture();
-  const holder = fixture.open(new RecordingListener());
-  fixture.acquire(holder, 1);
-  const { lock } = fixture.request();
-  holder.end();
+  const blocker = fixture.block();
+  const request = fixture.request();
+
+  blocker.release();
   fixture.sessions.drain.disconnect("all");
-  await rejects(lock, refusedAs("DRAINING"));
+
+  await rejects(request.grant, refusedAs("DRAINING"));
   await fixture.checkEmpty();
 });
 
-Deno.test("[H-15] a persistent lock can be released during a drain, and is not granted to waiters", async () => {
+Deno.test("[H-15] a saved lease can be released during a drain, and is not granted to waiters", async () => {
   using fixture = new LeaseFixture();
   Object.defineProperty(fixture.store, "isJournaled", { value: true });
-  const lock = await fixture.request().lock;
-  const { lock: wait } = fixture.request({ key: "other" });
-  await eventually("the request is queued", () => fixture.store.table.waiterCount === 1);
+  const { id } = await fixture.acquire();
+  const wait = fixture.request({ key: "other" });
+  await eventually("the request is queued", () => fixture.table.waiterCount === 1);
+
   fixture.sessions.drain.disconnect("connected");
-  await rejects(wait, refusedAs("DRAINING"));
-  await fixture.leases.release(fixture.leases.findById(HOLDER, lock.id));
+
+  await rejects(wait.grant, refusedAs("DRAINING"));
+  await fixture.leases.release(fixture.leases.findById(HOLDER, id));
   await fixture.checkEmpty();
 });
 
-Deno.test("[H-6] expiresIn is the remaining TTL", async () => {
+Deno.test("[H-6] expiresIn is the remaining TTL, rounded down", async () => {
   using fixture = new LeaseFixture();
-  const lock = await fixture.request({ ttl: 30_000 }).lock;
-  fixture.nowMs += 1_000.5;
-  equal(fixture.leases.describe(lock).expiresIn, 28_999);
+  const lease = await fixture.acquire({ ttl: 30_000 });
+
+  fixture.pass(1_000.5);
+
+  equal(fixture.leases.describe(lease).expiresIn, 28_999);
 });
 
 Deno.test("[H-8] derived keys depend on the secret and on every part, and do not reveal the secret", () => {
   using fixture = new LeaseFixture();
-  const key = fixture.leases.derive("a", "b");
+  const secret = new Uint8Array(32).fill(7);
+  const leases = fixture.createLeases(secret);
+  const key = leases.derive("a", "b");
+
   match(key, /^[A-Za-z0-9_-]{32}$/);
-  equal(fixture.createLeases(new Uint8Array(32).fill(7)).derive("a", "b"), key);
+  equal(fixture.createLeases(secret).derive("a", "b"), key);
   notEqual(fixture.createLeases(new Uint8Array(32)).derive("a", "b"), key);
-  notEqual(fixture.leases.derive("ab", ""), key);
+  notEqual(leases.derive("ab", ""), key);
   // The secret's bytes are all 7, which is "BwcH" in base64.
-  equal(/7, 7|BwcH/.test(inspect(fixture.leases, { showHidden: true, depth: 9 })), false);
+  doesNotMatch(inspect(leases, { showHidden: true, depth: 9 }), /7, 7|BwcH/);
 });
 
 Deno.test("[I-22] a lease that a request has found by its id is not withdrawn", async () => {
   using fixture = new LeaseFixture();
-  const lease = await fixture.request().lock;
+  const lease = await fixture.acquire();
   fixture.leases.findById(HOLDER, lease.id);
 
   fixture.leases.withdraw(lease);
 
-  equal(fixture.store.table.lockCount, 1);
+  equal(fixture.table.lockCount, 1);
 });
 
 Deno.test("[I-22] [P-113] a lease that a second caller has seen keeps its whole TTL after a long wait", async () => {
   using fixture = new LeaseFixture();
-  const lease = await fixture.request({ ttl: 600_000 }).lock;
-  const promised = fixture.leases.describe(await fixture.leases.find(HOLDER, { name: "x" }));
+  const lease = await fixture.acquire({ ttl: 600_000 });
+  const promised = fixture.leases.describe(fixture.leases.find(HOLDER, { name: "x" }));
 
   await fixture.leases.requireRenewal(lease, 10_000);
 
@@ -306,14 +346,13 @@ Deno.test("[I-22] [P-113] a lease that a second caller has seen keeps its whole 
 
 Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disconnect of its acquire", async () => {
   using fixture = new LeaseFixture();
-  const holder = fixture.open(new RecordingListener());
-  fixture.acquire(holder, 1);
-  const { lock, disconnect } = fixture.request();
-  holder.execute({ id: 2, op: "release", lock: 1 });
-  await fixture.leases.find(HOLDER, { name: "x" });
+  const blocker = fixture.block();
+  const request = fixture.request();
+  blocker.release();
+  fixture.leases.find(HOLDER, { name: "x" });
 
-  disconnect();
+  request.disconnect();
 
-  await rejects(lock, refusedAs("CANCELLED"));
-  equal(fixture.store.table.lockCount, 1);
+  await rejects(request.grant, refusedAs("CANCELLED"));
+  equal(fixture.table.lockCount, 1);
 });

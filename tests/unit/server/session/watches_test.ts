@@ -8,8 +8,8 @@ import fc from "fast-check";
 import { deepEqual, equal } from "node:assert/strict";
 import { type Access, OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { CATCH_UP_INTERVAL_MS, type WatchEffect, Watches } from "../../../../server/session/watches.ts";
-import type { LockEvent, SessionId } from "../../../../server/lock/commands.ts";
-import { RecordingListener, SessionFixture } from "../../../support/daemon/session_fixture.ts";
+import type { LockEvent, Refused, SessionId } from "../../../../server/lock/commands.ts";
+import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
 const OUTPUT_BYTES_MAX = 1_600;
 const A = "a" as SessionId;
@@ -20,15 +20,18 @@ class Fixture {
   readonly unsent = new Map<SessionId, number>();
   readonly accesses = new Map<SessionId, Pick<Access, "allows">>();
   readonly effects: string[] = [];
-  readonly listenCalls: boolean[] = [];
+  /** Each time that the table was told to start or stop building events. */
+  readonly tableCalls: ("start" | "stop")[] = [];
   readonly timers = new Timers();
   readonly watches: Watches;
+  readonly #labels = new Map<string, string>();
+  #lastId = 0;
 
   constructor(watchesPerSessionMax = 16) {
     this.watches = new Watches({
       timers: this.timers,
       limits: { watchesPerSessionMax, outputBytesMax: OUTPUT_BYTES_MAX },
-      emit: (effect) => effect.type !== "yield" && this.effects.push(summarize(effect)),
+      emit: (effect) => effect.type !== "yield" && this.effects.push(this.#summarize(effect)),
       unsentBytes: (session) => this.unsent.get(session) ?? 0,
       mayRead: (session, name) => (this.accesses.get(session) ?? OPEN_ACCESS).allows("read", name),
       clock: { now: () => 0, wallMs: () => 0 },
@@ -36,9 +39,18 @@ class Fixture {
         sessions: new Map(),
         lockOf: () => undefined,
         resendYieldNotices() {},
-        watch: (watcher) => this.listenCalls.push(watcher !== undefined),
+        watch: (watcher) => this.tableCalls.push(watcher ? "start" : "stop"),
       },
     });
+  }
+
+  /** Starts a watch, and returns its id. In effects, the watch appears as its session and prefix: `a:in/`. */
+  begin(session: SessionId, prefix = ""): number {
+    const id = ++this.#lastId;
+    this.#labels.set(`${session}${id}`, `${session}:${prefix}`);
+    this.watches.begin(session, id, prefix);
+    equal(this.effects.pop(), `${session}:${prefix} watching`);
+    return id;
   }
 
   publish(name: string, now = 0, reason?: string): void {
@@ -48,8 +60,29 @@ class Fixture {
     this.watches.checkInvariants();
   }
 
+  eventsOf(label: string): string[] {
+    return this.effects.filter((line) => line.startsWith(`${label} `)).map((line) =>
+      line.slice(label.length + 1)
+    );
+  }
+
   take(): string[] {
     return this.effects.splice(0);
+  }
+
+  #summarize(effect: WatchEffect | Refused): string {
+    const key = `${effect.session}${"watch" in effect ? effect.watch : effect.request}`;
+    const label = this.#labels.get(key) ?? key;
+    switch (effect.type) {
+      case "watching":
+        return `${label} watching`;
+      case "refused":
+        return `${label} ${effect.code}`;
+      case "resync":
+        return `${label} #${effect.seq} resync`;
+      case "event":
+        return `${label} #${effect.seq} ${effect.event.name} ${effect.event.reason ?? ""}`.trimEnd();
+    }
   }
 }
 
@@ -58,151 +91,147 @@ function lockEvent(name: string, reason?: string): LockEvent {
   return { what: "granted", name, party, ...(reason === undefined ? {} : { reason }) };
 }
 
-function summarize(
-  effect: WatchEffect | { type: "refused"; session: string; request: number; code: string },
-) {
-  switch (effect.type) {
-    case "watching":
-      return `${effect.session}${effect.request} watching`;
-    case "refused":
-      return `${effect.session}${effect.request} ${effect.code}`;
-    case "resync":
-      return `${effect.session}${effect.watch} #${effect.seq} resync`;
-    case "event": {
-      const { session, watch, seq, event: { name, reason = "" } } = effect;
-      return `${session}${watch} #${seq} ${name} ${reason}`.trimEnd();
-    }
-  }
-}
-
 Deno.test("[P-55] a watch receives only matching events, in order and numbered", () => {
   const fixture = new Fixture();
-  fixture.watches.begin(A, 1, "in/");
-  fixture.watches.begin(A, 2, "");
-  fixture.watches.begin(B, 1, "in/1");
-  fixture.take();
-  for (const name of ["in/1", "in", "in/2"]) fixture.publish(name);
+  fixture.begin(A, "in/");
+  fixture.begin(A, "");
+  fixture.begin(B, "in/1");
+
+  fixture.publish("in/1");
+  fixture.publish("in");
+  fixture.publish("in/2");
   fixture.publish("in/11", 0, "why");
-  deepEqual(fixture.effects.filter((line) => line.startsWith("a1")), [
-    "a1 #1 in/1",
-    "a1 #2 in/2",
-    "a1 #3 in/11 why",
-  ]);
-  deepEqual(fixture.effects.filter((line) => line.startsWith("a2")), [
-    "a2 #1 in/1",
-    "a2 #2 in",
-    "a2 #3 in/2",
-    "a2 #4 in/11 why",
-  ]);
-  deepEqual(fixture.effects.filter((line) => line.startsWith("b1")), ["b1 #1 in/1", "b1 #2 in/11 why"]);
+
+  deepEqual(fixture.eventsOf("a:in/"), ["#1 in/1", "#2 in/2", "#3 in/11 why"]);
+  deepEqual(fixture.eventsOf("a:"), ["#1 in/1", "#2 in", "#3 in/2", "#4 in/11 why"]);
+  deepEqual(fixture.eventsOf("b:in/1"), ["#1 in/1", "#2 in/11 why"]);
 });
 
-Deno.test("store events are enabled only while there is a watch", () => {
+Deno.test("the lock table builds events only while there is a watch", () => {
   const fixture = new Fixture();
-  const { watches } = fixture;
-  watches.begin(A, 1, "x");
-  watches.begin(B, 1, "x");
-  deepEqual(fixture.listenCalls, [true]);
-  watches.endSession(A);
-  watches.endSession("nobody" as SessionId);
-  deepEqual(fixture.listenCalls, [true]);
-  watches.end(B, 1);
-  deepEqual(fixture.listenCalls, [true, false]);
-  fixture.take();
+  fixture.begin(A, "x");
+  const lastWatch = fixture.begin(B, "x");
+  deepEqual(fixture.tableCalls, ["start"]);
+
+  fixture.watches.endSession(A);
+  fixture.watches.endSession("nobody" as SessionId);
+  deepEqual(fixture.tableCalls, ["start"]);
+
+  fixture.watches.end(B, lastWatch);
+  deepEqual(fixture.tableCalls, ["start", "stop"]);
   fixture.publish("x");
   deepEqual(fixture.effects, []);
 });
 
 Deno.test("[P-62] a slow session's events are dropped, followed by a resync", () => {
   const fixture = new Fixture();
-  const { timers, watches, unsent } = fixture;
-  for (const session of [A, B]) watches.begin(session, 1, "");
-  fixture.take();
-  // Events are dropped above a quarter of the output limit, and resume at a sixteenth.
+  const { timers, unsent } = fixture;
+  fixture.begin(A);
+  fixture.begin(B);
+
+  // Events are dropped above a quarter of the output limit.
   unsent.set(A, OUTPUT_BYTES_MAX / 4);
   fixture.publish("at the limit");
+  deepEqual(fixture.take(), ["a: #1 at the limit", "b: #1 at the limit"]);
   unsent.set(A, OUTPUT_BYTES_MAX / 4 + 1);
   equal(timers.nextMs(), Infinity);
   fixture.publish("over the limit", 1_000);
-  unsent.set(A, 0);
+  deepEqual(fixture.take(), ["b: #2 over the limit"]);
+
   // No event is delivered between the gap and the resync.
+  unsent.set(A, 0);
   fixture.publish("later", 1_001);
-  deepEqual(fixture.take(), [
-    "a1 #1 at the limit",
-    "b1 #1 at the limit",
-    "b1 #2 over the limit",
-    "b1 #3 later",
-  ]);
+  deepEqual(fixture.take(), ["b: #3 later"]);
   equal(timers.nextMs(), 1_000 + CATCH_UP_INTERVAL_MS);
+
+  // The resync waits until at most a sixteenth is unsent.
   unsent.set(A, OUTPUT_BYTES_MAX / 16 + 1);
   timers.run(timers.nextMs() - 1);
   timers.run(timers.nextMs());
-  deepEqual(fixture.take(), [], "no resync is sent until the output buffer has drained");
+  deepEqual(fixture.take(), []);
   equal(timers.nextMs(), 1_000 + 2 * CATCH_UP_INTERVAL_MS);
   unsent.set(A, OUTPUT_BYTES_MAX / 16);
   timers.run(timers.nextMs());
   fixture.publish("again", 1_200);
-  deepEqual(fixture.take(), ["a1 #2 resync", "b1 #4 again", "a1 #3 again"]);
+  deepEqual(fixture.take(), ["a: #2 resync", "b: #4 again", "a: #3 again"]);
   equal(timers.nextMs(), Infinity);
 });
 
 Deno.test("[P-62] a detached session is not polled until it resumes", () => {
   const fixture = new Fixture();
   const { timers, watches, unsent } = fixture;
-  watches.begin(A, 1, "");
-  fixture.take();
+  fixture.begin(A);
   // A detached session reports an infinite backlog.
   unsent.set(A, Infinity);
   fixture.publish("missed", 10);
   equal(timers.nextMs(), Infinity);
+
   unsent.set(A, 0);
   watches.onResume(A, 20);
+
   equal(timers.nextMs(), 20);
   timers.run(20);
-  deepEqual(fixture.take(), ["a1 #1 resync"]);
+  deepEqual(fixture.take(), ["a: #1 resync"]);
 });
 
-Deno.test("[P-62] every watch gets a resync when the store misses events", () => {
+Deno.test("[P-62] every watch gets a resync when the permissions change", () => {
   const fixture = new Fixture();
   const { timers, watches } = fixture;
-  watches.begin(A, 1, "one");
-  watches.begin(B, 1, "");
-  fixture.take();
+  fixture.begin(A, "x");
+  fixture.begin(B);
+
   watches.resyncAll(10);
   watches.checkInvariants();
   timers.run(timers.nextMs());
-  fixture.publish("one", 100);
-  deepEqual(fixture.take(), ["a1 #1 resync", "b1 #1 resync", "b1 #2 one", "a1 #2 one"]);
+  fixture.publish("x", 100);
+
+  deepEqual(fixture.take(), ["a:x #1 resync", "b: #1 resync", "b: #2 x", "a:x #2 x"]);
 });
 
 Deno.test("a watch that ends while behind gets no resync", () => {
   const fixture = new Fixture();
   const { timers, watches, unsent } = fixture;
-  watches.begin(A, 1, "");
+  const watch = fixture.begin(A);
   unsent.set(A, OUTPUT_BYTES_MAX);
-  fixture.publish("missed", 0);
-  watches.end(A, 1);
+  fixture.publish("missed");
+
+  watches.end(A, watch);
   watches.checkInvariants();
   unsent.set(A, 0);
-  fixture.take();
   timers.run(1_000);
+
   deepEqual(fixture.effects, []);
 });
 
 Deno.test("[P-87] events are delivered before any later message to the session", () => {
   const fixture = new Fixture();
   const { timers, watches } = fixture;
-  watches.begin(A, 1, "");
-  watches.begin(B, 1, "");
-  fixture.take();
+  fixture.begin(A);
+  fixture.begin(B);
   watches.publish(lockEvent("x"), 0);
-  deepEqual(fixture.take(), ["a1 #1 x", "b1 #1 x"]);
-  watches.begin(A, 2, "x");
+  deepEqual(fixture.take(), ["a: #1 x", "b: #1 x"]);
+
+  const brief = fixture.begin(A, "x");
   watches.publish(lockEvent("xy"), 0);
-  watches.end(A, 2);
-  deepEqual(fixture.take(), ["a2 watching", "a1 #2 xy", "b1 #2 xy", "a2 #1 xy"]);
+  watches.end(A, brief);
+  deepEqual(fixture.take(), ["a: #2 xy", "b: #2 xy", "a:x #1 xy"]);
   timers.run(0);
   deepEqual(fixture.take(), []);
+});
+
+Deno.test("[P-82] a slow watch gets no resync for a name that it may not read", () => {
+  const fixture = new Fixture();
+  fixture.accesses.set(A, { allows: (_permission, name) => name !== "secret" });
+  fixture.begin(A);
+  fixture.begin(B);
+  fixture.unsent.set(A, OUTPUT_BYTES_MAX);
+  fixture.unsent.set(B, OUTPUT_BYTES_MAX);
+
+  fixture.publish("secret");
+  fixture.unsent.clear();
+  fixture.timers.run(CATCH_UP_INTERVAL_MS);
+
+  deepEqual(fixture.take(), ["b: #1 resync"]);
 });
 
 Deno.test("[P-55] prefix matching stays correct as watches are added and removed", () => {
@@ -210,20 +239,18 @@ Deno.test("[P-55] prefix matching stays correct as watches are added and removed
   const step = fc.record({ what: fc.constantFrom("begin", "end", "publish"), id: fc.nat(15), text });
   fc.assert(fc.property(fc.array(step, { size: "large", maxLength: 100 }), (steps) => {
     const fixture = new Fixture();
-    const prefixes = new Map<string, string>();
+    const prefixes = new Map<SessionId, string>();
     for (const { what, id, text } of steps) {
-      const session = `s${id}:` as SessionId;
+      const session = `s${id}` as SessionId;
       if (what !== "publish" && prefixes.delete(session)) fixture.watches.endSession(session);
       if (what === "begin") {
-        fixture.watches.begin(session, 1, text);
+        fixture.begin(session, text);
         prefixes.set(session, text);
       }
-      fixture.take();
       fixture.publish(text);
-      const expected = [...prefixes].filter(([, prefix]) => text.startsWith(prefix)).map(([session]) =>
-        session
-      );
-      deepEqual(fixture.take().map((line) => `${line.split(":")[0]}:`).sort(), expected.sort());
+      const notified = fixture.take().map((line) => line.split(":")[0]);
+      const matching = [...prefixes.keys()].filter((session) => text.startsWith(prefixes.get(session)!));
+      deepEqual(notified.sort(), matching.sort());
     }
   }));
 });
@@ -262,103 +289,77 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
       }
       for (const watch of ended) lastSeqByWatch.delete(watch);
     }
-    equal(fixture.listenCalls.at(-1) ?? false, watches.size > 0);
+    equal(fixture.tableCalls.at(-1) === "start", watches.size > 0);
   }));
 });
 
 const GRACE_MS = 10_000;
 
-Deno.test("[P-62] a resumed session gets a resync", () => {
+Deno.test("[P-62] every resume causes a resync, because events may have been lost", () => {
   using fixture = new SessionFixture();
-  const [listener, firstResume, secondResume] = [
-    new RecordingListener(),
-    new RecordingListener(),
-    new RecordingListener(),
-  ];
-  const session = fixture.open(listener, GRACE_MS);
-  const other = fixture.open(new RecordingListener());
-  const secret = session.secret?.reveal() ?? "";
-  session.execute({ id: 1, op: "watch", prefix: "x" });
-  fixture.acquire(other, 1);
-  fixture.pass(0);
-  session.detach(listener);
+  const watcher = fixture.connect({ graceMs: GRACE_MS });
+  const holder = fixture.connect();
+  watcher.watch("x");
+  const firstLock = holder.acquire("x");
+  watcher.dropConnection();
   equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS, "a detached watch schedules no timer");
-  // The detached watch misses this release.
-  other.execute({ id: 2, op: "release", lock: 1 });
+  holder.release(firstLock);
   fixture.pass(0);
-  fixture.sessions.resume(firstResume, { session: session.id, secret }, {
-    attempt: 1,
-    access: OPEN_ACCESS,
-    transport: "tcp",
-  });
+
+  const afterMissedEvent = fixture.resume(watcher);
   fixture.pass(0);
-  fixture.acquire(other, 3);
+  const secondLock = holder.acquire("x");
+  deepEqual(watcher.outcomes, ["watching", "event"]);
+  deepEqual(afterMissedEvent.outcomes, ["resync", "event"]);
+
+  afterMissedEvent.dropConnection();
+  const afterNoEvent = fixture.resume(watcher);
   fixture.pass(0);
-  deepEqual([listener.effectTypes, firstResume.effectTypes], [["watching", "event"], ["resync", "event"]]);
-  session.detach(firstResume);
-  fixture.sessions.resume(secondResume, { session: session.id, secret }, {
-    attempt: 2,
-    access: OPEN_ACCESS,
-    transport: "tcp",
-  });
-  fixture.pass(0);
-  other.execute({ id: 4, op: "release", lock: 3 });
-  fixture.pass(0);
-  deepEqual(
-    secondResume.effectTypes,
-    ["resync", "event"],
-    "every resume causes a resync, since events may have been lost",
-  );
+  holder.release(secondLock);
+  deepEqual(afterNoEvent.outcomes, ["resync", "event"]);
 });
 
 Deno.test("[P-56] a watch is removed however its session ends", () => {
   using fixture = new SessionFixture();
-  const { sessions } = fixture;
-  const listeners = [new RecordingListener(), new RecordingListener(), new RecordingListener()] as const;
-  const [plain, graced, ended] = [
-    fixture.open(listeners[0]),
-    fixture.open(listeners[1], GRACE_MS),
-    fixture.open(listeners[2], GRACE_MS),
-  ];
-  for (const session of [plain, graced, ended]) session.execute({ id: 1, op: "watch", prefix: "" });
-  equal(sessions.watches.size, 3);
-  plain.detach(listeners[0]);
-  equal(sessions.watches.size, 2);
-  ended.end();
-  equal(sessions.watches.size, 1);
-  graced.detach(listeners[1]);
-  equal(sessions.watches.size, 1);
+  const { watches } = fixture.sessions;
+  const withoutGrace = fixture.connect();
+  const closing = fixture.connect({ graceMs: GRACE_MS });
+  const expiring = fixture.connect({ graceMs: GRACE_MS });
+  for (const client of [withoutGrace, closing, expiring]) client.watch("");
+  equal(watches.size, 3);
+
+  withoutGrace.dropConnection();
+  equal(watches.size, 2);
+  closing.session.end();
+  equal(watches.size, 1);
+  expiring.dropConnection();
+  equal(watches.size, 1);
   fixture.pass(GRACE_MS);
-  equal(sessions.watches.size, 0);
-  sessions.watches.checkInvariants();
+  equal(watches.size, 0);
+  watches.checkInvariants();
 });
 
 Deno.test("[P-31] cancel ends both a watch and an acquire that share an id", () => {
   using fixture = new SessionFixture();
-  const listener = new RecordingListener();
-  const session = fixture.open(listener);
-  session.execute({ id: 5, op: "watch", prefix: "none of these" });
+  const client = fixture.connect();
+  const id = client.watch("other names");
   // Sharing an id violates the protocol, but a confirmed cancel must still rule out a grant.
-  fixture.acquire(session, 5);
-  session.execute({ id: 6, op: "cancel", request: 5 });
-  deepEqual([fixture.sessions.watches.size, fixture.store.table.lockCount], [0, 0]);
-  session.execute({ id: 7, op: "watch", prefix: "" });
-  session.execute({ id: 8, op: "cancel", request: 7 });
-  session.execute({ id: 9, op: "cancel", request: 7 });
-  deepEqual(listener.effectTypes, ["watching", "granted", "cancelled", "watching", "cancelled", "cancelled"]);
+  client.acquire("x", { id });
+
+  client.cancel(id);
+
+  equal(fixture.sessions.watches.size, 0);
+  equal(fixture.table.lockCount, 0);
+  deepEqual(client.outcomes, ["watching", "granted", "cancelled"]);
 });
 
-Deno.test("[P-82] a slow watch gets no resync for a name that it may not read", () => {
-  const fixture = new Fixture();
-  // Both sessions are slow, but only B may read the name and so misses an event.
-  fixture.accesses.set(A, { allows: (_permission, name) => name !== "secret" });
-  for (const session of [A, B]) {
-    fixture.watches.begin(session, 1, "");
-    fixture.unsent.set(session, OUTPUT_BYTES_MAX);
-  }
-  fixture.take();
-  fixture.publish("secret");
-  fixture.unsent.clear();
-  fixture.timers.run(CATCH_UP_INTERVAL_MS);
-  deepEqual(fixture.take(), ["b1 #1 resync"]);
+Deno.test("[P-31] a repeated cancel of a watch succeeds", () => {
+  using fixture = new SessionFixture();
+  const client = fixture.connect();
+  const watch = client.watch("");
+
+  client.cancel(watch);
+  client.cancel(watch);
+
+  deepEqual(client.outcomes, ["watching", "cancelled", "cancelled"]);
 });
