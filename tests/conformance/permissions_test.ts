@@ -1,5 +1,5 @@
 // Permissions (docs/internals/protocol.md section 7) against a daemon with an access key file, over both
-// transports.
+// transports. every_operation_test.ts checks that each operation is refused without its permission.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { type DaemonAddress, startDaemon } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
@@ -99,43 +99,16 @@ testWithAccessKeys("[P-46] sessions reports each session's subject", async ({ co
 });
 
 testWithAccessKeys(
-  "[I-10] [P-81] every request requires its permission and has no effect without it",
+  "[P-81] a permission for a prefix allows its operations on those names",
   async ({ connectAs }) => {
-    const { peer: ops } = await connectAs("ops");
-    const { peer: alice } = await connectAs("alice");
     const { peer: bob } = await connectAs("bob");
-    const token = (await ops.request({ id: 2, op: "acquire", name: "b/1", mode: "PR" })).token;
-    const session = (await ops.request({ id: 3, op: "sessions" })).sessions[0].session;
-    const requests = [
-      { op: "acquire", name: "b/1", mode: "PR" },
-      { op: "acquire", names: ["a/1", "b/2"] },
-      { op: "who", name: "b/1" },
-      { op: "explain", name: "b/1" },
-      { op: "list", prefix: "b/" },
-      { op: "watch", prefix: "b/" },
-      { op: "break", name: "b/1", token, reason: "mine" },
-      { op: "sessions" },
-      { op: "kick", session, reason: "mine" },
-      { op: "status" },
-      { op: "drain" },
-      { op: "health" },
-      { op: "forget", server: "a" },
-      { op: "backup", offset: 0 },
-      { op: "restore", offset: 0, data: "" },
-    ];
-    for (const [index, request] of requests.entries()) {
-      const response = await alice.request({ id: index + 2, ...request });
-      equal(response.error?.code, "DENIED", JSON.stringify(request));
-    }
-    for (const [index, request] of requests.entries()) {
-      const mayBob = index < 7;
-      if (request.op === "break" || index === 1) continue;
-      const response = await bob.request({ id: index + 2, ...request });
-      equal(response.error?.code, mayBob ? undefined : "DENIED", JSON.stringify(request));
-    }
-    const { names } = await ops.request({ id: 4, op: "list" });
-    deepEqual(names.map((one: RawMessage) => [one.name, one.heldCount]), [["b/1", 2]]);
-    equal((await bob.request({ id: 90, op: "break", name: "b/1", token, reason: "mine" })).ok, true);
+    const { token } = await bob.request({ id: 2, op: "acquire", name: "b/1" });
+
+    equal((await bob.request({ id: 3, op: "who", name: "b/1" })).heldCount, 1);
+    equal((await bob.request({ id: 4, op: "explain", name: "b/1" })).ok, true);
+    equal((await bob.request({ id: 5, op: "list", prefix: "b/" })).ok, true);
+    equal((await bob.request({ id: 6, op: "watch", prefix: "b/" })).ok, true);
+    equal((await bob.request({ id: 7, op: "break", name: "b/1", token, reason: "mine" })).ok, true);
   },
 );
 
