@@ -10,7 +10,8 @@ import { Store } from "../../../../server/store/store.ts";
 function openFixture({ isStalled = false } = {}) {
   const session = "s" as SessionId;
   const batches: Batch[] = [];
-  let [nowMs, lastId] = [0, 0];
+  let nowMs = 0;
+  let lastId = 0;
   const clock = { now: () => nowMs, wallMs: () => nowMs };
   const storage = {
     write(batch: Batch) {
@@ -20,19 +21,19 @@ function openFixture({ isStalled = false } = {}) {
     endPeriod() {},
   };
   const store = new Store({ clock, timers: new Timers(), limits, effects() {} });
-  const options = { storage, clock, serverName: "a", restoresLazily: false, lossLog: { onEnd() {} } };
+  const options = { storage, clock, serverName: "a", restoresLazily: false };
   const recorder = new HistoryRecorder({ ...options, whenConfirmed: (write) => write() });
-  store.observe(recorder);
-  store.openSession(session);
+  store.table.observe(recorder);
+  store.table.openSession(session);
   return {
     batches,
     /** Acquires a name `count` times at once, and then releases each lock in turn. */
     lock(name: string, count = 1) {
       const ids = Array.from({ length: count }, () => ++lastId);
       for (const request of ids) {
-        store.acquire({ session, request, names: [name], mode: "EX", waitMs: 9 }, nowMs);
+        store.table.acquire({ session, request, names: [name], mode: "EX", waitMs: 9 }, nowMs);
       }
-      for (const lock of ids) store.release({ session, request: ++lastId, lock }, nowMs);
+      for (const lock of ids) store.table.release({ session, request: ++lastId, lock }, nowMs);
     },
     nextSecond() {
       nowMs += 1_000;
@@ -50,7 +51,8 @@ Deno.test("[P-134] the history is complete at 1,000 locks per second", async () 
     for (let count = 0; count < 1_000; count++) fixture.lock("a");
     await fixture.nextSecond();
   }
-  deepEqual([fixture.entries().length, fixture.gaps()], [30_000, []]);
+  equal(fixture.entries().length, 30_000);
+  deepEqual(fixture.gaps(), []);
 });
 
 Deno.test("[P-134] under load, uncontended holds are dropped before contended ones", async () => {
