@@ -15,7 +15,14 @@ import { Conversion, type LockRequest, requestOf, type Waiter } from "../lock/re
 import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
-import { DROPPED_ENTRIES, type HistoryStorage, IMPORTANCE, type Importance, type RecordedEntry, type RequestRecord } from "./entries.ts";
+import {
+  DROPPED_ENTRIES,
+  type HistoryStorage,
+  IMPORTANCE,
+  type Importance,
+  type RecordedEntry,
+  type RequestRecord,
+} from "./entries.ts";
 
 /** A request that takes this long, from its arrival to its end, is notable. */
 const NOTABLE_MS = 1_000;

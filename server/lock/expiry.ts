@@ -68,6 +68,8 @@ export function maxHoldEndMs({ sinceMs, command: { maxHoldMs = Infinity } }: Loc
 }
 
 /** Returns when a lock's minimum hold ends, or -Infinity. */
-export function minimumHoldEndMs({ sinceMs, command: { atLeastMs, atLeastFromMs = 0 } }: LockRequest): number {
+export function minimumHoldEndMs(
+  { sinceMs, command: { atLeastMs, atLeastFromMs = 0 } }: LockRequest,
+): number {
   return atLeastMs ? sinceMs + atLeastFromMs + atLeastMs : -Infinity;
 }

@@ -44,4 +44,3 @@ export function withoutSubtreeSuffix(name: string): string {
 export function displayName(name: string): string {
   return isSubtreeName(name) ? `${withoutSubtreeSuffix(name)}/*` : name.replace(INTERNAL_SEPARATOR, "*");
 }
-

@@ -322,7 +322,7 @@ function savedRequest(request: LockRequest, epochMs: number): SavedRequest {
   };
 }
 
-/** Omits the ids, which the entry has, and the many undefined fields, which `JSON.stringify` is slow to skip. */
+/** Omits the ids, which the entry has, and the undefined fields, which slow down `JSON.stringify`. */
 function savedCommand(command: Acquire): SavedRequest["command"] {
   const saved: Record<string, unknown> = {};
   for (const field in command) {

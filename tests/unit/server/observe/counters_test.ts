@@ -276,28 +276,21 @@ Deno.test("system calls are counted by outcome, and return their results", () =>
   ok(calls.tryLock(two, LOCK_WRITE, 0, LOCK_TO_END) < 0);
   equal(calls.tryLock(two, LOCK_UNLOCK, 0, LOCK_TO_END), 0);
   equal(calls.conflicting(two, LOCK_WRITE, 0, 1), LOCK_WRITE);
-  equal(calls.write(one, new Uint8Array(3), 0), 3);
-  equal(calls.read(one, new Uint8Array(9), 0), 3);
-  equal(calls.sync(one), 0);
   equal(calls.status(one, emptyStatus()), 0);
-  equal(calls.links(one), 1);
+  equal(calls.statusAt(path, emptyStatus()), 0);
   equal(calls.unlink(path), 0);
   equal(calls.unlink(path), -ERRNO.ENOENT);
   equal(calls.close(one), 0);
   equal(calls.close(two), 0);
-  ok(calls.read(-1, new Uint8Array(9), 0) < 0);
   deepEqual(counts(counters), {
     open: { ok: 3 },
     close: { ok: 2 },
     lock: { ok: 2, refused: 1 },
     query: { ok: 1 },
-    read: { ok: 1, failed: 1 },
-    write: { ok: 1 },
-    sync: { ok: 1 },
     status: { ok: 2 },
     unlink: { ok: 2 },
   });
-  deepEqual(counters.operation("sync").durations.of(0)?.sum, 0.002);
+  deepEqual(counters.operation("unlink").durations.of(0)?.sum, 0.004);
   equal(counters.operation("lock").durations.of(0), undefined);
 });
 
@@ -316,12 +309,10 @@ Deno.test("a system call that fails unexpectedly is counted as failed", () => {
   calls.tryLock(-1, LOCK_WRITE, 0, 1);
   calls.open("/proc/1/nothing/that/is/there", "create-new");
   calls.open("/dev/null/x", "create-new");
-  calls.sync(-1);
   calls.unlink("/proc/version");
   deepEqual(counts(counters), {
     open: { ok: 1, failed: 1 },
     lock: { failed: 1 },
-    sync: { failed: 1 },
     unlink: { failed: 1 },
   });
 });
