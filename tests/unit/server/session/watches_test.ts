@@ -24,7 +24,7 @@ class Fixture {
   readonly tableCalls: ("start" | "stop")[] = [];
   readonly timers = new Timers();
   readonly watches: Watches;
-  readonly #labels = new Map<string, string>();
+  readonly #labels = new Map<number, string>();
   #lastId = 0;
 
   constructor(watchesPerSessionMax = 16) {
@@ -47,7 +47,7 @@ class Fixture {
   /** Starts a watch, and returns its id. In effects, the watch appears as its session and prefix: `a:in/`. */
   begin(session: SessionId, prefix = ""): number {
     const id = ++this.#lastId;
-    this.#labels.set(`${session}${id}`, `${session}:${prefix}`);
+    this.#labels.set(id, `${session}:${prefix}`);
     this.watches.begin(session, id, prefix);
     equal(this.effects.pop(), `${session}:${prefix} watching`);
     return id;
@@ -71,8 +71,8 @@ class Fixture {
   }
 
   #summarize(effect: WatchEffect | Refused): string {
-    const key = `${effect.session}${"watch" in effect ? effect.watch : effect.request}`;
-    const label = this.#labels.get(key) ?? key;
+    const id = "watch" in effect ? effect.watch : effect.request;
+    const label = this.#labels.get(id) ?? `${effect.session}${id}`;
     switch (effect.type) {
       case "watching":
         return `${label} watching`;
