@@ -20,7 +20,7 @@ import { Administration } from "../../../server/session/administration.ts";
 import { Leases } from "../../../server/session/leases.ts";
 import type { Command, Session, SessionEffect, SessionListener } from "../../../server/session/session.ts";
 import { type OpenOptions, Sessions, type SessionsOptions } from "../../../server/session/sessions.ts";
-import { Store } from "../../../server/store/store.ts";
+import { type Persistence, Store } from "../../../server/store/store.ts";
 import { FIXTURE_START_MS } from "./store_fixture.ts";
 
 /** Limits that no test reaches by accident. */
@@ -54,6 +54,7 @@ export class SessionFixture implements Disposable {
   constructor(
     { locksMax, ...overrides }: Partial<SessionsOptions["limits"] & { locksMax: number }> = {},
     authenticator: Authenticator = NO_AUTHENTICATION,
+    persistence?: Persistence,
   ) {
     const limits = { ...HIGH_LIMITS, ...overrides };
     const clock = { now: () => this.nowMs, wallMs: () => FIXTURE_START_MS + this.nowMs };
@@ -62,6 +63,7 @@ export class SessionFixture implements Disposable {
       clock,
       timers: this.#storeTimers,
       limits: { locksPerSessionMax: 100, ...locksMax && { locksMax } },
+      ...persistence && { persistence },
     });
     this.table = this.store.table;
     this.sessions = new Sessions({
@@ -148,6 +150,7 @@ export class TestClient implements SessionListener {
   disconnectReason: string | null | undefined;
   /** Simulates output that the client has not read. */
   unsentBytes = 0;
+  drainNotices = 0;
 
   constructor(attach: (listener: SessionListener) => Session, secret?: string) {
     this.session = attach(this);
@@ -234,6 +237,10 @@ export class TestClient implements SessionListener {
 
   onEffect(effect: SessionEffect): void {
     this.effects.push(effect);
+  }
+
+  drain(): void {
+    this.drainNotices++;
   }
 
   disconnect(reason?: string): void {

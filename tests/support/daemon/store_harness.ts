@@ -3,6 +3,7 @@
  *
  * @module
  */
+import type { Fault } from "../../../client/protocol/codes.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
 import type { EtcdCalls } from "../../../server/store/etcd/calls.ts";
@@ -11,7 +12,9 @@ import { EtcdJournal } from "../../../server/store/etcd/journal.ts";
 import { Keys } from "../../../server/store/etcd/keys.ts";
 import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
 import type { Effect, SessionId } from "../../../server/lock/commands.ts";
-import { Store } from "../../../server/store/store.ts";
+import type { JournalRecord } from "../../../server/store/journal/records.ts";
+import { Replay } from "../../../server/store/journal/replay.ts";
+import { type Persistence, Store } from "../../../server/store/store.ts";
 import { FakeEtcd } from "../etcd/fake_etcd.ts";
 import { FIXTURE_START_MS, LIBC, StoreFixture } from "./store_fixture.ts";
 
@@ -63,26 +66,50 @@ export abstract class StoreHarness implements AsyncDisposable {
   }
 }
 
+/** Returns an empty journal that appends to `records`, and issues the same `token` for every grant. */
+export function inertPersistence(token: number | Fault = 1, records: JournalRecord[] = []): Persistence {
+  return {
+    guarantee: "local",
+    outage: undefined,
+    epochMs: 0,
+    recovered: new Replay(),
+    journal: {
+      needsCompaction: false,
+      append: (changes) => void records.push(...changes),
+      beginCompaction() {},
+      finishCompaction() {},
+    },
+    damaged: (fault) => new Error(fault),
+    nextToken: () => token,
+    raiseTokens: (floor) => floor,
+  };
+}
+
 export interface MemoryHarnessOptions {
   readonly limits?: Partial<typeof LIMITS>;
   /** Whether plain names are locked in a temporary directory. */
   readonly hasLockFiles?: boolean;
+  readonly persistence?: Persistence;
 }
 
-/** A store without a journal. */
+/** A store that has no journal by default. */
 export class MemoryHarness extends StoreHarness {
   readonly store: Store;
+  /** Where the lock files are, if there are any. */
+  readonly directory: string | undefined;
   readonly #resources = new DisposableStack();
 
-  constructor({ limits: overrides, hasLockFiles }: MemoryHarnessOptions = {}) {
+  constructor({ limits: overrides, hasLockFiles, persistence }: MemoryHarnessOptions = {}) {
     super();
     const limits = { ...LIMITS, ...overrides };
     const directory = hasLockFiles ? this.#resources.use(new StoreFixture()).directory : undefined;
+    this.directory = directory;
     this.store = new Store({
       effects: (effect) => this.effects.push(effect),
       clock: this.clock,
       timers: this.timers,
       limits,
+      ...persistence && { persistence },
       openLockFiles: directory === undefined
         ? undefined
         : (host) =>

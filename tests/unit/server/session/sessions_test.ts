@@ -2,11 +2,12 @@
 // simulated clock.
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { inspect } from "node:util";
-import { type Access, OPEN_ACCESS } from "../../../../server/auth/access.ts";
+import { type Access, NO_AUTHENTICATION, OPEN_ACCESS } from "../../../../server/auth/access.ts";
 import { isKeptSession } from "../../../../server/lock/minimum_hold.ts";
 import { CATCH_UP_INTERVAL_MS } from "../../../../server/session/watches.ts";
 import { PartialAccess } from "../../../support/daemon/partial_access.ts";
 import { SessionFixture, type TestClient } from "../../../support/daemon/session_fixture.ts";
+import { inertPersistence } from "../../../support/daemon/store_harness.ts";
 import { refusedAs } from "../../../support/refusals.ts";
 
 const GRACE_MS = 10_000;
@@ -521,6 +522,32 @@ Deno.test("[P-90] [P-100] kept locks count against their account's quota, and do
   equal(eve.outcomeOf(eve.acquire("z", WITH_MINIMUM_HOLD)), "granted");
 });
 
+Deno.test("only a held lock is reported as lost when its session dies", () => {
+  using fixture = new SessionFixture();
+  const lost: string[] = [];
+  fixture.table.observe({ onLoss: ({ entry }) => lost.push(entry.resource.name) });
+  fixture.connect().acquire("busy");
+  const client = fixture.connect();
+  client.acquire("held");
+  client.acquire("busy");
+
+  client.dropConnection();
+
+  deepEqual(lost, ["held"]);
+});
+
+Deno.test("a slow response is not sent to the connection that has resumed its session", async () => {
+  using fixture = new SessionFixture();
+  const client = fixture.connect(WITH_GRACE);
+  const request = client.send({ op: "forget", server: "gone" });
+  const resumed = fixture.resume(client);
+
+  await new Promise((resolve) => setTimeout(resolve));
+
+  equal(resumed.outcomeOf(request), "pending");
+  equal(client.session.pendingResponses.size, 0);
+});
+
 // Drains
 
 Deno.test("[P-51] a drain ends idle detached sessions and keeps the rest for their grace period", () => {
@@ -559,6 +586,19 @@ Deno.test("[P-51] during a drain, a conversion succeeds at once or is refused", 
   other.release(blocking);
   const free = client.convert(lock, "EX");
   equal(client.outcomeOf(free), "converted");
+});
+
+Deno.test("[P-51] when a restart becomes a final shutdown, the sessions that it spared are notified", () => {
+  using fixture = new SessionFixture({}, NO_AUTHENTICATION, inertPersistence());
+  const resumable = fixture.connect(WITH_GRACE);
+  const connectionBound = fixture.connect();
+  fixture.beginDrain();
+  equal(resumable.drainNotices, 0);
+
+  fixture.sessions.drain.begin(30_000, { isFinal: true });
+
+  equal(resumable.drainNotices, 1);
+  equal(connectionBound.drainNotices, 1);
 });
 
 Deno.test("[P-86] a drain does not scan thousands of sessions after every request", () => {

@@ -16,10 +16,13 @@ export class StoreClient {
   readonly #table: LockTable;
   #lastId = 0;
 
-  constructor(harness: StoreHarness, account: string) {
+  constructor(harness: StoreHarness, account: string, { graceMs = 0 } = {}) {
     this.#harness = harness;
     this.#table = harness.store.table;
-    this.locks = this.#table.openSession(crypto.randomUUID() as SessionId, undefined, 0, { account });
+    this.locks = this.#table.openSession(crypto.randomUUID() as SessionId, undefined, 0, {
+      account,
+      graceMs,
+    });
   }
 
   /** By default, waits for mode EX without a time limit. */

@@ -1,0 +1,36 @@
+// What the store adds to the lock table: fencing tokens, lock files and the journal.
+import { deepEqual, equal, ok } from "node:assert/strict";
+import { LOCK_TO_END, LOCK_WRITE } from "../../../../ffi/file_calls.ts";
+import { isEntry, type JournalRecord, type SavedRequest } from "../../../../server/store/journal/records.ts";
+import { LIBC } from "../../../support/daemon/store_fixture.ts";
+import { inertPersistence, MemoryHarness } from "../../../support/daemon/store_harness.ts";
+import { StoreClient } from "./store_client.ts";
+
+Deno.test("a grant that fails for lack of a token leaves the lock file to other programs", async () => {
+  const persistence = inertPersistence({ code: "STORE_UNAVAILABLE", message: "The disk is full." });
+  await using harness = new MemoryHarness({ hasLockFiles: true, persistence });
+  await harness.store.restoreAll(() => Promise.resolve());
+  const client = new StoreClient(harness, "ana");
+
+  const request = client.acquire(["x"]);
+
+  equal(client.outcomeOf(request), "STORE_UNAVAILABLE");
+  const descriptor = LIBC.open(`${harness.directory}/x.lck`, "existing");
+  ok(descriptor >= 0);
+  const result = LIBC.tryLock(descriptor, LOCK_WRITE, 0, LOCK_TO_END);
+  LIBC.close(descriptor);
+  equal(result, 0);
+});
+
+Deno.test("the journal saves options that are zero or empty", async () => {
+  const records: JournalRecord[] = [];
+  await using harness = new MemoryHarness({ persistence: inertPersistence(1, records) });
+  await harness.store.restoreAll(() => Promise.resolve());
+  const options = { waitMs: 0, owner: "", priority: 0 };
+
+  const lock = new StoreClient(harness, "ana", { graceMs: 1_000 }).acquire(["x"], options);
+  harness.store.commit();
+
+  const saved = records.filter(isEntry).find(([, id]) => id === lock)![2] as SavedRequest;
+  deepEqual(saved.command, { names: ["x"], mode: "EX", ...options });
+});
