@@ -588,8 +588,9 @@ Deno.test("[P-51] during a drain, a conversion succeeds at once or is refused", 
   equal(client.outcomeOf(free), "converted");
 });
 
-Deno.test("[P-51] when a restart becomes a final shutdown, the sessions that it spared are notified", () => {
+Deno.test("[P-51] when a restart becomes a final shutdown, the sessions that it spared are notified", async () => {
   using fixture = new SessionFixture({}, NO_AUTHENTICATION, inertPersistence());
+  await fixture.store.restoreAll(() => Promise.resolve());
   const resumable = fixture.connect(WITH_GRACE);
   const connectionBound = fixture.connect();
   fixture.beginDrain();
