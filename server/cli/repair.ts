@@ -6,7 +6,6 @@
  */
 import { UsageError } from "../../client/cli/command.ts";
 import { Libc } from "../../ffi/libc.ts";
-import { makeDirectories } from "../cluster/directory.ts";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
@@ -14,7 +13,13 @@ import { DirectoryError, SharingError } from "../store/directory/errors.ts";
 import { decodeLines } from "../store/journal/codec.ts";
 import { ifExists, openFile, RecordFile, syncDirectory } from "../store/directory/local/files.ts";
 import { type LocalRecord, LocalReplay } from "../store/directory/local/journal_time.ts";
-import { checkFormat, ownDirectory, pathOf, privateDirectoryOf } from "../store/directory/local/owner.ts";
+import {
+  checkFormat,
+  makeDirectories,
+  ownDirectory,
+  pathOf,
+  privateDirectoryOf,
+} from "../store/directory/local/owner.ts";
 import { compareSettings } from "../store/directory/local/settings.ts";
 import { readFloor, writeLimit } from "../store/directory/local/token_counter.ts";
 import { isOnNfs, NFS_NEEDS_FFI } from "../store/directory/nfs/mount.ts";
@@ -36,8 +41,8 @@ export async function runRepair(config: Config, tokensAbove?: number): Promise<s
   const salvaged = await (config.etcd ? repairCluster : repairDirectory)(config, tokensAbove);
   if (tokensAbove === undefined) return `${salvaged ?? "The journal is not damaged. Nothing was changed."}\n`;
   const raised = config.etcd
-    ? `Fencing tokens will start above ${tokensAbove} once you have restarted the active server.`
-    : `Fencing tokens in ${config.directory} now start above ${tokensAbove}.`;
+    ? `All new fencing tokens will exceed ${tokensAbove} once you have restarted the active server.`
+    : `All new fencing tokens in ${config.directory} will exceed ${tokensAbove}.`;
   return `${salvaged ?? "The journal is not damaged."}\n${raised}\n`;
 }
 

@@ -3,20 +3,17 @@
  *
  * @module
  */
-import { dirname } from "node:path";
-import { ERRNO } from "../../ffi/errno.ts";
 import { type Libc, readKernelText } from "../../ffi/libc.ts";
 import { type Config, peerAddressOf } from "../config/config.ts";
 import { CountedCalls } from "../observe/counters.ts";
 import type { Clock } from "../runtime/clock.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
-import { withErrorContext } from "../runtime/system_error.ts";
 import type { ServiceContext } from "../service.ts";
 import { checkDirectoryAtStartup } from "../observe/checks/directory.ts";
 import { SharingError } from "../store/directory/errors.ts";
 import { LocalElection } from "../store/directory/local/election.ts";
 import type { Boot } from "../store/directory/local/journal_time.ts";
-import { pathOf, privateDirectoryOf } from "../store/directory/local/owner.ts";
+import { makeDirectories, pathOf } from "../store/directory/local/owner.ts";
 import { checkSettings } from "../store/directory/local/settings.ts";
 import { LocalLockFiles } from "../store/directory/lock_files/lock_files.ts";
 import { NfsElection } from "../store/directory/nfs/election.ts";
@@ -126,32 +123,6 @@ export class Directory implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.#resources.disposeAsync();
-  }
-}
-
-/**
- * Creates a lock directory, or throws. A new directory is private to its owner, because anyone who can open a
- * lock file can lock it. Returns the error if only the private subdirectory cannot be created.
- */
-export function makeDirectories(directory: string, libc: Libc | undefined): unknown {
-  // Through libc, a directory inherits its parent's owner even when root creates it.
-  const inherit = (path: string): number => {
-    const failure = libc!.makeDirectory(path);
-    const isParentMissing = failure === -ERRNO.ENOENT && dirname(path) !== path;
-    return isParentMissing && inherit(dirname(path)) === 0 ? libc!.makeDirectory(path) : failure;
-  };
-  const make = (path: string) => {
-    if (libc && inherit(path) === 0) return;
-    withErrorContext(
-      `Cannot create the directory ${JSON.stringify(path)}`,
-      () => Deno.mkdirSync(path, { recursive: true, mode: 0o700 }),
-    );
-  };
-  make(directory);
-  try {
-    return make(privateDirectoryOf(directory));
-  } catch (error) {
-    return error;
   }
 }
 

@@ -1,7 +1,7 @@
 /**
  * How requests fail. A failure is a {@link Fault}: one of the protocol's error codes, with a message. Code
- * that executes a request throws it as a {@link Refusal}. The lock table cannot throw, because a wait fails
- * long after the call, so it emits the fault in a `refused` effect.
+ * that executes a request throws it as a {@link Refusal}. The lock table, the store and watches cannot throw,
+ * because their requests can fail long after the call, so they emit the fault in a `refused` effect.
  *
  * @module
  */

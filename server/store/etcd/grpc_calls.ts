@@ -118,7 +118,7 @@ export class GrpcCalls implements EtcdCalls {
         errors,
       } satisfies MemberStatus;
     } catch (error) {
-      const fault = faultOf(error, url);
+      const fault = toEtcdFault(error, url);
       return fault.reason === "denied" ? await this.#probe(channel) : { endpoint: url, fault };
     }
   }
@@ -146,7 +146,7 @@ export class GrpcCalls implements EtcdCalls {
         hasLeader,
       };
     } catch (error) {
-      return { endpoint: url, fault: faultOf(error, url) };
+      return { endpoint: url, fault: toEtcdFault(error, url) };
     }
   }
 
@@ -293,7 +293,7 @@ class Endpoints {
     try {
       return await this.callAuthenticated((options) => call(endpoint, options), timeoutMs);
     } catch (error) {
-      const fault = faultOf(error, endpoint.url);
+      const fault = toEtcdFault(error, endpoint.url);
       if (fault.ambiguous) this.failOver(endpoint);
       throw fault;
     }
@@ -434,7 +434,7 @@ function isStaleLogin(error: unknown): boolean {
 }
 
 /** Converts a call's error to an {@link EtcdFault}. */
-function faultOf(error: unknown, endpoint: string): EtcdFault {
+function toEtcdFault(error: unknown, endpoint: string): EtcdFault {
   if (error instanceof EtcdFault) return error;
   const code = codeOf(error) ?? CODE.unknown;
   const rawMessage = error instanceof Error ? error.message : String(error);

@@ -4,6 +4,10 @@
  *
  * @module
  */
+import { dirname } from "node:path";
+import { ERRNO } from "../../../../ffi/errno.ts";
+import type { Libc } from "../../../../ffi/libc.ts";
+import { withErrorContext } from "../../../runtime/system_error.ts";
 import { SharingError } from "../errors.ts";
 import { PRIVATE_DIRECTORY } from "../private_directory.ts";
 import { ifExists, openFile } from "./files.ts";
@@ -11,6 +15,32 @@ import { ifExists, openFile } from "./files.ts";
 /** Returns the subdirectory for everything other than lock files. */
 export function privateDirectoryOf(directory: string): string {
   return `${directory}/${PRIVATE_DIRECTORY}`;
+}
+
+/**
+ * Creates a lock directory, or throws. A new directory is private to its owner, because anyone who can open a
+ * lock file can lock it. Returns the error if only the private subdirectory cannot be created.
+ */
+export function makeDirectories(directory: string, libc: Libc | undefined): unknown {
+  // Through libc, a directory inherits its parent's owner even when root creates it.
+  const inherit = (path: string): number => {
+    const failure = libc!.makeDirectory(path);
+    const isParentMissing = failure === -ERRNO.ENOENT && dirname(path) !== path;
+    return isParentMissing && inherit(dirname(path)) === 0 ? libc!.makeDirectory(path) : failure;
+  };
+  const make = (path: string) => {
+    if (libc && inherit(path) === 0) return;
+    withErrorContext(
+      `Cannot create the directory ${JSON.stringify(path)}`,
+      () => Deno.mkdirSync(path, { recursive: true, mode: 0o700 }),
+    );
+  };
+  make(directory);
+  try {
+    return make(privateDirectoryOf(directory));
+  } catch (error) {
+    return error;
+  }
 }
 
 /** Returns the path of one of a directory's files. Only the old format has a ledger. */
