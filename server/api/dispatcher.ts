@@ -239,11 +239,13 @@ export class Dispatcher {
   }
 
   #convert(session: Session, convert: Convert, now: number): void {
-    this.#table.convert(convert, now);
-    // A draining daemon waits for its holders, so a conversion may succeed but must not wait.
-    if (convert.waitMs > 0 && !this.#options.sessions.drain.mayWait(session)) {
-      this.#table.refuseWaits([session.locks], SHUTTING_DOWN, now);
+    if (convert.waitMs === 0 || this.#options.sessions.drain.mayWait(session)) {
+      return this.#table.convert(convert, now);
     }
+    // A draining daemon waits for its holders, so a conversion may succeed but must not wait.
+    this.#table.convert({ ...convert, ifBlocked: SHUTTING_DOWN }, now);
+    // It could still be waiting for an external program.
+    this.#table.refuseWaits([session.locks], SHUTTING_DOWN, now);
   }
 
   /** Cancels the acquire, convert or watch with the id `target`. A granted acquire is released. */

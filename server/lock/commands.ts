@@ -110,6 +110,8 @@ export interface Convert extends LockCommand {
   readonly mode: Mode;
   /** 0 = try once; Infinity = wait without limit. */
   readonly waitMs: number;
+  /** If set, the conversion fails with this error instead of waiting for other holders. */
+  readonly ifBlocked?: Fault;
 }
 
 /** Renews a lock. */

@@ -405,7 +405,7 @@ export class LockTable {
 
   /** Converts a lock atomically: the old mode stays held until the new mode is granted. */
   convert(command: Convert, now: number): void {
-    const { request: id, mode, waitMs } = command;
+    const { request: id, mode, waitMs, ifBlocked } = command;
     const held = this.#held(command, "convert");
     if (!held) return;
     const { entry, conversion } = held;
@@ -415,7 +415,9 @@ export class LockTable {
     const refusal = refuseConversion(held, command, { isUsed, now });
     if (refusal) return this.refuse(command, refusal);
     if (!covers(entry.mode, mode)) {
-      return this.#convertUp(new Conversion(entry, id, mode, waitMs, ++this.#arrivals, now), now);
+      const upward = new Conversion(entry, id, mode, waitMs, ++this.#arrivals, now);
+      if (ifBlocked && !entry.resource.canConvert(upward)) return this.refuse(command, ifBlocked);
+      return this.#convertUp(upward, now);
     }
     // Converting downward or to the same mode never blocks, and keeps the token.
     if (entry.valueOpen && !covers(mode, "PW")) this.#closeValue(entry, "released");

@@ -577,12 +577,14 @@ Deno.test("[P-51] during a drain, a conversion succeeds at once or is refused", 
   const client = fixture.connect();
   const other = fixture.connect();
   const lock = client.acquire("x", { mode: "PR" });
-  const blocking = other.acquire("x", { mode: "PR" });
+  const blocking = other.acquire("x", { mode: "PR", yield: true });
   fixture.beginDrain();
 
   const blocked = client.convert(lock, "EX");
   equal(client.outcomeOf(blocked), "DRAINING");
   match(client.responseTo(blocked, "refused").message, /^The server is shutting down/);
+  fixture.pass(1_000);
+  deepEqual(other.take("yield"), []);
   other.release(blocking);
   const free = client.convert(lock, "EX");
   equal(client.outcomeOf(free), "converted");
