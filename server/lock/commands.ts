@@ -8,7 +8,7 @@
  *
  * @module
  */
-import type { ErrorCode } from "../../client/protocol/codes.ts";
+import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
 import type { HistoryOutcome } from "../../client/protocol/history.ts";
 import type {
   CancelledState,
