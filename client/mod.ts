@@ -34,7 +34,7 @@ export type {
 } from "./typescript/client.ts";
 export type { Leader, LeadOptions, Term, TermBody } from "./typescript/leadership.ts";
 export type { AcquireOptions, ConvertOptions, Lock, LockListeners, RenewOptions } from "./typescript/lock.ts";
-export type { Lease, LeaseOptions, RestoreLeaseOptions } from "./typescript/lease.ts";
+export type { AttemptOptions, Lease, LeaseOptions, RestoreLeaseOptions } from "./typescript/lease.ts";
 export type {
   ClosedEvent,
   ConnectedEvent,

@@ -7,7 +7,7 @@
 import type { Client } from "../typescript/client.ts";
 import { LockError } from "../typescript/errors.ts";
 import type { Lock } from "../typescript/lock.ts";
-import { isBlocked, isCovered, type OuterLock, outerLock, WIDEN_ADVICE } from "../typescript/nesting.ts";
+import { canWaitFor, isCovered, type OuterLock, outerLock, WIDEN_ADVICE } from "../typescript/nesting.ts";
 import { UsageError } from "./command.ts";
 import type { LockPlan } from "./lock_options.ts";
 import { process, quoteNames } from "./output.ts";
@@ -44,7 +44,7 @@ export async function checkNesting(
 ): Promise<Environment | undefined> {
   for (const outer of enclosingLocks()) {
     const isShared = isReentrant && isCovered(outer, plan);
-    if (!(isShared || isBlocked(outer, plan)) || !await isStillHeld(client, outer, isShared)) continue;
+    if (!(isShared || canWaitFor(outer, plan)) || !await isStillHeld(client, outer, isShared)) continue;
     // JSON drops undefined values, which clear the variables of a lock in between.
     if (isShared) return { DISTRILOCK_SLOT: undefined, DISTRILOCK_EXPIRES: undefined, ...outer.environment };
     const advice = isCovered(outer, plan)

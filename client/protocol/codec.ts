@@ -162,8 +162,8 @@ function readRequest(reader: Reader, fields: Draft): object {
       return readAcquire(reader, fields);
     case "lease": {
       const { yield: _, ...request } = readAcquire(reader, fields);
-      const { key, keyGenerated, idempotencyKey } = fields;
-      return { ...request, key, keyGenerated, idempotencyKey };
+      const { key, keyGenerated, idempotencyKey, attempt } = fields;
+      return { ...request, key, keyGenerated, idempotencyKey, ...attempt !== undefined && { attempt } };
     }
     case "renew":
     case "renewLease":

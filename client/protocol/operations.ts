@@ -111,6 +111,8 @@ const LEASE_STATE = {
   expiresIn: "ms",
   /** Rises with every renewal, conversion and value. */
   version: "id",
+  /** The number of the current attempt, if one was started. */
+  attempt: "count?",
 } as const satisfies FieldSchema;
 
 const RENEWAL_FIELDS = {
@@ -294,6 +296,8 @@ export const OPERATIONS = {
       keyGenerated: "flag?",
       /** Identifies the retries of one call, so that they also report the lease as new. */
       idempotencyKey: "key?",
+      /** Also starts this attempt, as `startAttempt` does. */
+      attempt: "count?",
     },
     defaults: { names: [], mode: "EX" },
     permission: "acquire",
@@ -302,6 +306,20 @@ export const OPERATIONS = {
       /** False if the key already had this lease. */
       new: "flag",
     },
+  },
+  /** Takes a lease over with a new fencing token. `token` may be any token that the lease has had. */
+  startAttempt: {
+    fields: {
+      ...LEASE_REFERENCE,
+      /**
+       * The job queue's attempt number. A lower one than the current is refused, and an equal one is a
+       * resend.
+       */
+      attempt: "count",
+      /** Extends the lease to at least this many ms from now. Absent: its current `ttl`. */
+      ttl: "life?",
+    },
+    response: LEASE_STATE,
   },
   /** Returns the state of a lease, and raises its version. */
   getLease: { fields: LEASE_REFERENCE, response: LEASE_STATE },

@@ -34,6 +34,7 @@ import {
   termTimes,
 } from "./leadership.ts";
 import {
+  type AttemptOptions,
   type Lease,
   LeaseCall,
   type LeaseOptions,
@@ -48,8 +49,9 @@ import {
   type LockParams,
   rejectGenerators,
   RESPONSE_MS,
+  setInUse,
 } from "./lock.ts";
-import { type Body, requestReentrant } from "./nesting.ts";
+import { type Body, checkNesting, enclosingLocks, runEnclosed, shareEnclosing } from "./nesting.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
 import type {
@@ -80,10 +82,10 @@ export type TryOptions = Omit<AcquireOptions, "wait">;
 /** Options for {@link Requester.request}. */
 export interface RequestOptions extends AcquireOptions {
   /**
-   * Lets nested calls share the lock instead of waiting for it. Set it on both the outer and the inner call.
-   * Nesting follows the async context, so unrelated tasks still exclude each other. The inner body receives
-   * the outer lock, whose options apply. An inner request that conflicts with the outer lock but needs more
-   * names or a stronger mode fails with `DEADLOCK`. Not available in browsers.
+   * Shares an enclosing lock of this client that covers the request, instead of failing with `DEADLOCK`. The
+   * body receives the outer lock, whose options apply. A shared lock inside a shared lock does this without
+   * the option. Nesting follows the async context, so unrelated tasks still exclude each other. Not available
+   * in browsers.
    */
   readonly reentrant?: boolean | undefined;
 }
@@ -225,11 +227,12 @@ export class Requester {
    *
    * @throws {LockBusyError} if someone else still has the lock when `wait` expires.
    * @throws {ConnectionError} if the client is closed, the store is unavailable, or no server is reachable
-   * within `wait` or `connectTimeoutMs` (2 s with `wait: 0`). A waiting request first allows the session its
-   * grace period to resume.
+   * within `wait` or `connectTimeoutMs` (with `wait: 0`, once every server has failed or after 2 s). A
+   * waiting request first allows the session its grace period to resume.
    * @throws {InvalidRequestError} for an invalid name or option.
    * @throws {AccessDeniedError} if the access key was revoked, or lacks the permission.
-   * @throws {LockError} for other rejections, such as `DEADLOCK`, `SUPERSEDED` or `LIMIT`.
+   * @throws {LockError} `DEADLOCK` inside the body of a lock that this request could wait for, even if nobody
+   * else wants that lock. Also for other rejections, such as `SUPERSEDED` or `LIMIT`.
    * @throws {LockLostError} if the lock expired or was broken before it could be returned.
    * @throws {TypeError} if `options` is not a plain object.
    * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
@@ -257,11 +260,11 @@ export class Requester {
    * own, the lease may have been granted. It then expires, unless a retry with the same `key` recovers it.
    */
   async lease(names: string | readonly string[], options: LeaseOptions): Promise<Lease> {
-    const { key, ...params } = checkedOptions(options ?? {});
+    const { key, attempt, ...params } = checkedOptions(options ?? {});
     const unsupported = ["renew", "onYield", "onExpiring"].find((option) => option in params);
     if (unsupported) throw new TypeError(`Option "${unsupported}" does not apply to a lease.`);
-    const call = new LeaseCall(this.#failover, key);
-    return await this.#acquire(names, params, arguments[2], (...attempt) => call.attempt(...attempt));
+    const call = new LeaseCall(this.#failover, { key, attempt });
+    return await this.#acquire(names, params, arguments[2], (...request) => call.send(...request));
   }
 
   /**
@@ -274,7 +277,7 @@ export class Requester {
    * ```
    *
    * @throws {LockLostError} `NOT_HELD` if the lease has ended or the key is wrong, or `STALE_TOKEN` if the
-   * key holds the name with another token.
+   * key holds the name with another token. Once the lease has an attempt, `token` is required.
    * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
    */
   restoreLease(name: string, key: string, options?: RestoreLeaseOptions): Promise<Lease>;
@@ -287,6 +290,32 @@ export class Requester {
   ): Promise<Lease> {
     const { token } = checkedOptions(options, ["token"]);
     return await restoreLease(this.#failover, { name, key, token });
+  }
+
+  /**
+   * Takes over the lease that `key` has on `name`, for one attempt of a queued job. The attempt has a higher
+   * fencing token, and earlier attempts can no longer renew or release the lease. No waiter gets in between.
+   *
+   * Release the lease when the job has succeeded. After a failure it stays held for the retry, which is why
+   * `await using` does not release it.
+   *
+   * ```ts ignore
+   * const lease = await client.startAttempt("export/42", job.data.key, { attempt: job.attemptsStarted });
+   * await save(lease.token);
+   * await lease.release();
+   * ```
+   *
+   * @throws {LockLostError} `STALE_TOKEN` if a later attempt has started, or `NOT_HELD` if the lease has
+   *   ended
+   * or the key is wrong.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`. You can call it again.
+   */
+  startAttempt(name: string, key: string, options: AttemptOptions): Promise<Lease>;
+  /** @internal The CLI also accepts a key without a name. */
+  startAttempt(name: string | undefined, key: string, options: AttemptOptions): Promise<Lease>;
+  async startAttempt(name: string | undefined, key: string, options: AttemptOptions): Promise<Lease> {
+    const params = inMs(checkedOptions(options, ["attempt", "token", "ttl"]), invalidRequest);
+    return await restoreLease(this.#failover, { ...params, name, key }, "startAttempt");
   }
 
   /** @internal Releases a lease for the CLI. The server decides whether the key needs a token. */
@@ -305,6 +334,7 @@ export class Requester {
     const params = inMs(checkedOptions(options), invalidRequest);
     const { wait, signal } = params;
     const fields = this.#fieldsOf(names, params, body);
+    if (wait !== 0) checkNesting(this.#failover, names, params);
     const { clock } = this.#failover;
     const startMs = clock.now();
     const sequence = this.#failover.nextSequence();
@@ -318,9 +348,10 @@ export class Requester {
     for (let leftMs = wait, failures = 0;; leftMs = left()) {
       // Avoid `await` when a session exists, so that requests are sent in call order.
       let session = this.#failover.current;
+      if (wait === 0) this.#failover.throwIfUnreachable();
       if (session === undefined) {
         const limitMs = Math.max(isWaiting ? leftMs ?? Infinity : 0, connectUntilMs - clock.now());
-        session = await this.#failover.session({ signal, sequence, limitMs });
+        session = await this.#failover.session({ signal, sequence, limitMs, isTry: wait === 0 });
         leftMs = left();
       }
       fields.wait = leftMs;
@@ -430,19 +461,14 @@ export class Requester {
     ...rest: [Body<T>] | [RequestOptions, Body<T>]
   ): Promise<Awaited<T>> {
     const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    if (!("reentrant" in Object(options))) {
-      return await runHolding(await this.acquire(names, options), rejectGenerators(body));
-    }
     const { reentrant, ...params } = checkedOptions<RequestOptions>(options);
-    const request = (body: Body<T>) => this.request(names, params, body);
-    if (!reentrant) return await request(body);
+    const client = this.#failover;
+    const work = rejectGenerators(body);
     params.signal?.throwIfAborted();
-    return await requestReentrant(
-      this.#failover,
-      { ...params, names: [names].flat() },
-      rejectGenerators(body),
-      request,
-    );
+    const shared = shareEnclosing(client, { ...params, names: [names].flat(), reentrant }, work);
+    if (shared) return await shared;
+    const lock = await this.acquire(names, params);
+    return await runHolding(lock, () => runEnclosed({ client, lock, tree: params.tree }, work));
   }
 
   /**
@@ -492,7 +518,8 @@ export class Requester {
     const context = { due: start.due, attempt: start.attempt!, lastSuccess: start.lastSuccess };
     const recordingFailure = async () => {
       try {
-        return await rejectGenerators((held: Lock) => body(held, context))(lock);
+        const scope = { client: this.#failover, lock, tree: false };
+        return await runEnclosed(scope, rejectGenerators((held: Lock) => body(held, context)));
       } catch (error) {
         await failJob(lock, resultOfError(error, capture));
         throw error;
@@ -551,6 +578,7 @@ export async function runHolding<T>(
   finish?: () => Promise<void>,
 ): Promise<Awaited<T>> {
   let result: Awaited<T>;
+  setInUse(lock, true);
   try {
     result = await body(lock);
   } catch (error) {
@@ -576,7 +604,8 @@ export async function runHolding<T>(
  * session ends, its locks are lost and the client opens a new session.
  *
  * Concurrent tasks can share a client. Two requests from the same client conflict just like requests from
- * different clients, unless they are nested and `reentrant`.
+ * different clients. A request inside the body of another shares its lock or fails, if it could otherwise
+ * hang.
  */
 export class Client extends Requester implements AsyncDisposable {
   readonly #failover: Failover;
@@ -881,7 +910,10 @@ export class Client extends Requester implements AsyncDisposable {
     // period.
     const candidate = graceMs === ttlMs ? this : new Client(this.#failover.fork(ttlMs), this.#defaults);
     try {
-      await lead(candidate, name, options, rejectGenerators(body));
+      const work = rejectGenerators(body);
+      const enclosed: TermBody = (term) =>
+        runEnclosed({ client: this.#failover, lock: term.lock, tree: false }, () => work(term));
+      await lead(candidate, name, options, enclosed);
     } finally {
       if (candidate !== this) await candidate.close();
     }
@@ -908,12 +940,17 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Closes the client, ending all its locks and pending requests. Leases remain. Idempotent. Resolves when
-   * the server confirms, or after 2 s without a response.
+   * Closes the client, ending all its locks and pending requests. Leases remain. Idempotent.
    *
-   * If the client is disconnected, the server keeps the locks until the grace period expires.
+   * Every `lock.signal` aborts. A lock whose callback or `await using` block is still running is released
+   * when that has finished. If it has not finished after 10 s, the lock is left to expire, as if this process
+   * had crashed. So are all locks if the client is disconnected.
+   *
+   * Resolves when the server confirms, or after 2 s without a response.
    */
   close(): Promise<void> {
+    // A body that closes the client cannot finish first.
+    for (const lock of enclosingLocks(this.#failover)) setInUse(lock, false);
     return this.#failover.close();
   }
 

@@ -10,11 +10,12 @@ import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts"
 import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Failover, type FailoverOptions } from "./failover.ts";
 import { builtin, environmentVariable, fileReader, hostName, onExit, programName } from "./host.ts";
-import { checkedOptions } from "./lock.ts";
+import { checkedOptions, setInUse } from "./lock.ts";
 import { type Duration, durationMs } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { Labels } from "../protocol/messages.ts";
 import { lockNameFault } from "../protocol/names.ts";
+import { enclosingLocks } from "./nesting.ts";
 import type { AccessKey } from "./session.ts";
 import type { WebSocketMaker } from "./transport/websocket.ts";
 
@@ -22,8 +23,8 @@ const CONNECT_MS_DEFAULT = 10_000;
 const CONNECT_MS_MAX = 2 ** 31 - 1;
 /** Minimum grace period. A shorter period would be dominated by network latency. */
 const GRACE_MS_MIN = 1_000;
-/** Long enough for a server restart, and short enough to wait out after a client crashes. */
-export const GRACE_MS_DEFAULT = 10_000;
+/** A holder outlasts 20 s of server outage or blocked thread, and a dead one blocks others for this long. */
+export const GRACE_MS_DEFAULT = 30_000;
 /** How long an exiting process gives its renewal worker to send the `bye`. */
 const WORKER_EXIT_MS = 100;
 
@@ -53,12 +54,11 @@ export interface ClientOptions {
    */
   readonly accessKey?: AccessKey | undefined;
   /**
-   * Grace period (1 s to 366 days; the server may lower it). After a disconnect, the session
-   * keeps its locks and queue positions this long while the client reconnects. If the session has any, new
-   * lock requests wait for the reconnect too. The client measures the period from its last successful
-   * heartbeat, minus a safety margin.
+   * Grace period (1 s to 366 days; the server may lower it). The session ends this long after the server last
+   * heard from the client, connected or not. Until then it keeps its locks and queue positions, and new lock
+   * requests wait for the reconnect. The client signals the loss shortly before that.
    *
-   * Default: 10 s. With 0, locks are lost as soon as the connection drops.
+   * Default: 30 s. With 0, locks are lost as soon as the connection drops.
    */
   readonly grace?: Duration | undefined;
   /**
@@ -130,7 +130,8 @@ export function createClient(options?: ClientOptions): Client;
  * If the session ends, the client automatically opens a new one on the next reachable server. The old
  * session's locks are reported as lost and are never reacquired automatically.
  *
- * Locks are released when the process exits. If a signal kills the process, they remain for the grace period.
+ * Locks are released when the process exits. If their work is still running (see `Client.close`), or a signal
+ * kills the process, they remain for the grace period.
  * Once connected, the client keeps the process alive until you close it, unless you set `unref`.
  *
  * ```ts ignore
@@ -267,9 +268,13 @@ function failoverOptions(
  * Sends `bye` synchronously, so that the locks do not outlive the process by the grace period. The client
  * stays open, because a browser may restore the page.
  */
-function endSessions({ sessions }: Failover): void {
+function endSessions(failover: Failover): void {
+  const { sessions } = failover;
   const hasWorker = sessions.some(({ renewer }) => renewer);
+  for (const lock of enclosingLocks(failover)) setInUse(lock, false);
   for (const session of sessions) {
+    // Work can outlive a process, in a child process or a database, but it ends with a page.
+    if (!builtin("os")) session.locks.forEach((lock) => setInUse(lock, false));
     void session.close(new ConnectionError("Session ended: the program is exiting."));
   }
   // Browsers, which have no built-in modules, do not allow blocking.

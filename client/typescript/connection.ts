@@ -406,6 +406,13 @@ export class Requests {
     return [...this.#pending.values()].some(({ conflictKey }) => conflictKey === convertKey);
   }
 
+  /** Returns the ids of the pending requests that may be waiting for a lock. */
+  waitIds(): number[] {
+    return [...this.#pending].filter(([, { op }]) => ["acquire", "convert", "lease"].includes(op)).map((
+      [id],
+    ) => id);
+  }
+
   /** Whether a request is still pending. */
   has(id: number): boolean {
     return this.#pending.has(id);

@@ -225,7 +225,8 @@ export class ExpiryTimer {
   #describePause({ sinceMs, reason }: Deadline): string | undefined {
     const { atMs, byMs } = this.#overdue;
     if (reason !== "expired" || atMs <= sinceMs || !this.#options.renews) return undefined;
-    return `this process was paused, or its event loop was blocked, for at least ${Math.round(byMs)} ms`;
+    return `this process was paused, or its event loop was blocked, for at least ${Math.round(byMs)} ms ` +
+      '(blocking code needs liveness: "process")';
   }
 
   #deadlines(): Deadline[] {

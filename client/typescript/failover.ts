@@ -32,7 +32,7 @@ import type { Lock } from "./lock.ts";
 import { type ErrorCode, isErrorCode } from "../protocol/codes.ts";
 import type { HelloResponse, Operation, ResponseByOperation } from "../protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
-import type { OpenTransport } from "./transport/transport.ts";
+import { type OpenTransport, PENDING_LOOKUPS } from "./transport/transport.ts";
 import { type ConnectedEvent, StatusEmitter, type WatchListener } from "./watch.ts";
 
 /** Minimum remaining time that justifies another round of connection attempts. */
@@ -63,7 +63,7 @@ const FOUND = new ConnectionError(CONNECTION_LOST);
 /** Operations that are safe to retry in another session. */
 const REPEATABLE: ReadonlySet<Operation> = new Set([
   ...["who", "explain", "list", "history", "top", "jobs", "jobPeriod", "sessions", "status"] as const,
-  ...["getLease", "renewLease", "releaseLease"] as const,
+  ...["startAttempt", "getLease", "renewLease", "releaseLease"] as const,
 ]);
 
 export interface FailoverOptions {
@@ -91,6 +91,8 @@ export interface SessionWait {
   readonly signal?: AbortSignal | undefined;
   /** Position among the waiting callers. Defaults to last. See {@link Failover.nextSequence}. */
   readonly sequence?: number;
+  /** Whether to give up once every server has failed. */
+  readonly isTry?: boolean;
 }
 
 /** A live session and its server. */
@@ -125,6 +127,7 @@ type Opening = Map<URL, AbortController>;
 
 interface Waiter {
   readonly sequence: number;
+  readonly isTry: boolean;
   /** Receives undefined on timeout or when the client closes. */
   resolve(session: Session | undefined): void;
   reject(reason: unknown): void;
@@ -163,8 +166,10 @@ export class Failover implements SessionEvents {
   /** Failed rounds since the last stable connection. Determines the backoff delay. */
   #rounds = 0;
   #lastSequence = 0;
-  /** Why the last round of the search failed. */
+  /** Why the last round of the search, or of resuming the current session, failed. */
   #failure: ConnectionError | undefined;
+  /** Whether a request has failed without waiting since the last round. */
+  #wasNeeded = false;
   #resolveClosed!: (error: ConnectionError | null) => void;
 
   /** Resolves to null after `close`, or to the error that shut the client down. Never rejects. */
@@ -210,6 +215,15 @@ export class Failover implements SessionEvents {
     return this.#options.helloFields.graceMs;
   }
 
+  /** The client that this one was forked from, or else this one. */
+  get root(): Failover {
+    return this.#parent ?? this;
+  }
+
+  get prefix(): string | undefined {
+    return this.#options.prefix;
+  }
+
   /** Returns a second client for the same servers with another grace period. It closes with this one. */
   fork(graceMs: number): Failover {
     const helloFields = { ...this.#options.helloFields, graceMs };
@@ -241,19 +255,28 @@ export class Failover implements SessionEvents {
     return [...this.#entries.keys(), ...[...this.#forks].flatMap(({ sessions }) => sessions)];
   }
 
+  /** Throws a {@link ConnectionError} if the client is reconnecting, and every server has already failed. */
+  throwIfUnreachable(): void {
+    if (!this.#failure || this.#state.name === "idle" || this.#state.name === "closed") return;
+    this.#wasNeeded = true;
+    throw forCaller(this.#failure);
+  }
+
   /**
    * Waits for a usable session. If request order matters, check {@link current} first to avoid an `await`.
    *
    * @throws {ConnectionError} on timeout.
    * @throws `signal.reason` if `signal` aborts.
    */
-  async session({ limitMs = Infinity, signal, sequence = Infinity }: SessionWait = {}): Promise<Session> {
+  async session(
+    { limitMs = Infinity, signal, sequence = Infinity, isTry = false }: SessionWait = {},
+  ): Promise<Session> {
     signal?.throwIfAborted();
     if (this.#state.name === "closed") throw this.#unreachable(0);
     if (this.#state.name === "connected") return this.#state.current.session;
     let waiter!: Waiter;
     const promise = new Promise<Session | undefined>((resolve, reject) =>
-      waiter = { sequence, resolve, reject }
+      waiter = { sequence, isTry, resolve, reject }
     );
     const ms = Math.min(limitMs, this.#options.connectTimeoutMs);
     const cancel = this.#startTimeout(ms, () => waiter.resolve(undefined));
@@ -350,7 +373,7 @@ export class Failover implements SessionEvents {
   }
 
   /**
-   * Ends all sessions, with all locks and waiting requests. Idempotent; resolves when all connections are
+   * Ends all sessions as `Session.close` does. Idempotent; resolves when all connections are
    * closed.
    */
   close(): Promise<void> {
@@ -378,8 +401,8 @@ export class Failover implements SessionEvents {
     this.#entries.delete(session);
     if (entry === undefined || this.#state.name === "closed") return;
     if (session.isConnected) {
-      // The session expired locally (after a stall, say), but the server would keep the locks for the
-      // grace period. End the session there too, after giving holders time to stop. `close` skips that delay.
+      // The session expired locally (after a stall, say), but the server may have heard from it
+      // since. End the session there too, after giving holders time to stop. `close` skips that delay.
       const timeToStop = pause(this.clock, STOP_MS_MAX, this.#quitting.signal);
       this.#run(timeToStop.then(() => session.close(error)));
     }
@@ -394,10 +417,16 @@ export class Failover implements SessionEvents {
 
   /** If `entry` is the current session, searches for a new one, starting with the next server. */
   #failOver(entry: LiveSession): void {
-    if (this.#state.name !== "connected" || this.#state.current !== entry) return;
+    if (!this.#isCurrent(entry)) return;
+    // A server that has forgotten the session may well accept a new one.
+    this.#failure = undefined;
     const { servers } = this.#options;
     this.#next = (servers.indexOf(entry.address) + 1) % servers.length;
     this.#run(this.#reconnect());
+  }
+
+  #isCurrent(entry: LiveSession): boolean {
+    return this.#state.name === "connected" && this.#state.current === entry;
   }
 
   /** Enters SEARCHING. Aborting `signal` or the returned controller stops the search. */
@@ -478,6 +507,7 @@ export class Failover implements SessionEvents {
       const areAllPermanent = [...failures.values()].every((failure) => isPermanent(failure, !!this.hello));
       if (areAllPermanent || leftMs < ROUND_MS_MIN) throw error;
       this.#failure = error;
+      for (const waiter of this.#waiters) if (waiter.isTry) waiter.reject(error);
       const delayMs = Math.min(this.#delayMs(this.#rounds), leftMs / 2);
       await this.#retryAfter(delayMs, error, search.signal);
       if (!isNeeded()) throw error;
@@ -555,6 +585,7 @@ export class Failover implements SessionEvents {
             async (open, signal) => {
               await resumeAt(session, address, open, signal);
               search.abort(FOUND);
+              if (this.#isCurrent(entry)) this.#failure = undefined;
               entry.address = address;
               entry.sinceMs = this.clock.now();
               this.status.emit({ type: "connected", ...statusFields(entry), resumed: true });
@@ -569,6 +600,7 @@ export class Failover implements SessionEvents {
       }
       const error = combineFailures(failures);
       if (session.end !== undefined) return;
+      if (this.#isCurrent(entry) && !session.isConnected && !session.isHandshaking) this.#failure = error;
       await this.#retryAfter(Math.min(delayMs(round), session.remainingMs() / 2), error, search.signal);
     }
   }
@@ -601,7 +633,8 @@ export class Failover implements SessionEvents {
       return failure;
     };
     const timedOut = () => {
-      const why = `no response within ${Math.round(headStartMs)} ms`;
+      const from = PENDING_LOOKUPS.has(address.hostname) ? " from DNS" : "";
+      const why = `no response${from} within ${Math.round(headStartMs)} ms`;
       const message = `Cannot connect to ${formatAddress(address)}: ${why}.`;
       return fail(new ConnectionError(message, { code: "UNREACHABLE" }));
     };
@@ -703,12 +736,13 @@ export class Failover implements SessionEvents {
     await this.#backOff(delayMs, signal);
   }
 
-  /** Sleeps between rounds, but wakes within a second if a request is waiting for a session. */
+  /** Sleeps between rounds, but wakes within a second if a request needs a session. */
   async #backOff(delayMs: number, signal: AbortSignal): Promise<void> {
     for (let leftMs = delayMs; leftMs > 0; leftMs -= RESUME_MS_MAX) {
       await pause(this.clock, Math.min(leftMs, RESUME_MS_MAX), signal);
-      if (this.#waiters.size > 0) return;
+      if (this.#waiters.size > 0 || this.#wasNeeded) break;
     }
+    this.#wasNeeded = false;
   }
 
   #emitDisconnected(entry: LiveSession, error: ConnectionError, resumable: boolean): void {

@@ -33,6 +33,23 @@ export interface LeaseOptions
    * acquisition of a name, unless everyone who restores the lease also has its token. Default: a random key.
    */
   readonly key?: string | undefined;
+  /**
+   * Also starts this attempt, as `Client.startAttempt` does. For a job that acquires its own lease by `key`.
+   */
+  readonly attempt?: number | undefined;
+}
+
+/** Options for `Client.startAttempt`. */
+export interface AttemptOptions {
+  /**
+   * Your queue's number for this delivery of the job, which must rise with every delivery. A lower number
+   * than the lease's current one is refused. An equal number counts as a resend, and gets the same token.
+   */
+  readonly attempt: number;
+  /** Extends the lease to at least this long from now. Default: its current TTL. */
+  readonly ttl?: Duration | undefined;
+  /** The token of the original grant. With it, a late job cannot take over a later lease of the same key. */
+  readonly token?: number | undefined;
 }
 
 /** Options for `Client.restoreLease`. */
@@ -49,7 +66,7 @@ export interface RestoreLeaseOptions {
  * const { name, key, token } = await client.lease("export/42", { ttl: "10m" });
  * await queue.add("export", { name, key, token });
  * // In the worker:
- * await using lease = await client.restoreLease(name, key, { token });
+ * const lease = await client.startAttempt(name, key, { attempt, token });
  * ```
  */
 export interface Lease
@@ -60,6 +77,8 @@ export interface Lease
   readonly key: string;
   /** Whether the call that returned this object acquired the lease. False if the key already had it. */
   readonly isNew: boolean;
+  /** The number of the attempt that this object belongs to, if any. */
+  readonly attempt: number | undefined;
   /** Expiry time in Unix milliseconds on the server's clock, as last reported. Use it for logging only. */
   readonly expires: number;
   /**
@@ -85,7 +104,10 @@ export interface Lease
   release(): Promise<void>;
   /** Returns the fields for a log entry, without the key. `JSON.stringify` and loggers call it. */
   toJSON(): Pick<Lease, "names" | "mode" | "token" | "guarantee" | "expires">;
-  /** Releases the lease. Never throws a {@link LockError}, which could mask an error from the block. */
+  /**
+   * Releases the lease, unless this is an attempt: its block may have failed, and the retry needs the lease.
+   * Never throws a {@link LockError}, which could mask an error from the block.
+   */
   [Symbol.asyncDispose](): Promise<void>;
 }
 
@@ -112,6 +134,7 @@ class KeyedLease implements Lease {
   readonly guarantee: Guarantee;
   readonly value: ValueBlock | undefined;
   readonly isNew: boolean;
+  readonly attempt: number | undefined;
   readonly #failover: Failover;
   /** A private field, so that `console.log` does not show it. */
   readonly #key: string;
@@ -138,6 +161,7 @@ class KeyedLease implements Lease {
     }
     this.names = [...this.tokens.keys()];
     this.isNew = isNew;
+    this.attempt = state.attempt;
     this.#failover = failover;
     this.#key = key;
     this.#update(state, sentMs);
@@ -194,6 +218,7 @@ class KeyedLease implements Lease {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
+    if (this.attempt !== undefined) return;
     try {
       await this.release();
     } catch (error) {
@@ -235,12 +260,14 @@ export class LeaseCall {
   readonly #failover: Failover;
   /** Whether the caller has chosen the key, which other calls and processes may then use too. */
   readonly #isKeyShared: boolean;
+  readonly #attempt: number | undefined;
   #key: string;
   /** Lets the server tell this call's retries from other users of a shared key. */
   #idempotencyKey: string | undefined;
   #lateGrants = 0;
 
-  constructor(failover: Failover, key: string | undefined) {
+  constructor(failover: Failover, { key, attempt }: Pick<LeaseOptions, "key" | "attempt">) {
+    this.#attempt = attempt;
     this.#failover = failover;
     this.#isKeyShared = key !== undefined;
     this.#key = key ?? randomKey();
@@ -252,12 +279,12 @@ export class LeaseCall {
    *
    * @throws {LockError} `NOT_HELD` if the lease ended before the caller received it.
    */
-  async attempt(session: Session, fields: InMs<LockParams>, { signal }: AcquireOptions): Promise<Lease> {
+  async send(session: Session, fields: InMs<LockParams>, { signal }: AcquireOptions): Promise<Lease> {
     signal?.throwIfAborted();
     const { yield: _, ...params } = fields as InMs<LockParams> & { yield?: undefined };
     const sentMs = session.clock.now();
     const keys = { key: this.#key, keyGenerated: !this.#isKeyShared, idempotencyKey: this.#idempotencyKey };
-    const request = { ...params, ...keys };
+    const request = { ...params, ...keys, attempt: this.#attempt };
     const pending = session.requests.send("lease", request, (response) => response);
     const { key } = request;
     let isWithdrawn = false;
@@ -304,10 +331,14 @@ export class LeaseCall {
   }
 }
 
-/** See `Client.restoreLease`. */
-export async function restoreLease(failover: Failover, reference: LeaseReference): Promise<Lease> {
+/** See `Client.restoreLease` and `Client.startAttempt`. */
+export async function restoreLease(
+  failover: Failover,
+  reference: LeaseReference,
+  op: "getLease" | "startAttempt" = "getLease",
+): Promise<Lease> {
   const sentMs = failover.clock.now();
-  const state = await sendLeaseRequest(failover, "getLease", reference);
+  const state = await sendLeaseRequest(failover, op, reference);
   return new KeyedLease(failover, state, { key: reference.key, isNew: false, sentMs });
 }
 
@@ -337,7 +368,7 @@ function isStaleVersion(error: unknown): error is LockError {
   return error instanceof LockError && error.code === "STALE_VERSION";
 }
 
-type LeaseOperation = "getLease" | "renewLease" | "releaseLease";
+type LeaseOperation = "startAttempt" | "getLease" | "renewLease" | "releaseLease";
 
 /**
  * Sends a request about a held lease.

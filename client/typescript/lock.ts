@@ -187,7 +187,8 @@ export interface Lock extends AsyncDisposable {
   /** True until you call `release()` or the lock is lost. Each read checks for expiry. See {@link signal}. */
   readonly held: boolean;
   /**
-   * Aborts with a {@link LockLostError} if the lock is lost. A normal release does not abort it.
+   * Aborts with a {@link LockLostError} if the lock is lost, or the client is closed. A normal release does
+   * not abort it.
    *
    * The client tracks expiry on its own clock, so the signal aborts shortly before the server can expire the
    * lock. That happens when `ttl` or `maxHold` runs out, or when the server has not responded for the grace
@@ -304,6 +305,11 @@ export function sendForLock<O extends Operation>(
 /** Sends a request about a lock that has expired locally, but that the server may still count as held. */
 export function sendForLostLock(lock: Lock, op: Operation, fields: object): Promise<void> {
   return (lock as SessionLock).sendAfterLoss(op, fields);
+}
+
+/** Records whether work is running under a lock, which closing the client waits for. A release ends it. */
+export function setInUse(lock: Lock, isInUse: boolean): void {
+  (lock as SessionLock).setInUse(isInUse);
 }
 
 /** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */
@@ -550,7 +556,14 @@ class SessionLock implements Lock {
     }
   }
 
+  setInUse(isInUse: boolean): void {
+    const { inUse, onWorkStopped } = this.#locks;
+    if (isInUse && this.#state.name === "held") inUse.set(this.id, this);
+    else if (!isInUse && inUse.delete(this.id)) onWorkStopped(this.id);
+  }
+
   release(): Promise<void> {
+    this.setInUse(false);
     const loss = this.held ? undefined : this.#loss;
     if (loss) withCallerStack(loss);
     return this.#released ?? this.#markReleasing(loss ? this.#releaseLost() : this.#sendRelease());
@@ -571,7 +584,15 @@ class SessionLock implements Lock {
     return `Lock ${inspect?.(shown, options) ?? JSON.stringify(shown)}`;
   }
 
-  async [Symbol.asyncDispose](): Promise<void> {
+  /**
+   * `await using` reads this method when its block begins, which shows that work is running until the end.
+   */
+  get [Symbol.asyncDispose](): () => Promise<void> {
+    this.setInUse(true);
+    return this.#dispose;
+  }
+
+  async #dispose(): Promise<void> {
     try {
       await this.release();
     } catch (error) {
@@ -803,6 +824,11 @@ export const RESPONSE_MS = 2_000;
 /** The locks of one session, by id. Acquires locks and routes server pushes to them. */
 export class Locks {
   readonly session: LockSession;
+  /**
+   * The locks whose callback or `await using` block is running, by id. They remain here when they are lost.
+   */
+  readonly inUse: Map<number, Lock> = new Map();
+  onWorkStopped: (id: number) => void = () => {};
   readonly #locks = new Map<number, SessionLock>();
 
   constructor(session: LockSession) {
@@ -812,6 +838,10 @@ export class Locks {
   /** The number of locks, including those that are being released. */
   get size(): number {
     return this.#locks.size;
+  }
+
+  ids(): Iterable<number> {
+    return this.#locks.keys();
   }
 
   has(id: number): boolean {

@@ -1,10 +1,10 @@
 /**
- * Nested locks: decides how a request relates to the locks that enclose it, and implements `reentrant` for
- * `Client.request`. The server is not involved. See `docs/internals/design/clients.md#nested-locks`.
+ * Nested locks: decides how a request relates to the locks that enclose it, and tracks those locks through
+ * the async context. The server is not involved. See `docs/internals/design/clients.md#nested-locks`.
  *
  * @module
  */
-import { invalidRequest, LockBusyError, LockError } from "./errors.ts";
+import { invalidRequest, LockError } from "./errors.ts";
 import type { Failover } from "./failover.ts";
 import { type AsyncContext, builtin } from "./host.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
@@ -33,126 +33,134 @@ export function isCovered(outer: OuterLock, inner: InnerRequest): boolean {
   const mode = parseMode(inner.mode ?? "EX");
   if (!mode || !covers(outer.mode, mode) || (tree && !outer.tree)) return false;
   if (slots ? outer.slotCount < take : outer.slotCount > 0) return false;
-  const isHeld = (name: string) => outer.names.some((held) => held === name || (tree && isBelow(name, held)));
+  const isHeld = (name: string) =>
+    outer.names.some((held) => held === name || (tree && name.startsWith(`${held}/`)));
   return any > 0 && names.filter(isHeld).length >= any;
 }
 
-/** Whether `inner` cannot be granted until `outer` is released. */
-export function isBlocked(outer: OuterLock, inner: InnerRequest): boolean {
-  const { names, any = names.length, slots, take = 1 } = inner;
+/**
+ * Whether `inner` uses `outer` instead of a lock of its own. Two locks that could be held together need no
+ * `reentrant` for that, because sharing lets nothing run that they would have excluded.
+ */
+export function isShared(outer: OuterLock, inner: InnerRequest, isReentrant: boolean): boolean {
+  if (!isCovered(outer, inner) || outer.mode === "NL") return false;
+  return isReentrant || compatible(outer.mode, parseMode(inner.mode ?? "EX")!);
+}
+
+/**
+ * Whether `inner` could wait until `outer` is released. The two need not conflict: `inner` would queue behind
+ * a third request that waits for `outer`, such as a writer between two readers. All paths with the same first
+ * segment have a queue in common. `prefix` is the client's.
+ */
+export function canWaitFor(outer: OuterLock, inner: InnerRequest, prefix = ""): boolean {
+  const { names, any = names.length } = inner;
   const mode = parseMode(inner.mode ?? "EX");
-  if (!mode || compatible(outer.mode, mode)) return false;
-  if (slots && outer.slotCount > 0 && outer.slotCount + take <= slots) return false;
-  const tree = inner.tree && outer.tree;
-  const isFree = (name: string) =>
-    !outer.names.some((held) => held === name || (tree && (isBelow(name, held) || isBelow(held, name))));
-  return names.filter(isFree).length < any;
+  if (!mode || mode === "NL" || outer.mode === "NL") return false;
+  const queueOf = (name: string) => inner.tree && outer.tree ? /^\/?[^/]*/.exec(prefix + name)![0] : name;
+  const outerQueues = outer.names.map(queueOf);
+  return names.filter((name) => !outerQueues.includes(queueOf(name))).length < any;
 }
 
-function isBelow(path: string, ancestor: string): boolean {
-  return path.startsWith(`${ancestor}/`);
-}
-
-/** The advice for a request that an enclosing lock blocks but does not cover. */
-export const WIDEN_ADVICE = "Acquire all the names in the outer lock, in the strongest mode needed.";
+/** The advice for a request that could wait for an enclosing lock which does not cover it. */
+export const WIDEN_ADVICE = "Acquire all the names or slots in the outer lock, in the strongest mode needed.";
 
 /** Runs while a lock is held. */
 export type Body<T> = (lock: Lock) => T | PromiseLike<T>;
 
-/** The lock of one reentrant `request`. */
+/** The lock of one running body. */
 interface Scope {
   readonly client: Failover;
   readonly lock: Lock;
   readonly tree: boolean | undefined;
-  /** The running bodies that share the lock. Empty once the lock is about to be released. */
-  readonly bodies: Set<Promise<unknown>>;
+  /** The running inner bodies that share the lock. */
+  readonly sharers: Set<Promise<unknown>>;
+  /** A timer inherits the context of the body that set it, and can fire after that body has finished. */
+  isRunning: boolean;
 }
 
-/** How long a reentrant request waits before it warns about a missing flag on the outer call. */
-const WARN_AFTER_MS = 3_000;
-const reentrantLocks = new WeakSet<Lock>();
-const warnedClients = new WeakSet<Failover>();
-
-/** Created on first use, because tracking async context slows down every promise in Node 20 and 22. */
+/** Created by the first body, because tracking async context slows down every promise in Node 20 and 22. */
 let context: AsyncContext<readonly Scope[]> | undefined;
 
-/**
- * Runs `body` under an enclosing reentrant lock of `client` that covers `inner`. If there is none, calls
- * `request` to run the body under a new lock.
- */
-export async function requestReentrant<T>(
-  client: Failover,
-  inner: InnerRequest,
+function currentScopes(): readonly Scope[] {
+  return context?.getStore()?.filter(({ isRunning }) => isRunning) ?? [];
+}
+
+function scopesOf({ root }: Failover): readonly Scope[] {
+  return currentScopes().filter(({ client }) => client.root === root);
+}
+
+/** Returns the locks of `client` whose bodies the caller runs in. */
+export function enclosingLocks(client: Failover): readonly Lock[] {
+  return scopesOf(client).map(({ lock }) => lock);
+}
+
+/** Runs `body` so that the requests inside it know about `lock`, unless the runtime has no async context. */
+export async function runEnclosed<T>(
+  { client, lock, tree }: Pick<Scope, "client" | "lock" | "tree">,
   body: Body<T>,
-  request: (body: Body<T>) => Promise<Awaited<T>>,
 ): Promise<Awaited<T>> {
-  const storage = context ??= newContext();
-  // A timer inherits the context of the body that set it, and can fire after that body has finished.
-  const scopes = (storage.getStore() ?? []).filter(({ bodies }) => bodies.size > 0);
-  const find = (test: typeof isCovered) =>
-    scopes.find((scope) => scope.client === client && test(outerLock(scope.lock, scope.tree), inner));
-  const covering = find(isCovered);
-  if (covering) {
-    covering.lock.assertHeld();
-    const result = await runIn(covering, body);
-    covering.lock.signal.throwIfAborted();
-    return result;
+  context ??= newContext();
+  if (!context) return await body(lock);
+  const scope: Scope = { client, lock, tree, sharers: new Set(), isRunning: true };
+  try {
+    return await context.run([...currentScopes(), scope], () => body(lock));
+  } finally {
+    // Nested requests that the body did not await still need the lock.
+    while (scope.sharers.size > 0) await Promise.allSettled(scope.sharers);
+    scope.isRunning = false;
   }
-  const blocking = find(isBlocked)?.lock;
-  if (blocking?.held) {
-    const message = `Deadlock: an enclosing request holds "${blocking.name}". ${WIDEN_ADVICE}`;
+}
+
+/** Runs `body` under an enclosing lock. Returns undefined if the request needs a lock of its own. */
+export function shareEnclosing<T>(
+  client: Failover,
+  inner: InnerRequest & { readonly reentrant?: boolean | undefined },
+  body: Body<T>,
+): Promise<Awaited<T>> | undefined {
+  const { reentrant = false } = inner;
+  if (reentrant && !builtin("async_hooks")) {
+    throw invalidRequest('Option "reentrant" requires Node 20.16 or later, Deno or Bun.');
+  }
+  const scope = scopesOf(client).find(({ lock, tree }) =>
+    (reentrant || lock.held) && isShared(outerLock(lock, tree), inner, reentrant)
+  );
+  return scope && runShared(scope, body);
+}
+
+async function runShared<T>({ lock, sharers }: Scope, body: Body<T>): Promise<Awaited<T>> {
+  lock.assertHeld();
+  const running = Promise.resolve(lock).then(body);
+  sharers.add(running);
+  try {
+    const result = await running;
+    lock.signal.throwIfAborted();
+    return result;
+  } finally {
+    sharers.delete(running);
+  }
+}
+
+/**
+ * Throws `DEADLOCK` if a request could wait for an enclosing lock. It does so even without contention, so
+ * that the application's tests find the mistake.
+ */
+export function checkNesting(
+  client: Failover,
+  names: string | readonly string[],
+  options: Omit<InnerRequest, "names">,
+): void {
+  if (context?.getStore() === undefined) return;
+  const inner = { ...options, names: [names].flat() };
+  for (const { lock, tree } of scopesOf(client)) {
+    const outer = outerLock(lock, tree);
+    if (!lock.held || !canWaitFor(outer, inner, client.prefix)) continue;
+    const advice = isCovered(outer, inner) ? "Use request() with reentrant: true to share it." : WIDEN_ADVICE;
+    const message = `Deadlock: this request could wait for the enclosing lock on "${lock.name}". ${advice}`;
     throw new LockError({ code: "DEADLOCK", message });
   }
-  const cancelWarning = client.clock.after(WARN_AFTER_MS, () => {
-    const hint = !warnedClients.has(client) && missingFlagHint(client, inner);
-    if (!hint) return;
-    warnedClients.add(client);
-    builtin("process")?.emitWarning(`distrilock: A reentrant request is still waiting. ${hint}`);
-  });
-  let isGranted = false;
-  return await request(async (lock) => {
-    isGranted = true;
-    cancelWarning();
-    reentrantLocks.add(lock);
-    const scope: Scope = { client, lock, tree: inner.tree, bodies: new Set() };
-    try {
-      return await storage.run([...scopes, scope], () => runIn(scope, body));
-    } finally {
-      // Nested requests that the body did not await still need the lock.
-      while (scope.bodies.size > 0) await Promise.allSettled(scope.bodies);
-    }
-  }).catch((error) => {
-    cancelWarning();
-    const isBusy = !isGranted && error instanceof LockBusyError;
-    const hint = isBusy && missingFlagHint(client, inner);
-    throw hint ? new LockBusyError({ ...error, message: `${error.message} ${hint}` }) : error;
-  });
 }
 
-/**
- * Returns advice if one of the client's own non-reentrant locks blocks `inner`. Such a lock has no async
- * context and may belong to an unrelated task, so the request cannot be rejected as a deadlock.
- */
-function missingFlagHint({ sessions }: Failover, inner: InnerRequest): string | undefined {
-  const locks: Lock[] = [];
-  for (const session of sessions) session.locks.forEach((lock) => locks.push(lock));
-  const own = locks.find((lock) => !reentrantLocks.has(lock) && isBlocked(outerLock(lock), inner));
-  return own && `This client holds "${own.name}" without "reentrant". ` +
-      "If the calls are nested, pass reentrant: true to the outer request too.";
-}
-
-async function runIn<T>({ lock, bodies }: Scope, body: Body<T>): Promise<Awaited<T>> {
-  const running = Promise.resolve(lock).then(body);
-  bodies.add(running);
-  try {
-    return await running;
-  } finally {
-    bodies.delete(running);
-  }
-}
-
-function newContext(): AsyncContext<readonly Scope[]> {
+function newContext(): AsyncContext<readonly Scope[]> | undefined {
   const hooks = builtin("async_hooks");
-  if (hooks) return new hooks.AsyncLocalStorage();
-  throw invalidRequest('Option "reentrant" requires Node 20.16 or later, Deno or Bun.');
+  return hooks && new hooks.AsyncLocalStorage();
 }

@@ -10,10 +10,10 @@
  * any other → ENDED     [#endLocally]  the session timer expired, or the application closed the client
  * ```
  *
- * Pings restart two timers. The _session timer_ runs for the grace period, or for three heartbeats if there
- * is none, after which the server also ends the session ([P-17] in `docs/internals/protocol.md`). The
- * _validity timer_ exists if the server guarantees locks only for a limited time ([P-18]). When it expires,
- * the locks are lost but the session continues.
+ * Pings restart the _session timer_, which runs for the grace period. The server ends the session soon after
+ * it ([P-17] in `docs/internals/protocol.md`). Without a grace period it runs for three heartbeats, and there
+ * is also a _validity timer_ if the server guarantees locks only for a limited time ([P-18]). When that
+ * expires, the locks are lost but the session continues.
  *
  * @module
  */
@@ -23,6 +23,7 @@ import { type Clock, keepingAlive } from "./clock.ts";
 import { Connection, type ConnectionListener, isSettledFirst, Requests } from "./connection.ts";
 import { ConnectionError, isDisconnect, LockError, type LossDetails, rejection, sentence } from "./errors.ts";
 import { ExpiryTimer } from "./expiry_timer.ts";
+import { builtin } from "./host.ts";
 import { type Lock, Locks, type LockSession } from "./lock.ts";
 import { removePrefix } from "./prefix.ts";
 import { isErrorCode } from "../protocol/codes.ts";
@@ -34,6 +35,13 @@ import type { WatchListener } from "./watch.ts";
 
 /** How long to wait for the server to close the connection after a `bye`. */
 const BYE_MS_MAX = 1_000;
+/** How long closing waits for the work under the session's locks to stop. */
+const STOP_WORK_MS_MAX = 10_000;
+/**
+ * The pings of a session with a grace period. What is left of it after a ping is the outage that it survives.
+ */
+const PINGS_PER_GRACE = 10;
+const PING_INTERVAL_MS_MAX = 3_000;
 /** Another daemon can take over at once, so a long grace period must not delay the move. */
 const RESUMABLE_BEAT_MS_MAX = 1_000;
 
@@ -242,22 +250,52 @@ export class Session implements ConnectionListener, LockSession {
     this.requests.request("cancel", { request: id }).catch(() => {});
   }
 
-  /** Ends the session locally and on the server. Resolves once all its connections have closed. */
+  /**
+   * Ends the session locally, which signals all its locks as lost, and then on the server. If the work under
+   * a lock does not stop, the session is left to expire as if this process had crashed. Resolves once all its
+   * connections have closed.
+   */
   async close(error: ConnectionError): Promise<void> {
     const connection = this.#connection;
+    const ids = [...this.locks.ids(), ...this.requests.waitIds()];
+    const wasAlive = this.#state.name !== "ended";
     // Notify holders first, because the `bye` lets other clients acquire their locks.
+    if (wasAlive) this.#endLocally(error, undefined, connection);
+    if (wasAlive && this.locks.inUse.size > 0) await this.#awaitWork(ids);
     if (this.#state.name === "ended") this.#state.connection = undefined;
-    else this.#endLocally(error);
-    if (connection !== undefined) {
-      connection.send(JSON.stringify({ id: this.#helloId, op: "bye" }));
-      // The process may be exiting, in which case no more microtasks run.
-      connection.flush();
-      // Let the server close the connection, which signals that the session has ended. If the client closed
-      // first, a proxy could complete the close before the locks are free.
-      const stop = this.clock.after(BYE_MS_MAX, () => connection.close());
-      void connection.ended.then(stop);
-    }
+    if (this.locks.inUse.size > 0) connection?.close();
+    else if (connection !== undefined) this.#sendBye(connection);
     await keepingAlive(this.clock, Promise.all([...this.#connections].map(({ ended }) => ended)));
+  }
+
+  /** Cancels the requests `ids`, each as soon as its lock is not in use. Gives up after a time limit. */
+  async #awaitWork(ids: readonly number[]): Promise<void> {
+    const { inUse } = this.locks;
+    for (const id of ids) if (!inUse.has(id)) this.#cancel(id);
+    // The process may be exiting, in which case no more microtasks run.
+    this.#connection?.flush();
+    let disarm = () => {};
+    const stopped = new Promise<void>((resolve) => {
+      disarm = this.clock.after(STOP_WORK_MS_MAX, resolve);
+      this.locks.onWorkStopped = (id) => inUse.size > 0 ? this.#cancel(id) : resolve();
+    });
+    await keepingAlive(this.clock, stopped);
+    disarm();
+    for (const { name } of inUse.values()) {
+      const advice = "Make the work stop when lock.signal aborts, or release the lock before closing.";
+      const message = `The client was closed while lock "${name}" was in use, so the lock is left to expire.`;
+      builtin("process")?.emitWarning(`distrilock: ${message} ${advice}`);
+    }
+  }
+
+  #sendBye(connection: Connection): void {
+    connection.send(JSON.stringify({ id: this.#helloId, op: "bye" }));
+    // The process may be exiting, in which case no more microtasks run.
+    connection.flush();
+    // Let the server close the connection, which signals that the session has ended. If the client closed
+    // first, a proxy could complete the close before the locks are free.
+    const stop = this.clock.after(BYE_MS_MAX, () => connection.close());
+    void connection.ended.then(stop);
   }
 
   /** Ends the session and closes its connection without a `bye`. `why` appears in each `LockLostError`. */
@@ -384,11 +422,11 @@ export class Session implements ConnectionListener, LockSession {
     this.refusal = undefined;
     this.#hello = hello;
     this.#syncServerTime(hello);
-    const { session, secret, grace, heartbeatMs, validFor } = hello;
+    const { session, secret, grace, validFor } = hello;
     if (grace !== undefined && !connection.isLocal) {
       // Detect a dead connection early enough to resume within the grace period. Without a grace period, the
       // session timer handles this.
-      const beatMs = Math.min(heartbeatMs || Infinity, grace / MISSED_BEATS_MAX ** 2, RESUMABLE_BEAT_MS_MAX);
+      const beatMs = Math.min(grace / PINGS_PER_GRACE, RESUMABLE_BEAT_MS_MAX);
       connection.startHeartbeat(this.clock, beatMs, () => this.#sendHeartbeat());
     }
     if (previous.name === "opening") {
@@ -424,6 +462,7 @@ export class Session implements ConnectionListener, LockSession {
         sinceMs,
         ttlMs,
         renews: true,
+        renewEveryMs: grace && Math.min(grace / PINGS_PER_GRACE, PING_INTERVAL_MS_MAX),
         renew: () => this.ping(),
         warn: () => this.locks.forEach((lock) => lock.warn()),
         confirmedMs: () =>

@@ -35,13 +35,15 @@ export type Call =
   | RequestOf<"history" | "top" | "backup" | "restore">
   | RequestOf<"sessions" | "kick" | "status" | "health" | "forget" | "drain">;
 
-export type LeaseRequest = RequestOf<"lease" | "getLease" | "renewLease" | "releaseLease">;
+export type LeaseRequest = RequestOf<"lease" | "startAttempt" | "getLease" | "renewLease" | "releaseLease">;
 
 /** The lease that a request has found or acquired. A release has none. */
 export interface LeaseResult {
   readonly lease?: Lease | undefined;
   /** Only for an acquire. False if an earlier call has already reported the lease. */
   readonly isNew?: boolean | undefined;
+  /** The caller's attempt. See {@link Leases.describe}. */
+  readonly attempt?: number | undefined;
 }
 
 /** The requests that are audited before they run. The other administrative operations audit their outcome. */
@@ -104,20 +106,25 @@ export class Dispatcher {
     const holder = { ...caller, key: request.key };
     if (request.op === "lease") {
       const { key: _, keyGenerated: isKeyGenerated, idempotencyKey, ...params } = request;
-      return await this.acquireLease({ ...holder, idempotencyKey, isKeyGenerated }, {
-        ...params,
-        op: "acquire",
-      });
+      const requester = { ...holder, idempotencyKey, isKeyGenerated };
+      return {
+        ...await this.acquireLease(requester, { ...params, op: "acquire" }),
+        attempt: request.attempt,
+      };
     }
     this.authorize(caller, request);
     if (request.op === "releaseLease") {
       await leases.releaseByKey(holder, request);
       return {};
     }
+    if (request.op === "startAttempt") {
+      return { lease: await leases.startAttempt(holder, request), attempt: request.attempt };
+    }
     const lease = leases.find(holder, request);
+    const attempt = leases.attemptOf(lease);
     if (request.op === "renewLease") await leases.renew(lease, request);
-    else await leases.confirm(lease);
-    return { lease };
+    else await leases.confirm(lease, request);
+    return { lease, attempt };
   }
 
   /** Acquires a lease for any API. See {@link Leases.acquire}. */
@@ -167,11 +174,12 @@ export class Dispatcher {
         return this.#convert(caller, { session, request, lock, mode, waitMs }, now);
       }
       case "renew": {
-        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs, extendsOnly, changesNothing } = command;
+        const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs, extendsOnly, changesNothing, attempt } =
+          command;
         const fault = this.#checkMinimumHold(atLeastMs);
         if (fault) throw new Refusal(fault);
         return table.renew(
-          { session, request, lock, ttlMs, atLeastMs, limitMs, extendsOnly, changesNothing },
+          { session, request, lock, ttlMs, atLeastMs, limitMs, extendsOnly, changesNothing, attempt },
           now,
         );
       }

@@ -13,6 +13,7 @@
  */
 import { decodeRequest, encodeMessage } from "../../client/protocol/codec.ts";
 import type { Fault } from "../../client/protocol/codes.ts";
+import { MISSED_BEATS_MAX } from "../../client/protocol/limits.ts";
 import type {
   Checked,
   CheckedRequest,
@@ -39,6 +40,7 @@ import {
   CLOSE,
   type CloseCode,
   type Delivery,
+  type Heartbeat,
   lockEventJson,
   type ProtocolHandler,
   RESPONSE_TIMEOUT_MS,
@@ -51,13 +53,13 @@ export interface NativeOptions {
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
   readonly limits: HelloResponse["limits"];
-  /** Each side pings the other after this much silence. 0 disables heartbeats. */
+  /** The heartbeat interval of sessions without a grace period. 0 disables their heartbeats. */
   readonly heartbeatMs: number;
 }
 
 export class NativeHandler implements ProtocolHandler, SessionListener {
-  readonly heartbeatMs: number;
-  pingIntervalMs: number;
+  heartbeat: Heartbeat | undefined;
+  lastHeardMs: number | undefined;
   readonly #options: NativeOptions;
   readonly #channel: Channel;
   #session: Session | undefined;
@@ -79,7 +81,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   #endsWithConnection = false;
 
   constructor(options: NativeOptions, channel: Channel) {
-    this.heartbeatMs = this.pingIntervalMs = channel.isLocal ? 0 : options.heartbeatMs;
     this.#options = options;
     this.#channel = channel;
   }
@@ -94,6 +95,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   receive(frame: string): void {
     if (this.#isClosed) return;
+    // A local client sends no pings, and counts its grace period from the disconnect [P-160].
+    if (!this.#channel.isLocal) this.lastHeardMs = this.#now;
     const request = decodeRequest(frame);
     if ("fault" in request) this.#refuse(request.id, request);
     else if (request.op === "hello") this.#hello(request);
@@ -259,11 +262,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     more: Pick<HelloResponse, "secret" | "resumed" | "locks" | "waiting" | "lost">,
   ): void {
     const { sessions, server, limits } = this.#options;
-    const { heartbeatMs } = this;
+    const { isLocal } = this.#channel;
+    const heartbeatMs = isLocal ? 0 : this.#options.heartbeatMs;
     const { graceMs, validForMs } = session;
-    // Clients ping every third of the grace period or validity period, but their timers can be throttled, as
-    // in a background browser tab. Ping from this side at the halfway point as a fallback.
-    this.pingIntervalMs = Math.min(heartbeatMs, (graceMs || Infinity) / 2, (validForMs || Infinity) / 2);
+    this.heartbeat = isLocal ? undefined : heartbeatOf(session, heartbeatMs);
     const frame = encodeMessage({
       id,
       ok: true,
@@ -302,6 +304,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
         this.#send({ id, ok: true });
         return this.#channel.close(CLOSE.normal);
       case "lease":
+      case "startAttempt":
       case "getLease":
       case "renewLease":
       case "releaseLease":
@@ -342,6 +345,17 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       id === null ? undefined : this.#replacement(id, RESPONSE_TIMEOUT_MS),
     );
   }
+}
+
+/**
+ * Clients send pings of their own accord, but their timers can be throttled, as in a hidden browser tab. The
+ * server therefore prompts them when half of their time has passed [P-17].
+ */
+function heartbeatOf({ graceMs, validForMs }: Session, heartbeatMs: number): Heartbeat | undefined {
+  if (graceMs > 0) return { pingMs: graceMs / 2, timeoutMs: graceMs };
+  if (heartbeatMs === 0) return undefined;
+  const pingMs = Math.min(heartbeatMs, (validForMs || Infinity) / 2);
+  return { pingMs, timeoutMs: MISSED_BEATS_MAX * heartbeatMs };
 }
 
 function eventFrame({ watch, seq, event }: WatchEvent): string {

@@ -14,12 +14,8 @@ import type { Sessions } from "../session/sessions.ts";
 import type { Dispatcher, LeaseRequest, LeaseResult } from "./dispatcher.ts";
 import { type Channel, RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "./protocol_handler.ts";
 
-/**
- * A client may have vanished unnoticed during a longer wait than this. It must then renew its lease within
- * {@link FIRST_RENEWAL_MS} [P-113], or the name would be blocked for a whole TTL.
- */
+/** A client may have vanished unnoticed during a longer wait, so it must renew its lease soon [P-113]. */
 const LONG_WAIT_MS = 1_000;
-const FIRST_RENEWAL_MS = 10_000;
 
 export interface NativeLeasesOptions {
   readonly sessions: Sessions;
@@ -79,21 +75,20 @@ export class NativeLeases {
   async #run(caller: Caller & { readonly signal: AbortSignal }, request: LeaseRequest): Promise<LeaseResult> {
     const { dispatcher, leases, sessions: { clock } } = this.#options;
     const sinceMs = clock.now();
-    const { lease, isNew } = await dispatcher.callLease(caller, request);
-    if (lease && isNew && clock.now() - sinceMs > LONG_WAIT_MS) {
-      await leases.requireRenewal(lease, FIRST_RENEWAL_MS);
-    }
-    return { lease, isNew };
+    const result = await dispatcher.callLease(caller, request);
+    const { lease, isNew } = result;
+    if (lease && isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(lease);
+    return result;
   }
 
   /** Describes the lease only now, because it may have ended since the request completed. */
   #respond({ id, op }: LeaseRequest, outcome: PromiseSettledResult<LeaseResult>): void {
     const { leases, sessions: { clock } } = this.#options;
-    const { lease, isNew } = outcome.status === "fulfilled" ? outcome.value : {};
+    const { lease, isNew, attempt } = outcome.status === "fulfilled" ? outcome.value : {};
     let frame: string;
     try {
       if (outcome.status === "rejected") throw outcome.reason;
-      frame = encodeMessage({ id, ok: true, ...lease && leases.describe(lease), new: isNew });
+      frame = encodeMessage({ id, ok: true, ...lease && leases.describe(lease, attempt), new: isNew });
     } catch (error) {
       frame = errorFrame(id, faultOf(error));
     }

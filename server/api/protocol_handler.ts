@@ -149,10 +149,8 @@ export interface ProtocolHandler {
   receive(frame: string): void;
   /** The idle timeout after the handshake, measured from the last frame sent to the peer. Default: none. */
   readonly idleTimeoutMs?: number;
-  /** How long the peer may be silent after the handshake before it is pinged. 0 or absent disables pings. */
-  readonly heartbeatMs?: number;
-  /** A shorter ping interval for peers that need more frequent contact. At most `heartbeatMs`. */
-  readonly pingIntervalMs?: number;
+  /** After how much silence the peer is pinged, and disconnected. Absent if there are no pings. */
+  readonly heartbeat?: Heartbeat | undefined;
   /** Sends a ping. Any incoming frame counts as the reply. */
   ping?(): void;
   /** Reports a fatal error, such as malformed input, to the peer and closes the connection. */
@@ -161,6 +159,12 @@ export interface ProtocolHandler {
   onTimeout(afterMs: number): void;
   /** Called exactly once, after the connection has closed. */
   onClose(): void;
+}
+
+/** Both times count from the peer's last frame. */
+export interface Heartbeat {
+  readonly pingMs: number;
+  readonly timeoutMs: number;
 }
 
 /** Creates the protocol handler for a new connection. */

@@ -123,6 +123,11 @@ export class HistoryRecorder implements TableObserver {
     this.onGrant(lock);
   }
 
+  onAttempt(lock: LockRequest): void {
+    this.onEnd(lock, { outcome: "superseded", why: "a new attempt has started" });
+    this.onGrant(lock);
+  }
+
   onEnd(waiter: Waiter, ending: Ending): void {
     const now = this.#options.clock.now();
     const progress = this.#take(waiter) ?? newProgress(waiter.sinceMs);

@@ -27,6 +27,9 @@ export interface Admitter {
    */
   admit(candidate: Candidate, union: Mode): Admission;
 
+  /** Returns a token above all earlier ones, for a name that has been admitted already. */
+  nextToken(): number | Fault;
+
   /** Takes over a lock from the previous daemon. */
   readmit(entry: QueueEntry, union: Mode): void;
 

@@ -81,6 +81,12 @@ export interface Acquire {
   readonly supersedes?: boolean | undefined;
   /** For a lease, whether its key was generated for it, and so identifies it without a token [P-148]. */
   readonly isKeyGenerated?: true | undefined;
+  /** For a lease, its current attempt [P-152]. Only a renewal sets this. */
+  readonly attempt?: {
+    readonly number: number;
+    /** The lowest token of the original grant. */
+    readonly firstToken: number;
+  } | undefined;
 }
 
 /** The fields that identify a command and its response. */
@@ -126,6 +132,8 @@ export interface Renew extends LockCommand {
   readonly extendsOnly?: boolean | undefined;
   /** Only raises the version. */
   readonly changesNothing?: boolean | undefined;
+  /** Starts this attempt, which gives the lock new tokens. */
+  readonly attempt?: number | undefined;
 }
 
 /** Stores a value on the name of a lock. */

@@ -28,6 +28,8 @@ export interface TableObserver {
   onRestore?(request: LockRequest): void;
   /** A lock is about to change to `mode`. Only an upward change has a `conversion`. */
   onConvert?(lock: LockRequest, mode: Mode, conversion?: Conversion): void;
+  /** A lease is about to get the tokens of a new attempt. */
+  onAttempt?(lock: LockRequest): void;
   /** A lock is about to end, or a request has failed. */
   onEnd?(waiter: Waiter, ending: Ending): void;
   /** Follows `onEnd` if the holder has lost the lock. */
@@ -62,6 +64,10 @@ export class Observers implements TableObserver {
 
   onConvert(lock: LockRequest, mode: Mode, conversion?: Conversion): void {
     for (const observer of this.#all) observer.onConvert?.(lock, mode, conversion);
+  }
+
+  onAttempt(lock: LockRequest): void {
+    for (const observer of this.#all) observer.onAttempt?.(lock);
   }
 
   onEnd(waiter: Waiter, ending: Ending): void {

@@ -226,7 +226,7 @@ export class Responder {
   }
 }
 
-function toFenced({ resource: { name }, token, value, request: { command } }: QueueEntry): Fenced {
+export function toFenced({ resource: { name }, token, value, request: { command } }: QueueEntry): Fenced {
   if (command.slots !== undefined) {
     return { ...publicName(name, command), token, ...(value ? { value } : {}) };
   }

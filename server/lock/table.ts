@@ -440,9 +440,35 @@ export class LockTable {
   renew(renewal: Renew, now: number): void {
     const held = this.#held(renewal, "renew");
     if (!held) return;
+    const fault = renewal.attempt === undefined ? undefined : this.#startAttempt(held, renewal.attempt, now);
+    if (fault) return this.#responder.refused(renewal.session, renewal.request, fault);
     if (!renewal.changesNothing) this.#changeLifetime(held, renewal, now);
     this.#raiseVersion(held);
     this.#emit(renewed(renewal, held, { now, epochMs: this.#epochMs() }));
+  }
+
+  /** Gives a lock new tokens. It stays held throughout, so no waiter gets in [P-152]. */
+  #startAttempt(held: LockRequest, number: number, now: number): Fault | undefined {
+    const { entries, command, conversion } = held;
+    assert(number > (command.attempt?.number ?? -1), "the numbers of attempts rise");
+    const tokens: number[] = [];
+    for (const _entry of entries) {
+      const token = this.#admitter.nextToken();
+      if (typeof token !== "number") return token;
+      tokens.push(token);
+    }
+    this.#observers.onAttempt(held);
+    const firstToken = command.attempt?.firstToken ?? Math.min(...entries.map(({ token }) => token));
+    held.command = { ...command, attempt: { number, firstToken } };
+    for (const [index, entry] of entries.entries()) {
+      // The earlier attempt has not finished, like a holder that has died.
+      if (entry.valueOpen) this.#closeValue(entry, "died");
+      entry.token = tokens[index]!;
+      entry.value = this.#admitter.values.get(entry.resource.name);
+    }
+    this.#responder.publish("converted", held);
+    if (conversion) this.#cancel(held.session.id, conversion.id, now);
+    return undefined;
   }
 
   /** Applies a renewal's TTL and minimum hold. */

@@ -11,9 +11,11 @@
  *
  * @module
  */
-import { MISSED_BEATS_MAX } from "../../client/protocol/limits.ts";
-import type { ProtocolHandler } from "../api/protocol_handler.ts";
+import type { Heartbeat, ProtocolHandler } from "../api/protocol_handler.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
+
+/** A timer that is this late shows that the daemon itself was not running. */
+const SUSPENDED_MS = 1_000;
 
 /** The liveness state of one connection. */
 export class Liveness implements Timed {
@@ -48,10 +50,10 @@ export class LivenessMonitor {
 
   /** Records a frame from the peer, after the protocol handler has processed it. */
   received(peer: Liveness, now: number): void {
-    const { isHandshakeDone, heartbeatMs = 0, pingIntervalMs = heartbeatMs } = peer.connection.handler;
-    if (!isHandshakeDone || heartbeatMs === 0 || peer.state === "unmonitored") return;
+    const { heartbeat } = peer.connection.handler;
+    if (!heartbeat || peer.state === "unmonitored") return;
     peer.activeMs = now;
-    if (peer.state !== "alive") this.#enter(peer, "alive", now + pingIntervalMs);
+    if (peer.state !== "alive") this.#enter(peer, "alive", now + heartbeat.pingMs);
   }
 
   /** Records output to the peer. */
@@ -66,9 +68,9 @@ export class LivenessMonitor {
 
   #expire(peer: Liveness, now: number): void {
     const { handler } = peer.connection;
-    const { isHandshakeDone, heartbeatMs, idleTimeoutMs } = handler;
+    const { isHandshakeDone, heartbeat, idleTimeoutMs } = handler;
     if (peer.state === "awaiting-hello" && !isHandshakeDone) return handler.onTimeout(this.#helloTimeoutMs);
-    if (heartbeatMs) return this.#checkHeartbeat(peer, heartbeatMs, now);
+    if (heartbeat) return this.#checkHeartbeat(peer, heartbeat, now);
     if (idleTimeoutMs === undefined) return;
     if (now < peer.activeMs + idleTimeoutMs) return this.#enter(peer, "alive", peer.activeMs + idleTimeoutMs);
     // The handler ignores the timeout while the connection holds a lock, so check again later.
@@ -76,18 +78,15 @@ export class LivenessMonitor {
     handler.onTimeout(idleTimeoutMs);
   }
 
-  #checkHeartbeat(peer: Liveness, heartbeatMs: number, now: number): void {
+  #checkHeartbeat(peer: Liveness, { pingMs, timeoutMs }: Heartbeat, now: number): void {
     const { handler } = peer.connection;
-    const { pingIntervalMs = heartbeatMs, backlog } = handler;
-    const timeoutMs = MISSED_BEATS_MAX * heartbeatMs;
     // The peer's reply may be waiting unread if this process was suspended, or if the store is applying
     // backpressure. A peer that does not read its own responses has no such excuse.
-    const mayBeUnread = now - peer.dueMs > heartbeatMs || (backlog !== undefined && peer.hasWritten);
+    const wasSuspended = now - peer.dueMs > Math.min(pingMs, SUSPENDED_MS);
+    const mayBeUnread = wasSuspended || (handler.backlog !== undefined && peer.hasWritten);
     if (peer.state === "pinged" && !mayBeUnread) return handler.onTimeout(timeoutMs);
-    if (now - peer.activeMs < pingIntervalMs) {
-      return this.#enter(peer, "alive", peer.activeMs + pingIntervalMs);
-    }
-    this.#enter(peer, "pinged", now + timeoutMs - pingIntervalMs);
+    if (now - peer.activeMs < pingMs) return this.#enter(peer, "alive", peer.activeMs + pingMs);
+    this.#enter(peer, "pinged", now + timeoutMs - pingMs);
     peer.hasWritten = false;
     handler.ping?.();
   }

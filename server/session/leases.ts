@@ -19,6 +19,9 @@
  * request that takes something away must therefore prove that it is current, with the lease's version or
  * token.
  *
+ * A worker can start an *attempt*, which gives the lease new tokens. The key alone then changes nothing any
+ * more, and the holders of earlier tokens are revoked [P-152].
+ *
  * @module
  */
 import { createHash } from "node:crypto";
@@ -27,7 +30,7 @@ import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../..
 import { covers, type Mode } from "../../client/protocol/modes.ts";
 import { publicGrants } from "../lock/paths.ts";
 import type { LockRequest } from "../lock/request.ts";
-import { heldLock } from "../lock/responses.ts";
+import { heldLock, toFenced } from "../lock/responses.ts";
 import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import { assert } from "../runtime/assert.ts";
 import { deferred, find } from "../runtime/portable.ts";
@@ -41,6 +44,8 @@ import type { Caller, Session } from "./session.ts";
 
 /** A retry usually has the deadline of the wait that it joins, whose error also names the blockers. */
 const JOINED_WAIT_SLACK_MS = 100;
+/** How long a new lease lasts if its client has to prove that it is still there [P-113]. */
+const FIRST_RENEWAL_MS = 10_000;
 /** The length of derived keys and session ids: 32 characters, as in DoubleDutch, which is 192 bits. */
 const DIGEST_LENGTH = 32;
 
@@ -65,7 +70,7 @@ export interface Lease {
 }
 
 /** What to acquire. */
-export type LeaseCommand = Omit<Checked<"acquire">, "id"> & { readonly ttl: number };
+export type LeaseCommand = Omit<Checked<"acquire">, "id"> & Pick<Checked<"lease">, "ttl" | "attempt">;
 
 /** A caller that presents a key. */
 export interface KeyHolder extends Caller {
@@ -90,9 +95,12 @@ export interface Requester extends KeyHolder {
 /** Selects one of a key's leases. */
 export type LeaseSelector = Pick<Checked<"getLease">, "name" | "token">;
 
-/** The latest version of a lease that the caller has seen, if it has sent one. */
+/** What the caller knows about a lease, as far as it has sent it. */
 export interface Precondition {
+  /** The latest version that it has seen. */
   readonly version?: number | undefined;
+  /** The fencing token of one of the lease's names. */
+  readonly token?: number | undefined;
 }
 
 /** A lease as its holder sees it. */
@@ -112,7 +120,7 @@ interface TrackedLease extends Lease {
   /** The account that the lease's idempotency key counts against once the lease has ended. */
   readonly account: string;
   /** The grant, with the values of all names. Undefined for a restored lease. */
-  fenced?: readonly Fenced[];
+  fenced?: readonly Fenced[] | undefined;
   /** Why the lease was not granted. */
   refusal?: unknown;
   /** The idempotency key of the request that began the lease, scoped to its subject. */
@@ -203,10 +211,13 @@ export class Leases {
     lease.session.updateAccess(requester.access, lease.request);
     await this.#awaitGrant(lease, requester, (original ?? joined) && command.wait);
     if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
+    const { ttl, atLeast, attempt } = command;
+    if (attempt === undefined) this.requireToken(lease, {});
     const isFirst = lease.responses++ === 0;
     if (isFirst) lease.reportedTo = idempotencyKey;
+    if (attempt !== undefined) await this.#startAttempt(lease, { attempt, ...joined && { ttl, atLeast } });
     // Another call's lease may have a shorter TTL, or little of it left.
-    if (joined) await this.renew(lease, { ttl: command.ttl, atLeast: command.atLeast });
+    else if (joined) await this.renew(lease, { ttl, atLeast });
     if (joined && idempotencyKey) {
       const saved = {
         fingerprint: fingerprintOf(sessionId, command),
@@ -216,6 +227,51 @@ export class Leases {
       this.#idempotencyKeys.join(idempotencyKey, saved, clock.now());
     }
     return { lease, isNew: isFirst || (idempotencyKey !== undefined && idempotencyKey === lease.reportedTo) };
+  }
+
+  /** Starts an attempt on the lease that a key has on a name, and returns the lease [P-152]. */
+  async startAttempt(
+    caller: KeyHolder,
+    { name, token, attempt, ttl }: Omit<Checked<"startAttempt">, "id" | "key">,
+  ): Promise<Lease> {
+    const found = this.#lookUp(caller, name);
+    // The job still carries the token of the grant. A lower token belongs to an earlier lease of the key.
+    const firstToken = found?.session.held(found.request)?.command.attempt?.firstToken ?? Infinity;
+    const lease = this.#select(found, { name, token: (token ?? 0) >= firstToken ? undefined : token });
+    await this.#startAttempt(lease, { attempt, ttl });
+    return lease;
+  }
+
+  async #startAttempt(
+    lease: TrackedLease,
+    { attempt, ...times }: Pick<Checked<"renew">, "ttl" | "atLeast"> & { readonly attempt: number },
+  ): Promise<void> {
+    const current = this.attemptOf(lease);
+    if (current !== undefined && attempt < current) throw superseded(current);
+    const isResend = attempt === current;
+    const command = { op: "renew", lock: lease.request, ...times, extendsOnly: true } as const;
+    await lease.session.execute("renewed", isResend ? command : { ...command, attempt }, () => {
+      if (isResend) return;
+      const { entries } = lockOf(lease);
+      lease.fenced = entries.map(toFenced);
+      lease.value = entries[0]!.value;
+    });
+  }
+
+  /** Returns the number of a held lease's current attempt, or undefined if none was started. */
+  attemptOf(lease: Lease): number | undefined {
+    return lockOf(lease).command.attempt?.number;
+  }
+
+  /**
+   * Throws if `token` is not current, or is missing although the lease has an attempt [P-153]. Execute the
+   * change without awaiting anything in between.
+   */
+  requireToken(lease: Lease, { token }: Precondition): void {
+    const { entries, command: { attempt } } = lockOf(lease);
+    if (token === undefined ? !attempt : entries.some((entry) => entry.token === token)) return;
+    if (attempt) throw superseded(attempt.number);
+    throw new Refusal({ code: "STALE_TOKEN", message: `The lease does not have token ${token}.` });
   }
 
   /** Releases a lease whose grant will not reach the client, unless another response reports it. */
@@ -241,6 +297,8 @@ export class Leases {
     lease.isPromised = true;
     const { token: current } = lock.entries.find(({ resource }) => resource.name === name) ?? lock.entry;
     if (token !== undefined && token !== current) {
+      const { attempt } = lock.command;
+      if (attempt && token >= attempt.firstToken) throw superseded(attempt.number);
       const message = `${subject} with token ${token} has ended. The key now holds it with token ${current}.`;
       throw new Refusal({ code: "STALE_TOKEN", message });
     }
@@ -285,10 +343,15 @@ export class Leases {
     return record !== undefined && !record.active;
   }
 
-  /** Returns the current state of a lease that is still held. */
-  describe({ id }: Lease): LeaseState {
+  /**
+   * Returns the current state of a lease that is still held. `attempt` is the caller's. If a later one has
+   * started since its request, the caller is refused, or it would adopt that attempt's token.
+   */
+  describe({ id }: Lease, attempt: number | undefined): LeaseState {
     const lease = this.#byId(id);
     if (!lease) throw notHeld(id);
+    const current = this.attemptOf(lease);
+    if (current !== undefined && current !== attempt) throw superseded(current);
     const { store, clock } = this.#options.sessions;
     const lock = lockOf(lease);
     const { lock: _, expires, all, ...state } = heldLock(lock, store.epochMs);
@@ -303,6 +366,7 @@ export class Leases {
       expires,
       expiresIn: Math.max(0, Math.floor(leftMs)),
       version: lock.version,
+      attempt: current,
     };
   }
 
@@ -312,10 +376,11 @@ export class Leases {
   }
 
   /**
-   * Throws unless `version` is current [P-147]. Execute the change without awaiting anything in between.
-   * `verb` names the change in the error.
+   * Throws unless the version [P-147] and the token are current. Execute the change without awaiting anything
+   * in between. `verb` names the change in the error.
    */
-  requireVersion(lease: Lease, { version }: Precondition, verb: string): void {
+  requireVersion(lease: Lease, { version, token }: Precondition, verb: string): void {
+    this.requireToken(lease, { token });
     const current = this.versionOf(lease);
     if (version === current) return;
     const why = version === undefined
@@ -331,10 +396,11 @@ export class Leases {
   /** Renews a lease. Without a version the request may be an old one, and so it can only extend the lease. */
   async renew(
     lease: Lease,
-    { ttl, atLeast, version }: Pick<Checked<"renew">, "ttl" | "atLeast"> & Precondition,
+    { ttl, atLeast, version, token }: Pick<Checked<"renew">, "ttl" | "atLeast"> & Precondition,
   ): Promise<void> {
     const extendsOnly = version === undefined;
-    if (!extendsOnly) this.requireVersion(lease, { version }, "renew");
+    if (extendsOnly) this.requireToken(lease, { token });
+    else this.requireVersion(lease, { version, token }, "renew");
     const command = { op: "renew", lock: lease.request, ttl, atLeast, extendsOnly } as const;
     await lease.session.execute("renewed", command);
   }
@@ -342,26 +408,28 @@ export class Leases {
   /**
    * Raises the version for a caller that is going to rely on the lease, which rejects all earlier requests.
    */
-  async confirm({ session, request }: Lease): Promise<void> {
-    await session.execute("renewed", { op: "renew", lock: request, changesNothing: true });
+  async confirm(lease: Lease, precondition: Precondition): Promise<void> {
+    this.requireToken(lease, precondition);
+    await lease.session.execute("renewed", { op: "renew", lock: lease.request, changesNothing: true });
   }
 
   /**
-   * Makes a new lease expire within `limitMs` unless it is renewed. Does nothing if another request shares
+   * Makes a new lease expire soon unless it is renewed. Does nothing if another request shares
    * the grant, because that one may already have been promised the whole TTL.
    */
-  async requireRenewal({ id, session, request }: Lease, limitMs: number): Promise<void> {
+  async requireRenewal({ id, session, request }: Lease): Promise<void> {
     const lease = this.#byId(id);
     if (lease?.responses !== 1 || lease.isPromised || lease.waiters.size > 0) return;
-    if (lockOf(lease).ttlMs <= limitMs) return;
-    await session.execute("renewed", { op: "renew", lock: request, limitMs });
+    if (lockOf(lease).ttlMs <= FIRST_RENEWAL_MS) return;
+    await session.execute("renewed", { op: "renew", lock: request, limitMs: FIRST_RENEWAL_MS });
   }
 
   /** Releases a lease that the caller has identified exactly, for example by its id. */
-  async release({ id, session, request }: Lease, { version }: Precondition = {}): Promise<void> {
+  async release({ id, session, request }: Lease, { version, token }: Precondition = {}): Promise<void> {
     const lease = this.#byId(id);
     if (!lease) throw notHeld(id);
-    if (version !== undefined) this.requireVersion(lease, { version }, "release");
+    if (version === undefined) this.requireToken(lease, { token });
+    else this.requireVersion(lease, { version, token }, "release");
     lease.releases++;
     try {
       await session.execute("released", { op: "release", lock: request }, () => this.#end(lease));
@@ -654,6 +722,13 @@ function fingerprintOf(sessionId: string, command: LeaseCommand): string {
 /** Hashes an idempotency key with its subject. A lease key may be derived from it, so it is never stored. */
 function scopedKey({ subject }: Access, key: string): string {
   return createHash("sha256").update(JSON.stringify([subject, key])).digest("base64");
+}
+
+function superseded(attempt: number): Refusal {
+  const message =
+    `The lease now belongs to attempt ${attempt}. Only that attempt can use it, with its token, ` +
+    "until a later attempt starts.";
+  return new Refusal({ code: "STALE_TOKEN", message });
 }
 
 function notHeld(id: string): Refusal {

@@ -23,13 +23,21 @@ import type { Access } from "../auth/access.ts";
 import type { WatchEffect } from "./watches.ts";
 
 /** The operations of a connection, and those of leases, which belong to no session. */
-type SessionlessOperation = "hello" | "ping" | "bye" | "lease" | "getLease" | "renewLease" | "releaseLease";
+type SessionlessOperation =
+  | "hello"
+  | "ping"
+  | "bye"
+  | "lease"
+  | "startAttempt"
+  | "getLease"
+  | "renewLease"
+  | "releaseLease";
 
 /** A validated request that a session can execute, from any API. Leases use some more fields. */
 export type Command =
   | Exclude<CheckedRequest, { readonly op: SessionlessOperation | "acquire" | "renew" }>
   | Checked<"acquire"> & Pick<Acquire, "isKeyGenerated">
-  | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly" | "changesNothing">;
+  | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly" | "changesNothing" | "attempt">;
 
 /** The response to a request that does not concern the lock table. */
 export interface Result {
@@ -89,7 +97,7 @@ export class Session implements Timed, Caller {
   readonly locks: SessionLocks;
   readonly id: SessionId;
   readonly client: ClientProfile | undefined;
-  /** How long the session survives a disconnect. With 0, it ends with its connection. */
+  /** How long the session survives without a message. With 0, it ends with its connection. */
   readonly graceMs: number;
   /** The resume secret. Undefined if there is no grace period. */
   readonly secret: Secret | undefined;
@@ -296,6 +304,8 @@ export interface Forwarding {
 export interface SessionListener {
   /** Set if a standby forwards the client's connection. */
   readonly forwarding?: Forwarding | undefined;
+  /** When the client last sent something. Absent if the grace period counts from the disconnect. */
+  readonly lastHeardMs?: number | undefined;
   /** The size of the output buffer. Absent in protocols without watches. */
   readonly unsentBytes?: number;
   /** Returns the permissions of a pending request. Absent if all requests use those of the session. */

@@ -9,14 +9,14 @@
  * | OPEN | OPEN | resume on a new connection; the old connection is notified and closed [resume] |
  * | OPEN, DETACHED | ENDED | bye, kick or shutdown [end] |
  * | OPEN | ENDED | disconnect, without a grace period [detach] |
- * | DETACHED | ENDED | the grace period expires [end] |
+ * | OPEN, DETACHED | ENDED | no message for one grace period [detach, end] |
  * | OPEN | DETACHED | a standby fails; without a grace period, the locks are only withheld [detach] |
  * | – | DETACHED, or OPEN for leases | restart or takeover [restore] |
  * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [#handOver] |
  *
- * - OPEN: the listener receives every effect. There is no deadline.
- * - DETACHED: locks and waits stay active until the grace period expires. Effects are dropped, because a
- *   resume reads the current state from the store. Only losses are remembered.
+ * - OPEN: the listener receives every effect. The connection times out if the client is silent.
+ * - DETACHED: locks and waits stay active until one grace period after the last message. Effects are dropped,
+ *   because a resume reads the current state from the store. Only losses are remembered.
  * - ENDED: the session, its locks and its waits are gone from this daemon. The listener receives nothing
  *   more, and the session cannot be resumed here.
  *
@@ -345,7 +345,11 @@ export class Sessions {
     const isAbandoned = session.proxy !== undefined &&
       (session.locks.isEmpty || this.#isProxyRunning(session, now) === false);
     if (isAbandoned) return this.end(session, SERVER_STOPPED);
-    if (session.graceMs > 0) return this.#startGracePeriod(session, now + session.graceMs);
+    if (session.graceMs > 0) {
+      const dueMs = (listener.lastHeardMs ?? now) + session.graceMs;
+      if (dueMs > now) return this.#startGracePeriod(session, dueMs);
+      return this.end(session, { outcome: "died", why: `silent for ${session.graceMs / 1_000} s` });
+    }
     if (!listener.forwarding?.isBroken) return this.end(session, { outcome: "died", why: "disconnected" });
     // The client may still be relying on its locks, for as long as the last pong has promised.
     this.#startGracePeriod(session, now + (session.validForMs ?? 0));

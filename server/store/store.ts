@@ -191,13 +191,16 @@ export class Store implements Admitter {
   // Admissions, for the table
 
   admit(candidate: Candidate, modes: Mode): Admission {
-    const persistence = this.#persistence;
-    if (persistence?.pauseMs) return "external";
+    if (this.#persistence?.pauseMs) return "external";
     const admission = this.#files?.admit(candidate, modes) ?? true;
     if (admission !== true) return admission;
-    const token = persistence ? persistence.nextToken() : ++this.#token;
+    const token = this.nextToken();
     if (typeof token !== "number") this.settle(candidate.resource.name, union(candidate.resource.heldModes));
     return token;
+  }
+
+  nextToken(): number | Fault {
+    return this.#persistence ? this.#persistence.nextToken() : ++this.#token;
   }
 
   readmit({ resource, valueOpen }: QueueEntry, modes: Mode): void {

@@ -243,6 +243,7 @@ function nativeCases({ held: { session, lock, token }, lease }: Scene): Cases<ob
       startJob: { request: { lock, every: HOUR_MS } },
       finishJob: { request: { lock, outcome: "failed" } },
       cancel: { request: { request: lock }, outcome: "was ended" },
+      startAttempt: { request: { ...leaseReference, attempt: 1 } },
       getLease: { request: leaseReference },
       renewLease: { request: { ...leaseReference, ttl: 2 * HOUR_MS } },
       releaseLease: { request: leaseReference },
@@ -376,6 +377,7 @@ function httpCases(scene: Scene): Cases<HttpCall> {
       "GET /v1/lease": byKey,
       "DELETE /v1/lease": byKey,
       "POST /v1/lease/cancel": byKey,
+      "POST /v1/lease/attempt": { request: { key, body: { name: LEASE.name, attempt: 1 } } },
       "POST /v1/lease/renew": { request: { key, body: { name: LEASE.name, ttl: 2 * HOUR_MS } } },
       "UNLOCK /terraform/*": { request: { url: "/terraform/state", body: TERRAFORM_LOCK } },
       "GET /releaseLock/:name/:key": {

@@ -239,6 +239,11 @@ async function exerciseLeaseRoutes(validator: ResponseValidator, peer: RestPeer)
     });
     await validator.call("releaseLease", `DELETE /v1/lease?name=leased&token=${each}`, { key });
   }
+  const attempted = await peer.acquire({ name: "attempted" });
+  for (const attempt of [2, 1]) {
+    await validator.call("startAttempt", "POST /v1/lease/attempt", { key: attempted.key, body: { attempt } });
+  }
+  await validator.call("startAttempt", "POST /v1/lease/attempt", { key, body: { attempt: 1 } });
   const cancelled = await peer.acquire({ name: "leased" });
   await validator.call("cancelLease", `POST /v1/lease/cancel?token=${token}`, { key: cancelled.key });
   await validator.call("cancelLease", "POST /v1/lease/cancel", { key: cancelled.key });

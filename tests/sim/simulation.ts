@@ -41,6 +41,9 @@ export async function simulate(seed: number): Promise<Result> {
   return { failure, trace, hash: createHash("sha256").update(trace.join("\n")).digest("hex") };
 }
 
+/** Covers the successor's other requests, and the interval at which its progress is polled. */
+const TIMEOUT_SLACK_MS = 3_000;
+
 class Simulation {
   readonly #random;
   readonly #cluster;
@@ -109,9 +112,34 @@ class Simulation {
       prober.probe();
       await this.#awaitTasks("[I-4] A name is not free although no client holds it", [prober]);
     }
+    if (this.#random.oneIn(3)) await this.#checkTimeout();
     for (const application of this.#alive) application.close();
     await this.#awaitTasks("A client cannot close", this.#alive);
     await this.#checkLeaks();
+  }
+
+  /** Freezes a holder. The checker finds a grant that comes too early, and this one that is late. */
+  async #checkTimeout(): Promise<void> {
+    const { world } = this;
+    const create = (name: string) => {
+      const servers = [this.#random.pick(this.#cluster.servers)];
+      return createApplication(this.#cluster, this.#checker, {
+        name,
+        servers,
+        graceMs: GRACE_MS,
+        ...this.#workload,
+      });
+    };
+    const [holder, successor] = [create("frozen"), create("successor")];
+    holder.hold("a");
+    await this.#awaitTasks("[I-15] A free name is not granted", [holder]);
+    await world.sleep(this.#random.below(GRACE_MS));
+    holder.process.pausedUntilMs = Infinity;
+    const deadlineMs = world.nowMs + 1.02 * GRACE_MS + TIMEOUT_SLACK_MS;
+    successor.probe();
+    await this.#awaitTasks("[I-14] A frozen holder is not replaced", [successor]);
+    world.check(world.nowMs < deadlineMs, "[I-14] [P-17] A frozen holder has outlasted its grace period");
+    holder.process.kill();
   }
 
   async #finishLegacy(legacy: LegacyClients): Promise<void> {

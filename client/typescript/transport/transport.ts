@@ -55,6 +55,9 @@ export interface Renewer {
  */
 export type OpenTransport = (events: TransportEvents) => Promise<Transport>;
 
+/** The hosts that cannot be dialled until their DNS lookup has finished. */
+export const PENDING_LOOKUPS: Set<string> = new Set();
+
 /** Creates a permanent connection error, with the code `UNSUPPORTED`. */
 export function unsupported(message: string, cause?: unknown): Error {
   return Object.assign(new Error(message, { cause }), { code: "UNSUPPORTED" });

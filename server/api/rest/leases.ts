@@ -30,20 +30,22 @@ export function leaseRoutes(context: HttpContext): Routes {
     readRest("releaseLease", releaseFields(request), { key: holder.key });
   return {
     "POST /v1/locks": (request) => acquire(request, context),
-    "GET /v1/locks/:lock": (request) => stateResponse(leases, byId(request)),
+    "GET /v1/locks/:lock": (request) => currentState(leases, byId(request)),
     "DELETE /v1/locks/:lock": async (request) => {
       const lease = byId(request);
-      const { version, fields } = splitVersion(releaseFields(request));
+      const { precondition, fields } = splitPrecondition(releaseFields(request));
       // Rejects unknown fields.
       readRest("release", fields, { lock: lease.request });
-      await leases.release(lease, { version });
+      await leases.release(lease, precondition);
       return json({ lock: lease.id });
     },
     "POST /v1/locks/:lock/renew": async (request) => {
       const lease = byId(request);
-      const { version, fields } = splitVersion(request.bodyFields());
-      await leases.renew(lease, { ...readRest("renew", fields, { lock: lease.request }), version });
-      return stateResponse(leases, lease);
+      const { precondition, fields } = splitPrecondition(request.bodyFields());
+      return await renew(leases, lease, {
+        ...readRest("renew", fields, { lock: lease.request }),
+        ...precondition,
+      });
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
     "POST /v1/locks/:lock/verify": async (request) => {
@@ -53,9 +55,9 @@ export function leaseRoutes(context: HttpContext): Routes {
     },
     "PUT /v1/locks/:lock/value": async (request) => {
       const lease = byId(request);
-      const { version, fields } = splitVersion(request.bodyFields());
+      const { precondition, fields } = splitPrecondition(request.bodyFields());
       const command = readRest("set", fields, { lock: lease.request });
-      leases.requireVersion(lease, { version }, "set the value of");
+      leases.requireVersion(lease, precondition, "set the value of");
       const stored = lease.session.execute("value-set", command, () => {
         lease.value = { text: command.value ?? "", valid: true };
       });
@@ -67,7 +69,7 @@ export function leaseRoutes(context: HttpContext): Routes {
     "GET /v1/lease": (request) => {
       const holder = keyHolderOf(request);
       const selector = readRest("getLease", request.queryFields("token"), { key: holder.key });
-      return stateResponse(leases, leases.find(holder, selector));
+      return currentState(leases, leases.find(holder, selector));
     },
     "DELETE /v1/lease": async (request) => {
       const holder = keyHolderOf(request);
@@ -80,9 +82,12 @@ export function leaseRoutes(context: HttpContext): Routes {
     "POST /v1/lease/renew": async (request) => {
       const holder = keyHolderOf(request);
       const command = readRest("renewLease", request.bodyFields(), { key: holder.key });
-      const lease = leases.find(holder, command);
-      await leases.renew(lease, command);
-      return stateResponse(leases, lease);
+      return await renew(leases, leases.find(holder, command), command);
+    },
+    "POST /v1/lease/attempt": async (request) => {
+      const holder = keyHolderOf(request);
+      const command = readRest("startAttempt", request.bodyFields(), { key: holder.key });
+      return stateResponse(leases, await leases.startAttempt(holder, command), command.attempt);
     },
   };
 }
@@ -95,11 +100,21 @@ function releaseFields(request: HttpRequest): Fields {
   return { ...request.bodyFields(), ...request.queryFields("token", "version") };
 }
 
-/** Separates and validates `version`, which the native operations on a session's locks do not have. */
-function splitVersion({ version, ...fields }: Fields): Precondition & { readonly fields: Fields } {
-  if (version === undefined) return { fields };
-  if (typeof version === "number" && Number.isSafeInteger(version) && version > 0) return { version, fields };
-  throw badRequest(`Invalid field "version": ${formatValue(version)} is not a positive integer.`);
+/** Separates and validates the fields that the native operations on a session's locks do not have. */
+function splitPrecondition(
+  { version, token, ...fields }: Fields,
+): { readonly precondition: Precondition; readonly fields: Fields } {
+  return {
+    precondition: { version: readPositive("version", version), token: readPositive("token", token) },
+    fields,
+  };
+}
+
+function readPositive(field: string, value: unknown): number | undefined {
+  if (value === undefined || (typeof value === "number" && Number.isSafeInteger(value) && value > 0)) {
+    return value;
+  }
+  throw badRequest(`Invalid field "${field}": ${formatValue(value)} is not a positive integer.`);
 }
 
 /** Reads a header that holds a lease key or an idempotency key. Throws a {@link Refusal}. */
@@ -127,9 +142,28 @@ export function findById(request: HttpRequest, leases: Leases): Lease {
   throw new Refusal({ code: "NOT_HELD", message });
 }
 
-/** Responds with a lease's current state. `expiresIn` must be right when the response is sent. */
-function stateResponse(leases: Leases, lease: Lease, grant?: { key: string; new: boolean }): HttpResponse {
-  const state = { lock: lease.id, session: lease.sessionId, ...grant, ...leases.describe(lease) };
+async function renew(
+  leases: Leases,
+  lease: Lease,
+  renewal: Parameters<Leases["renew"]>[1],
+): Promise<HttpResponse> {
+  const attempt = leases.attemptOf(lease);
+  await leases.renew(lease, renewal);
+  return stateResponse(leases, lease, attempt);
+}
+
+function currentState(leases: Leases, lease: Lease): HttpResponse {
+  return stateResponse(leases, lease, leases.attemptOf(lease));
+}
+
+/** Responds to the holder of `attempt`. `expiresIn` must be right when the response is sent. */
+function stateResponse(
+  leases: Leases,
+  lease: Lease,
+  attempt: number | undefined,
+  grant?: { key: string; new: boolean },
+): HttpResponse {
+  const state = { lock: lease.id, session: lease.sessionId, ...grant, ...leases.describe(lease, attempt) };
   const delayed = (ms: number) => {
     const body = { ...state, expiresIn: Math.max(0, Math.floor(state.expiresIn - ms)) };
     return grant ? json(body, 201, { location: `/v1/locks/${lease.id}` }) : json(body);
@@ -162,14 +196,19 @@ async function acquire(request: HttpRequest, context: HttpContext): Promise<Http
   const { limits, leases } = context;
   const idempotencyKey = readKeyHeader(request, "Idempotency-Key");
   const givenKey = readKeyHeader(request, "Distrilock-Key");
-  const params = readRestAcquire(request.bodyFields(), limits.httpWaitMsMax);
+  const { mustRenew = false, ...fields } = request.bodyFields();
+  if (typeof mustRenew !== "boolean") {
+    throw badRequest(`Invalid field "mustRenew": ${formatValue(mustRenew)} is not a boolean.`);
+  }
+  const params = readRestAcquire(fields, limits.httpWaitMsMax);
   // A retry must get the same key, although keys are not stored.
   const knownKey = givenKey ??
     (idempotencyKey && leases.derive("retry", request.access.subject, idempotencyKey));
   const key = knownKey ?? randomString(KEY_BYTES);
   const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined, isKeyGenerated: !givenKey };
   const { lease, isNew } = await acquireOverHttp(request, context, { ...params, ...keys });
-  return stateResponse(leases, lease, { key, new: isNew || givenKey === undefined });
+  if (mustRenew && isNew) await leases.requireRenewal(lease);
+  return stateResponse(leases, lease, params.command.attempt, { key, new: isNew || givenKey === undefined });
 }
 
 /** Converts a lock. A pending conversion is cancelled if the client disconnects. */
@@ -177,13 +216,13 @@ async function convert(
   request: HttpRequest,
   { limits, leases }: HttpContext,
 ): Promise<HttpResponse> {
-  const { version, fields } = splitVersion(request.bodyFields());
+  const { precondition, fields } = splitPrecondition(request.bodyFields());
   const command = readRest("convert", fields, { lock: 1 });
   const wait = readRestWait(command.wait, limits.httpWaitMsMax);
   request.confirmWithinMs = WAIT_SLACK_MS;
   const held = findById(request, leases);
   const { id, session, request: lock } = held;
-  leases.requireVersion(held, { version }, "convert");
+  leases.requireVersion(held, precondition, "convert");
   const before = session.held(lock)?.entry.mode ?? "NL";
   const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
     if (!covers(before, mode)) held.value = value;

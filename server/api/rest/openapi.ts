@@ -71,7 +71,7 @@ export const BODY_ERRORS: readonly ErrorCode[] = ["TIMEOUT"];
 
 const STORE: readonly ErrorCode[] = ["STORE_UNAVAILABLE"];
 const OWN_LOCK: readonly ErrorCode[] = ["NOT_HELD", ...STORE];
-const CHANGING: readonly ErrorCode[] = ["STALE_VERSION", ...OWN_LOCK];
+const CHANGING: readonly ErrorCode[] = ["STALE_TOKEN", "STALE_VERSION", ...OWN_LOCK];
 const WAITING: readonly ErrorCode[] = [
   "BUSY",
   "TIMEOUT",
@@ -101,7 +101,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   operation("releaseLock", "DELETE /v1/locks/{lock}", {
     summary: "Release a lock",
     description: "Frees the lock for the next waiter, once any minimum hold has elapsed.",
-    parameters: ["lock", "key", "leaseVersion"],
+    parameters: ["lock", "key", "leaseToken", "leaseVersion"],
     response: "LockReference",
     refusals: CHANGING,
   }),
@@ -118,7 +118,16 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     parameters: ["key"],
     body: "RenewLeaseRequest",
     response: "HeldLock",
-    refusals: ["STALE_TOKEN", ...CHANGING],
+    refusals: CHANGING,
+  }),
+  operation("startAttempt", "POST /v1/lease/attempt", {
+    summary: "Start an attempt on a lock",
+    description: "Gives the lock a higher `token`, without letting a waiter in. From then on every change " +
+      "requires that token, so earlier attempts can no longer renew, release or write a value.",
+    parameters: ["key"],
+    body: "StartAttemptRequest",
+    response: "HeldLock",
+    refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
   operation("releaseLease", "DELETE /v1/lease", {
     summary: "Release a lock by its name and key",
@@ -126,7 +135,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
       "requires `token`.",
     parameters: ["key", "leaseName", "leaseToken", "leaseVersion"],
     response: "LockReference",
-    refusals: ["STALE_TOKEN", ...CHANGING],
+    refusals: CHANGING,
   }),
   operation("cancelLease", "POST /v1/lease/cancel", {
     summary: "Cancel an acquire by its key",
@@ -134,7 +143,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
       "Ends the wait of an acquire that supplied this key, or acts like `releaseLease` if it was granted.",
     parameters: ["key", "leaseName", "leaseToken", "leaseVersion"],
     response: "LockReference",
-    refusals: ["STALE_TOKEN", ...CHANGING],
+    refusals: CHANGING,
   }),
   operation("jobPeriod", "POST /v1/jobs/period", {
     summary: "Find the current period of a schedule",
@@ -628,7 +637,11 @@ function versionedBody(operation: Operation, { isRequired }: { readonly isRequir
   const description = isRequired
     ? "The `version` of the latest response about this lock"
     : "The `version` of the latest response about this lock. Without it, the renewal can only extend the lock.";
-  const all = { ...properties, version: { ...VERSION, description } };
+  const token = {
+    ...REQUEST_TYPES.id,
+    description: "The lock's fencing token. Required once it has an attempt.",
+  };
+  const all = { ...properties, token, version: { ...VERSION, description } };
   return closed(all, isRequired ? [...required, "version"] : required);
 }
 
@@ -647,6 +660,7 @@ const HELD = {
 };
 const HELD_OPTIONAL = {
   slot: COUNT,
+  attempt: COUNT,
   keptUntil: TIME,
   value: ref("Value"),
   all: responseType("fenced[]"),
@@ -690,12 +704,24 @@ const SCHEMAS: Schemas = {
   AcquireRequest: {
     ...closed({
       ...ACQUIRE as Schemas,
+      attempt: { ...COUNT, description: "Also start this attempt, as `startAttempt` does" },
+      mustRenew: {
+        ...BOOLEAN,
+        description:
+          "Expire after 10 s unless renewed, so that a grant to a frozen caller does not last a whole `ttl`",
+      },
       client: { ...response(RECORDS.profile), additionalProperties: false },
     }, []),
     oneOf: [{ required: ["name"] }, { required: ["names"] }],
   },
   RenewRequest: versionedBody("renew", { isRequired: false }),
   RenewLeaseRequest: versionedBody("renewLease", { isRequired: false }),
+  StartAttemptRequest: body("startAttempt", {
+    attempt:
+      "Your queue's attempt number. A lower one than the current is refused, and an equal one is a resend.",
+    token: "Any token that the lock has had",
+    ttl: "Extend the lock to at least this many milliseconds. Default: its current `ttl`.",
+  }),
   ConvertRequest: versionedBody("convert", { isRequired: true }),
   ValueRequest: versionedBody("set", { isRequired: true }),
   JobPeriodRequest: { ...body("jobPeriod", PERIOD_DESCRIPTIONS), ...SCHEDULE_OR_EVERY },

@@ -341,14 +341,16 @@ export interface RestAcquire {
 }
 
 /** Validates an acquire request body and applies the HTTP defaults. Throws a {@link Refusal}. */
-export function readRestAcquire({ client, ...fields }: Fields, waitMsMax: number): RestAcquire {
+export function readRestAcquire({ client, attempt, ...fields }: Fields, waitMsMax: number): RestAcquire {
   const acquire = readRest("acquire", fields);
   const hello = client === undefined
     ? undefined
     : readRest("hello", { client }, { version: PROTOCOL_VERSION });
   const { wait, ttl = Math.max(TTL_MS_DEFAULT, acquire.atLeast ?? 0) } = acquire;
+  const start = attempt !== undefined &&
+    { attempt: readRest("startAttempt", { attempt }, { key: "-" }).attempt };
   return {
-    command: { ...acquire, wait: readRestWait(wait, waitMsMax), ttl },
+    command: { ...acquire, ...start, wait: readRestWait(wait, waitMsMax), ttl },
     client: hello?.client,
   };
 }

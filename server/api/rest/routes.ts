@@ -195,10 +195,12 @@ function callRoutes({ dispatcher, leases, statistics }: HttpContext): Routes {
     json(await call(request.caller, op, request.queryFields(...typed)));
   const fromBody = (op: Call["op"], status?: number): Handler => async (request) =>
     json(await call(request.caller, op, request.bodyFields()), status);
-  const asHolder = (request: HttpRequest, op: Call["op"], lease: Lease) =>
-    call({ ...request.caller, id: lease.sessionId as SessionId }, op, request.bodyFields(), {
-      lock: lease.request,
-    });
+  const asHolder = (request: HttpRequest, op: Call["op"], lease: Lease) => {
+    // These requests have no token, so they cannot be used with attempts.
+    leases.requireToken(lease, {});
+    const caller = { ...request.caller, id: lease.sessionId as SessionId };
+    return call(caller, op, request.bodyFields(), { lock: lease.request });
+  };
   const typedInHistory = ["since", "until", "limit", "token", "granted", "notable"];
   return {
     "GET /v1/history": fromQuery("history", ...typedInHistory),

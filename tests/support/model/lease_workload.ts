@@ -1,6 +1,6 @@
 /**
  * Uses one lease through the client library: acquires it, restores it by key as a worker would, renews it a
- * few times, and then releases or abandons it.
+ * few times, and then releases or abandons it. Some leases go through several attempts instead.
  *
  * @module
  */
@@ -18,6 +18,7 @@ export async function useLease(checker: Checker, client: Client, request: Reques
   const observed = observe(lease);
   if (!observed.held) return;
   checker.granted(request, observed);
+  if (random.oneIn(3)) return await runAttempts(checker, client, request, lease);
   for (let steps = random.below(4); steps > 0 && observed.held; steps--) {
     await world.sleep(random.ms(ttl));
     const renewal = random.oneIn(2) && observed.lease.renew(random.pick([undefined, ttl, ttl / 2]));
@@ -36,6 +37,53 @@ export async function useLease(checker: Checker, client: Client, request: Reques
   }
   if (random.oneIn(3)) await world.sleep(observed.remaining() + 100);
   else await observed.lease.release();
+}
+
+/** Lets workers race for a lease, as a queue does that redelivers a job and resends a delivery [P-152]. */
+async function runAttempts(
+  checker: Checker,
+  client: Client,
+  request: Request,
+  granted: Lease,
+): Promise<void> {
+  const { id, options, process: { world, random } } = request;
+  const { name, key, token } = granted;
+  const started = new Map([[0, granted]]);
+  let highestSent = 0;
+  const start = async (attempt: number) => {
+    await world.sleep(random.ms(Number(options.ttl) / 2));
+    highestSent = Math.max(highestSent, attempt);
+    for (const [number, earlier] of started) if (number < attempt) checker.revoked.add(earlier.token);
+    const lease = await client.startAttempt(name, key, { attempt, token });
+    for (const [number, other] of started) {
+      const isOrdered = Math.sign(lease.token - other.token) === Math.sign(attempt - number);
+      world.check(
+        isOrdered || checker.mayHaveLostLocks,
+        `[P-152] ${id}: attempt ${attempt} has token ${lease.token}, and ${number} has ${other.token}`,
+      );
+    }
+    if (started.has(attempt)) return;
+    started.set(attempt, lease);
+    if (attempt < highestSent) checker.revoked.add(lease.token);
+    if (lease.remaining() > 0) checker.granted({ ...request, id: `${id}/${attempt}` }, observe(lease));
+  };
+  await Promise.all([1, 2, random.pick([2, 3])].map((attempt) => start(attempt).catch(expectLockError)));
+  const last = Math.max(...started.keys());
+  for (const [number, earlier] of started) {
+    if (number === last) continue;
+    // A resent release cannot tell a refusal from its own success, so only the next holder would show that.
+    if (random.oneIn(2)) await earlier.release().catch(expectLockError);
+    const isApplied = await earlier.renew().then(() => true, expectLockError);
+    world.check(
+      !isApplied || checker.mayHaveLostLocks,
+      `[P-153] ${id}: attempt ${number} has changed the lease after ${last}`,
+    );
+  }
+  await started.get(last)!.release();
+}
+
+function expectLockError(error: unknown): undefined {
+  if (!(error instanceof LockError) || error.code === "BAD_REQUEST") throw error;
 }
 
 /** If the acquire fails, but a second caller has meanwhile found the lease by its key, returns that lease. */

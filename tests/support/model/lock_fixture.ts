@@ -46,6 +46,10 @@ export class ScriptedAdmitter implements Admitter {
     }
     if (result !== "yes") return { code: result, message: "Cannot admit: scripted failure" };
     if (!covers(this.admitted.get(name) ?? "NL", mode)) this.admitted.set(name, mode);
+    return this.nextToken();
+  }
+
+  nextToken(): number {
     return ++this.#token;
   }
 

@@ -97,6 +97,11 @@ export class Application<P extends Process = Process> {
     });
   }
 
+  /** Starts a task that takes a lock and never releases it. */
+  hold(name: string): void {
+    this.#spawn(async (task) => void await this.#acquire(task, [name], { mode: "EX" }));
+  }
+
   /** Starts a task that checks that the idle client's session has no lock or waiter left. */
   audit(): void {
     this.#spawn(async (task) => {

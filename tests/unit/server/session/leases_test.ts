@@ -307,7 +307,7 @@ Deno.test("[H-6] expiresIn is the remaining TTL, rounded down", async () => {
 
   fixture.pass(1_000.5);
 
-  equal(fixture.leases.describe(lease).expiresIn, 28_999);
+  equal(fixture.leases.describe(lease, undefined).expiresIn, 28_999);
 });
 
 Deno.test("[H-8] derived keys depend on the secret and on every part, and do not reveal the secret", () => {
@@ -337,11 +337,11 @@ Deno.test("[I-22] a lease that a request has found by its id is not withdrawn", 
 Deno.test("[I-22] [P-113] a lease that a second caller has seen keeps its whole TTL after a long wait", async () => {
   using fixture = new LeaseFixture();
   const lease = await fixture.acquire({ ttl: 600_000 });
-  const promised = fixture.leases.describe(fixture.leases.find(HOLDER, { name: "x" }));
+  const promised = fixture.leases.describe(fixture.leases.find(HOLDER, { name: "x" }), undefined);
 
-  await fixture.leases.requireRenewal(lease, 10_000);
+  await fixture.leases.requireRenewal(lease);
 
-  equal(fixture.leases.describe(lease).expires, promised.expires);
+  equal(fixture.leases.describe(lease, undefined).expires, promised.expires);
 });
 
 Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disconnect of its acquire", async () => {
