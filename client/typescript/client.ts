@@ -580,6 +580,8 @@ export async function runHolding<T>(
   let result: Awaited<T>;
   setInUse(lock, true);
   try {
+    // The client may have been closed since the grant.
+    lock.assertHeld();
     result = await body(lock);
   } catch (error) {
     // The LockLostError is more informative than the AbortError that it caused. Check by name, because

@@ -309,7 +309,7 @@ export function sendForLostLock(lock: Lock, op: Operation, fields: object): Prom
 
 /** Records whether work is running under a lock, which closing the client waits for. A release ends it. */
 export function setInUse(lock: Lock, isInUse: boolean): void {
-  (lock as SessionLock).setInUse(isInUse);
+  if (lock instanceof SessionLock) lock.setInUse(isInUse);
 }
 
 /** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */

@@ -354,7 +354,6 @@ export class Session implements ConnectionListener, LockSession {
     }
     // Collect the worker's renewals now, because they are discarded with the connection.
     this.#timer?.syncRenewals();
-    this.#validity?.syncRenewals();
     this.locks.forEach((lock) => lock.syncRenewals());
     // Resuming is pointless after a protocol mismatch, or for an idle session on a draining server. A session
     // with a pending request is not idle, because the server might already have granted it.
@@ -422,7 +421,7 @@ export class Session implements ConnectionListener, LockSession {
     this.refusal = undefined;
     this.#hello = hello;
     this.#syncServerTime(hello);
-    const { session, secret, grace, validFor } = hello;
+    const { session, secret, grace } = hello;
     if (grace !== undefined && !connection.isLocal) {
       // Detect a dead connection early enough to resume within the grace period. Without a grace period, the
       // session timer handles this.
@@ -446,7 +445,7 @@ export class Session implements ConnectionListener, LockSession {
       for (const [id, { prefix }] of this.#watches) {
         connection.send(JSON.stringify({ id, op: "watch", prefix: (this.#options.prefix ?? "") + prefix }));
       }
-      this.#extendTimers(sentMs, validFor);
+      this.#timer?.renewed(sentMs);
       this.locks.onResumed(hello);
       // From this request on, the server releases the locks as soon as this process exits ([P-160]).
       if (connection.isLocal) this.#sendHeartbeat();
@@ -478,7 +477,7 @@ export class Session implements ConnectionListener, LockSession {
     });
     this.#validity = begin(
       "validity",
-      validFor,
+      grace === undefined ? validFor : undefined,
       (details) => this.locks.forEach((lock) => lock.lapse(details)),
     );
   }

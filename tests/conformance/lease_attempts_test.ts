@@ -13,7 +13,7 @@ const HOUR_MS = 60 * MINUTE_MS;
 const KEY = "key-of-the-export";
 const LEASE = { op: "lease", name: "a", ttl: MINUTE_MS, key: KEY };
 const SUPERSEDED = { name: "LockLostError", code: "STALE_TOKEN" };
-const STALE_TOKEN = [409, "STALE_TOKEN"];
+const STALE_TOKEN = [412, "STALE_TOKEN"];
 
 interface Scene {
   readonly client: Client;

@@ -1,5 +1,6 @@
 // Resumable sessions and heartbeats, over both transports.
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
 import { eventually } from "../support/eventually.ts";
 import { openResumable, resumeSession, untilDetached } from "../support/daemon/resumable_sessions.ts";
 import { rule } from "../support/daemon/protocol_fixture.ts";
@@ -261,15 +262,45 @@ rule("[P-17] a silent peer is pinged within half of its grace period", async ({ 
   deepEqual(await peer.receive(), { push: "ping" });
 }, { flags: ["--heartbeat", "1h"] });
 
+for (const heartbeat of ["0ms", "50ms", "1h"]) {
+  rule(
+    `[P-17] a connected peer's session ends after one grace period of silence (--heartbeat ${heartbeat})`,
+    async (
+      { connect },
+    ) => {
+      const graceMs = 1_000;
+      const { peer, resume } = await openResumable(connect, graceMs);
+      await peer.request({ id: 2, op: "acquire", name: "a" });
+
+      deepEqual(await peer.receive(), { push: "ping" });
+      const { error } = await peer.receive();
+
+      deepEqual([error.code, error.message.endsWith(`within ${graceMs} ms.`)], ["TIMEOUT", true]);
+      equal((await resumeSession(connect, resume)).hello.error.code, "SESSION_GONE");
+    },
+    { flags: ["--heartbeat", heartbeat] },
+  );
+}
+
 rule(
-  "[P-17] a silent peer with a grace period loses its connection but not its session",
+  "[P-15] [P-17] the grace period counts from the last frame, not from the disconnect",
   async ({ connect }) => {
-    const { peer, resume } = await openResumable(connect);
+    const { peer } = await openResumable(connect, 4_000);
+    const observer = await connect();
     await peer.request({ id: 2, op: "acquire", name: "a" });
-    while (await peer.receive());
-    equal((await resumeSession(connect, resume)).hello.locks.length, 1);
+    const { now } = await peer.request({ id: 3, op: "ping" });
+    await sleep(300);
+
+    peer.end();
+
+    const detachedUntil = await eventually("the session is detached", async () => {
+      return (await observer.request({ id: 2, op: "who", name: "a" })).held[0].detachedUntil;
+    });
+    ok(
+      Math.abs(detachedUntil - (now + 4_000)) < 100,
+      `the session ends ${detachedUntil - now} ms after the ping`,
+    );
   },
-  { flags: ["--heartbeat", "50ms"] },
 );
 
 rule(

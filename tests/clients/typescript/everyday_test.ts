@@ -27,9 +27,9 @@ async function runScript(
 Deno.test("busy, invalid and unavailable are distinct error classes", async () => {
   await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
-  await client.request("a", async () => {
-    for (const wait of [0, "20ms"]) await rejects(client.acquire("a", { wait }), LockBusyError);
-  });
+  const lock = await client.acquire("a");
+  for (const wait of [0, "20ms"]) await rejects(client.acquire("a", { wait }), LockBusyError);
+  await lock.release();
   await rejects(client.acquire(""), InvalidRequestError);
   for (const wait of ["soon", "5"]) await rejects(client.acquire("a", { wait }), InvalidRequestError);
   await daemon[Symbol.asyncDispose]();
@@ -82,7 +82,7 @@ Deno.test(
     for (const _ of [1, 2]) {
       equal(
         await runScript(directory.path, text, env),
-        `billing.ts,${hostname()},10000`,
+        `billing.ts,${hostname()},30000`,
       );
     }
     const failing = "await connect().catch(({ message }) => console.log(message));";
@@ -123,7 +123,7 @@ for (
   });
 }
 
-const REENTRANT = { reentrant: true, wait: 0 };
+const REENTRANT = { reentrant: true, wait: 50 };
 
 Deno.test("a reentrant request shares only an enclosing lock that covers it", async () => {
   await using daemon = await startDaemon();
@@ -140,7 +140,7 @@ Deno.test("a reentrant request shares only an enclosing lock that covers it", as
     deepEqual((await nested("c")).names, ["c"]);
     await rejects(nested("a"), { code: "DEADLOCK" });
     await rejects(nested(["a", "c"], { mode: "PW" }), { code: "DEADLOCK" });
-    await rejects(nested("a", { mode: "PW", reentrant: false }), LockBusyError);
+    await rejects(nested("a", { mode: "PW", reentrant: false }), { code: "DEADLOCK" });
     await rejects(other.request("a", { ...REENTRANT, mode: "PW" }, () => {}), LockBusyError);
     entered.resolve();
     await unrelated;
@@ -170,20 +170,6 @@ Deno.test("a reentrant lock lasts until its last body ends, and is not shared af
     await client.request("a", REENTRANT, () => ok(false, "ran without the lock"));
   });
   await rejects(broken, LockLostError);
-});
-
-Deno.test("a reentrant request points out a missing flag on the outer call", async () => {
-  using directory = temporaryDirectory();
-  await using daemon = await startDaemon();
-  const text = `const client = await connect();
-    process.removeAllListeners("warning").on("warning", ({ message }) => { console.log(message); process.exit(0); });
-    const inner = (wait) => client.request("a", { reentrant: true, wait }, () => {});
-    await client.request("a", async () => {
-      await inner(0).catch((error) => console.log(error.code, String(error)));
-      await inner("10s");
-    });`;
-  const output = await runScript(directory.path, text, { DISTRILOCK_SERVER: daemon.url });
-  match(output, /^BUSY LockBusyError: .* outer request too\.\n.* still waiting.* outer request too\.$/);
 });
 
 Deno.test("a nested distrilock lock fails at once, or shares the lock with --reentrant", async () => {

@@ -323,7 +323,7 @@ Deno.test("A detached client fails non-lock requests after connectTimeoutMs", as
   const { server } = network;
   server.grant(server.take("acquire"));
   ok((await acquiring).held);
-  equal(server.received.length, 0);
+  deepEqual(server.received.map(({ op }) => op), ["ping"]);
 });
 
 Deno.test("[P-15] [I-4] Client cancels only abandoned requests after a resume", async () => {
@@ -411,8 +411,7 @@ Deno.test("[I-12] Lock.signal aborts before the grace period expires, counted fr
   const { clock, server, network } = opened;
   const lock = await grantedLock(opened, "a");
   network.faults.set("one", new Error("no route"));
-  await clock.advance(1_000);
-  // The client pings after one silent interval. This is the last response that it receives.
+  // The client pings after a tenth of the grace period. This is the last response that it receives.
   await clock.advance(1_000);
   const ping = server.take("ping");
   await clock.advance(500);
@@ -1204,8 +1203,8 @@ const USABLE_VALID_MS = 28_500;
 /** How long a holder has to stop before others get its lock. */
 const STOP_MS = 1_000;
 
-function openWithValidity(grace?: number): Promise<Opened> {
-  return openClient(grace === undefined ? {} : { grace }, ["distrilock://one"], { validFor: VALID_MS });
+function openWithValidity(): Promise<Opened> {
+  return openClient({}, ["distrilock://one"], { validFor: VALID_MS });
 }
 
 /** Responds to a ping with `validFor`. */
@@ -1445,51 +1444,21 @@ Deno.test("[P-18] Client.acquire rejects if the server does not confirm validity
   equal(server.received.length, 0);
 });
 
-Deno.test("[P-18] A resume extends validity from its hello, unless the locks have already expired", async () => {
-  const opened = await openWithValidity(3_600_000);
-  const { clock, network } = opened;
+Deno.test("[P-25] Session keeps ids increasing when a resume reveals a loss", async () => {
+  const opened = await openWithGrace();
+  const { client, network } = opened;
   const lock = await grantedLock(opened, "a");
-  const held = [{ lock: lock.id, name: "a", mode: lock.mode, token: lock.token }];
-  await clock.advance(1_000);
+  const pending = [client.acquire("b").catch(() => {})];
+  lock.signal.addEventListener("abort", () => pending.push(client.acquire("c").catch(() => {})));
   network.server.disconnect();
-  await resumeWith(opened, { locks: held, grace: 3_600_000, validFor: 29_500 });
-  ok(lock.held);
-  equal(lock.remaining(), 29_500 - 1_500);
-  network.server.disconnect();
-  await clock.advance(28_000 - 1);
-  ok(lock.held);
-  await clock.advance(1);
-  equal((lock.signal.reason as LockLostError).reason, "store");
-});
 
-Deno.test("[P-25] Session keeps ids increasing when a resume reveals expired validity", async () => {
-  const opened = await openWithValidity(3_600_000);
-  const { client, clock, network } = opened;
-  const lock = await grantedLock(opened, "a");
-  const pending = [client.acquire("b")];
-  lock.signal.addEventListener("abort", () => pending.push(client.acquire("c")));
-  for (const one of pending) one.catch(() => {});
-  network.server.disconnect();
-  await clock.advance(100);
-  // The event loop is blocked, so no timers run.
-  clock.stall(VALID_MS);
-  const held = [{ lock: lock.id, name: "a", mode: lock.mode, token: lock.token }];
-  network.server.acceptHello({
-    resumed: true,
-    grace: 3_600_000,
-    locks: held,
-    waiting: [],
-    lost: [],
-    validFor: 0,
-  });
-  await settle();
-  ok(lock.signal.aborted);
-  const sent = network.server.received;
-  deepEqual(sent.map(({ op }) => op), ["acquire", "acquire", "release"]);
-  const ids = sent.map(({ id }) => id);
-  deepEqual(ids, ids.toSorted((one, other) => one - other));
+  await resumeWith(opened, { locks: [] });
+
+  const [resent, added] = [network.server.take("acquire"), network.server.take("acquire")];
+  deepEqual([resent.names, added.names], [["b"], ["c"]]);
+  ok(resent.id < added.id);
   await client.close();
-  await Promise.allSettled(pending);
+  await Promise.all(pending);
 });
 
 Deno.test("Client ignores validFor in pings if the hello had none", async () => {

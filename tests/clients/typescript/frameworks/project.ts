@@ -1,5 +1,5 @@
 /**
- * Applications made of the recipes in `docs/guides/frameworks.md`, the packed client and the real frameworks.
+ * Applications made of the recipes in `docs/guides/`, the packed client and the real frameworks.
  *
  * The frameworks have their own `toolbox/package.json`, so that other tests do not have to download them.
  *
@@ -16,7 +16,9 @@ import { eventually } from "../../../support/eventually.ts";
 import { DIE_WITH_PARENT } from "../../../support/tools.ts";
 import { installPackages, runProgram } from "../runtimes/toolbox.ts";
 
-const GUIDE = Deno.readTextFileSync(new URL("../../../../docs/guides/frameworks.md", import.meta.url));
+const GUIDES = ["frameworks", "leases"]
+  .map((page) => Deno.readTextFileSync(new URL(`../../../../docs/guides/${page}.md`, import.meta.url)))
+  .join("\n");
 const TOOLBOX = fileURLToPath(new URL("./toolbox", import.meta.url));
 
 /** The tarball's location, and the home directory of programs, so that they find no settings or caches. */
@@ -36,12 +38,12 @@ export const START_MS = 120_000;
 /** File contents by relative path. */
 type Files = Readonly<Record<string, string>>;
 
-/** Returns the guide's code blocks whose first line is a comment with one of the paths. */
+/** Returns the guides' code blocks whose first line is a comment with one of the paths. */
 export function recipes(...paths: readonly string[]): Files {
-  const blocks = [...codeBlocks(GUIDE, "js"), ...codeBlocks(GUIDE, "ts")];
+  const blocks = [...codeBlocks(GUIDES, "js"), ...codeBlocks(GUIDES, "ts")];
   return Object.fromEntries(paths.map((path) => {
     const block = blocks.find(({ text }) => text.startsWith(`// ${path}\n`));
-    ok(block, `the guide has no code block for ${path}`);
+    ok(block, `no guide has a code block for ${path}`);
     return [path, `${block.text}\n`];
   }));
 }

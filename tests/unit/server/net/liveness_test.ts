@@ -1,6 +1,6 @@
 // The hello timeout, heartbeats and the idle timeout, on a manual clock.
 import { deepEqual, equal } from "node:assert/strict";
-import type { ProtocolHandler } from "../../../../server/api/protocol_handler.ts";
+import type { Heartbeat, ProtocolHandler } from "../../../../server/api/protocol_handler.ts";
 import { Liveness, LivenessMonitor } from "../../../../server/net/liveness.ts";
 import { Timers } from "../../../../server/runtime/deadlines.ts";
 
@@ -19,7 +19,12 @@ class Peer implements ProtocolHandler {
   idleTimeoutMs?: number;
   backlog: Promise<void> | undefined = undefined;
 
-  constructor(readonly heartbeatMs = 0, readonly pingIntervalMs = heartbeatMs) {}
+  constructor(readonly heartbeatMs = 0, readonly pingMs = heartbeatMs) {}
+
+  get heartbeat(): Heartbeat | undefined {
+    const { isHandshakeDone, heartbeatMs, pingMs } = this;
+    return isHandshakeDone && heartbeatMs > 0 ? { pingMs, timeoutMs: 3 * heartbeatMs } : undefined;
+  }
 
   receive(): void {}
   fail(): void {}
