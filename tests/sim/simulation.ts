@@ -134,7 +134,7 @@ class Simulation {
     holder.hold("a");
     await this.#awaitTasks("[I-15] A free name is not granted", [holder]);
     await world.sleep(this.#random.below(GRACE_MS));
-    holder.process.pausedUntilMs = Infinity;
+    holder.process.pausedUntilMs = world.nowMs + 10 * GRACE_MS;
     const deadlineMs = world.nowMs + 1.02 * GRACE_MS + TIMEOUT_SLACK_MS;
     successor.probe();
     await this.#awaitTasks("[I-14] A frozen holder is not replaced", [successor]);
