@@ -47,7 +47,7 @@ Deno.test("doctor and repair use the same default directory as serve", async () 
   await (await serve(options))[Symbol.asyncDispose]();
   equal(JSON.parse(await run("doctor", "-o", "json")).directory, `${home.path}/distrilock`);
   match(await run("repair"), /not damaged/);
-  match(await run("repair", "--tokens-above=5"), new RegExp(`in ${home.path}/distrilock now start`));
+  match(await run("repair", "--tokens-above=5"), new RegExp(`in ${home.path}/distrilock will exceed 5`));
 });
 
 Deno.test("without a home directory, every command that opens a store asks for --directory", async () => {

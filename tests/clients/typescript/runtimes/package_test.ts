@@ -13,7 +13,7 @@ const CLIENT = new URL("../../../../client/", import.meta.url);
 const CONSUMER = new URL("./consumer.ts", import.meta.url);
 
 /** Modules with side effects on import. */
-const PROGRAMS = /^(?:cli\/distrilock|worker\/(?:browser\/)?distrilock_worker)\.js$/;
+const PROGRAMS = /^(?:cli\/distrilock|typescript\/worker\/(?:browser\/)?distrilock_worker)\.js$/;
 
 const NODE = { lib: ["es2022"], types: ["node"] } as const;
 const BROWSER = { lib: ["es2022", "dom"], types: [] } as const;
