@@ -7,7 +7,7 @@
  * @module
  */
 import type { EtcdMemberHealth } from "../../client/protocol/messages.ts";
-import type { EndpointStatus, MemberStatus } from "../store/etcd/calls.ts";
+import { type EndpointStatus, type MemberStatus, UNREACHABLE_ADVICE } from "../store/etcd/calls.ts";
 
 /** etcd's default quota for the database. */
 const QUOTA_BYTES = 2 ** 31;
@@ -83,11 +83,7 @@ function clusterIssues({ endpoints }: EtcdState): EtcdIssue[] {
   ];
   const responding = endpoints.filter((status) => "hasLeader" in status);
   if (responding.length === 0) {
-    // A member that rejects a certificate just closes the connection, so the cause is unknown.
-    return unusable(
-      "No etcd endpoint responds",
-      "check that etcd is running, the URL scheme (http or https), and --etcd-ca, --etcd-cert and --etcd-key",
-    );
+    return unusable("No etcd endpoint responds", UNREACHABLE_ADVICE);
   }
   if (!responding.some(({ hasLeader }) => hasLeader)) {
     return unusable("etcd has no leader", "start a majority of the members");

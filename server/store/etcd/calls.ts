@@ -148,3 +148,7 @@ export function put(key: string, value: Uint8Array): Operation {
 export function get(key: string): Operation {
   return { do: "get", key };
 }
+
+/** What to check if no member responds. One that rejects a certificate just closes the connection. */
+export const UNREACHABLE_ADVICE =
+  "check that etcd is running, the URL scheme (http or https), and --etcd-ca, --etcd-cert and --etcd-key";

@@ -11,7 +11,7 @@ import type { ActiveState, Candidate, Election, RecoverOptions, Term } from "../
 import { JournalDamagedError } from "../journal/codec.ts";
 import type { Replay } from "../journal/replay.ts";
 import type { Persistence } from "../store.ts";
-import { EtcdFault } from "./calls.ts";
+import { EtcdFault, UNREACHABLE_ADVICE } from "./calls.ts";
 import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "./journal.ts";
 import { type ClusterState, type StoredHead, Terms } from "./terms.ts";
 
@@ -44,6 +44,8 @@ export class EtcdElection implements Election {
   #lastHead: { readonly revision: number | undefined; readonly sinceMs: number } | undefined;
   /** The damage that the last poll has found, so that it is logged only once. */
   #damage: string | undefined;
+  /** Until etcd has responded once, a failure is probably a wrong option. */
+  #hasReached = false;
 
   constructor(options: EtcdElectionOptions) {
     const { calls, keys, log } = this.#options = options;
@@ -80,6 +82,7 @@ export class EtcdElection implements Election {
       const sentMs = clock.now();
       const state = await this.#terms.read(this.#timeoutMs);
       const { stored, active } = state;
+      this.#hasReached = true;
       this.#damage = undefined;
       // An earlier takeover with an unknown outcome has succeeded.
       if (stored?.head.term === candidate.daemon.term) return stored;
@@ -116,7 +119,8 @@ export class EtcdElection implements Election {
       return this.#damage = finding;
     }
     this.#damage = undefined;
-    this.#throttledLog.warn("etcd.call_failed", { error: error.message });
+    const advice = this.#hasReached || error.reason !== "failed" ? undefined : UNREACHABLE_ADVICE;
+    this.#throttledLog.warn("etcd.call_failed", { error: error.message, advice });
     if (error.reason === "denied") return "etcd rejects this server's credentials.";
     return error.reason === "no-space" ? "etcd's database is full." : "etcd is not responding.";
   }

@@ -146,7 +146,7 @@ Deno.test({
     await using _cluster = cluster;
     await using daemon = await startDaemonProcess({ directory: path, flags: flags.slice(0, 4) });
     const hasLoggedFlags = () =>
-      daemon.log.some(({ finding }) => /--etcd-cert and --etcd-key$/.test(`${finding}`));
+      daemon.log.some(({ advice }) => /--etcd-cert and --etcd-key$/.test(`${advice}`));
     await eventually("the log names the missing flags", hasLoggedFlags, 30_000);
   },
 });
