@@ -11,7 +11,8 @@
 // from acting late, so send [Lock.Token] with every write, and make the resource reject lower tokens than it
 // has seen. docs/internals/guarantees.md has the exact guarantees.
 //
-// Like a [sync.Mutex], a lock is not reentrant, and goroutines that share a client exclude each other.
+// Like a [sync.Mutex], a lock is not reentrant, and goroutines that share a client exclude each other. A request
+// that could wait for the lock from whose context it derives fails with [ErrDeadlock].
 package distrilock
 
 import (
@@ -25,6 +26,7 @@ import (
 // Client acquires locks. It is safe for concurrent use, and multiplexes calls over a shared connection.
 type Client struct {
 	cfg    *settings
+	dns    *resolver
 	ctx    context.Context // done once Close was called
 	cancel context.CancelFunc
 	wg     sync.WaitGroup // the goroutines of all sessions
@@ -46,7 +48,13 @@ func New(config Config) (*Client, error) {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Client{cfg: cfg, ctx: ctx, cancel: cancel, sessions: make(map[time.Duration]*session)}, nil
+	return &Client{
+		cfg:      cfg,
+		dns:      newResolver(ctx),
+		ctx:      ctx,
+		cancel:   cancel,
+		sessions: make(map[time.Duration]*session),
+	}, nil
 }
 
 // Ping checks that a server responds and accepts the access key, for programs that want to fail early.
@@ -58,8 +66,12 @@ func (c *Client) Ping(ctx context.Context) error {
 // Close reports all locks as lost to their holders, frees them, and stops the client's goroutines. Pending
 // and later calls return [ErrClosed]. Leases are not affected.
 //
-// Close waits up to 2 s for the server, after which the locks end with the grace period. It always returns
-// nil, and may be called more than once.
+// The lock of a running [Client.Do], [Client.Once] or [Client.Lead] is freed when its function has returned.
+// If that takes more than 10 s, Close logs a warning and leaves the lock to expire, as if this process had
+// crashed. To close the client from inside such a function, use another goroutine.
+//
+// Close then waits up to 2 s for the server, after which the locks end with the grace period. It always
+// returns nil, and may be called more than once.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	c.cancel()
@@ -88,17 +100,17 @@ const maxLostGrants = 3
 
 // withSession calls try with an open session. It calls try again if the session ends, the server drains, or
 // a grant ends before the caller has received it.
-func (c *Client) withSession(ctx context.Context, grace time.Duration, try func(*session) error) error {
+func (c *Client) withSession(ctx context.Context, o *options, try func(*session) error) error {
 	lostGrants := 0
 	for attempt := 0; ; attempt++ {
 		if err := contextError(ctx); err != nil {
 			return err
 		}
-		s, err := c.session(grace)
+		s, err := c.session(o.grace)
 		if err != nil {
 			return err
 		}
-		if err := s.awaitOpen(ctx); err != nil {
+		if err := s.awaitOpen(ctx, o.isTry() || o.isCampaign); err != nil {
 			return err
 		}
 		if err = try(s); err == nil {
@@ -109,6 +121,8 @@ func (c *Client) withSession(ctx context.Context, grace time.Duration, try func(
 			return ErrClosed
 		case code == codeSessionGone, code == codeDraining:
 		case code == codeStoreUnavailable && attempt > 0: // The outage that ended the last session continues.
+		case code == codeStaleToken && o.attempt != nil: // A later attempt has started.
+			return err
 		case errors.Is(err, ErrLost) && lostGrants < maxLostGrants:
 			lostGrants++
 		default:
@@ -124,7 +138,7 @@ func (c *Client) withSession(ctx context.Context, grace time.Duration, try func(
 func (c *Client) query(ctx context.Context, req request) (resp *message, err error) {
 	ctx, cancel := withResponseTimeout(ctx, c.cfg.connectTimeout+responseTimeout)
 	defer cancel()
-	err = c.withSession(ctx, c.cfg.grace, func(s *session) error {
+	err = c.withSession(ctx, c.options(nil), func(s *session) error {
 		resp, err = s.roundTrip(ctx, &call{request: req})
 		return err
 	})

@@ -8,6 +8,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -133,7 +134,7 @@ func TestLockOutlivesTheContextOfAcquire(t *testing.T) {
 	wantErr(t, err, nil)
 	wantErr(t, l.Context().Err(), nil)
 
-	l.Release(short)
+	wantErr(t, l.Release(short), nil)
 	wantErr(t, context.Cause(l.Context()), ErrReleased)
 	_, err = c.TryAcquire(ctx, "a")
 	wantErr(t, err, nil)
@@ -147,6 +148,7 @@ func TestInvalidRequestsSpareOtherLocks(t *testing.T) {
 	for _, opt := range []Option{
 		WithNames(""), WithNames("\xff"), WithReason(strings.Repeat("x", maxRequestBytes)),
 		WithWait(-1), WithTTL(-1), WithSlots(0), WithMode("x"), WithKey("k"), WithFailover(time.Minute),
+		WithAttempt(0), WithToken(1),
 	} {
 		_, err := c.Acquire(ctx, "a", opt)
 		wantErr(t, err, ErrInvalid)
@@ -185,7 +187,8 @@ func TestCloseEndsEveryCall(t *testing.T) {
 	results := make(chan error, 2)
 	go func() { results <- c.Do(ctx, "a", untilCanceled) }()
 	results <- c.Lead(ctx, "b", func(ctx context.Context, _ *Lock) error {
-		c.Close()
+		go c.Close()
+		<-ctx.Done()
 		wantErr(t, context.Cause(ctx), ErrLost)
 		return nil
 	})
@@ -224,6 +227,110 @@ func TestDeadlineWhileConnecting(t *testing.T) {
 	_, err := c.Acquire(ctx, "a")
 	wantErr(t, err, context.DeadlineExceeded)
 	wantErr(t, err, ErrUnavailable)
+}
+
+func TestLeaseIsReleasedInCanceledContext(t *testing.T) {
+	ctx, c := newClient(t, Config{})
+	short, cancel := context.WithCancel(ctx)
+	lease, err := c.AcquireLease(short, "a", time.Minute)
+	cancel()
+	wantErr(t, err, nil)
+	wantErr(t, lease.Release(short), nil)
+	_, err = c.TryAcquire(ctx, "a")
+	wantErr(t, err, nil)
+}
+
+func TestRestoredAttemptNeedsItsToken(t *testing.T) {
+	ctx, c := newClient(t, Config{})
+	lease, err := c.AcquireLease(ctx, "a", time.Minute, WithKey(randomKey()), WithAttempt(0))
+	wantErr(t, err, nil)
+	_, err = c.RestoreLease(ctx, "a", lease.Key())
+	wantErr(t, err, ErrLost)
+	restored, err := c.RestoreLease(ctx, "a", lease.Key(), WithToken(lease.Token()))
+	wantErr(t, err, nil)
+	if attempt, ok := restored.Attempt(); attempt != 0 || !ok {
+		t.Errorf("got attempt %d, %v, want 0, true", attempt, ok)
+	}
+}
+
+func TestDeadlineNamesTheHolder(t *testing.T) {
+	ctx, c := newClient(t, Config{Name: "biller"})
+	holder, err := c.Acquire(ctx, "b")
+	wantErr(t, err, nil)
+	if report, err := c.Who(ctx, "b"); err != nil || report.HeldCount != 1 || report.Held[0].Token != holder.Token() {
+		t.Fatalf("got report %+v and error %v, want the holder", report, err)
+	}
+	for _, wait := range []func(context.Context) error{
+		func(ctx context.Context) error { return c.Do(ctx, "a", untilCanceled, WithNames("b")) },
+		func(ctx context.Context) error { return c.Lead(ctx, "b", untilCanceled) },
+		func(ctx context.Context) error {
+			_, err := c.AcquireLease(ctx, "b", time.Minute)
+			return err
+		},
+		func(ctx context.Context) error {
+			_, err := c.Once(ctx, "b", Job{Schedule: "0 0 1 1 *"}, nil)
+			return err
+		},
+	} {
+		ctx, cancel := context.WithTimeout(ctx, 500*time.Millisecond)
+		err := wait(ctx)
+		cancel()
+		wantErr(t, err, context.DeadlineExceeded)
+		wantErr(t, err, ErrBusy)
+		var busy *Error
+		if !errors.As(err, &busy) || busy.BlockedBy[0].Token != holder.Token() || !strings.Contains(busy.Message, "biller") {
+			t.Errorf("got error %#v, want the holder", err)
+		}
+	}
+}
+
+func TestLeadReportsWhyItCannotCampaign(t *testing.T) {
+	var log strings.Builder
+	logger := slog.New(slog.NewTextHandler(&log, nil))
+	ctx, c := newClient(t, Config{Servers: []string{"distrilock://127.0.0.1:1"}, Logger: logger})
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	err := c.Lead(ctx, "a", untilCanceled)
+	wantErr(t, err, context.DeadlineExceeded)
+	wantErr(t, err, ErrUnavailable)
+	for _, text := range []string{err.Error(), log.String()} {
+		if strings.Count(text, "connection refused") != 1 {
+			t.Errorf("got %q, want the cause once", text)
+		}
+	}
+}
+
+func TestOuterDoWaitsForGoroutineThatSharesItsLock(t *testing.T) {
+	ctx, c := newClient(t, Config{})
+	entered := make(chan struct{})
+	var inner <-chan error
+	wantErr(t, c.Do(ctx, "a", func(outer context.Context, _ *Lock) error {
+		inner = async(func() error {
+			return c.Do(outer, "a", func(ctx context.Context, _ *Lock) error {
+				close(entered)
+				return sleep(ctx, 100*time.Millisecond)
+			}, WithMode(Shared))
+		})
+		<-entered
+		return nil
+	}, WithMode(Shared)), nil)
+	wantErr(t, <-inner, nil)
+}
+
+func TestEveryLockContextEncloses(t *testing.T) {
+	ctx, c := newClient(t, Config{})
+	l, err := c.Acquire(ctx, "a", WithMode(Shared))
+	wantErr(t, err, nil)
+	wantErr(t, c.Do(l.Context(), "b", func(ctx context.Context, _ *Lock) error {
+		wantErr(t, c.Do(ctx, "a", untilCanceled, WithMode(Shared)), ErrDeadlock)
+		wantErr(t, c.Lead(ctx, "b", untilCanceled), ErrDeadlock)
+		_, err := c.AcquireLease(ctx, "b", time.Minute)
+		wantErr(t, err, ErrDeadlock)
+		return nil
+	}), nil)
+	wantErr(t, l.Release(ctx), nil)
+	_, err = c.Acquire(context.WithoutCancel(l.Context()), "a")
+	wantErr(t, err, nil)
 }
 
 func TestNewRejectsBadSettings(t *testing.T) {

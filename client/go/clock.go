@@ -13,6 +13,8 @@ const (
 	responseTimeout = 2 * time.Second
 	// stopDelay is how long the holder of an expired lock has to stop before the client releases the lock.
 	stopDelay = time.Second
+	// stopWorkTimeout is how long Close waits for the functions that run under a lock.
+	stopWorkTimeout = 10 * time.Second
 	// maxSleep limits the timers that guard a deadline, because timers stop while the system is suspended.
 	maxSleep = 2 * time.Second
 
@@ -60,6 +62,18 @@ func sleep(ctx context.Context, d time.Duration) error {
 // withResponseTimeout sets a limit of the client's own, which contextError reports as an outage.
 func withResponseTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, d, errNoResponse)
+}
+
+// forCleanup returns a context that ends responseTimeout after ctx, for releases that the caller has deferred.
+func forCleanup(ctx context.Context) (context.Context, context.CancelFunc) {
+	longer, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() {
+		time.AfterFunc(responseTimeout, func() { cancel(errNoResponse) })
+	})
+	return longer, func() {
+		stop()
+		cancel(nil)
+	}
 }
 
 func contextError(ctx context.Context) error {

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
+	"log/slog"
 	"net"
 	"net/url"
 	"os"
@@ -18,7 +19,7 @@ import (
 const (
 	defaultPort           = "13123"
 	defaultServer         = "distrilock://127.0.0.1"
-	defaultGrace          = 10 * time.Second
+	defaultGrace          = 30 * time.Second
 	defaultConnectTimeout = 10 * time.Second
 )
 
@@ -46,11 +47,14 @@ type Config struct {
 	Name string
 	// Prefix, such as "billing/", is added to the names that you pass and removed from those that you receive.
 	Prefix string
-	// Grace is how long locks and queue positions survive a disconnect, and therefore also how long a crashed
-	// client blocks others. It is at least 1 s, or NoGrace. The server may lower it. Default: 10 s.
+	// Grace is how long the server keeps locks and queue positions after it last heard from the client, and
+	// therefore also how long a crashed or frozen client blocks others. It is at least 1 s, or NoGrace. The
+	// server may lower it. Default: 30 s.
 	Grace time.Duration
 	// ConnectTimeout is how long a call waits for a server to become reachable. Default: 10 s.
 	ConnectTimeout time.Duration
+	// Logger receives warnings about problems that no call returns. Default: [slog.Default].
+	Logger *slog.Logger
 }
 
 // settings is a validated Config with its defaults.
@@ -60,6 +64,7 @@ type settings struct {
 	prefix         string
 	grace          time.Duration // 0 for none
 	connectTimeout time.Duration
+	logger         *slog.Logger // nil for the default, which the program may replace later
 	tls            *tls.Config
 	accessKey      func() string
 	rootCAs        func() *x509.CertPool
@@ -78,6 +83,7 @@ func (c Config) resolve() (*settings, error) {
 		prefix:         c.Prefix,
 		grace:          max(cmp.Or(c.Grace, defaultGrace), 0),
 		connectTimeout: cmp.Or(c.ConnectTimeout, defaultConnectTimeout),
+		logger:         c.Logger,
 		tls:            cmp.Or(c.TLS.Clone(), &tls.Config{}),
 	}
 
@@ -113,6 +119,10 @@ func (c Config) resolve() (*settings, error) {
 		}
 	}
 	return s, nil
+}
+
+func (s *settings) warn(message string, args ...any) {
+	cmp.Or(s.logger, slog.Default()).Warn("distrilock: "+message, args...)
 }
 
 func (s *settings) tlsConfig(srv server) *tls.Config {

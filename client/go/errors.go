@@ -1,13 +1,15 @@
 package distrilock
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 )
 
 // The kinds of error, for use with [errors.Is]. Use [errors.As] with an [*Error] for the details.
 var (
-	// ErrBusy means that someone else has the lock, and the call did not wait or its [WithWait] ran out.
+	// ErrBusy means that someone else has the lock, and the call did not wait, or reached the end of its
+	// [WithWait] or its context's deadline.
 	ErrBusy = errors.New("distrilock: lock is busy")
 	// ErrUnavailable means that no server is reachable, or that its store has failed.
 	ErrUnavailable = errors.New("distrilock: service is unavailable")
@@ -17,6 +19,9 @@ var (
 	ErrInvalid = errors.New("distrilock: invalid argument")
 	// ErrDenied means that the access key is missing or invalid, or lacks a permission.
 	ErrDenied = errors.New("distrilock: access denied")
+	// ErrDeadlock means that a request could wait for the lock from whose context it derives, or would complete
+	// a cycle of owners (see [WithOwner]).
+	ErrDeadlock = errors.New("distrilock: deadlock")
 )
 
 var (
@@ -76,7 +81,7 @@ type Identity struct {
 
 func (e *Error) Error() string { return "distrilock: " + e.Message }
 
-// Unwrap returns the underlying network, TLS or file error, if any.
+// Unwrap returns the underlying network, TLS, file or context error, if any.
 func (e *Error) Unwrap() error { return e.cause }
 
 // Is reports whether target is the kind of e.
@@ -92,6 +97,8 @@ func (e *Error) Is(target error) bool {
 		return target == ErrInvalid
 	case codeUnauthenticated, codeDenied:
 		return target == ErrDenied
+	case codeDeadlock:
+		return target == ErrDeadlock
 	}
 	return false
 }
@@ -100,6 +107,15 @@ func (e *Error) Is(target error) bool {
 func newError(code, format string, args ...any) *Error {
 	err := fmt.Errorf(format, args...)
 	return &Error{Code: code, Message: err.Error(), cause: errors.Unwrap(err)}
+}
+
+// withCause returns an error that matches both a context's error and the failure that used up its time.
+func withCause(ctxErr, cause error) error {
+	return &Error{
+		Code:    cmp.Or(codeOf(cause), codeUnreachable),
+		Message: ctxErr.Error() + ": " + messageOf(cause),
+		cause:   errors.Join(ctxErr, errors.Unwrap(cause)),
+	}
 }
 
 // codeOf returns the code of err, or "" if it has none.

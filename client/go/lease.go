@@ -13,9 +13,10 @@ import (
 // another. Nothing renews or monitors a lease. It is safe for concurrent use.
 type Lease struct {
 	granted
-	client *Client
-	key    string
-	isNew  bool
+	client  *Client
+	key     string
+	isNew   bool
+	attempt *int
 
 	// busy admits one request at a time, so that an old response cannot undo a shorter TTL or a release.
 	busy     chan struct{}
@@ -35,28 +36,31 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 	if err != nil {
 		return nil, err
 	}
-	keys := leaseFields{Key: randomKey(), KeyGenerated: o.key == nil, IdempotencyKey: randomKey()}
+	if err := c.checkNesting(ctx, name, o); err != nil {
+		return nil, err
+	}
+	keys := leaseFields{Key: randomKey(), KeyGenerated: o.key == nil, IdempotencyKey: randomKey(), Attempt: o.attempt}
 	if o.key != nil {
 		keys.Key = *o.key
 	}
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
 	var l *Lease
-	err = c.withSession(ctx, o.grace, func(s *session) error {
+	err = c.withSession(ctx, o, func(s *session) error {
 		l, err = s.acquireLease(ctx, req, &keys)
-		if errors.Is(err, ErrLost) { // The next attempt is for another grant.
+		if errors.Is(err, ErrLost) { // The next request is for another grant.
 			keys.IdempotencyKey = randomKey()
 		}
-		return err
+		return s.explainDeadline(err, o.names(name))
 	})
 	return l, err
 }
 
-// acquireLease makes one attempt. It releases a lease that the caller will not receive, but only if the key
+// acquireLease sends one request. It releases a lease that the caller will not receive, but only if the key
 // was generated: others may be relying on a key that the caller has chosen.
 func (s *session) acquireLease(ctx context.Context, req request, keys *leaseFields) (*Lease, error) {
-	attemptKeys := *keys
-	req.leaseFields = &attemptKeys
+	requestKeys := *keys
+	req.leaseFields = &requestKeys
 	discardLocked := func(m *message, err error) {
 		if err == nil && req.KeyGenerated { // Without a version, which a cancelled renewal may have raised.
 			fields := &leaseFields{Key: req.Key, Token: m.Token}
@@ -85,7 +89,7 @@ func (s *session) acquireLease(ctx context.Context, req request, keys *leaseFiel
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			discardLocked(m, nil)
-			if keys.KeyGenerated { // The next attempt must not find the lease that is about to be released.
+			if keys.KeyGenerated { // The next request must not find the lease that is about to be released.
 				keys.Key, keys.IdempotencyKey = randomKey(), randomKey()
 			}
 			return nil, err
@@ -94,19 +98,39 @@ func (s *session) acquireLease(ctx context.Context, req request, keys *leaseFiel
 	return l, nil
 }
 
-// RestoreLease returns the lease that key holds on name, or [ErrLost]. It does not renew the lease. If you
-// reuse keys, compare [Lease.Token] with the token that you expect.
-func (c *Client) RestoreLease(ctx context.Context, name, key string) (*Lease, error) {
+// RestoreLease returns the lease that key holds on name, or [ErrLost]. It does not renew the lease. Pass
+// [WithToken] if you reuse keys. A lease that has an attempt requires that attempt's token.
+func (c *Client) RestoreLease(ctx context.Context, name, key string, opts ...Option) (*Lease, error) {
+	return c.findLease(ctx, "getLease", name, leaseFields{Key: key}, c.options(opts))
+}
+
+// StartAttempt takes over the lease that key holds on name, for one delivery of a queued job. The attempt has a
+// higher fencing token, and earlier attempts can no longer renew or release the lease. No waiter gets in
+// between. Release the lease only if the job has succeeded, because a retry needs it.
+//
+// attempt is your queue's number for the delivery, from 0. Repeating the current number returns the same token.
+// StartAttempt returns [ErrLost] if a later attempt has started or the lease has ended. It extends the lease
+// to at least [WithTTL], or else its current TTL. [WithToken] accepts any token that the lease has had.
+func (c *Client) StartAttempt(ctx context.Context, name, key string, attempt int, opts ...Option) (*Lease, error) {
+	return c.findLease(ctx, "startAttempt", name, leaseFields{Key: key, Attempt: &attempt}, c.options(opts))
+}
+
+func (c *Client) findLease(ctx context.Context, op, name string, fields leaseFields, o *options) (*Lease, error) {
+	// The server rejects the other options that do not apply.
+	if o.wait != nil || o.key != nil || o.attempt != nil || o.failover != nil || o.moreNames != nil {
+		return nil, newError(codeBadRequest, "only WithToken, and WithTTL for an attempt, apply to an existing lease")
+	}
 	name, err := c.qualify(name)
 	if err != nil {
 		return nil, err
 	}
-	get := &leaseCall{request: request{Op: "getLease", Name: name, leaseFields: &leaseFields{Key: key}}}
-	m, err := get.do(ctx, c)
+	fields.Token = o.token
+	find := &leaseCall{request: request{Op: op, Name: name, lockFields: &o.lockFields, leaseFields: &fields}}
+	m, err := find.do(ctx, c)
 	if err != nil {
 		return nil, err
 	}
-	return c.newLease(key, m, get.sent), nil
+	return c.newLease(fields.Key, m, find.sent), nil
 }
 
 func (c *Client) newLease(key string, m *message, sent time.Time) *Lease {
@@ -116,6 +140,7 @@ func (c *Client) newLease(key string, m *message, sent time.Time) *Lease {
 		client:   c,
 		key:      key,
 		isNew:    m.New,
+		attempt:  m.Attempt,
 		version:  m.Version,
 		busy:     make(chan struct{}, 1),
 		deadline: safeDeadline(sent, left, left),
@@ -130,11 +155,19 @@ func randomKey() string {
 	return hex.EncodeToString(key[:])
 }
 
-// Key returns the secret for [Client.RestoreLease].
+// Key returns the secret for [Client.RestoreLease] and [Client.StartAttempt].
 func (l *Lease) Key() string { return l.key }
 
 // IsNew reports whether the call that returned l has created the lease. See [WithKey].
 func (l *Lease) IsNew() bool { return l.isNew }
+
+// Attempt returns the number of the attempt that l belongs to, and whether there is one.
+func (l *Lease) Attempt() (attempt int, ok bool) {
+	if l.attempt == nil {
+		return 0, false
+	}
+	return *l.attempt, true
+}
 
 // String keeps the key out of logs.
 func (l *Lease) String() string { return "lease on " + l.Name() }
@@ -162,9 +195,11 @@ func (l *Lease) Renew(ctx context.Context, ttl time.Duration) error {
 	})
 }
 
-// Release ends the lease, and fails like [Lease.Renew]. It may be called more than once. Unlike
-// [Lock.Release], it does not continue after ctx has ended.
+// Release ends the lease, and fails like [Lease.Renew]. It may be called more than once. It keeps trying for
+// 2 s after ctx has ended, so it is safe to defer Release with a context that may be canceled.
 func (l *Lease) Release(ctx context.Context) error {
+	ctx, cancel := forCleanup(ctx)
+	defer cancel()
 	return l.exclusively(ctx, func() error {
 		if l.released {
 			return nil
@@ -191,7 +226,7 @@ func (l *Lease) exclusively(ctx context.Context, fn func() error) error {
 		defer func() { <-l.busy }()
 		return fn()
 	case <-ctx.Done():
-		return ctx.Err()
+		return contextError(ctx)
 	}
 }
 
@@ -230,8 +265,8 @@ func (l *Lease) setDeadline(deadline time.Time) {
 // A leaseCall is a request about an existing lease, which any connection can carry.
 type leaseCall struct {
 	request
-	sent      time.Time // of the latest attempt
-	uncertain bool      // an earlier attempt may have taken effect
+	sent      time.Time // of the latest copy
+	uncertain bool      // an earlier copy may have taken effect
 }
 
 // do repeats the request through an outage, for up to the connect timeout.
@@ -243,7 +278,7 @@ func (lc *leaseCall) do(ctx context.Context, c *Client) (*message, error) {
 		if err != nil {
 			return nil, err
 		}
-		m, err := lc.attempt(ctx, s)
+		m, err := lc.send(ctx, s)
 		if !errors.Is(err, ErrUnavailable) {
 			return m, err
 		}
@@ -255,9 +290,9 @@ func (lc *leaseCall) do(ctx context.Context, c *Client) (*message, error) {
 	}
 }
 
-// attempt uses the session if it can, and otherwise dials the servers in turn, because a draining daemon accepts
+// send uses the session if it can, and otherwise dials the servers in turn, because a draining daemon accepts
 // only queryOnly sessions [P-51].
-func (lc *leaseCall) attempt(ctx context.Context, s *session) (*message, error) {
+func (lc *leaseCall) send(ctx context.Context, s *session) (*message, error) {
 	if s.isAttached() {
 		c := &call{request: lc.request}
 		m, err := s.roundTrip(ctx, c)
@@ -267,7 +302,7 @@ func (lc *leaseCall) attempt(ctx context.Context, s *session) (*message, error) 
 	}
 	targets := s.client.targets(s.client.lastServer.Load(), false)
 	for _, t := range targets {
-		m, err := lc.sendDirect(ctx, s.client.cfg, t.server)
+		m, err := lc.sendDirect(ctx, s.client, t.server)
 		if err == nil {
 			return m, nil
 		}
@@ -280,10 +315,10 @@ func (lc *leaseCall) attempt(ctx context.Context, s *session) (*message, error) 
 }
 
 // sendDirect sends the request over a connection of its own.
-func (lc *leaseCall) sendDirect(ctx context.Context, cfg *settings, srv server) (*message, error) {
+func (lc *leaseCall) sendDirect(ctx context.Context, c *Client, srv server) (*message, error) {
 	ctx, cancel := withResponseTimeout(ctx, responseTimeout)
 	defer cancel()
-	cn, err := dial(ctx, cfg, srv, helloRequest{ID: 1, Client: &cfg.identity, QueryOnly: true})
+	cn, err := c.dial(ctx, srv, helloRequest{ID: 1, Client: &c.cfg.identity, QueryOnly: true})
 	if err != nil {
 		return nil, err
 	}

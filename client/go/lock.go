@@ -21,9 +21,17 @@ const (
 // [ErrLost], and so does the result of Do, even if fn returns nil. Otherwise Do returns the error of fn or of
 // [Client.Acquire]. Canceling ctx does not release the lock until fn has returned.
 //
+// A Do whose ctx derives from the context of another one uses that lock, and ignores its own options, if the
+// lock has all the names and both could be held together, as two [Shared] locks can. The outer Do then
+// waits for both functions. Any other nested request that could wait for the outer lock returns [ErrDeadlock].
+//
 // During an outage, Do waits 2 s for the release and then leaves it to the background.
 func (c *Client) Do(ctx context.Context, name string, fn func(context.Context, *Lock) error, opts ...Option) error {
-	l, err := c.acquire(ctx, ctx, name, c.options(opts))
+	o := c.options(opts)
+	if outer := c.joinEnclosing(ctx, name, o); outer != nil {
+		return outer.runShared(ctx, fn)
+	}
+	l, err := c.acquire(ctx, ctx, name, o)
 	if err != nil {
 		return err
 	}
@@ -32,9 +40,11 @@ func (c *Client) Do(ctx context.Context, name string, fn func(context.Context, *
 
 // Acquire waits for the lock, which the caller must release. The context limits only the wait: if it ends,
 // Acquire withdraws the request and returns its error. A waiter keeps its place through reconnects.
+// After a deadline, the error also matches [ErrBusy] or [ErrUnavailable] if Acquire can find out the reason
+// within 250 ms.
 //
-// Other errors match [ErrBusy] (see [WithWait]), [ErrUnavailable], [ErrInvalid] or [ErrDenied], or are an
-// [*Error] with a rarer code.
+// Other errors match [ErrBusy] (see [WithWait]), [ErrUnavailable], [ErrInvalid], [ErrDenied] or [ErrDeadlock],
+// or are an [*Error] with a rarer code.
 func (c *Client) Acquire(ctx context.Context, name string, opts ...Option) (*Lock, error) {
 	return c.acquire(ctx, context.WithoutCancel(ctx), name, c.options(opts))
 }
@@ -50,12 +60,15 @@ func (c *Client) acquire(ctx, parent context.Context, name string, o *options) (
 	if err != nil {
 		return nil, err
 	}
+	if err := c.checkNesting(ctx, name, o); err != nil {
+		return nil, err
+	}
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
 	var l *Lock
-	err = c.withSession(ctx, o.grace, func(s *session) error {
+	err = c.withSession(ctx, o, func(s *session) error {
 		l = newLock(parent, s, o)
-		return l.acquire(ctx, req)
+		return s.explainDeadline(l.acquire(ctx, req), o.names(name))
 	})
 	if err != nil {
 		return nil, err
@@ -113,13 +126,14 @@ const (
 // Lock is a granted lock. It is safe for concurrent use. A lost lock is never reacquired.
 type Lock struct {
 	granted
-	session    *session
-	id         int64
-	ctx        context.Context
-	cancel     context.CancelCauseFunc
-	ttl        time.Duration // forever if unset
-	maxHold    time.Duration // forever if unset
-	renewEvery time.Duration
+	session     *session
+	id          int64
+	ctx         context.Context
+	cancel      context.CancelCauseFunc
+	ttl         time.Duration // forever if unset
+	maxHold     time.Duration // forever if unset
+	renewEvery  time.Duration
+	isSemaphore bool
 
 	// Guarded by session.mu.
 	err      error         // nil while held, then ErrReleased or the loss
@@ -127,10 +141,12 @@ type Lock struct {
 	deadline time.Time     // the local end of ttl or maxHold, or zero
 	renewAt  time.Time     // zero while a renewal is in flight
 	timer    *time.Timer   // calls tick
+	users    int           // the running functions of Do, Once or Lead, and of nested calls that share the lock
+	unused   chan struct{} // closed once they have all returned; nil for a lock from Acquire
 }
 
 func newLock(parent context.Context, s *session, o *options) *Lock {
-	l := &Lock{session: s, ttl: lifetimeOf(o.TTL), maxHold: lifetimeOf(o.MaxHold)}
+	l := &Lock{session: s, ttl: lifetimeOf(o.TTL), maxHold: lifetimeOf(o.MaxHold), isSemaphore: o.Slots != nil}
 	l.renewEvery = min(l.ttl/3, o.renewEvery)
 	l.ctx, l.cancel = context.WithCancelCause(parent)
 	return l
@@ -172,9 +188,16 @@ func (l *Lock) Err() error {
 // Release frees the lock, and waits until the server has confirmed that or the session has ended. It returns
 // [ErrLost] if the lock had been lost, and may be called more than once.
 //
-// If ctx ends first, or has already ended, Release returns its error and the release continues in the
-// background. It is therefore safe to defer Release with a context that may be canceled.
+// Release keeps waiting for 2 s after ctx has ended, so it is safe to defer Release with a context that may be
+// canceled. It then returns [ErrUnavailable], and the release continues in the background.
 func (l *Lock) Release(ctx context.Context) error {
+	ctx, cancel := forCleanup(ctx)
+	defer cancel()
+	return l.release(ctx)
+}
+
+func (l *Lock) release(ctx context.Context) error {
+	l.session.stopWork(l)
 	released, err := l.startRelease()
 	if err != ErrReleased {
 		return err
@@ -182,7 +205,7 @@ func (l *Lock) Release(ctx context.Context) error {
 	select {
 	case <-released:
 	case <-ctx.Done():
-		return ctx.Err()
+		return contextError(ctx)
 	}
 	if err := l.Err(); err != ErrReleased {
 		return err
@@ -195,9 +218,14 @@ func (l *Lock) run(fn func(context.Context, *Lock) error) (err error) {
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
 		defer cancel()
-		if loss := l.Release(ctx); errors.Is(loss, ErrLost) && !errors.Is(err, loss) {
-			err = errors.Join(loss, err)
-		}
+		err = withLoss(err, l.release(ctx))
+	}()
+	if err := l.session.startWork(l); err != nil {
+		return err
+	}
+	defer func() {
+		l.leave()
+		<-l.unused
 	}()
 	return fn(l.Context(), l)
 }

@@ -84,7 +84,7 @@ func (c *Client) Once(
 		WithWait(period.Wait.duration())(o)
 	}
 	l, err := c.acquire(ctx, ctx, name, o)
-	if waitsForPeriod && errors.Is(err, ErrBusy) {
+	if waitsForPeriod && errors.Is(err, ErrBusy) && !errors.Is(err, context.DeadlineExceeded) {
 		return JobResult{Skipped: "missed"}, nil
 	}
 	if err != nil {
@@ -119,7 +119,10 @@ func (r *jobRunner) run(ctx context.Context, l *Lock) (err error) {
 	if !m.Run {
 		return nil
 	}
-	run := Run{Lock: l, Due: time.UnixMilli(m.Due), Attempt: m.Attempt}
+	run := Run{Lock: l, Due: time.UnixMilli(m.Due)}
+	if m.Attempt != nil {
+		run.Attempt = *m.Attempt
+	}
 	if m.LastSuccess != nil {
 		run.LastSuccess = time.UnixMilli(m.LastSuccess.Due)
 	}

@@ -28,14 +28,17 @@ type options struct {
 	moreNames  []string
 	wait       *time.Duration
 	key        *string
+	attempt    *int
+	token      int64
 	failover   *time.Duration
+	isCampaign bool          // the caller reports an outage and retries, so the call need not wait for a server
 	grace      time.Duration // selects the session
 	renewEvery time.Duration // an upper bound
 }
 
 // WithWait limits the time in the queue, after which the call returns [ErrBusy] with the blockers. With 0,
-// the call does not queue. If the server is silent, the call returns [ErrUnavailable] 2 s later. By default,
-// only the context limits the wait.
+// the call does not queue, and returns [ErrUnavailable] as soon as every server has failed. If the server is
+// silent, the call returns that error 2 s after the wait. By default, only the context limits the wait.
 func WithWait(d time.Duration) Option { return func(o *options) { o.wait = &d } }
 
 // WithMode selects another mode than [Exclusive].
@@ -85,6 +88,13 @@ func WithLabels(labels map[string]string) Option {
 // call extends that lease to at least the given TTL, and returns it.
 func WithKey(key string) Option { return func(o *options) { o.key = &key } }
 
+// WithAttempt, for [Client.AcquireLease] with [WithKey], also starts an attempt as [Client.StartAttempt] does.
+func WithAttempt(attempt int) Option { return func(o *options) { o.attempt = &attempt } }
+
+// WithToken, for [Client.RestoreLease] and [Client.StartAttempt] only, identifies the lease, so that a late
+// caller cannot take over a later lease of the same key.
+func WithToken(token int64) Option { return func(o *options) { o.token = token } }
+
 // WithFailover, for [Client.Lead] only, sets the longest time until another candidate replaces a leader that
 // has crashed, frozen or been cut off. A leader outlasts a server outage of about half that time. The minimum
 // is 1.5 s, and the default 15 s.
@@ -98,6 +108,10 @@ func (c *Client) options(opts []Option) *options {
 	return o
 }
 
+func (o *options) isTry() bool { return o.wait != nil && *o.wait == 0 }
+
+func (o *options) names(first string) []string { return append([]string{first}, o.moreNames...) }
+
 // limit bounds a call that has a wait, in case the server is silent [I-17].
 func (o *options) limit(ctx context.Context) (context.Context, context.CancelFunc) {
 	if o.wait == nil {
@@ -109,8 +123,11 @@ func (o *options) limit(ctx context.Context) (context.Context, context.CancelFun
 // newRequest returns an acquire or lease request. It checks only what the server cannot.
 func (c *Client) newRequest(op, name string, o *options) (request, error) {
 	req := request{Op: op, lockFields: &o.lockFields}
-	if o.key != nil && op != "lease" {
-		return req, newError(codeBadRequest, "WithKey applies only to AcquireLease")
+	if (o.key != nil || o.attempt != nil) && op != "lease" {
+		return req, newError(codeBadRequest, "WithKey and WithAttempt apply only to AcquireLease")
+	}
+	if o.token != 0 {
+		return req, newError(codeBadRequest, "WithToken applies only to RestoreLease and StartAttempt")
 	}
 	if o.failover != nil {
 		return req, newError(codeBadRequest, "WithFailover applies only to Lead")
@@ -125,7 +142,7 @@ func (c *Client) newRequest(op, name string, o *options) (request, error) {
 		req.waitUntil = time.Now().Add(*o.wait)
 	}
 
-	names := append([]string{name}, o.moreNames...)
+	names := o.names(name)
 	for i := range names {
 		var err error
 		if names[i], err = c.qualify(names[i]); err != nil {

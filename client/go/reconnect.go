@@ -64,6 +64,7 @@ func (s *session) open() *conn {
 		if rejections == len(targets) {
 			s.end(connectError(targets), expired)
 		}
+		s.markUnreachable()
 		if sleep(s.ctx, backoff(round)) != nil {
 			return nil
 		}
@@ -85,6 +86,7 @@ func (s *session) resume(token resumeToken, old *conn, silent bool) *conn {
 				return nil
 			}
 		}
+		s.markUnreachable()
 		if sleep(s.ctx, min(backoff(round), max(s.timeLeft()/4, minBackoff))) != nil {
 			break
 		}
@@ -133,6 +135,9 @@ func (s *session) attach(cn *conn) bool {
 	case opening:
 		s.deadline, s.pingSent = time.Time{}, cn.helloSent
 		close(s.opened)
+	}
+	if isClosed(s.unreachable) {
+		s.unreachable = make(chan struct{})
 	}
 	s.client.lastServer.Store(&cn.server)
 	s.state, s.conn, s.received = attached, cn, time.Now()
@@ -217,7 +222,7 @@ func (s *session) dial(t *target, hello helloRequest) (*conn, error) {
 	timeout := min(t.timeout, max(s.timeLeft()/2, minDialTimeout))
 	ctx, cancel := withResponseTimeout(s.ctx, timeout)
 	defer cancel()
-	cn, err := dial(ctx, s.client.cfg, t.server, hello)
+	cn, err := s.client.dial(ctx, t.server, hello)
 	if err == errNoResponse {
 		t.timeout = 2 * timeout
 	}
@@ -229,6 +234,21 @@ func (s *session) recordFailure(targets []*target, failed *target, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.dialErr = connectError(targets)
+}
+
+// markUnreachable records that every server has failed since the session last had a connection.
+func (s *session) markUnreachable() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !isClosed(s.unreachable) {
+		close(s.unreachable)
+	}
+}
+
+func (s *session) lastDialError() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.dialErr
 }
 
 // connectError describes the failure of every target. A rejection by one server determines the code, because

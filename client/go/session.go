@@ -8,10 +8,11 @@ import (
 )
 
 const (
-	// missedHeartbeats is after how many silent intervals a connection counts as dead [P-17].
+	// The pings of a session with a grace period. What is left of it after a ping is the outage that it survives.
+	pingsPerGrace   = 10
+	maxPingInterval = 3 * time.Second
+	// missedHeartbeats is after how many silent intervals the server ends a session without a grace period [P-17].
 	missedHeartbeats = 3
-	// maxResumablePingInterval keeps a long grace period from delaying the move to another daemon.
-	maxResumablePingInterval = time.Second
 	// minValidityPingInterval limits the pings while a store outage shrinks validFor.
 	minValidityPingInterval = 100 * time.Millisecond
 )
@@ -46,14 +47,19 @@ type session struct {
 	lastID   int64
 	calls    map[int64]*call
 	locks    map[int64]*Lock // what the server may consider held, including lost locks until their release
+	working  map[int64]*Lock // the locks whose function is running, even if they are lost
+
+	// unreachable is closed once every server has failed, and replaced when the session has a connection again.
+	unreachable chan struct{}
 
 	// deadline is when the session ends, unless a pong extends it. It always precedes the time at which the
-	// server may give the locks away [P-15, P-18, P-95]. While opening, it is when the last caller gives up.
+	// server may give the locks away [P-17, P-18, P-95]. While opening, it is when the last caller gives up.
 	deadline     time.Time
 	pingInterval time.Duration
 	pingSent     time.Time
 	pingPending  bool
 	received     time.Time
+	probed       time.Time // when the first ping after received was sent
 }
 
 // A call is a request that awaits its response. The callbacks run with session.mu held.
@@ -73,15 +79,17 @@ type call struct {
 
 func startSession(c *Client, grace time.Duration) *session {
 	s := &session{
-		client:   c,
-		grace:    grace,
-		opened:   make(chan struct{}),
-		flush:    make(chan struct{}, 1),
-		rearm:    make(chan struct{}, 1),
-		dialErr:  errNoResponse,
-		calls:    make(map[int64]*call),
-		locks:    make(map[int64]*Lock),
-		deadline: time.Now().Add(c.cfg.connectTimeout),
+		client:      c,
+		grace:       grace,
+		opened:      make(chan struct{}),
+		flush:       make(chan struct{}, 1),
+		rearm:       make(chan struct{}, 1),
+		dialErr:     errNoResponse,
+		calls:       make(map[int64]*call),
+		locks:       make(map[int64]*Lock),
+		working:     make(map[int64]*Lock),
+		unreachable: make(chan struct{}),
+		deadline:    time.Now().Add(c.cfg.connectTimeout),
 	}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	for _, loop := range []func(){s.run, s.keepAlive} {
@@ -101,6 +109,15 @@ func notify(ch chan<- struct{}) {
 	}
 }
 
+func isClosed(ch <-chan struct{}) bool {
+	select {
+	case <-ch:
+		return true
+	default:
+		return false
+	}
+}
+
 // admit reports whether the session takes a new caller, and keeps connecting on that caller's behalf.
 func (s *session) admit() bool {
 	s.mu.Lock()
@@ -117,12 +134,20 @@ func (s *session) isAttached() bool {
 	return s.state == attached
 }
 
-// awaitOpen waits for the first hello, for up to the connect timeout.
-func (s *session) awaitOpen(ctx context.Context) error {
-	select {
-	case <-s.opened:
+// awaitOpen waits for the first hello, for up to the connect timeout. With failFast, it fails as soon as every
+// server has failed, even if the session is open and trying to resume.
+func (s *session) awaitOpen(ctx context.Context, failFast bool) error {
+	var unreachable <-chan struct{}
+	if failFast {
+		s.mu.Lock()
+		unreachable = s.unreachable
+		s.mu.Unlock()
+	}
+	if isClosed(unreachable) {
+		return s.lastDialError()
+	}
+	if isClosed(s.opened) {
 		return nil
-	default:
 	}
 	ctx, cancel := withResponseTimeout(ctx, s.client.cfg.connectTimeout)
 	defer cancel()
@@ -131,18 +156,18 @@ func (s *session) awaitOpen(ctx context.Context) error {
 		return nil
 	case <-s.ctx.Done():
 		return context.Cause(s.ctx)
+	case <-unreachable:
+		return s.lastDialError()
 	case <-ctx.Done():
 	}
-	err := contextError(ctx)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	switch err {
+	switch err := contextError(ctx); err {
 	case errNoResponse:
-		return s.dialErr
+		return s.lastDialError()
 	case context.DeadlineExceeded: // Alone, this error would look like a busy lock.
-		return newError(codeOf(s.dialErr), "%w: %s", err, messageOf(s.dialErr))
+		return withCause(err, s.lastDialError())
+	default:
+		return err
 	}
-	return err
 }
 
 // roundTrip sends a request and waits for its response, across reconnects.
@@ -328,10 +353,11 @@ func (s *session) keepAlive() {
 		case <-s.rearm:
 		case <-s.ctx.Done():
 		case <-s.client.ctx.Done():
-			s.end(ErrClosed, expired)
+			s.close()
+			return
 		}
 	}
-	s.sayBye()
+	s.closeEnded()
 }
 
 // tick does what is due, and returns the time until the next tick.
@@ -348,15 +374,17 @@ func (s *session) tick() time.Duration {
 	}
 	if !s.pingPending {
 		if due := remaining(s.pingSent.Add(s.pingInterval)); due > 0 {
-			return min(next, due)
+			next = min(next, due)
+		} else {
+			s.pingLocked()
 		}
-		s.pingLocked()
 	}
-	if s.conn.hello.Grace == 0 { // The session cannot move, so leaving early gains nothing.
+	// Without a grace period the session cannot move, so leaving early gains nothing.
+	if s.conn.hello.Grace == 0 || !(s.pingPending || s.received.Before(s.probed)) {
 		return next
 	}
-	silence := time.Since(later(s.pingSent, s.received))
-	if left := (missedHeartbeats-1)*s.pingInterval - silence; left > 0 {
+	silence := time.Since(later(s.probed, s.received))
+	if left := min(2*s.pingInterval, responseTimeout) - silence; left > 0 {
 		return min(next, left)
 	}
 	s.conn.close()
@@ -368,6 +396,9 @@ func (s *session) pingLocked() {
 		return
 	}
 	s.pingPending, s.pingSent = true, time.Now()
+	if !s.received.Before(s.probed) {
+		s.probed = s.pingSent
+	}
 	s.sendLocked(&call{request: request{Op: "ping"}, onResponse: func(m *message, err error) {
 		s.pingPending = false
 		s.checkDeadlineLocked()
@@ -381,16 +412,16 @@ func (s *session) pingLocked() {
 // extendLocked applies the response to a hello or ping that was sent at sent.
 func (s *session) extendLocked(sent time.Time, validFor millis) {
 	hello := &s.conn.hello
+	if grace := hello.Grace.duration(); grace > 0 {
+		s.pingInterval = min(grace/pingsPerGrace, maxPingInterval)
+		s.deadline = later(s.deadline, safeDeadline(sent, grace, grace))
+		return
+	}
 	interval := forever
 	if hello.Heartbeat > 0 {
 		interval = hello.Heartbeat.duration()
 	}
 	lifetime := missedHeartbeats * interval
-	if hello.Grace > 0 {
-		// Detect a dead connection within a third of the grace period, which leaves the rest for resuming.
-		lifetime = hello.Grace.duration()
-		interval = min(interval, lifetime/3/missedHeartbeats, maxResumablePingInterval)
-	}
 	if hello.ValidFor != nil {
 		lifetime = min(lifetime, validFor.duration())
 		interval = min(interval, max(lifetime/3, minValidityPingInterval))
@@ -435,23 +466,4 @@ func (s *session) endLocked(err error, kind lossKind) {
 	for _, c := range s.calls {
 		s.finishLocked(c, nil, err)
 	}
-}
-
-// sayBye closes an ended session on the server, which would otherwise keep its locks for the grace period.
-func (s *session) sayBye() {
-	s.mu.Lock()
-	cn, hasHolders := s.conn, len(s.locks) > 0
-	s.mu.Unlock()
-	if cn == nil {
-		return
-	}
-	if hasHolders {
-		_ = sleep(s.client.ctx, stopDelay) // Close does not wait for holders.
-	}
-	s.mu.Lock()
-	s.lastID++
-	s.writeLocked(&call{request: request{ID: s.lastID, Op: "bye"}})
-	s.mu.Unlock()
-	// The server responds by closing the connection, which ends run. An error means that it is already closed.
-	_ = cn.socket.SetDeadline(time.Now().Add(responseTimeout))
 }

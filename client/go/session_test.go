@@ -7,6 +7,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"net"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -106,7 +108,7 @@ func TestLossPrecedesEveryPromise(t *testing.T) {
 	}{
 		{name: "grace", hello: `"session":"s","secret":"x","grace":6000`},
 		{name: "heartbeats", hello: `"session":"s","heartbeatMs":2000`},
-		{name: "validFor", hello: `"session":"s","secret":"x","grace":60000,"validFor":6000`},
+		{name: "validFor", hello: `"session":"s","heartbeatMs":60000,"validFor":6000`},
 		{name: "ttl", hello: resumableHello, ttl: promise},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -185,4 +187,59 @@ func TestLeaseThatCrossesCancelIsReleased(t *testing.T) {
 	s.expect("cancel")
 	s.respond(lease, grantFields)
 	s.expect("releaseLease")
+}
+
+func TestStoreErrorsDoNotEndSilence(t *testing.T) {
+	ctx, c, s := newScript(t)
+	const hello = `"session":"s","secret":"x","grace":5000`
+	l := s.grant(ctx, c, hello)
+	for req := (scriptedRequest{}); s.requests.Decode(&req) == nil; {
+		s.reject(req, codeStoreUnavailable)
+	}
+	s.accept(fmt.Sprintf(`%s,"locks":[{"lock":%d}]`, hello, l.id))
+	wantErr(t, l.Err(), nil)
+	s.conn.Close()
+}
+
+func TestSlowDNSCostsNoLock(t *testing.T) {
+	t.Parallel()
+	s := &script{t: t, listener: listen(t)}
+	_, port, _ := net.SplitHostPort(s.listener.Addr().String())
+	ctx, c := newClient(t, Config{Servers: []string{"distrilock://locks.example:" + port}})
+	var lookups atomic.Int64
+	c.dns.lookupHost = func(ctx context.Context, _ string) ([]string, error) {
+		if lookups.Add(1) > 1 { // The name server has become silent.
+			<-ctx.Done()
+		}
+		// The first address refuses the connection.
+		return []string{"127.0.0.2", "127.0.0.1"}, sleep(ctx, firstDialTimeout*3/2)
+	}
+	if _, err := c.TryAcquire(ctx, "a"); err == nil || !strings.Contains(err.Error(), "DNS") {
+		t.Fatalf("got error %v, want one that names DNS", err)
+	}
+	l := s.grant(ctx, c, resumableHello)
+	s.conn.Close()
+	s.accept(fmt.Sprintf(`%s,"locks":[{"lock":%d}]`, resumableHello, l.id))
+	wantErr(t, l.Err(), nil)
+	s.conn.Close()
+}
+
+func TestResolverForgetsOnlyNamesThatAreGone(t *testing.T) {
+	ctx := context.Background()
+	r := newResolver(ctx)
+	for _, tt := range []struct {
+		found []string
+		err   error
+		want  string
+	}{
+		{found: []string{"10.0.0.1"}, want: "10.0.0.1"},
+		{found: []string{"10.0.0.2"}, want: "10.0.0.2"},
+		{err: &net.DNSError{IsTemporary: true}, want: "10.0.0.2"},
+		{err: &net.DNSError{IsNotFound: true}, want: "the DNS lookup failed"},
+	} {
+		r.lookupHost = func(context.Context, string) ([]string, error) { return tt.found, tt.err }
+		if got := fmt.Sprint(r.resolve(ctx, "locks.example")); !strings.Contains(got, tt.want) {
+			t.Errorf("got %s, want %s", got, tt.want)
+		}
+	}
 }

@@ -71,6 +71,7 @@ type leaseFields struct {
 	Key            string `json:"key"`
 	Token          int64  `json:"token,omitempty"`
 	Version        int64  `json:"version,omitempty"`
+	Attempt        *int   `json:"attempt,omitempty"`
 	KeyGenerated   bool   `json:"keyGenerated,omitempty"`
 	IdempotencyKey string `json:"idempotencyKey,omitempty"`
 }
@@ -133,11 +134,12 @@ type message struct {
 	ValidFor  millis  `json:"validFor"`
 	Reason    string  `json:"reason"`
 	Why       string  `json:"why"`
+	Attempt   *int    `json:"attempt"` // of a lease or a job
+	Report
 
 	Wait        millis `json:"wait"`
 	Run         bool   `json:"run"`
 	Due         int64  `json:"due"`
-	Attempt     int    `json:"attempt"`
 	Skipped     string `json:"skipped"`
 	Warning     string `json:"warning"`
 	LastSuccess *struct {
@@ -196,37 +198,34 @@ type conn struct {
 	helloSent time.Time
 }
 
-// dial connects to srv and sends hello. The context does not affect the returned connection.
-func dial(ctx context.Context, cfg *settings, srv server, hello helloRequest) (*conn, error) {
-	var dialer net.Dialer
-	socket, err := dialer.DialContext(ctx, "tcp", srv.address())
+// dial connects to srv and sends hello. The context must have a deadline, and does not affect the returned
+// connection.
+func (c *Client) dial(ctx context.Context, srv server, hello helloRequest) (*conn, error) {
+	socket, err := c.dns.dial(ctx, srv)
 	if err != nil {
-		if ctx.Err() != nil {
-			return nil, contextError(ctx)
-		}
 		return nil, err
 	}
 	stream := socket
 	if srv.tls {
-		stream = tls.Client(socket, cfg.tlsConfig(srv))
+		stream = tls.Client(socket, c.cfg.tlsConfig(srv))
 	}
-	c := &conn{socket: socket, writer: stream, lines: bufio.NewScanner(stream), server: srv}
-	c.lines.Buffer(make([]byte, 32<<10), maxMessageBytes)
+	cn := &conn{socket: socket, writer: stream, lines: bufio.NewScanner(stream), server: srv}
+	cn.lines.Buffer(make([]byte, 32<<10), maxMessageBytes)
 
-	hello.Op, hello.Version, hello.AccessKey = "hello", protocolVersion, cfg.accessKey()
-	c.helloSent = time.Now()
-	err = c.exchange(ctx, hello, &c.hello)
+	hello.Op, hello.Version, hello.AccessKey = "hello", protocolVersion, c.cfg.accessKey()
+	cn.helloSent = time.Now()
+	err = cn.exchange(ctx, hello, &cn.hello)
 	if err == nil {
-		err = c.hello.Error.err()
+		err = cn.hello.Error.err()
 	}
-	if err == nil && c.hello.Session == "" {
+	if err == nil && cn.hello.Session == "" {
 		err = newError(codeUnsupported, "the peer is not a distrilock server")
 	}
 	if err != nil {
-		c.close()
+		cn.close()
 		return nil, err
 	}
-	return c, nil
+	return cn, nil
 }
 
 // exchange writes one frame and reads the next, on a connection that no session is using.

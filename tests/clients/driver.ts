@@ -18,6 +18,9 @@ export const FEATURES = {
   cancel: "Cancelling a wait",
   jobs: "Scheduled jobs",
   leases: "Passing a lease to another process",
+  attempts: "Attempts on a lease",
+  nesting: "Nested requests never hang",
+  closing: "Closing waits for running work",
   elections: "Leader election",
   sessions: "Sessions",
 } as const;
@@ -35,12 +38,22 @@ export interface ClientUnderTest {
   build(): Promise<readonly string[]>;
 }
 
-export type ErrorKind = "busy" | "unavailable" | "lost" | "invalid" | "denied" | "cancelled" | "other";
+export type ErrorKind =
+  | "busy"
+  | "unavailable"
+  | "lost"
+  | "invalid"
+  | "denied"
+  | "deadlock"
+  | "cancelled"
+  | "other";
+
+type EventName = "lost" | "elected" | "entered";
 
 /** A response or an event. The operation determines which of the result fields are present. */
 export interface Message {
   readonly id: number;
-  readonly event?: "lost" | "elected";
+  readonly event?: EventName;
   readonly error?: ErrorKind;
   readonly token: number;
   readonly key: string;
@@ -60,6 +73,10 @@ export class Call {
     return this.messages.some(({ event }) => event === "lost");
   }
 
+  get isPending(): boolean {
+    return this.messages.every(({ event }) => event !== undefined);
+  }
+
   response(): Promise<Message> {
     const find = () => this.messages.find(({ event }) => event === undefined);
     return eventually(`a response to ${this.description}`, find, TIMEOUT_MS);
@@ -77,7 +94,7 @@ export class Call {
   }
 
   /** Waits for an event. `index` counts the events with that name from 0. */
-  event(name: "lost" | "elected", index = 0): Promise<Message> {
+  event(name: EventName, index = 0): Promise<Message> {
     const find = () => this.messages.filter(({ event }) => event === name)[index];
     return eventually(`"${name}" for ${this.description}`, find, TIMEOUT_MS);
   }
@@ -123,6 +140,17 @@ export class Driver implements AsyncDisposable {
     const call = this.acquire(name, options);
     const { token } = await call.succeeds();
     return Object.assign(call, { token });
+  }
+
+  /** Starts a block and waits until it is running. It runs until {@link proceed}. */
+  async enter(name: string, options: object = {}): Promise<Call & { readonly token: number }> {
+    const call = this.send("block", { name, ...options });
+    const { token } = await call.event("entered");
+    return Object.assign(call, { token });
+  }
+
+  proceed({ id }: Call): Call {
+    return this.send("proceed", { target: id });
   }
 
   release({ id }: { readonly id: number }): Call {

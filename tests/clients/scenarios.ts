@@ -3,15 +3,16 @@
  *
  * @module
  */
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client } from "../../client/mod.ts";
 import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../support/daemon/certificates.ts";
 import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
-import { eventually } from "../support/eventually.ts";
+import { eventually, within } from "../support/eventually.ts";
 import type { ClientUnderTest, Driver, Feature } from "./driver.ts";
 import { FencedCounter } from "./fenced_counter.ts";
+import { SLOW_SCENARIOS } from "./slow_scenarios.ts";
 import { Stage, untilWaiting, unusedPorts } from "./stage.ts";
 
 interface Conditions {
@@ -50,6 +51,22 @@ export function registerScenarios(client: ClientUnderTest, smokeTag: string): vo
       await run(stage);
     });
   }
+  const slow = SLOW_SCENARIOS.filter(({ needs }) => client.features.includes(needs));
+  if (slow.length === 0) return;
+  Deno.test(`${client.name}: with the default timeouts`, { ignore: !isInstalled }, async (t) => {
+    // Deno runs steps concurrently only without sanitizers.
+    const concurrently = { sanitizeOps: false, sanitizeResources: false, sanitizeExit: false };
+    await Promise.all(slow.map(({ title, run }) =>
+      t.step({
+        name: title,
+        ...concurrently,
+        async fn() {
+          await using stage = new Stage(client);
+          await run(stage);
+        },
+      })
+    ));
+  });
 }
 
 // Acquiring and waiting
@@ -140,6 +157,33 @@ scenario("closing releases locks and withdraws waits", {}, async (stage) => {
   await rival.acquire(["held", "awaited"], PROMPTLY);
 });
 
+for (const via of [undefined, "once", "lead"]) {
+  const title = `closing signals the work of ${via ?? "a block"}, and releases its lock when it has stopped`;
+  scenario(title, { needs: "closing" }, async (stage) => {
+    const { driver, rival } = await stage.start();
+    const [first, last] = [await driver.enter("first", { via }), await driver.enter("last", { via })];
+    await driver.hold("idle");
+    await rival.acquire("awaited");
+    const waiter = driver.acquire("awaited");
+    await untilWaiting(rival, "awaited", 1);
+
+    const closing = driver.send("close", {});
+    await Promise.all([first.event("lost"), last.event("lost"), waiter.fails("unavailable")]);
+    await rival.acquire("idle", PROMPTLY);
+    await untilWaiting(rival, "awaited", 0);
+    equal(await rival.tryAcquire("first"), null);
+
+    driver.proceed(first);
+    await rival.acquire("first", PROMPTLY);
+    equal(await rival.tryAcquire("last"), null);
+    ok(closing.isPending);
+
+    driver.proceed(last);
+    await rival.acquire("last", PROMPTLY);
+    await within("the client closes", closing.succeeds(), 5_000);
+  });
+}
+
 scenario("readers share a lock and exclude a writer", { needs: "modes" }, async (stage) => {
   const { driver, rival } = await stage.start();
   await rival.acquire("a", { mode: "shared" });
@@ -199,6 +243,53 @@ scenario("[I-4] a cancellation that races the grant leaks no lock", { needs: "ca
   }
 });
 
+// Nesting
+
+scenario(
+  "a reader inside a reader passes a writer that waits for both",
+  { needs: "nesting" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const block = await driver.enter("a", { mode: "shared", inner: { name: "a", mode: "shared" } });
+    const writer = rival.acquire("a", { wait: "20s" });
+    await untilWaiting(rival, "a", 1);
+    driver.proceed(block);
+    equal((await block.succeeds()).token, block.token);
+    await writer;
+  },
+);
+
+scenario("a nested request that could hang fails without contention", { needs: "nesting" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const pairs = [
+    [{}, {}],
+    [{}, { mode: "shared" }],
+    [{ mode: "shared" }, {}],
+    [{ slots: 2 }, { slots: 2 }],
+    [{ via: "once" }, {}],
+    [{ via: "lead" }, {}],
+  ];
+  for (const [index, [outer, inner]] of pairs.entries()) {
+    const name = `name-${index}`;
+    const block = await driver.enter(name, { ...outer, inner: { name, ...inner } });
+    driver.proceed(block);
+    await block.fails("deadlock");
+    await rival.acquire(name, PROMPTLY);
+  }
+});
+
+scenario("a nested request that cannot hang is sent to the server", { needs: "nesting" }, async (stage) => {
+  const { driver } = await stage.start();
+  const run = async (options: object) => {
+    const block = await driver.enter("a", options);
+    driver.proceed(block);
+    return block;
+  };
+  await (await run({ inner: { name: "b" } })).succeeds();
+  await (await run({ inner: { name: "a", waitMs: 0 } })).fails("busy");
+  await (await run({ slots: 2, inner: { name: "a", slots: 2, waitMs: 0 } })).succeeds();
+});
+
 // Keeping and losing locks
 
 scenario("[I-6] renews a lock, even one that it awaited for longer than the TTL", {}, async (stage) => {
@@ -235,22 +326,6 @@ scenario(
     ok(lock.isLost);
     relay.heal();
     await driver.release(lock).fails("lost");
-    await driver.hold("b");
-  },
-);
-
-scenario(
-  "[I-12] [I-14] gives up a lock without a TTL within the grace period",
-  { needs: "sessions" },
-  async (stage) => {
-    const { driver, rival, relay } = await stage.startWithRelay();
-    const lock = await driver.hold("a");
-    const startMs = performance.now();
-    relay.closeServerSide();
-    await rival.acquire("a", { wait: "13s" });
-    ok(lock.isLost);
-    ok(performance.now() - startMs > 8_000, "the default grace period is 10 s");
-    relay.heal();
     await driver.hold("b");
   },
 );
@@ -354,6 +429,35 @@ scenario("starts without a server, reports it as unavailable, and recovers", {},
   await early.succeeds();
 });
 
+scenario(
+  "a request that does not wait fails at once in a known outage",
+  { needs: "sessions" },
+  async (stage) => {
+    const ports = unusedPorts();
+    const driver = await stage.driver([ports]);
+    const tryLock = () => driver.acquire("a", { waitMs: 0 });
+    const tryLease = () => driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS, waitMs: 0 });
+    async function expectOutage(): Promise<void> {
+      await tryLock().fails("unavailable");
+      const startMs = performance.now();
+      for (const send of [tryLock, tryLease, tryLock, tryLease]) await send().fails("unavailable");
+      const elapsedMs = performance.now() - startMs;
+      ok(elapsedMs < 1_500, `four requests took ${elapsedMs} ms`);
+    }
+    const recovery = (name: string) =>
+      eventually("a grant", async () => !(await driver.acquire(name, { waitMs: 0 }).response()).error);
+
+    await expectOutage();
+    const server = await stage.server(ports);
+    await recovery("before the crash");
+    server.kill("SIGKILL");
+    await server.status;
+    await expectOutage();
+    await stage.server(ports);
+    await recovery("after the crash");
+  },
+);
+
 scenario("skips a server that is down", {}, async (stage) => {
   const driver = await stage.driver([unusedPorts(), await stage.server()]);
   await driver.hold("a", { waitMs: 0 });
@@ -445,6 +549,19 @@ scenario("acquiring a lease with the caller's key is idempotent", { needs: "leas
   await lease("the-key-of-the-second-job").fails("busy");
 });
 
+scenario(
+  "[P-148] only a generated key releases its lease without the token",
+  { needs: "sessions" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const request = { name: "a", ttlMs: LONG_TTL_MS, waitMs: 0 };
+    const generated = await driver.send("lease", request).succeeds();
+    await rival.releaseLease("a", generated.key, undefined);
+    await driver.send("lease", { ...request, key: "job-7" }).succeeds();
+    await rejects(rival.releaseLease("a", "job-7", undefined), { code: "BAD_REQUEST" });
+  },
+);
+
 scenario("[P-147] an up-to-date lease object shortens its lease", { needs: "leases" }, async (stage) => {
   const { driver, rival } = await stage.start();
   const lease = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS });
@@ -485,6 +602,60 @@ scenario("a lease expires unless the application renews it", { needs: "leases" }
   await rival.acquire("a", PROMPTLY);
   await driver.send("renew", { target: lease.id, ttlMs: 1_000 }).fails("lost");
   await driver.release(lease).fails("lost");
+});
+
+scenario("[P-152] [P-153] an attempt fences the earlier ones", { needs: "attempts" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const { key, token } = await rival.lease("a", { ttl: LONG_TTL_MS });
+  const waiter = rival.acquire("a", { wait: "20s" });
+  await untilWaiting(rival, "a", 1);
+  const start = (attempt: number, fields = {}) =>
+    driver.send("attempt", { name: "a", key, attempt, token, ...fields });
+
+  const first = start(0);
+  const firstToken = (await first.succeeds()).token;
+  ok(firstToken > token);
+  equal((await start(0).succeeds()).token, firstToken);
+  const second = start(1, { ttlMs: 10 * LONG_TTL_MS });
+  const secondToken = (await second.succeeds()).token;
+  ok(secondToken > firstToken);
+  ok((await rival.restoreLease("a", key, { token: secondToken })).remaining() > LONG_TTL_MS);
+
+  await start(0).fails("lost");
+  await start(2, { token: secondToken + 1 }).fails("lost");
+  await driver.send("renew", { target: first.id, ttlMs: LONG_TTL_MS }).fails("lost");
+  await driver.release(first).fails("lost");
+  await driver.send("renew", { target: second.id, ttlMs: LONG_TTL_MS }).succeeds();
+  await driver.release(second).succeeds();
+  ok((await waiter).token > secondToken);
+  await start(2).fails("lost");
+});
+
+scenario(
+  "[P-152] acquiring with the caller's key starts an attempt",
+  { needs: "attempts" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const fields = { name: "a", ttlMs: LONG_TTL_MS, key: "the-key-of-the-job" };
+    const first = driver.send("lease", { ...fields, attempt: 0 });
+    const { token } = await first.succeeds();
+    await driver.send("lease", fields).fails("lost");
+    const second = driver.send("lease", { ...fields, attempt: 1 });
+    ok((await second.succeeds()).token > token);
+    await driver.send("lease", { ...fields, attempt: 0 }).fails("lost");
+    await driver.release(first).fails("lost");
+    await driver.release(second).succeeds();
+    ok(await rival.tryAcquire("a"));
+  },
+);
+
+scenario("[P-153] a failed attempt keeps the lease for its retry", { needs: "attempts" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const { key } = await rival.lease("a", { ttl: LONG_TTL_MS });
+  await driver.send("consume", { name: "a", key, attempt: 0, fail: true }).fails("other");
+  equal(await rival.tryAcquire("a"), null);
+  await driver.send("consume", { name: "a", key, attempt: 1 }).succeeds();
+  ok(await rival.tryAcquire("a"));
 });
 
 const YEARLY_JOB = { name: "job", schedule: "0 0 1 1 *" };

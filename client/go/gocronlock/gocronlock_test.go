@@ -154,3 +154,25 @@ func TestElectorHandsOver(t *testing.T) {
 		t.Fatal("both schedulers lead")
 	}
 }
+
+func TestCloseWaitsForRunningJob(t *testing.T) {
+	config := distrilock.Config{Servers: []string{testServer(t)}, Prefix: uuid.NewString()}
+	client, _ := distrilock.New(config)
+	rival, _ := distrilock.New(config)
+	defer rival.Close()
+	ctx := context.Background()
+	lock, err := gocronlock.NewLocker(client, 0).Lock(ctx, "job")
+	if err != nil {
+		t.Fatal(err)
+	}
+	closed := make(chan error, 1)
+	go func() { closed <- client.Close() }()
+	if _, err := rival.Acquire(ctx, "job", distrilock.WithWait(300*time.Millisecond)); !errors.Is(err, distrilock.ErrBusy) {
+		t.Errorf("got %v while the job was running, want a busy lock", err)
+	}
+	lock.Unlock(ctx)
+	wantNext(t, closed, nil)
+	if _, err := rival.TryAcquire(ctx, "job"); err != nil {
+		t.Fatal(err)
+	}
+}

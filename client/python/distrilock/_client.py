@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 import atexit
-import copy
 import functools
+import logging
 import math
 import os
 import socket
@@ -11,32 +11,32 @@ import ssl
 import threading
 import warnings
 import weakref
-from typing import Any, Callable, Generic, Iterable, List, Optional, Set, Tuple, Type, TypeVar, Union, cast
+from typing import Any, Callable, Generic, Iterable, List, NoReturn, Optional, Set, Tuple, Type, Union, cast
 
 from . import _clock as clock
 from ._connection import (
     PORT, connections, display_name, load_client_config, parse_address, program_name, read_text, rereading,
-    tls_context,
+    timed_out, tls_context,
 )
 from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
     invalid, is_interrupt, sentence, session_ended,
 )
-from ._lock import BaseLock, release_quietly
-from ._nesting import check_self_deadlock, enter_block, find_reusable
+from ._lock import release_quietly
+from ._nesting import LockT, Section, check_nesting, find_shared, is_used_by_thread
 from ._options import Duration, Names, to_fields, to_names, to_seconds
-from ._session import QUEUE_POSITION_LOST, Session
+from ._resolver import lookups
+from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
-GRACE_SECONDS = 10.0
+GRACE_SECONDS = 30.0  # outlasts 20 s of server outage or pause; a dead holder blocks others for this long
 FAILOVER_SECONDS = 15.0  # as long as the default of a Kubernetes Lease
 FAILOVER_SECONDS_MIN = 1.5
 RENEWALS_PER_FAILOVER = 15
 TERM_SECONDS_MIN = 1.0  # prevents a busy loop if a leader's work returns immediately
+CAMPAIGN_WARNING_SECONDS = 60.0  # limits the warnings during an outage
 DEFAULT_SCOPE = object()  # shared by the temporary clients of the `lock` functions, so that their blocks nest
 _PERMANENT_CODES = {"BAD_REQUEST", "DENIED", "UNAUTHENTICATED", "UNSUPPORTED", "DEADLOCK"}  # end a campaign
-
-LockT = TypeVar("LockT", bound=BaseLock)
 
 
 class BaseClient(Generic[LockT]):
@@ -92,6 +92,12 @@ class BaseClient(Generic[LockT]):
         self._retryable: Tuple[Type[Exception], ...] = (OSError, LockError, ValueError)
         self._on_created()
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "A client cannot be pickled. Call create_client() in each process, for example at the top of the "
+            "module that defines the worker's function."
+        )
+
     def _reset(self) -> None:
         self._sessions: Set[Session] = set()
         self._forks: Set[BaseClient[Any]] = set()
@@ -103,7 +109,8 @@ class BaseClient(Generic[LockT]):
 
     def _fork(self, grace: float) -> BaseClient[LockT]:
         """Returns a second client with the same settings but another grace period. It closes with this one."""
-        fork = copy.copy(self)
+        fork = object.__new__(type(self))
+        vars(fork).update(vars(self))
         fork._grace = grace
         fork._reset()
         if current := self._current():
@@ -115,7 +122,7 @@ class BaseClient(Generic[LockT]):
     def _drop_fork(self, fork: BaseClient[Any]) -> None:
         """Closes a fork without waiting, so that cleanup code can call it."""
         self._forks.discard(fork)
-        fork._send_bye()
+        fork._start_closing()
 
     def _candidate(self, failover: Duration) -> Tuple[BaseClient[LockT], Message]:
         """
@@ -150,13 +157,13 @@ class BaseClient(Generic[LockT]):
                     raise
             yield from sleep(clock.backoff(0))
 
-    def _send_bye(self) -> List[Session]:
+    def _start_closing(self) -> List[Session]:
         """Starts closing the client and its forks, and returns their sessions."""
         self._is_closed = True
         sessions = list(self._sessions)
         for session in sessions:
-            session.send_bye()
-        return sessions + [session for fork in list(self._forks) for session in fork._send_bye()]
+            session.start_closing()
+        return sessions + [session for fork in list(self._forks) for session in fork._start_closing()]
 
     def _lock_factory(self, options: Message) -> Callable[[Session, Message, Message, float], LockT]:
         """Validates the callbacks in `options`, and returns the constructor for this interface's locks."""
@@ -198,24 +205,26 @@ class BaseClient(Generic[LockT]):
                 return {**leader, "value": party.get("reason")}
         return None
 
-    def _enter(self, names: Names, taken: List[LockT], reentrant: bool, **options: Any) -> Steps[LockT]:
-        """Starts a `lock()` block. `taken` stays empty if the lock of an enclosing block is reused."""
+    def _enter(self, names: Names, section: Section[LockT], reentrant: bool, **options: Any) -> Steps[LockT]:
+        """Starts a `lock()` block, with a new lock or with that of an enclosing block."""
         names = to_names(names)
-        if reentrant and (outer := find_reusable(self._scope, names, options)):
-            return cast(LockT, outer)
-        lock = yield from self._acquire(names, taken, **options)
-        enter_block(self._scope, lock)
+        outer = cast(Optional[LockT], find_shared(self._scope, names, options, reentrant))
+        lock = outer or (yield from self._acquire(names, section.taken, **options))
+        section.enter(lock)
         return lock
 
     def _campaign(self, name: str, taken: List[LockT], **options: Any) -> Steps[Optional[LockT]]:
         """Waits for leadership, retrying through outages. Returns None once the client is closed."""
-        failures = 0
+        failures, warn_at = 0, -math.inf
         while not self._is_closed:
             try:
                 return (yield from self._acquire(name, taken, **options))
             except LockError as error:
                 if error.code in _PERMANENT_CODES or is_interrupt(error):
                     raise
+                if clock.now() >= warn_at and not self._is_closed:
+                    warn_at = clock.now() + CAMPAIGN_WARNING_SECONDS
+                    logging.getLogger("distrilock").warning('Cannot campaign for "%s", retrying: %s', name, error)
             yield from release_quietly(taken)
             taken.clear()
             yield from sleep(clock.backoff(failures))
@@ -235,7 +244,7 @@ class BaseClient(Generic[LockT]):
         options.update({key: to_seconds(key, options[key]) for key in ("ttl", "max_hold") if options.get(key)})
         options["renew_every"] = renew_every
         if wait != 0:
-            check_self_deadlock(self._scope, names, options)
+            check_nesting(self._scope, names, options)
         if options.get("on_yield"):
             fields["yield"] = True
 
@@ -245,7 +254,7 @@ class BaseClient(Generic[LockT]):
         has_failed_over, failures = False, 0
         deadline = clock.now() + clock.RESPONSE_SECONDS if wait == 0 else until
         while True:
-            session = yield from self._session(deadline)
+            session = yield from self._session(deadline, is_try=wait == 0)
             left = None if wait is None else max(until - clock.now(), 0)
             granted = functools.partial(on_grant, session)
             try:
@@ -298,10 +307,11 @@ class BaseClient(Generic[LockT]):
                 self._sessions.discard(session)
         return None
 
-    def _session(self, until: float = math.inf) -> Steps[Session]:
+    def _session(self, until: float = math.inf, is_try: bool = False) -> Steps[Session]:
         """
         Returns the session for new requests, opening one if necessary. Connecting continues in the background
-        after `until`, so that a later caller can use the session.
+        after `until`, so that a later caller can use the session. With `is_try`, fails as soon as every
+        server has failed, even if the session is trying to resume.
         """
         if self._is_closed:
             exit_daemon_thread()
@@ -310,12 +320,14 @@ class BaseClient(Generic[LockT]):
         with self._opening:
             session = self._current() or Session(self)
         timeout = max(min(until, self._connect_until) - clock.now(), 0.1)
-        if (yield from session.opened.wait(timeout)) and session.hello:
+        yield from (session.tried if is_try else session.opened).wait(timeout)
+        errors = dict(session.failures)  # The I/O thread clears them when it connects.
+        if session.hello and not (is_try and errors.keys() >= set(self._servers)):
             self._retryable = (Exception,)
             return session
         if self._is_closed:
             raise session_ended("the client was closed")
-        failures = [session.failures.get(one, TimeoutError("response timed out")) for one in self._servers]
+        failures = [errors.get(one) or timed_out(one) for one in self._servers]
         for last in failures:
             if not isinstance(last, self._retryable):
                 raise last
@@ -330,17 +342,25 @@ _clients: weakref.WeakSet[BaseClient[Any]] = weakref.WeakSet()
 _disowned: list[socket.socket] = []  # sockets inherited from the parent process
 
 
-def close_clients(clients: List[BaseClient[Any]]) -> Steps[List[Session]]:
-    """Closes clients concurrently, so that timeouts from unresponsive servers do not add up."""
-    sessions = [session for client in clients for session in client._send_bye()]
+def close_clients(clients: List[BaseClient[Any]], is_callers: Callable[[TrackedLock], bool]) -> Steps[List[Session]]:
+    """
+    Closes clients concurrently, so that timeouts do not add up. `is_callers` selects the locks whose work cannot
+    stop before the caller returns.
+    """
+    sessions = [session for client in clients for session in client._start_closing()]
     for session in sessions:
-        yield from session.close()
+        yield from session.close(is_callers)
     return sessions
 
 
 def _close_all() -> None:
     begin_exit()
-    for session in run(close_clients(list(_clients))):
+    clients = list(_clients)
+    # Unlike the blocks of daemon threads, this thread's suspended generators and tasks will never continue.
+    for session in [session for client in clients for session in list(client._sessions)]:
+        for lock in filter(is_used_by_thread, list(session.in_use)):
+            session.stop_work(lock)
+    for session in run(close_clients(clients, is_used_by_thread)):
         session.join()
 
 
@@ -352,6 +372,7 @@ def _disown_all() -> None:
         for session in list(client._sessions):
             session.disown()
     io_threads.clear()
+    lookups.clear()  # Their threads do not exist in the child.
     # Close the inherited sockets but keep their descriptor numbers in use, because gevent may be polling
     # them.
     with socket.socket() as other:

@@ -13,6 +13,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from . import _clock as clock
 from ._errors import LockError, invalid
+from ._resolver import Endpoint, is_waiting_for_dns, resolve
 
 PORT = 13123
 
@@ -56,7 +57,7 @@ def tls_context(ca_file: Optional[str] = None, pem: Optional[str] = None) -> ssl
 def dial(address: SplitResult, timeout: float, tls: Callable[[], ssl.SSLContext]) -> socket.socket:
     """Connects to the first IP address of the host that accepts, within `timeout` seconds in total."""
     context = tls() if address.scheme == "distrilocks" else None
-    addresses = socket.getaddrinfo(address.hostname, address.port or PORT, 0, socket.SOCK_STREAM)
+    addresses = resolve(_endpoint(address))
     until = clock.now() + timeout
     for index, (family, kind, protocol, _, sockaddr) in enumerate(addresses):
         try:
@@ -80,6 +81,15 @@ def dial(address: SplitResult, timeout: float, tls: Callable[[], ssl.SSLContext]
                 failure = LockError(why, "UNSUPPORTED")
                 failure.__cause__ = error
     raise failure
+
+
+def timed_out(address: SplitResult) -> TimeoutError:
+    """Returns the error for a server whose first connection attempt is still running."""
+    return TimeoutError("no response from DNS" if is_waiting_for_dns(_endpoint(address)) else "response timed out")
+
+
+def _endpoint(address: SplitResult) -> Endpoint:
+    return address.hostname or "", address.port or PORT
 
 
 def parse_address(text: str) -> SplitResult:

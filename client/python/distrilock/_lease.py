@@ -7,12 +7,13 @@ from __future__ import annotations
 import math
 import secrets
 from functools import partial
-from typing import Any, Callable, Dict, List, Optional, Protocol, TypeVar
+from typing import Any, Callable, Dict, List, NoReturn, Optional, Protocol, TypeVar
 
 from . import _clock as clock
 from ._errors import (
     ConnectionError, LockBusyError, LockError, LockLostError, Message, NoSessionError, is_interrupt,
 )
+from ._nesting import check_nesting
 from ._options import Duration, Names, to_fields, to_names, to_seconds
 from ._session import QUEUE_POSITION_LOST, Session
 from ._waiting import Steps, sleep
@@ -23,7 +24,9 @@ LATE_GRANTS_MAX = 3  # how many grants in a row may expire on their way; the TTL
 class LeaseClient(Protocol):
     """The part of a client that leases use."""
 
-    def _session(self, until: float = ...) -> Steps[Session]: ...
+    _scope: object
+
+    def _session(self, until: float = ..., is_try: bool = ...) -> Steps[Session]: ...
 
     def _lease_request(
         self, op: str, fields: Message, on_repeat: Callable[[], object] = ...
@@ -37,6 +40,7 @@ class BaseLease:
         parts = state.get("all", [state])
         self.key = key
         self.is_new: bool = state.get("new", False)
+        self.attempt: Optional[int] = state.get("attempt")
         self.name: str = state["name"]
         self.mode: str = state["mode"]
         self.token: int = state["token"]
@@ -51,6 +55,12 @@ class BaseLease:
 
     def __repr__(self) -> str:
         return f"<distrilock.Lease {self.name} {self.mode} token={self.token}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "A lease cannot be pickled. Pass lease.name, lease.key and lease.token, and call restore_lease() or "
+            "start_attempt() in the other process."
+        )
 
     def remaining(self) -> float:
         """
@@ -112,11 +122,10 @@ class BaseLease:
 LeaseT = TypeVar("LeaseT", bound=BaseLease)
 
 
-def restore_lease(
-    client: LeaseClient, create: Callable[..., LeaseT], name: str, key: str, token: Optional[int]
-) -> Steps[LeaseT]:
+def find_lease(client: LeaseClient, create: Callable[..., LeaseT], op: str, key: str, **options: Any) -> Steps[LeaseT]:
+    """Returns an existing lease. `op` is getLease or startAttempt."""
     sent = clock.now()
-    state = yield from client._lease_request("getLease", to_fields(key=key, name=name, token=token))
+    state = yield from client._lease_request(op, to_fields(key=key, **options))
     return create(client, key, state, sent)
 
 
@@ -130,14 +139,17 @@ def acquire_lease(
     deadline = clock.now() + clock.RESPONSE_SECONDS if wait == 0 else until
     if any(option.startswith("on_") for option in options):
         raise TypeError("A lease has no callbacks, because nothing monitors it.")
+    names = to_names(names)
+    if wait != 0:
+        check_nesting(client._scope, names, options)
     is_key_shared = key is not None
     key = secrets.token_hex(16) if key is None else key
-    fields = to_fields(**options, names=to_names(names), key=key, key_generated=not is_key_shared)
+    fields = to_fields(**options, names=names, key=key, key_generated=not is_key_shared)
     late_grants = 0
     if is_key_shared:  # Lets the server tell this call's retries from other users of the key.
         fields["idempotencyKey"] = secrets.token_hex(16)
     while True:
-        session = yield from client._session(deadline)
+        session = yield from client._session(deadline, is_try=wait == 0)
         sent = clock.now()
         try:
             state = yield from session.request("lease", fields, None if wait is None else max(until - sent, 0))
@@ -159,6 +171,8 @@ def acquire_lease(
                 raise
             if wait and error.code == "BUSY":
                 raise LockBusyError(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
+            if error.code == "STALE_TOKEN" and not isinstance(error, LockLostError):  # A later attempt has started.
+                raise LockLostError(str(error), error.code) from None
             if isinstance(error, LockLostError) and (late_grants := late_grants + 1) < LATE_GRANTS_MAX:
                 if is_key_shared:
                     fields["idempotencyKey"] = secrets.token_hex(16)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import Any, Callable, Dict, Iterable, Optional
+from typing import Any, Callable, Dict, Iterable, List, NoReturn, Optional
 
 from . import _clock as clock
 from ._errors import (
@@ -35,7 +35,8 @@ class BaseLock:
         self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
         self.mode: str = grant["mode"]
         self._lost = Latch()
-        self._block_owner: object = None  # the thread or task whose `lock()` block is running
+        self._sections: List[Any] = []  # the running blocks and callbacks; see _nesting.py
+        self._handle_sections: List[Any] = []  # those that `with lock` has started
         self._id: int = grant["lock"]
         self._session = session
         self._options = options
@@ -59,6 +60,9 @@ class BaseLock:
     def __repr__(self) -> str:
         return f"<distrilock.Lock {self.name} {self.mode} token={self.token} held={self.held}>"
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("A lock belongs to its process and cannot be pickled. Pass lock.token, or use a lease.")
+
     @property
     def token(self) -> int:
         return self.tokens[self.name]
@@ -73,7 +77,18 @@ class BaseLock:
             state = f"lost: {self._loss_text}" if self._loss_text else "already released"
             raise LockLostError(sentence(f'Lock "{self.name}" was {state}'), "NOT_HELD")
 
+    def _start_work(self) -> None:
+        """Keeps the client from releasing the lock when it closes. Raises LockLostError if that is too late."""
+        # Register before checking. Closing uses the opposite order, so one side always sees the other.
+        is_first = self not in self._session.in_use
+        self._session.in_use.setdefault(self, Latch())
+        if is_first and self._session.is_closing:
+            self._loss_text = self._loss_text or "its session ended: the client was closed"
+            self._session.stop_work(self)
+            self.check()
+
     def _release(self, timeout: float = -1) -> Steps[bool]:
+        self._session.stop_work(self)
         if not self._is_released and not self._is_lost():
             # Never reset this flag: the release may take effect before the response, or despite an error.
             self._is_releasing = True
@@ -205,7 +220,7 @@ class BaseLock:
         if callback == "on_yield" and not self._is_handed_over:
             # Defer, or the callback could release the lock before the caller has it.
             self._has_early_yield = True
-        elif function is not None and not self._session.is_closing:
+        elif function is not None and (not self._session.is_closing or self in self._session.in_use):
             self._dispatch(callback, function)
 
     def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:

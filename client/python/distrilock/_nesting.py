@@ -1,19 +1,23 @@
 """
-Tracks the `lock()` blocks around the running code, for re-entrancy and self-deadlock errors.
+Tracks the `with` blocks and callbacks that run under a lock, so that nested requests never hang, and closing
+the client does not release a lock that is in use.
 
-A block counts only if both the context and the thread or task match. Child tasks inherit the context but run
-concurrently, and a pool thread can serve another request while a generator is suspended inside a block.
+A section encloses a request only if both the context and the thread or task match. Child tasks inherit the
+context but run concurrently, and a pool thread can serve another request while a generator is suspended inside a
+block. The one exception is harmless: a child task shares a lock that it could also hold beside its parent.
 """
 from __future__ import annotations
 
 import contextvars
 import os
+import re
 import sys
 import threading
-from typing import Dict, Iterable, List, Optional, Set, Tuple
+from typing import Any, Dict, Generic, List, Optional, Set, Tuple, TypeVar
 
 from ._errors import LockError, Message
 from ._lock import BaseLock
+from ._session import TrackedLock
 
 _ALIASES = {"exclusive": "EX", "shared": "PR", "update": "PW"}
 _CONFLICTS: Dict[str, Set[str]] = {
@@ -24,55 +28,124 @@ _CONFLICTS: Dict[str, Set[str]] = {
     "PW": {"CW", "PR", "PW", "EX"},
     "EX": {"CR", "CW", "PR", "PW", "EX"},
 }
+_AFTER_FIRST_SEGMENT = re.compile(r"(?<!^)/.*")
 
-_blocks: contextvars.ContextVar[Tuple[BaseLock, ...]] = contextvars.ContextVar("distrilock", default=())
-
-
-def enter_block(scope: object, lock: BaseLock) -> None:
-    lock._block_owner = _owner(scope)
-    _blocks.set((lock, *(outer for outer in _blocks.get() if outer._block_owner)))
+LockT = TypeVar("LockT", bound=BaseLock)
 
 
-def exit_block(taken: Iterable[BaseLock]) -> None:
-    # A block can exit in another context, so the next `enter_block` prunes the variable instead.
-    for lock in taken:
-        lock._block_owner = None
+class Section(Generic[LockT]):
+    """One block or callback. Several sections can share a lock, which the last of them releases."""
+
+    def __init__(self) -> None:
+        self.taken: List[LockT] = []  # what this section must release after `exit`
+        self.lock: Optional[LockT] = None  # set while the section runs
+
+    def enter(self, lock: LockT) -> None:
+        """Raises LockLostError if the client is closing, because it may already have released the lock."""
+        lock._start_work()
+        self.thread, self.task = _current_thread(), _current_task()
+        self.lock = lock
+        lock._sections.append(self)
+        # A section can exit in another context, so `enter` prunes the variable instead.
+        _sections.set((self, *(outer for outer in _sections.get() if outer.lock)))
+
+    def exit(self) -> None:
+        """Passes the lock on if a generator or child task still shares it. Idempotent."""
+        lock, self.lock = self.lock, None
+        if lock is None:
+            return
+        lock._sections = [other for other in lock._sections if other.lock]
+        if lock._sections and self.taken:
+            lock._sections[0].taken.append(self.taken.pop())
 
 
-def find_reusable(scope: object, names: List[str], options: Message) -> Optional[BaseLock]:
-    """Returns the lock of an enclosing block that covers the request. Raises LockLostError if it was lost."""
+_sections: contextvars.ContextVar[Tuple[Section[Any], ...]] = contextvars.ContextVar("distrilock", default=())
+
+
+def enter_handle(lock: BaseLock) -> None:
+    """Starts a `with` block on a lock that `acquire` has returned."""
+    section: Section[BaseLock] = Section()
+    section.taken.append(lock)
+    section.enter(lock)
+    lock._handle_sections.append(section)
+
+
+def exit_handle(lock: BaseLock) -> List[BaseLock]:
+    """Ends the block that `enter_handle` has started, and returns the lock if the block must release it."""
+    if not lock._handle_sections:  # `ExitStack.push` does not enter the block.
+        return [lock]
+    section: Section[BaseLock] = lock._handle_sections.pop()
+    section.exit()
+    return section.taken
+
+
+def is_used_by_thread(lock: TrackedLock) -> bool:
+    """Whether a section of `lock` runs in the calling thread, and so cannot finish while that thread waits."""
+    return any(section.thread == _current_thread() for section in lock._sections)
+
+
+def is_used_by_context(lock: TrackedLock) -> bool:
+    """Whether the calling task runs in a section of `lock`, or was started by one that may be awaiting it."""
+    return any(section in lock._sections for section in _sections.get())
+
+
+def find_shared(scope: object, names: List[str], options: Message, reentrant: bool) -> Optional[BaseLock]:
+    """
+    Returns the lock of an enclosing section that serves the request. Two locks that could be held together
+    need no `reentrant` for that, because sharing lets nothing run that they would have excluded.
+    """
     conflicts = _conflicts(options)
-    for lock in _enclosing(scope):
-        if options.get("tree") and not lock._options.get("tree"):
+    if conflicts is None:
+        return None
+    for lock, is_same_task in _enclosing(scope):
+        if lock.mode == "NL" or not conflicts <= _CONFLICTS[lock.mode] or not _has_names(lock, names, options):
             continue
-        has_names = sum(name in lock.tokens for name in names) >= (options.get("any") or len(names) or 1)
-        has_slots = len(lock.slots) >= (options.get("take") or 1) if options.get("slots") else not lock.slots
-        if has_names and has_slots and conflicts is not None and conflicts <= _CONFLICTS[lock.mode]:
+        if (reentrant and is_same_task) or (lock.mode not in conflicts and lock.held):
             lock.check()
             return lock
     return None
 
 
-def check_self_deadlock(scope: object, names: List[str], options: Message) -> None:
-    """Raises DEADLOCK if the request cannot be granted until an enclosing block exits."""
-    locks = [lock for lock in _enclosing(scope) if lock.held]
-    if not locks:
-        return
-    blocked = [name for name in names if _is_blocked([one for one in locks if name in one.tokens], options)]
-    if blocked and len(names) - len(blocked) < (options.get("any") or len(names)):
-        raise LockError(
-            f'Deadlock: this thread or task already holds "{blocked[0]}". Use lock(reentrant=True) inside a '
-            "block that holds all the requested names, in the same or a stronger mode.",
-            "DEADLOCK",
-        )
+def check_nesting(scope: object, names: List[str], options: Message) -> None:
+    """
+    Raises DEADLOCK if the request could wait for an enclosing lock. It does so even without contention, so
+    that the application's tests find the mistake.
+    """
+    for lock, is_same_task in _enclosing(scope):
+        if is_same_task and lock.held and _can_block(lock, names, options):
+            raise LockError(
+                f'Deadlock: this request could wait for the enclosing lock on "{lock.name}". Use '
+                "lock(reentrant=True) inside a block that holds all the requested names or slots, in the same or "
+                "a stronger mode.",
+                "DEADLOCK",
+            )
 
 
-def _is_blocked(holders: List[BaseLock], options: Message) -> bool:
-    slots = options.get("slots")
-    if slots and holders and all(lock.slots for lock in holders):
-        used = sum(slot < slots for lock in holders for slot in lock.slots)
-        return bool(used + (options.get("take") or 1) > slots)
-    return any(lock.mode in (_conflicts(options) or ()) for lock in holders)
+def _has_names(lock: BaseLock, names: List[str], options: Message) -> bool:
+    """Whether `lock` covers the names, paths or slots of a request."""
+    is_tree = options.get("tree")
+    if is_tree and not lock._options.get("tree"):
+        return False
+    parents = tuple(f"{path}/" for path in lock.tokens) if is_tree else ()
+    held = sum(name in lock.tokens or name.startswith(parents) for name in names)
+    has_slots = len(lock.slots) >= (options.get("take") or 1) if options.get("slots") else not lock.slots
+    return has_slots and held >= (options.get("any") or len(names) or 1)
+
+
+def _can_block(lock: BaseLock, names: List[str], options: Message) -> bool:
+    """
+    Whether a request could wait until `lock` is released. The two need not conflict: the request would queue
+    behind a third one that waits for `lock`, such as a writer between two readers.
+    """
+    if not _conflicts(options) or lock.mode == "NL":
+        return False
+    are_paths = options.get("tree") and lock._options.get("tree")
+
+    def queue_of(name: str) -> str:  # All paths with the same first segment have a queue in common.
+        return _AFTER_FIRST_SEGMENT.sub("", lock._session._client._prefix + name) if are_paths else name
+
+    queues = set(map(queue_of, lock.tokens))
+    return sum(queue_of(name) not in queues for name in names) < (options.get("any") or len(names))
 
 
 def _conflicts(options: Message) -> Optional[Set[str]]:
@@ -81,13 +154,22 @@ def _conflicts(options: Message) -> Optional[Set[str]]:
     return _CONFLICTS.get(_ALIASES.get(mode, mode))
 
 
-def _enclosing(scope: object) -> List[BaseLock]:
-    return [lock for lock in _blocks.get() if not lock._is_releasing and lock._block_owner == _owner(scope)]
+def _enclosing(scope: object) -> List[Tuple[BaseLock, bool]]:
+    """Returns the locks of this context and thread, innermost first, and whether each is the calling task's."""
+    return [
+        (lock, section.task is _current_task())
+        for section in _sections.get()
+        if (lock := section.lock) and section.thread == _current_thread()
+        if lock._session._client._scope is scope and not lock._is_releasing
+    ]
 
 
-def _owner(scope: object) -> object:
+def _current_thread() -> Tuple[int, int]:
+    return os.getpid(), threading.get_ident()
+
+
+def _current_task() -> object:
     try:
-        task = sys.modules["asyncio"].current_task()  # Synchronous programs need not import asyncio.
+        return sys.modules["asyncio"].current_task()  # Synchronous programs need not import asyncio.
     except (KeyError, AttributeError, RuntimeError):
-        task = None
-    return scope, os.getpid(), threading.get_ident(), task
+        return None

@@ -21,7 +21,8 @@ import socket
 import ssl
 import threading
 import time
-from typing import Callable, Deque, Dict, List, Optional, Protocol, Set, Tuple, Type, Union
+import warnings
+from typing import Any, Callable, Deque, Dict, List, Optional, Protocol, Set, Tuple, Type, Union
 from urllib.parse import SplitResult
 
 from . import _clock as clock
@@ -33,7 +34,8 @@ from ._errors import (
 from ._options import add_prefix, remove_prefix, to_fields
 from ._waiting import Latch, Steps, io_threads, may_wait, start_threads
 
-MISSED_BEATS_MAX = 3  # missed heartbeats after which the connection counts as dead [P-17]
+PINGS_PER_GRACE = 10  # What is left of the grace period after a ping is the outage that the session survives.
+MISSED_BEATS_MAX = 3  # silent intervals after which the server ends a session without a grace period [P-17]
 
 QUEUE_POSITION_LOST = (
     "The request lost its place in the queue during an outage. It was not repeated, because it could supersede "
@@ -103,6 +105,7 @@ class SessionOwner(Protocol):
 
     _servers: List[SplitResult]
     _prefix: str
+    _scope: object
     _name: Optional[str]
     _host: Optional[str]
     _grace: float
@@ -126,6 +129,7 @@ class TrackedLock(Protocol):
     _renew_at: float
     _renewal: Optional[Request]
     _loss_text: Optional[str]
+    _sections: List[Any]
 
     def _deadline(self) -> float: ...
     def _check_expiry(self) -> None: ...
@@ -158,15 +162,18 @@ class Session:
 
     def __init__(self, client: SessionOwner) -> None:
         self.opened = Latch()  # also opens if connecting fails
+        self.tried = Latch()  # opens with `opened`, or once every server has failed
         self.hello: Message = {}  # the first hello response
         self.failures: Dict[SplitResult, Exception] = {}  # connection errors by server
         self.end: Optional[LockError] = None
         self.is_draining = self.is_closing = False
-        self.alive_until = -math.inf  # when the session expires locally [P-95]
-        self.valid_until = -math.inf  # the server guarantees the locks until this time [P-18]
+        self.alive_until = -math.inf  # when the session expires locally [P-17, P-95]
+        self.valid_until = -math.inf  # without a grace period, how long the server guarantees the locks [P-18]
         self.due = math.inf  # the next timer deadline
         self.callbacks: List[threading.Thread] = []  # callback threads that have not been started
         self.watches: Dict[int, EventSink] = {}  # by request id
+        # The locks whose block or callback is running, even if they are lost. Each latch opens when it has stopped.
+        self.in_use: Dict[TrackedLock, Latch] = {}
         self._client = client
         self._address = client._servers[0]
         self._locks: Dict[int, TrackedLock] = {}
@@ -179,7 +186,9 @@ class Session:
         self._wake_by = math.inf  # when the thread should wake up at the latest
         self._pause = (-math.inf, 0.0)  # when the thread was last found to be overdue, and by how many seconds
         self.resumes = 0  # how often the session was resumed, after which requests are sent again
-        self._bye: Optional[Request] = None
+        self._silent_at = math.inf  # when to give up on the connection, unless the server sends something
+        self._bye = Request("bye", {})
+        self._stop_by = math.inf  # once the session is closing, how long to wait for `in_use`
         self._input = b""
         self._output = bytearray()
         self._wake_reader, self._wake_writer = socket.socketpair()
@@ -308,6 +317,7 @@ class Session:
     def ping(self) -> Request:
         request = Request("ping", {}, self._extend_deadlines)
         self._ping_at = clock.now() + self._beat
+        self._silent_at = min(self._silent_at, clock.now() + self._silence_max)
         self.send(request)
         return request
 
@@ -325,31 +335,65 @@ class Session:
         sent = [one.sent for one in list(self._requests.values()) if one.op in ("release", "bye")]
         return max(min(sent, default=clock.now()) + clock.RESPONSE_SECONDS - clock.now(), 0)
 
-    def send_bye(self) -> None:
-        """Sends `bye` to end the session on the server. Idempotent."""
-        if self._bye is not None:
-            return
-        self.is_closing = True
-        # Notify holders first, because the `bye` lets other clients acquire their locks.
-        self.run(functools.partial(self._lose_all, "the client was closed"))
-        if self._socket is not None:
-            self._bye = Request("bye", {})
-            self.send(self._bye)
-        else:
-            self.run(functools.partial(self.finish, session_ended("the client was closed")))
+    def is_unreachable(self) -> bool:
+        """Whether every server has failed since the session last had a connection. Thread-safe."""
+        return all(server in self.failures for server in self._client._servers)
 
-    def close(self) -> Steps[None]:
+    def stop_work(self, lock: TrackedLock) -> None:
+        """Records that the holder has finished with a lock. If the session is closing, that releases the lock."""
+        stopped = self.in_use.pop(lock, None)
+        if stopped is not None and self.is_closing:
+            self.run(functools.partial(self._wind_down, lock._id))
+            stopped.open()
+
+    def start_closing(self) -> None:
+        """Reports all locks as lost, and ends the session on the server once none is in use. Idempotent."""
+        self.is_closing = True
+        self._stop_by = min(self._stop_by, clock.now() + clock.STOP_WORK_SECONDS)
+        self.run(self._wind_down)
+
+    def _wind_down(self, *stopped_ids: int) -> None:
+        """Frees all that is not in use."""
+        waits = [one.id for one in list(self._requests.values()) if one.op in ("acquire", "lease", "convert")]
+        ids = {*stopped_ids, *self._locks, *waits}
+        if self._socket is None:
+            self.finish(session_ended("the client was closed"))
+        # Notify holders first, because a cancel or the `bye` lets other clients acquire their locks.
+        self._lose_all("the client was closed")
+        if in_use := list(self.in_use):
+            self._interrupt_watches()
+            for request_id in ids - {lock._id for lock in in_use}:
+                self.put(Request("cancel", {"request": request_id}))
+        elif not self._bye.id:
+            self.put(self._bye)
+
+    def close(self, is_callers: Callable[[TrackedLock], bool]) -> Steps[None]:
         """
-        Waits for the response to `send_bye`, then ends the session. If the caller cannot wait or is
-        interrupted, the session ends when the server closes the connection.
+        Waits for the work under the locks and for the response to `bye`, then ends the session. If the caller
+        cannot wait, is interrupted, or uses a lock itself, the session ends in the background after that work.
         """
-        if self._bye is not None and may_wait():
+        if not may_wait():
+            return
+        for lock, stopped in list(self.in_use.items()):
+            if not is_callers(lock) and not (yield from stopped.wait(max(self._stop_by - clock.now(), 0))):
+                return self._abandon_work()
+        if not self.in_use:
             yield from self._bye.settled.wait(self.cleanup_timeout())
             self.run(functools.partial(self.finish, session_ended("the client was closed")))
 
+    def _abandon_work(self) -> None:
+        """Disconnects without a `bye`, so that the locks expire as if this process had crashed."""
+        self.run(functools.partial(self.finish, session_ended("the client was closed")))
+        in_use = dict(self.in_use)
+        for stopped in in_use.values():  # Closing again neither waits nor warns.
+            stopped.open()
+        for lock in in_use:
+            text = f'The client was closed while lock "{lock.name}" was in use, so the lock is left to expire.'
+            warnings.warn(f"{text} Make the work stop when lock.lost is set.", RuntimeWarning, stacklevel=1)
+
     def join(self) -> None:
         """Waits for the I/O thread to exit after `close`."""
-        if may_wait() and self._thread.is_alive():  # It may not have started yet.
+        if may_wait() and not self.in_use and self._thread.is_alive():  # It may not have started yet.
             self._thread.join(clock.RESPONSE_SECONDS)
 
     def finish(self, error: LockError, is_expiry: bool = True) -> None:
@@ -375,6 +419,7 @@ class Session:
     def disown(self) -> None:
         """Abandons the parent's session in a forked child, without affecting the parent."""
         self.is_closing = True
+        self.in_use.clear()
         self.end = session_ended("it belongs to the parent process")
         for lock in list(self._locks.values()):
             lock._lose("it belongs to the parent process", is_expiry=False)
@@ -397,6 +442,7 @@ class Session:
             raise
         finally:
             self.opened.open()
+            self.tried.open()
             self._run_calls()
             self._start_callbacks()
             if self._socket is not None and clock.now() >= self.alive_until:
@@ -409,12 +455,14 @@ class Session:
 
     def _end_expired_session(self, connection: socket.socket) -> None:
         """
-        Sends `bye` for a session that expired locally after a stall, because the server would otherwise keep
-        its locks for the grace period. Gives holders time to stop first.
+        Sends `bye` for a session that expired locally after a stall, because the server may have heard from it
+        since. Gives holders time to stop first, and leaves the session to expire if one has not.
         """
         until = clock.now() + clock.STOP_SECONDS
         while clock.now() < until and not self.is_closing:
             time.sleep(0.05)
+        if self.in_use:
+            return
         self._output += b'{"id": 1, "op": "bye"}\n'
         self._flush()
         with contextlib.suppress(OSError):
@@ -465,7 +513,7 @@ class Session:
             message = json.loads(line.decode())
             # A server that is cut off from its store still sends these errors, but confirms no session [P-17].
             if message.get("ok", True) or message["error"]["code"] != "STORE_UNAVAILABLE":
-                self._received_at = clock.now()
+                self._silent_at = math.inf
             self._on_message(message)
         if broken is not None:
             raise broken
@@ -483,7 +531,8 @@ class Session:
                 raise error  # An error without a request id is fatal.
             request = self._requests.pop(message["id"], None)
             if request is not None:
-                if self.is_closing and request.op == "acquire":  # The pending `bye` releases the lock.
+                # Closing cancels all waits, and releases a lock that was granted meanwhile.
+                if self.is_closing and (request.op == "acquire" or (error and error.code == "CANCELLED")):
                     error = session_ended("the client was closed")
                 request.settle(message, error)
                 if request.op == "renew":  # The next renewal may already be due.
@@ -527,15 +576,11 @@ class Session:
             self.put(Request("release", {"lock": self._lost.popleft()[1]}))
         times += [at for at, _ in self._lost]
         if self._socket is not None:
-            if now >= self._ping_at and not any(one.op == "ping" for one in self._requests.values()):
-                # After a stall no ping is outstanding, so give the server one interval to respond.
-                self._received_at = max(self._received_at, now - (MISSED_BEATS_MAX - 1) * self._beat)
-            silent_at = self._received_at + MISSED_BEATS_MAX * self._beat
-            if now >= silent_at:
+            if now >= self._silent_at:
                 raise ConnectionResetError("no response from the server")
             if now >= self._ping_at:
                 self.ping()
-            times += [silent_at, self._ping_at]
+            times += [self._silent_at, self._ping_at]
         self.due = min(time for time in times if time > now)
 
     def _extend_deadlines(self, response: Message, sent: float) -> None:
@@ -556,7 +601,7 @@ class Session:
         """
         client = self._client
         addresses = [self._address, *(one for one in client._servers if one != self._address)]
-        if self.hello and clock.now() >= self._received_at + MISSED_BEATS_MAX * self._beat:
+        if self.hello and clock.now() >= self._silent_at:
             addresses.append(addresses.pop(0))  # Try the server that timed out last.
         attempts: List[_Attempt] = []
         count, next_at, slow_timeout = 0, 0.0, 0.0
@@ -585,6 +630,8 @@ class Session:
                         if self._is_final(attempt.address, error):
                             # Not an expiry: a kick, for example.
                             self.finish(session_ended(str(error)), is_expiry=False)
+                        if self.is_unreachable():
+                            self.tried.open()
                         rounds, position = divmod(count, len(addresses))
                         next_at = clock.now() + (0 if position else clock.backoff(rounds - 1))
                 elif clock.now() < next_at:
@@ -677,7 +724,7 @@ class Session:
             connection.sendall(b'{"id": 1, "op": "bye"}\n')
             raise ConnectionError("the server's store is unavailable", "STORE_UNAVAILABLE")
         self._socket, self._address = connection, attempt.address
-        self._opened = self._received_at = clock.now()
+        self._opened, self._silent_at = clock.now(), math.inf
         self.failures.clear()
         self._on_hello(response, sent)
         if not self.hello:
@@ -687,6 +734,7 @@ class Session:
             index = servers.index(self._address) + 1
             self._client._servers = servers[index:] + servers[:index]
             self.opened.open()
+            self.tried.open()
 
     def _idle_until(self, until: float, attempts: List[_Attempt]) -> None:
         """Runs queued calls and timers while disconnected, until `until` or until an attempt finishes."""
@@ -696,12 +744,15 @@ class Session:
 
     def _on_hello(self, response: Message, sent: float) -> None:
         """Applies a hello response: sets up heartbeats, resends pending requests and reconciles locks."""
-        grace, beat = response.get("grace", 0) / 1000, response["heartbeatMs"] / 1000 or math.inf
-        self._life = grace or MISSED_BEATS_MAX * beat
-        # Detect a dead connection early enough to resume within the grace period.
-        self._beat = min(beat, grace / MISSED_BEATS_MAX**2 or beat, response.get("validFor", math.inf) / 3000)
-        if grace:
-            self._beat = min(self._beat, clock.RESUMABLE_BEAT_SECONDS_MAX)
+        if grace := response.get("grace", 0) / 1000:
+            self._life = grace
+            self._beat = min(grace / PINGS_PER_GRACE, clock.PING_SECONDS_MAX)
+            self._silence_max = min(2 * self._beat, clock.SILENCE_SECONDS_MAX)
+        else:
+            heartbeat = response["heartbeatMs"] / 1000 or math.inf
+            self._life = MISSED_BEATS_MAX * heartbeat
+            self._beat = min(heartbeat, response.get("validFor", math.inf) / 3000)
+            self._silence_max = (MISSED_BEATS_MAX - 1) * self._beat
         self._ping_at = sent + self._beat
         if self.valid_until == -math.inf:
             # If the first hello has `validFor`, a later response without it guarantees nothing.

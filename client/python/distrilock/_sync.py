@@ -11,9 +11,9 @@ from . import _clock as clock
 from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
 from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
-from ._lease import BaseLease, acquire_lease, restore_lease
+from ._lease import BaseLease, acquire_lease, find_lease
 from ._lock import BaseLock, release_quietly
-from ._nesting import enter_block, exit_block
+from ._nesting import Section, enter_handle, exit_handle, is_used_by_thread
 from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions
 from ._waiting import run, sleep
 from ._watch import BaseWatch
@@ -37,13 +37,15 @@ class Lock(BaseLock):
     """
 
     def __enter__(self) -> Lock:
+        enter_handle(self)
         return self
 
     def __exit__(self, failure: object, *_: object) -> None:
         """Releases the lock. Raises LockLostError if it was lost, unless the block raised its own exception."""
+        taken = exit_handle(self)
         if failure is not None:
-            run(release_quietly([self]))
-        elif not self.release():
+            run(release_quietly(taken))
+        elif not (taken and self.release()):
             self.check()
 
     @property
@@ -112,10 +114,11 @@ class _Lost(threading.Event):
 class Lease(BaseLease):
     """
     A lock that belongs to a secret `key`. It outlives this process, a server restart and a failover, and ends
-    when it is released or its TTL runs out. A `with` block releases it.
+    when it is released or its TTL runs out. A `with` block releases it, unless it is an attempt and the block fails.
 
     - `key`: the secret with which any client of the same subject renews or releases it. Do not log it.
     - `is_new`: whether the call that returned this object acquired it. False if the key already had it.
+    - `attempt`: the number of the attempt that this object belongs to, or None.
     - `name`, `token`, `tokens`, `slot`, `slots`, `values`: as in `Lock`.
     """
 
@@ -124,6 +127,8 @@ class Lease(BaseLease):
 
     def __exit__(self, failure: object, *_: object) -> None:
         """Releases the lease. Raises LockLostError if it had ended, unless the block raised its own exception."""
+        if failure is not None and self.attempt is not None:
+            return  # The retry needs the lease.
         with ignoring(*[LockError] if failure else []):
             if not self.release():
                 raise self._lost_error()
@@ -171,11 +176,12 @@ class Client(BaseClient[Lock]):
     - `access_key`: a string, or a function that is called in another thread before each connection attempt.
       Default: the content of DISTRILOCK_ACCESS_KEY_FILE.
     - `ca_file`: path of the PEM file with the CA certificates to trust. Default: DISTRILOCK_CA_FILE.
-    - `grace`: how long locks and queue positions survive a disconnect (default 10 s). With 0, they end with
-      the connection. `connect` warns if the server grants less than you specify.
+    - `grace`: how long locks and queue positions survive after the server last heard from the client (default
+      30 s). With 0, they end with the connection. `connect` warns if the server grants less than you specify.
     - `connect_timeout`: how long to keep trying the servers, initially and whenever a request needs a new
-      session (2 s with `wait=0`). During a resume it also limits `who` and `raw_request`, whereas lock
-      requests wait for the resume if the session holds or awaits any lock.
+      session. With `wait=0`, the call fails once every server has failed, or after 2 s. During a resume it also
+      limits `who` and `raw_request`, whereas lock requests wait for the resume if the session holds or awaits
+      any lock.
 
     Raises InvalidRequestError for an invalid address or duration.
     """
@@ -194,8 +200,14 @@ class Client(BaseClient[Lock]):
         self.close()
 
     def close(self) -> None:
-        """Closes the client, ending all its locks and pending requests. Idempotent."""
-        for session in run(close_clients([self])):
+        """
+        Closes the client, ending all its locks and pending requests. Leases remain. Idempotent.
+
+        Every lock is reported as lost. A lock whose `with` block or callback is running is released when that has
+        finished. `close` waits up to 10 s for other threads, and then leaves their locks to expire, with a
+        RuntimeWarning. It does not wait for the calling thread's own blocks.
+        """
+        for session in run(close_clients([self], is_used_by_thread)):
             session.join()
 
     def lock(self, names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
@@ -209,7 +221,8 @@ class Client(BaseClient[Lock]):
         lost, unless the block raised its own exception.
 
         With `reentrant`, reuses the lock of an enclosing block in this thread, including its options, if
-        that lock has all the names in the same or a stronger mode. The outer block releases it.
+        that lock has all the names in the same or a stronger mode. The outer block releases it. A shared lock
+        inside a shared lock does this without the option.
 
         Also works as a decorator. Raises TypeError for a function that returns an awaitable or a generator,
         because its work would run after the release.
@@ -217,17 +230,17 @@ class Client(BaseClient[Lock]):
         return _Block(self._hold, (names, reentrant), dict(options))
 
     def _hold(self, names: Names, reentrant: bool, **options: Any) -> Generator[Lock, None, None]:
-        taken: List[Lock] = []
+        section: Section[Lock] = Section()
         try:
-            lock = run(self._enter(names, taken, reentrant, **options))
+            lock = run(self._enter(names, section, reentrant, **options))
             yield lock
-            if not (taken and lock.release()):
+            section.exit()
+            if not (section.taken and lock.release()):
                 lock.check()
         except BaseException:
-            run(release_quietly(taken))
+            section.exit()
+            run(release_quietly(section.taken))
             raise
-        finally:
-            exit_block(taken)
 
     def once(
         self, name: str, work: Callable[[Lock, JobContext], object], *, schedule: Optional[Schedule] = None,
@@ -300,7 +313,7 @@ class Client(BaseClient[Lock]):
 
         Raises LockBusyError if someone else still has the lock after `wait`, ConnectionError if the server or
         its store is unavailable, InvalidRequestError for an invalid name or option, and a LockError with the
-        code DEADLOCK if the request would wait for an enclosing `lock` block.
+        code DEADLOCK if the request could wait for the lock of an enclosing block.
         """
         taken: List[Lock] = []
         try:
@@ -310,7 +323,8 @@ class Client(BaseClient[Lock]):
             raise
 
     def lease(
-        self, names: Names, *, ttl: Duration, key: Optional[str] = None, **options: Unpack[LeaseOptions]
+        self, names: Names, *, ttl: Duration, key: Optional[str] = None, attempt: Optional[int] = None,
+        **options: Unpack[LeaseOptions],
     ) -> Lease:
         """
         Acquires a lease: a lock that belongs to a secret key rather than to this client, and expires `ttl` after
@@ -321,9 +335,10 @@ class Client(BaseClient[Lock]):
 
         If your own `key` already has the lease, that lease is extended to at least `ttl` and returned, with
         `is_new` False. Use a key for only one acquisition of a name, unless everyone who restores the lease also
-        has its token. Raises the same errors as `acquire`.
+        has its token. With `attempt`, the call also does what `start_attempt` does. Raises the same errors as
+        `acquire`.
         """
-        return run(acquire_lease(self, Lease, names, key, ttl=ttl, **options))
+        return run(acquire_lease(self, Lease, names, key, ttl=ttl, attempt=attempt, **options))
 
     def restore_lease(self, name: str, key: str, *, token: Optional[int] = None) -> Lease:
         """
@@ -332,9 +347,29 @@ class Client(BaseClient[Lock]):
             with client.restore_lease(name, key, token=token) as lease:
                 write_export(lease.token)
 
-        Raises LockLostError if the lease has ended, the key is wrong, or the lease has another `token`.
+        Raises LockLostError if the lease has ended, the key is wrong, or the lease has another `token`. Once the
+        lease has an attempt, `token` is required.
         """
-        return run(restore_lease(self, Lease, name, key, token))
+        return run(find_lease(self, Lease, "getLease", key, name=name, token=token))
+
+    def start_attempt(
+        self, name: str, key: str, *, attempt: int, token: Optional[int] = None, ttl: Optional[Duration] = None
+    ) -> Lease:
+        """
+        Takes over the lease that `key` has on `name`, for one delivery of a queued job. The attempt has a higher
+        fencing token, and earlier attempts can no longer renew or release the lease. No waiter gets in between.
+
+            with client.start_attempt(name, key, attempt=deliveries, token=token) as lease:
+                write_export(lease.token)
+
+        The block releases the lease only if it succeeds, because a retry needs the lease.
+
+        `attempt` is your queue's number for the delivery, from 0. Repeating the current number returns the same
+        token. `token` may be any token that the lease has had. The lease is extended to at least `ttl` (default:
+        its current TTL). Raises LockLostError if a later attempt has started, or the lease has ended.
+        """
+        steps = find_lease(self, Lease, "startAttempt", key, name=name, attempt=attempt, token=token, ttl=ttl)
+        return run(steps)
 
     def who(self, name: str) -> Message:
         """
@@ -367,8 +402,8 @@ class Client(BaseClient[Lock]):
 
             client.lead("scheduler", work, value="http://app1:8080")
 
-        Campaigns again after each term and through outages, and returns when the client is closed. An
-        exception from `work` propagates, unless leadership was already lost. `leader` reports `value`.
+        Campaigns again after each term and through outages, which it logs, and returns when the client is closed.
+        An exception from `work` propagates, unless leadership was already lost. `leader` reports `value`.
 
         A leader that crashes, freezes or is cut off is replaced within `failover`, and outlasts a server outage
         of about half that time.
@@ -383,21 +418,21 @@ class Client(BaseClient[Lock]):
         self, candidate: BaseClient[Lock], name: str, work: Callable[[Lock], object], **options: Any
     ) -> None:
         while True:
-            taken: List[Lock] = []
+            section: Section[Lock] = Section()
             try:
-                lock = run(candidate._campaign(name, taken, **options))
+                lock = run(candidate._campaign(name, section.taken, **options))
                 if lock is None:
                     return
                 next_term = clock.now() + TERM_SECONDS_MIN
-                enter_block(self._scope, lock)
                 try:
+                    section.enter(lock)
                     _require_sync("lead", work(lock))
                 except Exception:
                     if not lock._is_lost():
                         raise
             finally:
-                exit_block(taken)
-                run(release_quietly(taken))
+                section.exit()
+                run(release_quietly(section.taken))
             if not self._is_closed:
                 run(sleep(next_term - clock.now()))
 

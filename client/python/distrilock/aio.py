@@ -22,9 +22,9 @@ from . import _clock as clock
 from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
 from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
-from ._lease import BaseLease, acquire_lease, restore_lease
+from ._lease import BaseLease, acquire_lease, find_lease
 from ._lock import BaseLock, release_quietly
-from ._nesting import enter_block, exit_block
+from ._nesting import Section, enter_handle, exit_handle, is_used_by_context
 from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions
 from ._waiting import Latch, Steps, T
 from ._watch import BaseWatch
@@ -75,12 +75,14 @@ class Lock(BaseLock):
         super().__init__(*grant)
 
     async def __aenter__(self) -> Lock:
+        enter_handle(self)
         return self
 
     async def __aexit__(self, failure: object, *_: object) -> None:
+        taken = exit_handle(self)
         if failure is not None:
-            await _run(release_quietly([self]))
-        elif not await self.release():
+            await _run(release_quietly(taken))
+        elif not (taken and await self.release()):
             self.check()
 
     @property
@@ -140,6 +142,8 @@ class Lease(BaseLease):
         return self
 
     async def __aexit__(self, failure: object, *_: object) -> None:
+        if failure is not None and self.attempt is not None:
+            return  # The retry needs the lease.
         with ignoring(*[LockError] if failure else []):
             if not await self.release():
                 raise self._lost_error()
@@ -190,27 +194,28 @@ class Client(BaseClient[Lock]):
         await self.close()
 
     async def close(self) -> None:
-        """Closes the client, ending all its locks and pending requests. Idempotent."""
-        await _run(close_clients([self]))
+        """Like `distrilock.Client.close`, and waits up to 10 s for the blocks and callbacks of other tasks."""
+        await _run(close_clients([self], is_used_by_context))
 
     def lock(self, names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
         """
         Holds a lock for the duration of an `async with` block or a decorated coroutine function. With
-        `reentrant`, reuses the lock of an enclosing block in the same task. Child tasks wait for the lock.
+        `reentrant`, reuses the lock of an enclosing block in the same task. Child tasks wait for the lock,
+        unless they could hold it beside their parent, as readers can.
         """
 
         async def hold() -> AsyncIterator[Lock]:
-            taken: List[Lock] = []
+            section: Section[Lock] = Section()
             try:
-                lock = await _run(self._enter(names, taken, reentrant, **options))
+                lock = await _run(self._enter(names, section, reentrant, **options))
                 yield lock
-                if not (taken and await lock.release()):
+                section.exit()
+                if not (section.taken and await lock.release()):
                     lock.check()
             except BaseException:
-                await _run(release_quietly(taken))
+                section.exit()
+                await _run(release_quietly(section.taken))
                 raise
-            finally:
-                exit_block(taken)
 
         return _Block(hold)
 
@@ -224,14 +229,22 @@ class Client(BaseClient[Lock]):
             raise
 
     async def lease(
-        self, names: Names, *, ttl: Duration, key: Optional[str] = None, **options: Unpack[LeaseOptions]
+        self, names: Names, *, ttl: Duration, key: Optional[str] = None, attempt: Optional[int] = None,
+        **options: Unpack[LeaseOptions],
     ) -> Lease:
         """Acquires a lock that belongs to a secret key. See `distrilock.Client.lease`."""
-        return await _run(acquire_lease(self, Lease, names, key, ttl=ttl, **options))
+        return await _run(acquire_lease(self, Lease, names, key, ttl=ttl, attempt=attempt, **options))
 
     async def restore_lease(self, name: str, key: str, *, token: Optional[int] = None) -> Lease:
         """Returns the lease that `key` has on `name`. See `distrilock.Client.restore_lease`."""
-        return await _run(restore_lease(self, Lease, name, key, token))
+        return await _run(find_lease(self, Lease, "getLease", key, name=name, token=token))
+
+    async def start_attempt(
+        self, name: str, key: str, *, attempt: int, token: Optional[int] = None, ttl: Optional[Duration] = None
+    ) -> Lease:
+        """Takes over a lease for one delivery of a queued job. See `distrilock.Client.start_attempt`."""
+        steps = find_lease(self, Lease, "startAttempt", key, name=name, attempt=attempt, token=token, ttl=ttl)
+        return await _run(steps)
 
     async def once(
         self, name: str, work: Callable[[Lock, JobContext], Awaitable[object]], *, schedule: Optional[Schedule] = None,
@@ -307,22 +320,22 @@ class Client(BaseClient[Lock]):
         self, candidate: BaseClient[Lock], name: str, work: Callable[[Lock], Awaitable[object]], **options: Any
     ) -> None:
         while True:
-            taken: List[Lock] = []
+            section: Section[Lock] = Section()
             try:
-                lock = await _run(candidate._campaign(name, taken, **options))
+                lock = await _run(candidate._campaign(name, section.taken, **options))
                 if lock is None:
                     return
                 next_term = clock.now() + TERM_SECONDS_MIN
-                await self._run_term(lock, work)
+                await self._run_term(section, lock, work)
             finally:
-                exit_block(taken)
-                await _run(release_quietly(taken))
+                section.exit()
+                await _run(release_quietly(section.taken))
             if not self._is_closed:
                 await asyncio.sleep(next_term - clock.now())
 
-    async def _run_term(self, lock: Lock, work: Callable[[Lock], Awaitable[object]]) -> None:
+    async def _run_term(self, section: Section[Lock], lock: Lock, work: Callable[[Lock], Awaitable[object]]) -> None:
         async def call() -> None:
-            enter_block(self._scope, lock)
+            section.enter(lock)
             await work(lock)
 
         async def cancel_on_loss() -> None:

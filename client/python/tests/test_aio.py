@@ -136,6 +136,26 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((job["status"], job["runs"][0]["error"]), ("paused", "ValueError: attempt 1"))
         self.assertTrue(await self.client.resume_job("aio-slow"))
 
+    async def test_child_task_shares_a_read_lock_and_may_outlive_its_parent(self) -> None:
+        entered, finish = asyncio.Event(), asyncio.Event()
+
+        async def read() -> aio.Lock:
+            async with self.client.lock("a", mode="shared") as inner:
+                entered.set()
+                await finish.wait()
+                with self.assertRaisesRegex(distrilock.LockError, "Deadlock"):
+                    await self.client.acquire("a", wait=1)
+                return inner
+
+        async with self.client.lock("a", mode="shared") as outer:
+            child = asyncio.create_task(read())
+            await entered.wait()
+        with self.assertRaises(distrilock.LockBusyError):
+            await self.client.acquire("a", wait=0.05)
+        finish.set()
+        self.assertIs(await child, outer)
+        await self.other.acquire("a", wait=0)
+
     async def test_leader_is_cancelled_on_loss_and_stops_before_it_resigns(self) -> None:
         terms: asyncio.Queue[aio.Lock] = asyncio.Queue()
         held_during_cleanup = []

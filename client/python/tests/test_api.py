@@ -4,6 +4,7 @@ from __future__ import annotations
 import contextvars
 import datetime
 import os
+import pickle
 import queue
 import threading
 import unittest
@@ -83,21 +84,88 @@ class ApiTest(unittest.TestCase):
                 self.assertEqual(run(start + program), (0, ""))
             self.assertTrue(is_free(self.other, "a"))
 
+    def test_exit_waits_for_the_block_of_a_daemon_thread(self) -> None:
+        program = (
+            "import distrilock, sys, threading, time\n"
+            "distrilock._clock.STOP_WORK_SECONDS = 1\n"
+            "client, entered = distrilock.connect(sys.argv[1], grace=8), threading.Event()\n"
+            "def work():\n"
+            "    with client.lock(sys.argv[2]) as lock:\n"
+            "        entered.set()\n"
+            "        lock.lost.wait() if sys.argv[2] == 'stops' else time.sleep(60)\n"
+            "threading.Thread(target=work, daemon=True).start()\n"
+            "entered.wait()\n"
+        )
+        self.assertEqual(run(program, SERVERS[0], "stops"), (0, ""))
+        self.assertTrue(is_free(self.other, "stops"))
+        self.assertIn('lock "hangs" was in use', run(program, SERVERS[0], "hangs")[1])
+        self.assertFalse(is_free(self.other, "hangs"))
+
+    def test_close_waits_for_the_block_of_another_thread(self) -> None:
+        closer = threading.Thread(target=self.client.close)
+        with self.assertRaises(distrilock.LockLostError), self.client.acquire("a") as lock:
+            closer.start()
+            self.assertTrue(lock.lost.wait(TIMEOUT))
+            self.assertRaises(distrilock.LockBusyError, self.other.acquire, "a", wait=0.2)
+            self.assertTrue(closer.is_alive())
+        closer.join()
+        self.assertTrue(is_free(self.other, "a"))
+
+    def test_block_that_closes_the_client_keeps_its_lock_until_it_ends(self) -> None:
+        with self.assertRaises(distrilock.LockLostError), self.client.lock("a") as lock:
+            self.client.close()  # as a signal handler might
+            self.assertTrue(lock.lost.wait(TIMEOUT))
+            self.assertRaises(distrilock.LockBusyError, self.other.acquire, "a", wait=0.2)
+        self.other.acquire("a", wait=5)
+
+    def test_pickling_says_what_to_pass_instead(self) -> None:
+        with self.client.lock("a") as lock, self.client.lease("b", ttl=60) as lease:
+            for value, advice in ((self.client, "create_client"), (lock, "lock.token"), (lease, "restore_lease")):
+                self.assertRaisesRegex(TypeError, advice, pickle.dumps, value)
+
+    def test_candidate_logs_why_it_cannot_campaign(self) -> None:
+        client = distrilock.create_client("distrilock://127.0.0.1:1", connect_timeout=0.1)
+        threading.Timer(1, client.close).start()
+        with self.assertLogs("distrilock") as logs:
+            client.lead("boss", print)
+        self.assertEqual(["refused" in line for line in logs.output], [True])
+
     def test_outage_is_also_a_builtin_connection_error(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
             server.before["release"] = lambda: "STORE_UNAVAILABLE"
             self.assertRaises(ConnectionError, lock.release)
 
-    def test_self_deadlock_fails_immediately(self) -> None:
-        with self.client.lock("a", mode="shared"), self.client.lock("a", mode="shared"):
-            self.assert_deadlock("a")
+    def test_request_that_could_wait_for_an_enclosing_block_fails(self) -> None:
+        with self.client.lock("a", mode="shared"):
             self.assert_deadlock("a", reentrant=True)
-            self.assert_deadlock(["a", "b"])
+            self.assert_deadlock(["a", "b"], mode="shared")
+            self.assertRaisesRegex(distrilock.LockError, "Deadlock", self.client.acquire, "a", mode="shared")
+            self.assertRaisesRegex(distrilock.LockError, "Deadlock", self.client.lease, "a", ttl=1, wait=1)
             with self.client.lock(["a", "b"], any=1):
                 self.assert_deadlock(["b", "c"], reentrant=True)
-        with self.client.lock("api", slots=2), self.client.lock("api", slots=2):
-            self.assert_deadlock("api", slots=2)
+        with self.client.acquire("a"):
+            self.assert_deadlock("a")
+
+    def test_nested_paths_share_the_lock_or_fail(self) -> None:
+        with self.client.lock("docs/a", mode="shared", tree=True) as outer:
+            with self.client.lock("docs/a/b", mode="shared", tree=True) as inner:
+                self.assertIs(inner, outer)
+            self.assert_deadlock("docs/c", mode="shared", tree=True)
+            with self.client.lock("src/c", tree=True):
+                outer.check()
+
+    def test_last_block_that_shares_a_lock_releases_it(self) -> None:
+        def read() -> Iterator[distrilock.Lock]:
+            with self.client.lock("a", mode="shared") as lock:
+                yield lock
+
+        first, second = read(), read()
+        self.assertIs(next(first), next(second))
+        next(first, None)
+        self.assertFalse(is_free(self.other, "a"))
+        next(second, None)
+        self.assertTrue(is_free(self.other, "a"))
 
     def test_reentrant_block_reuses_the_outer_lock(self) -> None:
         with mock.patch.dict(os.environ, DISTRILOCK_SERVER=SERVERS[0]):

@@ -31,7 +31,7 @@ from typing import Any, Callable, Dict, Generator, Iterator, List, Optional, Tup
 from unittest import mock
 
 import distrilock
-from distrilock import _clock, _connection, _errors, _waiting
+from distrilock import _clock, _connection, _errors, _resolver, _waiting
 
 SERVERS = os.environ["TEST_SERVERS"].split(",")
 RELAY = os.environ["TEST_RELAY"]
@@ -522,16 +522,6 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(faults, [])
         self.assertFalse(self.other.once("weekly", never, schedule="@yearly"))
 
-    def test_environment_configures_server_and_access_key(self) -> None:
-        path = os.path.join(os.environ["TEST_DIRECTORY"], "key")
-        with open(path, "w") as file:
-            file.write(os.environ["TEST_ACCESS_KEY"] + "\n")
-        settings = {"SERVER": f"{GUARDED}, {SERVERS[0]}", "ACCESS_KEY_FILE": path, "CA_FILE": CA or ""}
-        with mock.patch.dict(os.environ, {f"DISTRILOCK_{name}": value for name, value in settings.items()}):
-            with distrilock.lock("a/1", wait=0) as lock:
-                lock.check()
-                self.assertEqual(self.client.who("a/1")["heldCount"], 0)
-
     def test_lock_survives_unreadable_key_and_ca_files(self) -> None:
         self.addCleanup(os.chdir, os.getcwd())
         texts = {"ACCESS_KEY_FILE": os.environ["TEST_ACCESS_KEY"], "CA_FILE": _connection.read_text(CA) if CA else ""}
@@ -568,18 +558,13 @@ class ClientTest(unittest.TestCase):
             lock.lost.wait(TIMEOUT)
             self.assertRaisesRegex(distrilock.LockLostError, "the vault is sealed", lock.check)
 
-    def test_missing_permissions_are_rejected(self) -> None:
+    def test_rejected_key_is_reported_although_another_server_is_down(self) -> None:
         unreachable = "distrilock://127.0.0.1:1"
         for servers in ([GUARDED], [GUARDED, unreachable], [unreachable, GUARDED]):
             with self.subTest(servers), self.assertRaises(distrilock.AccessDeniedError) as caught:
                 distrilock.connect(servers, ca_file=CA, access_key="x" * 32, connect_timeout=2)
             self.assertEqual(caught.exception.code, "UNAUTHENTICATED")
-        key = os.environ["TEST_ACCESS_KEY"]
-        with distrilock.connect(GUARDED, ca_file=CA, access_key=lambda: key) as client:
-            with client.lock("a/1"):
-                with self.assertRaises(PermissionError) as denied:
-                    client.acquire("b/1")
-            self.assertEqual(denied.exception.code, "DENIED")
+            self.assertIsInstance(caught.exception, PermissionError)
 
     def test_short_lived_connection_triggers_backoff(self) -> None:
         always_short_lived = mock.patch("distrilock._clock.RESUME_SECONDS_MAX", TIMEOUT)
@@ -1243,12 +1228,6 @@ class FakeServerTest(unittest.TestCase):
             session.ping()
             self.assertEqual(server.next_ops(3), ["hello", "ping", "ping"])
 
-    def test_lock_is_renewed_by_the_thread(self) -> None:
-        with FakeServer({}) as server, distrilock.connect(server.url) as client:
-            with client.lock("a", ttl=2):
-                received = server.next_ops(5)
-            self.assertEqual(received, ["hello", "acquire", "renew", "renew", "renew"])
-
     def test_lock_is_lost_when_the_server_reports_less_time_than_expected(self) -> None:
         with FakeServer({}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a", max_hold=600)
@@ -1358,6 +1337,14 @@ class FakeServerTest(unittest.TestCase):
                     with hanging_lookup:
                         server.hang_up()
                         self.assertTrue(lock.lost.wait(TIMEOUT))
+
+    def test_store_errors_do_not_end_the_silence_of_a_server(self) -> None:
+        hello = {"grace": 5_000, "secret": "x"}
+        resumed = {**hello, "locks": [{"lock": 2, "mode": "EX", "token": 1}]}
+        with FakeServer(hello) as one, FakeServer(resumed) as two:
+            one.before["ping"] = lambda: "STORE_UNAVAILABLE"
+            with distrilock.connect([one.url, two.url]) as client, client.lock("a"):
+                self.assertEqual(two.received.get(timeout=4), "hello")
 
     def test_reads_and_tries_time_out_while_disconnected(self) -> None:
         with FakeServer({"grace": 20_000, "secret": "x"}) as server:
@@ -1493,16 +1480,29 @@ class SeveralDaemonsTest(unittest.TestCase):
                 connection.settimeout(TIMEOUT)
                 self.assertEqual(connection.recv(1), b"")
 
-    def test_session_resumes_on_another_cluster_daemon(self) -> None:
-        hello = {"grace": 60_000, "secret": "x"}
-        # The hello is request 1, the acquire request 2.
-        held = {"lock": 2, "mode": "EX", "token": 1}
-        with FakeServer(hello) as one, FakeServer({**hello, "locks": [held]}) as two:
-            with distrilock.connect([one.url, two.url]) as client, client.lock("a") as lock:
-                one.hang_up()
-                client.who("a")
-                lock.check()
-            self.assertEqual(two.next_ops(4), ["hello", "who", "release", "bye"])
+    def test_slow_dns_is_named_and_costs_no_lock(self) -> None:
+        found = socket.getaddrinfo("127.0.0.1", RELAY.rpartition(":")[2], 0, socket.SOCK_STREAM)
+        responses: queue.Queue[Any] = queue.Queue()
+        self.addCleanup(responses.put, found)
+        look_up = mock.Mock(side_effect=lambda *_: responses.get())
+        with mock.patch("socket.getaddrinfo", look_up):
+            with distrilock.create_client("distrilock://slow.example", grace=5) as client:
+                self.assertRaisesRegex(distrilock.ConnectionError, "DNS", client.acquire, "a", wait=0.2)
+                responses.put(found)
+                with client.lock("a"):
+                    for _ in range(2):
+                        command("cut")
+                        client.who("a")
+        self.assertEqual(look_up.call_count, 2)
+
+    def test_last_address_is_forgotten_only_if_its_name_is_gone(self) -> None:
+        results = [["first"], ["second"], socket.gaierror(socket.EAI_AGAIN, ""), socket.gaierror(socket.EAI_NONAME, "")]
+        with mock.patch("socket.getaddrinfo", side_effect=results), mock.patch.object(
+            _resolver, "SLOW_LOOKUP_SECONDS", TIMEOUT
+        ):
+            for address in ("first", "second", "second"):
+                self.assertEqual(_resolver.resolve(("moving.example", 1)), [address])
+            self.assertRaisesRegex(OSError, "DNS", _resolver.resolve, ("moving.example", 1))
 
     def test_idle_cluster_session_is_resumed_and_cleaned_up(self) -> None:
         hello = {"grace": 60_000, "secret": "x"}

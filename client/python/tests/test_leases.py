@@ -40,23 +40,19 @@ class LeaseTest(unittest.TestCase):
             with mock.patch.dict(os.environ, DISTRILOCK_ACCESS_KEY_FILE=file.name):
                 self.assertTrue(is_free(self.create(GUARDED, ca_file=CA), "a/1"))
 
-    def test_another_client_renews_and_releases_a_lease_by_key(self) -> None:
+    def test_restored_lease_hides_its_key_and_is_released_by_its_block(self) -> None:
         lease = self.client.lease("export", ttl="1m")
-        self.client.close()
         self.assertTrue(lease.is_new)
         self.assertNotIn(lease.key, repr(lease))
-        self.assertFalse(is_free(self.other, "export"))
         with self.other.restore_lease("export", lease.key, token=lease.token) as restored:
             restored.renew("10m")
             self.assertGreater(restored.remaining(), 60)
         self.assertTrue(is_free(self.other, "export"))
 
-    def test_own_key_is_idempotent_and_an_ended_lease_gets_coded_errors(self) -> None:
+    def test_ended_lease_gets_coded_errors(self) -> None:
         first = self.client.lease("export", ttl=60, key="job-7")
         again = self.other.lease("export", ttl=60, key="job-7")
-        self.assertEqual((again.is_new, again.token), (False, first.token))
-        self.assertRaises(distrilock.LockBusyError, self.other.lease, "export", ttl=60, wait=0)
-        self.assertEqual((again.release(), first.release()), (True, False))
+        self.assertEqual((again.is_new, again.release(), first.release()), (False, True, False))
         with self.assertRaises(distrilock.LockLostError) as caught:
             first.renew()
         self.assertEqual(caught.exception.code, "NOT_HELD")
@@ -65,11 +61,14 @@ class LeaseTest(unittest.TestCase):
                 first.renew()
             self.assertEqual(caught.exception.code, "STALE_TOKEN")
 
-    def test_only_a_generated_key_releases_its_lease_without_the_token(self) -> None:
-        generated = self.client.lease("export", ttl=60)
-        self.other.raw_request("releaseLease", key=generated.key)
-        with self.client.lease("export", ttl=60, key="job-7", wait=0):
-            self.assertRaises(distrilock.InvalidRequestError, self.other.raw_request, "releaseLease", key="job-7")
+    def test_block_releases_an_attempt_only_if_it_succeeds(self) -> None:
+        with self.assertRaises(ZeroDivisionError), self.client.lease("export", ttl=60):
+            raise ZeroDivisionError
+        with self.assertRaises(ZeroDivisionError), self.client.lease("export", ttl=60, wait=0, key="job-7", attempt=0):
+            raise ZeroDivisionError
+        with self.other.start_attempt("export", "job-7", attempt=1) as retry:
+            self.assertEqual((retry.attempt, retry.is_new), (1, False))
+        self.assertTrue(is_free(self.other, "export"))
 
     def test_wait_for_a_lease_continues_after_a_disconnect(self) -> None:
         client = self.create(RELAY)

@@ -12,7 +12,19 @@ const BINARY = fileURLToPath(new URL("../../../dist/go-driver", import.meta.url)
 
 export const GO: ClientUnderTest = {
   name: "Go",
-  features: ["modes", "semaphores", "names", "cancel", "jobs", "leases", "elections", "sessions"],
+  features: [
+    "modes",
+    "semaphores",
+    "names",
+    "cancel",
+    "jobs",
+    "leases",
+    "attempts",
+    "nesting",
+    "closing",
+    "elections",
+    "sessions",
+  ],
   isInstalled: () => hasGo(),
   async build() {
     await runProgram("go", ["build", "-buildvcs=false", "-o", BINARY], { cwd: `${import.meta.dirname}/go` });

@@ -14,7 +14,19 @@ const INTERPRETER = Deno.env.get("TEST_PYTHON") ?? "python3";
 
 export const PYTHON: ClientUnderTest = {
   name: "Python",
-  features: ["modes", "semaphores", "names", "cancel", "jobs", "leases", "elections", "sessions"],
+  features: [
+    "modes",
+    "semaphores",
+    "names",
+    "cancel",
+    "jobs",
+    "leases",
+    "attempts",
+    "nesting",
+    "closing",
+    "elections",
+    "sessions",
+  ],
   isInstalled: hasPython,
   build: () => Promise.resolve(["env", `PYTHONPATH=${PACKAGE}`, INTERPRETER, "-B", DRIVER]),
 };

@@ -23,12 +23,13 @@ def emit(id, **fields):
 
 def emit_error(id, error):
     kind = next(kind for error_class, kind in ERROR_KINDS.items() if isinstance(error, error_class))
+    if getattr(error, "code", None) == "DEADLOCK":
+        kind = "deadlock"
     emit(id, error=kind, message=repr(error))
 
 
-def parse_request(line):
+def to_arguments(fields):
     """Returns a request's fields as keyword arguments, for example `waitMs` as `wait` in seconds."""
-    fields = json.loads(line)
     for field in list(fields):
         if field.endswith("Ms"):
             fields[field.removesuffix("Ms")] = fields.pop(field) / 1000
@@ -45,11 +46,12 @@ class Driver:
         self.client = client
         self.held = {}
         self.tasks = {}
+        self.gates = {}
 
     async def serve(self):
         async with self.client:
             while line := await asyncio.to_thread(sys.stdin.readline):
-                request = parse_request(line)
+                request = json.loads(line, object_hook=to_arguments)
                 self.tasks[request["id"]] = asyncio.create_task(self.respond(**request))
 
     async def respond(self, id, op, **fields):
@@ -76,6 +78,37 @@ class Driver:
             value = await asyncio.to_thread(call_counter, "GET", f"{url}?token={lock.token}")
             await asyncio.to_thread(call_counter, "POST", f"{url}?token={lock.token}&value={value + 1}")
 
+    async def block(self, id, name, via=None, inner=None, **options):
+        gate = self.gates[id] = asyncio.Event()
+        result = {}
+        options["on_lost"] = lambda _: emit(id, event="lost")
+
+        async def work(lock, *_):
+            emit(id, event="entered", token=lock.token)
+            try:
+                await gate.wait()
+            finally:
+                if via == "lead":  # A leader's work is cancelled by the loss, and may take time to stop.
+                    await gate.wait()
+            if inner:
+                async with self.client.lock(inner.pop("name"), **inner) as nested:
+                    result["token"] = nested.token
+
+        if via == "once":
+            await self.client.once(name, work, schedule="@yearly", **options)
+        elif via == "lead":
+            await self.client.lead(name, work, **options)
+        else:
+            async with self.client.lock(name, **options) as lock:
+                await work(lock)
+        return result
+
+    async def proceed(self, id, target):
+        self.gates[target].set()
+
+    async def close(self, id):
+        await self.client.close()
+
     async def lease(self, id, name, **options):
         lease = self.held[id] = await self.client.lease(name, **options)
         return {"token": lease.token, "key": lease.key}
@@ -83,6 +116,15 @@ class Driver:
     async def restore(self, id, name, key):
         lease = self.held[id] = await self.client.restore_lease(name, key)
         return {"token": lease.token}
+
+    async def attempt(self, id, name, key, **options):
+        lease = self.held[id] = await self.client.start_attempt(name, key, **options)
+        return {"token": lease.token}
+
+    async def consume(self, id, name, key, attempt, fail=False):
+        async with await self.client.start_attempt(name, key, attempt=attempt):
+            if fail:
+                raise RuntimeError("The job failed.")
 
     async def renew(self, id, target, ttl):
         await self.held[target].renew(ttl)

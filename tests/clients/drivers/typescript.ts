@@ -7,7 +7,19 @@ import type { ClientUnderTest } from "../driver.ts";
 
 export const TYPESCRIPT: ClientUnderTest = {
   name: "TypeScript",
-  features: ["modes", "semaphores", "names", "cancel", "jobs", "leases", "elections", "sessions"],
+  features: [
+    "modes",
+    "semaphores",
+    "names",
+    "cancel",
+    "jobs",
+    "leases",
+    "attempts",
+    "nesting",
+    "closing",
+    "elections",
+    "sessions",
+  ],
   isInstalled: () => true,
   build: () => Promise.resolve([Deno.execPath(), "run", "-A", `${import.meta.dirname}/typescript_driver.ts`]),
 };

@@ -15,6 +15,7 @@ import {
   type Lease,
   type Lock,
   LockBusyError,
+  LockError,
   LockLostError,
 } from "../../../client/mod.ts";
 import type { ErrorKind } from "../driver.ts";
@@ -37,9 +38,14 @@ interface Request {
   fail?: boolean;
   value: string;
   failoverMs: number;
+  attempt: number;
+  token?: number;
+  via?: "once" | "lead";
+  inner?: Request;
 }
 
 const held = new Map<number, Lock | Lease>();
+const gates = new Map<number, () => void>();
 const pending = new Map<number, AbortController>();
 
 const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Promise<object | void> | void> = {
@@ -58,8 +64,25 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
       await callCounter("POST", `${url}?token=${token}&value=${value + 1}`);
     });
   },
-  async lease({ id, name, ttlMs, waitMs, key }) {
-    const lease = await client.lease(name, { ttl: ttlMs, wait: waitMs, key });
+  async block({ id, name, mode, slots, via, inner }) {
+    let token: number | undefined;
+    const work = async (lock: Pick<Lock, "token" | "signal">) => {
+      lock.signal.addEventListener("abort", () => print({ id, event: "lost" }));
+      print({ id, event: "entered", token: lock.token });
+      await new Promise<void>((resolve) => gates.set(id, resolve));
+      if (!inner) return;
+      const options = { mode: inner.mode, slots: inner.slots, wait: inner.waitMs };
+      token = await client.request(inner.name, options, (lock) => lock.token);
+    };
+    if (via === "once") await client.once(name, { schedule: "@yearly" }, work);
+    else if (via === "lead") await client.lead(name, {}, work);
+    else await client.request(name, { mode, slots }, work);
+    return { token };
+  },
+  proceed: ({ target }) => gates.get(target)!(),
+  close: () => client.close(),
+  async lease({ id, name, ttlMs, waitMs, key, attempt }) {
+    const lease = await client.lease(name, { ttl: ttlMs, wait: waitMs, key, attempt });
     held.set(id, lease);
     return { token: lease.token, key: lease.key };
   },
@@ -67,6 +90,16 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
     const lease = await client.restoreLease(name, key);
     held.set(id, lease);
     return { token: lease.token };
+  },
+  async attempt({ id, name, key, attempt, token, ttlMs }) {
+    const lease = await client.startAttempt(name, key, { attempt, token, ttl: ttlMs });
+    held.set(id, lease);
+    return { token: lease.token };
+  },
+  async consume({ name, key, attempt, fail }) {
+    await using lease = await client.startAttempt(name, key, { attempt });
+    if (fail) throw new Error("The job failed.");
+    await lease.release();
   },
   renew: ({ target, ttlMs }) => held.get(target)!.renew(ttlMs),
   async once({ name, schedule, fail }) {
@@ -100,6 +133,7 @@ function kindOf(error: unknown): ErrorKind {
   if (error instanceof LockLostError) return "lost";
   if (error instanceof InvalidRequestError) return "invalid";
   if (error instanceof AccessDeniedError) return "denied";
+  if (error instanceof LockError && error.code === "DEADLOCK") return "deadlock";
   return error instanceof DOMException && error.name === "AbortError" ? "cancelled" : "other";
 }
 

@@ -19,11 +19,13 @@ import (
 
 type request struct {
 	ID, Target, Slots, TTLMs, FailoverMs int
-	WaitMs                               *int
-	Op, Name, Reason, Mode               string
+	WaitMs, Attempt                      *int
+	Token                                int64
+	Op, Name, Reason, Mode, Via          string
 	Key, URL, Schedule, Value            string
 	Names                                []string
 	Fail                                 bool
+	Inner                                *request
 }
 
 type response struct {
@@ -39,6 +41,7 @@ type response struct {
 type driver struct {
 	client *distrilock.Client
 	held   sync.Map // locks and leases by request id
+	gates  sync.Map // what each block waits for, by request id
 }
 
 func main() {
@@ -86,8 +89,21 @@ func (d *driver) execute(ctx context.Context, req request) (response, error) {
 		return response{}, target.(interface{ Release(context.Context) error }).Release(ctx)
 	case "increment":
 		return response{}, d.client.Do(ctx, req.Name, req.increment)
+	case "block":
+		return d.block(ctx, req)
+	case "proceed":
+		gate, _ := d.gates.Load(req.Target)
+		close(gate.(chan struct{}))
+		return response{}, nil
+	case "close":
+		return response{}, d.client.Close()
 	case "lease":
 		return keep(d.client.AcquireLease(ctx, req.Name, millis(req.TTLMs), req.options()...))
+	case "attempt":
+		ttl, token := distrilock.WithTTL(millis(req.TTLMs)), distrilock.WithToken(req.Token)
+		return keep(d.client.StartAttempt(ctx, req.Name, req.Key, *req.Attempt, ttl, token))
+	case "consume":
+		return response{}, d.consume(ctx, req)
 	case "restore":
 		return keep(d.client.RestoreLease(ctx, req.Name, req.Key))
 	case "renew":
@@ -109,12 +125,54 @@ func (d *driver) acquire(ctx context.Context, req request) (response, error) {
 		return response{}, err
 	}
 	d.held.Store(req.ID, lock)
-	context.AfterFunc(lock.Context(), func() {
-		if errors.Is(context.Cause(lock.Context()), distrilock.ErrLost) {
-			emit(response{ID: req.ID, Event: "lost"}, nil)
+	req.reportLoss(lock.Context())
+	return response{Token: lock.Token()}, nil
+}
+
+func (d *driver) block(ctx context.Context, req request) (resp response, err error) {
+	gate := make(chan struct{})
+	d.gates.Store(req.ID, gate)
+	work := func(ctx context.Context, lock *distrilock.Lock) error {
+		req.reportLoss(ctx)
+		emit(response{ID: req.ID, Event: "entered", Token: lock.Token()}, nil)
+		<-gate
+		if req.Inner == nil {
+			return nil
+		}
+		return d.client.Do(ctx, req.Inner.Name, func(_ context.Context, nested *distrilock.Lock) error {
+			resp.Token = nested.Token()
+			return nil
+		}, req.Inner.options()...)
+	}
+	switch req.Via {
+	case "once":
+		job := func(ctx context.Context, run distrilock.Run) error { return work(ctx, run.Lock) }
+		_, err = d.client.Once(ctx, req.Name, distrilock.Job{Schedule: "@yearly"}, job)
+	case "lead":
+		err = d.client.Lead(ctx, req.Name, work)
+	default:
+		err = d.client.Do(ctx, req.Name, work, req.options()...)
+	}
+	return resp, err
+}
+
+func (d *driver) consume(ctx context.Context, req request) error {
+	lease, err := d.client.StartAttempt(ctx, req.Name, req.Key, *req.Attempt)
+	if err != nil {
+		return err
+	}
+	if err := req.job(ctx, distrilock.Run{}); err != nil {
+		return err
+	}
+	return lease.Release(ctx)
+}
+
+func (r request) reportLoss(ctx context.Context) {
+	context.AfterFunc(ctx, func() {
+		if errors.Is(context.Cause(ctx), distrilock.ErrLost) {
+			emit(response{ID: r.ID, Event: "lost"}, nil)
 		}
 	})
-	return response{Token: lock.Token()}, nil
 }
 
 func (r request) options() []distrilock.Option {
@@ -130,6 +188,9 @@ func (r request) options() []distrilock.Option {
 	}
 	if r.Key != "" {
 		opts = append(opts, distrilock.WithKey(r.Key))
+	}
+	if r.Attempt != nil {
+		opts = append(opts, distrilock.WithAttempt(*r.Attempt))
 	}
 	return opts
 }
@@ -202,6 +263,8 @@ func kindOf(err error) string {
 		return "invalid"
 	case errors.Is(err, distrilock.ErrDenied):
 		return "denied"
+	case errors.Is(err, distrilock.ErrDeadlock):
+		return "deadlock"
 	case errors.Is(err, context.Canceled):
 		return "cancelled"
 	}

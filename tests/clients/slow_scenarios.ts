@@ -1,0 +1,129 @@
+/**
+ * The shared scenarios that wait for a default timeout. They mostly sleep, so `scenarios.ts` runs them all at
+ * the same time.
+ *
+ * @module
+ */
+import { deepEqual, equal, ok } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Client } from "../../client/mod.ts";
+import type { Driver, Feature } from "./driver.ts";
+import type { Stage } from "./stage.ts";
+
+interface SlowScenario {
+  readonly title: string;
+  readonly needs: Feature;
+  run(stage: Stage): Promise<void>;
+}
+
+export const SLOW_SCENARIOS: SlowScenario[] = [];
+
+const GRACE_MS = 30_000;
+const OUTAGE_MS = 20_000;
+const STOP_WORK_MS = 10_000;
+
+function scenario(title: string, needs: Feature, run: SlowScenario["run"]): void {
+  SLOW_SCENARIOS.push({ title, needs, run });
+}
+
+/** Expects `rival` to get the lock one grace period after its holder fell silent, which must be just now. */
+async function expectTakeover(rival: Client): Promise<void> {
+  const startMs = performance.now();
+  await rival.acquire("a", { wait: GRACE_MS + 2_000 });
+  const elapsedMs = performance.now() - startMs;
+  ok(elapsedMs > GRACE_MS - 4_000, `the holder was replaced after only ${elapsedMs} ms`);
+}
+
+scenario("[I-14] [P-17] a frozen holder is replaced within 32 s", "sessions", async (stage) => {
+  const { driver, rival } = await stage.start();
+  const lock = await driver.hold("a");
+  driver.signal("SIGSTOP");
+  await expectTakeover(rival);
+  driver.signal("SIGCONT");
+  await lock.event("lost");
+  await driver.release(lock).fails("lost");
+  equal((await rival.who("a")).heldCount, 1);
+  await driver.hold("b");
+});
+
+for (const fault of ["partition", "closeServerSide"] as const) {
+  scenario(
+    `[I-12] [I-14] a holder is signalled before it is replaced (${fault})`,
+    "sessions",
+    async (stage) => {
+      const { driver, rival, relay } = await stage.startWithRelay();
+      const lock = await driver.hold("a");
+      relay[fault]();
+      await expectTakeover(rival);
+      ok(lock.isLost);
+      relay.heal();
+      await driver.hold("b");
+    },
+  );
+}
+
+/** Expects a lock to outlast `outage`, and also the grace period that began with it. */
+async function expectToKeepLock(driver: Driver, rival: Client, outage: () => Promise<void>): Promise<void> {
+  const lock = await driver.hold("a");
+  await Promise.all([outage(), sleep(GRACE_MS + 2_000)]);
+  equal(lock.isLost, false);
+  deepEqual((await rival.who("a")).held.map(({ token }) => token), [lock.token]);
+  await driver.release(lock).succeeds();
+}
+
+scenario("[I-6] a holder survives a server that is stopped for 20 s", "sessions", async (stage) => {
+  const { driver, rival, server } = await stage.start();
+  await expectToKeepLock(driver, rival, async () => {
+    server.kill("SIGTERM");
+    await Promise.all([server.status, sleep(OUTAGE_MS)]);
+    await stage.server(server);
+  });
+});
+
+scenario("[I-6] a holder survives a server that is frozen for 20 s", "sessions", async (stage) => {
+  const { driver, rival, server } = await stage.start();
+  await expectToKeepLock(driver, rival, async () => {
+    server.kill("SIGSTOP");
+    await sleep(OUTAGE_MS);
+    server.kill("SIGCONT");
+  });
+});
+
+scenario("[I-6] a holder survives a pause of 20 s", "sessions", async (stage) => {
+  const { driver, rival, server } = await stage.start();
+  await expectToKeepLock(driver, rival, async () => {
+    driver.signal("SIGSTOP");
+    await sleep(OUTAGE_MS);
+    driver.signal("SIGCONT");
+  });
+});
+
+scenario(
+  "a leader survives a server that is frozen for 8 s, and is replaced within 15 s",
+  "elections",
+  async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    const leader = await driver.enter("a", { via: "lead" });
+    server.kill("SIGSTOP");
+    await sleep(8_000);
+    server.kill("SIGCONT");
+    await sleep(8_000);
+    equal(leader.isLost, false);
+    driver.signal("SIGSTOP");
+    await rival.acquire("a", { wait: "15s" });
+  },
+);
+
+scenario("closing leaves a lock to expire if its work does not stop", "closing", async (stage) => {
+  const { driver, rival } = await stage.start();
+  const block = await driver.enter("a");
+  const startMs = performance.now();
+  await driver.send("close", {}).succeeds();
+  const closeMs = performance.now() - startMs;
+  ok(closeMs > STOP_WORK_MS - 500 && closeMs < STOP_WORK_MS + 5_000, `closing took ${closeMs} ms`);
+  ok(block.isLost);
+  await driver.close();
+  await rival.acquire("a", { wait: GRACE_MS + 2_000 });
+  const heldMs = performance.now() - startMs;
+  ok(heldMs > GRACE_MS - 4_000, `the lock was released after only ${heldMs} ms`);
+});
