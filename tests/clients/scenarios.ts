@@ -252,6 +252,7 @@ scenario(
     const { driver, rival } = await stage.start();
     const block = await driver.enter("a", { mode: "shared", inner: { name: "a", mode: "shared" } });
     const writer = rival.acquire("a", { wait: "20s" });
+    writer.catch(() => {}); // Its error must not hide that of an assertion.
     await untilWaiting(rival, "a", 1);
     driver.proceed(block);
     equal((await block.succeeds()).token, block.token);
@@ -608,6 +609,7 @@ scenario("[P-152] [P-153] an attempt fences the earlier ones", { needs: "attempt
   const { driver, rival } = await stage.start();
   const { key, token } = await rival.lease("a", { ttl: LONG_TTL_MS });
   const waiter = rival.acquire("a", { wait: "20s" });
+  waiter.catch(() => {}); // Its error must not hide that of an assertion.
   await untilWaiting(rival, "a", 1);
   const start = (attempt: number, fields = {}) =>
     driver.send("attempt", { name: "a", key, attempt, token, ...fields });
@@ -622,7 +624,7 @@ scenario("[P-152] [P-153] an attempt fences the earlier ones", { needs: "attempt
   ok((await rival.restoreLease("a", key, { token: secondToken })).remaining() > LONG_TTL_MS);
 
   await start(0).fails("lost");
-  await start(2, { token: secondToken + 1 }).fails("lost");
+  await start(2, { token: token - 1 }).fails("lost");
   await driver.send("renew", { target: first.id, ttlMs: LONG_TTL_MS }).fails("lost");
   await driver.release(first).fails("lost");
   await driver.send("renew", { target: second.id, ttlMs: LONG_TTL_MS }).succeeds();
