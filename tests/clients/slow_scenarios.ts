@@ -90,7 +90,7 @@ scenario("[I-6] a holder survives a server that is frozen for 20 s", "sessions",
 });
 
 scenario("[I-6] a holder survives a pause of 20 s", "sessions", async (stage) => {
-  const { driver, rival, server } = await stage.start();
+  const { driver, rival } = await stage.start();
   await expectToKeepLock(driver, rival, async () => {
     driver.signal("SIGSTOP");
     await sleep(OUTAGE_MS);
