@@ -218,7 +218,11 @@ class KeyedLease implements Lease {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    if (this.attempt !== undefined) return;
+    if (this.attempt === undefined) await this.releaseQuietly();
+  }
+
+  /** Releases the lease, and reports a failure as a status event. */
+  async releaseQuietly(): Promise<void> {
     try {
       await this.release();
     } catch (error) {
@@ -310,6 +314,7 @@ export class LeaseCall {
       return await keepingAlive(session.clock, granted);
     } catch (error) {
       if (!(error instanceof LockError)) throw error;
+      if (error.code === "STALE_TOKEN" && !(error instanceof LockLostError)) throw lost(error, {});
       if (error.code !== "NOT_HELD") throw withCallerStack(error);
       if (++this.#lateGrants >= LATE_GRANTS_MAX) {
         throw error instanceof LockLostError ? error : lost(error, {});
@@ -323,11 +328,11 @@ export class LeaseCall {
    * Cancels a request. A grant that races the cancel is released only if nobody else can rely on it. With a
    * shared key, a retry may already have returned that very lease.
    */
-  async #withdraw(session: Session, request: SentRequest<Lease>): Promise<void> {
+  async #withdraw(session: Session, request: SentRequest<KeyedLease>): Promise<void> {
     // A retry of this call must not find the lease that is about to be released.
     if (!this.#isKeyShared) this.#key = randomKey();
     const [, result] = await session.requests.withdraw(request);
-    if (result.status === "fulfilled" && !this.#isKeyShared) await result.value[Symbol.asyncDispose]();
+    if (result.status === "fulfilled" && !this.#isKeyShared) await result.value.releaseQuietly();
   }
 }
 

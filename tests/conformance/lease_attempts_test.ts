@@ -97,7 +97,7 @@ test("[P-152] a job acquires its own lease and starts its attempt in one request
 
   deepEqual([first.isNew, second.isNew], [true, false]);
   ok(second.token > first.token);
-  await rejects(client.lease("b", { ...options, attempt: 1 }), { code: "STALE_TOKEN" });
+  await rejects(client.lease("b", { ...options, attempt: 1 }), SUPERSEDED);
   await rejects(first.release(), SUPERSEDED);
 });
 
@@ -111,7 +111,7 @@ test("[P-153] once an attempt exists, the key alone changes nothing and yields n
     await rejects(earlier.release(), SUPERSEDED);
   }
   await rejects(client.restoreLease("a", KEY), SUPERSEDED);
-  await rejects(client.lease("a", { ttl: HOUR_MS, key: KEY }), { code: "STALE_TOKEN" });
+  await rejects(client.lease("a", { ttl: HOUR_MS, key: KEY }), SUPERSEDED);
 
   const restored = await client.restoreLease("a", KEY, { token: second.token });
   ok(restored.remaining() <= MINUTE_MS);

@@ -2,9 +2,9 @@
 Tracks the `with` blocks and callbacks that run under a lock, so that nested requests never hang, and closing
 the client does not release a lock that is in use.
 
-A section encloses a request only if both the context and the thread or task match. Child tasks inherit the
-context but run concurrently, and a pool thread can serve another request while a generator is suspended inside a
-block. The one exception is harmless: a child task shares a lock that it could also hold beside its parent.
+A section encloses a request only if both the context and the thread match, because a pool thread can serve
+another request while a generator is suspended inside a block. A child task is enclosed, because its parent may be
+awaiting it. It runs concurrently, however, so it shares only a lock that it could also hold beside its parent.
 """
 from __future__ import annotations
 
@@ -111,12 +111,12 @@ def check_nesting(scope: object, names: List[str], options: Message) -> None:
     Raises DEADLOCK if the request could wait for an enclosing lock. It does so even without contention, so
     that the application's tests find the mistake.
     """
-    for lock, is_same_task in _enclosing(scope):
-        if is_same_task and lock.held and _can_block(lock, names, options):
+    for lock, _ in _enclosing(scope):
+        if lock.held and _can_block(lock, names, options):
             raise LockError(
                 f'Deadlock: this request could wait for the enclosing lock on "{lock.name}". Use '
-                "lock(reentrant=True) inside a block that holds all the requested names or slots, in the same or "
-                "a stronger mode.",
+                "lock(reentrant=True) in the thread or task of a block that holds all the requested names or "
+                "slots, in the same or a stronger mode.",
                 "DEADLOCK",
             )
 

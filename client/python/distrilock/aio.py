@@ -200,7 +200,7 @@ class Client(BaseClient[Lock]):
     def lock(self, names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
         """
         Holds a lock for the duration of an `async with` block or a decorated coroutine function. With
-        `reentrant`, reuses the lock of an enclosing block in the same task. Child tasks wait for the lock,
+        `reentrant`, reuses the lock of an enclosing block in the same task. Child tasks fail with DEADLOCK,
         unless they could hold it beside their parent, as readers can.
         """
 

@@ -107,7 +107,7 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                     self.assertIs(await enter(reentrant=True), outer)
                     with self.assertRaisesRegex(distrilock.LockError, "Deadlock"):
                         await enter()
-                    with self.assertRaises(distrilock.LockBusyError):
+                    with self.assertRaisesRegex(distrilock.LockError, "Deadlock"):
                         await asyncio.create_task(enter(reentrant=True))
 
     async def test_cancelled_job_remains_due(self) -> None:
