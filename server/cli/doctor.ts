@@ -53,8 +53,10 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   // Import lazily, because loading gRPC takes longer than a whole directory check.
   const { openCluster } = await import("../cluster/etcd_client.ts");
   const { EtcdProbe } = await import("../observe/etcd_probe.ts");
+  const { lookUpMembers } = await import("../store/etcd/member_socket.ts");
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
+    await lookUpMembers(calls.options.endpoints);
     using probe = new EtcdProbe(calls.options);
     const found = [...checkMembers(await probe.read()), ...await checkAccess(calls, config.etcdPrefix)];
     if (worstOf(found) === "fail") return found;

@@ -8,8 +8,9 @@ import type { Log } from "../runtime/log.ts";
 import { TlsFilesError, withErrorContext } from "../runtime/system_error.ts";
 import type { Config } from "../config/config.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
-import { type ClusterOptions, GrpcCalls, type TlsCredentials } from "../store/etcd/grpc_calls.ts";
+import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import { Keys } from "../store/etcd/keys.ts";
+import { lookUpMembers, type TlsCredentials } from "../store/etcd/member_socket.ts";
 
 /**
  * Creates a client for the configured cluster, which logs an error if the cluster is replaced. Throws the
@@ -33,6 +34,7 @@ export async function withEtcd<T>(
   const calls = openCluster(config, config.limits.etcdCallMs);
   const keys = new Keys(config.etcdPrefix);
   try {
+    await lookUpMembers(calls.options.endpoints);
     // A read finds a member that responds, because it is retried.
     await calls.list({ key: keys.head, end: `${keys.head}\0`, limit: 1 }).catch((error) => {
       throw error instanceof EtcdFault && error.ambiguous ? unreachable(config, error) : error;

@@ -7,7 +7,12 @@
  */
 import { Buffer } from "node:buffer";
 import { LineFrames } from "../../client/protocol/frames.ts";
-import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
+import { connectToHost } from "../../client/typescript/transport/resolver.ts";
+import {
+  PENDING_LOOKUPS,
+  type Transport,
+  type TransportEvents,
+} from "../../client/typescript/transport/transport.ts";
 import { isGob } from "../api/compat/original.ts";
 import { LEGACY_PATH, LOCAL_PATHS } from "../net/http.ts";
 import { writeAll } from "../runtime/write_all.ts";
@@ -242,8 +247,10 @@ export class Forwarder {
 
   async #dial(hello: Hello, timeoutMs: number): Promise<Socket> {
     const attempt = new AbortController();
-    const abort = () =>
-      attempt.abort(new Deno.errors.TimedOut(`no response within ${Math.round(timeoutMs)} ms`));
+    const abort = () => {
+      const from = PENDING_LOOKUPS.has(this.active.host) ? " from DNS" : "";
+      attempt.abort(new Deno.errors.TimedOut(`no response${from} within ${Math.round(timeoutMs)} ms`));
+    };
     const timer = setTimeout(abort, timeoutMs);
     const { signal } = attempt;
     this.#closed.signal.addEventListener("abort", abort, { signal });
@@ -269,9 +276,11 @@ export class Forwarder {
   #logUnreachable(error: unknown): void {
     if (this.#closed.signal.aborted) return;
     const { active: { name, host, port }, log } = this.#options;
-    const finding =
-      `Cannot reach the active server ${name} at ${host} port ${port}: ${(error as Error).message}. ` +
-      "If it is running, check its --peer-address and the firewall.";
+    const { message, cause } = error as Error & { readonly cause?: { readonly syscall?: string } };
+    const advice = PENDING_LOOKUPS.has(host) || cause?.syscall === "getaddrinfo"
+      ? "Check its --peer-address and this host's name servers."
+      : "If it is running, check its --peer-address and the firewall.";
+    const finding = `Cannot reach the active server ${name} at ${host} port ${port}: ${message}. ${advice}`;
     log.warn("cluster.active_unreachable", { finding });
   }
 }
@@ -285,8 +294,12 @@ async function connectUnix({ socket: path }: ActiveDaemon): Promise<Socket | und
   return await Deno.connect({ transport: "unix", path }).then(unixSocket, () => undefined);
 }
 
-async function connectTcp({ host: hostname, port, tls }: ActiveDaemon, signal: AbortSignal): Promise<Socket> {
-  const tcp = await Deno.connect({ hostname, port, signal });
+async function connectTcp({ host, port, tls }: ActiveDaemon, signal: AbortSignal): Promise<Socket> {
+  const tcp = await connectToHost(
+    host,
+    signal,
+    (hostname, signal) => Deno.connect({ hostname, port, signal }),
+  );
   try {
     tcp.setNoDelay(true);
     return tls ? await Deno.startTls(tcp, { hostname: tls.hostname, caCerts: [tls.certificate] }) : tcp;

@@ -33,6 +33,7 @@ const UNDER_API = [
   ...UNDER_SESSION,
 ];
 const TRANSPORT = "client/typescript/transport/transport.ts";
+const RESOLVER = "client/typescript/transport/resolver.ts";
 
 /** Ordered from most to least specific. The first match applies. */
 export const LAYERS: readonly Layer[] = [
@@ -48,9 +49,9 @@ export const LAYERS: readonly Layer[] = [
   },
   { scope: "server/store/journal/", mayImport: ["server/store/journal/", ...UNDER_STORE] },
   {
-    // Reuses the client's certificate verification for etcd members.
-    scope: "server/store/etcd/grpc_channel.ts",
-    mayImport: ["client/typescript/transport/deno_tls.ts", "server/store/", "server/runtime/"],
+    // Reuses the client's certificate verification and DNS lookups for etcd members.
+    scope: "server/store/etcd/member_socket.ts",
+    mayImport: ["client/typescript/transport/deno_tls.ts", RESOLVER, TRANSPORT],
   },
   { scope: "server/store/", mayImport: ["server/store/", ...UNDER_STORE] },
   { scope: "server/session/", mayImport: UNDER_SESSION },
@@ -81,7 +82,7 @@ export const LAYERS: readonly Layer[] = [
       "client/cli/command.ts",
     ],
   },
-  { scope: "server/cluster/", mayImport: ["server/", "client/protocol/", TRANSPORT, "ffi/"] },
+  { scope: "server/cluster/", mayImport: ["server/", "client/protocol/", RESOLVER, TRANSPORT, "ffi/"] },
   { scope: "server/*", mayImport: ["server/", "client/", "ffi/"] },
   {
     scope: "server/testing/",

@@ -6,28 +6,43 @@
  * @module
  */
 import { type LookupAddress, promises as dns } from "node:dns";
-import type { LookupFunction } from "node:net";
+import { isIP, type LookupFunction } from "node:net";
+import { isPermitted } from "../host.ts";
 import { PENDING_LOOKUPS } from "./transport.ts";
 
-/** How long to wait for a lookup if the host's previous addresses are known. */
+/** How long a lookup may run before the host's previous addresses are used. */
 const SLOW_LOOKUP_MS = 250;
+/** The head start of each address over the next one (RFC 8305 section 5). */
+const HEAD_START_MS = 250;
 
-const knownAddresses = new Map<string, readonly LookupAddress[]>();
-const lookups = new Map<string, Promise<readonly LookupAddress[]>>();
+type Addresses = readonly LookupAddress[];
 
-/** Resolves to at least one address. Rejects with an error that names DNS, and has the system's `code`. */
-export async function resolveHost(host: string): Promise<readonly LookupAddress[]> {
-  const lookup = lookups.get(host) ?? startLookup(host);
-  const known = knownAddresses.get(host);
-  if (!known) return await lookup;
-  let timer: ReturnType<typeof setTimeout> | undefined;
-  const slow = new Promise<typeof known>((resolve) => timer = setTimeout(resolve, SLOW_LOOKUP_MS, known));
-  const fresh = lookup.catch((error) => knownAddresses.get(host) ?? Promise.reject(error));
-  return await Promise.race([fresh, slow]).finally(() => clearTimeout(timer));
+const knownAddresses = new Map<string, Addresses>();
+const lookups = new Map<string, Promise<Addresses>>();
+
+/** False for an IP address, and if Deno may connect only to certain names, which it has to look up itself. */
+export function isResolvedHere(host: string): boolean {
+  return isIP(host) === 0 && isPermitted({ name: "net" });
 }
 
-function startLookup(host: string): Promise<readonly LookupAddress[]> {
-  const lookup = dns.lookup(host, { all: true }).then((addresses) => {
+/** Resolves to at least one address. Rejects with an error that names DNS, and has the system's `code`. */
+function resolveHost(host: string): Promise<Addresses> {
+  const running = lookups.get(host);
+  if (running) return running;
+  const known = knownAddresses.get(host);
+  const lookup = startLookup(host);
+  const result = !known ? lookup : new Promise<Addresses>((resolve, reject) => {
+    const timer = setTimeout(resolve, SLOW_LOOKUP_MS, known);
+    lookup.then(resolve, (error) => knownAddresses.has(host) ? resolve(known) : reject(error))
+      .finally(() => clearTimeout(timer));
+  });
+  lookups.set(host, result);
+  return result;
+}
+
+function startLookup(host: string): Promise<Addresses> {
+  if (!knownAddresses.has(host)) PENDING_LOOKUPS.add(host);
+  return dns.lookup(host, { all: true }).then((addresses) => {
     knownAddresses.set(host, addresses);
     return addresses;
   }, (cause) => {
@@ -39,9 +54,49 @@ function startLookup(host: string): Promise<readonly LookupAddress[]> {
     lookups.delete(host);
     PENDING_LOOKUPS.delete(host);
   });
-  lookups.set(host, lookup);
-  if (!knownAddresses.has(host)) PENDING_LOOKUPS.add(host);
-  return lookup;
+}
+
+/** Resolves to the addresses at which to dial a host. Rejects like {@link resolveHost}. */
+export async function addressesOf(host: string): Promise<readonly string[]> {
+  return isResolvedHere(host) ? (await resolveHost(host)).map(({ address }) => address) : [host];
+}
+
+/**
+ * Calls `connect` with each address of a host in turn, without waiting long for a silent one. Resolves to the
+ * first connection. Rejects with the last error, or with `signal.reason`, which does not stop the lookup.
+ */
+export async function connectToHost<T extends { close(): void }>(
+  host: string,
+  signal: AbortSignal,
+  connect: (address: string, signal: AbortSignal) => Promise<T>,
+): Promise<T> {
+  signal.throwIfAborted();
+  if (!isResolvedHere(host)) return await connect(host, signal);
+  const over = new AbortController();
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  return await new Promise<T>((resolve, reject) => {
+    signal.addEventListener("abort", () => reject(signal.reason), { signal: over.signal });
+    const untried: string[] = [];
+    let pendingCount = 0;
+    const tryNext = () => {
+      clearTimeout(timer);
+      if (over.signal.aborted || untried.length === 0) return;
+      pendingCount++;
+      timer = setTimeout(tryNext, HEAD_START_MS);
+      connect(untried.shift()!, over.signal).then((connection) => {
+        if (over.signal.aborted || signal.aborted) return connection.close();
+        over.abort();
+        resolve(connection);
+      }, (error) => --pendingCount + untried.length === 0 ? reject(error) : tryNext());
+    };
+    addressesOf(host).then((addresses) => {
+      untried.push(...addresses);
+      tryNext();
+    }, reject);
+  }).finally(() => {
+    clearTimeout(timer);
+    over.abort();
+  });
 }
 
 /** {@link resolveHost} as the `lookup` option of `net.connect`. */

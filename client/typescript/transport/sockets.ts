@@ -9,9 +9,8 @@ import { connect, isIP, type Socket, type TcpNetConnectOpts } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
 import { LineFrames } from "../../protocol/frames.ts";
-import { isPermitted } from "../host.ts";
 import { DenoTlsStream } from "./deno_tls.ts";
-import { lookupHost, resolveHost } from "./resolver.ts";
+import { connectToHost, isResolvedHere, lookupHost } from "./resolver.ts";
 import { type OpenTransport, type Transport, type TransportEvents, unsupported } from "./transport.ts";
 
 /** How long to wait for the server to close its side before destroying the socket. */
@@ -51,13 +50,11 @@ export function socketOpener(
   { ca: given, unref, signal }: SocketOptions,
 ): OpenTransport {
   const host = hostname.replace(/^\[|\]$/g, "");
-  // If Deno may connect only to certain names, it has to look them up itself.
-  const isResolvedHere = isIP(host) === 0 && isPermitted({ name: "net" });
   const address = {
     host,
     port: Number(port),
     ...SOCKET_OPTIONS,
-    ...isResolvedHere && { lookup: lookupHost },
+    ...isResolvedHere(host) && { lookup: lookupHost },
   };
   const applyUnref = (socket: Socket) => unref ? socket.unref() : socket;
   if (protocol === "distrilock:") {
@@ -69,8 +66,9 @@ export function socketOpener(
   if (ca?.includes("-----BEGIN ") === false) throw unsupported("ca (--ca-file) contains no PEM certificate");
   if ("Deno" in globalThis) {
     const secure = async (signal: AbortSignal) => {
-      const hosts = isResolvedHere ? (await resolveHost(host)).map(({ address }) => address) : [host];
-      const tcp = await connectInOrder(hosts, address.port, signal);
+      const tcp = await connectToHost(host, signal, (hostname, signal) => {
+        return Deno.connect({ hostname, port: address.port, signal });
+      });
       tcp.setNoDelay(true);
       tcp.setKeepAlive(true);
       const connection = await Deno.startTls(tcp, { hostname: host, caCerts: ca === undefined ? [] : [ca] });
@@ -89,20 +87,6 @@ export function socketOpener(
   // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED=0 would switch the check off.
   const tlsOptions = { ...address, ...name, ...(ca === undefined ? {} : { ca }), rejectUnauthorized: true };
   return (events) => open(applyUnref(connectTls(tlsOptions)), "secureConnect", events, signal);
-}
-
-/** Connects to the first host that accepts, or rejects with the last error. */
-async function connectInOrder(
-  [hostname, ...others]: readonly string[],
-  port: number,
-  signal: AbortSignal,
-): Promise<Deno.TcpConn> {
-  try {
-    return await Deno.connect({ hostname: hostname!, port, signal });
-  } catch (error) {
-    if (others.length === 0 || signal.aborted) throw error;
-    return await connectInOrder(others, port, signal);
-  }
 }
 
 /** On Node, reads into a reused buffer, which saves an allocation and the stream layer on every read. */

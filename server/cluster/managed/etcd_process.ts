@@ -38,6 +38,17 @@ const LOG_METADATA = new Set(["ts", "caller", "logger", "stacktrace"]);
 /** Timeout for a graceful shutdown, which may include a leadership transfer. */
 const STOP_MS = 5_000;
 
+const ENVIRONMENT = {
+  // Prevent etcd from sending its own readiness notification to systemd.
+  NOTIFY_SOCKET: "",
+  // etcd would reach the other members through HTTP_PROXY or HTTPS_PROXY.
+  NO_PROXY: "*",
+  no_proxy: "*",
+  // etcd would look up the names in a peer's certificate for each connection, and slow DNS makes the peer
+  // time out. The certificate must still come from the cluster's CA, which gives full access anyway.
+  ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION: "true",
+};
+
 /** How an etcd process exited. */
 export interface ExitStatus {
   readonly code: number;
@@ -161,8 +172,7 @@ function spawn(args: readonly string[]): Deno.ChildProcess {
   try {
     return new Deno.Command(PROGRAM, {
       args: [...args],
-      // Prevent etcd from sending its own readiness notification to systemd.
-      env: { NOTIFY_SOCKET: "" },
+      env: ENVIRONMENT,
       stdin: "null",
       stdout: "null",
       stderr: "piped",

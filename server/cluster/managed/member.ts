@@ -14,12 +14,21 @@
  *
  * @module
  */
+import { once } from "node:events";
+import { get, type IncomingMessage } from "node:http";
+import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
+import {
+  connectToMember,
+  lookUpMembers,
+  timeoutText,
+  type TlsCredentials,
+} from "../../store/etcd/member_socket.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
 import {
   bootstrapMembers,
@@ -91,6 +100,8 @@ export class Member {
     try {
       const orphan = await dependencies.directory.stopOrphan();
       if (orphan !== undefined) dependencies.log.warn("etcd.orphan_stopped", { pid: orphan });
+      // A query that timed out during a lookup would pass the checks of this host and its cluster.
+      await lookUpMembers(cluster.hosts.map((host) => peerUrl(cluster, host)));
       const first = await member.#startFirst();
       await member.#checkCluster();
       member.#supervision = member.#supervise(first).catch(dependencies.onBroken);
@@ -443,39 +454,49 @@ export class Peers {
 
   /** Returns a host's state, or an error if there is no valid response. */
   async query(host: MemberHost): Promise<PeerState | Error> {
+    const url = peerUrl(this.#cluster, host) + MEMBERS_PATH;
+    // Each query has its own connection, because the listener changes from the daemon to etcd. It must not
+    // offer HTTP/2, which etcd treats as gRPC on a TLS peer port.
+    const socket = connectToMember(new URL(url), "http/1.1", { tls: () => this.#readCredentials() });
+    const timer = setTimeout(
+      () => socket.destroy(new Error(timeoutText(url, PEER_TIMEOUT_MS))),
+      PEER_TIMEOUT_MS,
+    );
     try {
-      using client = this.#connect();
-      const response = await fetch(peerUrl(this.#cluster, host) + MEMBERS_PATH, {
-        client,
-        signal: AbortSignal.timeout(PEER_TIMEOUT_MS),
+      await once(socket, "connect");
+      const request = get({
+        path: MEMBERS_PATH,
+        headers: { host: new URL(url).host },
+        createConnection: () => socket,
       });
-      const members: unknown = await response.json();
-      if (!response.ok || !Array.isArray(members)) {
-        return new Error("the response is not from etcd or distrilock");
-      }
-      return {
-        hasHistory: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
-        clusterId: response.headers.get(CLUSTER_HEADER) ?? undefined,
-        bootstrapUrls: response.headers.get(BOOTSTRAP_HEADER) ?? undefined,
-      };
+      // An error after the response has started also fails the reading of its body.
+      request.on("error", () => {});
+      const [response] = await once(request, "response") as [IncomingMessage];
+      return peerStateOf(response, await text(response));
     } catch (error) {
       // The caller retries if the host is down or slow, but retrying cannot fix a missing Deno permission.
       if (error instanceof Deno.errors.NotCapable || !(error instanceof Error)) throw error;
-      const { message } = error.cause instanceof Error ? error.cause : error;
-      // Strip the message's prefix, which only repeats the request.
-      return new Error(message.replace(/^.*: /, ""), { cause: error });
+      return error;
+    } finally {
+      clearTimeout(timer);
+      socket.destroy();
     }
   }
 
-  /** Creates a single-use HTTP client with freshly read PEM files. */
-  #connect(): Deno.HttpClient {
+  #readCredentials(): TlsCredentials {
     const { tls } = this.#cluster;
     const read = (path: string) => Deno.readTextFileSync(path);
-    // Disable pooling, because the listener changes from the daemon to etcd. Disable HTTP/2, which etcd
-    // treats as gRPC on a TLS peer port.
-    const options = { poolMaxIdlePerHost: 0, http2: false };
-    return Deno.createHttpClient(
-      tls ? { ...options, caCerts: [read(tls.ca)], cert: read(tls.cert), key: read(tls.key) } : options,
-    );
+    return tls ? { ca: read(tls.ca), cert: read(tls.cert), key: read(tls.key) } : {};
   }
+}
+
+/** Parses a response from {@link MEMBERS_PATH}. Throws if its body is not JSON. */
+function peerStateOf({ statusCode, headers }: IncomingMessage, body: string): PeerState | Error {
+  const members: unknown = statusCode === 200 && JSON.parse(body);
+  if (!Array.isArray(members)) return new Error("the response is not from etcd or distrilock");
+  return {
+    hasHistory: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
+    clusterId: headers[CLUSTER_HEADER]?.toString(),
+    bootstrapUrls: headers[BOOTSTRAP_HEADER]?.toString(),
+  };
 }

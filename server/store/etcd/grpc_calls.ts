@@ -38,22 +38,12 @@ import {
   type ResponseOp,
 } from "./gen/etcd_pb.ts";
 import { type CallOptions, CODE, GrpcChannel, GrpcError } from "./grpc_channel.ts";
-
-/** PEM-encoded credentials. `cert` and `key` must be given together. */
-export interface TlsCredentials {
-  readonly ca?: string | undefined;
-  readonly cert?: string | undefined;
-  readonly key?: string | undefined;
-}
+import type { MemberSocketOptions } from "./member_socket.ts";
 
 /** The addresses and credentials of a cluster. */
-export interface ClusterOptions {
+export interface ClusterOptions extends MemberSocketOptions {
   /** `http://host:2379` or `https://…`, one for each member. */
   readonly endpoints: readonly string[];
-  /** Returns the credentials for a new connection. */
-  readonly tls?: () => TlsCredentials;
-  /** Sets TCP_NODELAY on the TLS connection with this local port. Deno has no API for that. */
-  readonly tune?: (port: number) => void;
   /** `password` is called for each login. */
   readonly user?: { readonly name: string; readonly password: () => string };
   /** Timeout of one call. */
@@ -242,23 +232,6 @@ function memberOf({ ID, name, peerURLs }: Member): ClusterMember {
 
 type Call<T> = (channel: GrpcChannel, options: CallOptions) => Promise<T>;
 
-/** Opens a TLS connection to a member with freshly loaded credentials. */
-async function connectSecurely(
-  { hostname, port }: URL,
-  { tls, tune }: ClusterOptions,
-): Promise<Deno.TlsConn> {
-  const { ca, cert, key } = tls?.() ?? {};
-  const connection = await Deno.connectTls({
-    hostname: hostname.replace(/^\[|\]$/g, ""),
-    port: Number(port || 443),
-    alpnProtocols: ["h2"],
-    caCerts: ca === undefined ? [] : [ca],
-    ...(cert !== undefined && key !== undefined && { cert, key }),
-  });
-  tune?.(connection.localAddr.port);
-  return connection;
-}
-
 /** Tracks the current member and the authentication token. */
 class Endpoints {
   readonly all: readonly GrpcChannel[];
@@ -273,9 +246,7 @@ class Endpoints {
 
   constructor(options: ClusterOptions) {
     this.#options = options;
-    this.all = options.endpoints.map((url) =>
-      new GrpcChannel(url, (target) => connectSecurely(target, options))
-    );
+    this.all = options.endpoints.map((url) => new GrpcChannel(url, options));
   }
 
   get isUserIgnored(): boolean {

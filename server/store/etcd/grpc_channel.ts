@@ -8,7 +8,6 @@
  */
 import { Buffer } from "node:buffer";
 import http2, { type ClientHttp2Session, type IncomingHttpHeaders } from "node:http2";
-import net from "node:net";
 import { unescape } from "node:querystring";
 import type { Duplex } from "node:stream";
 import { setImmediate } from "node:timers";
@@ -21,7 +20,7 @@ import {
   type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
-import { DenoTlsStream } from "../../../client/typescript/transport/deno_tls.ts";
+import { connectToMember, type MemberSocketOptions, timeoutText } from "./member_socket.ts";
 
 /** The status codes that callers distinguish. */
 export const CODE = {
@@ -67,12 +66,12 @@ interface Connection {
 
 /** One HTTP/2 connection, opened on demand. */
 export class GrpcChannel {
-  readonly #connectTls: (url: URL) => Promise<Deno.TlsConn>;
+  readonly #options: MemberSocketOptions;
   #connection: Connection | undefined;
   #isClosed = false;
 
-  constructor(readonly url: string, connectTls: (url: URL) => Promise<Deno.TlsConn>) {
-    this.#connectTls = connectTls;
+  constructor(readonly url: string, options: MemberSocketOptions) {
+    this.#options = options;
   }
 
   /** Calls a method. Rejects with a {@link GrpcError}. */
@@ -115,7 +114,7 @@ export class GrpcChannel {
       ...headers,
     });
     const timer = setTimeout(() => {
-      reject(new GrpcError(CODE.deadlineExceeded, `no response within ${Math.round(timeoutMs)} ms`));
+      reject(new GrpcError(CODE.deadlineExceeded, timeoutText(this.url, timeoutMs)));
       stream.close(http2.constants.NGHTTP2_CANCEL);
     }, timeoutMs);
     const chunks: Buffer[] = [];
@@ -138,13 +137,7 @@ export class GrpcChannel {
     const current = this.#connection;
     if (current && !current.session.closed && !current.session.destroyed) return current;
     const url = new URL(this.url);
-    const socket: Duplex = url.protocol === "https:"
-      ? new DenoTlsStream(() => this.#connectTls(url))
-      : net.connect({
-        host: url.hostname.replace(/^\[|\]$/g, ""),
-        port: Number(url.port || 80),
-        noDelay: true,
-      });
+    const socket = connectToMember(url, "h2", this.#options);
     // Errors reach the callers through their streams. One that comes later must not end the process.
     socket.on("error", () => {});
     const session = http2.connect(url, {

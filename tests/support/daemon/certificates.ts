@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { isIP } from "node:net";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "./daemon.ts";
 
 /** PEM file paths for a CA and a server certificate that it signed. */
@@ -49,6 +50,7 @@ export async function startTlsDaemon(
 
 /**
  * Creates a CA and a certificate for `localhost`, 127.0.0.1 and `addresses`, in files prefixed with `name`.
+ * If `addresses` are host names, the certificate is valid only for them.
  */
 export function makeCertificates(
   folder: string,
@@ -59,7 +61,10 @@ export function makeCertificates(
   const path = (ending: string) => `${folder}/${name}${ending}`;
   const [ca, cert, key] = [path("-ca.pem"), path("-cert.pem"), path("-key.pem")];
   const [caKey, request, extensions] = [path("-ca-key.pem"), path(".csr"), path(".ext")];
-  Deno.writeTextFileSync(extensions, `${[NAMES, ...addresses].join(",IP:")}\nbasicConstraints=CA:FALSE\n`);
+  const names = addresses.every((address) => isIP(address))
+    ? [NAMES, ...addresses].join(",IP:")
+    : `subjectAltName=DNS:${addresses.join(",DNS:")}`;
+  Deno.writeTextFileSync(extensions, `${names}\nbasicConstraints=CA:FALSE\n`);
   run("req", "-x509", ...NEW_KEY, "-keyout", caKey, "-out", ca, ...DAYS, "-subj", `/CN=${name} authority`);
   run("req", ...NEW_KEY, "-keyout", key, "-out", request, "-subj", `/CN=${name}`);
   const signed = ["-CA", ca, "-CAkey", caKey, "-CAcreateserial", "-extfile", extensions];
