@@ -20,10 +20,11 @@ COPY deploy/docker/distrilock /usr/local/bin/
 COPY ffi ./ffi
 COPY server ./server
 # Fetch dependencies at build time and verify them against deno.lock. --cached-only prevents later downloads.
+# Group 0 may write the data, because OpenShift runs an image under an arbitrary user of that group.
 RUN deno cache --frozen server/main.ts server/agents/mcp.ts server/agents/changes.ts server/agents/init.ts \
   && chmod -R a+rX /app \
   && chmod 755 /usr/local/bin/distrilock \
-  && install -d -o 13123 -g 13123 -m 0750 /var/lib/distrilock
+  && install -d -o 13123 -g 0 -m 0770 /var/lib/distrilock
 
 USER 13123:13123
 # Makes the volume the default lock directory. DISTRILOCK_DIRECTORY would conflict with the etcd options.
@@ -34,11 +35,12 @@ VOLUME /var/lib/distrilock
 EXPOSE 13123 13124 13125
 STOPSIGNAL SIGTERM
 # Give the container more time to stop than --drain-timeout (30 s): docker stop --time 45.
-# With TLS set HEALTH_URL=https://127.0.0.1:13124/livez.
+# With TLS set HEALTH_URL=https://127.0.0.1:13124/livez. The check ignores HTTP_PROXY and similar variables.
 ENV HEALTH_URL=http://127.0.0.1:13124/livez
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 \
   CMD ["deno", "eval", "--quiet", "--unsafely-ignore-certificate-errors=127.0.0.1", \
-  "const { ok } = await fetch(Deno.env.get('HEALTH_URL')); Deno.exit(ok ? 0 : 1);"]
+  "for (const name in Deno.env.toObject()) if (/_proxy$/i.test(name)) Deno.env.delete(name); \
+  const { ok } = await fetch(Deno.env.get('HEALTH_URL')); Deno.exit(ok ? 0 : 1);"]
 
 ENTRYPOINT ["distrilock"]
 CMD ["serve"]

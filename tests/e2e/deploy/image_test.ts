@@ -12,6 +12,7 @@ const BUILD = fileURLToPath(new URL("../../support/build_image.sh", import.meta.
 /** No process or mount outlives a command with this prefix. */
 const CONTAINED = "setpriv --pdeathsig KILL unshare --pid --mount-proc --kill-child".split(" ");
 const OFFLINE = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"];
+const DEAD_PROXY = "HTTP_PROXY=http://127.0.0.1:1";
 const MCP_PING = JSON.stringify({ jsonrpc: "2.0", id: 1, method: "ping" });
 
 /** Runs while the image's default command serves. */
@@ -88,6 +89,21 @@ Deno.test("the image serves, passes its health check, and runs every command", {
   const { Entrypoint, Cmd, Healthcheck } = JSON.parse(await run("buildah", "inspect", "test")).Docker.config;
 
   match(await runInImage("id"), /^uid=13123/);
+  // OpenShift assigns an arbitrary user in group 0.
+  const lockOnce = "distrilock serve & distrilock lock a -- true; kill $!; wait $!; rm -rf ./* ./.[!.]*";
+  await run(
+    "timeout",
+    "2m",
+    ...OFFLINE,
+    "buildah",
+    "run",
+    "--user=1000123:0",
+    "test",
+    "--",
+    "sh",
+    "-ec",
+    lockOnce,
+  );
   const commands = (await runInImage(...Entrypoint, "--help")).match(/(?<=^ {2})[a-z][a-z-]+/gm)!;
   deepEqual(
     commands.filter((name) => !COMMANDS.includes(`distrilock ${name}`)),
@@ -96,5 +112,5 @@ Deno.test("the image serves, passes its health check, and runs every command", {
   );
   const serve = [...Entrypoint, ...Cmd].join(" ");
   const script = `${serve} &\ndistrilock status --connect-timeout 1m\n"$@"\n${COMMANDS}`;
-  await runInImage("sh", "-exc", script, "sh", ...Healthcheck.Test.slice(1));
+  await runInImage("sh", "-exc", script, "sh", "env", DEAD_PROXY, ...Healthcheck.Test.slice(1));
 });
