@@ -40,6 +40,11 @@ export async function acquire(args: ParsedArgs): Promise<number> {
   const servers = readServers(args);
   const key = readKeyOption(args);
   const keyFile = args.text("key-file");
+  const attempt = readAttempt(args);
+  if (attempt !== undefined && (key === undefined || keyFile !== undefined)) {
+    // An earlier attempt could read the new token from a key file.
+    throw new UsageError("Option --attempt requires --key, and cannot be combined with --key-file.");
+  }
   if (keyFile !== undefined) await createKeyFile(keyFile, servers, key);
   let isAcquired = false;
   try {
@@ -48,7 +53,7 @@ export async function acquire(args: ParsedArgs): Promise<number> {
       return withClientOf(servers, options, async (client) => {
         await checkNesting(client, plan);
         const lease = await acquireWith(client, plan, { servers, signal }, (params) => {
-          return client.lease(plan.names, { ...params, ttl, key, signal });
+          return client.lease(plan.names, { ...params, ttl, key, attempt, signal });
         });
         await handOver(lease, keyFile, signal);
         isAcquired = true;
@@ -76,22 +81,29 @@ async function handOver(lease: Lease, keyFile: string | undefined, signal: Abort
 }
 
 /** Formats the lock key and details as `NAME=value` lines that shells, systemd and CI systems can load. */
-function keyText({ key, names, tokens, slots }: Lease): string {
-  const variables = {
-    DISTRILOCK_KEY: key,
+function keyText(lease: Lease): string {
+  return assignments({ DISTRILOCK_KEY: lease.key }) + detailsText(lease);
+}
+
+function detailsText({ names, tokens, slots }: Lease): string {
+  return assignments({
     DISTRILOCK_NAME: names.join("\t"),
     DISTRILOCK_TOKEN: names.map((name) => tokens.get(name)).join(" "),
     ...(slots.size === 0 ? {} : { DISTRILOCK_SLOT: [...slots.keys()].join(" ") }),
-  };
+  });
+}
+
+function assignments(variables: Readonly<Record<string, string>>): string {
   // Quote only when necessary, because some consumers treat quotes as part of the value.
   const quoted = (value: string) =>
     /^[\p{L}\p{N}_.,:/@%+=-]+$/u.test(value) ? value : `"${value.replace(/["$\\`]/g, "\\$&")}"`;
   return Object.entries(variables).map(([name, value]) => `${name}=${quoted(value)}\n`).join("");
 }
 
-/** Restarts the lease's TTL. */
+/** Restarts the lease's TTL, or starts an attempt and prints its token. */
 export async function renew(args: ParsedArgs): Promise<number> {
   const ttl = args.duration("ttl", LIFE_MS_MAX);
+  const attempt = readAttempt(args);
   const reference = readReference(args);
   if (reference === undefined) {
     printMessage(
@@ -99,8 +111,25 @@ export async function renew(args: ParsedArgs): Promise<number> {
     );
     return EXIT_CODES.lost;
   }
-  await withLease(reference, readServers(args), (lease) => lease.renew(ttl));
-  return EXIT_CODES.ok;
+  const servers = readServers(args);
+  if (attempt === undefined) {
+    await withLease(reference, servers, (lease) => lease.renew(ttl));
+    return EXIT_CODES.ok;
+  }
+  const { name, key, token } = reference;
+  const lease = await withClientOf(servers, LEASE_CONNECTION, (client) => {
+    return client.startAttempt(name, key, { attempt, token, ttl });
+  });
+  // The key file keeps its token, because an earlier attempt that reads the same file must not get this one.
+  if (await printData(detailsText(lease))) return EXIT_CODES.ok;
+  throw new UsageError("Cannot print the attempt's token: standard output is closed.");
+}
+
+function readAttempt(args: ParsedArgs): number | undefined {
+  const text = args.text("attempt");
+  if (text === undefined) return undefined;
+  if (/^\d+$/.test(text) && Number.isSafeInteger(Number(text))) return Number(text);
+  throw new UsageError(`Invalid --attempt ${text}: expected an integer from 0.`);
 }
 
 /** Releases the lease and deletes its key file. */

@@ -82,7 +82,7 @@ export function optionsOf({ options }: ArgsSpec): readonly OptionSpec[] {
 /** The CLI's own exit codes, as opposed to those passed through from a child process. */
 export const EXIT_CODES = {
   ok: 0,
-  /** The requested value or job does not exist, or `--check` found a problem. */
+  /** The requested value or job does not exist, `--check` found a problem, or `once` cannot run its job. */
   nothing: 1,
   /** The command line is invalid. */
   usage: 64,

@@ -126,6 +126,12 @@ const LABEL_OPTION: OptionSpec = {
 };
 
 /** The options that select a lease. */
+const ATTEMPT_OPTION: OptionSpec = {
+  name: "attempt",
+  value: "N",
+  help: "Start attempt N, which revokes earlier attempts, and print the new token that later commands need",
+};
+
 const KEY_OPTIONS: readonly OptionSpec[] = [
   {
     name: "key-file",
@@ -137,7 +143,8 @@ const KEY_OPTIONS: readonly OptionSpec[] = [
   {
     name: "token",
     value: "N",
-    help: "Fail unless the lock has this fencing token; required to release by a key that you chose",
+    help:
+      "Fail unless the lock has this fencing token; required after --attempt, and to release by a key that you chose",
   },
 ];
 
@@ -164,7 +171,7 @@ const RUN_OPTIONS: readonly OptionSpec[] = [
     name: "grace",
     value: "TIME",
     help:
-      "How long the server keeps the lock after a disconnect; 0 releases it immediately (default 30s, up to 10m for once; raised to cover 4 times --kill-after)",
+      "How long the server keeps the lock after it last heard from this command; 0 releases it at a disconnect (default 30s, up to 10m for once; raised to cover 4 times --kill-after)",
   },
   {
     name: "ttl",
@@ -245,7 +252,7 @@ If the lock is lost or about to expire, CMD and its subprocesses are terminated 
     description:
       `Runs CMD under a lock unless it has already succeeded (exited with 0) on any host in the current period, which lasts from one scheduled time to the next. Requires --schedule or --every. Cron or a timer still has to start this command.
 
-A skipped run exits with 0 and prints a message only on a terminal. If another host is running CMD, waits for that run until the period ends, and takes over if it fails. A run that fails or dies halfway is repeated up to --attempts times, so make CMD idempotent. Use "jobs" to see the recorded runs.
+If the job has succeeded, is paused or is not due yet, exits with 0 and prints a message only on a terminal. If the period has no attempts left, exits with 1. If another host is running CMD, waits for that run until the period ends, and takes over if it fails. A run that fails or dies halfway is repeated up to --attempts times, so make CMD idempotent. Use "jobs" to see the recorded runs.
 
 CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_ATTEMPT and DISTRILOCK_LAST_SUCCESS (the due time of the last successful run).`,
     options: [
@@ -371,6 +378,7 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
         help:
           "Use this lock key instead of a random one; if it already has the lock, extend that to at least --ttl",
       },
+      ATTEMPT_OPTION,
       MODE_OPTION,
       TREE_OPTION,
       ...CHOICE_OPTIONS,
@@ -399,10 +407,14 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
       "Restarts the TTL of a lease from acquire, a client library or the HTTP API. NAME is needed only if the key has several. Exits with 76 if the lock is no longer held.",
     options: [
       { name: "ttl", value: "TIME", help: "The new TTL (default: the current one)" },
+      ATTEMPT_OPTION,
       ...KEY_OPTIONS,
       ...SERVER_OPTIONS,
     ],
-    examples: [["distrilock renew --key-file deploy.key", "Renew before a long CI step"]],
+    examples: [
+      ["distrilock renew --key-file deploy.key", "Renew before a long CI step"],
+      ["distrilock renew export/42 --attempt 2", "Take over from a job's first delivery"],
+    ],
     run: renew,
   },
   {

@@ -17,10 +17,11 @@ import { onAbort } from "../typescript/abort.ts";
 import type { ConnectedClient } from "../typescript/client.ts";
 import { RUNTIME_CLOCK } from "../typescript/clock.ts";
 import { isSettledFirst } from "../typescript/connection.ts";
-import { LockError, LockLostError } from "../typescript/errors.ts";
+import { LockBusyError, LockError, LockLostError } from "../typescript/errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../typescript/failover.ts";
 import { withoutMargin } from "../typescript/expiry_timer.ts";
 import type { Lock, LockField, LockParams } from "../typescript/lock.ts";
+import { PRIORITY_MAX } from "../protocol/limits.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../typescript/watch.ts";
 import {
@@ -34,7 +35,7 @@ import {
 } from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPlan } from "./lock_options.ts";
-import { checkNesting, withEnclosing } from "./nesting.ts";
+import { checkNesting, findShared, withEnclosing } from "./nesting.ts";
 import { describe, durationText, flushMessages, holderText, printMessage, quoteNames } from "./output.ts";
 import {
   type ClientOptions,
@@ -62,9 +63,15 @@ export async function lock(args: ParsedArgs): Promise<number> {
     plan,
     (signals) =>
       withClientOf(servers, connectOptions(plan, signals), async (client) => {
-        const shared = await checkNesting(client, plan, args.has("reentrant"));
+        const isReentrant = args.has("reentrant");
+        const shared = await findShared(client, plan, isReentrant);
+        if (!shared) await checkNesting(client, plan, 'Use "distrilock lock --reentrant" to share the lock.');
         signals.waiting.throwIfAborted();
-        if (shared) {
+        const acquire = (plan: LockPlan) =>
+          acquireWith(client, plan, { servers, signal: signals.waiting }, (params) => {
+            return requestLock(client, plan.names, params, signals.waiting);
+          });
+        const runShared = () => {
           // The enclosing command supervises its whole process tree, which includes this child.
           const markerName = markerNameOf(client.session);
           const environment = { ...servers.environment, ...shared, [markerName]: "1" };
@@ -74,15 +81,23 @@ export async function lock(args: ParsedArgs): Promise<number> {
             ignored: signals.ignored,
           });
           signals.forwardTo(child);
-          return await child.exited;
-        }
-        const lock = await acquireWith(client, plan, { servers, signal: signals.waiting }, (params) => {
-          return requestLock(client, plan.names, params, signals.waiting);
-        });
+          return child.exited;
+        };
+        if (shared && isReentrant) return await runShared();
+        // A command in the background can outlive the enclosing lock. It therefore gets a compatible lock of
+        // its own, ahead of the requests that wait for the enclosing one, and shares only if that fails.
+        const lock = shared
+          ? await acquire({ ...plan, wait: 0, priority: PRIORITY_MAX }).catch(ignoreBusy)
+          : await acquire(plan);
+        if (!lock) return await runShared();
         const run = { client, lock, plan, command, servers, signals };
         return await runHolding(run) ?? EXIT_CODES.unreachable;
       }),
   );
+}
+
+function ignoreBusy(error: unknown): undefined {
+  if (!(error instanceof LockBusyError)) throw error;
 }
 
 /** Runs a command whenever this host is the leader. */
@@ -498,7 +513,8 @@ function environmentOf(lock: Lock): Record<string, string | undefined> {
     DISTRILOCK_TOKEN: lock.names.map((name) => lock.tokens.get(name)).join(" "),
     DISTRILOCK_MODE: lock.mode,
     DISTRILOCK_SESSION: lock.session,
-    DISTRILOCK_SLOT: lock.slot === undefined ? undefined : [...lock.slots.keys()].join(" "),
+    // The slot of an enclosing semaphore is still the command's to use.
+    ...lock.slot !== undefined && { DISTRILOCK_SLOT: [...lock.slots.keys()].join(" ") },
     DISTRILOCK_EXPIRES: lock.expires?.toString(),
   };
 }

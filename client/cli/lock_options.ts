@@ -3,7 +3,7 @@
  * before another client can acquire the lock.
  *
  * ```text
- *  last heartbeat                                     TERM            KILL   others may get the lock
+ *  last acknowledged ping                             TERM            KILL   others may get the lock
  *  |----------------------- grace (or ttl) -----------|---------------|------|
  *                                                     |<-killAfterMs->|
  *                                                     |<------ leadMs ------>| by the client's clock
@@ -11,6 +11,7 @@
  *
  * @module
  */
+import { GRACE_MS_DEFAULT } from "../typescript/connect.ts";
 import { roundedUp } from "../typescript/expiry_timer.ts";
 import { FAILOVER_MS_DEFAULT, FAILOVER_MS_MIN, termTimes } from "../typescript/leadership.ts";
 import {
@@ -195,7 +196,6 @@ function readExitCode(text: string = String(EXIT_CODES.notAcquired)): number {
   throw new UsageError(`Invalid --exit-code ${text}: expected an integer from 0 to 255.`);
 }
 
-const GRACE_MS_DEFAULT = 30_000;
 /**
  * Cap on the default grace period of `once`, which is a quarter of the interval. A long grace period lets a
  * job that finishes during a daemon outage still record its completion, so that it does not run again.
@@ -207,12 +207,14 @@ const GRACE_MS_MIN = 1_000;
 const KILL_AFTER_MS_DEFAULT = 5_000;
 /**
  * The largest fraction of the grace period, TTL or maximum hold that the command may spend on cleanup. The
- * rest is needed for reconnects and for renewals, which are sent after a third of the time.
+ * rest is needed for reconnects and for renewals, which are sent after a third of a TTL and after at most a
+ * tenth of the grace period.
  */
 const CLEANUP_FRACTION_MAX = 1 / 2;
 /**
- * Minimum default ratio of the grace period to `--kill-after`. Detecting an unresponsive daemon takes half of
- * the grace period, and retrying its address takes up to another sixth.
+ * Minimum default ratio of the grace period to `--kill-after`. The time since the last ping takes up to a
+ * tenth of the grace period, and the safety margins as much again. The command then survives an outage of
+ * half the grace period.
  */
 const GRACE_FACTOR = 4;
 /** Time reserved for SIGKILL to take effect, as a fraction of the shortest time limit. */
@@ -221,7 +223,7 @@ const RESERVE_MS_MAX = 250;
 
 /** The time limits of a run, in milliseconds. */
 export interface LockTimes {
-  /** How long the session survives a disconnect. */
+  /** How long the session lasts after the server last heard from the CLI, connected or not. */
   readonly graceMs: number;
   /** Delay between SIGTERM and SIGKILL. 0 sends SIGKILL immediately. */
   readonly killAfterMs: number;
@@ -293,14 +295,14 @@ export function fitTimes({ isGraceful, ttlMs, maxHoldMs, atLeastMs, ...given }: 
 }
 
 /**
- * A lower bound on the fraction of the lock's validity [P-18] that remains during normal operation. Up to a
+ * Without a grace period, a lower bound on the fraction of the lock's validity [P-18] that remains. Up to a
  * third has elapsed since the daemon last renewed it, and the client refreshes after a third of the
  * remainder.
  */
 const VALIDITY_FRACTION = 1 / 4;
 /**
  * The equivalent bound when only heartbeats limit the session. It stays valid for three heartbeat intervals
- * after each message [P-17], and the client pings after the first.
+ * after each message [P-95], and the client pings after the first.
  */
 const HEARTBEAT_FRACTION = 3 / 5;
 

@@ -7,7 +7,15 @@
 import type { Client } from "../typescript/client.ts";
 import { LockError } from "../typescript/errors.ts";
 import type { Lock } from "../typescript/lock.ts";
-import { canWaitFor, isCovered, type OuterLock, outerLock, WIDEN_ADVICE } from "../typescript/nesting.ts";
+import {
+  canWaitFor,
+  type InnerRequest,
+  isCovered,
+  isShared,
+  type OuterLock,
+  outerLock,
+  WIDEN_ADVICE,
+} from "../typescript/nesting.ts";
 import { UsageError } from "./command.ts";
 import type { LockPlan } from "./lock_options.ts";
 import { process, quoteNames } from "./output.ts";
@@ -33,45 +41,58 @@ export function withEnclosing(environment: Environment, lock: Lock, { tree }: Lo
 }
 
 /**
- * With `isReentrant`, returns the variables of an enclosing lock that covers the plan, if there is one.
- *
- * @throws {LockError} `DEADLOCK` if the plan would wait for an enclosing command.
+ * Returns the variables of an enclosing lock that `distrilock lock` may share, if there is one. The other
+ * commands always need a lock of their own.
  */
-export async function checkNesting(
+export async function findShared(
   client: Client,
   plan: LockPlan,
-  isReentrant = false,
+  isReentrant: boolean,
 ): Promise<Environment | undefined> {
   for (const outer of enclosingLocks()) {
-    const isShared = isReentrant && isCovered(outer, plan);
-    if (!(isShared || canWaitFor(outer, plan)) || !await isStillHeld(client, outer, isShared)) continue;
+    if (!isShared(outer, plan, isReentrant)) continue;
+    const isHeld = await isStillHeld(client, outer).catch((error) => {
+      if (isReentrant || !(error instanceof LockError)) throw error;
+      return false;
+    });
     // JSON drops undefined values, which clear the variables of a lock in between.
-    if (isShared) return { DISTRILOCK_SLOT: undefined, DISTRILOCK_EXPIRES: undefined, ...outer.environment };
-    const advice = isCovered(outer, plan)
-      ? 'Use "distrilock lock --reentrant" to share the lock.'
-      : WIDEN_ADVICE;
-    const message = `Deadlock: an enclosing distrilock command holds ${quoteNames(outer.names)}. ${advice}`;
-    throw new LockError({ code: "DEADLOCK", message });
+    if (isHeld) return { DISTRILOCK_EXPIRES: undefined, ...outer.environment };
   }
   return undefined;
 }
 
-/** A background process keeps its environment after the release, and `--server` may name another store. */
-async function isStillHeld(
+/**
+ * Throws `DEADLOCK` if a request could wait for an enclosing command, whether or not there is contention.
+ * `coveredAdvice` applies if the enclosing lock provides everything that is requested.
+ */
+export async function checkNesting(
   client: Client,
-  { names, session, pid }: EnclosingLock,
-  isRequired: boolean,
-): Promise<boolean> {
-  try {
-    const { held } = await client.who(names[0]!);
-    const party = held.find((party) => party.session === session);
-    // A lock in its minimum hold is listed even after its command has exited.
-    return !!party && (party.keptUntil === undefined || isRunning(pid));
-  } catch (error) {
-    // Deadlock detection is best effort, because the query needs the `read` permission.
-    if (isRequired || !(error instanceof LockError)) throw error;
-    return false;
+  inner: InnerRequest & Pick<LockPlan, "wait">,
+  coveredAdvice = "Run this command outside of that lock, or use another name.",
+): Promise<void> {
+  if (inner.wait === 0) return;
+  for (const outer of enclosingLocks()) {
+    if (!canWaitFor(outer, inner)) continue;
+    const isHeld = await isStillHeld(client, outer).catch((error) => {
+      if (!(error instanceof LockError)) throw error;
+      return isRunning(outer.pid);
+    });
+    if (!isHeld) continue;
+    const advice = isCovered(outer, inner) ? coveredAdvice : WIDEN_ADVICE;
+    const message = `Deadlock: an enclosing distrilock command holds ${quoteNames(outer.names)}. ${advice}`;
+    throw new LockError({ code: "DEADLOCK", message });
   }
+}
+
+/**
+ * A background process keeps its environment after the release, and `--server` may name another store.
+ * Rejects without the `read` permission.
+ */
+async function isStillHeld(client: Client, { names, session, pid }: EnclosingLock): Promise<boolean> {
+  const { held } = await client.who(names[0]!);
+  const party = held.find((party) => party.session === session);
+  // A lock in its minimum hold is listed even after its command has exited.
+  return !!party && (party.keptUntil === undefined || isRunning(pid));
 }
 
 function isRunning(pid: number): boolean {

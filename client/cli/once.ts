@@ -36,7 +36,7 @@ import { age, durationText, printMessage } from "./output.ts";
 import { readServers, withClientOf } from "./session.ts";
 import { StderrCapture } from "./stderr_capture.ts";
 
-/** Runs the job if it is due, and resolves to the exit code. A skipped run exits with 0. */
+/** Runs the job if it is due, and resolves to the exit code. */
 export async function once(args: ParsedArgs): Promise<number> {
   const invokedMs = STEADY_CLOCK.now();
   const plan = readLockPlan(args);
@@ -82,10 +82,19 @@ function readJobParams(args: ParsedArgs, plan: LockPlan): JobParams {
   };
 }
 
-/** Explains a skipped run, but only on a terminal, because cron would send mail from every host. */
-function reportSkip({ names: [name], isQuiet }: LockPlan, start: JobStart): number {
-  if (isatty(2) && !isQuiet) printMessage(`Job "${name}" ${skipText(start)}. Use --force to run it now.`);
-  return EXIT_CODES.ok;
+/**
+ * Explains a skipped run, and returns the exit code. A skip that is no failure is explained only on a
+ * terminal, because cron would send mail from every host.
+ */
+function reportSkip({ names: [name], isQuiet, notAcquiredCode }: LockPlan, start: JobStart): number {
+  const isBusy = start.skipped === "missed";
+  const isFailure = start.skipped === "exhausted" || start.skipped === "postdated";
+  let code: number = isFailure ? EXIT_CODES.nothing : EXIT_CODES.ok;
+  if (isBusy) code = notAcquiredCode;
+  if (isFailure || (!isQuiet && (code !== EXIT_CODES.ok || isatty(2)))) {
+    printMessage(`Job "${name}" ${skipText(start)}. Use --force to run it now.`);
+  }
+  return code;
 }
 
 function skipText({ skipped, next, lastSuccess }: JobStart): string {
@@ -94,7 +103,7 @@ function skipText({ skipped, next, lastSuccess }: JobStart): string {
     case "succeeded":
       return `already succeeded on ${lastSuccess?.host ?? lastSuccess?.by} and ${nextDue}`;
     case "exhausted":
-      return `has used all its attempts for this period and ${nextDue}`;
+      return `has used all its attempts for this period without success, and ${nextDue}`;
     case "missed":
       return "was skipped, because another run lasted beyond the end of this period";
     case "deferred":

@@ -9,7 +9,14 @@ import { promisify } from "node:util";
 import { isSettledFirst } from "../typescript/connection.ts";
 import type { LockError } from "../typescript/errors.ts";
 import { MS_BY_UNIT } from "../protocol/duration.ts";
-import type { ExplainedName, NameReport, NameState, Party, PartyRef } from "../protocol/messages.ts";
+import type {
+  ExplainedHolder,
+  ExplainedName,
+  NameReport,
+  NameState,
+  Party,
+  PartyRef,
+} from "../protocol/messages.ts";
 import { clientText } from "../protocol/text.ts";
 import { type OptionSpec, type ParsedArgs, UsageError } from "./command.ts";
 
@@ -240,8 +247,6 @@ export function layOut(columns: readonly (readonly string[])[], widthMax: number
  * ```
  */
 export function explanationText(names: readonly ExplainedName[], nowMs: number): string {
-  // A space is a safe separator because session ids never contain one.
-  const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
   const parties = names.flatMap(({ held, waiting }) => [...held, ...waiting]);
   const clients = new Map(parties.map((party) => [keyOf(party), ownerText(party)]));
   const refsText = (refs: readonly PartyRef[] = []) => {
@@ -283,6 +288,60 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
     const text = lines || (isCovered ? "not held itself, but a path above or below it is" : "free");
     return `${title}\n${text.replaceAll(/^/gm, "  ").trimEnd()}\n`;
   }).join("\n");
+}
+
+/** A space is a safe separator because session ids never contain one. */
+function keyOf({ session, request }: PartyRef): string {
+  return `${session} ${request}`;
+}
+
+/** A request or conversion that waits for `name`. */
+interface Wait {
+  readonly name: string;
+  readonly party: ExplainedHolder;
+}
+
+/** Describes a cycle of waits in an explanation. Empty if there is none. */
+export function cycleText(names: readonly ExplainedName[]): string {
+  const cycle = findCycle(names);
+  if (!cycle) return "";
+  const lines = cycle.map(({ name, party }, index) => {
+    return `  ${ownerText(party)} waits for ${name} ← ${
+      ownerText(cycle[(index + 1) % cycle.length]!.party)
+    }\n`;
+  });
+  return `\nCycle: a deadlock, unless one of these clients releases a lock or stops waiting\n${
+    lines.join("")
+  }`;
+}
+
+/**
+ * Like the server's explanation, this assumes that a holder waits for the requests of its owner or session.
+ */
+function findCycle(names: readonly ExplainedName[]): readonly Wait[] | undefined {
+  const waits = names.flatMap(({ name, held, waiting }) => {
+    return [...held, ...waiting].flatMap((party): Wait[] => party.blockedBy ? [{ name, party }] : []);
+  });
+  const holders = new Map(names.flatMap(({ held }) => held).map((party) => [keyOf(party), party]));
+  const waitsOf = (blocker: PartyRef) => {
+    const holder = holders.get(keyOf(blocker));
+    return waits.filter(({ party }) =>
+      party.session === blocker.session &&
+      (holder ? party.owner === holder.owner : party.request === blocker.request)
+    );
+  };
+  const visited = new Set<Wait>();
+  const visit = (next: readonly Wait[], trail: readonly Wait[]): readonly Wait[] | undefined => {
+    for (const wait of next) {
+      if (trail.includes(wait)) return trail.slice(trail.indexOf(wait));
+      if (visited.has(wait)) continue;
+      visited.add(wait);
+      const cycle = visit(wait.party.blockedBy!.flatMap(waitsOf), [...trail, wait]);
+      if (cycle) return cycle;
+    }
+    return undefined;
+  };
+  return visit(waits, []);
 }
 
 function joined(...parts: readonly (string | undefined)[]): string {

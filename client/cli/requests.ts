@@ -13,8 +13,10 @@ import type { WatchedEvent } from "../typescript/watch.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { lastHolder, lastHolderText } from "./history.ts";
 import { readWait } from "./lock_options.ts";
+import { checkNesting } from "./nesting.ts";
 import {
   age,
+  cycleText,
   durationText,
   explanationText,
   partyTable,
@@ -56,7 +58,7 @@ export async function explain(args: ParsedArgs): Promise<void> {
     const isFree = own?.heldCount === 0 && own.external === null && names.length === 1;
     const last = isFree ? await lastHolder(client, name) : undefined;
     const text = ({ nowMs }: TableOptions) =>
-      explanationText(names, nowMs) + (last ? lastHolderText(last, nowMs) : "");
+      explanationText(names, nowMs) + cycleText(names) + (last ? lastHolderText(last, nowMs) : "");
     await printResult(args, last ? [{ ...own, lastHolder: last }] : names, text, client.now());
     // Only `who` reports path locks on the name's ancestors and descendants.
     if (own?.heldCount === 0) reportIfFree(await client.who(name));
@@ -174,14 +176,8 @@ async function setValue(name: string, text: string, args: ParsedArgs): Promise<n
       `Cannot set the value of "${name}" to ${length} bytes: the maximum is ${VALUE_BYTES_MAX}.`,
     );
   }
-  const { DISTRILOCK_NAME = "", DISTRILOCK_MODE = "" } = process.env;
-  const isHeldAbove = DISTRILOCK_NAME.split("\t").includes(name) && !["NL", "CR"].includes(DISTRILOCK_MODE);
-  if (wait === undefined && isHeldAbove) {
-    throw new UsageError(
-      `Cannot set the value of "${name}": the enclosing "distrilock lock" holds the lock, so waiting would deadlock.`,
-    );
-  }
   await withClient(args, async (client) => {
+    await checkNesting(client, { names: [name], mode: "PW", wait });
     await client.request(name, { mode: "PW", wait, reason: "value" }, (lock) => lock.setValue(text));
   }, { locks: true });
   return EXIT_CODES.ok;

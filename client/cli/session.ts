@@ -84,7 +84,7 @@ export async function connectTo(
     ca,
     ...options,
     connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? LOCK_CONNECT_TIMEOUT_MS,
-  }, { queryOnly: queryOnly || undefined });
+  }, { queryOnly: queryOnly || undefined, omitsAdvice: true });
   return await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
 }
 

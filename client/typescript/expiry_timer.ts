@@ -35,6 +35,8 @@ export interface ExpiryTimerOptions {
   readonly renews: boolean;
   /** The time between renewals, if it is shorter than a third of the TTL. */
   readonly renewEveryMs?: number | undefined;
+  /** Leaves out the advice on `liveness` when a pause is to blame for the expiry. */
+  readonly omitsAdvice?: boolean | undefined;
   /** Sends a renewal, and calls {@link ExpiryTimer.renewed}. */
   readonly renew: () => Promise<void>;
   /** Called when a third of the lifetime is left. */
@@ -225,8 +227,10 @@ export class ExpiryTimer {
   #describePause({ sinceMs, reason }: Deadline): string | undefined {
     const { atMs, byMs } = this.#overdue;
     if (reason !== "expired" || atMs <= sinceMs || !this.#options.renews) return undefined;
-    return `this process was paused, or its event loop was blocked, for at least ${Math.round(byMs)} ms ` +
-      '(blocking code needs liveness: "process")';
+    const advice = this.#options.omitsAdvice ? "" : ' (blocking code needs liveness: "process")';
+    return `this process was paused, or its event loop was blocked, for at least ${
+      Math.round(byMs)
+    } ms${advice}`;
   }
 
   #deadlines(): Deadline[] {

@@ -74,7 +74,10 @@ export interface FailoverOptions {
   /** Returns a random number from 0 to 1. */
   readonly random: () => number;
   /** Client details sent in the hello of each session. */
-  readonly helloFields: Pick<SessionOptions, "client" | "accessKey" | "graceMs" | "queryOnly">;
+  readonly helloFields: Pick<
+    SessionOptions,
+    "client" | "accessKey" | "graceMs" | "queryOnly" | "omitsAdvice"
+  >;
   /** See `ConnectOptions.prefix`. */
   readonly prefix?: string | undefined;
   /** Total connection timeout across all servers. */

@@ -319,6 +319,7 @@ export const ON_RELEASE: WeakMap<Lock, () => void> = new WeakMap();
 export interface LockSession {
   readonly hello: Pick<HelloResponse, "session">;
   readonly clock: Clock;
+  readonly omitsAdvice?: boolean | undefined;
   readonly requests: Requests;
   readonly isConnected: boolean;
   /** The error that ended the session, if any. */
@@ -415,6 +416,7 @@ class SessionLock implements Lock {
       maxHoldMs: roundedUp(this.#options.maxHold),
       renews: this.#options.renew ?? true,
       renewEveryMs: this.#options.renewEveryMs,
+      omitsAdvice: this.#session.omitsAdvice,
       renew: () => this.#renew(),
       warn: () => this.warn(),
       confirmedMs: () => this.#session.renewer?.confirmedMs(this.id) ?? -Infinity,

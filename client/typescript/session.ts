@@ -57,6 +57,8 @@ export interface SessionOptions {
   readonly graceMs?: number | undefined;
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly queryOnly?: true | undefined;
+  /** See `ConnectInternals.omitsAdvice`. */
+  readonly omitsAdvice?: boolean | undefined;
   readonly clock: Clock;
   readonly events: SessionEvents;
 }
@@ -90,6 +92,7 @@ type State =
 /** A session with its requests, locks and watches. */
 export class Session implements ConnectionListener, LockSession {
   readonly clock: Clock;
+  readonly omitsAdvice: boolean | undefined;
   readonly requests: Requests;
   readonly locks: Locks = new Locks(this);
   readonly #options: SessionOptions;
@@ -113,6 +116,7 @@ export class Session implements ConnectionListener, LockSession {
   private constructor(options: SessionOptions) {
     this.#options = options;
     this.clock = options.clock;
+    this.omitsAdvice = options.omitsAdvice;
     const write = (frame: string) => this.#connection?.send(frame) ?? false;
     this.requests = new Requests(options.clock, write, options.prefix);
   }
@@ -462,6 +466,7 @@ export class Session implements ConnectionListener, LockSession {
         sinceMs,
         ttlMs,
         renews: true,
+        omitsAdvice: this.omitsAdvice,
         renewEveryMs: grace && Math.min(grace / PINGS_PER_GRACE, PING_INTERVAL_MS_MAX),
         renew: () => this.ping(),
         warn: () => this.locks.forEach((lock) => lock.warn()),

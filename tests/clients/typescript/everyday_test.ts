@@ -207,7 +207,7 @@ Deno.test("a nested distrilock lock fails at once, or shares the lock with --ree
     output: "n\n",
     errors: "",
   });
-  equal((await nest(["s", "--slots", "2"], ["s", "--slots", "2", "--", "true"])).code, 0);
+  equal((await nest(["s", "--slots", "2"], ["s", "--slots", "2", "--", "true"])).code, 75);
 });
 
 Deno.test("--reentrant does not share the lock of a command that has exited", async () => {

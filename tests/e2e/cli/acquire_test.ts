@@ -414,3 +414,21 @@ for (const [blocker, code] of [["another client", 0], ["its own earlier session"
       equal(waiting.errors.includes("this command's previous session"), code !== 0, waiting.errors);
     }));
 }
+
+Deno.test("[P-152] acquire --attempt takes a lease over, and later changes need the new token", () =>
+  setUp(async ({ url }) => {
+    const start = async (attempt: number) => {
+      const { output } = await run(url, `acquire job --ttl 1m --key k --attempt ${attempt}`, 0);
+      return Number(parseEnv(output).DISTRILOCK_TOKEN);
+    };
+    const [first, second] = [await start(0), await start(1)];
+    ok(second > first);
+    equal(await start(1), second);
+    await run(url, "acquire job --ttl 1m --key k --attempt 0", 76);
+    await run(url, "renew job --key k", 76);
+    await run(url, `release job --key k --token ${first}`, 76);
+    await run(url, `renew job --key k --token ${second}`, 0);
+    await run(url, `release job --key k --token ${second}`, 0);
+    await run(url, "acquire job --ttl 1m --attempt 1", 64);
+    await run(url, "renew job --key k --attempt 1.5", 64);
+  }));

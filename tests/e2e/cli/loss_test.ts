@@ -1,6 +1,7 @@
 // The process tree under `distrilock lock` must be dead before its lock is granted to another client. Tests
 // compare the tree's last heartbeat with the daemon's next grant, on the same clock.
-import { equal, match, ok } from "node:assert/strict";
+import { doesNotMatch, equal, match, ok } from "node:assert/strict";
+import { setTimeout as delay } from "node:timers/promises";
 import { allProcesses, type ProcessInfo, send } from "../../../client/cli/child.ts";
 import { type Client, connect } from "../../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
@@ -28,10 +29,10 @@ interface LossFixture {
 
 /**
  * Ways in which an unrenewed lock expires. With a slow heartbeat the daemon does not detect the dead peer, so
- * only the TTL applies.
+ * only the grace period or the TTL applies.
  */
 const KINDS = {
-  grace: { options: ["--grace", "3s", "--kill-after", "1s"], heartbeat: "500ms" },
+  grace: { options: ["--grace", "3s", "--kill-after", "1s"], heartbeat: "60s" },
   ttl: { options: ["--grace", "0", "--ttl", "2s", "--kill-after", "700ms"], heartbeat: "60s" },
 } as const;
 
@@ -185,7 +186,6 @@ testLoss(
   "[I-13] after a disconnect that only the daemon sees, the process tree exits before the next grant",
   KINDS.grace,
   async (fixture) => {
-    // The daemon starts the grace period now, while the client counts from its last heartbeat.
     fixture.relay.closeServerSide();
     const nextGrantMs = await waitForNextGrant(fixture);
     equal(await exitCodeOf(fixture), 76);
@@ -531,3 +531,37 @@ testLoss("a reconnect does not affect the command", {
   equal(await exitCodeOf(fixture), 143);
   equal((await fixture.successor.who("job")).heldCount, 0);
 });
+
+for (const [verb, outageMs] of [["lock", 15_000], ["lead", 8_000]] as const) {
+  testLoss(`with default options, ${verb} survives an outage of ${outageMs} ms`, {
+    verb,
+    options: [],
+    isStubborn: false,
+  }, async ({ relay, command, tree }) => {
+    // The worst time for an outage is just before a ping.
+    await delay(2_500);
+    relay.partition();
+    await delay(outageMs);
+    relay.heal();
+    await eventually("the CLI has reconnected", () => command.errors.includes("Reconnected"), LOSS_MS);
+    doesNotMatch(command.errors, /Terminating/);
+    ok(tree.hasSurvivors);
+    command.kill("SIGTERM");
+  });
+}
+
+for (const [kind, options] of Object.entries(KINDS)) {
+  testLoss(`a pause is reported without advice about the library (${kind})`, {
+    ...options,
+    options: [...options.options, "--on-lost", "ignore"],
+    isStubborn: false,
+  }, async (fixture) => {
+    const { command } = fixture;
+    command.kill("SIGSTOP");
+    await waitForNextGrant(fixture);
+    command.kill("SIGCONT");
+    await eventually("the CLI reports the loss", () => command.errors.includes("was lost"));
+    doesNotMatch(command.errors, /liveness/);
+    command.kill("SIGTERM");
+  });
+}

@@ -199,21 +199,23 @@ Deno.test("[P-150] once warns about a postdated job even without a terminal, and
 
   const skipped = await runCommand(daemon.url, ["once", "job", "--every=1d", "--", "echo", "ran"]);
   equal(skipped.output, "");
-  equal(skipped.code, 0);
+  equal(skipped.code, 1);
   match(skipped.errors, /Job "job" is skipped .* dated in the future.*--remove/);
   const check = await runCommand(daemon.url, ["jobs", "--check"]);
   equal(check.code, 1);
   match(check.output, /job +postdated .*correct the server's clock, or use --remove/);
 });
 
-Deno.test("[P-120] once exits silently when its period ends behind a slow run", async () => {
+Deno.test("[P-120] once fails like a busy lock when its period ends behind a slow run", async () => {
   await using job = await openJob();
   const schedule = "* * * * * *";
   await job.client.once("job", { schedule }, async () => {
-    deepEqual(
-      await within("the waiting command exits", job.once(["--schedule", schedule], "echo ran"), 30_000),
-      SILENT_SKIP,
-    );
+    const once = (...flags: string[]) =>
+      within("the waiting command exits", job.once(["--schedule", schedule, ...flags], "echo ran"), 30_000);
+    const missed = await once();
+    equal(missed.code, 75);
+    match(missed.errors, /another run lasted beyond the end of this period/);
+    deepEqual(await once("-E", "0"), SILENT_SKIP);
   });
 });
 
@@ -225,7 +227,9 @@ Deno.test("[P-121] the command receives its due time, attempt and last success, 
   const inherited = { DISTRILOCK_LAST_SUCCESS: "of an enclosing job" };
   equal((await job.once(flags, `${print}; exit 1`, inherited)).output, `${due} 1 none\n`);
   equal((await job.once(flags, `${print}; exit 1`)).output, `${due} 2 none\n`);
-  deepEqual(await job.once(flags, print), SILENT_SKIP);
+  const { errors, ...exhausted } = await job.once(flags, print);
+  deepEqual(exhausted, { code: 1, output: "" });
+  match(errors, /Job "job" has used all its attempts for this period without success/);
   await job.once([...flags, "--force"], "true");
   equal((await job.once([...flags, "--force"], print)).output, `${due} 4 ${due}\n`);
   equal((await job.once([...YEARLY, "--attempts=0"], print)).code, 64);

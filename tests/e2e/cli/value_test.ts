@@ -36,14 +36,6 @@ Deno.test("value with an empty string clears the value", async () => {
   equal((await value("-o", "json")).output, "null\n");
 });
 
-Deno.test("value does not wait for the lock that it runs under", async () => {
-  await using daemon = await startDaemonProcess();
-  const environment = { DISTRILOCK_NAME: "a\tjob", DISTRILOCK_MODE: "EX" };
-  await using command = startCommand(daemon.url, ["value", "job", "x"], { environment });
-  equal((await command.status).code, 64);
-  match(command.errors, /waiting would deadlock/);
-});
-
 Deno.test("verify reports whether the same grant is still held", async () => {
   await using daemon = await startDaemonProcess();
   await using client = await connect(daemon.url);
