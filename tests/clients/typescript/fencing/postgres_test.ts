@@ -1,8 +1,9 @@
 import { equal, rejects } from "node:assert/strict";
 import type { Sql } from "postgres";
+import { connect, LockLostError } from "../../../../client/mod.ts";
 import { fencedTransaction } from "../../../../examples/fencing/postgres.ts";
 import { StaleTokenError } from "../../../../examples/fencing/stale_token_error.ts";
-import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { FENCING_CASES, type GuardedValue } from "../../../support/fencing/fencing_cases.ts";
 import { guideSnippets, runSnippet } from "../../../support/fencing/guide.ts";
@@ -13,6 +14,7 @@ import { requiringProgram } from "../../../support/fencing/program.ts";
 const FENCE = Deno.readTextFileSync(new URL("../../../../examples/fencing/fence.sql", import.meta.url));
 const [ADD_COLUMN = "", CLAIM = "", WRITE = ""] = guideSnippets("Fencing tokens", "sql")[0]!.split("\n\n");
 const [TRANSACTIONS = ""] = guideSnippets("PostgreSQL", "ts");
+const [INSIDE_LOCK = ""] = guideSnippets("Locks and transactions", "ts");
 const ISOLATION_LEVELS = ["read committed", "repeatable read", "serializable"];
 const SERIALIZATION_FAILURE = "40001";
 const name = "invoice/42";
@@ -166,6 +168,34 @@ const STEPS: readonly Step[] = [
       mayCommit.resolve();
       await Promise.all([written, refused]);
       equal((await sql`SELECT total FROM invoice`)[0]?.total, "new");
+    },
+  },
+  {
+    title: "a transaction inside a lock loses no update, despite failures and a broken lock",
+    async run(database, sql) {
+      await using daemon = await startDaemon();
+      await using client = await connect(daemon.url);
+      await sql`INSERT INTO invoice (total) VALUES ('0')`;
+      const increment = (meanwhile: () => unknown = () => {}) => {
+        const recalculate = async (total: string) => {
+          await meanwhile();
+          return String(Number(total) + 1);
+        };
+        return runSnippet(INSIDE_LOCK, { client, sql: database.connect(), fencedTransaction, recalculate });
+      };
+      await rejects(increment(() => Promise.reject(new RangeError())), RangeError);
+      await Promise.all(Array.from({ length: 10 }, () => increment()));
+      equal(await readTotal(sql), "10");
+
+      let next: Promise<void> | undefined;
+      const broken = increment(async () => {
+        await client.break(name, { token: (await client.who(name)).held[0]!.token!, reason: "test" });
+        next = increment();
+        await untilBlocked(sql, "the next holder waits for the open transaction");
+      });
+      await rejects(broken, LockLostError);
+      await next;
+      equal(await readTotal(sql), "12");
     },
   },
   {
