@@ -459,12 +459,13 @@ testWithFixture("[I-13] the guard kills processes spawned just before its SIGKIL
   equal(command.output, "ready\n");
 });
 
-testWithFixture("a command under nested locks sees only the inner lock", async ({ a }) => {
+testWithFixture("a command under nested locks sees the inner lock, and keeps its slot", async ({ a }) => {
   const inner = commandArgv(["lock", "inner", "--", "sh", "-c", "env | grep ^DISTRILOCK"]);
   const outer = ["lock", "outer", "--slots", "2", "--max-hold", "1h", "--", ...inner];
   const { output } = await runCommand(a.url, outer);
   match(output, /^DISTRILOCK_NAME=inner$/m);
-  doesNotMatch(output, /^DISTRILOCK_(SLOT|EXPIRES)=/m);
+  match(output, /^DISTRILOCK_SLOT=0$/m);
+  doesNotMatch(output, /^DISTRILOCK_EXPIRES=/m);
 });
 
 testWithFixture("a command under nested locks gets one SIGTERM from the outer guard", async ({ a, lock }) => {

@@ -547,6 +547,7 @@ for (const [verb, outageMs] of [["lock", 15_000], ["lead", 8_000]] as const) {
     doesNotMatch(command.errors, /Terminating/);
     ok(tree.hasSurvivors);
     command.kill("SIGTERM");
+    await command.status;
   });
 }
 
@@ -563,5 +564,6 @@ for (const [kind, options] of Object.entries(KINDS)) {
     await eventually("the CLI reports the loss", () => command.errors.includes("was lost"));
     doesNotMatch(command.errors, /liveness/);
     command.kill("SIGTERM");
+    await command.status;
   });
 }

@@ -1,5 +1,5 @@
 // A locking command inside another never waits for the enclosing lock.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { commandArgv, runCommand, startCommand } from "../../support/daemon/command.ts";
@@ -60,12 +60,6 @@ for (const [options, priority] of [["a", 0], ["a", 1_000], ["a/b --tree", 0]] as
     equal(new Set(command.output.trim().split("\n")).size, priority === 0 ? 2 : 1);
   });
 }
-
-Deno.test("a lock inside a semaphore keeps DISTRILOCK_SLOT", async () => {
-  await using daemon = await startDaemon();
-  const result = await runCommand(daemon.url, nested("gpus --slots 2", "lock a -- printenv DISTRILOCK_SLOT"));
-  deepEqual(result, { code: 0, output: "0\n", errors: "" });
-});
 
 Deno.test("explain names a cycle, but not a chain", async () => {
   await using daemon = await startDaemon();

@@ -13,7 +13,7 @@ Deno.test("value prints the last holder's value, and sets one when the lock is f
   equal((await value("page 7")).code, 0);
   deepEqual([(await value()).code, (await value()).output], [0, "page 7\n"]);
   deepEqual(JSON.parse((await value("-o", "json")).output), { text: "page 7", valid: true });
-  await using lock = await client.acquire("job");
+  const lock = await client.acquire("job");
   equal((await value("page 8", "-n")).code, 75);
   equal((await value("page 8", "-w", "50ms")).code, 75);
   // Reading the value does not affect the holder.

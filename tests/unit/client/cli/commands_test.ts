@@ -33,6 +33,7 @@ Deno.test("docs/reference/cli.md has the expected sections in order", () => {
     "Options",
     "Exit status",
     "Environment",
+    "Nesting",
     "Signals",
     "Loss",
     "Windows and macOS",
