@@ -224,6 +224,12 @@ export class Network {
       connect: (options: Deno.ConnectOptions | Deno.UnixConnectOptions) =>
         "path" in options ? this.#connect({ port: 0 }, options.path) : this.#connect(options),
     });
+    // Without the permission for all hosts, the resolver passes host names on to `Deno.connect`.
+    world.replace(Deno.permissions, {
+      querySync: (request: Deno.PermissionDescriptor) => ({
+        state: request.name === "net" && request.host === undefined ? "prompt" : "granted",
+      }),
+    });
   }
 
   /**

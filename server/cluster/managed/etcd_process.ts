@@ -44,9 +44,6 @@ const ENVIRONMENT = {
   // etcd would reach the other members through HTTP_PROXY or HTTPS_PROXY.
   NO_PROXY: "*",
   no_proxy: "*",
-  // etcd would look up the names in a peer's certificate for each connection, and slow DNS makes the peer
-  // time out. The certificate must still come from the cluster's CA, which gives full access anyway.
-  ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION: "true",
 };
 
 /** How an etcd process exited. */

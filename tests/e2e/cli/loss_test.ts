@@ -562,8 +562,8 @@ for (const [kind, options] of Object.entries(KINDS)) {
     await waitForNextGrant(fixture);
     command.kill("SIGCONT");
     await eventually("the CLI reports the loss", () => command.errors.includes("was lost"));
-    doesNotMatch(command.errors, /liveness/);
     command.kill("SIGTERM");
     await command.status;
+    doesNotMatch(command.errors, /liveness/);
   });
 }

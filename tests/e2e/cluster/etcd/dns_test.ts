@@ -56,7 +56,7 @@ for (const isSecure of [false, true]) {
   Deno.test(`${title}, and survives a rolling restart with slow DNS`, { ignore }, async () => {
     using scratch = temporaryDirectory();
     await using dns = await startNameServers(scratch.path);
-    // etcd would not look up the names in a certificate that also lists the peer's IP address.
+    // Without an IP address, the certificate is valid only if each connection is verified by name.
     const { ca, cert, key } = makeCertificates(scratch.path, "member", 365, NAMES);
     const ports = freePortPairs(3);
     const members = NAMES.map((name, index) => `${name}:${ports[index]}`);
