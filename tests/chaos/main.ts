@@ -21,7 +21,8 @@ import { RealWorld } from "./world.ts";
 const STORES = Object.keys(DAEMON_COUNTS);
 const USAGE = `Usage: deno task chaos [--store ${STORES.join("|")}] [--duration 1m] [--locks N] [--seed N]`;
 /** Mostly the client's default. The others lose their locks in brief faults, or keep them in long ones. */
-const GRACES_MS = [10_000, 10_000, 3_000, 30_000, 0];
+/** The short ones end while a client is still connected, in the longer partitions and freezes. */
+const GRACES_MS = [30_000, 30_000, 10_000, 3_000, 0];
 /** The longest faults outlast the cluster's validity period and the default grace period, both 10 s. */
 const FAULT_MS_MAX = [1_000, 4_000, 4_000, 16_000];
 const PROGRESS_MS = 10_000;

@@ -26,7 +26,7 @@ export function isResolvedHere(host: string): boolean {
 }
 
 /** Resolves to at least one address. Rejects with an error that names DNS, and has the system's `code`. */
-function resolveHost(host: string): Promise<Addresses> {
+export function resolveHost(host: string): Promise<Addresses> {
   const running = lookups.get(host);
   if (running) return running;
   const known = knownAddresses.get(host);

@@ -1,6 +1,7 @@
 // Host name lookups with a name server that is slow or failing.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type LookupAddress, promises as dns } from "node:dns";
+import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../client/mod.ts";
 import { resolveHost } from "../../../client/typescript/transport/resolver.ts";
 
@@ -50,7 +51,8 @@ Deno.test("the previous address is used during a slow lookup, whose result then 
   await server.resolveWith(FIRST);
 
   deepEqual(await resolveHost(server.host), FIRST);
-  deepEqual(await server.resolveWith(SECOND), SECOND);
+  deepEqual(await server.resolveWith(SECOND), FIRST);
+  await sleep(0);
   deepEqual(await server.resolveWith("EAI_AGAIN"), SECOND);
 });
 

@@ -13,7 +13,14 @@ function scripted(signal: AbortSignal): { readonly locks: WebLocks; readonly eve
     events.push("released");
     return Promise.resolve();
   };
-  const lock = { name: "a", token: 1, signal, assertHeld() {}, release, [Symbol.asyncDispose]: release } as unknown as Lock;
+  const lock = {
+    name: "a",
+    token: 1,
+    signal,
+    assertHeld() {},
+    release,
+    [Symbol.asyncDispose]: release,
+  } as unknown as Lock;
   const client = { acquire: () => Promise.resolve(lock) } as unknown as Client;
   return { locks: new WebLocks(client), events };
 }

@@ -23,12 +23,12 @@ export async function writeExport(id, token) {
 }`;
 
 const RUN_PRODUCER = `
-import { requestExport } from "./producer.js";
+import { requestExport } from "./export_producer.js";
 console.log(await requestExport(42).then(() => "queued", (error) => error.name));
 process.exit(0);`;
 
 const RUN_WORKER = `
-import { worker } from "./worker.js";
+import { worker } from "./export_worker.js";
 worker.on("completed", () => console.log("completed"));
 worker.on("failed", (_job, error) => console.log("failed: " + error.name));
 worker.on("error", (error) => console.log("error: " + error.message));`;
@@ -40,11 +40,11 @@ async function startScene(stack: AsyncDisposableStack) {
   const { path } = stack.use(temporaryDirectory());
   stack.use(await startRedis(path));
   const daemon = stack.use(await startDaemonProcess());
-  const sources = recipes("producer.js", "worker.js");
+  const sources = recipes("export_producer.js", "export_worker.js");
   const app = stack.use(
     await createApplication({
       ...sources,
-      "worker.js": sources["worker.js"]!.replace("runExport, { connection }", `runExport, ${QUICK_STALLS}`),
+      "export_worker.js": sources["export_worker.js"]!.replace("runExport, { connection }", `runExport, ${QUICK_STALLS}`),
       "app.js": APP,
       "run_producer.js": RUN_PRODUCER,
       "run_worker.js": RUN_WORKER,
