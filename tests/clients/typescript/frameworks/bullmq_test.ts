@@ -44,7 +44,10 @@ async function startScene(stack: AsyncDisposableStack) {
   const app = stack.use(
     await createApplication({
       ...sources,
-      "export_worker.js": sources["export_worker.js"]!.replace("runExport, { connection }", `runExport, ${QUICK_STALLS}`),
+      "export_worker.js": sources["export_worker.js"]!.replace(
+        "runExport, { connection }",
+        `runExport, ${QUICK_STALLS}`,
+      ),
       "app.js": APP,
       "run_producer.js": RUN_PRODUCER,
       "run_worker.js": RUN_WORKER,
