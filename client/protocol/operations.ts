@@ -307,7 +307,7 @@ export const OPERATIONS = {
       new: "flag",
     },
   },
-  /** Takes a lease over with a new fencing token. `token` may be any token that the lease has had. */
+  /** Takes a lease over with a new fencing token. `token` may be that of the grant or of any attempt. */
   startAttempt: {
     fields: {
       ...LEASE_REFERENCE,

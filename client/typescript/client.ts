@@ -948,12 +948,14 @@ export class Client extends Requester implements AsyncDisposable {
    * when that has finished. If it has not finished after 10 s, the lock is left to expire, as if this process
    * had crashed. So are all locks if the client is disconnected.
    *
-   * Resolves when the server confirms, or after 2 s without a response.
+   * Resolves when the server confirms, or after 2 s without a response. Inside a callback it resolves at
+   * once.
    */
   close(): Promise<void> {
-    // A body that closes the client cannot finish first.
-    for (const lock of enclosingLocks(this.#failover)) setInUse(lock, false);
-    return this.#failover.close();
+    const isInBody = enclosingLocks(this.#failover).length > 0;
+    const closing = this.#failover.close();
+    // A body that awaits this could never finish. Its lock is still released only when it has finished.
+    return isInBody ? Promise.resolve() : closing;
   }
 
   /** Ends the session, like {@link close}. */

@@ -15,7 +15,6 @@ import { type Duration, durationMs } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { Labels } from "../protocol/messages.ts";
 import { lockNameFault } from "../protocol/names.ts";
-import { enclosingLocks } from "./nesting.ts";
 import type { AccessKey } from "./session.ts";
 import type { WebSocketMaker } from "./transport/websocket.ts";
 
@@ -271,10 +270,8 @@ function failoverOptions(
  * Sends `bye` synchronously, so that the locks do not outlive the process by the grace period. The client
  * stays open, because a browser may restore the page.
  */
-function endSessions(failover: Failover): void {
-  const { sessions } = failover;
+function endSessions({ sessions }: Failover): void {
   const hasWorker = sessions.some(({ renewer }) => renewer);
-  for (const lock of enclosingLocks(failover)) setInUse(lock, false);
   for (const session of sessions) {
     // Work can outlive a process, in a child process or a database, but it ends with a page.
     if (!builtin("os")) session.locks.forEach((lock) => setInUse(lock, false));

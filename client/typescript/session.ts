@@ -287,7 +287,8 @@ export class Session implements ConnectionListener, LockSession {
     disarm();
     for (const { name } of inUse.values()) {
       const advice = "Make the work stop when lock.signal aborts, or release the lock before closing.";
-      const message = `The client was closed while lock "${name}" was in use, so the lock is left to expire.`;
+      const message =
+        `The client was closed while lock "${name}" was in use, so the lock ends as after a crash.`;
       builtin("process")?.emitWarning(`distrilock: ${message} ${advice}`);
     }
   }

@@ -440,6 +440,8 @@ export class LockTable {
   renew(renewal: Renew, now: number): void {
     const held = this.#held(renewal, "renew");
     if (!held) return;
+    // The journal decides by the TTL whether to sync, and must not be left with an outdated, longer one.
+    this.#journal?.change(held);
     const fault = renewal.attempt === undefined ? undefined : this.#startAttempt(held, renewal.attempt, now);
     if (fault) return this.#responder.refused(renewal.session, renewal.request, fault);
     if (!renewal.changesNothing) this.#changeLifetime(held, renewal, now);

@@ -14,8 +14,10 @@
 import type { Heartbeat, ProtocolHandler } from "../api/protocol_handler.ts";
 import { Deadlines, type Timed, type Timers } from "../runtime/deadlines.ts";
 
-/** A timer that is this late shows that the daemon itself was not running. */
-const SUSPENDED_MS = 1_000;
+/**
+ * A timer that is one ping interval late, within these bounds, shows that the daemon itself was not running.
+ */
+const SUSPENDED_MS = { min: 50, max: 1_000 };
 
 /** The liveness state of one connection. */
 export class Liveness implements Timed {
@@ -82,7 +84,7 @@ export class LivenessMonitor {
     const { handler } = peer.connection;
     // The peer's reply may be waiting unread if this process was suspended, or if the store is applying
     // backpressure. A peer that does not read its own responses has no such excuse.
-    const wasSuspended = now - peer.dueMs > Math.min(pingMs, SUSPENDED_MS);
+    const wasSuspended = now - peer.dueMs > Math.min(Math.max(pingMs, SUSPENDED_MS.min), SUSPENDED_MS.max);
     const mayBeUnread = wasSuspended || (handler.backlog !== undefined && peer.hasWritten);
     if (peer.state === "pinged" && !mayBeUnread) return handler.onTimeout(timeoutMs);
     if (now - peer.activeMs < pingMs) return this.#enter(peer, "alive", peer.activeMs + pingMs);

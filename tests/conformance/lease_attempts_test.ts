@@ -186,6 +186,7 @@ testRest("[H-68] [P-153] every change over HTTP requires the token of the curren
       await peer.request(`POST ${path}/convert`, { key, body: { token, version, mode: "PR" } }),
       await peer.request(`PUT ${path}/value`, { key, body: { token, version, value: "stale" } }),
       await peer.request(`POST ${path}/start`, { key, body: { every: HOUR_MS } }),
+      await peer.request(`POST ${path}/verify`, { key, body: { token } }),
       await peer.request(`DELETE ${path}${query}`, { key }),
       await peer.request("POST /v1/lease/renew", { key, body: { token } }),
       await peer.request(`POST /v1/lease/cancel${query}`, { key }),

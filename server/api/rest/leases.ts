@@ -49,9 +49,13 @@ export function leaseRoutes(context: HttpContext): Routes {
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
     "POST /v1/locks/:lock/verify": async (request) => {
-      const { id, session, request: lock } = byId(request);
-      const { token } = await session.execute("verified", readRest("verify", request.bodyFields(), { lock }));
-      return json({ lock: id, token });
+      const lease = byId(request);
+      const { token: known, ...fields } = request.bodyFields();
+      const command = readRest("verify", fields, { lock: lease.request });
+      leases.requireToken(lease, { token: readPositive("token", known) });
+      const attempt = leases.attemptOf(lease);
+      await lease.session.execute("verified", command);
+      return json({ lock: lease.id, token: leases.describe(lease, attempt).token });
     },
     "PUT /v1/locks/:lock/value": async (request) => {
       const lease = byId(request);

@@ -213,9 +213,9 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   operation("verifyLock", "POST /v1/locks/{lock}/verify", {
     summary: "Verify that a lock is still held",
     description: "Checks the lock against the store. A lost lock is never reacquired.",
-    body: "EmptyRequest",
+    body: "VerifyRequest",
     response: "VerifyResponse",
-    refusals: OWN_LOCK,
+    refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
   operation("setLockValue", "PUT /v1/locks/{lock}/value", {
     summary: "Set the value of a lock",
@@ -631,17 +631,18 @@ function body(operation: Operation, descriptions: Readonly<Record<string, string
   return closed(Object.fromEntries(properties), required);
 }
 
+const LEASE_TOKEN = {
+  ...REQUEST_TYPES.id,
+  description: "The fencing token. Required once the lock has an attempt.",
+};
+
 /** Like {@link body}, with the `version` that protects a lock from late requests. */
 function versionedBody(operation: Operation, { isRequired }: { readonly isRequired: boolean }): Schema {
   const { properties, required = [] } = body(operation) as { properties: Schemas; required?: string[] };
   const description = isRequired
     ? "The `version` of the latest response about this lock"
     : "The `version` of the latest response about this lock. Without it, the renewal can only extend the lock.";
-  const token = {
-    ...REQUEST_TYPES.id,
-    description: "The lock's fencing token. Required once it has an attempt.",
-  };
-  const all = { ...properties, token, version: { ...VERSION, description } };
+  const all = { ...properties, token: LEASE_TOKEN, version: { ...VERSION, description } };
   return closed(all, isRequired ? [...required, "version"] : required);
 }
 
@@ -719,10 +720,11 @@ const SCHEMAS: Schemas = {
   StartAttemptRequest: body("startAttempt", {
     attempt:
       "Your queue's attempt number. A lower one than the current is refused, and an equal one is a resend.",
-    token: "Any token that the lock has had",
+    token: "The token that the lock had before its first attempt, or a later one",
     ttl: "Extend the lock to at least this many milliseconds. Default: its current `ttl`.",
   }),
   ConvertRequest: versionedBody("convert", { isRequired: true }),
+  VerifyRequest: closed({ token: LEASE_TOKEN }, []),
   ValueRequest: versionedBody("set", { isRequired: true }),
   JobPeriodRequest: { ...body("jobPeriod", PERIOD_DESCRIPTIONS), ...SCHEDULE_OR_EVERY },
   JobPeriod: response(OPERATIONS.jobPeriod.response),

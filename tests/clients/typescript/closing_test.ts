@@ -70,23 +70,24 @@ Deno.test("closing releases each lock when its own work stops", async () => {
   await Promise.all([closing, quick, slow]);
 });
 
-Deno.test("a body that closes its own client is not waited for", async () => {
+Deno.test("a body that closes its own client keeps its lock until it has finished", async () => {
   await using daemon = await startDaemon();
   await using observer = await connect(daemon.url);
   const client = await connect(daemon.url);
-  let lockOfRival: Lock | null = null;
+  let heldInBody: string[] = [];
 
   const request = client.request("a", async () => {
     await client.close();
-    lockOfRival = await observer.tryAcquire("a");
+    heldInBody = await heldNames(observer);
   });
 
   await rejects(request, LockLostError);
-  ok(lockOfRival);
+  await client.closed;
+  deepEqual([heldInBody, await heldNames(observer)], [["a"], []]);
 });
 
-for (const [caller, isReleased] of [["another task", false], ["the body itself", true]] as const) {
-  Deno.test(`an exit by ${caller} ${isReleased ? "releases" : "keeps"} the lock of a running body`, async () => {
+for (const caller of ["another task", "the body itself"]) {
+  Deno.test(`an exit by ${caller} keeps the lock of a running body, whose child may live on`, async () => {
     await using daemon = await startDaemon();
     await using observer = await connect(daemon.url);
     const script = `
@@ -94,7 +95,7 @@ for (const [caller, isReleased] of [["another task", false], ["the body itself",
       const client = await connect("${daemon.url}");
       await client.acquire("idle");
       await new Promise((started) => client.request("a", () => new Promise(() => {
-        if (${isReleased}) Deno.exit(0);
+        if (${caller === "the body itself"}) Deno.exit(0);
         started();
       })));
       Deno.exit(0);`;
@@ -102,6 +103,6 @@ for (const [caller, isReleased] of [["another task", false], ["the body itself",
     await new Deno.Command(Deno.execPath(), { args: ["eval", script] }).output();
 
     await (await observer.acquire("idle", { wait: "5s" })).release();
-    deepEqual(await heldNames(observer), isReleased ? [] : ["a"]);
+    deepEqual(await heldNames(observer), ["a"]);
   });
 }

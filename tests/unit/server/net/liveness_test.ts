@@ -107,6 +107,16 @@ Deno.test("[P-17] a stall of this process does not count against peers", () => {
   deepEqual(peer.events, ["ping", "ping", "timed out after 300"]);
 });
 
+Deno.test("[P-17] a timer that is a few milliseconds late is no stall, even with a tiny timeout", () => {
+  const { timers, monitor, peer } = setUp(new Peer(1));
+  monitor.received(peer.liveness, 0);
+  timers.run(1);
+
+  timers.run(10);
+
+  deepEqual(peer.events, ["ping", "timed out after 3"]);
+});
+
 Deno.test("[T-5] traffic does not extend the hello timeout", () => {
   const { timers, monitor, peer } = setUp(
     Object.assign(new Peer(100), { isHandshakeDone: false, idleTimeoutMs: 50 }),

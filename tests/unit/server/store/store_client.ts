@@ -4,7 +4,7 @@
  * @module
  */
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import type { Acquire, Effect, SessionId } from "../../../../server/lock/commands.ts";
+import type { Acquire, Effect, SessionId, SessionParams } from "../../../../server/lock/commands.ts";
 import type { SessionLocks } from "../../../../server/lock/request.ts";
 import type { LockTable } from "../../../../server/lock/table.ts";
 import type { StoreHarness } from "../../../support/daemon/store_harness.ts";
@@ -16,12 +16,12 @@ export class StoreClient {
   readonly #table: LockTable;
   #lastId = 0;
 
-  constructor(harness: StoreHarness, account: string, { graceMs = 0 } = {}) {
+  constructor(harness: StoreHarness, account: string, params: Partial<SessionParams> = {}) {
     this.#harness = harness;
     this.#table = harness.store.table;
     this.locks = this.#table.openSession(crypto.randomUUID() as SessionId, undefined, 0, {
       account,
-      graceMs,
+      ...params,
     });
   }
 
@@ -41,8 +41,8 @@ export class StoreClient {
     return this.#lastId;
   }
 
-  renew(lock: number): number {
-    this.#table.renew({ ...this.#next(), lock, ttlMs: undefined }, this.#harness.nowMs);
+  renew(lock: number, ttlMs?: number): number {
+    this.#table.renew({ ...this.#next(), lock, ttlMs }, this.#harness.nowMs);
     return this.#lastId;
   }
 

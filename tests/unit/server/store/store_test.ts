@@ -34,3 +34,17 @@ Deno.test("the journal saves options that are zero or empty", async () => {
   const saved = records.filter(isEntry).find(([, id]) => id === lock)![2] as SavedRequest;
   deepEqual(saved.command, { names: ["x"], mode: "EX", ...options });
 });
+
+Deno.test("[I-22] a renewal that shortens a TTL is as durable as the longer TTL that it replaces", async () => {
+  const protectedMs: number[] = [];
+  const persistence = { ...inertPersistence(), protect: (graceMs: number) => void protectedMs.push(graceMs) };
+  await using harness = new MemoryHarness({ persistence });
+  await harness.store.restoreAll(() => Promise.resolve());
+  const client = new StoreClient(harness, "ana", { graceMs: 3_600_000, isConnectionless: true });
+  const lock = client.acquire(["x"], { ttlMs: 600_000 });
+  protectedMs.length = 0;
+
+  client.renew(lock, 30_000);
+
+  deepEqual(protectedMs, [600_000, 30_000]);
+});
