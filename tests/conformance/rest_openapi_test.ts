@@ -243,6 +243,7 @@ async function exerciseLeaseRoutes(validator: ResponseValidator, peer: RestPeer)
   for (const attempt of [2, 1]) {
     await validator.call("startAttempt", "POST /v1/lease/attempt", { key: attempted.key, body: { attempt } });
   }
+  await validator.call("verifyLock", `POST /v1/locks/${attempted.lock}/verify`, { key: attempted.key });
   await validator.call("startAttempt", "POST /v1/lease/attempt", { key, body: { attempt: 1 } });
   const cancelled = await peer.acquire({ name: "leased" });
   await validator.call("cancelLease", `POST /v1/lease/cancel?token=${token}`, { key: cancelled.key });

@@ -48,15 +48,7 @@ export function leaseRoutes(context: HttpContext): Routes {
       });
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
-    "POST /v1/locks/:lock/verify": async (request) => {
-      const lease = byId(request);
-      const { token: known, ...fields } = request.bodyFields();
-      const command = readRest("verify", fields, { lock: lease.request });
-      leases.requireToken(lease, { token: readPositive("token", known) });
-      const attempt = leases.attemptOf(lease);
-      await lease.session.execute("verified", command);
-      return json({ lock: lease.id, token: leases.describe(lease, attempt).token });
-    },
+    "POST /v1/locks/:lock/verify": (request) => verify(request, leases),
     "PUT /v1/locks/:lock/value": async (request) => {
       const lease = byId(request);
       const { precondition, fields } = splitPrecondition(request.bodyFields());
@@ -246,4 +238,14 @@ async function convert(
   } finally {
     request.signal.removeEventListener("abort", withdraw);
   }
+}
+
+async function verify(request: HttpRequest, leases: Leases): Promise<HttpResponse> {
+  const lease = findById(request, leases);
+  const { token: known, ...fields } = request.bodyFields();
+  const command = readRest("verify", fields, { lock: lease.request });
+  leases.requireToken(lease, { token: readPositive("token", known) });
+  const attempt = leases.attemptOf(lease);
+  await lease.session.execute("verified", command);
+  return json({ lock: lease.id, token: leases.describe(lease, attempt).token });
 }

@@ -1,7 +1,7 @@
 // Closing a client, or exiting, while work is running under its locks.
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
-import { type Client, connect, type Lock, LockLostError } from "../../../client/mod.ts";
+import { type Client, connect, LockLostError } from "../../../client/mod.ts";
 import { WebLocks } from "../../../client/typescript/web_locks.ts";
 import { startDaemon } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";

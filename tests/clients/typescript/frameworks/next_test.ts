@@ -39,7 +39,7 @@ Deno.test("a Next.js application builds and starts without a lock server", async
   await using server = app.start(next(app, "start", "--hostname=127.0.0.1", `--port=${port}`), env);
   await server.printed(/Ready in/);
   equal(await post(port, "/rebill"), "500 ");
-  await server.printed(/No server was available/);
+  await server.printed(/Cannot connect to distrilock/);
 
   await using daemon = await startDaemon({ flags: ["--address", `127.0.0.1:${lockPort}`] });
   await using observer = await connect(daemon.url);
