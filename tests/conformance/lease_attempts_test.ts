@@ -44,6 +44,12 @@ test("[P-152] each attempt has a higher token, and lets no waiter in", async ({ 
   ok((await waiter).token > second.token);
 });
 
+test("[P-152] every delivery of a job can present the token of the grant", async ({ client, lease }) => {
+  for (const attempt of [1, 2, 3]) {
+    equal((await client.startAttempt("a", KEY, { attempt, token: lease.token })).attempt, attempt);
+  }
+});
+
 test("[P-152] an equal attempt number is a resend, and a lower one is refused", async ({ client }) => {
   const second = await client.startAttempt("a", KEY, { attempt: 2 });
 

@@ -97,3 +97,12 @@ test("a lock that its body has released encloses nothing", async (client) => {
     notEqual(await client.request("a", SHARED, (lock) => lock), outer);
   });
 });
+
+Deno.test("a lock encloses no request of another client, which may use another server", async () => {
+  await using first = await startDaemon();
+  await using second = await startDaemon();
+  await using client = await connect(first.url);
+  await using other = await connect(second.url);
+
+  await client.request("a", () => other.request("a", () => {}));
+});

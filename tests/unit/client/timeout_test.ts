@@ -115,3 +115,31 @@ Deno.test("a request with wait: 0 fails when the first round of reconnecting has
   equal(await stateOf(outcome), "fulfilled");
   await client.close();
 });
+
+Deno.test("requests with wait: 0 make the client reconnect within a second, even after a long outage", async () => {
+  const { client, clock, network } = await openClient({ reconnect: true });
+  network.faults.set("one", REFUSED);
+  network.server.disconnect();
+  await clock.advance(60_000);
+  const triedBefore = network.tried.length;
+
+  for (let count = 0; count < 3; count++) {
+    await rejects(client.tryAcquire("a"), UNREACHABLE);
+    await clock.advance(1_000);
+  }
+
+  equal(network.tried.length, triedBefore + 3);
+  await client.close();
+});
+
+Deno.test("a session that has expired locally is not ended on the server while its work runs", async () => {
+  const opened = await openClient({ grace: GRACE_MS_DEFAULT });
+  await using lock = await grantedLock(opened, "a");
+  opened.clock.stall(GRACE_MS_DEFAULT);
+  equal(lock.held, false);
+
+  await opened.client.close();
+
+  deepEqual(opened.server.received, []);
+  ok(opened.server.isClosed);
+});
