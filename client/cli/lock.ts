@@ -470,8 +470,9 @@ function reportNotAcquired(error: LockError, { notAcquiredCode, isQuiet }: LockP
   const isRefused = known === EXIT_CODES.notAcquired;
   const code = isRefused ? notAcquiredCode : known;
   // A skipped run (`-E 0`) is a success. Print nothing, or cron would send mail from every host.
-  const isExpected = code === EXIT_CODES.ok && !isatty(2);
-  if (!isExpected && !(isQuiet && isRefused)) printMessage(describe(error));
+  const isExpected = (code === EXIT_CODES.ok && !isatty(2)) || (isQuiet && isRefused);
+  // A deadlock is a mistake in the script, whose command would otherwise silently never run.
+  if (!isExpected || error.code === "DEADLOCK") printMessage(describe(error));
   return code;
 }
 

@@ -110,7 +110,7 @@ func (c *Client) RestoreLease(ctx context.Context, name, key string, opts ...Opt
 //
 // attempt is your queue's number for the delivery, from 0. Repeating the current number returns the same token.
 // StartAttempt returns [ErrLost] if a later attempt has started or the lease has ended. It extends the lease
-// to at least [WithTTL], or else its current TTL. [WithToken] accepts any token that the lease has had.
+// to at least [WithTTL], or else its current TTL. [WithToken] accepts the token of the grant or any attempt.
 func (c *Client) StartAttempt(ctx context.Context, name, key string, attempt int, opts ...Option) (*Lease, error) {
 	return c.findLease(ctx, "startAttempt", name, leaseFields{Key: key, Attempt: &attempt}, c.options(opts))
 }

@@ -47,9 +47,9 @@ import {
   checkedOptions,
   type Lock,
   type LockParams,
+  markInUse,
   rejectGenerators,
   RESPONSE_MS,
-  setInUse,
 } from "./lock.ts";
 import { type Body, checkNesting, enclosingLocks, runEnclosed, shareEnclosing } from "./nesting.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
@@ -245,7 +245,7 @@ export class Requester {
   /**
    * Waits for a lease and returns it. A lease is a lock that belongs to a secret key rather than to this
    * client, so it outlives the process, and another process can renew or release it (see
-   * {@link restoreLease}). Nothing renews it automatically.
+   * {@link startAttempt} and {@link restoreLease}). Nothing renews it automatically.
    *
    * If the connection drops during the wait, the request is repeated at the back of the queue.
    *
@@ -269,10 +269,10 @@ export class Requester {
 
   /**
    * Returns the lease that `key` has on `name`, so that you can renew or release it. It must have been
-   * acquired with an access key of the same subject.
+   * acquired with an access key of the same subject. The workers of a job queue need {@link startAttempt}.
    *
    * ```ts ignore
-   * await using lease = await client.restoreLease("export/42", job.key, { token: job.token });
+   * await using lease = await client.restoreLease("deploy", key, { token });
    * await lease.renew("10m");
    * ```
    *
@@ -578,7 +578,7 @@ export async function runHolding<T>(
   finish?: () => Promise<void>,
 ): Promise<Awaited<T>> {
   let result: Awaited<T>;
-  setInUse(lock, true);
+  markInUse(lock);
   try {
     // The client may have been closed since the grant.
     lock.assertHeld();
@@ -956,6 +956,12 @@ export class Client extends Requester implements AsyncDisposable {
     const closing = this.#failover.close();
     // A body that awaits this could never finish. Its lock is still released only when it has finished.
     return isInBody ? Promise.resolve() : closing;
+  }
+
+  /** @internal Closes without waiting for running work, for the test server, whose locks end with it. */
+  abandon(): Promise<void> {
+    for (const { locks } of this.#failover.sessions) locks.inUse.clear();
+    return this.#failover.close();
   }
 
   /** Ends the session, like {@link close}. */

@@ -10,7 +10,7 @@ import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts"
 import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Failover, type FailoverOptions } from "./failover.ts";
 import { builtin, environmentVariable, fileReader, hostName, onExit, programName } from "./host.ts";
-import { checkedOptions, setInUse } from "./lock.ts";
+import { checkedOptions } from "./lock.ts";
 import { type Duration, durationMs } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { Labels } from "../protocol/messages.ts";
@@ -274,7 +274,12 @@ function endSessions({ sessions }: Failover): void {
   const hasWorker = sessions.some(({ renewer }) => renewer);
   for (const session of sessions) {
     // Work can outlive a process, in a child process or a database, but it ends with a page.
-    if (!builtin("os")) session.locks.forEach((lock) => setInUse(lock, false));
+    const { inUse } = session.locks;
+    if (!builtin("os")) inUse.clear();
+    // A process warning would be emitted too late.
+    for (const { name } of inUse.values()) {
+      console.warn(`distrilock: Exiting while lock "${name}" is in use, so the lock ends as after a crash.`);
+    }
     void session.close(new ConnectionError("Session ended: the program is exiting."));
   }
   // Browsers, which have no built-in modules, do not allow blocking.

@@ -21,7 +21,7 @@ import { IDLE_CLOCK, RUNTIME_CLOCK } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
 import { ConnectionError, invalidRequest, LockError } from "./errors.ts";
 import { backoffMs, pause, PERMANENT_CODES as PERMANENT_CONNECT_CODES } from "./failover.ts";
-import { type AcquireOptions, type Lock, ON_RELEASE, RESPONSE_MS, setInUse } from "./lock.ts";
+import { type AcquireOptions, type Lock, markInUse, ON_RELEASE, RESPONSE_MS } from "./lock.ts";
 import type { ErrorCode } from "../protocol/codes.ts";
 import { type Duration, durationMs } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
@@ -213,7 +213,7 @@ async function runTerm(lock: Lock, ending: AbortSignal, body: TermBody): Promise
   });
   // Reading `lock.held` checks for expiry, which aborts the lock's signal and therefore the term's.
   checkWhenRead(signal, () => void lock.held);
-  setInUse(lock, true);
+  markInUse(lock);
   try {
     if (!signal.aborted) await body({ signal, token: lock.token, lock });
   } catch (error) {

@@ -307,9 +307,9 @@ export function sendForLostLock(lock: Lock, op: Operation, fields: object): Prom
   return (lock as SessionLock).sendAfterLoss(op, fields);
 }
 
-/** Records whether work is running under a lock, which closing the client waits for. A release ends it. */
-export function setInUse(lock: Lock, isInUse: boolean): void {
-  if (lock instanceof SessionLock) lock.setInUse(isInUse);
+/** Records that work is running under a lock until its release, which closing the client waits for. */
+export function markInUse(lock: Lock): void {
+  if (lock instanceof SessionLock) lock.setInUse(true);
 }
 
 /** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */

@@ -155,7 +155,8 @@ export function checkNesting(
     const outer = outerLock(lock, tree);
     if (!lock.held || !canWaitFor(outer, inner, client.prefix)) continue;
     const advice = isCovered(outer, inner) ? "Use request() with reentrant: true to share it." : WIDEN_ADVICE;
-    const message = `Deadlock: this request could wait for the enclosing lock on "${lock.name}". ${advice}`;
+    const message = `Deadlock: this request could wait for the enclosing lock on "${lock.name}". ${advice} ` +
+      "If the body does not wait for this request, start it outside the body's async context.";
     throw new LockError({ code: "DEADLOCK", message });
   }
 }

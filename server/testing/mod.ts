@@ -46,7 +46,7 @@ export function createTestServer(): TestServer {
 
   const close = async () => {
     state = "closed";
-    await Promise.all([...clients].map((client) => client.close()));
+    await Promise.all([...clients].map((client) => client.abandon()));
     daemon.stop();
   };
 

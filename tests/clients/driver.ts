@@ -19,7 +19,7 @@ export const FEATURES = {
   jobs: "Scheduled jobs",
   leases: "Passing a lease to another process",
   attempts: "Attempts on a lease",
-  nesting: "Nested requests never hang",
+  nesting: "Nested requests are detected",
   closing: "Closing waits for running work",
   elections: "Leader election",
   sessions: "Sessions",

@@ -342,10 +342,11 @@ class Client(BaseClient[Lock]):
 
     def restore_lease(self, name: str, key: str, *, token: Optional[int] = None) -> Lease:
         """
-        Returns the lease that `key` has on `name`, so that you can renew or release it.
+        Returns the lease that `key` has on `name`, so that you can renew or release it. The workers of a job queue
+        need `start_attempt`.
 
-            with client.restore_lease(name, key, token=token) as lease:
-                write_export(lease.token)
+            with client.restore_lease("deploy", key, token=token) as lease:
+                finish_deployment(lease.token)
 
         Raises LockLostError if the lease has ended, the key is wrong, or the lease has another `token`. Once the
         lease has an attempt, `token` is required.
@@ -365,7 +366,7 @@ class Client(BaseClient[Lock]):
         The block releases the lease only if it succeeds, because a retry needs the lease.
 
         `attempt` is your queue's number for the delivery, from 0. Repeating the current number returns the same
-        token. `token` may be any token that the lease has had. The lease is extended to at least `ttl` (default:
+        token. `token` may be that of the grant or any attempt. The lease is extended to at least `ttl` (default:
         its current TTL). Raises LockLostError if a later attempt has started, or the lease has ended.
         """
         steps = find_lease(self, Lease, "startAttempt", key, name=name, attempt=attempt, token=token, ttl=ttl)

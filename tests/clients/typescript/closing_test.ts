@@ -1,5 +1,5 @@
 // Closing a client, or exiting, while work is running under its locks.
-import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
 import { type Client, connect, LockLostError } from "../../../client/mod.ts";
 import { WebLocks } from "../../../client/typescript/web_locks.ts";
@@ -100,8 +100,9 @@ for (const caller of ["another task", "the body itself"]) {
       })));
       Deno.exit(0);`;
 
-    await new Deno.Command(Deno.execPath(), { args: ["eval", script] }).output();
+    const { stderr } = await new Deno.Command(Deno.execPath(), { args: ["eval", script] }).output();
 
+    match(new TextDecoder().decode(stderr), /Exiting while lock "a" is in use/);
     await (await observer.acquire("idle", { wait: "5s" })).release();
     deepEqual(await heldNames(observer), ["a"]);
   });

@@ -179,6 +179,7 @@ Deno.test("a nested distrilock lock fails at once, or shares the lock with --ree
   const stuck = await nest(["n"], ["n", "--", "true"]);
   equal(stuck.code, 75);
   match(stuck.errors, /^distrilock: Deadlock: an enclosing distrilock command holds "n"\. .*--reentrant/);
+  match((await nest(["n"], ["n", "-E", "0", "--", "true"])).errors, /^distrilock: Deadlock/);
   const innermost = commandArgv([
     "lock",
     "n",

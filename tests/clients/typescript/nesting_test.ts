@@ -1,5 +1,6 @@
 // Requests inside the body of another. None of these has a rival, because the result must not depend on one.
 import { equal, notEqual, ok, rejects } from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { type Client, connect, type RequestOptions } from "../../../client/mod.ts";
 import { startDaemon } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
@@ -105,4 +106,14 @@ Deno.test("a lock encloses no request of another client, which may use another s
   await using other = await connect(second.url);
 
   await client.request("a", () => other.request("a", () => {}));
+});
+
+test("work that leaves the body's context queues for the lock", async (client) => {
+  const outsideLocks = AsyncLocalStorage.snapshot();
+
+  const { token, followUp } = await client.request("a", ({ token }) => {
+    return { token, followUp: outsideLocks(() => client.request("a", (lock) => lock.token)) };
+  });
+
+  ok(await followUp > token);
 });

@@ -3,6 +3,7 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { ConnectionError } from "../../../client/mod.ts";
 import { createTestServer } from "../../../server/testing/mod.ts";
+import { within } from "../../support/eventually.ts";
 
 Deno.test("test servers are independent and accept production options", async () => {
   await using one = createTestServer();
@@ -56,4 +57,12 @@ Deno.test("polling a test server does not starve its timers", async () => {
   const lock = await client.acquire("a");
   setTimeout(() => lock.release(), 1);
   for (let polls = 0; !await client.tryAcquire("a"); polls++) ok(polls < 5_000);
+});
+
+Deno.test("closing the test server does not wait for a body that a test has left running", async () => {
+  const server = createTestServer();
+  const client = await server.connect();
+  await new Promise<void>((started) => client.request("a", () => new Promise(() => started())));
+
+  await within("the test server closes", server.close(), 2_000);
 });
