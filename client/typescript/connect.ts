@@ -278,7 +278,8 @@ function endSessions({ sessions }: Failover): void {
     if (!builtin("os")) inUse.clear();
     // A process warning would be emitted too late.
     for (const { name } of inUse.values()) {
-      console.warn(`distrilock: Exiting while lock "${name}" is in use, so the lock ends as after a crash.`);
+      const message = `Exiting while lock "${name}" is in use, so the lock ends as after a crash.`;
+      builtin("process")?.stderr.write(`distrilock: ${message}\n`);
     }
     void session.close(new ConnectionError("Session ended: the program is exiting."));
   }

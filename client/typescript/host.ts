@@ -11,7 +11,7 @@ import { unsupported } from "./transport/transport.ts";
 
 interface Builtins {
   os: { hostname(): string };
-  process: { emitWarning(message: string): void };
+  process: { emitWarning(message: string): void; readonly stderr: { write(text: string): void } };
   fs: {
     readFileSync(path: string, encoding: "utf8"): string;
     existsSync(path: string): boolean;
