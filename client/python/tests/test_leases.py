@@ -119,12 +119,13 @@ class AsyncioLeaseTest(unittest.IsolatedAsyncioTestCase):
     async def test_cancellation_during_the_renewal_after_a_wait_releases_the_lease(self) -> None:
         client = aio.create_client(SERVERS[0])
         self.addAsyncCleanup(client.close)
-        async with client.lock("export"):
-            waiting = asyncio.ensure_future(client.lease("export", ttl="10m"))
-            await asyncio.sleep(1.5)
-            renewal = mock.patch.object(aio.Lease, "_renew", side_effect=asyncio.CancelledError)
-            self.addCleanup(renewal.stop)
-            renewal.start()
+        holder = await client.acquire("export")
+        waiting = asyncio.ensure_future(client.lease("export", ttl="10m"))
+        await asyncio.sleep(1.5)
+        renewal = mock.patch.object(aio.Lease, "_renew", side_effect=asyncio.CancelledError)
+        self.addCleanup(renewal.stop)
+        renewal.start()
+        await holder.release()
         await asyncio.wait([waiting])
         self.assertTrue(waiting.cancelled())
         async with client.lock("export", wait=5):
