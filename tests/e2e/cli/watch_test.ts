@@ -27,7 +27,11 @@ Deno.test("explain shows the wait chain in human- and machine-readable form", as
   );
   match(
     table.output,
-    /\n\ny\n {2}held .* slow\n {2}1st {3}EX {2}a@one\[1\]\/job {2}for \d+s ← b@two\[2\]\n$/,
+    /\n\ny\n {2}held .* slow\n {2}1st {3}EX {2}a@one\[1\]\/job {2}for \d+s ← b@two\[2\]\n\nCycle: /,
+  );
+  match(
+    table.output,
+    /\n {2}b@two\[2\] waits for x ← a@one\[1\]\/job\n {2}a@one\[1\]\/job waits for y ← b@two\[2\]\n$/,
   );
   const json = await runCommand(daemon.url, ["explain", "x", "-o", "json"]);
   deepEqual(JSON.parse(json.output).map(({ name }: { name: string }) => name), ["x", "y"]);

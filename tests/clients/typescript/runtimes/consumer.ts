@@ -7,6 +7,7 @@ import {
   AccessDeniedError,
   type AcquireOptions,
   type Administrator,
+  type AttemptOptions,
   type BackupSummary,
   type BreakOptions,
   type Client,
@@ -141,7 +142,7 @@ export interface Everything {
     TopPage,
   ];
   readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule, JobContext, JobSkipReason];
-  readonly leases: readonly [Lease, LeaseOptions, RestoreLeaseOptions, RenewOptions];
+  readonly leases: readonly [Lease, LeaseOptions, AttemptOptions, RestoreLeaseOptions, RenewOptions];
   readonly events: readonly [MissedEvents, NameEvent, WatchedEvent, Snapshot, NamedParty];
   readonly status: readonly [
     ConnectedEvent,
