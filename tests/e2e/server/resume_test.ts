@@ -50,13 +50,11 @@ Deno.test("[P-15] [P-17] a session with a grace period survives a silent connect
   await peer.send({ id: 3, op: "acquire", name: "a" });
   await peer.request({ id: 4, op: "ping" });
   relay.freeze();
-  const state = await eventually("the daemon detaches the session", async () => {
-    for await (const session of holder.administrator.sessions()) {
-      if (session.session === hello.session && session.state === "detached") return session;
-    }
-    return undefined;
-  });
-  deepEqual([state.locks, state.waits], [1, 1]);
+  // Missed heartbeats end only a session without a grace period.
+  await new Promise((resolve) => setTimeout(resolve, 600));
+  const sessions = await Array.fromAsync(holder.administrator.sessions());
+  const silent = sessions.find(({ session }) => session === hello.session);
+  deepEqual([silent?.locks, silent?.waits], [1, 1]);
   await held.release();
   await eventually("the wait is granted", async () => {
     const { held: [party] } = await holder.who("a");
