@@ -9,7 +9,6 @@
 import { Buffer } from "node:buffer";
 import http2, { type ClientHttp2Session, type IncomingHttpHeaders } from "node:http2";
 import { unescape } from "node:querystring";
-import type { Duplex } from "node:stream";
 import { setImmediate } from "node:timers";
 import {
   create,
@@ -20,6 +19,7 @@ import {
   type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
+import { GoawayFilter } from "./goaway_filter.ts";
 import { connectToMember, type MemberSocketOptions, timeoutText } from "./member_socket.ts";
 
 /** The status codes that callers distinguish. */
@@ -61,7 +61,7 @@ export interface CallOptions {
 
 interface Connection {
   readonly session: ClientHttp2Session;
-  readonly socket: Duplex;
+  readonly socket: GoawayFilter;
 }
 
 /** One HTTP/2 connection, opened on demand. */
@@ -135,9 +135,11 @@ export class GrpcChannel {
 
   #connect(): Connection {
     const current = this.#connection;
+    // Calls in flight still get their responses.
+    if (current?.socket.isGoingAway) current.session.close();
     if (current && !current.session.closed && !current.session.destroyed) return current;
     const url = new URL(this.url);
-    const socket = connectToMember(url, "h2", this.#options);
+    const socket = new GoawayFilter(connectToMember(url, "h2", this.#options));
     // Errors reach the callers through their streams. One that comes later must not end the process.
     socket.on("error", () => {});
     const session = http2.connect(url, {

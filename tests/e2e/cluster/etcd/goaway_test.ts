@@ -1,20 +1,23 @@
-import { deepEqual } from "node:assert/strict";
+import { deepEqual, equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 
 const PROGRAM = fileURLToPath(new URL("../../../support/etcd/goaway_program.ts", import.meta.url));
-/** The runtime crash occurs in only one of three attempts, so repeat the scenario. */
-const TIMES = 12;
+const ignore = Deno.build.os !== "linux";
 
-Deno.test("GrpcCalls survives a member's GOAWAY on an idle connection", async () => {
-  const runs = await Promise.all(Array.from({ length: TIMES }, async () => {
-    const args = ["run", "-A", "--no-check", "--quiet", PROGRAM];
-    const { code, stderr } = await new Deno.Command(Deno.execPath(), {
-      args,
-      stdout: "null",
-      stderr: "piped",
-    })
-      .output();
-    return { code, errors: new TextDecoder().decode(stderr) };
-  }));
-  deepEqual(runs, Array(TIMES).fill({ code: 0, errors: "" }));
+async function run(client: "ours" | "runtime") {
+  const { code, signal, stderr } = await new Deno.Command(Deno.execPath(), {
+    args: ["run", "-A", "--no-check", "--quiet", PROGRAM, client],
+    // glibc then overwrites freed memory, so that any use of it crashes (mallopt(3)).
+    env: { MALLOC_PERTURB_: "165" },
+    signal: AbortSignal.timeout(30_000),
+  }).output();
+  return { code, signal, errors: new TextDecoder().decode(stderr) };
+}
+
+Deno.test("GrpcCalls survives a member's GOAWAY, and makes its next call on a new connection", async () => {
+  deepEqual(await run("ours"), { code: 0, signal: null, errors: "" });
+});
+
+Deno.test("node:http2 still crashes at a GOAWAY, so goaway_filter.ts is needed", { ignore }, async () => {
+  equal((await run("runtime")).signal, "SIGSEGV");
 });
