@@ -20,10 +20,9 @@ import { RealWorld } from "./world.ts";
 
 const STORES = Object.keys(DAEMON_COUNTS);
 const USAGE = `Usage: deno task chaos [--store ${STORES.join("|")}] [--duration 1m] [--locks N] [--seed N]`;
-/** Mostly the client's default. The others lose their locks in brief faults, or keep them in long ones. */
-/** The short ones end while a client is still connected, in the longer partitions and freezes. */
+/** Mostly the default. The short ones end during long partitions and freezes, with the client connected. */
 const GRACES_MS = [30_000, 30_000, 10_000, 3_000, 0];
-/** The longest faults outlast the cluster's validity period and the default grace period, both 10 s. */
+/** The longest faults outlast the cluster's validity period of 10 s, and the short grace periods. */
 const FAULT_MS_MAX = [1_000, 4_000, 4_000, 16_000];
 const PROGRESS_MS = 10_000;
 /** A run with fewer grants has tested too little to pass. */
