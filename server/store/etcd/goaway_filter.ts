@@ -9,17 +9,25 @@
  */
 import { Buffer } from "node:buffer";
 import { Duplex } from "node:stream";
+import { checkDenoVersion } from "../../runtime/system_error.ts";
 
 /** A frame's header starts with the length of its payload, in three bytes, and its type. */
 const HEADER_BYTES = 9;
 const LENGTH_BYTES = 3;
 const GOAWAY = 7;
 
+/** `isGoingAway` is whether the server has sent a GOAWAY, after which it accepts no new streams. */
+export type FilteredSocket = Duplex & { readonly isGoingAway?: boolean };
+
 /** Wraps a socket that is still connecting, and passes on everything but the server's GOAWAY frames. */
-export class GoawayFilter extends Duplex {
+export function filterGoaway(socket: Duplex): FilteredSocket {
+  // The `node:http2` of an older runtime accepts only real sockets.
+  return checkDenoVersion() === undefined ? new GoawayFilter(socket) : socket;
+}
+
+class GoawayFilter extends Duplex {
   /** Mirrors `net.Socket.connecting`, which `node:http2` reads. */
   connecting = true;
-  /** Whether the server has sent a GOAWAY, after which it accepts no new streams. */
   isGoingAway = false;
   readonly #socket: Duplex;
   /** The start of an incomplete frame. */

@@ -19,7 +19,7 @@ import {
   type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
-import { GoawayFilter } from "./goaway_filter.ts";
+import { type FilteredSocket, filterGoaway } from "./goaway_filter.ts";
 import { connectToMember, type MemberSocketOptions, timeoutText } from "./member_socket.ts";
 
 /** The status codes that callers distinguish. */
@@ -61,7 +61,7 @@ export interface CallOptions {
 
 interface Connection {
   readonly session: ClientHttp2Session;
-  readonly socket: GoawayFilter;
+  readonly socket: FilteredSocket;
 }
 
 /** One HTTP/2 connection, opened on demand. */
@@ -139,7 +139,7 @@ export class GrpcChannel {
     if (current?.socket.isGoingAway) current.session.close();
     if (current && !current.session.closed && !current.session.destroyed) return current;
     const url = new URL(this.url);
-    const socket = new GoawayFilter(connectToMember(url, "h2", this.#options));
+    const socket = filterGoaway(connectToMember(url, "h2", this.#options));
     // Errors reach the callers through their streams. One that comes later must not end the process.
     socket.on("error", () => {});
     const session = http2.connect(url, {
